@@ -1,9 +1,10 @@
 //! Makes backups when `ha::backup` says that one is due, or when an operator requests one. A worker beside the loop
 //! does this: a backup can take hours and its engine may hang, and neither may delay a promotion or a restart.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -193,10 +194,6 @@ impl Backups {
         (backups, AbortOnDropHandle::new(task))
     }
 
-    fn lock(&self) -> MutexGuard<'_, WorkerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn is_configured(&self) -> bool {
         self.server.installation().config().backup.is_some()
     }
@@ -208,7 +205,7 @@ impl Backups {
 
     /// Returns what is known of the backups; `None` if none are configured.
     pub(super) fn state(&self) -> Option<BackupState> {
-        let mut state = self.is_configured().then(|| self.lock().published.clone())?;
+        let mut state = self.is_configured().then(|| self.state.lock().published.clone())?;
         if let Some(running) = &mut state.running {
             running.copying = match running.work {
                 BackupWork::Create(_) => self.server.installation().backup_progress(),
@@ -258,10 +255,6 @@ impl Backups {
 
     /// Locks the state if a request for this work can be accepted. The lock is returned, so that of two simultaneous
     /// restores only one is accepted.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason why it cannot.
     fn ready_for(&self, work: BackupWork) -> Result<MutexGuard<'_, WorkerState>, &'static str> {
         if !self.is_configured() {
             return Err("no backups are configured on this member: add section `backup`");
@@ -278,7 +271,7 @@ impl Backups {
                 }
             });
         }
-        let state = self.lock();
+        let state = self.state.lock();
         let makes_copy = matches!(work, BackupWork::Restore | BackupWork::Drill);
         let running = state.published.running.map(|running| running.work);
         let has_copy = matches!(running, Some(BackupWork::Restore | BackupWork::Drill));
@@ -298,7 +291,7 @@ impl Backups {
 
     /// Cancels the running work.
     pub(super) fn cancel(&self) -> CommandReply {
-        match &self.lock().cancel {
+        match &self.state.lock().cancel {
             Some(cancel) => {
                 cancel.cancel();
                 CommandReply::Ok("cancelled".to_owned())
@@ -322,7 +315,7 @@ impl Backups {
                 self.run_due_work(&stop).await;
             }
             self.publish();
-            if self.is_configured() && !self.lock().waiting.is_empty() {
+            if self.is_configured() && !self.state.lock().waiting.is_empty() {
                 self.wake.notify_one();
             }
         }
@@ -330,29 +323,29 @@ impl Backups {
 
     async fn run_due_work(&self, stop: &CancellationToken) {
         let (leads, config) = (self.leads(), self.server.installation().config());
-        self.lock().begin_round(leads, config.backup.clone());
-        if leads && !self.lock().checks.is_prepared {
+        self.state.lock().begin_round(leads, config.backup.clone());
+        if leads && !self.state.lock().checks.is_prepared {
             let prepared = backup_engine::prepare(self.server.installation(), stop).await;
-            self.lock().checks.is_prepared = prepared.is_ok();
+            self.state.lock().checks.is_prepared = prepared.is_ok();
             if !self.record_repository_state(prepared, "the repository cannot be used") {
                 return self.refuse_next_order();
             }
         }
         self.record_waiting_points(leads, stop).await;
         let must_read = {
-            let state = self.lock();
+            let state = self.state.lock();
             (leads && !state.checks.is_read) || state.read_at.is_none_or(|at| at.elapsed() >= READ_INTERVAL)
         };
         if must_read {
             self.read(stop).await;
         }
-        if leads && self.lock().checks.is_wal_lost.is_none() {
+        if leads && self.state.lock().checks.is_wal_lost.is_none() {
             self.complete_archive(stop).await;
         }
         let (scope, policy, is_paused) =
             self.shared.read(|state| (state.node.scope.clone(), state.settings.backup.clone(), state.settings.pause));
         let (order, mut state, is_wal_lost) = {
-            let mut held = self.lock();
+            let mut held = self.state.lock();
             (held.take_order(leads), held.published.clone(), held.checks.is_wal_lost == Some(true))
         };
         state.backups.iter_mut().for_each(|backups| self.retain_own(backups));
@@ -368,7 +361,7 @@ impl Backups {
         match next_backup(&BackupInput { now, leads, is_paused, order, is_wal_lost, policy, state, scope }) {
             BackupPlan::Skip(why) => {
                 tracing::debug!("no backup is made: {why}");
-                self.lock().current = None;
+                self.state.lock().current = None;
             }
             BackupPlan::Create(kind, why) => {
                 info!("making a backup ({}): {why}", kind.as_str());
@@ -383,7 +376,7 @@ impl Backups {
 
     /// Ends the next waiting request: the repository cannot be used.
     fn refuse_next_order(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.take_order(true);
         if let Some((id, work)) = state.current.take() {
             let (request, problem) = (Some(id), state.published.problem.clone());
@@ -396,7 +389,7 @@ impl Backups {
     /// Records why the repository cannot be used, and logs each change once. `true`: it can be used.
     fn record_repository_state<T>(&self, result: Result<T, PgError>, what: &str) -> bool {
         let problem = result.err().map(|error| format!("{what}: {error}"));
-        let before = std::mem::replace(&mut self.lock().published.problem, problem.clone());
+        let before = std::mem::replace(&mut self.state.lock().published.problem, problem.clone());
         if problem != before {
             match &problem {
                 Some(problem) => warn!("backups: {problem}"),
@@ -412,7 +405,7 @@ impl Backups {
         if stop.is_cancelled() {
             return;
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.read_at, state.checks.is_read) = (Some(Instant::now()), leads && found.is_ok());
         if let Ok(found) = &found {
             let mut backups = found.clone();
@@ -443,7 +436,7 @@ impl Backups {
     }
 
     fn begin(&self, work: BackupWork) -> Instant {
-        self.lock().published.running = Some(RunningWork { work, since: now(), phase: None, copying: None });
+        self.state.lock().published.running = Some(RunningWork { work, since: now(), phase: None, copying: None });
         Instant::now()
     }
 
@@ -464,7 +457,7 @@ impl Backups {
             }
             _ => Vec::new(),
         };
-        let (mut state, at) = (self.lock(), now());
+        let (mut state, at) = (self.state.lock(), now());
         match work {
             BackupWork::Create(_) => {
                 let before = state.published.failed.take();
@@ -493,7 +486,7 @@ impl Backups {
     ) -> Result<(), PgError> {
         let cancel = stop.child_token();
         {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             // The request for a restore may have arrived before there was a token to cancel.
             if state.is_restore_waiting() {
                 cancel.cancel();
@@ -508,7 +501,7 @@ impl Backups {
                 running.await.map_err(|_| why)
             }
         };
-        self.lock().cancel = None;
+        self.state.lock().cancel = None;
         done
     }
 

@@ -7,9 +7,10 @@ use std::io;
 use std::mem;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tracing::{debug, error, info, warn};
@@ -108,14 +109,14 @@ impl ConfigFiles {
 
     /// The merged document without the content of the files that it names, and these files.
     pub(super) fn document_and_files(&self) -> (Map<String, Value>, Vec<FileSetting>) {
-        let document = self.merged.lock().unwrap_or_else(PoisonError::into_inner).document.clone();
-        let files = self.named_files.lock().unwrap_or_else(PoisonError::into_inner);
+        let document = self.merged.lock().document.clone();
+        let files = self.named_files.lock();
         (document, files.settings.clone())
     }
 
     /// File and line of each setting as last read.
     pub(super) fn origins(&self) -> Arc<Origins> {
-        Arc::clone(&self.origins.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.origins.lock())
     }
 
     /// Subscribes to changes of the settings.
@@ -131,15 +132,15 @@ impl ConfigFiles {
 
     /// The certificates in use, and the secrets that cannot be read.
     pub(super) fn file_status(&self) -> Arc<FileStatus> {
-        Arc::clone(&self.file_status.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.file_status.lock())
     }
 
     /// Reads the certificates in use, and notes the versions of the files that the configuration names.
     pub(super) fn update_file_status(&self) {
-        let server = self.postgres.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut files = self.named_files.lock().unwrap_or_else(PoisonError::into_inner);
+        let server = self.postgres.lock().clone();
+        let mut files = self.named_files.lock();
         let status = files.status(server.as_deref());
-        *self.file_status.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(status);
+        *self.file_status.lock() = Arc::new(status);
         self.watched.send_if_modified(|watched| {
             let is_changed = *watched != files.versions;
             watched.clone_from(&files.versions);
@@ -305,7 +306,7 @@ impl ConfigFiles {
         let (settings, findings) = before.after(dynamic);
         let mut warnings: Vec<String> = findings.iter().map(ToString::to_string).collect();
         let origins = self.origins();
-        let mut last = self.postgres.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.postgres.lock();
         let postgres = match PostgresConfig::build(&local, dynamic) {
             Ok((config, findings)) => {
                 // Other parameters come from the dynamic configuration, which has no file and line.
@@ -334,9 +335,7 @@ impl ConfigFiles {
     pub(super) fn reload(&self, scope: ReloadScope) -> Result<bool, String> {
         let merged = match (scope, &self.path) {
             (ReloadScope::All, Some(path)) => merge(Some(path), &self.environment)?,
-            (ReloadScope::All, None) | (ReloadScope::NamedFiles, _) => {
-                self.merged.lock().unwrap_or_else(PoisonError::into_inner).clone()
-            }
+            (ReloadScope::All, None) | (ReloadScope::NamedFiles, _) => self.merged.lock().clone(),
         };
         let before = self.local();
         let loaded = LoadedConfig::read(merged.clone(), &self.environment, SecretScope::Agent, Some(&before))?;
@@ -351,9 +350,9 @@ impl ConfigFiles {
         // The warnings about the settings were logged when the settings were read.
         findings.retain(|finding| scope == ReloadScope::All || finding.severity != Severity::Warning);
         findings.iter().for_each(log);
-        *self.merged.lock().unwrap_or_else(PoisonError::into_inner) = merged;
-        *self.named_files.lock().unwrap_or_else(PoisonError::into_inner) = files;
-        *self.origins.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(origins);
+        *self.merged.lock() = merged;
+        *self.named_files.lock() = files;
+        *self.origins.lock() = Arc::new(origins);
         // Notify subscribers even if the settings are equal: the certificates that they name may be new.
         self.current.send_replace(Arc::new(local));
         Ok(*before != *self.local())

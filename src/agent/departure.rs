@@ -35,10 +35,6 @@ pub(super) fn is_noted(dir: &Path, member: Membership<'_>) -> bool {
 }
 
 /// Writes the note, also if the member has no data yet.
-///
-/// # Errors
-///
-/// Fails if the data directory cannot be written.
 pub(super) fn note(dir: &Path, member: Membership<'_>) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     files::replace(&dir.join(FILE), (explain(dir, member) + "\n").as_bytes(), 0o600)

@@ -9,8 +9,8 @@ mod file;
 
 use std::collections::VecDeque;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
 
 use crate::cluster::event::{EventsHead, changes, short};
@@ -19,6 +19,7 @@ use crate::ha::{Decision, Observation, Reason, Snapshot};
 use crate::io::clock::{Clock, SystemClock, since_boot, suspended};
 
 use file::EventFile;
+use parking_lot::Mutex;
 
 /// Maximum size of the events in memory, and of each of the two files, in bytes.
 const MAX_BYTES: usize = 1 << 19;
@@ -38,9 +39,8 @@ const MAX_COUNTED: usize = 256;
 /// Maximum number of reasons of one decision.
 const MAX_DETAILS: usize = 30;
 
-/// How often a warning tries to get the lock, with this pause. Together 10 ms, because the loop logs warnings, too.
-const LOCK_TRIES: u32 = 100;
-const LOCK_PAUSE: Duration = Duration::from_micros(100);
+/// How long a warning waits for the lock. Short, because the loop logs warnings, too.
+const LOCK_WAIT: Duration = Duration::from_millis(10);
 
 /// A change of the clock by less than this is normal correction.
 const CLOCK_STEP_MS: i64 = 1_000;
@@ -102,11 +102,6 @@ fn whole_ms(duration: Duration) -> i64 {
 }
 
 impl EventLog {
-    /// Nothing that runs while the lock is held may write to the log: warnings are recorded here, too.
-    fn lock(&self) -> MutexGuard<'_, EventLogState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Begins to store the events of this member in `<data_dir>.events`, after those of earlier agents.
     pub(super) fn store(self: &Arc<Self>, data_dir: &Path, scope: &str, member: &MemberName) {
         let (sender, receiver) = sync_channel(QUEUE_LENGTH);
@@ -114,7 +109,7 @@ impl EventLog {
         let log = Arc::clone(self);
         let thread = std::thread::Builder::new().name("event-log".into());
         let started = thread.spawn(move || write_events(&log, file, &receiver));
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.started_ms = SystemClock.now_ms();
         state.member.clone_from(member);
         state.writer = Some(sender);
@@ -128,7 +123,7 @@ impl EventLog {
 
     /// Records the changes in the DCS since the last call, and the decision if it is news.
     pub(super) fn record(&self, seen: &Observation, decision: &Decision) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let (now, me) = (SystemClock.now_ms(), &seen.node.name);
         state.record_clock(now, me);
         if let Snapshot::Read(view) = &seen.view
@@ -166,15 +161,7 @@ impl EventLog {
     /// Records a warning or an error of the log. Gives up after a moment if the lock is held: a panic is logged by the
     /// thread that panics, which may hold it.
     pub(super) fn warn(&self, text: &str) {
-        let locked = (0..LOCK_TRIES).find_map(|_| match self.0.try_lock() {
-            Ok(state) => Some(state),
-            Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
-            Err(TryLockError::WouldBlock) => {
-                std::thread::sleep(LOCK_PAUSE);
-                None
-            }
-        });
-        let Some(mut state) = locked else { return };
+        let Some(mut state) = self.0.try_lock_for(LOCK_WAIT) else { return };
         let event = Event::new(SystemClock.now_ms(), EventKind::Warning, Some(&state.member), text);
         state.add(&event);
     }
@@ -182,7 +169,7 @@ impl EventLog {
     /// Records the end of the agent, and waits until the file contains it, at most for `limit`.
     pub(super) fn end(&self, limit: Duration) {
         let (sender, written) = channel();
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let event = Event::new(SystemClock.now_ms(), EventKind::Agent, Some(&state.member), "the agent ends");
         state.add(&event);
         let writer = state.writer.take();
@@ -196,7 +183,7 @@ impl EventLog {
     /// events after so many of this agent. If the agent has recorded fewer, it was restarted, and all are returned. All
     /// events begin with the last change of the leader before them, if it is known.
     pub(super) fn text(&self, from: Option<u64>) -> String {
-        let state = self.lock();
+        let state = self.0.lock();
         let new = from.and_then(|from| state.added.checked_sub(from));
         let count = new.map_or(state.lines.len(), |new| usize::try_from(new).unwrap_or(usize::MAX));
         let head = EventsHead {
@@ -217,7 +204,7 @@ impl EventLog {
 
     /// Puts the events of earlier agents before those of this one.
     fn prepend(&self, earlier: Vec<String>) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let mut earlier = earlier.into_iter().rev().peekable();
         while let Some(line) = earlier.next_if(|line| state.bytes + line.len() <= MAX_BYTES) {
             state.bytes += line.len();
@@ -407,7 +394,7 @@ mod tests {
     #[test]
     fn a_panic_that_holds_the_lock_can_be_logged() {
         let log = EventLog::default();
-        let held = log.lock();
+        let held = log.0.lock();
         log.warn("a panic");
         drop(held);
         assert!(events(&log, None).is_empty());

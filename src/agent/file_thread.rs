@@ -6,9 +6,11 @@
 use std::collections::BTreeMap;
 use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, SendError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::ports::ReloadScope;
 
@@ -63,7 +65,7 @@ impl FileThread {
                 late(outcome);
             }
         });
-        let mut queue = self.lock();
+        let mut queue = self.0.lock();
         queue.waiting.insert(kind, work);
         if !mem::replace(&mut queue.is_busy, true) {
             queue.is_late = false;
@@ -74,7 +76,7 @@ impl FileThread {
         drop(queue);
         let outcome = receiver.recv_timeout(limit);
         if outcome.as_ref().is_err_and(|error| *error == RecvTimeoutError::Timeout) {
-            self.lock().is_late = true;
+            self.0.lock().is_late = true;
         }
         outcome.ok()
     }
@@ -82,7 +84,7 @@ impl FileThread {
     /// Works until nothing is left to do.
     fn work(&self) {
         loop {
-            let mut queue = self.lock();
+            let mut queue = self.0.lock();
             let next = queue.waiting.pop_first();
             (queue.is_busy, queue.is_late) = (next.is_some(), false);
             drop(queue);
@@ -90,10 +92,6 @@ impl FileThread {
             // A panic was logged already. The remaining work must still be done.
             let _ = catch_unwind(AssertUnwindSafe(work));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

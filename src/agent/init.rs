@@ -37,10 +37,6 @@ pub fn accept_signals() {
 
 /// Starts this program again with the same arguments, and serves it as its init process. Returns its exit code, or 128
 /// plus the signal number if it was killed.
-///
-/// # Errors
-///
-/// Fails if the agent's process cannot be started.
 pub fn run() -> io::Result<ExitCode> {
     let signals: SigSet = SIGNALS.into_iter().collect();
     // Block them before the child starts, so that none is lost. The child inherits this; `accept_signals` undoes it.

@@ -10,9 +10,10 @@
 //! well, so that lease, deadline, guard and watchdog follow the same rules.
 
 use std::os::fd::BorrowedFd;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -115,14 +116,10 @@ impl LeaderLease {
         Arc::default()
     }
 
-    fn state(&self) -> MutexGuard<'_, LeaseState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Changes the state and wakes the threads that need to know. The deadline thread is not woken for a later
     /// deadline: it finds it when the earlier one is reached.
     fn change(&self, change: impl FnOnce(&mut LeaseState)) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let before = state.deadline_state;
         change(&mut state);
         let is_earlier = |(_, at): (Instant, Duration)| state.sleeps_until.is_none_or(|until| at < until);
@@ -161,7 +158,7 @@ impl LeaderLease {
     /// Ends the lease, because another member holds the leader key or this one has released it. The deadline stays in
     /// force, because the server may still be a primary.
     pub fn lost(&self) {
-        self.state().leads_until = None;
+        self.state.lock().leads_until = None;
     }
 
     /// Clears the deadline: the server is no primary, or maintenance mode is on.
@@ -176,7 +173,7 @@ impl LeaderLease {
     /// already. The deadline stops only a server that runs: without this, a restart would start the next server after
     /// it, and that one would accept writes without a lease.
     pub(super) fn cancel_at_deadline(&self, task: CancellationToken) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.is_missed || state.deadline.is_some_and(|(at, _)| at <= Instant::now()) {
             drop(state);
             task.cancel();
@@ -188,7 +185,7 @@ impl LeaderLease {
     /// Cancels the task that may make the server a primary, because the deadline was missed. Call this before the
     /// server is stopped: a start notices either this or the stop.
     pub fn cancel_new_primary(&self) {
-        let task = self.state().new_primary.take();
+        let task = self.state.lock().new_primary.take();
         task.iter().for_each(CancellationToken::cancel);
     }
 
@@ -208,7 +205,7 @@ impl LeaderLease {
         other: Option<BorrowedFd<'_>>,
     ) -> (DeadlineState, bool) {
         let last = || {
-            let state = self.state();
+            let state = self.state.lock();
             (state.deadline_state, state.is_closed)
         };
         if let (Some(guard_alarm), (deadline_state, false)) = (self.guard_alarm.get(), last())
@@ -226,12 +223,12 @@ impl LeaderLease {
 
     /// The deadline as the guard must know it.
     pub fn deadline_state(&self) -> DeadlineState {
-        self.state().deadline_state
+        self.state.lock().deadline_state
     }
 
     /// The end of the lease; `None` if this agent does not lead. A suspension of the machine ends it earlier.
     pub fn leads_until(&self) -> Option<Instant> {
-        let lease = self.state().leads_until;
+        let lease = self.state.lock().leads_until;
         lease.map(end_of)
     }
 
@@ -242,7 +239,7 @@ impl LeaderLease {
 
     /// The time at which the server is told to quit; `None` if no deadline is set.
     pub fn deadline(&self) -> Option<Instant> {
-        self.state().deadline.map(|(at, _)| at)
+        self.state.lock().deadline.map(|(at, _)| at)
     }
 
     /// Closes the lease, which ends its threads.
@@ -253,10 +250,6 @@ impl LeaderLease {
     /// Starts a thread that watches the deadline until the lease is closed. No hanging task can delay it. It calls
     /// `fire` once per missed deadline, with that deadline as time since boot; `fire` may block until the server has
     /// stopped.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the system cannot create a timer or a thread.
     pub fn watch(
         self: &Arc<Self>,
         fire: impl Fn(Duration) + Send + 'static,
@@ -269,7 +262,7 @@ impl LeaderLease {
     fn watch_until_closed(&self, fire: &dyn Fn(Duration)) {
         let Some(alarm) = self.alarm.get() else { return };
         loop {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.is_closed {
                 return;
             }

@@ -3,10 +3,11 @@
 //! However many REST requests arrive, only one status query runs at a time. If the server hangs, each request waits for
 //! a bounded time, and a health check for only a few milliseconds once the hang is known.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -68,7 +69,7 @@ impl LiveStatusCache {
             if timeout_at(deadline.min(started + max_wait), answered.changed()).await.is_ok() {
                 continue;
             }
-            let last = self.state().last.clone();
+            let last = self.state.lock().last.clone();
             if let Some(last) = last.filter(|last| last.live.is_none() || last.at.elapsed() < QUERY_TIMEOUT) {
                 return last.live;
             }
@@ -78,13 +79,9 @@ impl LiveStatusCache {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, CacheState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a fresh result, or the start time of the running query, which this function starts if there is none.
     fn fresh_or_query(self: &Arc<Self>) -> Result<CachedStatus, Instant> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(last) = state.last.as_ref().filter(|last| last.at.elapsed() < MAX_AGE) {
             return Ok(last.clone());
         }
@@ -96,7 +93,7 @@ impl LiveStatusCache {
                 // Run the query in a task of its own, so that a panic does not leave the callers waiting.
                 let query = tokio::spawn((this.query)());
                 let live = query.await.unwrap_or_default().map(Arc::new);
-                let mut state = this.state();
+                let mut state = this.state.lock();
                 state.query_started = None;
                 state.last = Some(CachedStatus { at: Instant::now(), live });
                 drop(state);

@@ -14,9 +14,10 @@ use std::backtrace::Backtrace;
 use std::io;
 use std::panic;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use tracing::{Event, Subscriber, error, warn};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, SubscriberExt};
@@ -94,7 +95,7 @@ impl LogState {
     /// Opens the log again if the settings have changed. Only the writer thread calls this: it may block on the old log
     /// for any time. If the new file cannot be opened any more, the old one stays in use.
     fn apply_new_config(&self, sink: &mut Sink) {
-        let config = self.new_config.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let config = self.new_config.lock().take();
         if let Some(Ok(new)) = config.as_ref().map(Sink::open) {
             *sink = new;
         }
@@ -118,12 +119,11 @@ impl Log {
     /// Applies changed settings. If the new file cannot be opened, returns an error and changes nothing.
     pub(super) fn apply(&self, config: &LogConfig) -> io::Result<()> {
         Sink::open(config)?;
-        *self.shared.new_config.lock().unwrap_or_else(PoisonError::into_inner) = Some(config.clone());
+        *self.shared.new_config.lock() = Some(config.clone());
         self.shared.is_in_file.store(config.dir.is_some(), Ordering::Relaxed);
         let (format, warnings) = Format::new(config);
-        *self.shared.format.write().unwrap_or_else(PoisonError::into_inner) = format;
-        self.shared.heartbeat.lock().unwrap_or_else(PoisonError::into_inner).is_deduplicated =
-            config.deduplicate_heartbeat_logs;
+        *self.shared.format.write() = format;
+        self.shared.heartbeat.lock().is_deduplicated = config.deduplicate_heartbeat_logs;
         self.shared.queue.set_limit(config.max_queue_size);
         self.filter.reload(names::targets(config)).map_err(io::Error::other)?;
         warnings.iter().for_each(|warning| warn!("{warning}"));
@@ -161,10 +161,10 @@ impl<S: Subscriber> Layer<S> for LogLayer {
         if let Some(events) = self.shared.events.get().filter(|_| record.is_warning()) {
             events.warn(&record.text());
         }
-        if self.shared.heartbeat.lock().unwrap_or_else(PoisonError::into_inner).is_repeated(&record.message) {
+        if self.shared.heartbeat.lock().is_repeated(&record.message) {
             return;
         }
-        let format = self.shared.format.read().unwrap_or_else(PoisonError::into_inner);
+        let format = self.shared.format.read();
         let line = format.line(&local_now(), &record);
         self.shared.queue.put(line, |lost| {
             let message = format!("QueueHandler has lost {lost} log records");

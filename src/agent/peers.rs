@@ -1,10 +1,10 @@
 //! Requests to other members through their REST API.
 
 use std::collections::BTreeMap;
-use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::RwLock;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -77,7 +77,7 @@ impl RestPeers {
     }
 
     fn client(&self) -> Client {
-        let clients = self.clients.read().unwrap_or_else(PoisonError::into_inner);
+        let clients = self.clients.read();
         let old = clients.old.as_ref().filter(|(_, until)| Instant::now() < *until);
         old.map_or(&clients.client, |(old, _)| old).clone()
     }
@@ -85,7 +85,7 @@ impl RestPeers {
     /// Replaces the client after certificates or passwords have changed. `keeps_password`: send the previous password
     /// for some time, because the other members may not have the new one yet.
     pub(super) fn replace(&self, client: Client, keeps_password: bool) {
-        let mut clients = self.clients.write().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.clients.write();
         let until = Instant::now() + OLD_PASSWORD_TIME;
         let latest = client.with_credentials_of(&clients.client).map(|old| (old, until));
         // Another reload in this time may bring new certificates, but does not end it.

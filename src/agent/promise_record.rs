@@ -14,9 +14,10 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -64,12 +65,12 @@ impl PromiseRecord {
             let left = |(leader, until_ms): (MemberName, u64)| (leader, until_ms.saturating_sub(now_ms));
             let found = PastPromises { recorded_ms: now_ms - stored.since_ms, last: stored.last.clone().map(left) };
             let _ = self.stamp.set(stored.stamp.clone());
-            *self.state() = Some(stored);
+            *self.state.lock() = Some(stored);
             return found;
         }
         let stamp = format!("{boot_id}/{}", since_boot().as_nanos());
         let _ = self.stamp.set(stamp.clone());
-        *self.state() = Some(StoredPromises { name: name.clone(), boot_id, stamp, since_ms: now_ms, last: None });
+        *self.state.lock() = Some(StoredPromises { name: name.clone(), boot_id, stamp, since_ms: now_ms, last: None });
         if let Err(error) = self.write(dir) {
             warn!("failsafe mode: {error}");
         }
@@ -87,7 +88,7 @@ impl PromiseRecord {
     ///
     /// Fails if the next agent would not know of the promise, and would not know either that it has to assume one.
     pub(super) fn add(&self, dir: &Path, leader: MemberName, until: Duration) -> io::Result<()> {
-        if let Some(stored) = &mut *self.state() {
+        if let Some(stored) = &mut *self.state.lock() {
             stored.last = Some((leader, as_ms(until)));
         }
         self.write(dir)
@@ -96,7 +97,7 @@ impl PromiseRecord {
     /// Writes the record, also after the data were replaced. If that fails, deletes it: then the next agent assumes
     /// that promises were given.
     pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
-        let state = self.state();
+        let state = self.state.lock();
         let Some(stored) = &*state else { return Ok(()) };
         let Err(error) = write(dir, stored) else { return Ok(()) };
         let path = dir.join(FILE);
@@ -106,10 +107,6 @@ impl PromiseRecord {
             }
             Ok(()) | Err(_) => Ok(()),
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, Option<StoredPromises>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,8 +2,9 @@
 //! systemd.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tracing::{error, info};
 
@@ -90,10 +91,6 @@ struct LateOutcomes {
     copy: Option<Map<String, Value>>,
 }
 
-fn lock(late: &Mutex<LateOutcomes>) -> MutexGuard<'_, LateOutcomes> {
-    late.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl ReloadableConfig {
     /// `wake` starts a cycle of the loop.
     pub(super) fn new(settings: LocalSettings, wake: Arc<tokio::sync::Notify>) -> Self {
@@ -112,23 +109,23 @@ impl ConfigSource for ReloadableConfig {
     fn reload(&self, scope: ReloadScope) -> Option<Result<bool, String>> {
         let (settings, wake, late) = (Arc::clone(&self.settings), Arc::clone(&self.wake), Arc::clone(&self.late));
         let finish = move |outcome| {
-            lock(&late).reloads.push_back(outcome);
+            late.lock().reloads.push_back(outcome);
             wake.notify_one();
         };
         self.thread.run(FileJob::Reload(scope), move || settings.reload(scope), finish)
     }
 
     fn finished_reload(&self) -> Option<Result<bool, String>> {
-        lock(&self.late).reloads.pop_front()
+        self.late.lock().reloads.pop_front()
     }
 
     fn cache_dynamic(&self, dynamic: &Map<String, Value>) -> bool {
-        if lock(&self.late).copy.take().is_some_and(|copy| copy == *dynamic) {
+        if self.late.lock().copy.take().is_some_and(|copy| copy == *dynamic) {
             return true;
         }
         let (files, late, document) = (Arc::clone(&self.settings.files), Arc::clone(&self.late), dynamic.clone());
         let store = move || files.cache_dynamic(&document).then_some(document);
-        self.thread.run(FileJob::Copy, store, move |copy| lock(&late).copy = copy).flatten().is_some()
+        self.thread.run(FileJob::Copy, store, move |copy| late.lock().copy = copy).flatten().is_some()
     }
 
     fn store_failsafe_term(&self, term: Option<&FailsafeTerm>) -> bool {

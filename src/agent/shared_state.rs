@@ -1,9 +1,10 @@
 //! State that the loop shares with the REST API and the backup worker, and the queue of requests to the loop.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -183,22 +184,18 @@ impl SharedState {
         (Arc::new(shared), receiver)
     }
 
-    fn lock(&self) -> MutexGuard<'_, AgentState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a copy of the whole state.
     pub fn state(&self) -> AgentState {
-        self.lock().clone()
+        self.state.lock().clone()
     }
 
     /// Reads a part of the state without copying the rest.
     pub(super) fn read<T>(&self, take: impl FnOnce(&AgentState) -> T) -> T {
-        take(&self.lock())
+        take(&self.state.lock())
     }
 
     pub(super) fn update(&self, change: impl FnOnce(&mut AgentState)) {
-        change(&mut self.lock());
+        change(&mut self.state.lock());
     }
 
     /// The loop stops the server for the last time, or deletes data. No cycle begins until that is done, but the agent
@@ -210,7 +207,7 @@ impl SharedState {
     /// Records a snapshot that was read at this wall-clock time. Only the loop updates the failsafe topology: a read
     /// for a REST client may have begun before this leader added a member to it, which must be asked from then on.
     pub(super) fn loaded(&self, view: &Arc<ClusterView>, since_epoch: Duration) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.failsafe_since = None;
         state.last_leader = std::mem::take(&mut state.last_leader).after(view);
         state.member_urls.update(view);
@@ -230,19 +227,19 @@ impl SharedState {
 
     /// Drops the cached snapshot after a failed read.
     pub(super) fn load_failed(&self) {
-        self.lock().snapshot = None;
+        self.state.lock().snapshot = None;
     }
 
     /// Returns the last snapshot if it is younger than `ttl` and no read has failed since.
     pub fn snapshot(&self) -> Option<Arc<ClusterView>> {
-        let state = self.lock();
+        let state = self.state.lock();
         let (view, at) = state.snapshot.as_ref()?;
         (at.elapsed() < state.settings.ttl).then(|| Arc::clone(view))
     }
 
     /// Returns the version of the leader key as last read, if this member holds it.
     pub(super) fn own_leader_key(&self) -> Option<Version> {
-        let state = self.lock();
+        let state = self.state.lock();
         let leader = state.snapshot.as_ref()?.0.leader.as_ref()?;
         (leader.name == state.node.name).then_some(leader.version)
     }
@@ -343,7 +340,7 @@ impl SharedState {
 
     /// Logs why a failsafe request was refused, at most once per [`REFUSAL_LOG_INTERVAL`].
     pub(super) fn log_refusal(&self, primary: &MemberName, why: &str) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.refusal_logged_at.is_none_or(|at| at.elapsed() >= REFUSAL_LOG_INTERVAL) {
             state.refusal_logged_at = Some(Instant::now());
             drop(state);
@@ -354,13 +351,13 @@ impl SharedState {
 
     /// Adds a decision to the journal, and to the event log if it is news.
     pub(super) fn record(&self, seen: &Observation, memory: &Memory, decision: &Decision) {
-        self.journal.lock().unwrap_or_else(PoisonError::into_inner).record(seen, memory, decision);
+        self.journal.lock().record(seen, memory, decision);
         self.events.record(seen, decision);
     }
 
     /// Returns the journal: the last decisions with their inputs, as JSON lines, oldest first.
     pub fn journal(&self) -> Vec<String> {
-        self.journal.lock().unwrap_or_else(PoisonError::into_inner).lines()
+        self.journal.lock().lines()
     }
 
     /// Wakes the loop, which starts its next cycle at once.
@@ -370,7 +367,7 @@ impl SharedState {
 
     /// Makes the loop read the local configuration again before its next cycle.
     pub fn order_reload(&self, scope: ReloadScope) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.reload = state.reload.max(Some(scope));
         drop(state);
         self.wake_loop();

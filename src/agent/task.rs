@@ -1,10 +1,11 @@
 //! The exclusive task: a step that takes too long for a cycle and runs beside the loop.
 
 use std::error::Error;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -53,7 +54,7 @@ impl TaskHandle {
 
     /// Returns how far a stop has progressed.
     pub(super) fn progress(&self) -> Option<StopProgress> {
-        *self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.progress.lock()
     }
 
     /// Whether the task has ended.
@@ -84,13 +85,13 @@ async fn with_progress(
         tokio::select! {
             biased;
             Some(step) = receiver.recv() => {
-                *progress.lock().unwrap_or_else(PoisonError::into_inner) = Some(step);
+                *progress.lock() = Some(step);
                 wake.notify_one();
             }
             outcome = &mut work => {
                 // Keep a last progress report that arrived together with the end.
                 while let Ok(step) = receiver.try_recv() {
-                    *progress.lock().unwrap_or_else(PoisonError::into_inner) = Some(step);
+                    *progress.lock() = Some(step);
                 }
                 return outcome;
             }

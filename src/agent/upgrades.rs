@@ -5,9 +5,10 @@
 //! tells the other members that these have replaced their own.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -82,13 +83,9 @@ impl Upgrades {
         Self { server, shared, dcs, helpers, stop, last: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<LastUpgrade>> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The running upgrade or the result of the last one; `None`: there was none since this agent started.
     pub(super) fn state(&self) -> Option<UpgradeState> {
-        let mut state = self.lock().as_ref()?.state.clone();
+        let mut state = self.last.lock().as_ref()?.state.clone();
         if state.outcome.is_none() {
             state.copying = self.server.installation().copy_progress();
         }
@@ -119,7 +116,7 @@ impl Upgrades {
             pause_ms: None,
             outcome: None,
         };
-        *self.lock() =
+        *self.last.lock() =
             Some(LastUpgrade { state, began: Instant::now(), cancel: cancel.clone(), go: CancellationToken::new() });
         let this = Arc::clone(self);
         self.helpers.spawn(async move {
@@ -131,7 +128,7 @@ impl Upgrades {
     }
 
     fn continue_prepared(&self) -> CommandReply {
-        match self.lock().as_mut() {
+        match self.last.lock().as_mut() {
             Some(last) if last.state.is_prepared && last.state.outcome.is_none() => {
                 last.go.cancel();
                 CommandReply::Ok("the upgrade continues".to_owned())
@@ -203,14 +200,14 @@ impl Upgrades {
             warn!("the {what} to PostgreSQL {} has failed: {error}", order.to);
             UpgradeOutcome::Failed(error.to_string())
         });
-        if let Some(last) = self.lock().as_mut() {
+        if let Some(last) = self.last.lock().as_mut() {
             last.state.outcome = Some(outcome);
         }
     }
 
     fn add_step(&self, what: &str, to: u32, text: String) {
         info!("{what} to PostgreSQL {to}: {text}");
-        if let Some(last) = self.lock().as_mut() {
+        if let Some(last) = self.last.lock().as_mut() {
             let after_ms = as_ms(last.began.elapsed());
             last.state.steps.push(UpgradeStep { after_ms, text });
         }
@@ -244,7 +241,7 @@ impl Upgrades {
             }
         };
         done(&format!("this member accepts writes with PostgreSQL {}", order.to));
-        if let Some(last) = self.lock().as_mut() {
+        if let Some(last) = self.last.lock().as_mut() {
             last.state.pause_ms = Some(as_ms(pause));
         }
         let data_dir = installation.data_dir();
@@ -295,7 +292,7 @@ impl Upgrades {
             last.state.is_prepared = true;
             last.go.clone()
         };
-        let go = self.lock().as_mut().map(announce).ok_or(PgError::Cancelled)?;
+        let go = self.last.lock().as_mut().map(announce).ok_or(PgError::Cancelled)?;
         tokio::select! {
             () = go.cancelled() => Ok(()),
             () = cancel.cancelled() => Err(PgError::Cancelled),
@@ -351,7 +348,7 @@ impl Upgrades {
 
     /// Cancels the running upgrade, but not `pg_upgrade` while the server is stopped for it.
     pub(super) fn cancel(&self) -> CommandReply {
-        match &*self.lock() {
+        match &*self.last.lock() {
             Some(LastUpgrade { state, go, .. })
                 if go.is_cancelled() && state.pause_ms.is_none() && state.outcome.is_none() =>
             {

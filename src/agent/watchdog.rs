@@ -14,9 +14,9 @@ mod ioctl;
 use std::fmt;
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error, info, warn};
 
@@ -131,17 +131,13 @@ impl Watchdog {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, WatchdogState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn plan(&self, settings: &Dynamic) -> DevicePlan {
         DevicePlan::new(&(self.configured)(), settings)
     }
 
     /// Whether a device is open and its timer runs.
     pub fn is_active(&self) -> bool {
-        self.state().device.is_some()
+        self.state.lock().device.is_some()
     }
 
     /// Whether the device is armed, or, unless that `is_needed` now, could be. `None`: none is configured, or the host
@@ -156,7 +152,7 @@ impl Watchdog {
     /// Returns the device's status for the rules.
     pub fn status(&self, settings: &Dynamic) -> ha::Watchdog {
         let plan = self.plan(settings);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if plan.mode == WatchdogMode::Off {
             // If the watchdog is switched off, disarm it at once.
             state.disarm();
@@ -205,7 +201,7 @@ impl Watchdog {
     /// Activates the device. `false`: it is required but not available, and this member must not lead.
     pub fn activate(&self, settings: &Dynamic) -> bool {
         let plan = self.plan(settings);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.device.is_some() || plan.mode == WatchdogMode::Off {
             return true;
         }
@@ -218,7 +214,7 @@ impl Watchdog {
 
     /// Resets the device's timer after the leader key was confirmed, and applies changes of the configuration.
     pub fn keep_alive(&self, settings: &Dynamic) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.device.is_none() {
             return;
         }
@@ -233,7 +229,7 @@ impl Watchdog {
 
     /// Disarms the device: the server is no primary, or maintenance mode is on.
     pub fn disarm(&self) {
-        self.state().disarm();
+        self.state.lock().disarm();
     }
 }
 

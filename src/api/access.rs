@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::StreamExt;
 use hyper::StatusCode;
 use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, HeaderName, HeaderValue};
+use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
 use tokio::time::Instant;
 
@@ -113,10 +114,6 @@ pub struct RestSettings {
 
 impl RestSettings {
     /// Reads the certificates and resolves the allowlist. Invalid headers and allowlist entries are logged and ignored.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the TLS settings cannot be used.
     pub async fn load(config: &RestApiConfig) -> Result<Self, TlsError> {
         let tls = match config.certfile.clone() {
             None => None,
@@ -257,10 +254,6 @@ pub(super) struct Caller<'a> {
 }
 
 /// Checks whether the configured certificate, key and CA can be used.
-///
-/// # Errors
-///
-/// Fails if a file cannot be read, or if certificate and key do not match.
 pub fn check_tls(config: &RestApiConfig) -> Result<(), TlsError> {
     config.certfile.as_deref().map_or(Ok(()), |cert| server_tls(config, cert).map(drop))
 }
@@ -369,7 +362,7 @@ pub(super) struct MemberAddresses {
 impl MemberAddresses {
     /// Whether the addresses must be refreshed. Returns `true` once per interval.
     pub(super) fn is_refresh_due(&self) -> bool {
-        let (now, mut known) = (Instant::now(), self.lock());
+        let (now, mut known) = (Instant::now(), self.addresses.lock());
         let is_due = known.0.is_none_or(|last| now.saturating_duration_since(last) >= REFRESH_INTERVAL);
         if is_due {
             known.0 = Some(now);
@@ -381,20 +374,16 @@ impl MemberAddresses {
         match view {
             Some(view) => {
                 let addresses = resolve_all(member_hosts(view)).await;
-                self.lock().1 = addresses;
+                self.addresses.lock().1 = addresses;
             }
             // There is no snapshot yet: retry with the next connection.
-            None if self.lock().1.is_empty() => self.lock().0 = None,
+            None if self.addresses.lock().1.is_empty() => self.addresses.lock().0 = None,
             None => {}
         }
     }
 
     pub(super) fn contains(&self, address: IpAddr) -> bool {
-        self.lock().1.contains(&address.to_canonical())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, (Option<Instant>, HashSet<IpAddr>)> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.addresses.lock().1.contains(&address.to_canonical())
     }
 }
 

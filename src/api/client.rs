@@ -183,10 +183,6 @@ impl Client {
     ///
     /// The credentials are sent with requests whose permission the member checks. If the configuration contains a CA or
     /// a certificate for the REST API, they are only sent over https, unless `insecure` is set.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a certificate, a key or the trusted certificates cannot be read.
     pub fn new(config: &CtlConfig, timeout: Duration) -> Result<Self, ClientError> {
         let expects_tls = config.cacert.is_some() || config.has_tls_server;
         let credential_policy =
@@ -207,10 +203,6 @@ impl Client {
     /// address: it verifies certificates only if it has one of its own to present, and never names. If the members'
     /// APIs use TLS, credentials only go to members that a certificate in `trusted` verifies, unless `insecure` is set
     /// or `trusted` is empty.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a certificate, a key or the trusted certificates cannot be read.
     pub fn between_members(config: &CtlConfig, trusted: &[&str], timeout: Duration) -> Result<Self, ClientError> {
         let trusting = CtlConfig { insecure: true, ..config.clone() };
         let must_verify = config.has_tls_server && !config.insecure && !trusted.is_empty();
@@ -303,10 +295,6 @@ impl Client {
     }
 
     /// Requests `GET /patroni`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if there is no answer in time, or if it is not a status document.
     pub async fn node_status(&self, api_url: &str) -> Result<NodeStatus, ClientError> {
         let answer = self.get(api_url, None).await?;
         NodeStatus::parse(&answer.text).ok_or_else(|| ClientError::Unreachable {
@@ -318,19 +306,11 @@ impl Client {
     }
 
     /// Sends a `GET` request to a path of the member's server; `None`: to `api_url` itself.
-    ///
-    /// # Errors
-    ///
-    /// Fails if there is no answer in time.
     pub async fn get(&self, api_url: &str, path: Option<&str>) -> Result<HttpResponse, ClientError> {
         self.send(Method::GET, url(api_url, path)?, None).await
     }
 
     /// Sends a `GET` request that needs the same permission as a command. `path` may contain a query.
-    ///
-    /// # Errors
-    ///
-    /// Fails if there is no answer in time.
     pub async fn get_guarded(&self, api_url: &str, path: &str) -> Result<HttpResponse, ClientError> {
         let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
         let mut url = url(api_url, Some(path))?;
@@ -339,38 +319,22 @@ impl Client {
     }
 
     /// Sends a `POST` request to a path of the member's server, with a JSON body or none.
-    ///
-    /// # Errors
-    ///
-    /// Fails if there is no answer in time.
     pub async fn post(&self, api_url: &str, path: &str, body: Option<&Value>) -> Result<HttpResponse, ClientError> {
         self.send(Method::POST, url(api_url, Some(path))?, body).await
     }
 
     /// Sends a `DELETE` request to a path of the member's server.
-    ///
-    /// # Errors
-    ///
-    /// Fails if there is no answer in time.
     pub async fn delete(&self, api_url: &str, path: &str) -> Result<HttpResponse, ClientError> {
         self.send(Method::DELETE, url(api_url, Some(path))?, None).await
     }
 
     /// Sends a `PATCH` request to a path of the member's server, with a JSON body or none.
-    ///
-    /// # Errors
-    ///
-    /// Fails if there is no answer in time.
     pub async fn patch(&self, api_url: &str, path: &str, body: Option<&Value>) -> Result<HttpResponse, ClientError> {
         self.send(Method::PATCH, url(api_url, Some(path))?, body).await
     }
 
     /// Sends `POST /failsafe`. The inner result is the member's WAL position (`None`: unknown) if it accepts this
     /// primary, or else the reason for its refusal.
-    ///
-    /// # Errors
-    ///
-    /// Fails if there is no answer in time.
     pub async fn failsafe(
         &self,
         api_url: &str,

@@ -8,9 +8,10 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -105,14 +106,14 @@ impl ConnectionLimiter {
 
     /// Changes the limits. Existing connections stay open until new ones replace them.
     pub(super) fn set_limits(&self, limits: ConnectionLimits) {
-        self.lock().limits = limits;
+        self.state.lock().limits = limits;
     }
 
     /// Returns a permit for a connection from this address, if necessary by closing another connection. `None`: all
     /// connections that could be closed are executing commands.
     pub(super) fn acquire(self: &Arc<Self>, address: IpAddr, is_member: bool) -> Option<ConnectionPermit> {
         let (origin, revoked) = (origin(address), CancellationToken::new());
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let ConnectionLimits { connections, reserved_for_members, per_address } = state.limits;
         let is_preferred_member = is_member && state.of(origin) < per_address;
         let is_full = state.connections.len() >= connections;
@@ -138,12 +139,8 @@ impl ConnectionLimiter {
 
     /// Whether more than three quarters of the connections are in use.
     fn is_almost_full(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.connections.len() * 4 > state.limits.connections * 3
-    }
-
-    fn lock(&self) -> MutexGuard<'_, LimiterState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -211,7 +208,7 @@ impl LimiterState {
 impl ConnectionPermit {
     /// Records what the connection is doing.
     pub(super) fn set_activity(&self, activity: Activity) {
-        let mut state = self.limiter.lock();
+        let mut state = self.limiter.state.lock();
         let Some(connection) = state.connections.get_mut(&self.number) else { return };
         (connection.activity, connection.since) = (activity, Instant::now());
         let origin = connection.origin;
@@ -233,7 +230,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.limiter.lock().remove(self.number);
+        self.limiter.state.lock().remove(self.number);
     }
 }
 
@@ -274,7 +271,7 @@ mod tests {
         assert_eq!(crowd.iter().map(is_gone).collect::<Vec<_>>(), [true, true, true, false, false, false]);
         assert!(!others.iter().any(is_gone), "they have sent nothing yet, but are no more than their share");
         drop((crowd, others));
-        assert!(limiter.lock().counts.is_empty());
+        assert!(limiter.state.lock().counts.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -358,9 +355,9 @@ mod tests {
         let _flood: Vec<_> = (10..100).map(|last| limiter.acquire(address(last), false).unwrap()).collect();
         assert!(!is_gone(&check));
         for last in 10..=255 {
-            limiter.lock().remember_answered(address(last));
+            limiter.state.lock().remember_answered(address(last));
         }
-        let state = limiter.lock();
+        let state = limiter.state.lock();
         assert!(state.known.len() == MAX_KNOWN_ADDRESSES && state.known.contains_key(&address(1)));
     }
 

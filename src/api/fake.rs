@@ -1,10 +1,11 @@
 //! A backend for tests: facts are set, calls are recorded.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -192,8 +193,8 @@ impl FakeNode {
 
     pub(super) fn replica() -> Self {
         let node = Self::leader();
-        *node.facts.lock().unwrap() = replica_facts();
-        *node.live.lock().unwrap() = Some(standby_live());
+        *node.facts.lock() = replica_facts();
+        *node.live.lock() = Some(standby_live());
         node
     }
 
@@ -204,8 +205,8 @@ impl FakeNode {
 
     /// Changes the settings, in force and in the DCS.
     pub(super) fn set(&self, document: Value) {
-        self.facts.lock().unwrap().dynamic = Arc::new(dynamic(document.clone()));
-        if let Some(config) = self.view.lock().unwrap().as_mut().and_then(|view| view.config.as_mut()) {
+        self.facts.lock().dynamic = Arc::new(dynamic(document.clone()));
+        if let Some(config) = self.view.lock().as_mut().and_then(|view| view.config.as_mut()) {
             config.document = Some(object(document));
         }
     }
@@ -217,16 +218,16 @@ impl FakeNode {
 
     /// The member has become the leader, and its server is still a standby.
     pub(super) fn begin_promotion(&self) {
-        self.facts.lock().unwrap().holds_lock = true;
+        self.facts.lock().holds_lock = true;
         self.role.send_replace(RoleState { leads: true, is_primary: Some(false), since: Instant::now() });
     }
 
     pub(super) fn calls(&self) -> Vec<RecordedCall> {
-        std::mem::take(&mut *self.calls.lock().unwrap())
+        std::mem::take(&mut *self.calls.lock())
     }
 
     fn record(&self, what: RecordedCall) {
-        self.calls.lock().unwrap().push(what);
+        self.calls.lock().push(what);
     }
 
     pub(super) fn with_peer(self, name: &str, tags: Value) -> Self {
@@ -237,7 +238,7 @@ impl FakeNode {
             tags: Tags(object(tags)),
             watchdog_failed: false,
         };
-        self.peers.lock().unwrap().insert(name.into(), answer);
+        self.peers.lock().insert(name.into(), answer);
         self
     }
 }
@@ -245,7 +246,7 @@ impl FakeNode {
 #[async_trait]
 impl RestBackend for FakeNode {
     fn facts(&self) -> NodeFacts {
-        self.facts.lock().unwrap().clone()
+        self.facts.lock().clone()
     }
 
     fn role_changes(&self) -> watch::Receiver<RoleState> {
@@ -253,14 +254,14 @@ impl RestBackend for FakeNode {
     }
 
     async fn live(&self, _retry: bool) -> Option<Arc<LiveStatus>> {
-        self.live.lock().unwrap().clone().map(Arc::new)
+        self.live.lock().clone().map(Arc::new)
     }
 
     fn snapshot(&self) -> Option<Arc<ClusterView>> {
-        if !*self.cached.lock().unwrap() {
+        if !*self.cached.lock() {
             return None;
         }
-        self.view.lock().unwrap().clone().map(Arc::new)
+        self.view.lock().clone().map(Arc::new)
     }
 
     fn failover_forecast(&self) -> Option<FailoverForecast> {
@@ -268,24 +269,24 @@ impl RestBackend for FakeNode {
     }
 
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {
-        let view = self.view.lock().unwrap().clone();
+        let view = self.view.lock().clone();
         view.map(Arc::new).ok_or_else(|| DcsError::unavailable("127.0.0.1:2379"))
     }
 
     async fn write_config(&self, document: &Map<String, Value>, expected: Option<Version>) -> Result<bool, DcsError> {
         self.record(RecordedCall::Config(document.clone(), expected));
-        Ok(*self.accepts_writes.lock().unwrap())
+        Ok(*self.accepts_writes.lock())
     }
 
     async fn write_failover(&self, request: &FailoverKey, expected: Option<Version>) -> Result<bool, DcsError> {
         self.record(RecordedCall::Failover(request.clone(), expected));
-        if let Some(view) = self.view.lock().unwrap().as_mut() {
+        if let Some(view) = self.view.lock().as_mut() {
             view.failover = Some(request.clone());
-            if let Some(hook) = self.after_failover.lock().unwrap().as_mut() {
+            if let Some(hook) = self.after_failover.lock().as_mut() {
                 hook(view);
             }
         }
-        Ok(*self.accepts_writes.lock().unwrap())
+        Ok(*self.accepts_writes.lock())
     }
 
     async fn record_operation(&self, operation: &Operation) {
@@ -313,7 +314,7 @@ impl RestBackend for FakeNode {
     }
 
     fn backups(&self) -> Option<BackupState> {
-        self.backups.lock().unwrap().clone()
+        self.backups.lock().clone()
     }
 
     fn backup_config(&self) -> Option<String> {
@@ -333,10 +334,10 @@ impl RestBackend for FakeNode {
     }
 
     async fn command(&self, command: NodeCommand) -> CommandReply {
-        let command_duration = *self.command_duration.lock().unwrap();
+        let command_duration = *self.command_duration.lock();
         tokio::time::sleep(command_duration).await;
         self.record(RecordedCall::NodeCommand(command));
-        self.reply.lock().unwrap().clone()
+        self.reply.lock().clone()
     }
 
     async fn join(&self, request: JoinRequest) -> Result<JoinAnswer, JoinRefusal> {
@@ -344,7 +345,7 @@ impl RestBackend for FakeNode {
     }
 
     async fn ask_peers(&self, peers: &BTreeMap<MemberName, String>) -> BTreeMap<MemberName, PeerAnswer> {
-        let known = self.peers.lock().unwrap();
+        let known = self.peers.lock();
         let silent = || PeerAnswer::Unreachable("silent".to_owned());
         peers.keys().map(|name| (name.clone(), known.get(name).cloned().unwrap_or_else(silent))).collect()
     }

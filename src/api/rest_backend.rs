@@ -51,25 +51,13 @@ pub trait RestBackend: Send + Sync + 'static {
     fn failover_forecast(&self) -> Option<FailoverForecast>;
 
     /// Reads the cluster from the DCS, within `retry_timeout`. Success updates the cached snapshot, failure drops it.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the DCS does not answer in time or refuses the request.
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError>;
 
     /// Writes the dynamic configuration. With `expected` only if the key still has this version; `false`: it has
     /// changed.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the DCS does not answer or refuses the write.
     async fn write_config(&self, document: &Map<String, Value>, expected: Option<Version>) -> Result<bool, DcsError>;
 
     /// Writes the failover key (an empty request as `{}`) under the same condition.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the DCS does not answer or refuses the write.
     async fn write_failover(&self, request: &FailoverKey, expected: Option<Version>) -> Result<bool, DcsError>;
 
     /// Adds an operation to those of the cluster, or replaces the one with its ID. A failure is logged and does not
@@ -86,17 +74,9 @@ pub trait RestBackend: Send + Sync + 'static {
 
     /// Returns messages about the server from PostgreSQL's log, in the form of [`Self::events`]. The times are in
     /// milliseconds since the epoch.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason if the log cannot be read.
     async fn postgres_log(&self, since_ms: i64, until_ms: i64) -> Result<String, String>;
 
     /// Logs in to PostgreSQL as one of the configured users.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason if that was not tried.
     async fn check_login(&self, user: DatabaseUser) -> Result<LoginResult, String>;
 
     /// Reads what `pgherdctl doctor` checks in the local server. Takes at most a few seconds.
@@ -126,10 +106,6 @@ pub trait RestBackend: Send + Sync + 'static {
     async fn command(&self, command: NodeCommand) -> CommandReply;
 
     /// Lets a new host join the cluster: checks its invitation, and returns what the host needs.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason if the host may not join.
     async fn join(&self, request: JoinRequest) -> Result<JoinAnswer, JoinRefusal>;
 
     /// Requests the status of other members, given by name and `api_url`, at the same time. Takes at most two seconds.
@@ -138,10 +114,6 @@ pub trait RestBackend: Send + Sync + 'static {
     /// Answers a primary that cannot reach the DCS and asks to stay the leader. Only called if this member is not a
     /// running primary. Returns the last known WAL position, the higher of received and replayed. After accepting, this
     /// member does not become a primary for one `ttl`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason if this member does not accept the primary.
     async fn accept_failsafe(&self, request: FailsafeRequest) -> Result<Option<Lsn>, FailsafeRefusal>;
 }
 

@@ -118,8 +118,8 @@ mod tests {
         });
         let delay = Duration::from_millis(300);
         tokio::time::sleep(delay).await;
-        *node.facts.lock().unwrap() = leader_facts();
-        *node.live.lock().unwrap() = Some(primary_live());
+        *node.facts.lock() = leader_facts();
+        *node.live.lock() = Some(primary_live());
         node.change_role(true);
         assert_eq!(waiting.await.unwrap(), (200, "up", delay), "the response follows at once");
         assert_eq!(watch(&node, "/primary").await, (200, "up", Duration::ZERO), "also for another client");
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(ask("/replica").await.unwrap(), (200, "up", Duration::ZERO), "other checks do not wait");
         tokio::time::sleep(quarter).await;
         // The agent's loop has not noticed this yet.
-        *node.live.lock().unwrap() = Some(primary_live());
+        *node.live.lock() = Some(primary_live());
         for (response, least) in [(before, 2 * quarter), (during, quarter)] {
             let (code, words, delay) = response.await.unwrap();
             assert_eq!((code, words), (200, "up"));
@@ -158,7 +158,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn every_health_check_can_be_watched() {
         let node = FakeNode::replica().settings(json!({"synchronous_mode": true}));
-        if let Some(view) = node.view.lock().unwrap().as_mut() {
+        if let Some(view) = node.view.lock().as_mut() {
             view.sync.voters = vec!["pg2".into()];
         }
         for (check, code) in [("/sync", 200), ("/read-only-sync", 200), ("/async", 503), ("/replica", 200), ("", 503)] {
@@ -169,7 +169,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_agent_that_has_not_decided_says_nothing() {
         let node = FakeNode::replica();
-        node.facts.lock().unwrap().last_decision = (0, String::new());
+        node.facts.lock().last_decision = (0, String::new());
         assert_eq!(watch(&node, "/primary").await, (503, "", Duration::ZERO));
     }
 }

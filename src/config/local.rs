@@ -256,10 +256,6 @@ const REQUIRED: [(&str, &str); 5] = [
 impl LocalConfig {
     /// Merges files and `PATRONI_*` variables, and reads the result. A file is its name, for messages, and its text;
     /// later files take precedence.
-    ///
-    /// # Errors
-    ///
-    /// Fails when a file is not a YAML mapping, or when a required setting is missing or invalid.
     pub fn build(
         files: &[(String, String)],
         environment: &BTreeMap<String, String>,
@@ -269,10 +265,6 @@ impl LocalConfig {
     }
 
     /// Reads a merged configuration. Also returns where each setting comes from.
-    ///
-    /// # Errors
-    ///
-    /// Fails when a required setting is missing or invalid.
     pub fn from_merged(merged: MergedConfig) -> Result<(Self, Vec<Finding>, Origins), ConfigError> {
         let MergedConfig { document, origins, mut findings } = merged;
         let (config, more) = Self::from_document(document).map_err(|error| error.located(&origins))?;

@@ -32,10 +32,6 @@ pub struct OperatorConfig {
 impl OperatorConfig {
     /// Merges files, variables and `--dcs-url`. A file is its name, for messages, and its text. Without any of them,
     /// the result is empty. `read` reads the secrets that are in files of their own.
-    ///
-    /// # Errors
-    ///
-    /// Fails when a file is not a YAML mapping, when `--dcs-url` is invalid, or with the error of `read`.
     pub fn build(
         files: &[(String, String)],
         environment: &BTreeMap<String, String>,

@@ -179,10 +179,6 @@ pub struct MergedConfig {
 
 /// Merges files and variables into one document. A file is its name, for messages, and its text; later files take
 /// precedence. Without files, the variable `PATRONI_CONFIGURATION` is used as one, and all other variables are ignored.
-///
-/// # Errors
-///
-/// Fails when a file is not a YAML mapping, or when there are no settings at all.
 pub fn assemble(files: &[(String, String)], environment: &EnvVars) -> Result<MergedConfig, ConfigError> {
     let mut whole = MergedConfig::default();
     let instead = environment.get(WHOLE).filter(|text| files.is_empty() && !text.trim().is_empty());

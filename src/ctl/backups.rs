@@ -27,10 +27,6 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The leader, which makes the backups.
-///
-/// # Errors
-///
-/// The cluster has no leader.
 pub(super) fn leader(view: &ClusterView) -> Result<&MemberName, CtlError> {
     let none = || CtlError::new("there is no leader, which makes the backups").next("look at `list`");
     view.leader_name().ok_or_else(none)
@@ -38,10 +34,6 @@ pub(super) fn leader(view: &ClusterView) -> Result<&MemberName, CtlError> {
 
 /// Sends a backup request. Returns the answer of the member that has accepted it. Otherwise the command is over, with
 /// this result.
-///
-/// # Errors
-///
-/// The member does not answer, or the output cannot be written.
 pub(super) async fn ask(
     session: &ClusterSession<'_>,
     view: &ClusterView,
@@ -115,10 +107,6 @@ pub(super) async fn wait_for_end(
 }
 
 /// Asks the leader to check a restore without starting it (`dry_run`), and returns its plan.
-///
-/// # Errors
-///
-/// There is no leader, it does not answer, or the cluster cannot be restored as requested.
 pub(super) async fn plan(
     session: &ClusterSession<'_>,
     view: &ClusterView,

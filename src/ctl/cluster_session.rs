@@ -42,10 +42,6 @@ impl From<Refusal> for CtlError {
 }
 
 /// Prints the table of members, as commands do before they change a cluster.
-///
-/// # Errors
-///
-/// The output cannot be written.
 pub(super) fn show_members(
     context: &Context<'_>,
     name: &str,
@@ -88,10 +84,6 @@ pub(super) struct ClusterSession<'a> {
 
 impl<'a> ClusterSession<'a> {
     /// Opens the DCS. The first read connects.
-    ///
-    /// # Errors
-    ///
-    /// No DCS is configured, or its settings are wrong.
     pub(super) fn new(context: &'a Context<'a>, cluster: &'a str, groups: Groups) -> Result<Self, CtlError> {
         let dcs = context.dcs(cluster, groups)?;
         Ok(Self { context, cluster, groups, dcs })
@@ -108,10 +100,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Reads the cluster and records its leader.
-    ///
-    /// # Errors
-    ///
-    /// The DCS cannot be reached or denies access.
     pub(super) async fn load(&self) -> Result<ClusterView, CtlError> {
         let call = self.dcs.load();
         let view = self.context.call_dcs(format!("could not read cluster {}", self.cluster), call).await?;
@@ -122,10 +110,6 @@ impl<'a> ClusterSession<'a> {
     /// Reads the cluster after a change was requested. Without an answer of the DCS, pgherdctl tries again until
     /// `retry_until`. The error of the DCS alone would say that nothing was done, so the message is `unknown`, which
     /// says what was requested.
-    ///
-    /// # Errors
-    ///
-    /// The DCS cannot be read, and there is no time left.
     pub(super) async fn load_after_request(
         &self,
         unknown: &str,
@@ -151,10 +135,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Reads the cluster at the start of a command, and checks with [`Context::check_known`] that it exists.
-    ///
-    /// # Errors
-    ///
-    /// The DCS cannot be read, or has no keys of the cluster.
     pub(super) async fn load_known(&self) -> Result<ClusterView, CtlError> {
         let view = self.load().await?;
         self.context.check_known(self.cluster, &view)?;
@@ -162,10 +142,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// The last operations of the cluster.
-    ///
-    /// # Errors
-    ///
-    /// The DCS cannot be reached or denies access.
     pub(super) async fn operations(&self) -> Result<Operations, CtlError> {
         let what = format!("could not read the operations of cluster {}", self.cluster);
         Ok(self.context.call_dcs(what, self.dcs.read_operations()).await?.0)
@@ -177,10 +153,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Records that an operation is cancelled.
-    ///
-    /// # Errors
-    ///
-    /// The DCS cannot be reached or denies access.
     pub(super) async fn record_cancellation(&self, operation: &Operation) -> Result<(), CtlError> {
         let at_ms = self.now().timestamp().as_millisecond();
         let outcome = OperationOutcome { at_ms, result: OperationResult::Cancelled, message: None };
@@ -195,10 +167,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Writes the key `failover`, and replaces an existing request. `false`: the DCS has not written it.
-    ///
-    /// # Errors
-    ///
-    /// The DCS cannot be reached or denies access.
     pub(super) async fn write_failover(&self, key: &FailoverKey) -> Result<bool, CtlError> {
         let what = format!("could not write the request into the DCS of cluster {}", self.cluster);
         let change = Operation {
@@ -213,30 +181,18 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Clears the key `failover` if it still has this version. `false`: it was changed.
-    ///
-    /// # Errors
-    ///
-    /// The DCS cannot be reached or denies access.
     pub(super) async fn clear_failover(&self, expected: Version) -> Result<bool, CtlError> {
         let what = format!("could not remove the request from the DCS of cluster {}", self.cluster);
         self.context.write_dcs(what, self.dcs.write_failover(&FailoverKey::default(), Some(expected))).await
     }
 
     /// Prints the table of members.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn show_members(&self, view: &ClusterView) -> Result<(), CtlError> {
         show_members(self.context, self.cluster, self.groups, view)
     }
 
     /// Prints the members before a question about them. Without a question, prints nothing: the table of members, if
     /// any, comes after the result. patronictl always prints its table first.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn show_before_question(&self, view: &ClusterView, is_forced: bool) -> Result<(), CtlError> {
         if self.personality().always_shows_members() {
             return self.show_members(view);
@@ -249,10 +205,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Like [`Self::show_before_question`], before a change of the leader or its role. patronictl adds a heading.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn show_before_handover(&self, view: &ClusterView, is_forced: bool) -> Result<(), CtlError> {
         if self.personality().always_shows_members() {
             self.message("Current cluster topology")?;
@@ -268,10 +220,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Selects members. Asks the operator if names are required and none was given.
-    ///
-    /// # Errors
-    ///
-    /// No member fits the names and the role, or the operator does not confirm.
     pub(super) async fn choose(
         &self,
         view: &ClusterView,
@@ -310,10 +258,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Asks the operator one question.
-    ///
-    /// # Errors
-    ///
-    /// There is no terminal, or the input has ended.
     pub(super) async fn ask(&self, question: &Prompt) -> Result<PromptAnswer, CtlError> {
         Ok(match question {
             Prompt::Text { text, default, option } => {
@@ -329,10 +273,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// A client for the REST API of the members, with the configured credentials.
-    ///
-    /// # Errors
-    ///
-    /// The section `ctl` of the configuration is wrong, for example its certificates.
     pub(super) fn client(&self) -> Result<Client, CtlError> {
         self.context.api(LivenessCheck::default().timeout)
     }
@@ -369,10 +309,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Sends a request to one of several members.
-    ///
-    /// # Errors
-    ///
-    /// The member does not answer, or no longer.
     pub(super) async fn ask_member(
         &self,
         client: &Client,
@@ -395,10 +331,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Calls `ask` for one member after the other, and returns their results.
-    ///
-    /// # Errors
-    ///
-    /// A member does not answer and the others are not asked, or the output cannot be written.
     pub(super) async fn for_each_member(
         &self,
         members: &[MemberName],
@@ -458,10 +390,6 @@ impl<'a> ClusterSession<'a> {
 
     /// With `--dry-run`, prints the request to each member and returns `true`. Otherwise does nothing and returns
     /// `false`.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn dry_run(&self, members: &[MemberName], request: &TimedRequest) -> Result<bool, CtlError> {
         if !self.context.extended.dry_run {
             return Ok(false);
@@ -476,10 +404,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Waits until every member runs and replicates again, then prints them (`--wait`).
-    ///
-    /// # Errors
-    ///
-    /// The cluster still has problems at the end of the time limit, or the DCS cannot be read.
     pub(super) async fn wait_until_healthy(&self, before: &ClusterView) -> Result<Exit, CtlError> {
         let limit =
             super::plan::switchover::pickup_limit(ClusterTiming::of(before)) + ClusterTiming::of(before).start_timeout;
@@ -534,10 +458,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Prints or records a result of the command.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn result(&self, line: &str) -> Result<(), CtlError> {
         if self.context.is_recording() {
             self.context.recorder.message(line);
@@ -547,20 +467,12 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Prints or records a successful result for one member.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn member_result(&self, member: &str, line: &str) -> Result<(), CtlError> {
         self.context.recorder.member(member, Exit::Done, line, None);
         if self.context.is_recording() { Ok(()) } else { self.context.ui.result(line) }
     }
 
     /// Prints and records a problem with one member.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn member_problem(
         &self,
         member: &str,
@@ -573,10 +485,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Reports that a member has refused a request.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn report_refusal(
         &self,
         action: &str,
@@ -591,10 +499,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Prints and records a problem, with the next step. As patronictl, it goes to stdout without the next step.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn problem(&self, line: &str, next: Option<&str>) -> Result<(), CtlError> {
         self.context.recorder.message(line);
         self.print_problem(line, next)
@@ -612,10 +516,6 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Prints and records a step of the change, with the time since the command began.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn step(&self, elapsed: Duration, step: &str) -> Result<(), CtlError> {
         let seconds = elapsed.as_secs_f64();
         self.context.operation.add_step(format!("{seconds:.1} s: {step}"));
@@ -623,19 +523,11 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Prints what the command is doing.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn message(&self, line: &str) -> Result<(), CtlError> {
         self.context.ui.message(line)
     }
 
     /// Prints a warning.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn warn(&self, line: &str) -> Result<(), CtlError> {
         self.context.ui.warn(line)
     }

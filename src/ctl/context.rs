@@ -136,10 +136,6 @@ pub struct Context<'a> {
 
 impl<'a> Context<'a> {
     /// Reads the configuration. Does not connect to the DCS.
-    ///
-    /// # Errors
-    ///
-    /// The configuration is wrong, or a warning cannot be written.
     pub fn new(
         ui: &'a Ui,
         global: &GlobalArgs,
@@ -196,10 +192,6 @@ impl<'a> Context<'a> {
     }
 
     /// Prints or records the outcome of a command that has no other output.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn report(&self, line: &str) -> Result<(), CtlError> {
         if self.is_recording() {
             self.recorder.message(line);
@@ -209,10 +201,6 @@ impl<'a> Context<'a> {
     }
 
     /// The cluster from the command line, else the configured scope.
-    ///
-    /// # Errors
-    ///
-    /// Neither the command line nor the configuration names a cluster.
     pub fn cluster_name<'b>(&'b self, given: Option<&'b str>) -> Result<&'b str, CtlError> {
         given.or(self.settings.scope.as_deref()).ok_or_else(|| {
             CtlError::usage("no cluster was named")
@@ -257,20 +245,12 @@ impl<'a> Context<'a> {
     }
 
     /// Opens the DCS of a cluster. The first call connects.
-    ///
-    /// # Errors
-    ///
-    /// No DCS is configured, or its settings are wrong.
     pub fn dcs(&self, cluster: &str, groups: Groups) -> Result<Arc<dyn Dcs>, CtlError> {
         let opened = self.dcs_factory.open(&self.settings, cluster, groups, self.retry_timeout()?);
         opened.map_err(|error| CtlError::dcs(format!("cannot reach cluster {cluster}"), error))
     }
 
     /// Checks the DCS of a cluster with this `ttl`: its servers and the permissions of the members.
-    ///
-    /// # Errors
-    ///
-    /// The DCS cannot be reached or refuses the check.
     pub async fn check_health(&self, cluster: &str, groups: Groups, ttl: Duration) -> Result<StoreHealth, CtlError> {
         let timing = Timing { ttl, retry_timeout: self.retry_timeout()?, ..Timing::default() };
         let what = || format!("could not check the DCS of cluster {cluster}");
@@ -280,10 +260,6 @@ impl<'a> Context<'a> {
     }
 
     /// Opens a cluster in the DCS of another configuration.
-    ///
-    /// # Errors
-    ///
-    /// The settings of the DCS are wrong.
     pub fn dcs_of(&self, settings: &OperatorConfig, cluster: &str, groups: Groups) -> Result<Arc<dyn Dcs>, CtlError> {
         let opened = self.dcs_factory.open(settings, cluster, groups, self.retry_timeout()?);
         opened.map_err(|error| CtlError::dcs(format!("cannot reach cluster {cluster} in the other DCS"), error))
@@ -305,10 +281,6 @@ impl<'a> Context<'a> {
     }
 
     /// Reads a cluster with one DCS read.
-    ///
-    /// # Errors
-    ///
-    /// The DCS cannot be reached or denies access.
     pub async fn load(&self, cluster: &str, groups: Groups) -> Result<ClusterView, CtlError> {
         let dcs = self.dcs(cluster, groups)?;
         let view = self.call_dcs(format!("could not read cluster {cluster}"), dcs.load()).await?;
@@ -316,10 +288,6 @@ impl<'a> Context<'a> {
     }
 
     /// Reads a cluster, and checks with [`Self::check_known`] that it exists.
-    ///
-    /// # Errors
-    ///
-    /// The DCS cannot be read, or has no keys of the cluster.
     pub async fn load_known(&self, cluster: &str, groups: Groups) -> Result<ClusterView, CtlError> {
         let view = self.load(cluster, groups).await?;
         self.check_known(cluster, &view)?;
@@ -327,10 +295,6 @@ impl<'a> Context<'a> {
     }
 
     /// Reads all clusters of the namespace with one DCS read.
-    ///
-    /// # Errors
-    ///
-    /// The DCS cannot be reached or denies access.
     pub async fn load_all(&self, groups: Groups) -> Result<BTreeMap<String, ClusterView>, CtlError> {
         let group = match groups {
             Groups::Plain => None,
@@ -345,10 +309,6 @@ impl<'a> Context<'a> {
     }
 
     /// A client for the REST API of the members; no request takes longer than `timeout`.
-    ///
-    /// # Errors
-    ///
-    /// The section `ctl` of the configuration is wrong, for example its certificates.
     pub fn api(&self, timeout: Duration) -> Result<Client, CtlError> {
         let timeout = self.extended.timeout.map_or(timeout, |limit| limit.min(timeout));
         let client = Client::new(&self.settings.ctl, timeout).map_err(|error| {
@@ -364,10 +324,6 @@ impl<'a> Context<'a> {
 
     /// Fails if the DCS has no keys of the cluster: then its name is probably misspelt. patronictl accepts such a
     /// cluster and shows it without members.
-    ///
-    /// # Errors
-    ///
-    /// The DCS has no keys of the cluster.
     pub fn check_known(&self, name: &str, cluster: &ClusterView) -> Result<(), CtlError> {
         if *cluster != ClusterView::default() || !self.personality().is_strict() {
             return Ok(());
@@ -392,20 +348,12 @@ impl<'a> Context<'a> {
     }
 
     /// Sets the configured scope, if there is none, to the only cluster of the namespace.
-    ///
-    /// # Errors
-    ///
-    /// There is no cluster or more than one.
     pub async fn choose_scope(&mut self) -> Result<(), CtlError> {
         self.settings.scope = Some(self.only_cluster().await?);
         Ok(())
     }
 
     /// The configured scope, or else the only cluster of the namespace.
-    ///
-    /// # Errors
-    ///
-    /// There is no cluster or more than one, or the DCS cannot be read.
     pub async fn only_cluster(&self) -> Result<String, CtlError> {
         if let Some(scope) = &self.settings.scope {
             return Ok(scope.clone());
@@ -458,10 +406,6 @@ impl<'a> Context<'a> {
     }
 
     /// Runs a DCS call with a time limit. `what` is the message if it fails.
-    ///
-    /// # Errors
-    ///
-    /// The call fails or exceeds the time limit.
     pub async fn call_dcs<T>(
         &self,
         what: String,
@@ -477,10 +421,6 @@ impl<'a> Context<'a> {
 
     /// Like [`Self::call_dcs`], for a call that writes. Without an answer, the DCS may have written nevertheless. The
     /// result is [`Exit::Unknown`] then.
-    ///
-    /// # Errors
-    ///
-    /// The call fails or exceeds the time limit.
     pub async fn write_dcs<T>(
         &self,
         what: String,

@@ -76,10 +76,6 @@ struct MemberSource {
 
 impl<'a> EventReader<'a> {
     /// Connects to nothing yet.
-    ///
-    /// # Errors
-    ///
-    /// No DCS is configured, or the section `ctl` of the configuration is wrong.
     pub(super) fn new(context: &'a Context<'a>, cluster: &'a str) -> Result<Self, CtlError> {
         let groups = context.default_group(None);
         Ok(Self {
@@ -100,10 +96,6 @@ impl<'a> EventReader<'a> {
     }
 
     /// Returns the events since the last read, oldest first; at the first read, all that are known.
-    ///
-    /// # Errors
-    ///
-    /// The DCS does not answer the first read and no address of a member is known, or it has no keys of the cluster.
     pub(super) async fn read(&mut self) -> Result<Vec<Event>, CtlError> {
         let is_first = self.view.is_none();
         let mut events = self.read_dcs().await?;
@@ -170,10 +162,6 @@ impl<'a> EventReader<'a> {
     }
 
     /// Warns the operator that events are missing, once for each reason.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn report_problems(&mut self) -> Result<(), CtlError> {
         for text in self.missing() {
             if self.reported.insert(text.clone()) {

@@ -69,10 +69,6 @@ impl Follower {
     }
 
     /// Prints the steps since the last call.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub(super) fn report(&mut self, session: &ClusterSession<'_>, view: &ClusterView) -> Result<(), CtlError> {
         let elapsed = self.began.elapsed();
         self.progress.news(view).iter().try_for_each(|step| session.step(elapsed, step))

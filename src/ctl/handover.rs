@@ -23,10 +23,6 @@ use super::view::{ClusterTiming, Groups};
 use super::{Context, CtlError, Exit};
 
 /// Asks the user, sends the request, and reports the result.
-///
-/// # Errors
-///
-/// The options do not fit the cluster, the user declines, or the leader has not changed as requested.
 pub(super) async fn hand_over(
     context: &Context<'_>,
     mut session: ClusterSession<'_>,

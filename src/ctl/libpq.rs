@@ -38,10 +38,6 @@ pub struct LoginArgs {
 }
 
 /// Combines the command line, the service file and the environment; the earlier ones take precedence.
-///
-/// # Errors
-///
-/// A connection setting is wrong, or the named service does not exist.
 pub fn login(host: &str, port: u16, given: &LoginArgs, environment: &PgEnvironment) -> Result<DatabaseLogin, CtlError> {
     let wrong = |error: ConnInfoError| CtlError::new(error.problem).with_exit(Exit::Usage).next(error.hint);
     let typed = [("user", &given.user), ("password", &given.password), ("dbname", &given.database)];

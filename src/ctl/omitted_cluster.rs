@@ -18,10 +18,6 @@ pub(super) struct TargetWords<'a> {
 
 /// Completes the words: after that, the first one is the cluster. A cluster with that name comes before a member, so
 /// that a command has the same meaning for each form of the configuration.
-///
-/// # Errors
-///
-/// The DCS cannot be read, or has neither a cluster nor a member with the name.
 pub(super) async fn complete(context: &Context<'_>, words: TargetWords<'_>) -> Result<(), CtlError> {
     let TargetWords { cluster, others, group } = words;
     let scope = &context.settings.scope;

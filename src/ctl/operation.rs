@@ -24,10 +24,6 @@ const ACTOR: &str = "PGHERDCTL_ACTOR";
 
 /// Records that the command begins to change a cluster; called before each request. `change` contains the leader and
 /// what is changed. This function adds the ID, the time, the command, the actor and the reason.
-///
-/// # Errors
-///
-/// The warning that the record could not be written cannot be printed.
 pub(super) async fn begin(context: &Context<'_>, dcs: &Arc<dyn Dcs>, change: Operation) -> Result<(), CtlError> {
     // Cancelling is recorded in the cancelled operation.
     let is_recorded = context.command.starts_with("op ") || context.operation.add_members(&change.members);
@@ -44,17 +40,13 @@ pub(super) async fn begin(context: &Context<'_>, dcs: &Arc<dyn Dcs>, change: Ope
     };
     write(context, dcs, &operation).await?;
     context.ui.track_change(|tracker| tracker.set_operation(&operation.id));
-    *context.operation.lock() = Some(WrittenOperation { dcs: Arc::clone(dcs), operation });
+    *context.operation.0.lock() = Some(WrittenOperation { dcs: Arc::clone(dcs), operation });
     Ok(())
 }
 
 /// Adds the outcome of the command. An unknown outcome is left open: it follows from the state of the cluster.
-///
-/// # Errors
-///
-/// The warning that the record could not be written cannot be printed.
 pub(super) async fn end(context: &Context<'_>, result: &Result<Exit, CtlError>) -> Result<(), CtlError> {
-    let Some(WrittenOperation { dcs, mut operation }) = context.operation.lock().take() else { return Ok(()) };
+    let Some(WrittenOperation { dcs, mut operation }) = context.operation.0.lock().take() else { return Ok(()) };
     let failure = match result {
         Ok(Exit::Done) if operation.scheduled_at.is_some() => return write(context, &dcs, &operation).await,
         Ok(Exit::Done) => None,

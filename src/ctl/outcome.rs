@@ -4,7 +4,7 @@
 //! recorded instead and written as one document at the end. Prompts, progress and error messages still go to stderr. An
 //! error is written as a document, too.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use super::Cli;
 use super::documents::{CommandFailure, CommandOutcome, MemberOutcome};
@@ -43,7 +43,7 @@ pub struct OutcomeRecorder(Mutex<RecordedResults>);
 
 impl OutcomeRecorder {
     fn update(&self, change: impl FnOnce(&mut RecordedResults)) {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.0.lock());
     }
 
     /// Records a message about the command as a whole.
@@ -79,10 +79,6 @@ impl OutcomeRecorder {
 
 /// Writes the document of a command that has ended, if the format requires one. `scope` is the name of the cluster if
 /// the command line has none.
-///
-/// # Errors
-///
-/// The output cannot be written.
 pub(super) fn write_document(
     ui: &Ui,
     cli: &Cli,
@@ -91,7 +87,7 @@ pub(super) fn write_document(
     result: &Result<Exit, CtlError>,
 ) -> Result<(), CtlError> {
     let Some(format) = cli.global.extended.format.filter(|format| *format != Format::Pretty) else { return Ok(()) };
-    let results = recorder.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let results = recorder.0.lock().clone();
     let command = &cli.invoked;
     let head = DocumentHead { command: Some(&command.name), cluster: command.cluster.as_deref().or(scope) };
     let is_dry_run = cli.global.extended.dry_run;
@@ -114,10 +110,6 @@ pub(super) fn write_document(
 }
 
 /// Writes the document of an error in the command line. `words` is the name of the command, if there is one.
-///
-/// # Errors
-///
-/// The output cannot be written.
 pub(super) fn write_usage_error(
     ui: &Ui,
     format: Option<Format>,

@@ -25,28 +25,16 @@ enum Pager {
 }
 
 /// Prints data and a newline, through a pager if the text is longer than the screen. Control characters are escaped.
-///
-/// # Errors
-///
-/// The output cannot be written.
 pub(super) fn data(context: &Context<'_>, text: &str) -> Result<(), CtlError> {
     styled(context, &printable::lines(text))
 }
 
 /// Like [`data`], for text that contains colours.
-///
-/// # Errors
-///
-/// The output cannot be written.
 pub(super) fn styled(context: &Context<'_>, text: &str) -> Result<(), CtlError> {
     paged(context, text, &chosen(context))
 }
 
 /// Like [`styled`], for a text whose end is the newest part: `less` begins there.
-///
-/// # Errors
-///
-/// The output cannot be written.
 pub(super) fn from_end(context: &Context<'_>, text: &str) -> Result<(), CtlError> {
     paged(context, text, &at_end(chosen(context)))
 }
@@ -70,10 +58,6 @@ fn paged(context: &Context<'_>, text: &str, pager: &Pager) -> Result<(), CtlErro
 }
 
 /// Shows a diff as patronictl does on a terminal: always through a pager.
-///
-/// # Errors
-///
-/// There is no pager, or the output cannot be written.
 pub(super) fn as_patronictl(context: &Context<'_>, text: &str) -> Result<(), CtlError> {
     let on_path = |name: &&str| context.program(name).is_some();
     let named = context.environment.get("PAGER").filter(|pager| on_path(&pager.as_str())).cloned();

@@ -28,10 +28,6 @@ const MEMBER_FILES: &str = "/etc/pgherd";
 
 /// Reads the configuration and returns it with findings about settings that cannot be used. The default file may be
 /// missing; a file named by the operator must exist.
-///
-/// # Errors
-///
-/// A file cannot be read or parsed, the context does not exist, or the DCS URL has an unknown scheme.
 pub(super) fn read(
     global: &GlobalArgs,
     environment: &Environment,

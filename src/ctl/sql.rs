@@ -73,10 +73,6 @@ pub struct QueryConnection {
 
 impl QueryConnection {
     /// Connects within 5 seconds.
-    ///
-    /// # Errors
-    ///
-    /// No connection within the time limit, or the server refuses the login.
     pub async fn open(login: &DatabaseLogin) -> Result<Self, SqlError> {
         let address = server_address(login).await?;
         let parameters: Vec<(&str, &str)> =
@@ -101,10 +97,6 @@ impl QueryConnection {
 
     /// Runs one or several statements. After an error, the results of the earlier ones are discarded, because the
     /// server has rolled them back (PostgreSQL manual, "Multiple Statements in a Simple Query").
-    ///
-    /// # Errors
-    ///
-    /// The server reports an error, or the connection is lost.
     pub async fn run(&mut self, text: &str) -> Result<Vec<SqlOutput>, SqlError> {
         let mut out = bytes::BytesMut::new();
         frontend::query(text, &mut out).map_err(|error| SqlError::Lost(error.to_string()))?;
@@ -192,10 +184,6 @@ impl QueryConnection {
     }
 
     /// Whether the server is a standby.
-    ///
-    /// # Errors
-    ///
-    /// The query fails or the connection is lost.
     pub async fn is_in_recovery(&mut self) -> Result<bool, SqlError> {
         let answers = self.run("SELECT pg_catalog.pg_is_in_recovery()").await?;
         Ok(!matches!(answers.first(), Some(SqlOutput::Rows { rows, .. }) if rows == &[vec![Value::Bool(false)]]))

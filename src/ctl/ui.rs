@@ -11,10 +11,11 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
+use parking_lot::Mutex;
 
 use crate::cluster::printable;
 use crate::io::clock::{Clock, SystemClock};
@@ -198,12 +199,12 @@ impl Ui {
 
     /// Updates the progress of the command, which is reported after Ctrl-C.
     pub fn track_change(&self, update: impl FnOnce(&mut ChangeTracker)) {
-        update(&mut self.tracker.lock().unwrap_or_else(PoisonError::into_inner));
+        update(&mut self.tracker.lock());
     }
 
     /// The error to report if Ctrl-C ends the command now.
     pub fn interrupt_error(&self) -> CtlError {
-        self.tracker.lock().unwrap_or_else(PoisonError::into_inner).interrupt_error()
+        self.tracker.lock().interrupt_error()
     }
 
     /// Waits for Ctrl-C. Ignores it while another program has the terminal.
@@ -252,55 +253,31 @@ impl Ui {
     }
 
     /// Prints data and a newline to stdout.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn data(&self, text: &str) -> Result<(), CtlError> {
         self.put(&self.out, &[&printable::lines(text), "\n"])
     }
 
     /// Prints data to stdout without a newline.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn data_raw(&self, text: &str) -> Result<(), CtlError> {
         self.put(&self.out, &[&printable::lines(text)])
     }
 
     /// Prints coloured data and a newline to stdout.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn data_styled(&self, text: &str) -> Result<(), CtlError> {
         self.put(&self.out, &[&printable::coloured(text), "\n"])
     }
 
     /// Prints the result of a command to stdout.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn result(&self, text: &str) -> Result<(), CtlError> {
         self.put(&self.out, &[&self.folded(&self.escape(text), self.width()), "\n"])
     }
 
     /// Prints a message: to stderr, or to stdout as patronictl.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn message(&self, text: &str) -> Result<(), CtlError> {
         self.put(self.messages(), &[&self.folded(&self.escape(text), self.message_width()), "\n"])
     }
 
     /// Like [`Ui::message`], for coloured text.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn message_styled(&self, text: &str) -> Result<(), CtlError> {
         self.put(self.messages(), &[&printable::coloured(text), "\n"])
     }
@@ -312,10 +289,6 @@ impl Ui {
     }
 
     /// Prints a warning to stderr.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn warn(&self, text: &str) -> Result<(), CtlError> {
         if self.personality.has_python_messages() {
             return self.log("WARNING", text);
@@ -324,57 +297,33 @@ impl Ui {
     }
 
     /// Prints the next step to stderr.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn hint(&self, text: &str) -> Result<(), CtlError> {
         self.labelled(Tone::Hint, "next:", text)
     }
 
     /// Prints a log line to stderr in patronictl's format.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn log(&self, level: &str, text: &str) -> Result<(), CtlError> {
         let time = self.now().strftime("%Y-%m-%d %H:%M:%S,%3f").to_string();
         self.error_message(&format!("{time} - {level} - {text}"))
     }
 
     /// Prints a message to stderr, also as patronictl.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn error_message(&self, text: &str) -> Result<(), CtlError> {
         self.put(&self.err, &[&self.folded(&self.escape(text), self.message_width()), "\n"])
     }
 
     /// Prints a message to stderr after a coloured label such as `warning:`.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn labelled(&self, tone: Tone, label: &str, text: &str) -> Result<(), CtlError> {
         let line = format!("{} {}", self.paint(tone, label), self.escape(text));
         self.put(&self.err, &[&self.folded(&line, self.message_width()), "\n"])
     }
 
     /// Like [`Ui::error_message`], for coloured text.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn error_message_styled(&self, text: &str) -> Result<(), CtlError> {
         self.put(&self.err, &[&self.folded(&printable::coloured(text), self.message_width()), "\n"])
     }
 
     /// Clears the screen if stdout is a terminal, as patronictl does before it repeats a table.
-    ///
-    /// # Errors
-    ///
-    /// The output cannot be written.
     pub fn clear_screen(&self) -> Result<(), CtlError> {
         if self.terminals.output { self.put(&self.out, &["\x1b[2J\x1b[1;1H"]) } else { Ok(()) }
     }
@@ -396,7 +345,7 @@ impl Ui {
         let bar = indicatif::ProgressBar::new_spinner().with_style(style);
         bar.set_message(printable::line(message).into_owned());
         bar.enable_steady_tick(std::time::Duration::from_millis(120));
-        *self.spinner.lock().unwrap_or_else(PoisonError::into_inner) = Some(bar.downgrade());
+        *self.spinner.lock() = Some(bar.downgrade());
         Progress(Some(bar))
     }
 
@@ -405,8 +354,7 @@ impl Ui {
         if self.keep_for_page(output, parts) {
             return Ok(());
         }
-        let spinner =
-            self.spinner.lock().unwrap_or_else(PoisonError::into_inner).as_ref().and_then(|bar| bar.upgrade());
+        let spinner = self.spinner.lock().as_ref().and_then(|bar| bar.upgrade());
         match spinner {
             Some(bar) => bar.suspend(|| write(output, parts)),
             None => write(output, parts),
@@ -420,7 +368,7 @@ impl Ui {
 }
 
 fn write(output: &Output, parts: &[&str]) -> Result<(), CtlError> {
-    let mut stream = output.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut stream = output.lock();
     let all = parts.iter().try_for_each(|part| stream.write_all(part.as_bytes()));
     all.and_then(|()| stream.flush()).map_err(CtlError::output)
 }
@@ -469,13 +417,13 @@ struct Buffer(Arc<Mutex<Vec<u8>>>);
 
 impl Buffer {
     fn text(&self) -> String {
-        String::from_utf8_lossy(&self.0.lock().unwrap_or_else(PoisonError::into_inner)).into_owned()
+        String::from_utf8_lossy(&self.0.lock()).into_owned()
     }
 }
 
 impl Write for Buffer {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
+        self.0.lock().extend_from_slice(bytes);
         Ok(bytes.len())
     }
 

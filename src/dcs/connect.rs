@@ -36,10 +36,6 @@ pub fn connect_as_member(
 
 /// Opens the connection of a command, without a session. It reads the state that the majority of the servers has. No
 /// request is sent yet.
-///
-/// # Errors
-///
-/// As [`connect_as_member`].
 pub fn connect_as_operator(
     config: &DcsConfig,
     location: &ClusterLocation<'_>,
@@ -49,19 +45,11 @@ pub fn connect_as_operator(
 }
 
 /// Opens the list of all clusters of a namespace. No request is sent yet.
-///
-/// # Errors
-///
-/// As [`connect_as_member`].
 pub fn open_catalog(config: &DcsConfig, namespace: &str, timing: Timing) -> Result<Arc<dyn Catalog>, DcsError> {
     Ok(open(config, &ClusterLocation { namespace, scope: "", citus_group: None }, None, timing)?)
 }
 
 /// Opens the store of a cluster for a health check. No request is sent yet.
-///
-/// # Errors
-///
-/// As [`connect_as_member`].
 pub fn open_health_check(
     config: &DcsConfig,
     location: &ClusterLocation<'_>,

@@ -41,17 +41,17 @@
 //! above only holds as long as the node exists. The transaction of step 1 therefore also writes the key `renewal`, by
 //! which the other members know until when the leader may accept writes: see [`super::renewals`].
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value};
 use tokio::time::sleep;
 
 use super::keyed::{KeyStore, KeyStoreError, Precondition};
 use super::layout::KeyValue;
 use super::renewals::{RenewalObserver, renewal_key};
-use super::{ChangedSetting, DcsError, StoreServer, Timing, locked};
+use super::{ChangedSetting, DcsError, StoreServer, Timing};
 use crate::cluster::{MemberName, Session, Version};
 use crate::config::{Consistency, ConsulConfig, DcsConfig};
 use crate::io::clock::since_boot;
@@ -152,39 +152,31 @@ impl Consul {
         })
     }
 
-    fn own(&self) -> MutexGuard<'_, SessionState> {
-        self.own.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn recent(&self) -> MutexGuard<'_, RecentKeys> {
-        self.recent_keys.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn held(&self) -> MutexGuard<'_, Option<KeyValue>> {
-        locked(&self.held)
+        self.held.lock()
     }
 
     /// Executes the operations in one transaction. All writes of keys use this function, so that no snapshot lacks one.
     async fn transact(&self, ops: &[Value]) -> Result<TxnOutcome, KeyStoreError> {
-        self.recent().begin_write(since_boot());
+        self.recent_keys.lock().begin_write(since_boot());
         let outcome = self.client.transact(ops).await;
         let written = match &outcome {
             Ok(TxnOutcome::Done(version)) if ops.last().is_some_and(op::is_write) => Some(*version),
             Ok(_) | Err(_) => None,
         };
-        self.recent().end_write(since_boot(), written);
+        self.recent_keys.lock().end_write(since_boot(), written);
         outcome
     }
 
     async fn begin_session(&self) -> Result<ConsulSession, KeyStoreError> {
         for _ in 0..TRIES {
-            let (requested_at, ttl) = (since_boot(), self.own().session_ttl());
+            let (requested_at, ttl) = (since_boot(), self.own.lock().session_ttl());
             match self.client.create_session(&self.session_name, ttl).await? {
                 SessionCreation::Created(id) => {
                     let lifetime = 2 * ttl;
                     let guaranteed_until = requested_at + lifetime;
                     let session = ConsulSession { id, lifetime, guaranteed_until, renewed_at: requested_at };
-                    self.own().session = Some(session.clone());
+                    self.own.lock().session = Some(session.clone());
                     return Ok(session);
                 }
                 SessionCreation::TtlTooShort(min_ttl) => {
@@ -193,7 +185,7 @@ impl Consul {
                          a dead member after {:?}, not after `ttl`",
                         2 * min_ttl
                     );
-                    self.own().min_ttl = min_ttl;
+                    self.own.lock().min_ttl = min_ttl;
                 }
             }
         }
@@ -202,7 +194,7 @@ impl Consul {
 
     /// Returns a session that no server can have ended yet. Only such a session may hold the leader key.
     async fn guaranteed_session(&self) -> Result<Session, KeyStoreError> {
-        let own = self.own().session.clone().filter(|own| since_boot() < own.guaranteed_until);
+        let own = self.own.lock().session.clone().filter(|own| since_boot() < own.guaranteed_until);
         match own {
             Some(own) => Ok(own.id),
             None => Ok(self.begin_session().await?.id),
@@ -215,7 +207,7 @@ impl Consul {
         let renewed_at = since_boot();
         let is_there = self.client.renew_session(session).await?;
         let now = since_boot();
-        let mut own = self.own();
+        let mut own = self.own.lock();
         match own.session.as_mut().filter(|own| own.id == *session) {
             Some(known) if is_there && now < known.guaranteed_until => {
                 known.guaranteed_until = requested_at + known.lifetime;
@@ -249,7 +241,7 @@ impl Consul {
         ops.extend(renewal_key(key).map(|renewal| op::set(&renewal, value)));
         let outcome = self.transact(&ops).await?;
         if matches!(outcome, TxnOutcome::SessionEnded) {
-            self.own().forget(session);
+            self.own.lock().forget(session);
         }
         Ok(matches!(outcome, TxnOutcome::Done(_)))
     }
@@ -267,7 +259,7 @@ fn contended(what: &str) -> KeyStoreError {
 #[async_trait]
 impl KeyStore for Consul {
     fn set_timing(&self, timing: Timing) {
-        let mut own = self.own();
+        let mut own = self.own.lock();
         if own.ttl != timing.ttl {
             own.ttl = timing.ttl;
             own.session = None;
@@ -275,7 +267,7 @@ impl KeyStore for Consul {
     }
 
     fn lease_duration(&self) -> Duration {
-        let own = self.own();
+        let own = self.own.lock();
         own.session.as_ref().map_or_else(|| 2 * own.session_ttl(), |session| session.lifetime)
     }
 
@@ -290,7 +282,7 @@ impl KeyStore for Consul {
 
     async fn read(&self, prefix: &str, is_latest: bool) -> Result<Vec<KeyValue>, KeyStoreError> {
         let keys = self.client.read(prefix, is_latest.then_some(Consistency::Consistent)).await?;
-        self.recent().end_renewal();
+        self.recent_keys.lock().end_renewal();
         Ok(keys)
     }
 
@@ -327,19 +319,19 @@ impl KeyStore for Consul {
     }
 
     fn session(&self) -> Option<Session> {
-        self.own().session.as_ref().map(|session| session.id.clone())
+        self.own.lock().session.as_ref().map(|session| session.id.clone())
     }
 
     async fn renew_session(&self) -> Result<Session, KeyStoreError> {
         if let Some(session) = self.session() {
             let renewed_at = since_boot();
             if self.client.renew_session(&session).await? {
-                if let Some(own) = self.own().session.as_mut().filter(|own| own.id == session) {
+                if let Some(own) = self.own.lock().session.as_mut().filter(|own| own.id == session) {
                     own.renewed_at = renewed_at;
                 }
                 return Ok(session);
             }
-            self.own().forget(&session);
+            self.own.lock().forget(&session);
         }
         Ok(self.begin_session().await?.id)
     }
@@ -357,7 +349,7 @@ impl KeyStore for Consul {
             if let Some((other, version)) = unchanged {
                 ops.push(required(other, version));
                 // The caller has decided by a snapshot.
-                let loaded = locked(&self.renewals).loaded;
+                let loaded = self.renewals.lock().loaded;
                 ops.extend(renewal_key(key).map(|renewal| required(&renewal, loaded)));
             }
             ops.extend(renewal_key(key).map(|renewal| op::set(&renewal, value)));
@@ -365,7 +357,7 @@ impl KeyStore for Consul {
                 TxnOutcome::Done(_) if self.extend(&session, requested_at).await? => return Ok(true),
                 TxnOutcome::Done(_) => return self.renew_session_key(key, value).await,
                 TxnOutcome::Conflict => return Ok(false),
-                TxnOutcome::SessionEnded => self.own().forget(&session),
+                TxnOutcome::SessionEnded => self.own.lock().forget(&session),
             }
         }
         Err(contended("the session"))
@@ -373,7 +365,7 @@ impl KeyStore for Consul {
 
     async fn renew_session_key(&self, key: &str, value: &[u8]) -> Result<bool, KeyStoreError> {
         // If this call fails, the next cycle must read the keys, and so notice that Consul does not respond.
-        self.recent().begin_renewal();
+        self.recent_keys.lock().begin_renewal();
         for _ in 0..=TRIES {
             // Usually the key is as it was after the last renewal, and need not be read.
             let known = self.held().take().filter(|held| held.key == key && held.value == value);
@@ -401,7 +393,7 @@ impl KeyStore for Consul {
             }
             if self.extend(&session, requested_at).await? {
                 *self.held() = found.filter(|kv| kv.session.as_ref() == Some(&session));
-                self.recent().end_renewal();
+                self.recent_keys.lock().end_renewal();
                 return Ok(true);
             }
         }
@@ -410,7 +402,7 @@ impl KeyStore for Consul {
 
     async fn put_session_key(&self, key: &str, value: &[u8]) -> Result<Session, KeyStoreError> {
         for _ in 0..TRIES {
-            let recent = self.own().session.clone().filter(|own| since_boot() < own.renewed_at + RECENT_RENEWAL);
+            let recent = self.own.lock().session.clone().filter(|own| since_boot() < own.renewed_at + RECENT_RENEWAL);
             let session = match recent {
                 Some(own) => own.id,
                 None => self.renew_session().await?,
@@ -424,14 +416,14 @@ impl KeyStore for Consul {
             match outcome {
                 TxnOutcome::Done(_) => return Ok(session),
                 TxnOutcome::Conflict => {}
-                TxnOutcome::SessionEnded => self.own().forget(&session),
+                TxnOutcome::SessionEnded => self.own.lock().forget(&session),
             }
         }
         Err(contended("the key"))
     }
 
     async fn update_service(&self, member: &Map<String, Value>) {
-        let ttl = self.own().ttl;
+        let ttl = self.own.lock().ttl;
         self.service.update(&self.client, member, self.session(), ttl).await;
     }
 
@@ -460,7 +452,7 @@ impl KeyStore for Consul {
         }
         let requested_at = since_boot();
         let response = self.client.wait_for_change(prefix, last_index).await;
-        let mut recent = self.recent();
+        let mut recent = self.recent_keys.lock();
         match &response {
             Ok((keys, _)) => recent.watch_responded(prefix, keys, requested_at, since_boot()),
             Err(_) => recent.watch_failed(),
@@ -473,7 +465,7 @@ impl KeyStore for Consul {
         let now = since_boot();
         // A response of the watch may have been under way for long, for example while this process was suspended. Since
         // then this member may have lost the leader key, but not if it has renewed its session in time.
-        self.own().session.as_ref().filter(|own| now < own.renewed_at + own.lifetime)?;
-        self.recent().get(prefix, now)
+        self.own.lock().session.as_ref().filter(|own| now < own.renewed_at + own.lifetime)?;
+        self.recent_keys.lock().get(prefix, now)
     }
 }

@@ -42,10 +42,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::time::timeout;
 
@@ -112,12 +112,8 @@ impl Etcd2 {
         })
     }
 
-    fn own(&self) -> MutexGuard<'_, OwnKeys> {
-        self.own.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn ttl(&self) -> Duration {
-        self.own().ttl
+        self.own.lock().ttl
     }
 
     /// Writes an expiring key, or extends it if there is no value. On success the key exists for at least `ttl`,
@@ -151,11 +147,11 @@ impl Etcd2 {
     fn record_write(&self, key: &str, value: &[u8], node: &Etcd2Node) {
         let expiring =
             ExpiringKey { created: node.created_index, modified: node.modified_index, value: value.to_vec() };
-        self.own().expiring.insert(key.to_owned(), expiring);
+        self.own.lock().expiring.insert(key.to_owned(), expiring);
     }
 
     fn has_created(&self, key: &str, node: &Etcd2Node) -> bool {
-        self.own().expiring.get(key).is_some_and(|expiring| expiring.created == node.created_index)
+        self.own.lock().expiring.get(key).is_some_and(|expiring| expiring.created == node.created_index)
     }
 
     /// Creates an expiring key. `None`: the key exists already.
@@ -195,7 +191,7 @@ fn contended(what: &str) -> KeyStoreError {
 #[async_trait]
 impl KeyStore for Etcd2 {
     fn set_timing(&self, timing: Timing) {
-        self.own().ttl = timing.ttl;
+        self.own.lock().ttl = timing.ttl;
     }
 
     fn lease_duration(&self) -> Duration {
@@ -287,7 +283,7 @@ impl KeyStore for Etcd2 {
     ) -> Result<bool, KeyStoreError> {
         self.client.read_clocks_once().await;
         for _ in 0..TRIES {
-            let had_unfinished_create = std::mem::replace(&mut self.own().has_unfinished_create, true);
+            let had_unfinished_create = std::mem::replace(&mut self.own.lock().has_unfinished_create, true);
             if let Some(node) = self.create(key, value).await? {
                 let is_unchanged = match unchanged {
                     Some((other, version)) => self.read_key(other).await?.map(|kv| kv.version) == version,
@@ -298,7 +294,7 @@ impl KeyStore for Etcd2 {
                 } else {
                     self.client.delete(key, Some(node.modified_index)).await?;
                 }
-                self.own().has_unfinished_create = false;
+                self.own.lock().has_unfinished_create = false;
                 return Ok(is_unchanged);
             }
             // The key may come from an earlier try whose response was lost. Which version of the other key that try saw
@@ -307,7 +303,7 @@ impl KeyStore for Etcd2 {
             match found.filter(|node| node.is_value(value) && !self.has_created(key, node)) {
                 Some(node) => drop(self.client.delete(key, Some(node.modified_index)).await?),
                 None => {
-                    self.own().has_unfinished_create = false;
+                    self.own.lock().has_unfinished_create = false;
                     return Ok(false);
                 }
             }
@@ -322,13 +318,13 @@ impl KeyStore for Etcd2 {
             match self.write_expiring(key, None, &[("prevValue", &text)]).await? {
                 KeyOutcome::Conflict => return Ok(false),
                 KeyOutcome::Done(node) if self.has_created(key, &node) => {
-                    self.own().has_unfinished_create = false;
+                    self.own.lock().has_unfinished_create = false;
                     return Ok(true);
                 }
-                KeyOutcome::Done(node) if self.own().has_unfinished_create => {
+                KeyOutcome::Done(node) if self.own.lock().has_unfinished_create => {
                     // An incomplete call has created the key. Which version of `sync` it saw is unknown.
                     self.client.delete(key, Some(node.modified_index)).await?;
-                    self.own().has_unfinished_create = false;
+                    self.own.lock().has_unfinished_create = false;
                     return Ok(false);
                 }
                 KeyOutcome::Done(node) => {
@@ -352,7 +348,8 @@ impl KeyStore for Etcd2 {
     async fn put_session_key(&self, key: &str, value: &[u8]) -> Result<Session, KeyStoreError> {
         self.client.read_clocks_if_due(self.ttl()).await;
         let known = self
-            .own()
+            .own
+            .lock()
             .expiring
             .get(key)
             .filter(|expiring| expiring.value == value)

@@ -20,12 +20,13 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use etcd_client::proto::{PbLeaseGrantRequest, PbLeaseKeepAliveRequest, PbLeaseTimeToLiveRequest, PbPutResponse};
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -110,10 +111,6 @@ impl Etcd3 {
         }
     }
 
-    fn own(&self) -> MutexGuard<'_, OwnLease> {
-        self.own.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn me(&self, what: &str) -> Result<&MemberName, DcsError> {
         self.me.as_ref().ok_or_else(|| DcsError::not_a_member(what))
     }
@@ -168,7 +165,7 @@ impl Etcd3 {
     }
 
     fn forget_lease(&self, lease: i64) {
-        let mut own = self.own();
+        let mut own = self.own.lock();
         own.lease = own.lease.filter(|known| *known != lease);
     }
 
@@ -176,7 +173,7 @@ impl Etcd3 {
     /// right to lead.
     fn recent_lease(&self) -> Option<i64> {
         let enough = self.timing.borrow().loop_wait / 2;
-        let own = self.own();
+        let own = self.own.lock();
         own.lease.filter(|_| own.refreshed.is_some_and(|at| at.elapsed() < enough))
     }
 
@@ -184,17 +181,17 @@ impl Etcd3 {
     /// lease from before this call. This does not suffice for the leader key, see [`renewal`].
     async fn refresh_lease(&self, operation: &StoreOperation) -> Result<Renewal, DcsError> {
         for _ in 0..LEASE_TRIES {
-            let (known, begin) = (self.own().lease, Instant::now());
+            let (known, begin) = (self.own.lock().lease, Instant::now());
             if let Some(id) = known {
                 let response = self.call(&PbLeaseKeepAliveRequest { id }, operation).await?.response;
                 if response.ttl > 0 {
-                    self.own().refreshed = Some(begin);
+                    self.own.lock().refreshed = Some(begin);
                     return Ok(Renewal::kept_alive(id, response.header.as_ref()));
                 }
             }
             let ttl = i64::try_from(self.timing.borrow().ttl.as_secs()).unwrap_or(i64::MAX).max(1);
             let granted = self.call(&PbLeaseGrantRequest { ttl, id: 0 }, operation).await?.response;
-            let mut own = self.own();
+            let mut own = self.own.lock();
             // If another call has replaced the lease in the meantime, that one is used, and this one is left to expire.
             if own.lease == known {
                 own.lease = Some(granted.id);
@@ -277,7 +274,7 @@ impl Dcs for Etcd3 {
         let operation = self.operation("reading the cluster", true);
         let response = self.view(&operation).await;
         let member = response.as_ref().ok().and_then(|view| view.member(self.me.as_ref()?));
-        self.own().member = member.map(|member| (member.session.clone(), member.data.clone()));
+        self.own.lock().member = member.map(|member| (member.session.clone(), member.data.clone()));
         response
     }
 
@@ -409,7 +406,7 @@ impl Dcs for Etcd3 {
 impl Leadership for Etcd3 {
     fn set_timing(&self, timing: Timing) {
         if self.timing.borrow().ttl != timing.ttl {
-            let mut own = self.own();
+            let mut own = self.own.lock();
             (own.lease, own.ttl) = (None, None);
         }
         self.timing.send_replace(timing);
@@ -421,7 +418,7 @@ impl Leadership for Etcd3 {
     }
 
     fn lease_duration(&self) -> Duration {
-        self.own().ttl.unwrap_or_else(|| self.timing.borrow().ttl)
+        self.own.lock().ttl.unwrap_or_else(|| self.timing.borrow().ttl)
     }
 
     async fn touch_member(&self, value: &Map<String, Value>) -> Result<(), DcsError> {
@@ -436,14 +433,14 @@ impl Leadership for Etcd3 {
             };
             let session = session_of_lease(lease);
             let is_current = |(old, data): &(Option<Session>, _)| *old == session && write::is_same(data, value);
-            if self.own().member.as_ref().is_some_and(is_current) {
+            if self.own.lock().member.as_ref().is_some_and(is_current) {
                 return Ok(());
             }
-            self.own().member = None;
+            self.own.lock().member = None;
             let request = request::put(&key, &write::object(value), lease);
             match self.send(&request, &operation).await {
                 Ok(_) => {
-                    self.own().member = Some((session, value.clone()));
+                    self.own.lock().member = Some((session, value.clone()));
                     return Ok(());
                 }
                 Err(PoolError::Dcs(error)) => return Err(error),
@@ -459,7 +456,7 @@ impl Leadership for Etcd3 {
     async fn withdraw_member(&self) -> Result<(), DcsError> {
         let operation = self.operation("deleting the member key", true);
         let key = self.layout.member(self.me(operation.what)?);
-        self.own().member = None;
+        self.own.lock().member = None;
         self.call(&request::delete(&key), &operation).await.map(drop)
     }
 

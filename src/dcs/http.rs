@@ -21,10 +21,6 @@ const MAX_EXCERPT: usize = 300;
 
 /// Creates a client. It sends requests only to the configured servers: it follows no redirect, and ignores the proxies
 /// in the environment.
-///
-/// # Errors
-///
-/// Fails if the TLS settings cannot be used.
 pub(super) fn client(tls: ClientConfig, connect_timeout: Duration) -> reqwest::Result<reqwest::Client> {
     reqwest::Client::builder()
         .tls_backend_preconfigured(tls)

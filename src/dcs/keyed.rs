@@ -8,10 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::future::Future;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -23,7 +24,7 @@ use super::layout::{KeyValue, Layout, write};
 use super::renewals::RenewalObserver;
 use super::{
     Catalog, ChangedSetting, Dcs, DcsError, HealthCheck, Leadership, RequiredPermission, SessionLifetime, StoreHealth,
-    StoreServer, Timing, budget, locked, wakeup,
+    StoreServer, Timing, budget, wakeup,
 };
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::DcsConfig;
@@ -338,7 +339,7 @@ impl<S: KeyStore> KeyValueDcs<S> {
         let loop_wait = self.timing.borrow().loop_wait;
         let last_cycle = loop_wait * 3 / 2;
         let renewed_at = self.last_renewal().map(|last| last.noticed_at);
-        let is_alive = renewed_at.max(*locked(&self.status_changed_at)).is_some_and(|at| at.elapsed() < last_cycle);
+        let is_alive = renewed_at.max(*self.status_changed_at.lock()).is_some_and(|at| at.elapsed() < last_cycle);
         let max_age = if view.has_lock(me) || is_alive { last_cycle } else { loop_wait / 2 };
         (age < max_age && !view.is_unlocked()).then_some(view)
     }
@@ -353,13 +354,13 @@ impl<S: KeyStore> KeyValueDcs<S> {
 
     fn view(&self, keys: &[KeyValue]) -> ClusterView {
         if let Some(renewals) = self.store.renewals() {
-            locked(renewals).load(&self.layout, keys);
+            renewals.lock().load(&self.layout, keys);
         }
         self.layout.view(keys)
     }
 
     fn record_renewal(&self, begin: Instant, session: &Session) {
-        *locked(&self.last_renewal) = Some((begin, session.clone()));
+        *self.last_renewal.lock() = Some((begin, session.clone()));
     }
 
     async fn renew_session(&self, what: &str) -> Result<Session, DcsError> {
@@ -373,7 +374,7 @@ impl<S: KeyStore> KeyValueDcs<S> {
     /// right to lead.
     fn recent_session(&self) -> Option<Session> {
         let enough = self.timing.borrow().loop_wait / 2;
-        locked(&self.last_renewal).clone().filter(|(at, _)| at.elapsed() < enough).map(|(_, session)| session)
+        self.last_renewal.lock().clone().filter(|(at, _)| at.elapsed() < enough).map(|(_, session)| session)
     }
 }
 
@@ -386,7 +387,7 @@ impl<S: KeyStore> Dcs for KeyValueDcs<S> {
         };
         let view = view.map(Arc::new);
         let member = view.as_ref().ok().and_then(|view| view.member(self.me.as_ref()?));
-        *locked(&self.member) = member.map(|member| (member.session.clone(), member.data.clone()));
+        *self.member.lock() = member.map(|member| (member.session.clone(), member.data.clone()));
         view
     }
 
@@ -521,11 +522,11 @@ async fn watch<S: KeyStore>(
         match store.wait_for_change(&prefix, last_index).await {
             Ok((keys, now)) => {
                 if let Some(renewals) = store.renewals() {
-                    locked(renewals).observe(&layout, &keys);
+                    renewals.lock().observe(&layout, &keys);
                 }
                 let view = layout.view(&keys);
                 if before.as_ref().is_some_and(|before| before.status != view.status) {
-                    *locked(&status_changed_at) = Some(Instant::now());
+                    *status_changed_at.lock() = Some(Instant::now());
                 }
                 let is_change = before.as_ref().is_some_and(|before| wakeup::is_significant(before, &view, me));
                 // A loop without a connection to the store waits for it to return.

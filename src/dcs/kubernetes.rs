@@ -45,17 +45,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::layout::write;
-use super::{Catalog, ClusterLocation, Dcs, DcsError, SessionLifetime, Timing, locked};
+use super::{Catalog, ClusterLocation, Dcs, DcsError, SessionLifetime, Timing};
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::KubernetesConfig;
 use crate::io::tls::{self, TlsError};
@@ -176,7 +177,7 @@ impl Kubernetes {
 
     /// The name of the current leader, if known.
     fn leader(&self) -> Option<String> {
-        locked(&self.observer).holder(self.ttl())?.leader().map(str::to_owned)
+        self.observer.lock().holder(self.ttl())?.leader().map(str::to_owned)
     }
 
     /// Reads an object as the majority has it now.
@@ -184,7 +185,7 @@ impl Kubernetes {
         let requested_at = Instant::now();
         let object = self.api.read(operation, Resource::Documents, &self.api.names.document(document)).await?;
         if document == StateDocument::Leader {
-            locked(&self.observer).observe(object.as_ref(), Some(requested_at));
+            self.observer.lock().observe(object.as_ref(), Some(requested_at));
         }
         Ok(object)
     }
@@ -194,7 +195,7 @@ impl Kubernetes {
     /// old changes.
     fn receives_renewals(&self) -> bool {
         let Some(leader) = self.leader() else { return false };
-        let is_confirmed = self.me.as_deref() != Some(leader.as_str()) || locked(&self.own).leader.is_some();
+        let is_confirmed = self.me.as_deref() != Some(leader.as_str()) || self.own.lock().leader.is_some();
         let max_age = self.timing.borrow().loop_wait * 3 / 2;
         is_confirmed && self.cache.borrow().documents.has_changed_within(max_age)
     }
@@ -240,7 +241,7 @@ impl Kubernetes {
         self.min_documents_version.store(documents.version(), Ordering::Relaxed);
         let (pods, documents) = (pods.into_items(), documents.into_items());
         let name = self.api.names.document(StateDocument::Leader);
-        locked(&self.observer).observe(documents.iter().find(|object| object.name() == name), Some(requested_at));
+        self.observer.lock().observe(documents.iter().find(|object| object.name() == name), Some(requested_at));
         Ok(self.view(pods.iter(), documents.iter()))
     }
 
@@ -250,12 +251,12 @@ impl Kubernetes {
         pods: impl Iterator<Item = &'a Object> + Clone,
         documents: impl Iterator<Item = &'a Object>,
     ) -> ClusterView {
-        let (ttl, config) = (self.ttl(), Arc::clone(&locked(&self.config)));
-        let observer = locked(&self.observer);
+        let (ttl, config) = (self.ttl(), Arc::clone(&self.config.lock()));
+        let observer = self.observer.lock();
         let leader = observer.holder(ttl);
         if let Some(me) = &self.me {
             let leads = leader.and_then(LeaderRecord::leader) == Some(me);
-            let mut own = locked(&self.own);
+            let mut own = self.own.lock();
             own.pod = pods.clone().find(|pod| pod.name() == me.as_str()).cloned();
             own.mislabelled = pod::mislabelled(&config, &self.api.names, me, pods.clone().filter(|_| leads));
         }
@@ -358,8 +359,8 @@ impl Kubernetes {
     fn record_write(&self, document: StateDocument, object: Object) -> Object {
         self.min_documents_version.fetch_max(object.version(), Ordering::Relaxed);
         if document == StateDocument::Leader {
-            locked(&self.observer).observe(Some(&object), None);
-            let mut own = locked(&self.own);
+            self.observer.lock().observe(Some(&object), None);
+            let mut own = self.own.lock();
             let record = LeaderRecord::of(&object);
             let is_ours = record.leader() == self.me.as_deref() && record.acquired == own.acquired;
             own.leader = is_ours.then(|| object.clone());
@@ -385,7 +386,7 @@ impl Kubernetes {
 impl Dcs for Kubernetes {
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {
         let operation = self.operation("reading the cluster", true);
-        locked(&self.own).pod = None;
+        self.own.lock().pod = None;
         let period = self.timing.borrow().loop_wait;
         self.api.discover_servers(&operation, period).await;
         if self.me.is_some() && self.watcher.get().is_some() {

@@ -7,9 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -39,7 +40,7 @@ impl MemoryStore {
 
     /// From now on, the members expect that a session may end before its time, as with Consul.
     pub fn allow_early_ends(&self) {
-        self.inner.lock().may_end_early = true;
+        self.inner.state.lock().may_end_early = true;
     }
 
     /// Creates a connection of member `name` (`None`: of an operator) to cluster `scope` in the namespace `service`.
@@ -121,13 +122,9 @@ impl Drop for Inner {
 }
 
 impl Inner {
-    fn lock(&self) -> MutexGuard<'_, MemoryState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Every access uses this function: it first removes expired leases, and notifies the watchers afterwards.
     fn change<T>(&self, action: impl FnOnce(&mut MemoryState) -> T) -> T {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.expire();
         let answer = action(&mut state);
         state.announce();
@@ -136,7 +133,7 @@ impl Inner {
 
     /// Starts the task that removes expired leases, once there is a lease.
     fn start_expiry_task(self: &Arc<Self>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.has_expiry_task && !state.leases.is_empty() {
             state.has_expiry_task = true;
             tokio::spawn(expire_leases(Arc::downgrade(self), self.granted.clone()));

@@ -32,7 +32,7 @@
 //! * No call takes longer than `retry_timeout`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -71,11 +71,6 @@ pub use error::DcsError;
 pub use health::{HealthCheck, RequiredPermission, StoreHealth, StoreServer};
 pub use operations::update_operations;
 pub use renewals::LastRenewal;
-
-/// Locks a mutex, also after a thread has panicked with the lock.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Selects the configured server that a member uses first: the index is this number modulo the number of servers.
 /// Members start with different ones, so that the failure of one server does not affect all members at once; commands
@@ -257,10 +252,6 @@ pub trait Leadership: Dcs {
 }
 
 /// All clusters of a namespace.
-///
-/// # Errors
-///
-/// As for [`Dcs`].
 #[async_trait]
 pub trait Catalog: Send + Sync {
     /// Returns the names of the clusters, sorted.

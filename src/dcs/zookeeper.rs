@@ -26,18 +26,19 @@
 //! exhibitor     finds the servers with Exhibitor
 //! ```
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::time::{Instant, timeout};
 use zookeeper_client::SessionInfo;
 
 use super::keyed::{KeyStore, KeyStoreError, Precondition};
 use super::layout::{KeyValue, session_of_lease};
-use super::{ChangedSetting, DcsError, StoreServer, Timing, locked, start_offset};
+use super::{ChangedSetting, DcsError, StoreServer, Timing, start_offset};
 use crate::cluster::{MemberName, Session, Version};
 use crate::config::{DcsConfig, ZooKeeperConfig};
 use access::ZooKeeperAccess;
@@ -111,13 +112,13 @@ impl ZooKeeper {
     }
 
     fn access(&self) -> Arc<ZooKeeperAccess> {
-        Arc::clone(&locked(&self.access))
+        Arc::clone(&self.access.lock())
     }
 
     /// The timeout of a session, and the time limit of a call. The limit is slightly less than the caller's, so that
     /// the error names the servers.
     fn timeouts(&self) -> (Duration, Duration) {
-        let timing = *locked(&self.timing);
+        let timing = *self.timing.lock();
         (timing.ttl, timing.retry_timeout * 3 / 10)
     }
 
@@ -128,7 +129,7 @@ impl ZooKeeper {
     ) -> Result<T, KeyStoreError> {
         let (access, (ttl, limit)) = (self.access(), self.timeouts());
         let idle = {
-            let mut idle = locked(&self.idle);
+            let mut idle = self.idle.lock();
             idle.retain(|idle| idle.is_usable(&access));
             idle.pop()
         };
@@ -145,7 +146,7 @@ impl ZooKeeper {
             Ok((work(&nodes).await?, nodes))
         };
         let (client_runtime, (answer, nodes)) = self.run(client_runtime, limit, requests).await?;
-        locked(&self.idle).push(IdleConnection { nodes, client_runtime, since: Instant::now() });
+        self.idle.lock().push(IdleConnection { nodes, client_runtime, since: Instant::now() });
         Ok(answer)
     }
 
@@ -159,16 +160,16 @@ impl ZooKeeper {
         let servers = access.servers().await?;
         let requests = async move || {
             let _session_lock = session_lock;
-            let known = locked(&own).clone().filter(|own| own.ttl == ttl);
+            let known = own.lock().clone().filter(|own| own.ttl == ttl);
             let client = access.connect(&servers, known.as_ref().map(|own| own.info.clone()), ttl, limit).await?;
             let same = known.filter(|own| own.info.id() == client.session_id());
             let session_timeout = same.map_or(Duration::MAX, |own| own.session_timeout).min(client.session_timeout());
-            *locked(&own) = Some(OwnSession { info: client.session().clone(), ttl, session_timeout });
+            *own.lock() = Some(OwnSession { info: client.session().clone(), ttl, session_timeout });
             let nodes = Znodes::new(client, access);
             Ok((work(&nodes).await?, nodes))
         };
         let (client_runtime, (answer, nodes)) = self.run(ClientRuntime::new()?, limit, requests).await?;
-        *locked(&self.last_session_connection) = Some(IdleConnection { nodes, client_runtime, since: Instant::now() });
+        *self.last_session_connection.lock() = Some(IdleConnection { nodes, client_runtime, since: Instant::now() });
         Ok(answer)
     }
 
@@ -198,13 +199,13 @@ impl ZooKeeper {
             };
             client::run(ClientRuntime::new()?, Duration::MAX, requests).await.map(drop)
         }));
-        *locked(&self.cache) = Some(Arc::clone(&cache));
+        *self.cache.lock() = Some(Arc::clone(&cache));
         Ok(cache)
     }
 
     /// Returns the keys below the prefix from the cache, if it exists and its server responds. This needs one request.
     async fn read_cache(&self, prefix: &str) -> Option<Vec<KeyValue>> {
-        let cache = locked(&self.cache).clone().filter(|cache| cache.prefix == prefix)?;
+        let cache = self.cache.lock().clone().filter(|cache| cache.prefix == prefix)?;
         let (_, limit) = self.timeouts();
         match timeout(limit / 3, cache.current()).await {
             Ok(keys) => Some(keys?.to_vec()),
@@ -228,12 +229,12 @@ impl IdleConnection {
 #[async_trait]
 impl KeyStore for ZooKeeper {
     fn set_timing(&self, timing: Timing) {
-        *locked(&self.timing) = timing;
+        *self.timing.lock() = timing;
     }
 
     fn lease_duration(&self) -> Duration {
         let (ttl, _) = self.timeouts();
-        locked(&self.own).as_ref().filter(|own| own.ttl == ttl).map_or(ttl, |own| own.session_timeout)
+        self.own.lock().as_ref().filter(|own| own.ttl == ttl).map_or(ttl, |own| own.session_timeout)
     }
 
     fn reconfigure(&self, config: &DcsConfig) -> Result<Vec<ChangedSetting>, DcsError> {
@@ -241,9 +242,9 @@ impl KeyStore for ZooKeeper {
         let changed = self.access().changes(config);
         if !changed.is_empty() {
             let identity = Arc::clone(&self.access().identity);
-            *locked(&self.access) = Arc::new(ZooKeeperAccess::new(config, self.start_offset, identity)?);
+            *self.access.lock() = Arc::new(ZooKeeperAccess::new(config, self.start_offset, identity)?);
             // The next watch uses the new servers and credentials.
-            if let Some(cache) = locked(&self.cache).take() {
+            if let Some(cache) = self.cache.lock().take() {
                 cache.stop();
             }
         }
@@ -289,7 +290,7 @@ impl KeyStore for ZooKeeper {
     }
 
     fn session(&self) -> Option<Session> {
-        locked(&self.own).as_ref().and_then(|own| session_of_lease(own.info.id().0))
+        self.own.lock().as_ref().and_then(|own| session_of_lease(own.info.id().0))
     }
 
     async fn renew_session(&self) -> Result<Session, KeyStoreError> {
@@ -352,7 +353,7 @@ impl KeyStore for ZooKeeper {
         prefix: &str,
         last_index: Option<u64>,
     ) -> Result<(Vec<KeyValue>, u64), KeyStoreError> {
-        let known = locked(&self.cache).clone().filter(|_| last_index.is_some());
+        let known = self.cache.lock().clone().filter(|_| last_index.is_some());
         let cache = match known {
             Some(cache) => cache,
             None => self.open_cache(prefix).await?,
@@ -360,7 +361,7 @@ impl KeyStore for ZooKeeper {
         match cache.changed_since(last_index.unwrap_or_default()).await {
             Some((changes, keys)) => Ok((keys.to_vec(), changes)),
             None => {
-                *locked(&self.cache) = None;
+                *self.cache.lock() = None;
                 Err(KeyStoreError::NoResponse("the connection of the watch has ended".into()))
             }
         }

@@ -1,8 +1,9 @@
 //! A client that inserts rows on the current leader, to measure how long the cluster accepts no writes.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::Config;
 use tokio_util::task::AbortOnDropHandle;
@@ -38,7 +39,7 @@ impl Writer {
                 }
                 if let Some(open) = &session {
                     match timeout(REQUEST_TIMEOUT, open.run(&insert)).await {
-                        Ok(Ok(_)) => times.lock().unwrap_or_else(PoisonError::into_inner).push(Instant::now()),
+                        Ok(Ok(_)) => times.lock().push(Instant::now()),
                         _ => session = None,
                     }
                 }
@@ -59,7 +60,7 @@ impl Writer {
     }
 
     fn times(&self) -> Vec<Instant> {
-        self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.acknowledged.lock().clone()
     }
 }
 

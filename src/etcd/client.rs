@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use etcd_client::{
     AlarmAction, AlarmOptions, AlarmType, Certificate, Client, CompactionOptions, ConnectOptions, GetOptions, Identity,
     MemberAddOptions, PutOptions, ResponseHeader, TlsOptions,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -96,10 +96,6 @@ impl Connections {
         Self { files, connections: Mutex::default() }
     }
 
-    fn connections(&self) -> MutexGuard<'_, BTreeMap<String, Client>> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reads the certificates again for each new connection, because they are renewed while the service runs.
     async fn connect(&self, url: &str) -> Result<Client, String> {
         let read = |path: &Path| fs::read(path).map_err(|error| format!("{}: {error}", path.display()));
@@ -125,7 +121,7 @@ impl Connections {
         url: &str,
         request: impl AsyncFnOnce(&mut Client) -> Result<T, etcd_client::Error>,
     ) -> Result<T, String> {
-        let known = self.connections().get(url).cloned();
+        let known = self.connections.lock().get(url).cloned();
         let mut client = match known {
             Some(client) => client,
             None => self.connect(url).await?,
@@ -136,8 +132,8 @@ impl Connections {
         };
         // A failed request may mean a broken connection, or a certificate that was replaced.
         match &answer {
-            Ok(_) => drop(self.connections().insert(url.to_owned(), client)),
-            Err(_) => drop(self.connections().remove(url)),
+            Ok(_) => drop(self.connections.lock().insert(url.to_owned(), client)),
+            Err(_) => drop(self.connections.lock().remove(url)),
         }
         answer
     }

@@ -6,10 +6,6 @@ use super::client::{ClientFiles, Connections};
 use crate::config::Etcd3Config;
 
 /// Deletes the key of a host. Does nothing if the members find etcd in another way than by `etcd3.hosts_file`.
-///
-/// # Errors
-///
-/// Returns the reason if no server accepts the request.
 pub async fn remove_host(config: &Etcd3Config, name: &str) -> Result<(), String> {
     let Some(servers_file) = &config.hosts_file else { return Ok(()) };
     let servers = std::fs::read_to_string(servers_file);

@@ -133,10 +133,6 @@ impl EtcdSettings {
 
 /// Lets a host that was removed from a cluster join one again: the service adds it to the list of hosts at its next
 /// start.
-///
-/// # Errors
-///
-/// Fails if the file that remembers the earlier registration cannot be deleted.
 pub fn forget_removal(settings: &EtcdSettings) -> io::Result<()> {
     match fs::remove_file(settings.registration_file()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

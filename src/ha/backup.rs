@@ -145,10 +145,6 @@ pub fn stall_limit(reports_progress: bool) -> Duration {
 }
 
 /// Chooses the standby whose files the next backup reads, to relieve the leader: the one with the least lag.
-///
-/// # Errors
-///
-/// Returns why no standby is read.
 pub fn standby_to_read(view: &ClusterView, policy: &BackupPolicy) -> Result<BackupStandby, String> {
     if policy.target == BackupTarget::Leader {
         return Err("backup.target is leader".to_owned());

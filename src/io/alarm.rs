@@ -25,10 +25,6 @@ pub struct Alarm {
 
 impl Alarm {
     /// Creates an alarm. It needs two file descriptors.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the system cannot create the timer.
     pub fn new() -> io::Result<Self> {
         let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK)?;
         let wakeup = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;

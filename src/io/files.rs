@@ -90,10 +90,6 @@ pub fn replace_content(path: &Path, text: &[u8]) -> io::Result<()> {
 }
 
 /// Creates a file that only its owner may read.
-///
-/// # Errors
-///
-/// Fails if the file exists or cannot be written.
 pub fn create_private(path: &Path, text: &[u8]) -> io::Result<()> {
     let file = temporary(path, text)?;
     file.as_file().sync_all()?;
@@ -110,10 +106,6 @@ fn temporary(path: &Path, text: &[u8]) -> io::Result<NamedTempFile> {
 
 /// Creates a directory and its missing parents, unless it exists. Only the owner may write to them, also with a umask
 /// of 0: a user who may write to a directory can replace the files and sockets in it.
-///
-/// # Errors
-///
-/// Fails if a directory cannot be created.
 pub fn create_directory(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o755).create(path)
 }
@@ -124,10 +116,6 @@ pub fn directory_of(path: &Path) -> &Path {
 }
 
 /// Syncs the parent directory. Otherwise a power failure can undo the creation or removal of a file name.
-///
-/// # Errors
-///
-/// Fails if the directory cannot be opened or synced.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(directory_of(path))?.sync_all()
 }

@@ -4,10 +4,6 @@ use std::fs::File;
 use std::io::{self, Read as _};
 
 /// Returns 128 random bits as hexadecimal digits, which need no quoting anywhere.
-///
-/// # Errors
-///
-/// Fails if `/dev/urandom` cannot be read.
 pub fn password() -> io::Result<String> {
     let mut bytes = [0; 16];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;

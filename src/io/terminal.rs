@@ -30,10 +30,6 @@ impl Drop for EchoOff {
 
 /// Asks a question on stderr, and reads a line from stdin, on a terminal without echo. A thread reads it, so that
 /// Ctrl-C can drop this future.
-///
-/// # Errors
-///
-/// Fails if stdin cannot be read.
 pub async fn read_password(question: &str) -> std::io::Result<String> {
     let echo_off = EchoOff::new(LocalFlags::empty());
     eprint_now(question)?;

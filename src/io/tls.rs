@@ -153,10 +153,6 @@ fn standard_name(suite: CipherSuite) -> String {
 }
 
 /// Creates a client's configuration.
-///
-/// # Errors
-///
-/// Fails if a file cannot be read, or if certificate and key do not match.
 pub fn client_config(trust: Trust<'_>, identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
     let verifier = match trust {
         Trust::Insecure => Arc::new(InsecureVerifier),
@@ -180,10 +176,6 @@ pub fn client_config(trust: Trust<'_>, identity: Option<Identity<'_>>) -> Result
 }
 
 /// Creates a server's settings. `suites` are the standard names of the cipher suites to offer; `None`: all.
-///
-/// # Errors
-///
-/// Fails if a file cannot be read, or if certificate and key do not match.
 pub fn server_config(
     identity: Identity<'_>,
     clients: ClientAuth<'_>,
@@ -213,10 +205,6 @@ fn read(path: &str) -> Result<Vec<u8>, TlsError> {
 }
 
 /// Reads all certificates in a PEM file.
-///
-/// # Errors
-///
-/// Fails if the file cannot be read or contains no certificate.
 pub fn read_certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let content = |problem: String| TlsError::Content { path: path.to_owned(), problem };
     let pem = read(path)?;
@@ -230,10 +218,6 @@ pub fn read_certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, Tls
 
 /// When the certificates in a PEM file expire, in seconds since the epoch: the first one of a chain, the last one of a
 /// list of CAs (`is_ca_list`), because one valid CA is sufficient.
-///
-/// # Errors
-///
-/// Fails if the file cannot be read or contains no valid certificate.
 pub fn expiry(path: &str, is_ca_list: bool) -> Result<i64, TlsError> {
     let unusable = |source| TlsError::Unusable { path: path.to_owned(), source };
     let times = read_certificates(path)?.iter().map(certificate::expiry).collect::<Result<Vec<_>, _>>();
@@ -243,20 +227,12 @@ pub fn expiry(path: &str, is_ca_list: bool) -> Result<i64, TlsError> {
 }
 
 /// The common name of the subject in a PEM file's first certificate. `None`: it has none.
-///
-/// # Errors
-///
-/// Fails if the file cannot be read or contains no valid certificate.
 pub fn common_name(path: &str) -> Result<Option<String>, TlsError> {
     let chain = read_certificates(path)?;
     certificate::common_name(&chain[0]).map_err(|source| TlsError::Unusable { path: path.to_owned(), source })
 }
 
 /// Whether the CA certificates in `ca` verify the server certificate in `cert`. Any name is accepted.
-///
-/// # Errors
-///
-/// Fails if a file cannot be read or contains no certificate.
 pub fn ca_verifies(ca: &str, cert: &str) -> Result<bool, TlsError> {
     Ok(ServerTrust::file(ca)?.for_any_name().accepts(&read_certificates(cert)?))
 }

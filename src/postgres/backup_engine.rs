@@ -88,10 +88,6 @@ pub async fn prepare(installation: &Installation, cancel: &CancellationToken) ->
 }
 
 /// This cluster's backups in the repository, oldest first.
-///
-/// # Errors
-///
-/// Fails if the engine fails or cannot be run, if its output cannot be read, or if it is cancelled.
 pub async fn backups(installation: &Installation, cancel: &CancellationToken) -> Result<Vec<Backup>, PgError> {
     backup_job::own_backups(installation, backups_of(installation, None, cancel).await?).await
 }
@@ -110,10 +106,6 @@ async fn backups_of(
 
 /// Makes a backup of the running primary. When this returns, the backup is complete, including its WAL. `standby`: read
 /// the files of this standby instead, which only pgBackRest can do.
-///
-/// # Errors
-///
-/// Fails if the engine fails or cannot be run, if it cannot read the standby, or if it is cancelled.
 pub async fn back_up(
     installation: &Installation,
     kind: BackupKind,
@@ -205,10 +197,6 @@ pub async fn verify(installation: &Installation, cancel: &CancellationToken) -> 
 }
 
 /// Deletes backups beyond the retention policy, with their WAL.
-///
-/// # Errors
-///
-/// Fails if the engine fails or cannot be run, or if it is cancelled.
 pub async fn expire(
     installation: &Installation,
     policy: &BackupPolicy,

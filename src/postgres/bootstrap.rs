@@ -233,10 +233,6 @@ fn append_hba(installation: &Installation, lines: &[String]) -> Result<(), PgErr
 }
 
 /// Creates the configured superuser, or sets its password. `client` must be a superuser.
-///
-/// # Errors
-///
-/// Fails if a statement fails.
 pub async fn ensure_superuser(installation: &Installation, client: &Client) -> Result<(), PgError> {
     let superuser = &installation.config().superuser;
     if non_empty(superuser.username.as_deref()).is_none() || superuser.password.is_none() {
@@ -248,10 +244,6 @@ pub async fn ensure_superuser(installation: &Installation, client: &Client) -> R
 
 /// Runs the operator's script and creates the other users, once the new cluster is a primary. `client` must be a
 /// superuser.
-///
-/// # Errors
-///
-/// Fails if a statement or the script fails.
 pub async fn post_bootstrap(
     installation: &Installation,
     bootstrap: &BootstrapConfig,

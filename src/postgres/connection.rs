@@ -1,9 +1,9 @@
 //! Opens SQL connections within a time limit, and keeps a few connections to the local server open.
 
 use std::ops::Deref;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::{Handle, Id};
 use tokio::time::timeout;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
@@ -44,10 +44,6 @@ impl Deref for PgSession {
 /// Runs a statement with a time limit on this side: the server's own limit does not help if the connection hangs.
 /// `what` describes the statement if it takes too long. An error contains the server's message but not the statement,
 /// which may contain a password.
-///
-/// # Errors
-///
-/// Fails if the statement fails or takes too long.
 pub(super) async fn in_time<T>(
     what: &str,
     statement: impl Future<Output = Result<T, tokio_postgres::Error>>,
@@ -146,19 +142,11 @@ fn is_refusal(error: &tokio_postgres::Error) -> bool {
 }
 
 /// Opens a connection, with short time limits on both sides.
-///
-/// # Errors
-///
-/// Fails if the server does not answer in time or refuses the connection.
 pub async fn open(params: &ConnParams, application: &str, limit: Duration) -> Result<PgSession, ConnectionFailure> {
     open_with_environment(params, application, limit, libpq::agent_environment()).await
 }
 
 /// Like [`open`], with these environment variables.
-///
-/// # Errors
-///
-/// Fails if the server does not answer in time or refuses the connection.
 pub async fn open_with_environment(
     params: &ConnParams,
     application: &str,
@@ -277,7 +265,7 @@ pub struct SessionPool {
 impl SessionPool {
     /// Takes an open connection that belongs to the current runtime. `None`: there is none.
     pub fn take(&self) -> Option<PgSession> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         idle.retain(|session| !session.is_closed());
         let here = Handle::current().id();
         let own = idle.iter().position(|session| session.home == here)?;
@@ -286,7 +274,7 @@ impl SessionPool {
 
     /// Returns a working connection to the pool.
     pub fn put_back(&self, session: PgSession) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         if !session.is_closed() && idle.iter().all(|other| other.home != session.home) {
             idle.push(session);
         }
@@ -299,7 +287,7 @@ impl SessionPool {
 
     /// Removes all idle connections. The caller closes them by dropping them.
     pub fn drain(&self) -> Vec<PgSession> {
-        std::mem::take(&mut *self.idle.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.idle.lock())
     }
 }
 

@@ -1,9 +1,9 @@
 //! Measures the progress of a copy or a backup by the output of the program that makes it: `pg_basebackup`, `pg_rewind`
 //! or pgBackRest. Whether `pg_basebackup` or `pg_rewind` does anything at all is read from the kernel.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::cluster::CopyProgress;
@@ -66,7 +66,7 @@ impl CopyMeter {
     /// [`Self::of_server`] are not observed: they may wait for a repository or a snapshot, or let another host write.
     pub(super) fn observe(&self, pid: i32) {
         if self.reads_server {
-            *self.program() = Some(ObservedProgram {
+            *self.program.lock() = Some(ObservedProgram {
                 pid,
                 written: None,
                 active: Instant::now(),
@@ -81,9 +81,9 @@ impl CopyMeter {
     /// nothing. Each call looks once, so this must be called repeatedly. Blocks briefly. `None`: nothing is observed.
     pub(super) fn idle(&self) -> Option<Duration> {
         // Without the lock, because those who read the output need it, too.
-        let pid = self.program().as_ref()?.pid;
+        let pid = self.program.lock().as_ref()?.pid;
         let written = process_tree::written_if_asleep(pid);
-        let mut program = self.program();
+        let mut program = self.program.lock();
         let program = program.as_mut()?;
         if written.is_none() || written != program.written {
             (program.written, program.active) = (written, Instant::now());
@@ -91,13 +91,9 @@ impl CopyMeter {
         Some(program.active.elapsed())
     }
 
-    fn program(&self) -> MutexGuard<'_, Option<ObservedProgram>> {
-        self.program.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// One of the program's output streams was read until its end.
     pub(super) fn end_stream(&self) {
-        if let Some(program) = self.program().as_mut() {
+        if let Some(program) = self.program.lock().as_mut() {
             program.ended_streams += 1;
         }
     }
@@ -105,7 +101,7 @@ impl CopyMeter {
     /// Whether `pg_rewind` certainly changed nothing until its end, or was not even started. `was_killed`: it did not
     /// exit by itself. Then its output must contain an earlier step, because a script in its place may hide the output.
     pub(super) fn has_rewound_nothing(&self, was_killed: bool) -> bool {
-        let Some(program) = *self.program() else { return true };
+        let Some(program) = *self.program.lock() else { return true };
         let is_complete = program.ended_streams == 2 && (program.is_connected || !was_killed);
         is_complete && !program.is_copying
     }
@@ -114,7 +110,7 @@ impl CopyMeter {
     pub(super) fn read_line(&self, line: &[u8]) -> bool {
         let line = String::from_utf8_lossy(line);
         let line = line.trim();
-        if let Some(program) = self.program().as_mut() {
+        if let Some(program) = self.program.lock().as_mut() {
             program.is_connected |= line.ends_with("connected to server");
             program.is_copying |= line.contains("need to copy ");
         }
@@ -135,7 +131,7 @@ impl CopyMeter {
     }
 
     fn record(&self, done: u64, total: u64, is_in_bytes: bool) {
-        let mut measured = self.measured.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut measured = self.measured.lock();
         *measured = match *measured {
             Some(before) if before.done <= done => Some(Measured { done, total, ..before }),
             // The copy begins, or it begins again after a failure.
@@ -145,7 +141,7 @@ impl CopyMeter {
 
     /// The progress; `None` until the program has reported some.
     pub(super) fn progress(&self) -> Option<CopyProgress> {
-        let measured = (*self.measured.lock().unwrap_or_else(PoisonError::into_inner))?;
+        let measured = (*self.measured.lock())?;
         let Measured { since, first, done, total, is_in_bytes } = measured;
         CopyProgress::measured(first, done, total, since.elapsed(), is_in_bytes)
     }

@@ -13,10 +13,6 @@ use super::{PgError, archive, leftovers};
 
 /// Runs crash recovery. Archives the finished segments first, because this data directory's own history is not archived
 /// afterwards.
-///
-/// # Errors
-///
-/// Fails if the recovery fails, or if it is cancelled.
 pub async fn crash_recovery(installation: &Installation, cancel: &CancellationToken) -> Result<(), PgError> {
     if let Err(PgError::Cancelled) = archive::archive_ready_segments(installation, cancel).await {
         return Err(PgError::Cancelled);

@@ -72,10 +72,6 @@ pub fn file_modes(data_dir: &Path) -> FileModes {
 
 /// Creates the directories that the configuration names and PostgreSQL does not create itself, or checks that they can
 /// be used.
-///
-/// # Errors
-///
-/// Fails if a path is no directory, is not writable, or cannot be created.
 pub fn prepare_directories(config: &PostgresConfig, pgpass: &Path) -> Result<(), PgError> {
     let data_dir = Path::new(&config.data_dir);
     let wanted = |name: &str| config.parameters.get(name).map(String::as_str).unwrap_or_default().split(',');

@@ -164,10 +164,6 @@ pub fn set_aside(data_dir: &Path, keep: RetentionLimits) -> Result<(), PgError> 
 
 /// Checks that the data directory and its tablespaces can be renamed and replaced. A linked WAL directory is not
 /// supported.
-///
-/// # Errors
-///
-/// Returns the reason why they cannot be replaced.
 pub(super) fn check_movable(data_dir: &Path) -> Result<(), String> {
     let real = link_target(data_dir);
     if let Some(why) = rename_obstacle(&real) {

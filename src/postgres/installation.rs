@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -86,12 +87,12 @@ impl Installation {
 
     /// The current settings.
     pub fn config(&self) -> Arc<PostgresConfig> {
-        Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.config.read())
     }
 
     /// Replaces the settings.
     pub fn set_config(&self, config: Arc<PostgresConfig>) {
-        *self.config.write().unwrap_or_else(PoisonError::into_inner) = config;
+        *self.config.write() = config;
     }
 
     /// Records that the running server listens by the current settings, and on `port` if that is given.
@@ -101,22 +102,22 @@ impl Installation {
             Some(port) if port != config.port => Arc::new(PostgresConfig { port, ..PostgresConfig::clone(&config) }),
             _ => config,
         };
-        *self.address.write().unwrap_or_else(PoisonError::into_inner) = Some(address);
+        *self.address.write() = Some(address);
     }
 
     /// Records that the server has only a socket in this directory. `None`: it listens as configured.
     pub fn set_private_socket(&self, directory: Option<String>) {
-        *self.private_socket.write().unwrap_or_else(PoisonError::into_inner) = directory;
+        *self.private_socket.write() = directory;
     }
 
     /// The state of the server, and since when it has had it.
     pub fn state(&self) -> (PostgresState, Instant) {
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.state.lock()
     }
 
     /// Sets the state. The time of entry changes only if the state is a new one.
     pub fn set_state(&self, state: PostgresState) {
-        let mut held = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.state.lock();
         if held.0 == state {
             return;
         }
@@ -125,7 +126,7 @@ impl Installation {
         let may_serve =
             |state| matches!(state, PostgresState::Running | PostgresState::Stopping | PostgresState::Restarting);
         if state == PostgresState::Running {
-            *self.down_since.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.down_since.lock() = None;
         } else if may_serve(held.0) && !may_serve(state) {
             self.begin_downtime();
         }
@@ -135,55 +136,55 @@ impl Installation {
     /// Records that the server gets the signal to stop now, unless it already had it. From then on it accepts no
     /// writes.
     pub(super) fn begin_downtime(&self) {
-        self.down_since.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(Instant::now);
+        self.down_since.lock().get_or_insert_with(Instant::now);
     }
 
     /// For how long the server has accepted no writes because it was told to stop or is dead; `None`: it runs, or has
     /// not run since this agent started.
     pub fn down_for(&self) -> Option<Duration> {
-        self.down_since.lock().unwrap_or_else(PoisonError::into_inner).map(|since| since.elapsed())
+        self.down_since.lock().map(|since| since.elapsed())
     }
 
     /// Records the commits that a rewind removes now.
     pub(super) fn set_lost_commits(&self, lost: Option<LostCommits>) {
-        *self.lost_commits.lock().unwrap_or_else(PoisonError::into_inner) = lost;
+        *self.lost_commits.lock() = lost;
     }
 
     /// The commits that the last rewind has removed; `None`: there was none, or they could not be counted.
     pub fn lost_commits(&self) -> Option<LostCommits> {
-        *self.lost_commits.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.lost_commits.lock()
     }
 
     /// Makes [`Self::copy_progress`] and [`Self::copy_idle`] describe a new copy, until the meter is dropped.
     pub(super) fn measure_copy(&self, meter: CopyMeter) -> Arc<CopyMeter> {
         let meter = Arc::new(meter);
-        *self.copy.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&meter);
+        *self.copy.lock() = Arc::downgrade(&meter);
         meter
     }
 
     /// The progress of the copy that is being made; `None`: there is none, or its progress is unknown.
     pub fn copy_progress(&self) -> Option<CopyProgress> {
-        let meter = self.copy.lock().unwrap_or_else(PoisonError::into_inner).upgrade()?;
+        let meter = self.copy.lock().upgrade()?;
         meter.progress()
     }
 
     /// For how long `pg_basebackup` or `pg_rewind` has only waited for the server that it copies. `None`: neither is
     /// running. Must be called repeatedly, and blocks briefly.
     pub fn copy_idle(&self) -> Option<Duration> {
-        let meter = self.copy.lock().unwrap_or_else(PoisonError::into_inner).upgrade()?;
+        let meter = self.copy.lock().upgrade()?;
         meter.idle()
     }
 
     /// Makes [`Self::backup_progress`] return the progress of a new backup, until the meter is dropped.
     pub(super) fn measure_backup(&self) -> Arc<CopyMeter> {
         let meter: Arc<CopyMeter> = Arc::default();
-        *self.backup.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&meter);
+        *self.backup.lock() = Arc::downgrade(&meter);
         meter
     }
 
     /// The progress of the backup that is being made; `None`: there is none, or its progress is unknown.
     pub fn backup_progress(&self) -> Option<CopyProgress> {
-        let meter = self.backup.lock().unwrap_or_else(PoisonError::into_inner).upgrade()?;
+        let meter = self.backup.lock().upgrade()?;
         meter.progress()
     }
 
@@ -245,7 +246,7 @@ impl Installation {
     /// directory.
     fn bin_dir(&self) -> Option<PathBuf> {
         let (major, name) = (self.data_major(), self.program_name("postgres"));
-        let mut search = self.bin_dir_search.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut search = self.bin_dir_search.lock();
         search.result(major, SEARCH_LIMIT, move || find_bin_dir(&name, major, Path::new(VERSIONED)))
     }
 
@@ -256,28 +257,20 @@ impl Installation {
 
     /// The version of the programs including the minor part, from `postgres --version`. Cached until the program file
     /// changes.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the program cannot be run or does not print a version.
     pub async fn programs_version(&self) -> Result<u32, PgError> {
         let path = self.program_path("postgres");
         let stamp = std::fs::metadata(&path).and_then(|metadata| metadata.modified()).ok();
-        if let Some((of, version)) = &*self.programs_version_cache.lock().unwrap_or_else(PoisonError::into_inner)
+        if let Some((of, version)) = &*self.programs_version_cache.lock()
             && *of == (path.clone(), stamp)
         {
             return Ok(*version);
         }
         let version = programs::server_version(&path).await?;
-        *self.programs_version_cache.lock().unwrap_or_else(PoisonError::into_inner) = Some(((path, stamp), version));
+        *self.programs_version_cache.lock() = Some(((path, stamp), version));
         Ok(version)
     }
 
     /// The names of all parameters that the server's program knows, in lower case.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `postgres --describe-config` fails.
     pub async fn described_parameters(&self) -> Result<BTreeSet<String>, PgError> {
         let program = self.tool("postgres").arg("--describe-config").limit(READ_LIMIT);
         let output = program.run_ok(&CancellationToken::new()).await?;
@@ -286,10 +279,6 @@ impl Installation {
     }
 
     /// The major version of the programs (90600 for 9.6, 150000 for 15).
-    ///
-    /// # Errors
-    ///
-    /// Fails if the program cannot be run or does not print a version.
     pub async fn tools_version(&self) -> Result<u32, PgError> {
         Ok(version::major(self.programs_version().await?))
     }
@@ -310,10 +299,6 @@ impl Installation {
     }
 
     /// Removes the files that make the next start a recovery.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a file cannot be removed.
     pub fn remove_recovery_conf(&self) -> Result<(), PgError> {
         for name in ["recovery.conf", "recovery.signal", "standby.signal"] {
             write::remove(&self.data_dir().join(name))?;
@@ -322,9 +307,9 @@ impl Installation {
     }
 
     fn local(&self, credentials: &Credentials, on_socket: bool) -> ConnParams {
-        let address = self.address.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let address = self.address.read().clone();
         let config = address.unwrap_or_else(|| self.config());
-        let private = self.private_socket.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let private = self.private_socket.read().clone();
         let host = private.unwrap_or_else(|| local_host(&config, on_socket));
         let address = config::postgresql::localhost_address(&config.listen_addresses).filter(|_| host == "localhost");
         ConnParams {
@@ -371,10 +356,6 @@ impl Installation {
     }
 
     /// Opens a connection, with short time limits on both sides.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the server does not answer in time or refuses the connection.
     pub async fn connect(&self, params: &ConnParams) -> Result<PgSession, PgError> {
         Ok(connection::open(params, "Patroni", CONNECT_LIMIT).await?)
     }
@@ -382,10 +363,6 @@ impl Installation {
     /// Connects to the local server, to `database` or the configured one. The agent's queries are no workload, so the
     /// session keeps them out of `pg_stat_statements`. PostgreSQL allows that setting only to superusers and refuses
     /// the connection of others; they connect without it.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the server does not answer in time or refuses the connection.
     pub async fn connect_local(
         &self,
         database: Option<&str>,
@@ -428,10 +405,6 @@ impl Installation {
     }
 
     /// The whole output of `pg_controldata`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `pg_controldata` cannot be run or cannot read the data directory.
     pub async fn control_report(&self) -> Result<ControlReport, PgError> {
         let program = self.tool("pg_controldata").in_c_locale().arg(self.data_dir().display().to_string());
         let output = program.limit(READ_LIMIT).run_ok(&CancellationToken::new()).await?;
@@ -439,10 +412,6 @@ impl Installation {
     }
 
     /// The part of `pg_controldata`'s output that decisions use.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `pg_controldata` cannot be run or cannot read the data directory.
     pub async fn control_data(&self) -> Result<ControlData, PgError> {
         Ok(self.control_report().await?.facts())
     }

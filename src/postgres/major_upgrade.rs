@@ -205,10 +205,6 @@ pub fn failure(data_dir: &Path) -> Option<String> {
 
 /// Deletes the old data, whose files the new server has changed, and what replicas needed to follow. Returns whether
 /// nothing is left: replicas may need their part for some minutes more. Blocks.
-///
-/// # Errors
-///
-/// Fails if a directory cannot be deleted.
 pub fn remove_old_data(data_dir: &Path) -> Result<bool, PgError> {
     let is_package_gone = own_files::remove_package(data_dir);
     let copies = data_dir_removal::failed_copies(data_dir);
@@ -223,10 +219,6 @@ pub fn remove_old_data(data_dir: &Path) -> Result<bool, PgError> {
 
 /// Does what remains after an upgrade, while clients use the server: updates extensions, rebuilds indexes, and collects
 /// statistics. Returns what was done.
-///
-/// # Errors
-///
-/// Fails if the server does not answer, or if a statement fails.
 pub async fn complete(installation: &Installation, cancel: &CancellationToken) -> Result<Vec<UpgradeChange>, PgError> {
     let session = installation.connect(&installation.superuser_params()).await?;
     let to = version::of_data_dir(&installation.data_dir()).unwrap_or_default();

@@ -123,10 +123,6 @@ impl ConnParams {
 
     /// Writes the files with passwords for a program that gets [`Self::text`], and returns the variables that name
     /// them. Only the agent's user can read the files.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a file cannot be written.
     pub fn write_secrets(&self, pgpass: &Path) -> Result<Vec<(String, String)>, PgError> {
         let passfile = self.write_pgpass(pgpass)?.map(|path| ("PGPASSFILE".to_owned(), path));
         let mut variables: Vec<_> = passfile.into_iter().collect();
@@ -141,10 +137,6 @@ impl ConnParams {
 
     /// Writes the password file, which only the agent's user can read, and returns its path for `PGPASSFILE`. `None`:
     /// there is no password, and nothing was written.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be written.
     pub fn write_pgpass(&self, path: &Path) -> Result<Option<String>, PgError> {
         let lines = self.password_lines();
         if lines.is_empty() {

@@ -10,10 +10,10 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use parking_lot::Mutex;
 use tokio::io::unix::AsyncFd;
 use tokio::process::Command;
 
@@ -139,7 +139,7 @@ impl KnownPostmaster {
     /// Identifies the program of the running postmaster, once for each postmaster. Must be called repeatedly, because a
     /// process that has just been started cannot be distinguished from the shell that starts it.
     pub fn learn_program(&self) {
-        let last = || self.program.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = || self.program.lock();
         let Some(postmaster) = self.living() else { return };
         if last().is_some_and(|(of, _)| of == postmaster) {
             return;
@@ -151,7 +151,7 @@ impl KnownPostmaster {
 
     /// The postmaster and its program.
     pub fn known(&self) -> KnownServer {
-        let program = *self.program.lock().unwrap_or_else(PoisonError::into_inner);
+        let program = *self.program.lock();
         KnownServer { postmaster: self.get(), program: program.map(|(_, program)| program) }
     }
 
@@ -376,10 +376,6 @@ fi
 echo $!"#;
 
 /// Starts a server that keeps running when the agent exits. Its output goes to the agent's standard error.
-///
-/// # Errors
-///
-/// Fails if the program cannot be run or exits at once.
 pub async fn spawn(spawn: &PostmasterCommand) -> Result<Postmaster, PgError> {
     let failed = |detail: String| PgError::Program { program: spawn.program.display().to_string(), detail };
     let mut command = Command::new("/bin/sh");

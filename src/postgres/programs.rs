@@ -5,10 +5,11 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
@@ -111,10 +112,6 @@ fn last_part(text: &str, limit: usize) -> &str {
 const VERSION_LIMIT: Duration = Duration::from_secs(10);
 
 /// The whole version (180006) of this server program.
-///
-/// # Errors
-///
-/// Fails if the program cannot be run or does not print a version.
 pub async fn server_version(postgres: &Path) -> Result<u32, PgError> {
     let program = Program::new(postgres).arg("--version").limit(VERSION_LIMIT);
     let output = program.run_ok(&CancellationToken::new()).await?;
@@ -246,10 +243,6 @@ impl Program {
     }
 
     /// Runs the program until it exits. A non-zero exit code is not an error here.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the program cannot be run, takes too long, or is cancelled.
     pub async fn run(&self, cancel: &CancellationToken) -> Result<ProgramOutput, PgError> {
         if cancel.is_cancelled() {
             return Err(PgError::Cancelled);
@@ -291,10 +284,6 @@ impl Program {
     }
 
     /// Runs the program until it exits. A non-zero exit code is an error.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the program cannot be run, fails, takes too long, or is cancelled.
     pub async fn run_ok(&self, cancel: &CancellationToken) -> Result<ProgramOutput, PgError> {
         let finished = self.run(cancel).await?;
         match finished.is_success() {
@@ -379,7 +368,7 @@ impl OutputCapture {
             // The length of an unfinished line at the end of `kept`.
             let mut unfinished = 0;
             while let Ok(count @ 1..) = stream.read(&mut chunk).await {
-                let mut kept = into.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut kept = into.lock();
                 kept.extend_from_slice(&chunk[..count]);
                 if let Some(meter) = &meter {
                     unfinished = take_progress(&mut kept, unfinished + count, meter);
@@ -399,7 +388,7 @@ impl OutputCapture {
 
     async fn finish(mut self) -> String {
         let _ = tokio::time::timeout(DRAIN, &mut self.reader).await;
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.kept.lock();
         let start = kept.len().saturating_sub(KEEP);
         String::from_utf8_lossy(&kept[start..]).into_owned()
     }

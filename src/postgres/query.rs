@@ -100,10 +100,6 @@ fn monitor_text(include: MonitorScope) -> String {
 }
 
 /// Reads everything that a cycle needs, in one statement.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns an error.
 pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorResult, Error> {
     let row = client.query_typed_one(&monitor_text(include), &[]).await?;
     let lsn = |column: usize| {
@@ -152,10 +148,6 @@ pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorRe
 /// Whether a standby is being promoted. PostgreSQL 13 and later show this only by refusing to resume WAL replay
 /// (`standby promotion is ongoing`). If replay is paused, there is no promotion, and it stays paused. PostgreSQL 12
 /// always resumes, and the result is `false`.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns another error.
 pub async fn is_promotion_ongoing(client: &Client) -> Result<bool, Error> {
     const RESUME: &str = "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() AND NOT pg_catalog.pg_is_wal_replay_paused() \
                           THEN pg_catalog.pg_wal_replay_resume()::text END";
@@ -252,10 +244,6 @@ fn sender_of(row: &Value) -> WalSender {
 const HIDING: [&str; 6] = ["client", "database", "database user", "global", "session", "user"];
 
 /// Reads all parameters.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns an error.
 pub async fn settings(client: &Client) -> Result<Vec<ServerParameter>, Error> {
     let query = "SELECT pg_catalog.lower(s.name), COALESCE(s.setting, ''), \
                  COALESCE(pg_catalog.current_setting(s.name, true), ''), COALESCE(s.unit, ''), s.vartype, s.context, \
@@ -280,10 +268,6 @@ fn live_of(row: &Row) -> Result<ServerParameter, Error> {
 
 /// Reads the recovery settings with these names, and the WAL receiver if one is running. Settings from other files than
 /// `config_file` are the operator's.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns an error.
 pub async fn recovery_settings(
     client: &Client,
     names: &[&str],
@@ -313,10 +297,6 @@ pub async fn recovery_settings(
 }
 
 /// When the server last loaded its configuration, in seconds since the epoch. The value changes with each reload.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns an error.
 pub async fn config_load_time(client: &Client) -> Result<f64, Error> {
     const QUERY: &str = "SELECT EXTRACT(epoch FROM pg_catalog.pg_conf_load_time())::float8";
     client.query_typed_one(QUERY, &[]).await?.try_get(0)
@@ -334,10 +314,6 @@ pub struct ServerSlots {
 }
 
 /// Reads the replication slots.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns an error.
 pub async fn slots(client: &Client) -> Result<ServerSlots, Error> {
     let query = format!(
         "SELECT pg_catalog.pg_is_in_recovery(), pg_catalog.current_setting('server_version_num')::int4, {SLOTS}"
@@ -367,10 +343,6 @@ pub struct ArchiverStats {
 }
 
 /// Reads the archiver's statistics. `None`: the server is a standby that does not archive.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns an error.
 pub async fn archiver(client: &Client) -> Result<Option<ArchiverStats>, Error> {
     const QUERY: &str = "SELECT s.archived_count, s.failed_count, EXTRACT(epoch FROM s.last_archived_time)::int8, \
                          EXTRACT(epoch FROM s.last_failed_time)::int8, \
@@ -393,10 +365,6 @@ pub async fn archiver(client: &Client) -> Result<Option<ArchiverStats>, Error> {
 ///
 /// Left out are parameters that differ between members on purpose, and those that may contain secrets: commands,
 /// connection strings, and settings of extensions.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns an error.
 pub async fn server_health(client: &Client) -> Result<Value, Error> {
     const QUERY: &str = "SELECT pg_catalog.json_build_object(\
          'xid_age', (SELECT pg_catalog.max(pg_catalog.age(d.datfrozenxid)) FROM pg_catalog.pg_database d), \
@@ -423,10 +391,6 @@ pub async fn server_health(client: &Client) -> Result<Value, Error> {
 
 /// Returns the access rules in force that let users in without a password, as lines of `pg_hba.conf`. Only a superuser
 /// may ask.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns an error.
 pub async fn trusting_rules(client: &Client) -> Result<Vec<String>, Error> {
     const QUERY: &str = "SELECT DISTINCT pg_catalog.concat_ws(' ', r.type, pg_catalog.array_to_string(r.database, ','), \
          pg_catalog.array_to_string(r.user_name, ','), r.address, r.netmask, r.auth_method) \
@@ -435,38 +399,22 @@ pub async fn trusting_rules(client: &Client) -> Result<Vec<String>, Error> {
 }
 
 /// Resumes paused WAL replay.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns an error.
 pub async fn resume_replay(client: &Client) -> Result<(), Error> {
     client.batch_execute("SELECT pg_catalog.pg_wal_replay_resume()").await
 }
 
 /// The process ID of the only process with this backend type, such as `startup` (replays WAL) or `walreceiver`.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns an error.
 pub async fn process(client: &Client, kind: &str) -> Result<Option<i32>, Error> {
     let query = "SELECT a.pid FROM pg_catalog.pg_stat_activity a WHERE a.backend_type = $1";
     client.query_typed(query, &[(&kind, Type::TEXT)]).await?.first().map(|row| row.try_get(0)).transpose()
 }
 
 /// Checks that the server answers.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns an error.
 pub async fn ping(client: &Client) -> Result<(), Error> {
     client.batch_execute("SELECT 1").await
 }
 
 /// The end of the WAL that a primary has flushed, or that a standby has replayed. The server reads no file for this.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns an error.
 pub async fn wal_position(client: &Client) -> Result<Lsn, Error> {
     const QUERY: &str = "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn() \
                          ELSE pg_catalog.pg_current_wal_flush_lsn() END::text";
@@ -475,10 +423,6 @@ pub async fn wal_position(client: &Client) -> Result<Lsn, Error> {
 }
 
 /// The connected standbys, as `GET /patroni` shows them.
-///
-/// # Errors
-///
-/// Fails if the connection is lost or the server returns an error.
 pub async fn replication(client: &Client) -> Result<Vec<Value>, Error> {
     let query = "SELECT pg_catalog.json_agg(pg_catalog.json_build_object('usename', w.usename, 'application_name', \
                  w.application_name, 'client_addr', w.client_addr, 'state', w.state, 'sync_state', w.sync_state, \

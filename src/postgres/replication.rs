@@ -108,10 +108,6 @@ impl Replication {
     }
 
     /// Reads the system identifier, the timeline and the position of the server.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the server does not answer in time, returns an error, or sends an invalid response.
     pub async fn identify_system(&mut self) -> Result<SystemIdentity, PgError> {
         let rows = self.ask("IDENTIFY_SYSTEM").await?;
         let row = rows.first().map(Vec::as_slice).unwrap_or_default();
@@ -129,10 +125,6 @@ impl Replication {
     }
 
     /// Reads the history of a timeline from the server's history file.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the server does not answer in time or has no such history.
     pub async fn timeline_history(&mut self, timeline: Timeline) -> Result<Vec<HistoryLine>, PgError> {
         let command = format!("TIMELINE_HISTORY {timeline}");
         let rows = self.ask(&command).await?;
@@ -142,10 +134,6 @@ impl Replication {
     }
 
     /// Reads the position of a physical slot. `None`: the slot does not exist.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the name is invalid, or if the server does not answer in time or returns an error.
     pub async fn read_slot(&mut self, slot: &str) -> Result<Option<SlotPosition>, PgError> {
         if slot.is_empty() || !slot.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_') {
             return Err(PgError::Refused(format!("`{slot}` is not the name of a replication slot")));

@@ -44,10 +44,6 @@ pub fn free_bytes(data_dir: &Path) -> Option<u64> {
 }
 
 /// Checks in advance whether a copy can replace the data directory.
-///
-/// # Errors
-///
-/// Fails with the reason why it cannot.
 pub fn check_replaceable(data_dir: &Path) -> Result<(), PgError> {
     data_dir_removal::check_movable(data_dir).map_err(|why| {
         PgError::Refused(format!(

@@ -27,12 +27,13 @@ mod wal_processes;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 use tokio_postgres::Client;
@@ -263,10 +264,6 @@ impl Server {
 }
 
 impl ServerInner {
-    fn known(&self) -> MutexGuard<'_, ServerFacts> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn start_job(&self) -> JobGuard<'_> {
         self.jobs.fetch_add(1, Ordering::AcqRel);
         JobGuard(&self.jobs)
@@ -337,7 +334,7 @@ impl ServerInner {
     /// The checkpoint before a stop. Since version 19, it can also write the pages of unlogged tables, which the server
     /// would otherwise write when its clients are already disconnected.
     async fn checkpoint_before_stop(&self, limit: Duration) -> Result<(), PgError> {
-        let has_option = self.known().version.is_some_and(|version| version >= 190_000);
+        let has_option = self.known.lock().version.is_some_and(|version| version >= 190_000);
         self.execute_alone(if has_option { "CHECKPOINT (FLUSH_UNLOGGED)" } else { "CHECKPOINT" }, limit).await
     }
 
@@ -356,7 +353,7 @@ impl ServerInner {
 
     /// Forgets what was cached about the data directory, because it gets other data.
     fn clear_data_dir_facts(&self) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         let (role, managed, feedback) = (known.role, known.managed.clone(), known.feedback);
         *known = ServerFacts { role, managed, feedback, ..ServerFacts::default() };
     }
@@ -368,12 +365,12 @@ impl ServerInner {
         let ended = tokio::task::spawn_blocking(move || leftovers::kill_all(&data_dir, None));
         match timeout(LEFTOVERS_LIMIT, ended).await {
             Ok(Ok(Ok(()))) => {
-                self.known().obstacle = None;
+                self.known.lock().obstacle = None;
                 Ok(())
             }
             Ok(Ok(Err(stuck))) => {
                 let why = stuck.why.clone();
-                self.known().obstacle = Some(Obstacle::Unkillable(stuck));
+                self.known.lock().obstacle = Some(Obstacle::Unkillable(stuck));
                 self.events.notify_one();
                 Err(PgError::Refused(why))
             }
@@ -387,7 +384,7 @@ impl ServerInner {
 
     /// Why the server cannot be started, or the data directory cannot be filled, at the moment.
     fn obstacle(&self, has_data: bool) -> Option<String> {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         let why = match &known.obstacle {
             Some(Obstacle::Unkillable(stuck)) => stuck.is_any_alive().then(|| stuck.why.clone()),
             Some(Obstacle::Removal(why)) => has_data.then(|| why.clone()),
@@ -421,7 +418,7 @@ impl ServerInner {
         });
         let removed = removed.await;
         if let Err(error @ PgError::Refused(_)) = &removed {
-            self.known().obstacle = Some(Obstacle::Removal(error.to_string()));
+            self.known.lock().obstacle = Some(Obstacle::Removal(error.to_string()));
         }
         removed
     }
@@ -504,7 +501,7 @@ impl Postgres for Server {
     }
 
     async fn configure(&self, config: Arc<PostgresConfig>, force: bool) -> Result<(), PgError> {
-        self.inner.known().obstacle = None;
+        self.inner.known.lock().obstacle = None;
         settings::configure(&self.inner, config, force).await
     }
 
@@ -679,7 +676,7 @@ impl Postgres for Server {
     }
 
     fn callback(&self, event: Callback, role: Role) {
-        self.inner.known().role = Some(role);
+        self.inner.known.lock().role = Some(role);
         self.inner.callback(event, role);
     }
 

@@ -166,10 +166,6 @@ impl LogFiles {
     }
 
     /// Reads the messages between two times, in milliseconds since the epoch. Blocks for as long as the disk needs.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the directory or a file cannot be read.
     pub fn read(&self, since_ms: i64, until_ms: i64) -> io::Result<ServerMessages> {
         let since = SystemTime::UNIX_EPOCH + Duration::from_millis(u64::try_from(since_ms).unwrap_or_default());
         let mut files = Vec::new();

@@ -28,10 +28,6 @@ const LINKS: &str = "pg_tblspc";
 const WRITE: u32 = 0o200;
 
 /// Makes WAL replay fail where it would create a tablespace. Blocks.
-///
-/// # Errors
-///
-/// Fails if the permissions cannot be changed.
 pub(super) fn forbid_new(data_dir: &Path) -> Result<(), PgError> {
     let links = data_dir.join(LINKS);
     let mode = fs::metadata(&links).map(|metadata| metadata.permissions().mode());

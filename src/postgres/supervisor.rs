@@ -60,10 +60,6 @@ fn is_runnable(program: &Path) -> bool {
 const EXEC_PROGRAM: i32 = 0;
 
 /// Runs a program until it exits, or until the parent process `agent` ends. Returns the program's exit code.
-///
-/// # Errors
-///
-/// Fails if the program cannot be run.
 pub fn run(agent: i32, program: &OsStr, args: &[OsString]) -> io::Result<u8> {
     let orders: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().collect();
     if agent == EXEC_PROGRAM {

@@ -48,10 +48,6 @@ const HANGING_INTERVAL: Duration = Duration::from_secs(5);
 const NO_FILE: &str = "FFFFFFFF.history";
 
 /// Writes the script if it has changed. Blocks.
-///
-/// # Errors
-///
-/// Fails if the file cannot be written.
 pub(super) fn write(data_dir: &str, backup: &BackupConfig) -> Result<(), PgError> {
     let path = BackupConfig::fetch_script(data_dir);
     conf::write::replace(Path::new(&path), &text(data_dir, backup), 0o600).map(drop)

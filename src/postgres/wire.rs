@@ -87,20 +87,12 @@ impl ChannelBindingMode {
 
 impl ConnectionTarget {
     /// Uses the same server and user as a program with these parameters.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a keyword is invalid or not supported, or if the service is not defined.
     pub fn new(params: &ConnParams) -> Result<Self, PgError> {
         Self::with_environment(params, libpq::agent_environment())
     }
 
     /// Like [`ConnectionTarget::new`], with these environment variables. They do not
     /// change the host or port.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a keyword is invalid or not supported, or if the service is not defined.
     pub fn with_environment(params: &ConnParams, environment: &PgEnvironment) -> Result<Self, PgError> {
         let credentials = &params.credentials;
         let mut keywords = credentials.options.clone();
@@ -399,20 +391,12 @@ impl WireConnection {
     }
 
     /// Sends bytes.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the connection is lost.
     pub async fn send(&mut self, bytes: &[u8]) -> Result<(), WireError> {
         self.stream.write_all(bytes).await.map_err(broken)?;
         self.stream.flush().await.map_err(broken)
     }
 
     /// Receives the next message. Skips notices, notifications and parameter changes.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the connection is lost or the message is invalid.
     pub async fn next(&mut self) -> Result<Message, WireError> {
         loop {
             if let Some(header) = Header::parse(&self.buffer).map_err(broken)? {
@@ -462,10 +446,6 @@ fn offers_binding(mut mechanisms: SaslMechanisms<'_>) -> Result<bool, WireError>
 }
 
 /// The columns of a row as text. `None` is NULL.
-///
-/// # Errors
-///
-/// Fails if the message is invalid.
 pub fn columns(body: &DataRowBody) -> Result<Vec<Option<String>>, WireError> {
     let mut columns = Vec::new();
     let mut ranges = body.ranges();

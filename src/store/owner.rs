@@ -3,7 +3,7 @@
 //! It works in batches: it ends expired leases, applies the waiting commands, commits, notifies the watchers, and
 //! responds. All commands of a batch share one fsync.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_client::proto::{
@@ -12,6 +12,7 @@ use etcd_client::proto::{
     PbLeaseTimeToLiveRequest, PbLeaseTimeToLiveResponse, PbPutRequest, PbPutResponse, PbRangeRequest, PbRangeResponse,
     PbResponseHeader, PbTxnRequest, PbTxnResponse, PbWatchRequestUnion,
 };
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until, timeout};
 use tonic::Status;
@@ -145,7 +146,7 @@ impl Owner {
         let actions: Vec<AfterCommit> = commands.drain(..).map(|command| self.apply(command, now)).collect();
         if self.no_space_at.is_some_and(|last| now - last >= SPACE_PERIOD) {
             self.no_space_at = None;
-            self.disk().fill_reserve();
+            self.disk.lock().fill_reserve();
             self.check_space();
         }
         if let Some(changes) = self.state.take_changes() {
@@ -187,13 +188,8 @@ impl Owner {
         }
     }
 
-    /// The disk. Only a running commit holds the lock, and none runs when this is called.
-    fn disk(&self) -> MutexGuard<'_, Disk> {
-        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn check_space(&mut self) {
-        let has_space = self.disk().has_space();
+        let has_space = self.disk.lock().has_space();
         self.state.set_has_space(has_space);
         self.no_space_at = match (has_space, self.no_space_at) {
             (true, _) => None,
@@ -203,10 +199,12 @@ impl Owner {
 
     async fn commit(&self, changes: Changes) -> Result<(), StoreError> {
         let disk = Arc::clone(&self.disk);
-        let commit = move || disk.lock().unwrap_or_else(PoisonError::into_inner).commit(&changes);
+        let commit = move || disk.lock().commit(&changes);
         let result = match tokio::task::spawn_blocking(commit).await {
             Ok(result) => result,
-            Err(panic) => Err(StoreError::Write { path: self.disk().file().to_path_buf(), source: Box::new(panic) }),
+            Err(panic) => {
+                Err(StoreError::Write { path: self.disk.lock().file().to_path_buf(), source: Box::new(panic) })
+            }
         };
         if let Err(error) = &result {
             tracing::error!(%error, "a commit failed");

@@ -2,8 +2,9 @@
 //! because many tests need missing or broken responses.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -69,23 +70,23 @@ impl FakeMember {
     /// Sets the response to the next request `METHOD /path`. Requests without a scripted response get 200 with an empty
     /// body.
     pub(crate) fn respond_to(&self, request: &str, response: FakeResponse) {
-        self.state.lock().unwrap().responses.push_back((request.to_owned(), response));
+        self.state.lock().responses.push_back((request.to_owned(), response));
     }
 
     /// From now on the member does not respond to any request.
     pub(crate) fn freeze(&self) {
-        self.state.lock().unwrap().is_frozen = true;
+        self.state.lock().is_frozen = true;
     }
 
     /// Sets a function that is called with each request before the response is sent, except health checks
     /// (`/liveness`).
     pub(crate) fn before_response(&self, hook: impl FnMut(&RecordedRequest) + Send + 'static) {
-        self.state.lock().unwrap().before_response = Some(Box::new(hook));
+        self.state.lock().before_response = Some(Box::new(hook));
     }
 
     /// The received requests without health checks.
     pub(crate) fn requests(&self) -> Vec<RecordedRequest> {
-        let state = self.state.lock().unwrap();
+        let state = self.state.lock();
         state.requests.iter().filter(|request| request.path != "/liveness").cloned().collect()
     }
 
@@ -108,7 +109,7 @@ impl Drop for FakeMember {
 async fn serve(mut stream: TcpStream, state: Arc<Mutex<FakeMemberState>>) {
     while let Some(request) = read_request(&mut stream).await {
         let response = {
-            let mut state = state.lock().unwrap();
+            let mut state = state.lock();
             state.requests.push(request.clone());
             let key = format!("{} {}", request.method, request.path);
             let at = state.responses.iter().position(|(request, _)| *request == key);

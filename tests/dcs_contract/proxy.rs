@@ -1,10 +1,11 @@
 //! A TCP proxy that can interrupt its connections in several ways.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -58,7 +59,7 @@ impl Proxy {
 
     /// Leads new connections to another server.
     pub(crate) fn redirect(&self, target: String) {
-        *self.target.lock().unwrap() = target;
+        *self.target.lock() = target;
     }
 }
 
@@ -71,7 +72,7 @@ impl Drop for Proxy {
 async fn accept(listener: TcpListener, target: Arc<Mutex<String>>, mode: Arc<watch::Sender<Mode>>) {
     let mut connections = JoinSet::new();
     while let Ok((client, _)) = listener.accept().await {
-        let (target, mode) = (target.lock().unwrap().clone(), mode.subscribe());
+        let (target, mode) = (target.lock().clone(), mode.subscribe());
         connections.spawn(async move {
             let now = *mode.borrow();
             if let Mode::Answer(text) = now {

@@ -1,10 +1,11 @@
 //! The guard: a primary without its agent is stopped before another member can be promoted, unless the agent is back in
 //! time. The `ttl` is shorter than Patroni allows, which is possible because every member is ours.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::task::JoinHandle;
 
@@ -43,7 +44,7 @@ impl PinnedClient {
                     tokio::spawn(connection);
                     // Without a timeout: a late acknowledgement counts as well.
                     while session.batch_execute("INSERT INTO pinned VALUES (now())").await.is_ok() {
-                        recorded.lock().unwrap().push(Instant::now());
+                        recorded.lock().push(Instant::now());
                         tokio::time::sleep(Duration::from_millis(20)).await;
                         if stopped.load(Ordering::SeqCst) {
                             return;
@@ -55,7 +56,7 @@ impl PinnedClient {
         });
         let client = Self { stop, acknowledged, task };
         let give_up = Instant::now() + LONG;
-        while client.acknowledged.lock().unwrap().len() < 10 {
+        while client.acknowledged.lock().len() < 10 {
             assert!(Instant::now() < give_up, "nothing was acknowledged\n{}", cluster.dump());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -64,7 +65,7 @@ impl PinnedClient {
 
     /// The time of the last acknowledged write.
     fn last(&self) -> Instant {
-        *self.acknowledged.lock().unwrap().last().unwrap()
+        *self.acknowledged.lock().last().unwrap()
     }
 
     /// Waits until a write is acknowledged after `time`.
@@ -79,7 +80,7 @@ impl PinnedClient {
     /// Stops the client and asserts that its last write was acknowledged before `time`.
     async fn assert_refused_since(self, time: Instant, cluster: &Cluster) {
         self.end().await;
-        let last = *self.acknowledged.lock().unwrap().last().unwrap();
+        let last = *self.acknowledged.lock().last().unwrap();
         assert!(last < time, "acknowledged {:?} after the promotion\n{}", last - time, cluster.dump());
     }
 

@@ -2,9 +2,10 @@
 //! Parts of the tests in `commands`.
 
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio_postgres::{Client, NoTls};
@@ -52,7 +53,7 @@ async fn write_to(port: u16, acknowledged: Arc<Mutex<Vec<Instant>>>) {
         if let Some(client) = &client
             && client.batch_execute("INSERT INTO measured DEFAULT VALUES").await.is_ok()
         {
-            acknowledged.lock().unwrap().push(Instant::now());
+            acknowledged.lock().push(Instant::now());
         }
         tokio::time::sleep(WRITE_INTERVAL).await;
     }
@@ -75,12 +76,12 @@ pub async fn reported_pause_is_that_of_a_client(cluster: &Cluster) {
     for (member, times) in cluster.members.iter().zip(&acknowledged) {
         writers.spawn(write_to(member.pg_port, Arc::clone(times)));
     }
-    let writes = |member: usize| acknowledged[member].lock().unwrap().clone();
+    let writes = |member: usize| acknowledged[member].lock().clone();
     let (mut exact, mut excesses) = (0, Vec::new());
     while exact < EXACT {
         let text = "further apart than two intervals, in milliseconds";
         assert!(excesses.len() < MAX_MEASURED, "{text}: {excesses:.0?}\n{}", cluster.dump());
-        acknowledged.iter().for_each(|times| times.lock().unwrap().clear());
+        acknowledged.iter().for_each(|times| times.lock().clear());
         cluster.until("writes to the leader", LONG, async || writes(leader).len() > 10).await;
         let next = (leader + 1) % cluster.members.len();
         cluster.run_ctl(&["switchover", "e2e", "--candidate", &cluster.members[next].name, "--force"]);

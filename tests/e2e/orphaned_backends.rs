@@ -2,9 +2,10 @@
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio_postgres::{AsyncMessage, NoTls};
 
@@ -52,13 +53,13 @@ async fn keep_busy(cluster: &Cluster, i: usize) -> Arc<Mutex<Instant>> {
     tokio::spawn(async move {
         while let Some(Ok(message)) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
             if matches!(message, AsyncMessage::Notice(_)) {
-                *last_notice.lock().unwrap() = Instant::now();
+                *last_notice.lock() = Instant::now();
             }
         }
     });
     tokio::spawn(async move { client.batch_execute("CALL be_busy()").await });
-    let began = *last.lock().unwrap();
-    cluster.until("commits", LONG, async || *last.lock().unwrap() > began).await;
+    let began = *last.lock();
+    cluster.until("commits", LONG, async || *last.lock() > began).await;
     last
 }
 
@@ -86,7 +87,7 @@ async fn orphaned_backends_of_a_renamed_server_are_killed_before_another_member_
     cluster.until("another leader", LONG, async || cluster.leader().await == Some(other)).await;
     let promoted = Instant::now();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let last = *last.lock().unwrap();
+    let last = *last.lock();
     assert!(last < promoted, "acknowledged {:?} after the promotion\n{}", last - promoted, cluster.dump());
     assert!(reader.0.try_wait().unwrap().is_none(), "the reader was killed\n{}", cluster.dump());
     drop(reader);

@@ -4,10 +4,11 @@
 use std::fs::{File, OpenOptions};
 use std::io::Read;
 use std::os::unix::fs::{OpenOptionsExt, chown};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::doctor::wait_findings;
@@ -44,7 +45,7 @@ impl FakeWatchdog {
             while !is_stopped.load(Ordering::SeqCst) {
                 let n = file.read(&mut chunk).unwrap_or(0);
                 let now = Instant::now();
-                received.lock().unwrap().extend(chunk[..n].iter().map(|byte| (now, *byte)));
+                received.lock().extend(chunk[..n].iter().map(|byte| (now, *byte)));
                 std::thread::sleep(Duration::from_millis(5));
             }
         });
@@ -52,7 +53,7 @@ impl FakeWatchdog {
     }
 
     fn text(&self) -> String {
-        self.received.lock().unwrap().iter().map(|(_, byte)| char::from(*byte)).collect()
+        self.received.lock().iter().map(|(_, byte)| char::from(*byte)).collect()
     }
 
     /// Waits until the bytes after position `from` contain `needle`. Returns the number of bytes received so far.
@@ -72,7 +73,7 @@ impl FakeWatchdog {
     /// write. `None`: the device is disarmed.
     fn resets_at(&self) -> Option<Instant> {
         let text = self.text();
-        let (last, byte) = *self.received.lock().unwrap().last()?;
+        let (last, byte) = *self.received.lock().last()?;
         let timeout = text.rsplit_once("Ctimeout=").unwrap().1.split('\n').next().unwrap().parse().unwrap();
         (byte != b'V').then(|| last + Duration::from_secs(timeout))
     }

@@ -1,10 +1,11 @@
 //! A client that writes one row every 20 ms to the current primary, and records which rows were acknowledged and when.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_postgres::NoTls;
 
@@ -57,7 +58,7 @@ impl Writer {
     /// Waits until a row is acknowledged after `since`. Returns the time of that acknowledgement.
     pub async fn wait_acknowledged_after(&self, since: Instant, limit: Duration) -> Instant {
         loop {
-            let last = self.acknowledged.lock().unwrap().iter().map(|(_, at)| *at).find(|at| *at > since);
+            let last = self.acknowledged.lock().iter().map(|(_, at)| *at).find(|at| *at > since);
             if let Some(at) = last {
                 return at;
             }
@@ -68,7 +69,7 @@ impl Writer {
 
     /// The longest time without an acknowledged write between `since` and the last acknowledged write.
     pub fn longest_gap_since(&self, since: Instant) -> Duration {
-        let acknowledged = self.acknowledged.lock().unwrap();
+        let acknowledged = self.acknowledged.lock();
         let first = acknowledged.partition_point(|(_, at)| *at < since).saturating_sub(1);
         let times: Vec<Instant> = acknowledged[first..].iter().map(|(_, at)| *at).collect();
         times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
@@ -81,7 +82,7 @@ impl Writer {
 
     /// The IDs of the rows that are acknowledged so far.
     pub fn acknowledged(&self) -> Vec<u64> {
-        self.acknowledged.lock().unwrap().iter().map(|(id, _)| *id).collect()
+        self.acknowledged.lock().iter().map(|(id, _)| *id).collect()
     }
 
     /// Stops the client and returns the IDs of the acknowledged rows.
@@ -89,7 +90,7 @@ impl Writer {
         self.stop.store(true, Ordering::SeqCst);
         let acknowledged = Arc::clone(&self.acknowledged);
         self.task.await.unwrap();
-        acknowledged.lock().unwrap().iter().map(|(id, _)| *id).collect()
+        acknowledged.lock().iter().map(|(id, _)| *id).collect()
     }
 }
 
@@ -126,7 +127,7 @@ async fn write(
             id += 1;
             let query = format!("INSERT INTO written VALUES ({id})");
             match tokio::time::timeout(limit, connected.batch_execute(&query)).await {
-                Ok(Ok(())) => acknowledged.lock().unwrap().push((id, Instant::now())),
+                Ok(Ok(())) => acknowledged.lock().push((id, Instant::now())),
                 _ => {
                     interruptions.fetch_add(1, Ordering::SeqCst);
                     client = None;

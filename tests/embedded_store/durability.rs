@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_client::{Client, GetOptions, PutOptions};
+use parking_lot::Mutex;
 use tempfile::tempdir;
 use tokio::time::{Instant, sleep};
 
@@ -33,7 +34,7 @@ async fn write_until_killed(mut client: Client, writer: usize, writers: WriterSt
     let key = format!("writer/{writer}");
     loop {
         let number = {
-            let mut writers = writers.lock().unwrap();
+            let mut writers = writers.lock();
             let state = writers.entry(writer).or_default();
             state.sent = state.acknowledged + 1;
             state.sent
@@ -47,12 +48,12 @@ async fn write_until_killed(mut client: Client, writer: usize, writers: WriterSt
         if number > 5 && client.delete(format!("{key}/{}", number - 5), None).await.is_err() {
             return;
         }
-        writers.lock().unwrap().entry(writer).or_default().acknowledged = number;
+        writers.lock().entry(writer).or_default().acknowledged = number;
     }
 }
 
 fn acknowledged(writers: &WriterStates) -> u64 {
-    writers.lock().unwrap().values().map(|state| state.acknowledged).sum()
+    writers.lock().values().map(|state| state.acknowledged).sum()
 }
 
 /// Asserts that the store contains what the writers expect.
@@ -60,7 +61,7 @@ async fn check(client: &mut Client, writers: &WriterStates) {
     let found = client.get("writer/", Some(GetOptions::new().with_prefix())).await.unwrap();
     let kept: BTreeMap<String, String> =
         found.kvs().iter().map(|kv| (kv.key_str().unwrap().to_owned(), kv.value_str().unwrap().to_owned())).collect();
-    for (writer, WriterState { acknowledged, sent }) in writers.lock().unwrap().iter() {
+    for (writer, WriterState { acknowledged, sent }) in writers.lock().iter() {
         let key = format!("writer/{writer}");
         let value: u64 = kept.get(&key).map_or(0, |value| value.parse().unwrap());
         assert!(

@@ -40,7 +40,7 @@ pub(crate) struct SimDcs {
     /// How much faster the DCS's clock runs than the member's, in thousandths. The lease ends that much earlier.
     pub(crate) drift: i64,
     pub(crate) changes: watch::Sender<u64>,
-    pub(crate) timing: std::sync::Mutex<Timing>,
+    pub(crate) timing: parking_lot::Mutex<Timing>,
     sabotage: Option<Sabotage>,
 }
 
@@ -86,7 +86,7 @@ impl SimDcs {
             foreign: MemoryStore::new().handle("sim", Some(&servers.names[index])),
             drift,
             changes,
-            timing: std::sync::Mutex::default(),
+            timing: parking_lot::Mutex::default(),
             sabotage,
         })
     }
@@ -136,7 +136,7 @@ impl SimDcs {
         &self,
         call: impl Future<Output = Result<T, DcsError>> + Send + 'static,
     ) -> Result<T, DcsError> {
-        let retry_timeout = self.timing.lock().unwrap().retry_timeout;
+        let retry_timeout = self.timing.lock().retry_timeout;
         let delivery = self.delivery();
         let lost = || Err(DcsError::unavailable("no answer in time"));
         if self.servers.state().is_dcs_stopped {
@@ -278,7 +278,7 @@ impl Leadership for SimDcs {
     }
 
     fn set_timing(&self, timing: Timing) {
-        *self.timing.lock().unwrap() = timing;
+        *self.timing.lock() = timing;
         let ttl = i64::try_from(timing.ttl.as_millis()).unwrap() * (1000 - self.drift) / 1000;
         for handle in [&self.handle, &self.foreign] {
             handle.set_timing(Timing { ttl: Duration::from_millis(ttl.unsigned_abs()), ..timing });
@@ -287,7 +287,7 @@ impl Leadership for SimDcs {
 
     /// The member does not know that the DCS's clock runs at a different speed.
     fn lease_duration(&self) -> Duration {
-        self.timing.lock().unwrap().ttl
+        self.timing.lock().ttl
     }
 
     fn last_renewal(&self) -> Option<LastRenewal> {

@@ -1,11 +1,12 @@
 //! One member's processes except PostgreSQL: the agent with its deadline thread, and the guard.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use pgherd::agent::{
     ConfigSource, DeadlineState, EffectiveConfig, ExitReason, FailsafeTerm, LeaderLease, MemberUrls, Peers, Ports,
     ReloadScope, Rules, Runner, SharedState,
@@ -36,7 +37,7 @@ struct SimClock {
 
 impl Clock for SimClock {
     fn since_epoch(&self) -> Duration {
-        let error = *self.off_by_ms.lock().unwrap();
+        let error = *self.off_by_ms.lock();
         let since = Duration::from_secs(1_800_000_000) + self.began.elapsed();
         since.saturating_add_signed(error)
     }
@@ -94,7 +95,7 @@ impl Peers for SimPeers {
         let mut is_slow = false;
         for name in members.keys() {
             let other = self.servers.index(name).unwrap();
-            let process = Arc::clone(&self.processes.lock().unwrap()[other]);
+            let process = Arc::clone(&self.processes.lock()[other]);
             let is_reachable = self.servers.state().can_connect(self.index, other);
             let answer = if !is_reachable || process.is_frozen() {
                 is_slow = true;
@@ -125,7 +126,7 @@ impl SimPeers {
         };
         let other = self.servers.index(name).unwrap();
         delay().await;
-        let process = Arc::clone(&self.processes.lock().unwrap()[other]);
+        let process = Arc::clone(&self.processes.lock()[other]);
         if self.servers.state().cut[self.index][other] || process.is_frozen() {
             std::future::pending::<()>().await;
         }
@@ -193,7 +194,7 @@ impl ConfigSource for SimConfigSource {
     }
 
     fn cache_dynamic(&self, dynamic: &Map<String, Value>) -> bool {
-        *self.saved_config.lock().unwrap() = Some(dynamic.clone());
+        *self.saved_config.lock() = Some(dynamic.clone());
         true
     }
 
@@ -201,12 +202,12 @@ impl ConfigSource for SimConfigSource {
         if self.servers.state().keeps_failsafe_term[self.index] {
             return false;
         }
-        *self.saved_term.lock().unwrap() = term.cloned();
+        *self.saved_term.lock() = term.cloned();
         true
     }
 
     fn store_member_urls(&self, addresses: &MemberUrls) -> bool {
-        *self.saved_urls.lock().unwrap() = addresses.clone();
+        *self.saved_urls.lock() = addresses.clone();
         true
     }
 
@@ -317,18 +318,18 @@ impl Member {
         };
         // Only agents of standby clusters start with a stored configuration. Otherwise the recorded schedules would
         // change.
-        let saved = self.saved_config.lock().unwrap().clone().filter(|_| servers.has_remote());
+        let saved = self.saved_config.lock().clone().filter(|_| servers.has_remote());
         let config = saved.as_ref().unwrap_or(config);
         let rules = rules(servers, self.index, self.sabotage, Arc::clone(&process));
         let past_promises = self.saved_promises.take_over();
         let mut runner = Runner::new(ports, config).with_rules(rules).with_past_promises(past_promises);
-        if let Some(before) = self.saved_config.lock().unwrap().as_ref() {
+        if let Some(before) = self.saved_config.lock().as_ref() {
             runner = runner.with_previous_config(before);
         }
         if self.sabotage != Some(Sabotage::ForgetAddresses) {
-            runner = runner.with_member_urls(self.saved_urls.lock().unwrap().clone());
+            runner = runner.with_member_urls(self.saved_urls.lock().clone());
         }
-        let saved_term = self.saved_term.lock().unwrap().clone().filter(|term| term.remaining().is_some());
+        let saved_term = self.saved_term.lock().clone().filter(|term| term.remaining().is_some());
         if let Some(term) = saved_term.filter(|_| servers.state().servers[self.index].is_writable()) {
             servers.log(format!("{}: the new agent continues the failsafe term", servers.names[self.index]));
             runner = runner.without_dcs("the new agent has not reached it yet".into(), Some(term));
@@ -340,13 +341,13 @@ impl Member {
             let (process, shutdown) = (Arc::clone(&process), shutdown.clone());
             tokio::spawn(async move { process.run(runner.run(shutdown)).await })
         };
-        self.processes.lock().unwrap()[self.index] = process;
+        self.processes.lock()[self.index] = process;
         self.restart_at = None;
         self.agent = Some(Agent { task, shutdown, lease, shared, fired: None });
     }
 
     fn process(&self) -> Arc<AgentProcess> {
-        Arc::clone(&self.processes.lock().unwrap()[self.index])
+        Arc::clone(&self.processes.lock()[self.index])
     }
 
     /// Kills the agent. Server and guard continue.
@@ -414,14 +415,14 @@ impl Member {
         self.kill();
         self.guard = Guard::default();
         self.servers.lose_children(self.index);
-        *self.saved_term.lock().unwrap() = None;
+        *self.saved_term.lock() = None;
         self.saved_promises.lose();
         self.servers.kill(self.index);
     }
 
     /// Sets the error of the wall clock.
     pub(crate) fn set_clock(&self, off_by_ms: i64) {
-        *self.off_by_ms.lock().unwrap() = off_by_ms;
+        *self.off_by_ms.lock() = off_by_ms;
     }
 
     /// Runs the deadline thread, the guard and the service manager.
@@ -554,7 +555,7 @@ fn rules(servers: &Arc<Servers>, index: usize, sabotage: Option<Sabotage>, proce
         }
         let steps = describe_effects(&decision);
         let line = if decision.again && steps.is_empty() { String::new() } else { decision.reason.to_string() };
-        let mut last = last.lock().unwrap();
+        let mut last = last.lock();
         if !steps.is_empty() || (!line.is_empty() && last.1 != line) {
             state.log(servers.began, &format!("{}: [{}] {line}{steps}", servers.names[index], decision.rule));
             *last = (decision.rule, line);

@@ -16,7 +16,7 @@ pub(crate) struct AgentProcess {
     /// Number of orders to stop the server immediately, whether or not one was running. A start in progress compares it
     /// and gives up.
     pub(crate) immediate_stops: std::sync::atomic::AtomicU64,
-    wakers: std::sync::Mutex<Vec<Waker>>,
+    wakers: parking_lot::Mutex<Vec<Waker>>,
 }
 
 impl AgentProcess {
@@ -39,7 +39,7 @@ impl AgentProcess {
     pub(crate) fn freeze(&self, frozen: bool) {
         self.is_frozen.store(frozen, Ordering::Relaxed);
         if !frozen {
-            self.wakers.lock().unwrap().drain(..).for_each(Waker::wake);
+            self.wakers.lock().drain(..).for_each(Waker::wake);
         }
     }
 
@@ -49,7 +49,7 @@ impl AgentProcess {
         let mut future = std::pin::pin!(future);
         std::future::poll_fn(|context| {
             if self.is_frozen() || self.is_over() {
-                self.wakers.lock().unwrap().push(context.waker().clone());
+                self.wakers.lock().push(context.waker().clone());
                 return Poll::Pending;
             }
             future.as_mut().poll(context)

@@ -1,8 +1,9 @@
 //! The record of what a member has promised in failsafe mode. It outlives the agent, but not the machine.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pgherd::cluster::{MemberName, as_ms};
 use pgherd::ha::PastPromises;
 use tokio::time::Instant;
@@ -34,7 +35,7 @@ impl SavedPromises {
             return PastPromises::default();
         }
         let now = Instant::now();
-        let mut record = self.record.lock().unwrap();
+        let mut record = self.record.lock();
         let record = record.get_or_insert(Record { since: now, last: None });
         let left_ms = |until: Instant| as_ms(until.saturating_duration_since(now));
         PastPromises {
@@ -46,7 +47,7 @@ impl SavedPromises {
     /// Records a promise that begins now.
     pub(crate) fn add(&self, leader: &MemberName, lasts: Duration) {
         if self.sabotage != Some(Sabotage::UnrecordedPromise)
-            && let Some(record) = &mut *self.record.lock().unwrap()
+            && let Some(record) = &mut *self.record.lock()
         {
             record.last = Some((leader.clone(), Instant::now() + lasts));
         }
@@ -54,6 +55,6 @@ impl SavedPromises {
 
     /// The machine has lost power.
     pub(crate) fn lose(&self) {
-        *self.record.lock().unwrap() = None;
+        *self.record.lock() = None;
     }
 }

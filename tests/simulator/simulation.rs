@@ -1,9 +1,10 @@
 //! A simulated cluster: members, a DCS, a network and clients, on tokio's paused clock.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pgherd::agent::SharedState;
 use pgherd::api::FailsafeRequest;
 use pgherd::cluster::{PeerAnswer, Role};

@@ -6,11 +6,12 @@
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 
 const ROWS: u16 = 24;
 const COLUMNS: u16 = 80;
@@ -36,7 +37,7 @@ impl Terminal {
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(count @ 1..) = stdout.read(&mut bytes) {
-                let (parser, all) = &mut *shared.lock().unwrap();
+                let (parser, all) = &mut *shared.lock();
                 parser.process(&bytes[..count]);
                 all.extend_from_slice(&bytes[..count]);
             }
@@ -50,23 +51,23 @@ impl Terminal {
     }
 
     pub fn screen(&self) -> String {
-        self.output.lock().unwrap().0.screen().contents()
+        self.output.lock().0.screen().contents()
     }
 
     /// The number of bytes that were written so far, and how often the screen was cleared.
     pub fn written(&self) -> (usize, usize) {
-        let (_, all) = &*self.output.lock().unwrap();
+        let (_, all) = &*self.output.lock();
         (all.len(), all.windows(4).filter(|bytes| bytes == b"\x1b[2J").count())
     }
 
     /// Whether the second screen is shown.
     pub fn is_second_screen(&self) -> bool {
-        self.output.lock().unwrap().0.screen().alternate_screen()
+        self.output.lock().0.screen().alternate_screen()
     }
 
     /// Everything that was written so far.
     pub fn output(&self) -> String {
-        String::from_utf8_lossy(&self.output.lock().unwrap().1).into_owned()
+        String::from_utf8_lossy(&self.output.lock().1).into_owned()
     }
 
     /// Waits until the screen contains this text.

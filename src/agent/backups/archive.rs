@@ -41,7 +41,7 @@ impl Backups {
                 "an earlier leader has not archived all its WAL, and some of it is lost, so a backup is made: {files}"
             );
         }
-        self.lock().checks.is_wal_lost = Some(!gap.lost.is_empty());
+        self.state.lock().checks.is_wal_lost = Some(!gap.lost.is_empty());
     }
 
     async fn archive_gap(&self, stop: &CancellationToken) -> Result<ArchiveGap, PgError> {
@@ -49,7 +49,7 @@ impl Backups {
         let timeline = timeline.ok_or_else(|| refused("the server does not answer"))?;
         let (lines, _) = self.server.timeline_history(timeline).await?;
         let branch = Branch { timeline: Some(timeline), lines };
-        let backups = self.lock().published.backups.clone();
+        let backups = self.state.lock().published.backups.clone();
         let backups = backups.ok_or_else(|| refused("the repository could not be read yet"))?;
         // Old versions of pgBackRest do not report the position of a backup.
         let is_usable = |backup: &&Backup| backup.is_intact() && backup.end_lsn > Lsn::ZERO && backup.is_on(&branch);
@@ -61,7 +61,7 @@ impl Backups {
     /// The WAL segments that the archive lacks for this restore. An error says why that is not known.
     pub(super) async fn missing_wal(&self, order: &RestoreOrder, plan: &RestorePlan) -> Result<Vec<String>, PgError> {
         let (backups, is_completed) = {
-            let state = self.lock();
+            let state = self.state.lock();
             (state.published.backups.clone().unwrap_or_default(), state.checks.is_wal_lost.is_some())
         };
         if !is_completed {

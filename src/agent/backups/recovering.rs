@@ -57,7 +57,7 @@ impl Backups {
         if let Err(error) = restored_copy::discard(installation).await {
             warn!("the restored copy is not needed any more and could not be removed: {error}");
         }
-        self.lock().recovered = Some(recovered.into_inner().unwrap_or_default());
+        self.state.lock().recovered = Some(recovered.into_inner().unwrap_or_default());
         self.end(BackupWork::Drill, began, done.map(|()| None));
     }
 }

@@ -140,7 +140,7 @@ impl Backups {
         if let Err(why) = self.ready_for(BackupWork::Restore).map(drop) {
             return CommandReply::Refused(why.to_owned());
         }
-        let known = self.lock().published.backups.clone().unwrap_or_default();
+        let known = self.state.lock().published.backups.clone().unwrap_or_default();
         if ha::backup::restore_points(&known).any(|point| point.name == name) {
             return CommandReply::Refused(format!("there is a restore point {name} already; choose another name"));
         }
@@ -212,12 +212,12 @@ impl Backups {
             ));
         }
         let lines = self.history(timeline).await?;
-        if !self.lock().checks.is_read {
+        if !self.state.lock().checks.is_read {
             self.read(&CancellationToken::new()).await;
         }
-        let backups = self.lock().published.backups.clone();
+        let backups = self.state.lock().published.backups.clone();
         let Some(mut backups) = backups else {
-            let why = self.lock().published.problem.clone();
+            let why = self.state.lock().published.problem.clone();
             return Err(refused(why.unwrap_or_else(|| "the repository could not be read yet; try again".to_owned())));
         };
         if purpose != Purpose::Clone {
@@ -274,7 +274,7 @@ impl Backups {
         }
         if done.is_ok() {
             // Backups made after the restored time do not belong to the new timeline, so make a new one.
-            self.lock().accept(BackupOrder::Work(BackupWork::Create(BackupKind::Incremental)));
+            self.state.lock().accept(BackupOrder::Work(BackupWork::Create(BackupKind::Incremental)));
         }
         self.read(stop).await;
         self.end(BackupWork::Restore, began, done);
@@ -350,17 +350,17 @@ impl Backups {
     /// Creates a restore point and records it with the newest backup. If the repository is in use, which can take
     /// hours, it is recorded later.
     async fn make_point(&self, name: &str, cancel: &CancellationToken) -> Result<RestorePoint, PgError> {
-        let newest = self.lock().published.last().map(|backup| backup.name.clone());
+        let newest = self.state.lock().published.last().map(|backup| backup.name.clone());
         let newest = newest.ok_or_else(|| refused("there is no backup yet, so nothing could be restored to it"))?;
         let point = self.archive(name, cancel).await?;
-        let is_locked = self.lock().published.running.is_some_and(|running| match running.work {
+        let is_locked = self.state.lock().published.running.is_some_and(|running| match running.work {
             BackupWork::Create(_) | BackupWork::Verify | BackupWork::Expire => true,
             BackupWork::Restore | BackupWork::Drill => false,
         });
         if !is_locked {
             backup_engine::record_restore_point(self.server.installation(), &newest, &point, cancel).await?;
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(backup) = state.published.backups.iter_mut().flatten().find(|backup| backup.name == newest) {
             backup.points.push(point.clone());
         }
@@ -373,7 +373,7 @@ impl Backups {
     /// Records the restore points that were created while the repository was in use. Only the leader may change the
     /// repository: another member could overwrite the entry of a backup that the leader is just adding.
     pub(super) async fn record_waiting_points(&self, leads: bool, cancel: &CancellationToken) {
-        let points = std::mem::take(&mut self.lock().unrecorded);
+        let points = std::mem::take(&mut self.state.lock().unrecorded);
         for (backup, point) in points {
             let recorded = match leads {
                 true => backup_engine::record_restore_point(self.server.installation(), &backup, &point, cancel).await,
@@ -420,7 +420,7 @@ impl Backups {
     }
 
     pub(super) fn set_phase(&self, phase: RestorePhase) {
-        if let Some(running) = &mut self.lock().published.running {
+        if let Some(running) = &mut self.state.lock().published.running {
             running.phase = Some(phase);
         }
     }
@@ -431,7 +431,7 @@ impl Backups {
         let data_dir = installation.data_dir();
         let (is_left, is_completing_restore) =
             (restored_copy::exists(&data_dir), restored_copy::is_replacing_data_dir(&data_dir));
-        self.lock().is_completing_restore = is_completing_restore;
+        self.state.lock().is_completing_restore = is_completing_restore;
         if is_left && !is_completing_restore {
             let was_upgrade = major_upgrade::is_prepared(&data_dir);
             match restored_copy::discard(installation).await {
@@ -454,7 +454,7 @@ impl Backups {
     /// Records the end of a restore that an earlier agent started. The loop has completed it, or has discarded the
     /// restored data, because an operator has made another member the leader.
     pub(super) fn record_end_of_earlier_restore(&self) {
-        if !self.lock().is_completing_restore {
+        if !self.state.lock().is_completing_restore {
             return;
         }
         let own = self.shared.read(|state| state.node.name.clone());
@@ -467,7 +467,7 @@ impl Backups {
             }
             Some(_) | None => return,
         };
-        self.lock().is_completing_restore = false;
+        self.state.lock().is_completing_restore = false;
         self.end(BackupWork::Restore, Instant::now(), done);
     }
 }

@@ -59,7 +59,7 @@ async fn a_backup_that_must_read_a_replica_fails_without_one() {
     let work = BackupWork::Create(BackupKind::Full);
     backups.end(work, Instant::now(), failed.map(|()| None));
     backups.end(work, Instant::now(), Ok(None));
-    let state = backups.lock().published.clone();
+    let state = backups.state.lock().published.clone();
     assert!(state.failed.is_none() && state.last_failure.is_some(), "the time is known after a later success");
 }
 
@@ -70,8 +70,8 @@ async fn a_clone_is_planned_although_the_last_wal_cannot_be_archived() {
     let backups = worker(&root.path().join("data"));
     let monitor = Monitor { timeline: Some(Timeline(1)), is_archiving: true, ..Monitor::default() };
     backups.shared.update(|state| state.instance.monitor = Some(monitor));
-    backups.lock().published.backups = Some(vec![backup(BackupKind::Full, 10)]);
-    backups.lock().checks.is_read = true;
+    backups.state.lock().published.backups = Some(vec![backup(BackupKind::Full, 10)]);
+    backups.state.lock().checks.is_read = true;
     let order = RestoreOrder { target: RestoreTarget::Immediate, timeline: None, backup: None };
     let reply = backups.plan_clone(order).await;
     assert!(matches!(&reply, CommandReply::Ok(plan) if plan.contains("unknown_wal")), "{reply:?}");
@@ -89,8 +89,8 @@ async fn the_archive_has_the_history_of_a_timeline_that_a_restore_has_left() {
     std::fs::create_dir(root.path().join("data.pgbackrest")).unwrap();
     let monitor = Monitor { timeline: Some(Timeline(5)), is_archiving: true, ..Monitor::default() };
     backups.shared.update(|state| state.instance.monitor = Some(monitor));
-    backups.lock().published.backups = Some(vec![backup(BackupKind::Full, 10)]);
-    backups.lock().checks.is_read = true;
+    backups.state.lock().published.backups = Some(vec![backup(BackupKind::Full, 10)]);
+    backups.state.lock().checks.is_read = true;
     let order = RestoreOrder { target: RestoreTarget::Immediate, timeline: Some(Timeline(3)), backup: None };
     let reply = backups.plan_clone(order).await;
     assert!(matches!(&reply, CommandReply::Ok(plan) if plan.contains("\"timeline\":3")), "{reply:?}");
@@ -120,7 +120,7 @@ async fn a_discarded_restore_is_not_recorded_as_complete() {
     backups.shared.update(|state| state.snapshot = Some((view, Instant::now())));
     let problem = || {
         backups.record_end_of_earlier_restore();
-        backups.lock().published.ended.clone().map(|ended| ended.problem)
+        backups.state.lock().published.ended.clone().map(|ended| ended.problem)
     };
     assert_eq!(problem(), None, "the restored data are still there");
     std::fs::remove_file(&marker).unwrap();

@@ -109,10 +109,6 @@ fn identity(data_dir: &Path) -> (Option<FileId>, Option<std::ffi::OsString>) {
 }
 
 /// Returns the abstract socket address at which a guard of version 0.1 listens.
-///
-/// # Errors
-///
-/// Fails if `data_dir` is relative and the working directory cannot be determined.
 pub fn legacy_address(data_dir: &Path, uid: u32) -> io::Result<String> {
     let data_dir = std::path::absolute(data_dir)?;
     let parent = data_dir.parent().and_then(|parent| fs::canonicalize(parent).ok());

@@ -1,8 +1,9 @@
 //! The bounded queue between the callers and the thread that writes the log.
 
 use std::collections::VecDeque;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
 
 pub(super) struct Queue {
     inner: Mutex<QueueState>,
@@ -26,18 +27,14 @@ impl Queue {
         Self { inner: Mutex::new(inner), filled: Condvar::new(), idle: Condvar::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn set_limit(&self, limit: usize) {
-        self.lock().limit = limit;
+        self.inner.lock().limit = limit;
     }
 
     /// Adds a line, or drops it if the queue is full. Before the next line after a loss, `loss_message` reports the
     /// number of dropped lines.
     pub(super) fn put(&self, line: String, loss_message: impl FnOnce(usize) -> String) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner.limit > 0 && inner.lines.len() >= inner.limit {
             inner.dropped += 1;
             return;
@@ -53,29 +50,29 @@ impl Queue {
 
     /// Returns the number of queued lines, and of lines dropped since the last report.
     pub(super) fn waiting(&self) -> (usize, usize) {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         (inner.lines.len(), inner.dropped)
     }
 
     /// Waits for lines and takes them all. The caller must call [`Queue::written`] afterwards.
     pub(super) fn take(&self) -> Option<VecDeque<String>> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         while inner.lines.is_empty() {
-            inner = self.filled.wait(inner).unwrap_or_else(PoisonError::into_inner);
+            self.filled.wait(&mut inner);
         }
         inner.is_writing = true;
         Some(std::mem::take(&mut inner.lines))
     }
 
     pub(super) fn written(&self) {
-        self.lock().is_writing = false;
+        self.inner.lock().is_writing = false;
         self.idle.notify_all();
     }
 
     /// Waits until all lines are written, or until the limit.
     pub(super) fn flush(&self, limit: Duration) {
         let busy = |inner: &mut QueueState| inner.is_writing || !inner.lines.is_empty();
-        drop(self.idle.wait_timeout_while(self.lock(), limit, busy).unwrap_or_else(PoisonError::into_inner));
+        self.idle.wait_while_for(&mut self.inner.lock(), busy, limit);
     }
 }
 

@@ -28,7 +28,7 @@ fn fixture(mode: WatchdogMode) -> Fixture {
         guard: crate::config::GuardMode::On,
     }));
     let shared = Arc::clone(&config);
-    let watchdog = Watchdog::new(move || shared.lock().unwrap().clone());
+    let watchdog = Watchdog::new(move || shared.lock().clone());
     let mut settings = Dynamic::default();
     (settings.ttl, settings.loop_wait) = (Duration::from_secs(21), Duration::from_secs(10));
     Fixture { _dir: dir, reader: Some(reader), config, settings, watchdog }
@@ -44,7 +44,7 @@ impl Fixture {
     }
 
     fn configure(&self, change: impl FnOnce(&mut WatchdogConfig)) {
-        change(&mut self.config.lock().unwrap());
+        change(&mut self.config.lock());
     }
 
     fn status(&self) -> ha::Watchdog {
@@ -85,7 +85,7 @@ fn a_timeout_that_the_device_did_not_accept_is_set_later() {
     assert!(fixture.activate());
     fixture.written();
     // Fill the FIFO except for a few bytes of its last page: a keepalive still fits, the longer command does not.
-    let (path, flags) = (fixture.config.lock().unwrap().device.clone(), nix::fcntl::OFlag::O_NONBLOCK.bits());
+    let (path, flags) = (fixture.config.lock().device.clone(), nix::fcntl::OFlag::O_NONBLOCK.bits());
     let mut writer = OpenOptions::new().write(true).custom_flags(flags).open(path).unwrap();
     let page_size = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).unwrap().unwrap();
     let mut page = vec![b' '; usize::try_from(page_size).unwrap()];
@@ -113,7 +113,7 @@ fn turning_it_off_does_not_wait_for_the_next_confirmation() {
 fn another_device_is_opened_at_the_next_confirmation() {
     let mut fixture = fixture(WatchdogMode::Required);
     assert!(fixture.activate());
-    let before = fixture.config.lock().unwrap().device.clone();
+    let before = fixture.config.lock().device.clone();
     let other = format!("{before}2");
     nix::unistd::mkfifo(other.as_str(), nix::sys::stat::Mode::S_IRWXU).unwrap();
     let mut reader =
@@ -129,7 +129,7 @@ fn another_device_is_opened_at_the_next_confirmation() {
 #[test]
 fn a_required_device_that_is_missing_prevents_leading() {
     let mut fixture = fixture(WatchdogMode::Required);
-    let path = fixture.config.lock().unwrap().device.clone();
+    let path = fixture.config.lock().device.clone();
     fixture.configure(|config| config.device = "/nowhere/watchdog".into());
     assert_eq!((fixture.status(), fixture.activate()), (ha::Watchdog::Unusable, false));
     fixture.configure(|config| config.mode = WatchdogMode::Automatic);
@@ -154,7 +154,7 @@ fn the_log_says_why_a_required_device_cannot_be_used() {
     let mut fixture = fixture(WatchdogMode::Required);
     let logged = |fixture: &Fixture| {
         fixture.status();
-        fixture.watchdog.state().logged_obstacle.clone().unwrap_or_default()
+        fixture.watchdog.state.lock().logged_obstacle.clone().unwrap_or_default()
     };
     assert_eq!(logged(&fixture), "");
     fixture.settings.loop_wait = Duration::from_secs(17);
@@ -184,7 +184,7 @@ fn a_timeout_shorter_than_loop_wait_is_not_used() {
 /// `ttl` to agree in failsafe mode.
 #[test]
 fn a_short_dcs_outage_does_not_reset_the_machine() {
-    let config = fixture(WatchdogMode::Automatic).config.lock().unwrap().clone();
+    let config = fixture(WatchdogMode::Automatic).config.lock().clone();
     for (ttl, loop_wait, retry_timeout, expected) in [(10, 2, 4, 9), (15, 3, 6, 13), (20, 5, 5, 15)] {
         let [ttl, loop_wait] = [ttl, loop_wait].map(Duration::from_secs);
         let timeout = DevicePlan::new(&config, &Dynamic { ttl, loop_wait, ..Dynamic::default() }).timeout;
@@ -199,7 +199,7 @@ fn activation_is_retried_until_the_fifo_has_a_reader() {
     let mut fixture = fixture(WatchdogMode::Required);
     fixture.reader = None;
     assert!(!fixture.activate());
-    let path = fixture.config.lock().unwrap().device.clone();
+    let path = fixture.config.lock().device.clone();
     fixture.reader =
         Some(OpenOptions::new().read(true).custom_flags(nix::fcntl::OFlag::O_NONBLOCK.bits()).open(path).unwrap());
     assert!(fixture.activate());

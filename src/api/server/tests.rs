@@ -155,9 +155,9 @@ async fn documents() {
     assert!(body.contains("patroni_primary{scope=\"demo\",name=\"pg1\"} 1\n"));
     assert!(body.contains("\npgherd_failover_candidates{scope=\"demo\",name=\"pg1\"} 1\n"), "{body}");
     assert!(body.contains("\npgherd_forecast_seconds{scope=\"demo\",name=\"pg1\",fault=\"host\"} 27.6\n"), "{body}");
-    server.node.facts.lock().unwrap().failsafe = None;
+    server.node.facts.lock().failsafe = None;
     assert_eq!(server.code("GET", "/failsafe").await, 502);
-    server.node.view.lock().unwrap().as_mut().unwrap().config = None;
+    server.node.view.lock().as_mut().unwrap().config = None;
     assert_eq!(server.code("GET", "/config").await, 502);
     assert_eq!(server.send("PATCH", "/config", "{\"a\": 1}").await.0, 503);
 }
@@ -166,7 +166,7 @@ async fn documents() {
 async fn settings_of_the_snapshot_apply_before_the_loop_has_applied_them() {
     let server = leader().await;
     server.node.set(json!({"pause": true}));
-    server.node.facts.lock().unwrap().dynamic = Arc::new(dynamic(json!({})));
+    server.node.facts.lock().dynamic = Arc::new(dynamic(json!({})));
     assert!(server.ask("GET", "/patroni", None).await.2.contains(r#""pause": true"#));
     assert!(server.ask("GET", "/cluster", None).await.2.contains(r#""pause": true"#));
     let (code, message) = server.send("POST", "/switchover", r#"{"leader": "pg1"}"#).await;
@@ -176,7 +176,7 @@ async fn settings_of_the_snapshot_apply_before_the_loop_has_applied_them() {
 #[tokio::test]
 async fn requests_fail_at_once_if_the_dcs_is_unreachable() {
     let server = leader().await;
-    *server.node.view.lock().unwrap() = None;
+    *server.node.view.lock() = None;
     for (method, target, body) in [
         ("GET", "/cluster", ""),
         ("GET", "/history", ""),
@@ -219,7 +219,7 @@ async fn configuration_is_patched_and_replaced() {
     assert_eq!(node.calls()[0], RecordedCall::Config(object(json!({"x": null})), None));
     assert_eq!(server.send("PUT", "/config", r#"{"ttl": 30}"#).await.0, 200);
     assert_eq!(node.calls(), [RecordedCall::Wake]);
-    *node.accepts_writes.lock().unwrap() = false;
+    *node.accepts_writes.lock() = false;
     assert_eq!(server.send("PATCH", "/config", r#"{"a": 1}"#).await.0, 409);
     assert_eq!(server.send("PUT", "/config", r#"{"a": 1}"#).await.0, 502);
 }
@@ -267,7 +267,7 @@ async fn requests_with_a_reason_are_recorded() {
 async fn commands_and_their_codes() {
     let server = leader().await;
     let node = &server.node;
-    let reply = |reply: CommandReply| *node.reply.lock().unwrap() = reply;
+    let reply = |reply: CommandReply| *node.reply.lock() = reply;
     assert_eq!(server.send("POST", "/reload", "ignored").await, (202, "reload scheduled".into()));
     assert_eq!(node.calls(), [RecordedCall::Reload]);
     reply(CommandReply::Ok("restarted successfully".into()));
@@ -450,13 +450,13 @@ async fn the_allowlist_applies_to_write_requests() {
     assert_eq!(server.code("GET", "/patroni").await, 200);
     // Changed settings apply to the next connection.
     config.allowlist_include_members = true;
-    let mut view = server.node.view.lock().unwrap().clone().unwrap();
+    let mut view = server.node.view.lock().clone().unwrap();
     view.members[1].data = object(json!({"api_url": "http://127.0.0.1:1/patroni"}));
-    *server.node.view.lock().unwrap() = Some(view);
+    *server.node.view.lock() = Some(view);
     server.settings.send(Arc::new(RestSettings::load(&config).await.unwrap())).unwrap();
     assert_eq!(server.send("POST", "/reload", "").await.0, 202);
     assert_eq!(server.send("POST", "/failsafe", "{}").await.0, 403, "only the list counts there");
-    *server.node.cached.lock().unwrap() = false;
+    *server.node.cached.lock() = false;
     assert_eq!(server.send("POST", "/reload", "").await.0, 403);
     config.allowlist = vec!["localhost".to_owned()];
     server.settings.send(Arc::new(RestSettings::load(&config).await.unwrap())).unwrap();
@@ -476,9 +476,9 @@ async fn failsafe_requests() {
     assert_eq!(server.send("POST", "/failsafe", r#"{"name": "pg1"}"#).await.0, 400);
     let of_patroni = r#"{"name": "pg1", "conn_url": "c", "api_url": "a", "slots": {"pg1": 7, "unused": null}}"#;
     assert_eq!(server.send("POST", "/failsafe", of_patroni).await, (200, "Accepted".into()));
-    *server.node.facts.lock().unwrap() = FakeNode::leader().settings(json!({"failsafe_mode": true})).facts();
+    *server.node.facts.lock() = FakeNode::leader().settings(json!({"failsafe_mode": true})).facts();
     assert_eq!(client.failsafe(&api_url, &request).await.unwrap(), Err(FailsafeRefusal::RunningAsLeader.to_string()));
-    server.node.facts.lock().unwrap().dynamic = Arc::new(dynamic(json!({})));
+    server.node.facts.lock().dynamic = Arc::new(dynamic(json!({})));
     assert_eq!(server.send("POST", "/failsafe", "").await.0, 502);
 }
 
@@ -534,7 +534,7 @@ async fn all_addresses_serve_both_families() {
 #[tokio::test]
 async fn shutdown_lets_a_request_finish_and_then_closes() {
     let mut server = leader().await;
-    *server.node.command_duration.lock().unwrap() = Duration::from_millis(200);
+    *server.node.command_duration.lock() = Duration::from_millis(200);
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream.write_all(b"POST /restart HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     // The response on another connection shows that the first one was accepted before it.
@@ -652,7 +652,7 @@ async fn every_wait_has_a_limit() {
     assert!(answer.starts_with("HTTP/1.1 408"), "{answer}");
     assert!(took <= Duration::from_secs(11), "a body that never ends: {took:?}");
     let node = FakeNode::leader();
-    *node.command_duration.lock().unwrap() = Duration::from_secs(100_000);
+    *node.command_duration.lock() = Duration::from_secs(100_000);
     let (answer, took) = over_a_pipe(node, "POST /restart HTTP/1.1\r\nHost: x\r\n\r\n").await;
     assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
     assert!(answer.contains("no result within 3600 s"), "{answer}");

@@ -7,14 +7,14 @@ use crate::cluster::SyncState;
 const NOW_MS: i64 = 1_795_132_800_000;
 
 async fn ask(node: &FakeNode, kind: HandoverKind, body: Value) -> (u16, String) {
-    let view = node.view.lock().unwrap().clone().unwrap();
-    let settings = node.facts.lock().unwrap().dynamic.clone();
+    let view = node.view.lock().clone().unwrap();
+    let settings = node.facts.lock().dynamic.clone();
     let answer = execute(node, (kind, &object(body)), &view, &settings, NOW_MS).await;
     (answer.status.as_u16(), answer.content().unwrap().1)
 }
 
 fn then(node: FakeNode, change: impl FnMut(&mut ClusterView) + Send + 'static) -> FakeNode {
-    *node.after_failover.lock().unwrap() = Some(Box::new(change));
+    *node.after_failover.lock() = Some(Box::new(change));
     node
 }
 
@@ -57,14 +57,14 @@ async fn other_results() {
     assert_eq!(ask(&node, HandoverKind::Failover, pg2.clone()).await, answers(503, message));
     assert!(begun.elapsed() >= Duration::from_secs(20));
     let node = fresh();
-    *node.accepts_writes.lock().unwrap() = false;
+    *node.accepts_writes.lock() = false;
     assert_eq!(ask(&node, HandoverKind::Failover, pg2).await, answers(503, "failed to write failover key into DCS"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_empty_key_is_ignored_shortly_after_the_request() {
     let node = FakeNode::leader().with_peer("pg2", json!({}));
-    *node.after_failover.lock().unwrap() = Some(Box::new(|view| view.failover = None));
+    *node.after_failover.lock() = Some(Box::new(|view| view.failover = None));
     let begun = Instant::now();
     assert_eq!(ask(&node, HandoverKind::Failover, json!({"candidate": "pg2"})).await.0, 503);
     assert!(begun.elapsed() >= EMPTY_KEY_GRACE);
@@ -85,7 +85,7 @@ async fn impossible_requests_are_refused() {
         assert!(node.calls().is_empty());
     }
     let alone = FakeNode::leader();
-    alone.view.lock().unwrap().as_mut().unwrap().members.truncate(1);
+    alone.view.lock().as_mut().unwrap().members.truncate(1);
     let message = "switchover is not possible: cluster does not have members except leader";
     assert_eq!(ask(&alone, HandoverKind::Switchover, json!({"leader": "pg1"})).await, answers(412, message));
 }
@@ -94,7 +94,7 @@ async fn impossible_requests_are_refused() {
 async fn synchronous_mode_narrows_the_choice() {
     let node = |voters: &[&str]| {
         let node = FakeNode::leader().settings(json!({"synchronous_mode": true})).with_peer("pg3", json!({}));
-        node.view.lock().unwrap().as_mut().unwrap().sync = SyncState {
+        node.view.lock().as_mut().unwrap().sync = SyncState {
             leader: Some("pg1".into()),
             voters: voters.iter().map(|name| (*name).into()).collect(),
             ..SyncState::default()
@@ -130,6 +130,6 @@ async fn cancelling() {
     view.failover = Some(FailoverKey { version, leader: Some("pg1".into()), candidate: None, scheduled_at });
     assert_eq!(text_of(cancel(&node, &view).await), answers(200, "scheduled switchover deleted"));
     assert_eq!(node.calls(), [RecordedCall::Failover(FailoverKey::default(), Some(version))]);
-    *node.accepts_writes.lock().unwrap() = false;
+    *node.accepts_writes.lock() = false;
     assert_eq!(text_of(cancel(&node, &view).await).0, 409);
 }

@@ -55,10 +55,6 @@ pub fn read(text: &str) -> Result<Value, YamlError> {
 }
 
 /// Like [`read()`], but also returns where the settings are.
-///
-/// # Errors
-///
-/// Fails like [`read()`].
 pub fn read_with_source_map(text: &str) -> Result<(Value, SourceMap), YamlError> {
     read::document(text)
 }

@@ -122,10 +122,6 @@ pub enum BackupType {
 }
 
 /// Runs `backup`.
-///
-/// # Errors
-///
-/// The leader cannot be reached, refuses the request, or reports that the task has failed.
 pub(super) async fn run(context: &Context<'_>, command: &BackupCommand) -> Result<Exit, CtlError> {
     let cluster = match command {
         BackupCommand::Create(CreateArgs { work, .. })

@@ -63,10 +63,6 @@ fn size(text: &str) -> Result<u64, String> {
 }
 
 /// Runs `check`.
-///
-/// # Errors
-///
-/// The DCS cannot be reached.
 pub(super) async fn run(context: &Context<'_>, args: &CheckArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?.to_owned();
     let mut views = gather::clusters(context, std::slice::from_ref(&cluster), context.groups(None), false).await?;

@@ -63,10 +63,6 @@ pub struct MigrateArgs {
 }
 
 /// Runs `dcs`.
-///
-/// # Errors
-///
-/// A DCS cannot be reached, permissions are missing, the cluster is not paused, or the new DCS contains other keys.
 pub(super) async fn run(context: &Context<'_>, command: &DcsCommand) -> Result<Exit, CtlError> {
     match command {
         DcsCommand::Check(args) => check(context, context.cluster_name(args.cluster.as_deref())?).await,

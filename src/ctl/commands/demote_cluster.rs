@@ -58,21 +58,12 @@ pub struct PromoteClusterArgs {
 }
 
 /// Runs `demote-cluster`.
-///
-/// # Errors
-///
-/// The options describe no source of WAL, the cluster has no leader, the user declines, or the change fails or takes
-/// too long.
 pub(super) async fn run(context: &Context<'_>, args: &DemoteClusterArgs) -> Result<Exit, CtlError> {
     let section = section(args)?;
     change(context, args.cluster.as_deref(), args.force, &DEMOTE, section).await
 }
 
 /// Runs `promote-cluster`.
-///
-/// # Errors
-///
-/// The cluster has no leader, the user declines, or the change fails or takes too long.
 pub(super) async fn promote(context: &Context<'_>, args: &PromoteClusterArgs) -> Result<Exit, CtlError> {
     change(context, args.cluster.as_deref(), args.force, &PROMOTE, Value::Null).await
 }

@@ -30,10 +30,6 @@ pub struct DoctorArgs {
 }
 
 /// Runs `doctor`.
-///
-/// # Errors
-///
-/// Neither the DCS nor a member can be reached, or the DCS does not have the cluster.
 pub(super) async fn run(context: &Context<'_>, args: &DoctorArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let groups = context.default_group(None);

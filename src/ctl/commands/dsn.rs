@@ -34,10 +34,6 @@ pub struct DsnArgs {
 }
 
 /// Runs `dsn`.
-///
-/// # Errors
-///
-/// The DCS cannot be reached, no member with an address fits the options, or this address is not valid.
 pub(super) async fn run(context: &Context<'_>, args: &DsnArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let view = context.load_known(name, context.groups(args.group)).await?;

@@ -82,10 +82,6 @@ impl EditConfigArgs {
 }
 
 /// Runs `edit-config`.
-///
-/// # Errors
-///
-/// The new configuration is invalid, was changed by others at the same time, or cannot be written to the DCS.
 pub(super) async fn run(context: &Context<'_>, args: &EditConfigArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let groups = context.default_group(args.group);

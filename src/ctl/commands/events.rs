@@ -37,10 +37,6 @@ pub struct EventsArgs {
 }
 
 /// Runs `events`.
-///
-/// # Errors
-///
-/// Neither the DCS nor any known member answers, or a time is invalid.
 pub(super) async fn run(context: &Context<'_>, args: &EventsArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let now = context.ui.now();

@@ -44,10 +44,6 @@ pub struct ExplainArgs {
 }
 
 /// Runs `explain`.
-///
-/// # Errors
-///
-/// The DCS cannot be reached, or no cluster is given and there is not exactly one.
 pub(super) async fn run(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlError> {
     match answer(context, args).await {
         Err(error) if error.exit() == Exit::Unreachable && args.at.is_none() => {

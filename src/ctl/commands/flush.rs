@@ -70,20 +70,12 @@ impl FlushArgs {
     }
 
     /// Checks the arguments.
-    ///
-    /// # Errors
-    ///
-    /// The last argument is neither `restart` nor `switchover`. The error is patronictl's message.
     pub fn check(&self) -> Result<(), String> {
         self.split().map(|_| ())
     }
 }
 
 /// Runs `flush`.
-///
-/// # Errors
-///
-/// The arguments are invalid, the user declines, or the DCS cannot be reached.
 pub(super) async fn run(context: &Context<'_>, args: &FlushArgs) -> Result<Exit, CtlError> {
     let (members, event) = args.split().map_err(CtlError::usage)?;
     let cluster = context.cluster_name(args.cluster.as_deref())?;

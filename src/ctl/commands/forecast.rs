@@ -20,10 +20,6 @@ pub struct ForecastArgs {
 }
 
 /// Runs `forecast`.
-///
-/// # Errors
-///
-/// The DCS cannot be reached, or does not have the cluster.
 pub(super) async fn run(context: &Context<'_>, args: &ForecastArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let forecast = forecast(&survey(context, name, context.default_group(None)).await?);

@@ -145,10 +145,6 @@ pub struct PrometheusArgs {
 pub struct FileArgs {}
 
 /// Runs `generate`.
-///
-/// # Errors
-///
-/// The DCS or the member's file cannot be read, no member publishes valid addresses, or there is no such member.
 pub(super) async fn run(context: &Context<'_>, command: &GenerateCommand) -> Result<Exit, CtlError> {
     let ctl = &context.settings.ctl;
     let (program, cluster, text) = match command {

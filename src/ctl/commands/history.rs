@@ -24,10 +24,6 @@ pub struct HistoryArgs {
 }
 
 /// Runs `history`.
-///
-/// # Errors
-///
-/// The DCS cannot be reached, or does not have the cluster.
 pub(super) async fn run(context: &Context<'_>, args: &HistoryArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let groups = context.default_group(args.group);

@@ -36,10 +36,6 @@ pub struct IncidentArgs {
 }
 
 /// Runs `incident`.
-///
-/// # Errors
-///
-/// Neither the DCS nor any known member answers, a time is invalid, or the file cannot be written.
 pub(super) async fn run(context: &Context<'_>, args: &IncidentArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let now = context.ui.now();

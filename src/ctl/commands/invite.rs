@@ -31,10 +31,6 @@ pub struct InviteArgs {
 }
 
 /// Runs `invite`.
-///
-/// # Errors
-///
-/// The key of the CA is not on this host, no member has a REST API with TLS, or the DCS cannot be reached.
 pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let view = context.load_known(name, context.groups(None)).await?;

@@ -64,10 +64,6 @@ pub struct TopologyArgs {
 }
 
 /// Runs `list`.
-///
-/// # Errors
-///
-/// Neither the DCS nor any known member can be reached.
 pub(super) async fn run(context: &Context<'_>, args: &ListArgs) -> Result<Exit, CtlError> {
     let options = ListOptions {
         clusters: &args.clusters,
@@ -84,10 +80,6 @@ pub(super) async fn run(context: &Context<'_>, args: &ListArgs) -> Result<Exit, 
 }
 
 /// Runs `topology`.
-///
-/// # Errors
-///
-/// Neither the DCS nor any known member can be reached.
 pub(super) async fn topology(context: &Context<'_>, args: &TopologyArgs) -> Result<Exit, CtlError> {
     let (format, graph) = match args.format {
         TopologyFormat::Members(format) => (format, None),

@@ -36,10 +36,6 @@ pub struct CheckArgs {
 }
 
 /// Runs `migrate`.
-///
-/// # Errors
-///
-/// The output cannot be written.
 pub(super) fn run(context: &Context<'_>, command: &MigrateCommand) -> Result<Exit, CtlError> {
     let MigrateCommand::Check(args) = command;
     let files: Vec<(String, Inspection)> =

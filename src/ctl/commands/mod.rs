@@ -194,10 +194,6 @@ impl Command {
     }
 
     /// Checks arguments that the parser cannot check.
-    ///
-    /// # Errors
-    ///
-    /// The arguments are invalid. The error is patronictl's message.
     pub fn check(&self) -> Result<(), String> {
         match self {
             Self::Flush(args) => args.check(),

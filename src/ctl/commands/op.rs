@@ -89,10 +89,6 @@ pub struct CancelArgs {
 }
 
 /// Runs `op`.
-///
-/// # Errors
-///
-/// The DCS cannot be read, there is no such operation, or it cannot be cancelled.
 pub(super) async fn run(context: &Context<'_>, command: &OpCommand) -> Result<Exit, CtlError> {
     match command {
         OpCommand::Attach(args) => attach(context, args).await,

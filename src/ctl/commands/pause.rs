@@ -49,20 +49,12 @@ pub struct ResumeArgs {
 }
 
 /// Runs `pause`.
-///
-/// # Errors
-///
-/// Neither the DCS nor a member can be reached. As patronictl: the cluster is already paused.
 pub(super) async fn run(context: &Context<'_>, args: &PauseArgs) -> Result<Exit, CtlError> {
     let end = args.duration.and_then(|time| end_after(context.ui.timestamp(), time));
     set_paused(context, &args.common, PauseChange { is_pause: true, end }).await
 }
 
 /// Runs `resume`.
-///
-/// # Errors
-///
-/// Neither the DCS nor a member can be reached. As patronictl: the cluster is not paused.
 pub(super) async fn resume(context: &Context<'_>, args: &ResumeArgs) -> Result<Exit, CtlError> {
     set_paused(context, args, PauseChange { is_pause: false, end: None }).await
 }

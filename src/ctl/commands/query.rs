@@ -59,10 +59,6 @@ pub struct QueryArgs {
 
 impl QueryArgs {
     /// Checks that the file can be read.
-    ///
-    /// # Errors
-    ///
-    /// The file cannot be opened. The error is patronictl's message.
     pub fn check(&self) -> Result<(), String> {
         let Some(file) = self.file.as_deref().filter(|file| *file != "-") else { return Ok(()) };
         match std::fs::File::open(Path::new(file)).and_then(|file| file.metadata()) {
@@ -102,10 +98,6 @@ enum QueryFailure {
 }
 
 /// Runs `query`.
-///
-/// # Errors
-///
-/// There is no suitable member, it cannot be reached, or PostgreSQL reports an error.
 pub(super) async fn run(context: &Context<'_>, args: &QueryArgs) -> Result<Exit, CtlError> {
     let sql = statement(context, args).await?;
     let password = if args.password {

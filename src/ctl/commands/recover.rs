@@ -48,10 +48,6 @@ pub struct RecoverArgs {
 }
 
 /// Runs `recover`.
-///
-/// # Errors
-///
-/// The target cannot be reached with the existing backups, they do not have the tables, or these cannot be copied.
 pub(super) async fn run(context: &Context<'_>, args: &RecoverArgs) -> Result<Exit, CtlError> {
     let RecoverArgs { tables, schema, dbname, into, .. } = args.clone();
     let selection = TableSelection { tables, schema, dbname, into };

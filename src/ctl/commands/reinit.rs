@@ -52,10 +52,6 @@ pub struct ReinitArgs {
 }
 
 /// Runs `reinit`.
-///
-/// # Errors
-///
-/// The arguments select no replica, the user declines, or the DCS cannot be reached.
 pub(super) async fn run(context: &Context<'_>, args: &ReinitArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, cluster, context.groups(args.group))?;

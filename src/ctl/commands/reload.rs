@@ -31,10 +31,6 @@ pub struct ReloadArgs {
 }
 
 /// Runs `reload`.
-///
-/// # Errors
-///
-/// The arguments select no member, the user declines, or the DCS cannot be reached.
 pub(super) async fn run(context: &Context<'_>, args: &ReloadArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, cluster, context.groups(args.group))?;

@@ -35,10 +35,6 @@ pub struct RemoveArgs {
 const CONFIRMATION: &str = "Yes I am aware";
 
 /// Runs `remove`.
-///
-/// # Errors
-///
-/// The removal is not confirmed, the cluster has a leader and `--force` is missing, or the DCS cannot be reached.
 pub(super) async fn run(context: &Context<'_>, args: &RemoveArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let confirmed = context.typed_name(args.cluster.as_deref(), args.confirm.as_deref())?;

@@ -46,10 +46,6 @@ pub struct RestoreArgs {
 }
 
 /// Runs `restore`.
-///
-/// # Errors
-///
-/// The target cannot be reached with the existing backups, the restore is not confirmed, or it fails.
 pub(super) async fn run(context: &Context<'_>, args: &RestoreArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let confirmed = context.typed_name(args.cluster.as_deref(), args.confirm.as_deref())?;
@@ -132,10 +128,6 @@ pub struct CloneArgs {
 }
 
 /// Runs `clone`.
-///
-/// # Errors
-///
-/// Both clusters have the same name, or the target cannot be reached with the existing backups.
 pub(super) async fn clone(context: &Context<'_>, args: &CloneArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     if args.scope == cluster {
@@ -184,10 +176,6 @@ pub struct RestorePointArgs {
 }
 
 /// Runs `restore-point`.
-///
-/// # Errors
-///
-/// The name is invalid, or the leader cannot be reached or refuses the request.
 pub(super) async fn restore_point(context: &Context<'_>, args: &RestorePointArgs) -> Result<Exit, CtlError> {
     let RestorePointArgs { name, cluster } = args;
     if !RestorePoint::is_name(name) {

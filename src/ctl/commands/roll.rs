@@ -73,10 +73,6 @@ pub struct RollArgs {
 }
 
 /// Runs `roll`.
-///
-/// # Errors
-///
-/// A member does not work before the first restart or after its own, or the user declines.
 pub(super) async fn run(context: &Context<'_>, args: &RollArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, cluster, context.groups(args.group))?;

@@ -100,10 +100,6 @@ struct Rotation<'a> {
 }
 
 /// Runs `rotate`.
-///
-/// # Errors
-///
-/// A member cannot be checked, PostgreSQL refuses the change, or some members do not have the new password in time.
 pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let new = NewPassword::find(context, args)?;

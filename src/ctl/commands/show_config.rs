@@ -24,10 +24,6 @@ pub struct ShowConfigArgs {
 }
 
 /// Runs `show-config`.
-///
-/// # Errors
-///
-/// The DCS cannot be reached, or does not have the configuration.
 pub(super) async fn run(context: &Context<'_>, args: &ShowConfigArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let cluster = context.load(name, context.default_group(args.group)).await?;

@@ -59,10 +59,6 @@ pub struct FailoverArgs {
 }
 
 /// Runs `switchover`.
-///
-/// # Errors
-///
-/// The arguments do not fit the cluster, the user declines, or the switchover fails.
 pub(super) async fn run(context: &Context<'_>, args: &SwitchoverArgs) -> Result<Exit, CtlError> {
     let options = HandoverOptions {
         leader: args.leader.clone(),
@@ -82,10 +78,6 @@ pub(super) async fn run(context: &Context<'_>, args: &SwitchoverArgs) -> Result<
 }
 
 /// Runs `failover`.
-///
-/// # Errors
-///
-/// The candidate is missing or not suitable, the user declines, or the failover fails.
 pub(super) async fn failover(context: &Context<'_>, args: &FailoverArgs) -> Result<Exit, CtlError> {
     let options = HandoverOptions { candidate: args.candidate.clone(), ..HandoverOptions::default() };
     let cluster = context.cluster_name(args.cluster.as_deref())?;

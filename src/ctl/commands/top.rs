@@ -40,11 +40,6 @@ pub struct TopArgs {
 }
 
 /// Runs `top`.
-///
-/// # Errors
-///
-/// The DCS does not have the cluster, it cannot be reached and no earlier `list` has found members, or there is no
-/// usable terminal.
 pub(super) async fn run(context: &Context<'_>, args: &TopArgs) -> Result<Exit, CtlError> {
     let (ui, name, groups) = (context.ui, context.cluster_name(args.cluster.as_deref())?, context.default_group(None));
     let (keys, dcs_problem) = last_known::read(context, name, groups).await?;

@@ -91,10 +91,6 @@ fn request(order: &UpgradeOrder) -> TimedRequest {
 }
 
 /// Runs `upgrade`.
-///
-/// # Errors
-///
-/// The leader cannot be reached, refuses the request, or reports a failure.
 pub(super) async fn run(context: &Context<'_>, args: &UpgradeArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, name, context.default_group(None))?;

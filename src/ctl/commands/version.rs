@@ -36,10 +36,6 @@ pub struct VersionArgs {
 }
 
 /// Runs `version`.
-///
-/// # Errors
-///
-/// A cluster is given, and its members cannot be read from the DCS.
 pub(super) async fn run(context: &Context<'_>, args: &VersionArgs) -> Result<Exit, CtlError> {
     match context.personality() {
         Personality::Patronictl => as_patronictl(context, args).await,

@@ -48,10 +48,6 @@ pub struct WaitArgs {
 }
 
 /// Runs `wait`.
-///
-/// # Errors
-///
-/// The conditions are not met in time, or the cluster is unknown.
 pub(super) async fn run(context: &Context<'_>, args: &WaitArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let deadline = Instant::now().checked_add(args.timeout);

@@ -40,11 +40,6 @@ pub struct WebArgs {
 }
 
 /// Runs `web` until Ctrl-C.
-///
-/// # Errors
-///
-/// The DCS does not have the cluster, it cannot be reached and no earlier `list` has found members, or the address or
-/// the token cannot be used.
 pub(super) async fn run(context: &Context<'_>, args: &WebArgs) -> Result<Exit, CtlError> {
     let (ui, name, groups) = (context.ui, context.cluster_name(args.cluster.as_deref())?, context.default_group(None));
     if context.is_recording() {

@@ -6,10 +6,6 @@ use crate::cluster::backup::BackupState;
 use crate::ctl::view::find;
 
 /// The state of the backups, as the member reports it.
-///
-/// # Errors
-///
-/// The reason why the state is unknown: the member publishes no REST address, does not answer, or makes no backups.
 pub(crate) async fn state(client: &Client, view: &ClusterView, member: &str) -> Result<BackupState, String> {
     let api_url = find(view, member).and_then(|member| member.api_url());
     let api_url = api_url.ok_or("it publishes no address of its REST API")?;

@@ -11,10 +11,6 @@ use super::survey;
 
 /// Reads the keys of a cluster. If the DCS does not answer, they are made from the status of its members, and the
 /// second value says why.
-///
-/// # Errors
-///
-/// The DCS has no keys of the cluster, or it does not answer and no earlier `list` has found members.
 pub(crate) async fn read(
     context: &Context<'_>,
     cluster: &str,

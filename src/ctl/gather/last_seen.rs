@@ -22,10 +22,6 @@ const MAX_SESSIONS: usize = 100;
 
 /// Reads one cluster from the DCS. With `with_ages`, or if the cluster has a problem, also asks the DCS when its
 /// members have renewed their sessions. So `list` of a healthy cluster needs only one request to the DCS.
-///
-/// # Errors
-///
-/// The DCS cannot be read.
 pub(super) async fn read(
     context: &Context<'_>,
     name: &str,

@@ -11,10 +11,6 @@ use crate::dcs::DcsError;
 const TIME_LIMIT: Duration = Duration::from_secs(2);
 
 /// Reads a cluster and makes conditional writes, up to `samples` times each. Returns the sorted durations of both.
-///
-/// # Errors
-///
-/// The DCS cannot be read or written.
 pub(crate) async fn measure(
     context: &Context<'_>,
     cluster: &str,

@@ -26,10 +26,6 @@ use member_cache::MemberCache;
 const MAX_SINGLE_READS: usize = 16;
 
 /// Reads one cluster from the DCS.
-///
-/// # Errors
-///
-/// The DCS cannot be read.
 pub(super) async fn from_dcs(
     context: &Context<'_>,
     name: &str,
@@ -41,10 +37,6 @@ pub(super) async fn from_dcs(
 
 /// Reads the clusters with these names, or all clusters of the namespace if there are no names. If the DCS does not
 /// answer, asks the members.
-///
-/// # Errors
-///
-/// Neither the DCS nor the members of a cluster answer, or the namespace has no cluster.
 pub(super) async fn clusters(
     context: &Context<'_>,
     names: &[String],
@@ -56,10 +48,6 @@ pub(super) async fn clusters(
 
 /// As [`clusters`]. With `with_ages`, also reads how old the data about each member are, unless the whole namespace is
 /// read at once. This takes one more request to the DCS.
-///
-/// # Errors
-///
-/// As for [`clusters`].
 pub(super) async fn clusters_with_ages(
     context: &Context<'_>,
     names: &[String],

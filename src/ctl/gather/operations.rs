@@ -17,10 +17,6 @@ use super::{backups, survey};
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reads a cluster and its last operations at the same time.
-///
-/// # Errors
-///
-/// The DCS cannot be read, or has no keys of the cluster.
 pub(crate) async fn read(
     context: &Context<'_>,
     cluster: &str,
@@ -38,10 +34,6 @@ pub(crate) async fn read(
 }
 
 /// The operation with this ID.
-///
-/// # Errors
-///
-/// It is not recorded, or not any more.
 pub(crate) fn recorded(all: &Operations, cluster: &str, id: &str) -> Result<Operation, CtlError> {
     let unknown = || {
         let error = CtlError::new(format!("no operation {id} of cluster {cluster} is recorded"));
@@ -51,10 +43,6 @@ pub(crate) fn recorded(all: &Operations, cluster: &str, id: &str) -> Result<Oper
 }
 
 /// The state of an operation. Asks the members about what the DCS does not show.
-///
-/// # Errors
-///
-/// The section `ctl` of the configuration is wrong.
 pub(crate) async fn status(
     context: &Context<'_>,
     operation: &Operation,
@@ -66,10 +54,6 @@ pub(crate) async fn status(
 
 /// Asks the members about the operations without an outcome: when servers were started, and what became of the work in
 /// the backup repository.
-///
-/// # Errors
-///
-/// The section `ctl` of the configuration is wrong.
 pub(crate) async fn reports(
     context: &Context<'_>,
     operations: &[&Operation],

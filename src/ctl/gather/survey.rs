@@ -38,10 +38,6 @@ pub(crate) async fn ask(context: &Context<'_>, members: Vec<(String, String)>) -
 }
 
 /// Reads a cluster and requests the status of its members.
-///
-/// # Errors
-///
-/// The DCS cannot be read or has no keys of the cluster, or the section `ctl` of the configuration is wrong.
 pub(crate) async fn survey(context: &Context<'_>, cluster: &str, groups: Groups) -> Result<Survey, CtlError> {
     let view = context.load_known(cluster, groups).await?;
     let address = |member: &crate::cluster::Member| Some((member.name.to_string(), member.api_url()?.to_owned()));

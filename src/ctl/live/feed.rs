@@ -44,10 +44,6 @@ pub(crate) struct Feed {
 impl Feed {
     /// Starts the readers. `keys`: the cluster as it was just read. `with_events`: also read the events of the agents,
     /// which the members only show to users who may send commands.
-    ///
-    /// # Errors
-    ///
-    /// No DCS is configured, or the section `ctl` of the configuration is wrong.
     pub(crate) fn start(
         context: &Context<'_>,
         cluster: &str,

@@ -7,10 +7,6 @@ use crate::config::parameters::units;
 
 /// Parses a time before `now`: how long ago it was (`90s`, `10min`, `2h`, `1d`, also with `ago`), or a time in any
 /// format that `--scheduled` accepts. A time of day without a date is the last one.
-///
-/// # Errors
-///
-/// The text is no time, or a time in the future.
 pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Timestamp, String> {
     let text = text.trim();
     if text.is_empty() {

@@ -20,10 +20,6 @@ pub(crate) struct SelectedMember {
 }
 
 /// The first member with the role, or the member with the name. Without either, the leader.
-///
-/// # Errors
-///
-/// Both a role and a name were given.
 pub(crate) fn any_member(
     view: &ClusterView,
     role: Option<RoleFilter>,
@@ -244,10 +240,6 @@ impl<'a> MemberSelector<'a> {
 
 /// Checks that there are members with the role, before the table of members is printed. Names on the command line are
 /// checked after that.
-///
-/// # Errors
-///
-/// No names were given, and no member has the role.
 pub(crate) fn check_has_candidates(view: &ClusterView, wanted: &MemberSelector<'_>) -> Result<(), SelectionError> {
     if wanted.names.is_empty() && wanted.role.members(view).is_empty() {
         return Err(SelectionError::NoCandidates { cluster: wanted.cluster.to_owned() });

@@ -26,20 +26,12 @@ fn failed(error: io::Error) -> CtlError {
 
 impl Screen {
     /// Switches to the second screen.
-    ///
-    /// # Errors
-    ///
-    /// The terminal does not allow it.
     pub(crate) fn open() -> Result<Self, CtlError> {
         Ok(Self { terminal: ratatui::try_init().map_err(failed)?, keys: Some(EventStream::new()) })
     }
 
     /// Shows what `draw` draws. Only the characters that have changed are written, and the terminal shows them
     /// together.
-    ///
-    /// # Errors
-    ///
-    /// The terminal cannot be written.
     pub(crate) fn draw(&mut self, draw: impl FnOnce(&mut Frame<'_>)) -> Result<(), CtlError> {
         let begun = execute!(stdout(), BeginSynchronizedUpdate);
         let drawn = begun.and_then(|()| self.terminal.draw(draw).map(drop));
@@ -62,10 +54,6 @@ impl Screen {
     /// The command is a process of its own: it asks its questions as always, and Ctrl-C ends it alone. It has the
     /// terminal, the environment and the options of this process. If this process is killed, the command continues,
     /// as a request does after Ctrl-C.
-    ///
-    /// # Errors
-    ///
-    /// The command cannot be started, or the terminal cannot be used.
     pub(crate) async fn run(&mut self, context: &Context<'_>, words: &[String]) -> Result<(), CtlError> {
         let ui = context.ui;
         self.keys = None;

@@ -1,8 +1,8 @@
 //! Questions to the operator, and what is read from stdin.
 
 use std::io::BufRead;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 use nix::sys::termios::LocalFlags;
 
@@ -34,10 +34,6 @@ impl Ui {
 
     /// Asks for a line of text. An empty answer means the default; without a default, the question is repeated.
     /// `option` is the command-line option that answers the question, for the error message.
-    ///
-    /// # Errors
-    ///
-    /// stdin is not a terminal, or the input has ended.
     pub async fn prompt(&self, text: &str, default: Option<&str>, option: &str) -> Result<String, CtlError> {
         let question = match default {
             // patronictl prints the question unchanged, even if it ends in a blank, and also an empty default.
@@ -58,10 +54,6 @@ impl Ui {
 
     /// Asks for a secret without showing the typed text. Repeats the question after an empty answer. `option` would
     /// have answered it.
-    ///
-    /// # Errors
-    ///
-    /// stdin is not a terminal, or the input has ended.
     pub async fn prompt_hidden(&self, text: &str, option: &str) -> Result<String, CtlError> {
         loop {
             let echo_off = if self.terminals.input { EchoOff::new(LocalFlags::empty()) } else { None };
@@ -87,10 +79,6 @@ impl Ui {
     }
 
     /// Asks for an integer until the answer is one.
-    ///
-    /// # Errors
-    ///
-    /// stdin is not a terminal, or the input has ended.
     pub async fn prompt_integer(&self, text: &str, option: &str) -> Result<i64, CtlError> {
         loop {
             let answer = self.prompt(text, None, option).await?;
@@ -102,10 +90,6 @@ impl Ui {
     }
 
     /// Asks a yes-or-no question. The default is no.
-    ///
-    /// # Errors
-    ///
-    /// stdin is not a terminal, or the input has ended.
     pub async fn confirm(&self, text: &str) -> Result<bool, CtlError> {
         let question = format!("{text} [y/N]: ");
         loop {
@@ -120,10 +104,6 @@ impl Ui {
 
     /// Asks what to do with a text that the operator can edit again. The default is to discard it. `is_valid`: the text
     /// can be applied.
-    ///
-    /// # Errors
-    ///
-    /// stdin is not a terminal, or the input has ended.
     pub async fn ask_about_edited(&self, text: &str, is_valid: bool) -> Result<EditedAnswer, CtlError> {
         let (letters, words) = if is_valid { ("y/N/e", "y, n, or e to edit") } else { ("e/N", "e to edit, or n") };
         let question = format!("{text} [{letters}]: ");
@@ -160,10 +140,6 @@ impl Ui {
     }
 
     /// Reads stdin to its end.
-    ///
-    /// # Errors
-    ///
-    /// stdin cannot be read, or is not valid UTF-8.
     pub async fn read_all(&self) -> Result<String, CtlError> {
         self.read(|input| {
             let mut text = String::new();
@@ -178,7 +154,7 @@ impl Ui {
         F: FnOnce(&mut dyn BufRead) -> std::io::Result<String> + Send + 'static,
     {
         let input = Arc::clone(&self.input);
-        let read = move || reader(&mut **input.lock().unwrap_or_else(PoisonError::into_inner));
+        let read = move || reader(&mut **input.lock());
         let failed = |error: std::io::Error| CtlError::new("could not read the standard input").because(error);
         match tokio::task::spawn_blocking(read).await {
             Ok(result) => result.map_err(failed),

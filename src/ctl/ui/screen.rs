@@ -1,8 +1,8 @@
 //! The terminal's second screen, on which a repeated command shows its output. Afterwards, the terminal shows what it
 //! showed before, with its scrollback.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
 
 use nix::sys::termios::LocalFlags;
 
@@ -42,19 +42,15 @@ impl Ui {
         if !has_screen || !self.personality.has_terminal_features() {
             return None;
         }
-        *self.page_output() = Some(PageOutput::default());
+        *self.page_output.lock() = Some(PageOutput::default());
         Some(SecondScreen { ui: self, before: String::new(), _keys: None })
-    }
-
-    fn page_output(&self) -> MutexGuard<'_, Option<PageOutput>> {
-        self.page_output.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Keeps a text for the next page. `false`: there is no second screen, or the text does not go to the terminal.
     pub(super) fn keep_for_page(&self, output: &Output, parts: &[&str]) -> bool {
         let is_stdout = Arc::ptr_eq(output, &self.out);
         let is_terminal = if is_stdout { self.terminals.output } else { self.terminals.errors };
-        let mut page_output = self.page_output();
+        let mut page_output = self.page_output.lock();
         let Some(kept) = page_output.as_mut().filter(|_| is_terminal) else { return false };
         kept.text.extend(parts.iter().copied());
         true
@@ -62,7 +58,7 @@ impl Ui {
 
     /// Whether the second screen is shown.
     pub(super) fn shows_page(&self) -> bool {
-        self.page_output().as_ref().is_some_and(|kept| kept.is_open)
+        self.page_output.lock().as_ref().is_some_and(|kept| kept.is_open)
     }
 
     /// Waits until the operator presses q on the second screen. Does not return if stdin is not a terminal.
@@ -88,13 +84,9 @@ impl Ui {
 impl SecondScreen<'_> {
     /// Shows what was written since the last page, and marks what has changed. `has_failed`: it is an error, with which
     /// the next page is not compared.
-    ///
-    /// # Errors
-    ///
-    /// The terminal cannot be written.
     pub fn show(&mut self, heading: &str, has_failed: bool) -> Result<(), CtlError> {
         let ui = self.ui;
-        let Some(kept) = ui.page_output().replace(PageOutput { text: String::new(), is_open: true }) else {
+        let Some(kept) = ui.page_output.lock().replace(PageOutput { text: String::new(), is_open: true }) else {
             return Ok(());
         };
         if !kept.is_open {
@@ -115,7 +107,7 @@ impl SecondScreen<'_> {
 
 impl Drop for SecondScreen<'_> {
     fn drop(&mut self) {
-        let Some(kept) = self.ui.page_output().take() else { return };
+        let Some(kept) = self.ui.page_output.lock().take() else { return };
         // Without a page, the text contains the warnings of a command that has failed at once.
         let _ = if kept.is_open { write(&self.ui.out, &[CLOSE]) } else { write(&self.ui.out, &[&kept.text]) };
     }

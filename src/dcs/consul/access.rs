@@ -36,10 +36,6 @@ pub(in crate::dcs) fn read_tls(config: &ConsulConfig) -> Result<ClientConfig, Tl
 
 impl ConsulAccess {
     /// Validates the section and creates the HTTP client.
-    ///
-    /// # Errors
-    ///
-    /// [`DcsError::Config`]: the section, or a file that it names, is invalid.
     pub(super) fn new(config: &ConsulConfig) -> Result<Self, DcsError> {
         let url = Url::parse(&config.url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
         let url = url.ok_or_else(|| {

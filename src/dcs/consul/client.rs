@@ -1,10 +1,11 @@
 //! Requests to Consul and the classification of their responses.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use parking_lot::RwLock;
 use reqwest::{Method, RequestBuilder};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -243,14 +244,14 @@ impl ConsulClient {
 
     /// The current connection settings.
     pub(super) fn access(&self) -> Arc<ConsulAccess> {
-        Arc::clone(&self.access.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.access.read())
     }
 
     /// Applies changed settings to all following requests, and returns them.
     pub(super) fn replace(&self, config: &ConsulConfig) -> Result<Vec<ChangedSetting>, DcsError> {
         let (access, changed) = self.access().renewed(config)?;
         if !changed.is_empty() {
-            *self.access.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(access);
+            *self.access.write() = Arc::new(access);
         }
         Ok(changed)
     }
@@ -258,7 +259,7 @@ impl ConsulClient {
     /// Leaves the open connections. They would lead to the same server also after its address was corrected.
     fn reconnect(&self) {
         match ConsulAccess::new(&self.access().config) {
-            Ok(access) => *self.access.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(access),
+            Ok(access) => *self.access.write() = Arc::new(access),
             Err(problem) => tracing::debug!(%problem, "the open connections to Consul stay in use"),
         }
     }

@@ -7,10 +7,10 @@
 //! gone, an operator may have deleted the cluster; then the session of this member still exists.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use crate::cluster::Session;
-use crate::dcs::locked;
 
 /// A key and the number of the change that has created it.
 pub(super) type CreatedKey = (String, u64);
@@ -41,12 +41,12 @@ impl StoreIdentity {
 
     /// Records a session that the store has created.
     pub(super) fn join(&self, session: &Session) {
-        locked(&self.joined).session = Some(session.clone());
+        self.joined.lock().session = Some(session.clone());
     }
 
     /// Whether these keys come from the store in use. Otherwise returns the session that must exist there.
     pub(super) fn check(&self, found: &BTreeSet<CreatedKey>) -> Result<(), Session> {
-        let mut joined = locked(&self.joined);
+        let mut joined = self.joined.lock();
         match &joined.session {
             Some(session) if !joined.keys.is_empty() && joined.keys.is_disjoint(found) => Err(session.clone()),
             Some(_) | None => {
@@ -60,7 +60,7 @@ impl StoreIdentity {
     pub(super) fn accept(&self, found: BTreeSet<CreatedKey>) {
         // Without keys, the next response could come from anywhere.
         if !found.is_empty() {
-            locked(&self.joined).keys = found;
+            self.joined.lock().keys = found;
         }
     }
 

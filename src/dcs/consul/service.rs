@@ -2,9 +2,9 @@
 //! leader as `primary.SCOPE.service.consul`.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use reqwest::Url;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
@@ -13,7 +13,6 @@ use super::client::ConsulClient;
 use crate::cluster::Session;
 use crate::config::{ConsulConfig, Secret};
 use crate::dcs::keyed::KeyStoreError;
-use crate::dcs::locked;
 
 /// Maximum length of the service name: the 253 characters of a DNS name without `replica.` and `.service.consul`.
 const MAX_NAME: usize = 230;
@@ -74,7 +73,7 @@ impl Service {
 
     /// Records the result of a request. Returns whether to log it: not if the last request failed for the same reason.
     fn record_result(&self, failure: Option<&str>) -> bool {
-        let mut last = locked(&self.failure);
+        let mut last = self.failure.lock();
         let is_new = failure.is_some() && last.as_deref() != failure;
         *last = failure.map(str::to_owned);
         is_new
@@ -93,7 +92,7 @@ impl Service {
         let access = client.access();
         let state = member.get("state").and_then(Value::as_str).unwrap_or_default();
         let Some(desired) = self.desired(&access.config, member, ttl) else {
-            if let Some(known) = locked(&self.known).as_mut() {
+            if let Some(known) = self.known.lock().as_mut() {
                 known.state = state.to_owned();
             }
             return;
@@ -101,7 +100,7 @@ impl Service {
         let may_be_outdated = self.may_be_outdated(ttl);
         let answer = match self.task(&desired, session.as_ref(), state, ttl) {
             // A member that has never registered a service need not deregister it.
-            _ if !access.config.register_service && !may_be_outdated && locked(&self.known).is_none() => return,
+            _ if !access.config.register_service && !may_be_outdated && self.known.lock().is_none() => return,
             Task::Nothing => return,
             Task::Send => self.send(client, &desired).await,
             Task::Compare => match client.service(&self.id).await {
@@ -118,7 +117,7 @@ impl Service {
         match answer {
             Ok(()) => {
                 let (state, seen_at) = (state.to_owned(), Instant::now());
-                *locked(&self.known) = Some(KnownService { registration: desired, session, state, seen_at });
+                *self.known.lock() = Some(KnownService { registration: desired, session, state, seen_at });
                 self.record_result(None);
             }
             Err(failure) => {
@@ -132,12 +131,12 @@ impl Service {
 
     /// Whether an earlier request may still arrive, or may have arrived after the last one.
     fn may_be_outdated(&self, ttl: Duration) -> bool {
-        locked(&self.unanswered).is_some_and(|sent_at| sent_at.elapsed() < ttl)
+        self.unanswered.lock().is_some_and(|sent_at| sent_at.elapsed() < ttl)
     }
 
     fn task(&self, desired: &ServiceRegistration, session: Option<&Session>, state: &str, ttl: Duration) -> Task {
         let is_unwanted = *desired == ServiceRegistration::Deregistered;
-        match &*locked(&self.known) {
+        match &*self.known.lock() {
             Some(known) if known.registration != *desired => Task::Send,
             _ if self.may_be_outdated(ttl) => Task::Compare,
             // After a restart of the agent, the service of the previous one may still be there.
@@ -152,13 +151,13 @@ impl Service {
 
     /// Sends the registration. The caller may drop this call at a timeout.
     async fn send(&self, client: &ConsulClient, desired: &ServiceRegistration) -> Result<(), KeyStoreError> {
-        let before = locked(&self.unanswered).replace(Instant::now());
+        let before = self.unanswered.lock().replace(Instant::now());
         let answer = match desired {
             ServiceRegistration::Registered(service, _) => client.change_service(&["register"], Some(service)).await,
             ServiceRegistration::Deregistered => client.change_service(&["deregister", &self.id], None).await,
         };
         if !matches!(answer, Err(KeyStoreError::NoResponse(_))) {
-            *locked(&self.unanswered) = before;
+            *self.unanswered.lock() = before;
         }
         answer
     }

@@ -31,10 +31,6 @@ pub(super) struct Etcd2Access {
 
 impl Etcd2Access {
     /// Validates the section and creates the HTTP client.
-    ///
-    /// # Errors
-    ///
-    /// [`DcsError::Config`]: the section, or a file that it names, is invalid.
     pub(super) fn new(config: &Etcd3Config) -> Result<Self, DcsError> {
         let config = &*with_hosts_file(config, "etcd")?;
         if config.hosts.is_empty() && config.srv.is_none() {

@@ -1,12 +1,13 @@
 //! Requests to the servers and the classification of their responses.
 
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use jiff::Timestamp;
 use jiff::fmt::rfc2822;
+use parking_lot::{Mutex, RwLock};
 use reqwest::{Method, Response, Url};
 use serde::Deserialize;
 use serde_json::Value;
@@ -191,11 +192,7 @@ impl Etcd2Client {
     }
 
     fn access(&self) -> Arc<Etcd2Access> {
-        Arc::clone(&self.access.read().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    fn servers(&self) -> MutexGuard<'_, Etcd2Servers> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
+        Arc::clone(&self.access.read())
     }
 
     /// Applies changed settings to all following requests, and returns them.
@@ -203,8 +200,8 @@ impl Etcd2Client {
         let new = Etcd2Access::new(config)?;
         let changed = self.access().changes(&new);
         if !changed.is_empty() {
-            self.servers().reconfigure(&new, self.start_offset);
-            *self.access.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+            self.servers.lock().reconfigure(&new, self.start_offset);
+            *self.access.write() = Arc::new(new);
             self.server_changes.send_modify(|count| *count += 1);
         }
         Ok(changed)
@@ -216,21 +213,21 @@ impl Etcd2Client {
     }
 
     fn leave_server(&self, server: &str) {
-        if self.servers().leave_server(server) {
+        if self.servers.lock().leave_server(server) {
             self.server_changes.send_modify(|count| *count += 1);
         }
     }
 
     /// Returns the server in use. Without configured servers it finds them with DNS.
     async fn server(&self, access: &Etcd2Access) -> Result<String, KeyStoreError> {
-        let known = self.servers().current().map(str::to_owned);
+        let known = self.servers.lock().current().map(str::to_owned);
         // Only one request waits for name servers that do not respond, until all known servers have failed again.
-        let srv = access.srv.as_ref().filter(|_| mem::take(&mut self.servers().is_stale) || known.is_none());
+        let srv = access.srv.as_ref().filter(|_| mem::take(&mut self.servers.lock().is_stale) || known.is_none());
         let Some(srv) = srv else { return known.ok_or_else(|| KeyStoreError::Refused("no server is known".into())) };
         match (srv.find(Some(access.tls()), self.start_offset, Instant::now() + DNS_TIMEOUT).await, known) {
             (Ok(found), _) => {
                 let first = found.first().cloned().unwrap_or_default();
-                self.servers().replace(found);
+                self.servers.lock().replace(found);
                 Ok(first)
             }
             // The previous result of DNS remains valid while the name servers do not respond.
@@ -265,7 +262,7 @@ impl Etcd2Client {
         let asked = since_boot();
         let response = built.send().await.map_err(|error| KeyStoreError::NoResponse(Box::new(error)))?;
         let cluster = response.headers().get("X-Etcd-Cluster-Id").and_then(|id| id.to_str().ok());
-        if let Some(Err(problem)) = cluster.map(|cluster| self.servers().check_cluster(server, cluster)) {
+        if let Some(Err(problem)) = cluster.map(|cluster| self.servers.lock().check_cluster(server, cluster)) {
             return Err(KeyStoreError::NoResponse(format!("{server}: {problem}").into()));
         }
         let date = response.headers().get("Date").and_then(|date| date.to_str().ok());
@@ -279,14 +276,14 @@ impl Etcd2Client {
     fn record_clock(&self, server: &str, asked: Duration, server_time: Timestamp, resolution: Duration) {
         let exchange = RequestTimes { sent: asked, received: since_boot() };
         if let Ok(since_epoch) = Duration::try_from(server_time.as_duration()) {
-            self.servers().clocks.record(server, exchange, since_epoch, resolution);
+            self.servers.lock().clocks.record(server, exchange, since_epoch, resolution);
         }
     }
 
     async fn read_response(&self, response: Response) -> Result<Etcd2Response, KeyStoreError> {
         let (status, index) = (response.status().as_u16(), index(&response));
         let body = http::read_body(response).await?;
-        Ok(Etcd2Response { status, body, index, is_known_server: self.servers().is_known_cluster() })
+        Ok(Etcd2Response { status, body, index, is_known_server: self.servers.lock().is_known_cluster() })
     }
 
     /// Sends a request for a key to the server in use. Returns the result and the index of the store.
@@ -378,7 +375,7 @@ impl Etcd2Client {
     /// The time to live, in whole seconds, that a key needs by this server's clock to exist for `ttl` by the clocks of
     /// all servers.
     fn lifetime(&self, server: &str, ttl: Duration) -> Duration {
-        let whole = ttl + self.servers().clocks.others_ahead_of(server, since_boot());
+        let whole = ttl + self.servers.lock().clocks.others_ahead_of(server, since_boot());
         Duration::from_secs(whole.as_secs() + u64::from(whole.subsec_nanos() > 0))
     }
 
@@ -414,14 +411,14 @@ impl Etcd2Client {
 
     /// Reads the servers' clocks if this has not been done yet.
     pub(super) async fn read_clocks_once(&self) {
-        if self.servers().is_first_clock_read(since_boot()) {
+        if self.servers.lock().is_first_clock_read(since_boot()) {
             self.read_clocks().await;
         }
     }
 
     /// Reads the servers' clocks if that is due.
     pub(super) async fn read_clocks_if_due(&self, ttl: Duration) {
-        if self.servers().is_clock_read_due(ttl, since_boot()) {
+        if self.servers.lock().is_clock_read_due(ttl, since_boot()) {
             self.read_clocks().await;
         }
     }
@@ -433,7 +430,8 @@ impl Etcd2Client {
         let _ = self.server(&access).await;
         let (mut asked, mut members) = (Vec::new(), Vec::new());
         loop {
-            let new: Vec<String> = self.servers().known.iter().filter(|it| !asked.contains(*it)).cloned().collect();
+            let new: Vec<String> =
+                self.servers.lock().known.iter().filter(|it| !asked.contains(*it)).cloned().collect();
             if new.is_empty() || !Arc::ptr_eq(&access, &self.access()) {
                 break;
             }
@@ -441,14 +439,14 @@ impl Etcd2Client {
             let responses: Vec<_> = join_all(requests).await.into_iter().flatten().flatten().collect();
             asked.extend(new);
             if let Some(count) = responses.iter().map(Vec::len).max() {
-                self.servers().record_member_count(count);
+                self.servers.lock().record_member_count(count);
             }
             if !access.config.use_proxies {
                 members.extend(responses.into_iter().flatten());
-                self.servers().add(&members);
+                self.servers.lock().add(&members);
             }
         }
-        self.servers().finish_clock_read(&access.urls, &members);
+        self.servers.lock().finish_clock_read(&access.urls, &members);
     }
 
     /// Returns the client URLs that this server knows.
@@ -460,7 +458,7 @@ impl Etcd2Client {
 
     /// Returns the version of every server.
     pub(super) async fn versions(&self) -> Vec<StoreServer> {
-        let (access, known) = (self.access(), self.servers().known.clone());
+        let (access, known) = (self.access(), self.servers.lock().known.clone());
         let requests = known.into_iter().map(async |address| {
             let answer = async {
                 self.read_response(self.start_request(&access, &address, &Etcd2Request::get("version")).await?).await
@@ -476,7 +474,7 @@ impl Etcd2Client {
 
     /// The minimum difference between the servers' clocks.
     pub(super) fn clock_difference(&self) -> Duration {
-        self.servers().clocks.difference(since_boot())
+        self.servers.lock().clocks.difference(since_boot())
     }
 }
 
@@ -536,7 +534,7 @@ mod tests {
         let mut access = Etcd2Access::new(&config).unwrap();
         access.srv.as_mut().unwrap().name_servers = vec![silent.local_addr().unwrap()];
         let client = Etcd2Client::new(access, 0);
-        client.servers().replace(vec!["http://a:2379".to_owned()]);
+        client.servers.lock().replace(vec!["http://a:2379".to_owned()]);
         client.leave_server("http://a:2379");
         let access = client.access();
         assert!(timeout(SERVER_TIMEOUT, client.server(&access)).await.is_err(), "a name server has responded");

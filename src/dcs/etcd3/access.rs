@@ -30,10 +30,6 @@ pub(super) struct Etcd3Access {
 
 impl Etcd3Access {
     /// Validates the section.
-    ///
-    /// # Errors
-    ///
-    /// [`DcsError::Config`]: the section, or a file that it names, is invalid.
     pub(super) fn new(config: &Etcd3Config) -> Result<Self, DcsError> {
         let config = &*with_hosts_file(config, "etcd3")?;
         let urls = urls(config)?;

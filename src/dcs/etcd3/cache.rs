@@ -9,10 +9,11 @@
 //!
 //! Own writes are included: their events arrive on the same stream, and until then readers get no view.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::channel::mpsc::UnboundedSender;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -78,12 +79,8 @@ impl ViewCache {
         Self { state: Mutex::default(), updates: watch::Sender::new(0), restarts: watch::Sender::new(0) }
     }
 
-    fn state(&self) -> MutexGuard<'_, ViewCacheState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn change(&self, change: impl FnOnce(&mut ViewCacheState)) {
-        change(&mut self.state());
+        change(&mut self.state.lock());
         self.updates.send_modify(|count| *count += 1);
     }
 
@@ -137,7 +134,7 @@ impl ViewCache {
 
     /// This agent has written this revision.
     pub(super) fn record_write(&self, revision: i64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.own_write_revision = state.own_write_revision.max(revision);
     }
 
@@ -155,7 +152,7 @@ impl ViewCache {
     /// The server did not respond on the watch but answered another request. If this happens repeatedly, it does not
     /// support progress requests, and the cache is disabled for the time `rest`.
     pub(super) fn record_unresponsive(&self, rest: Duration) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.unresponsive_watches += 1;
         if state.unresponsive_watches >= MAX_UNRESPONSIVE_WATCHES {
             tracing::debug!(
@@ -169,7 +166,7 @@ impl ViewCache {
     /// Returns the view if the server confirms within `limit` that the watch is up to date.
     pub(super) async fn current(&self, limit: Duration) -> CacheLookup {
         let watch_number = {
-            let state = self.state();
+            let state = self.state.lock();
             if state.progress_sender.is_none() || state.disabled_until.is_some_and(|until| Instant::now() < until) {
                 return CacheLookup::NoWatch;
             }
@@ -180,7 +177,7 @@ impl ViewCache {
             Ok(None) => CacheLookup::NoWatch,
             Err(_) => {
                 let is_open = {
-                    let state = self.state();
+                    let state = self.state.lock();
                     state.progress_sender.is_some() && state.watch_number == watch_number
                 };
                 if is_open {
@@ -194,11 +191,11 @@ impl ViewCache {
     /// Waits until the view is current. `None`: this watch has ended in the meantime.
     async fn wait_until_current(&self, watch_number: u64) -> Option<Arc<ClusterView>> {
         let mut updates = self.updates.subscribe();
-        let mut request_number = self.state().request_progress(watch_number)?;
+        let mut request_number = self.state.lock().request_progress(watch_number)?;
         let mut is_repeated = false;
         loop {
             {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 if state.progress_sender.is_none() || state.watch_number != watch_number {
                     return None;
                 }

@@ -4,8 +4,8 @@ use std::any::Any;
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use etcd_client::proto::{PbWatchRequest, PbWatchRequestUnion, PbWatchResponse};
@@ -13,6 +13,7 @@ use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use futures::future::ready;
 use futures::{StreamExt, stream};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -223,15 +224,11 @@ impl Connection {
         self.has_only_http1.load(Ordering::Relaxed)
     }
 
-    fn idle_stream(&self) -> MutexGuard<'_, IdleStream> {
-        self.idle_stream.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Uses a new stream for each renewal. This is necessary with etcd's proxy: while a stream is open, the proxy
     /// renews the lease by itself, even if this agent hangs, and it answers a request on this stream only when it does
     /// so.
     pub(super) fn disable_idle_stream(&self) {
-        *self.idle_stream() = IdleStream { stream: None, is_disabled: true };
+        *self.idle_stream.lock() = IdleStream { stream: None, is_disabled: true };
     }
 
     /// Waits until the connection accepts a call, and returns the client for it.
@@ -275,7 +272,7 @@ impl Connection {
         request: R,
         token: Option<&Token>,
     ) -> Result<R::Response, EtcdError> {
-        let idle = self.idle_stream().stream.take();
+        let idle = self.idle_stream.lock().stream.take();
         let idle = idle.and_then(|stream| stream.downcast::<OpenStream<R>>().ok());
         if let Some(mut open) = idle.filter(|open| open.token.as_ref() == token)
             && open.requests.unbounded_send(request.clone()).is_ok()
@@ -308,7 +305,7 @@ impl Connection {
     }
 
     fn keep_stream<R: GrpcRequest>(&self, open: Box<OpenStream<R>>) {
-        let mut idle = self.idle_stream();
+        let mut idle = self.idle_stream.lock();
         if !idle.is_disabled {
             idle.stream = Some(open);
         }

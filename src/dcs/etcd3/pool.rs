@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_client::proto::{PbRangeRequest, PbRangeResponse, PbResponseHeader, PbTxnRequest, PbWatchResponse};
 use futures::channel::mpsc::UnboundedReceiver;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Streaming;
@@ -191,18 +192,14 @@ impl Pool {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, PoolState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn access(&self) -> Arc<Etcd3Access> {
-        Arc::clone(&self.state().access)
+        Arc::clone(&self.state.lock().access)
     }
 
     /// Applies changed connection settings to all following requests, and returns them. The state of the cluster, above
     /// all the lease, stays valid.
     pub(super) fn replace(&self, access: Etcd3Access) -> Vec<ChangedSetting> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let old = Arc::clone(&state.access);
         let changes = old.snapshot.changes(&access.snapshot);
         if let Some(previous) = &mut state.previous {
@@ -266,7 +263,7 @@ impl Pool {
         let urls = self.candidate_urls();
         let left = operation.deadline.saturating_duration_since(Instant::now());
         let shares = budget::round(left, urls.len(), operation.min_try_time);
-        let mut last = (self.state().current.clone(), EtcdError::NotConnected("no time left".to_owned()));
+        let mut last = (self.state.lock().current.clone(), EtcdError::NotConnected("no time left".to_owned()));
         for url in urls.into_iter().take(shares.endpoints) {
             for _ in 0..shares.tries {
                 let until = operation.deadline.min(Instant::now() + shares.per_try);
@@ -312,7 +309,7 @@ impl Pool {
         request: &R,
         until: Instant,
     ) -> Result<R::Response, EtcdError> {
-        let is_known = self.state().connections.contains_key(url);
+        let is_known = self.state.lock().connections.contains_key(url);
         match self.try_send_to(url, request, until).await {
             // The server was restarted since the last request.
             Err(EtcdError::NotConnected(_)) if is_known => self.try_send_to(url, request, until).await,
@@ -353,7 +350,7 @@ impl Pool {
     ) -> Result<R::Response, EtcdError> {
         match self.send_with_token(connection, request, until).await {
             Err(EtcdError::Unauthenticated(_)) if self.can_log_in() => {
-                self.state().login = LoginState::Needed;
+                self.state.lock().login = LoginState::Needed;
                 self.send_with_token(connection, request, until).await
             }
             response => response,
@@ -361,7 +358,7 @@ impl Pool {
     }
 
     fn can_log_in(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.access.credentials.is_some() || state.previous.is_some()
     }
 
@@ -377,7 +374,7 @@ impl Pool {
 
     async fn token(&self, connection: &Connection, until: Instant) -> Result<Option<Token>, EtcdError> {
         let (access, known, previous) = {
-            let state = self.state();
+            let state = self.state.lock();
             (Arc::clone(&state.access), state.login.clone(), state.previous.clone())
         };
         let is_known = !matches!(known, LoginState::Needed);
@@ -405,7 +402,7 @@ impl Pool {
             LoginState::Token(token) => Some(token.clone()),
             LoginState::Needed | LoginState::NotRequired => None,
         };
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.was_authenticated = true;
         // Other credentials may have been configured in the meantime.
         if Arc::ptr_eq(&state.access, &access) {
@@ -418,7 +415,7 @@ impl Pool {
     /// lower than an earlier one.
     fn check_header(&self, connection: &Connection, header: Option<&PbResponseHeader>) -> Freshness {
         let Some(header) = header else { return Freshness::Current };
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(cluster) = cluster_id(Some(header)) {
             let (server, member) = (connection.server.to_string(), format!("{:x}", header.member_id));
             if let Err(problem) = state.identity.check(&server, &cluster, &member) {
@@ -441,14 +438,14 @@ impl Pool {
     /// in an earlier term now, it has lost the later one: every two majorities have a server in common, and the term of
     /// a server never decreases. From then on the responses are accepted again.
     async fn detect_store_reset(&self, connection: &Connection, until: Instant) {
-        let since = *self.state().stale_since.get_or_insert_with(Instant::now);
+        let since = *self.state.lock().stale_since.get_or_insert_with(Instant::now);
         if since.elapsed() < STALE_TERM_TIMEOUT {
             return;
         }
         let Ok(token) = self.token(connection, until).await else { return };
         let Ok(decided) = connection.send(&self.permission_check, token.as_ref(), until).await else { return };
         let Some(header) = decided.header else { return };
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let (cluster, before) = state.term;
         // Another response may have been accepted in the meantime.
         if state.stale_since == Some(since) && cluster == header.cluster_id && header.raft_term < before {
@@ -464,13 +461,13 @@ impl Pool {
     fn to_error(&self, operation: &StoreOperation, url: &str, failure: EtcdError) -> PoolError {
         // The next request should not start with the endpoint that has just failed.
         if matches!(failure, EtcdError::OutcomeUnknown(_) | EtcdError::NotConnected(_) | EtcdError::NotServed(_)) {
-            self.state().is_srv_current = false;
+            self.state.lock().is_srv_current = false;
             self.leave_endpoint(url);
         }
         let what = format!("{} at {url}", operation.what);
         let error = match failure {
             EtcdError::LeaseNotFound => return PoolError::LeaseNotFound,
-            EtcdError::BadCredentials(_) if !self.state().was_authenticated => {
+            EtcdError::BadCredentials(_) if !self.state.lock().was_authenticated => {
                 let access = self.access();
                 let name = access.credentials.as_ref().map_or("", |(name, _)| name);
                 DcsError::Config(format!(
@@ -494,7 +491,7 @@ impl Pool {
     /// change only when this proxy forwards the write: a member would wait for a dead leader for ever. It does not
     /// answer progress requests on a watch, and old versions crash because of them.
     pub(super) fn has_caching_proxy(&self) -> bool {
-        self.state().has_caching_proxy
+        self.state.lock().has_caching_proxy
     }
 
     /// Checks whether the user has the permissions of a member.
@@ -513,7 +510,7 @@ impl Pool {
         progress_requests: UnboundedReceiver<()>,
         until: Instant,
     ) -> Result<PoolWatch, EtcdError> {
-        let url = self.state().current.clone();
+        let url = self.state.lock().current.clone();
         let (id, connection) = self.connection(&url, until).await?;
         let opening = async {
             let token = self.token(&connection, until).await?;
@@ -542,7 +539,7 @@ impl Pool {
         is_local: bool,
         operation: &StoreOperation,
     ) -> Result<PbRangeResponse, PoolError> {
-        let known = self.state().revision;
+        let known = self.state.lock().revision;
         let found = self.send(&read_prefix(prefix, is_local), operation).await?.response;
         if !is_local || revision(found.header.as_ref()) >= known {
             return Ok(found);
@@ -551,7 +548,7 @@ impl Pool {
         let now = revision(found.header.as_ref());
         if now < known {
             // The store was restored from a backup.
-            self.state().revision = now;
+            self.state.lock().revision = now;
         }
         Ok(found)
     }
@@ -595,7 +592,7 @@ mod tests {
         let srv = Srv { domain: "example.org".to_owned(), suffix: None, name_servers };
         let access = Etcd3Access { srv: Some(srv), ..Etcd3Access::default() };
         let pool = Pool::new(access, "/service/demo/", "/service/demo/leader", None);
-        pool.state().srv_urls = vec!["http://a:2379".to_owned()];
+        pool.state.lock().srv_urls = vec!["http://a:2379".to_owned()];
         let operation = StoreOperation::new("a request", Duration::from_secs(9), true);
         pool.resolve_srv(&operation).await.unwrap();
         assert!(pool.resolve_srv(&operation).now_or_never().is_some(), "the known servers are used");
@@ -608,7 +605,7 @@ mod tests {
         let _changes = dcs.changes();
         let (progress_sender, mut progress_requests) = unbounded();
         dcs.cache.watch_opened(progress_sender);
-        dcs.pool.state().has_caching_proxy = true;
+        dcs.pool.state.lock().has_caching_proxy = true;
         assert!(dcs.load().await.is_err(), "there is no server");
         assert_eq!(progress_requests.next().now_or_never().flatten(), None);
     }

@@ -10,7 +10,7 @@ use super::{KeyStore, KeyValueDcs};
 use crate::cluster::{Status, SyncState, Version};
 use crate::config::DcsConfig;
 use crate::dcs::layout::write;
-use crate::dcs::{ChangedSetting, Dcs as _, DcsError, LastRenewal, Leadership, Timing, locked};
+use crate::dcs::{ChangedSetting, Dcs as _, DcsError, LastRenewal, Leadership, Timing};
 
 /// The pause before the leader key is renewed again after the store refused.
 const REFUSED_PAUSE: Duration = Duration::from_millis(300);
@@ -23,7 +23,7 @@ const RESULT_MARGIN: Duration = Duration::from_millis(100);
 impl<S: KeyStore> Leadership for KeyValueDcs<S> {
     fn set_timing(&self, timing: Timing) {
         if self.timing.borrow().ttl != timing.ttl {
-            *locked(&self.last_renewal) = None;
+            *self.last_renewal.lock() = None;
         }
         self.store.set_timing(timing);
         self.timing.send_replace(timing);
@@ -34,7 +34,7 @@ impl<S: KeyStore> Leadership for KeyValueDcs<S> {
     }
 
     fn last_renewal(&self) -> Option<LastRenewal> {
-        locked(self.store.renewals()?).last()
+        self.store.renewals()?.lock().last()
     }
 
     fn reconfigure(&self, config: &DcsConfig) -> Result<Vec<ChangedSetting>, DcsError> {
@@ -48,14 +48,14 @@ impl<S: KeyStore> Leadership for KeyValueDcs<S> {
         let limit = self.timing.borrow().retry_timeout / 3;
         let _ = timeout(limit, self.store.update_service(value)).await;
         // An equal value keeps its old text, so that the store does not report a change and no member wakes.
-        let before = locked(&self.member).take().filter(|(_, data)| write::is_same(data, value));
+        let before = self.member.lock().take().filter(|(_, data)| write::is_same(data, value));
         if let Some((Some(session), data)) = &before {
             let renewed = match self.recent_session() {
                 Some(session) => session,
                 None => self.renew_session(what).await?,
             };
             if renewed == *session {
-                *locked(&self.member) = Some((Some(renewed), data.clone()));
+                *self.member.lock() = Some((Some(renewed), data.clone()));
                 return Ok(());
             }
         }
@@ -63,17 +63,17 @@ impl<S: KeyStore> Leadership for KeyValueDcs<S> {
         let (begin, text) = (Instant::now(), write::object(&value));
         let session = self.retry(what, || self.store.put_session_key(&key, &text)).await.inspect_err(|_| {
             // The session may be the cause.
-            *locked(&self.last_renewal) = None;
+            *self.last_renewal.lock() = None;
         })?;
         self.record_renewal(begin, &session);
-        *locked(&self.member) = Some((Some(session), value));
+        *self.member.lock() = Some((Some(session), value));
         Ok(())
     }
 
     async fn withdraw_member(&self) -> Result<(), DcsError> {
         let what = "deleting the member key";
         let key = self.layout.member(self.me(what)?);
-        *locked(&self.member) = None;
+        *self.member.lock() = None;
         self.retry(what, || self.store.delete(&key, None)).await.map(drop)
     }
 

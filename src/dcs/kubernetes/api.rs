@@ -2,7 +2,6 @@
 
 use std::error::Error;
 use std::mem;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::{AsyncReadExt, Stream, StreamExt};
@@ -11,6 +10,7 @@ use kube::Client;
 use kube::core::WatchEvent;
 use kube::core::params::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams, WatchParams};
 use kube::core::response::reason::NOT_FOUND;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -89,7 +89,7 @@ type BuiltRequest = Result<Request<Vec<u8>>, kube::core::request::Error>;
 /// The API servers, for the objects of one cluster.
 pub(super) struct Api {
     pub(super) names: ObjectNames,
-    servers: Mutex<ApiServers>,
+    pub(super) servers: Mutex<ApiServers>,
     /// Counts how often another server, or new connections, were taken into use. Each time the watches end, and are
     /// opened again on the server in use.
     switches: watch::Sender<u64>,
@@ -100,13 +100,9 @@ impl Api {
         Self { names, servers: Mutex::new(servers), switches: watch::Sender::new(0) }
     }
 
-    pub(super) fn servers(&self) -> MutexGuard<'_, ApiServers> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The client for the server in use, and the number of switches so far.
     fn current(&self) -> (Client, u64) {
-        let mut servers = self.servers();
+        let mut servers = self.servers.lock();
         let switches = *self.switches.borrow();
         (servers.current(), switches)
     }
@@ -114,7 +110,7 @@ impl Api {
     /// Uses another server, because the one in use after `seen` switches has not responded. If several requests fail at
     /// the same time, only the first one has an effect: the others would skip a server that works.
     fn switch_server(&self, seen: u64) {
-        let mut servers = self.servers();
+        let mut servers = self.servers.lock();
         self.switches.send_if_modified(|switches| {
             let is_in_use = *switches == seen;
             if is_in_use {
@@ -127,7 +123,7 @@ impl Api {
 
     /// Time limit of one try in an operation with this time limit, which leaves time for the other servers.
     fn try_limit(&self, time_limit: Duration) -> Duration {
-        budget::round(time_limit, self.servers().count(), budget::min_try_time(time_limit)).per_try
+        budget::round(time_limit, self.servers.lock().count(), budget::min_try_time(time_limit)).per_try
     }
 
     fn at(&self, resource: Resource) -> kube::core::Request {
@@ -253,19 +249,19 @@ impl Api {
     /// Reads the addresses of the API servers behind the service, if they are to be used. Without a response the old
     /// ones stay in use.
     pub(super) async fn discover_servers(&self, operation: &ApiOperation, period: Duration) {
-        if !self.servers().is_discovery_due(period) {
+        if !self.servers.lock().is_discovery_due(period) {
             return;
         }
         let once = ApiOperation { retry_policy: RetryPolicy::Never, ..*operation };
         let at = kube::core::Request::new("/api/v1/namespaces/default/endpoints");
         match self.send::<Value>(&once, at.get("kubernetes", &GetParams::default())).await {
             Ok(endpoints) => {
-                if self.servers().set_addresses(&endpoints) {
+                if self.servers.lock().set_addresses(&endpoints) {
                     self.switches.send_modify(|switches| *switches += 1);
                 }
             }
             Err(ApiError::Dcs(error @ DcsError::Denied { .. })) => {
-                if self.servers().postpone_discovery() {
+                if self.servers.lock().postpone_discovery() {
                     tracing::warn!(error = error.field(), "`kubernetes.bypass_api_service` needs this permission");
                 }
             }
@@ -292,7 +288,7 @@ impl Api {
             // request can be repeated.
             if matches!(failure, RequestFailure::Unauthenticated(_))
                 && !mem::replace(&mut has_reloaded, true)
-                && self.servers().reload_credentials()
+                && self.servers.lock().reload_credentials()
             {
                 continue;
             }
@@ -327,7 +323,7 @@ impl Api {
 
     /// The pause after this number of tries without a response. There is none until each server was tried.
     fn pause_after(&self, tries: u32) -> Duration {
-        let servers = self.servers().count() as u32;
+        let servers = self.servers.lock().count() as u32;
         match tries.is_multiple_of(servers) {
             true => budget::backoff(tries / servers),
             false => Duration::ZERO,
@@ -339,7 +335,7 @@ impl Api {
             return RequestFailure::NoResponse(Box::new(error));
         };
         let wait = status.details.as_ref().map_or(0, |details| details.retry_after_seconds);
-        let wait = Duration::from_secs(wait.into()).max(self.servers().requested_pause());
+        let wait = Duration::from_secs(wait.into()).max(self.servers.lock().requested_pause());
         // The page of a proxy may be long.
         let source: BoxedError = status.message.chars().take(MAX_MESSAGE_CHARS).collect::<String>().into();
         match status.code {
@@ -348,12 +344,12 @@ impl Api {
             404 => RequestFailure::NoResponse(source),
             409 => RequestFailure::Conflict,
             401 => {
-                let advice = self.servers().credentials_advice();
+                let advice = self.servers.lock().credentials_advice();
                 RequestFailure::Unauthenticated(format!("{source}: {advice}").into())
             }
             403 => RequestFailure::Denied(source),
             code if code == TOO_MANY_REQUESTS || !wait.is_zero() => RequestFailure::Overloaded { source, wait },
-            code if RETRIABLE_CODES.contains(&code) || self.servers().retriable_codes.contains(&code) => {
+            code if RETRIABLE_CODES.contains(&code) || self.servers.lock().retriable_codes.contains(&code) => {
                 RequestFailure::NoResponse(source)
             }
             _ => RequestFailure::Refused(source),

@@ -20,7 +20,7 @@ const WITH_ENDPOINTS: [(Resource, &[&str]); 2] = [(Resource::Pods, &["get"]), (R
 impl HealthCheck for Kubernetes {
     async fn check_health(&self) -> Result<StoreHealth, DcsError> {
         let operation = self.operation("looking at the API server", true);
-        let address = self.api.servers().address();
+        let address = self.api.servers.lock().address();
         let state = Ok(format!("Kubernetes {}", self.api.version(&operation).await?));
         let more = WITH_ENDPOINTS.iter().filter(|_| self.api.names.is_endpoints);
         let needed: Vec<(Resource, &str)> = NEEDED

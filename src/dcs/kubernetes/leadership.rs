@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::access::ApiServers;
 use super::api::{ApiError, ApiOperation};
 use super::objects::{self, LeaderRecord, Object, ObjectNames, Resource, StateDocument};
-use super::{ExpectedVersion, Kubernetes, TRIES, locked, pod};
+use super::{ExpectedVersion, Kubernetes, TRIES, pod};
 use crate::cluster::{MemberName, Status, SyncState, Version};
 use crate::config::{DcsConfig, KubernetesConfig};
 use crate::dcs::changed::{ChangedSetting, changed_settings};
@@ -37,7 +37,7 @@ impl Kubernetes {
         let now = clock::local_now().timestamp().strftime("%Y-%m-%dT%H:%M:%S.%6f+00:00").to_string();
         let begin = Instant::now();
         let (ttl, acquired) = {
-            let mut own = locked(&self.own);
+            let mut own = self.own.lock();
             let is_attached = is_mine && before.acquired.is_some() && before.acquired == own.acquired;
             let acquired = own.acquired.take().filter(|_| is_attached).unwrap_or_else(|| now.clone());
             own.acquired = Some(acquired.clone());
@@ -62,7 +62,7 @@ impl Kubernetes {
             .await?;
         let written = written.filter(|object| Some(object.version()) != version);
         if written.is_some() {
-            locked(&self.own).renewed = Some((begin, ttl));
+            self.own.lock().renewed = Some((begin, ttl));
         }
         Ok(written)
     }
@@ -73,13 +73,13 @@ impl Kubernetes {
         if !self.api.names.is_endpoints {
             return None;
         }
-        let known = locked(&self.own).subsets.clone();
+        let known = self.own.lock().subsets.clone();
         if known.is_some() {
             return known;
         }
         let pod = self.api.read_whole(operation, Resource::Pods, me).await.ok().flatten().unwrap_or_default();
-        let subsets = pod::subsets(&locked(&self.config), me, &pod);
-        locked(&self.own).subsets.clone_from(&subsets);
+        let subsets = pod::subsets(&self.config.lock(), me, &pod);
+        self.own.lock().subsets.clone_from(&subsets);
         subsets
     }
 
@@ -93,7 +93,7 @@ impl Kubernetes {
     ) -> Result<bool, DcsError> {
         let mut annotations = status.map(objects::status).unwrap_or_default();
         annotations.insert("leader".to_owned(), Value::Null);
-        let mut seen = locked(&self.own).leader.take().filter(|object| is_expected(&LeaderRecord::of(object)));
+        let mut seen = self.own.lock().leader.take().filter(|object| is_expected(&LeaderRecord::of(object)));
         for _ in 0..TRIES {
             if seen.is_none() {
                 seen = self.read(operation, StateDocument::Leader).await?;
@@ -118,7 +118,7 @@ impl Kubernetes {
     /// Removes the leader's label from pods whose agents have not done so although this member leads. A pod that has
     /// changed since it was read is skipped.
     async fn unlabel_others(&self, operation: &ApiOperation, role_label: &str) {
-        let mislabelled = std::mem::take(&mut locked(&self.own).mislabelled);
+        let mislabelled = std::mem::take(&mut self.own.lock().mislabelled);
         for pod in mislabelled {
             let version = pod.version().to_string();
             let body = json!({"metadata": {"resourceVersion": version, "labels": {role_label: null}}});
@@ -141,12 +141,12 @@ impl Leadership for Kubernetes {
     }
 
     fn lease_duration(&self) -> Duration {
-        locked(&self.own).renewed.map_or_else(|| self.ttl(), |(_, ttl)| ttl)
+        self.own.lock().renewed.map_or_else(|| self.ttl(), |(_, ttl)| ttl)
     }
 
     fn reconfigure(&self, config: &DcsConfig) -> Result<Vec<ChangedSetting>, DcsError> {
         let DcsConfig::Kubernetes(new) = config else { return Ok(Vec::new()) };
-        let old = Arc::clone(&locked(&self.config));
+        let old = Arc::clone(&self.config.lock());
         let object_names = |config: &KubernetesConfig| ObjectNames::new(config, "", None);
         if object_names(&old) != object_names(new) {
             return Err(DcsError::Config(
@@ -155,9 +155,9 @@ impl Leadership for Kubernetes {
                     .to_owned(),
             ));
         }
-        *self.api.servers() = ApiServers::open(new)?;
-        *locked(&self.config) = Arc::new((**new).clone());
-        locked(&self.own).subsets = None;
+        *self.api.servers.lock() = ApiServers::open(new)?;
+        *self.config.lock() = Arc::new((**new).clone());
+        self.own.lock().subsets = None;
         self.restarts.send_modify(|count| *count += 1);
         Ok(changed_settings([
             ("kubernetes.role_label", old.role_label != new.role_label),
@@ -179,7 +179,7 @@ impl Leadership for Kubernetes {
     async fn touch_member(&self, value: &Map<String, Value>) -> Result<(), DcsError> {
         let operation = self.operation("writing the member key", true);
         let me = self.me(operation.what)?;
-        let config = Arc::clone(&locked(&self.config));
+        let config = Arc::clone(&self.config.lock());
         self.unlabel_others(&operation, &config.role_label).await;
         let labels = pod::labels(&config, self.leader().as_deref() == Some(me), value);
         let is_current = |pod: &Object| {
@@ -187,10 +187,10 @@ impl Leadership for Kubernetes {
             status.is_some_and(|status| write::is_same(&status, value))
                 && labels.iter().all(|(name, value)| pod.label(name) == value.as_deref())
         };
-        if locked(&self.own).pod.as_ref().is_some_and(is_current) {
+        if self.own.lock().pod.as_ref().is_some_and(is_current) {
             return Ok(());
         }
-        locked(&self.own).pod = None;
+        self.own.lock().pod = None;
         let annotations = objects::annotation("status", Some(write::object(value)));
         let body = json!({"metadata": {"labels": labels, "annotations": annotations}});
         let refused = |why: String| DcsError::Refused { what: operation.what.to_owned(), source: Some(why.into()) };
@@ -211,7 +211,7 @@ impl Leadership for Kubernetes {
             )));
         }
         self.min_pods_version.fetch_max(pod.version(), Ordering::Relaxed);
-        locked(&self.own).pod = Some(pod);
+        self.own.lock().pod = Some(pod);
         Ok(())
     }
 
@@ -232,10 +232,10 @@ impl Leadership for Kubernetes {
             }
             let Some(read) = sync else { return Ok(true) };
             if StateDocument::Sync.version(self.read(&operation, StateDocument::Sync).await?.as_ref()) == read.version {
-                locked(&self.own).unconfirmed = None;
+                self.own.lock().unconfirmed = None;
                 return Ok(true);
             }
-            let own = locked(&self.own).acquired.clone();
+            let own = self.own.lock().acquired.clone();
             self.clear_leader(&operation, None, |record| record.acquired == own).await?;
             return Ok(false);
         }
@@ -255,7 +255,7 @@ impl Leadership for Kubernetes {
         // If the renewal fails, the next cycle must notice that the server does not respond. Otherwise the watch
         // reports the renewal.
         self.distrust_watches();
-        let mut seen = locked(&self.own).leader.take();
+        let mut seen = self.own.lock().leader.take();
         for _ in 0..TRIES {
             if seen.is_none() {
                 seen = self.read(&operation, StateDocument::Leader).await?;
@@ -264,7 +264,7 @@ impl Leadership for Kubernetes {
             if record.leader().is_some_and(|name| name != me.as_str()) {
                 return Ok(false);
             }
-            let unconfirmed = locked(&self.own).unconfirmed.clone();
+            let unconfirmed = self.own.lock().unconfirmed.clone();
             if record.leader().is_some() && unconfirmed.is_some() && record.acquired == unconfirmed {
                 // An incomplete call has taken the key. Which version of `sync` it saw is unknown.
                 self.clear_leader(&operation, None, |record| record.acquired == unconfirmed).await?;

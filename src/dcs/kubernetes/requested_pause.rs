@@ -1,15 +1,15 @@
 //! The header `Retry-After`, with which an overloaded server asks for a pause.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::HeaderMap;
 use hyper::header::{DATE, RETRY_AFTER};
 use jiff::Timestamp;
 use jiff::fmt::rfc2822;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::dcs::locked;
 use crate::io::clock::local_now;
 
 /// The longest pause that a server gets. Each operation has a time limit as well.
@@ -23,13 +23,13 @@ impl RequestedPause {
     /// Processes the headers of a response.
     pub(super) fn observe(&self, headers: &HeaderMap) {
         if let Some(pause) = retry_after(headers, local_now().timestamp()) {
-            *locked(&self.0) = Some(Instant::now() + pause);
+            *self.0.lock() = Some(Instant::now() + pause);
         }
     }
 
     /// The rest of the pause; zero if there is none.
     pub(super) fn left(&self) -> Duration {
-        locked(&self.0).map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
+        self.0.lock().map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
     }
 }
 

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt;
 use kube::core::WatchEvent;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -15,7 +16,7 @@ use super::api::{Api, ApiOperation, RetryPolicy};
 use super::objects::{Object, Resource, StateDocument};
 use super::observer::LeaderObserver;
 use crate::cluster::{ClusterView, MemberName};
-use crate::dcs::{DcsError, Timing, locked, wakeup};
+use crate::dcs::{DcsError, Timing, wakeup};
 use crate::io::clock::since_boot;
 
 /// The duration of a watch in seconds.
@@ -102,7 +103,7 @@ impl KubernetesWatcher {
                 tracing::debug!(%error, "the watch was interrupted");
                 WATCH_PAUSE
             };
-            let requested = self.api.servers().requested_pause();
+            let requested = self.api.servers.lock().requested_pause();
             sleep_until(begin + pause.max(requested)).await;
         }
     }
@@ -187,7 +188,7 @@ impl KubernetesWatcher {
     }
 
     fn observe(&self, leader: Option<&Object>, requested_at: Option<Instant>) {
-        locked(&self.observer).observe(leader, requested_at);
+        self.observer.lock().observe(leader, requested_at);
     }
 
     fn change(&self, resource: Resource, change: impl FnOnce(&mut ResourceCache)) {
@@ -237,7 +238,7 @@ impl KubernetesWatcher {
     ) -> (Option<ClusterView>, Option<Instant>) {
         let ttl = self.timing.borrow().ttl;
         let cache = updates.borrow_and_update();
-        let observer = locked(&self.observer);
+        let observer = self.observer.lock();
         let expires_at = observer.expires_at(ttl);
         if !(cache.pods.is_watched && cache.documents.is_watched) {
             return (None, expires_at);

@@ -1,11 +1,12 @@
 //! The connection of one member or operator to the in-memory store.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -17,7 +18,7 @@ use crate::dcs::layout::{Layout, session_of_lease, write};
 use crate::dcs::renewals::{RenewalObserver, renewal_key};
 use crate::dcs::{
     Catalog, ChangedSetting, Dcs, DcsError, HealthCheck, LastRenewal, Leadership, SessionLifetime, StoreHealth,
-    StoreServer, Timing, locked,
+    StoreServer, Timing,
 };
 
 /// How the store responds to one handle.
@@ -56,13 +57,13 @@ impl MemoryHandle {
 
     /// Sets how the store responds to this handle. A disconnected handle is not notified of changes, also not later.
     pub fn set_connectivity(&self, connectivity: Connectivity) {
-        *locked(&self.connectivity) = connectivity;
+        *self.connectivity.lock() = connectivity;
         self.watcher.is_disconnected.store(connectivity != Connectivity::Up, Ordering::Relaxed);
     }
 
     /// The session of this handle, if there is one.
     pub fn session(&self) -> Option<Session> {
-        session_of_lease(locked(&self.own).lease?)
+        session_of_lease(self.own.lock().lease?)
     }
 
     fn layout(&self) -> &Layout {
@@ -79,18 +80,18 @@ impl MemoryHandle {
         what: &str,
         action: impl FnOnce(&mut MemoryState, &mut HandleState) -> T,
     ) -> Result<T, DcsError> {
-        let connectivity = *locked(&self.connectivity);
+        let connectivity = *self.connectivity.lock();
         match connectivity {
             Connectivity::Up => {}
             Connectivity::Unresponsive => {
-                let timeout = locked(&self.own).timing.retry_timeout;
+                let timeout = self.own.lock().timing.retry_timeout;
                 tokio::time::sleep(timeout).await;
                 return Err(DcsError::unavailable(format!("{what}: no answer in time")));
             }
             Connectivity::Refused => return Err(DcsError::unavailable(format!("{what}: connection refused"))),
         }
         let answer = {
-            let mut own = locked(&self.own);
+            let mut own = self.own.lock();
             self.store.change(|state| action(state, &mut own))
         };
         self.store.start_expiry_task();
@@ -141,14 +142,14 @@ impl Dcs for MemoryHandle {
         let me = self.watcher.me.as_ref();
         let read = |state: &mut MemoryState, _: &mut HandleState| {
             if state.may_end_early {
-                locked(&self.renewals).load(self.layout(), &state.range(&self.layout().prefix()));
+                self.renewals.lock().load(self.layout(), &state.range(&self.layout().prefix()));
             }
             state.view(self.layout())
         };
         let answer = self.call("reading the cluster", read).await;
         let member = answer.as_ref().ok().and_then(|view| view.member(me?));
         let member = member.map(|member| (member.session.clone(), member.data.clone()));
-        locked(&self.own).member = member;
+        self.own.lock().member = member;
         answer
     }
 
@@ -262,7 +263,7 @@ impl Leadership for MemoryHandle {
     }
 
     fn set_timing(&self, timing: Timing) {
-        let mut own = locked(&self.own);
+        let mut own = self.own.lock();
         if own.timing.ttl != timing.ttl {
             own.lease = None;
         }
@@ -270,11 +271,11 @@ impl Leadership for MemoryHandle {
     }
 
     fn lease_duration(&self) -> Duration {
-        locked(&self.own).timing.ttl
+        self.own.lock().timing.ttl
     }
 
     fn last_renewal(&self) -> Option<LastRenewal> {
-        locked(&self.renewals).last()
+        self.renewals.lock().last()
     }
 
     async fn touch_member(&self, value: &Map<String, Value>) -> Result<(), DcsError> {
@@ -309,7 +310,7 @@ impl Leadership for MemoryHandle {
             let present = state.keys.get(&sync_key).map(|kept| kept.version);
             let renewal = renewal_key(&key).and_then(|key| Some(state.keys.get(&key)?.version));
             let is_unchanged = |seen: &SyncState| {
-                seen.version == present && (!state.may_end_early || locked(&self.renewals).loaded == renewal)
+                seen.version == present && (!state.may_end_early || self.renewals.lock().loaded == renewal)
             };
             let is_free = !state.keys.contains_key(&key) && sync.is_none_or(is_unchanged);
             if is_free {

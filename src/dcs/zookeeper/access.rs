@@ -1,11 +1,12 @@
 //! Servers, credentials and permissions, as configured.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -14,10 +15,10 @@ use zookeeper_client::{Acl, AuthId, Client, Error, Permission, SaslOptions, Sess
 use super::exhibitor::Exhibitor;
 use super::identity::EnsembleIdentity;
 use crate::config::ZooKeeperConfig;
+use crate::dcs::DcsError;
 use crate::dcs::changed::{ChangedSetting, changed_settings};
 use crate::dcs::dial::{self, FirstAddress};
 use crate::dcs::keyed::KeyStoreError;
-use crate::dcs::{DcsError, locked};
 
 /// The schemes that a name in `set_acls` may begin with. A name without one is that of a client certificate.
 const SCHEMES: [&str; 6] = ["auth", "digest", "ip", "sasl", "world", "x509"];
@@ -45,10 +46,6 @@ pub(super) struct ZooKeeperAccess {
 
 impl ZooKeeperAccess {
     /// Validates the section. `start_offset` selects the first server to use.
-    ///
-    /// # Errors
-    ///
-    /// [`DcsError::Config`]: the section is invalid.
     pub(super) fn new(
         config: &ZooKeeperConfig,
         start_offset: usize,
@@ -113,7 +110,7 @@ impl ZooKeeperAccess {
     /// last addresses remain valid.
     async fn addresses(&self, server: String) -> Vec<String> {
         let found = timeout(DNS_TIMEOUT, dial::resolve(&server, FirstAddress::default())).await;
-        let mut known = locked(&self.addresses);
+        let mut known = self.addresses.lock();
         if let Ok(Ok(found)) = found {
             let addresses = found.iter().map(ToString::to_string).collect();
             known.insert(server.clone(), if found.len() > 1 { addresses } else { vec![server.clone()] });

@@ -1,16 +1,15 @@
 //! Finds the ZooKeeper servers with Exhibitor, which supervises them.
 
 use std::error::Error;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::future::select_ok;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::config::ExhibitorConfig;
 use crate::dcs::keyed::KeyStoreError;
-use crate::dcs::locked;
 use crate::io::tls::{self, Trust};
 
 /// Timeout of a request.
@@ -40,7 +39,7 @@ impl Exhibitor {
 
     /// Returns `host:port` of each server. If no Exhibitor responds, the last list is used.
     pub(super) async fn servers(&self) -> Result<Vec<String>, KeyStoreError> {
-        let known = locked(&self.known).clone();
+        let known = self.known.lock().clone();
         let interval = Duration::from_secs(self.config.poll_interval);
         let old = match known {
             Some((at, servers)) if at.elapsed() < interval => return Ok(servers),
@@ -49,7 +48,7 @@ impl Exhibitor {
         let begin = Instant::now();
         if let Some(old) = &old {
             // A caller may give up before an Exhibitor has responded. The next one must not wait for it again.
-            *locked(&self.known) = Some((begin, old.clone()));
+            *self.known.lock() = Some((begin, old.clone()));
         }
         let asked = self.config.hosts.iter().map(|host| Box::pin(request_servers(host, self.config.port)));
         let servers = match (select_ok(asked).await, old) {
@@ -60,7 +59,7 @@ impl Exhibitor {
             }
             (Err(error), None) => return Err(KeyStoreError::NoResponse(error.into())),
         };
-        *locked(&self.known) = Some((begin, servers.clone()));
+        *self.known.lock() = Some((begin, servers.clone()));
         Ok(servers)
     }
 }
@@ -104,7 +103,7 @@ mod tests {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = silent.local_addr().unwrap().port();
         let exhibitor = Exhibitor::new(ExhibitorConfig { hosts: vec!["127.0.0.1".into()], port, poll_interval: 300 });
-        *locked(&exhibitor.known) = Some((Instant::now(), vec!["a:2181".to_owned()]));
+        *exhibitor.known.lock() = Some((Instant::now(), vec!["a:2181".to_owned()]));
         advance(Duration::from_secs(301)).await;
         assert!(timeout(TIMEOUT / 2, exhibitor.servers()).await.is_err(), "it has responded");
         assert_eq!(exhibitor.servers().now_or_never().unwrap().unwrap(), ["a:2181"]);

@@ -4,11 +4,8 @@
 //! time, identifies it. So an ensemble is recognised by the directory of the namespace, which exists as long as there
 //! are clusters. A session that continues proves the same, also after the directory was deleted.
 
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
 use zookeeper_client::{Client, Error, Stat};
-
-use crate::dcs::locked;
 
 /// The ensemble that is in use.
 pub(super) struct EnsembleIdentity {
@@ -43,7 +40,7 @@ impl EnsembleIdentity {
 
     fn is_same(&self, found: Option<&Stat>, continues_session: bool) -> bool {
         let found = found.map(|stat| (stat.czxid, stat.ctime));
-        let mut created = locked(&self.created);
+        let mut created = self.created.lock();
         let is_same = continues_session || created.is_none() || *created == found;
         if is_same {
             *created = found;

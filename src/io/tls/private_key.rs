@@ -1,11 +1,10 @@
 //! Reads private keys from files: PEM, plain or encrypted in one of `openssl`'s two formats, or DER.
 
-use std::sync::{Mutex, PoisonError};
-
 use cbc::Decryptor;
 use cbc::cipher::block_padding::Pkcs7;
 use cbc::cipher::{BlockCipherDecrypt, BlockModeDecrypt, KeyInit, KeyIvInit};
 use md5::{Digest, Md5};
+use parking_lot::Mutex;
 use pkcs8::{EncryptedPrivateKeyInfoOwned, SecretDocument};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -68,7 +67,7 @@ static DECRYPTED: Mutex<Vec<DecryptedKey>> = Mutex::new(Vec::new());
 const MAX_DECRYPTED: usize = 8;
 
 fn decrypt(block: &str, password: &str) -> pkcs8::Result<PrivateKeyDer<'static>> {
-    let decrypted = || DECRYPTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let decrypted = || DECRYPTED.lock();
     let der = |key: &SecretDocument| PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.as_bytes().to_vec()));
     if let Some((.., key)) = decrypted().iter().find(|(known, word, _)| known == block && word == password) {
         return Ok(der(key));

@@ -5,7 +5,8 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::access_files;
 use super::hba::BOOTSTRAP_MARKER;
@@ -37,7 +38,7 @@ pub fn replace(path: &Path, text: &str, mode: u32) -> Result<bool, PgError> {
     match files::replace(&path, text.as_bytes(), mode) {
         Err(error) if is_fixed(&error) && path.is_file() => {
             in_place(&path, text.as_bytes()).map_err(failed)?;
-            if FIXED.lock().unwrap_or_else(PoisonError::into_inner).insert(path.clone()) {
+            if FIXED.lock().insert(path.clone()) {
                 tracing::warn!(
                     "{} cannot be replaced atomically ({error}), so it is written in place: a crash of the machine \
                      at that moment may leave it half written, until the agent is started again",
@@ -122,10 +123,6 @@ pub fn put_back(path: &Path, data_directory: &Path) -> Result<bool, PgError> {
 }
 
 /// Removes a file. Does nothing if there is none.
-///
-/// # Errors
-///
-/// Fails if the file cannot be removed.
 pub fn remove(path: &Path) -> Result<(), PgError> {
     match fs::remove_file(path) {
         Ok(()) => Ok(()),

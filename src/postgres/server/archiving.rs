@@ -38,12 +38,12 @@ pub(super) async fn watch(inner: Arc<ServerInner>) {
     let (mut row, mut pace) = (ConsecutiveFailures::default(), WalRate::default());
     loop {
         tokio::time::sleep(PERIOD).await;
-        let has_archive = inner.known().has_archive;
+        let has_archive = inner.known.lock().has_archive;
         let measured = match has_archive {
             true => measure(&inner, began, &mut row, &mut pace).await,
             false => None,
         };
-        let before = std::mem::replace(&mut inner.known().archiving, measured);
+        let before = std::mem::replace(&mut inner.known.lock().archiving, measured);
         report_change(&inner, before, measured);
     }
 }

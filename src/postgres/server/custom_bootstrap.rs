@@ -93,7 +93,7 @@ pub(super) async fn begin(inner: &ServerInner, recovering: &RestoreRecovery) -> 
     // `end` restores this copy when the configured users exist.
     write::back_up(&[hba], &directory);
     inner.installation.set_private_socket(Some(private_socket(&directory)));
-    let mut known = inner.known();
+    let mut known = inner.known.lock();
     known.custom_bootstrap = Some(bootstrap);
     known.recovery = settings;
     Ok(())
@@ -105,7 +105,7 @@ fn hba_file(config: &PostgresConfig) -> PathBuf {
 
 /// Restarts the server with the normal settings, once the configured superuser exists.
 pub(super) async fn end(inner: &Arc<ServerInner>, cancel: &CancellationToken) -> Result<(), PgError> {
-    if inner.known().custom_bootstrap.is_none() {
+    if inner.known.lock().custom_bootstrap.is_none() {
         return Ok(());
     }
     let config = inner.installation.config();
@@ -114,7 +114,7 @@ pub(super) async fn end(inner: &Arc<ServerInner>, cancel: &CancellationToken) ->
         write::put_back(&hba_file(&config), &inner.installation.data_dir())?;
     }
     let open = async {
-        inner.known().custom_bootstrap = None;
+        inner.known.lock().custom_bootstrap = None;
         inner.installation.set_private_socket(None);
     };
     let plan = StartPlan { recovery: Recovery::None, role: Role::Primary, timeout: None };

@@ -22,7 +22,7 @@ pub(super) async fn watch(inner: Arc<ServerInner>) {
         let (data_dir, wal_dir) = (inner.installation.data_dir(), inner.installation.wal_dir());
         let places = move || [wal_dir, data_dir.clone()].into_iter().chain(tablespace_links(&data_dir)).collect();
         let full = shortage(places, LEAST_BYTES).await;
-        let before = std::mem::replace(&mut inner.known().full_disk, full.clone());
+        let before = std::mem::replace(&mut inner.known.lock().full_disk, full.clone());
         match (&before, &full) {
             (None, Some(full)) => tracing::warn!("{full}: PostgreSQL refuses writes that need space"),
             (Some(_), None) => tracing::info!("there is free space on the server's disks again"),

@@ -49,7 +49,7 @@ pub(super) fn find(inner: &Arc<ServerInner>) {
         sleep(DELAY).await;
         if let Ok(Some(reason)) = timeout(LIMIT, reason(&inner)).await {
             tracing::warn!("PostgreSQL ended or did not start: {reason}");
-            inner.known().failure = Some(reason);
+            inner.known.lock().failure = Some(reason);
             inner.events.notify_one();
         }
     });

@@ -41,7 +41,7 @@ pub(super) async fn compare(inner: &Arc<ServerInner>, upstream: Option<&Upstream
     };
     if !inner.installation.is_running() || inner.installation.state().0.is_starting() {
         // The server cannot be queried yet. It has started with the settings last written.
-        let Some(written) = inner.known().recovery.clone() else { return FollowChange::None };
+        let Some(written) = inner.known.lock().recovery.clone() else { return FollowChange::None };
         let setting = |value| RecoverySetting { value, needs_restart: major < 130_000, ..RecoverySetting::default() };
         let settings = written.into_iter().map(|(name, value)| (name, setting(value))).collect();
         let current = CurrentRecovery { settings, receiver: None, is_passfile_current };
@@ -147,7 +147,7 @@ pub(super) async fn repair_stream(inner: &ServerInner, upstream: &Upstream) -> S
         Ok(Err(error)) => error.to_string(),
         Err(_) => return format!("the cause was not found within {REPAIR_LIMIT:?}"),
     };
-    inner.known().failure = Some(cause.clone());
+    inner.known.lock().failure = Some(cause.clone());
     inner.events.notify_one();
     cause
 }

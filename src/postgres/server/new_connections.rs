@@ -21,7 +21,7 @@ pub(super) async fn watch(inner: Arc<ServerInner>) {
         tokio::time::sleep(PERIOD).await;
         let checked = check(&inner).await;
         let failure = checked.clone().and_then(Result::err);
-        let before = std::mem::replace(&mut inner.known().new_connection_failure, failure);
+        let before = std::mem::replace(&mut inner.known.lock().new_connection_failure, failure);
         match checked {
             Some(Err(failure)) if before.is_none() => tracing::warn!(
                 "the server serves its existing connections, but new ones fail: {}; PostgreSQL's log says more. Free \
@@ -42,7 +42,7 @@ async fn check(inner: &ServerInner) -> Option<Result<(), ConnectionFailure>> {
     let postmaster = inner.installation.postmaster.living()?;
     let is_up = || {
         let is_running = inner.installation.state().0 == PostgresState::Running && !inner.is_job_running();
-        is_running && inner.known().refusal.is_none() && inner.installation.postmaster.living() == Some(postmaster)
+        is_running && inner.known.lock().refusal.is_none() && inner.installation.postmaster.living() == Some(postmaster)
     };
     if !is_up() {
         return None;

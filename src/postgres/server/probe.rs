@@ -107,12 +107,12 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     found.is_postmaster_alive = files.postmaster.is_some();
     found.accepts_connections = matches!(answer, Some(Ok(_) | Err(ConnectionFailure::Refused(_))));
     found.server_version = files.major;
-    let new_connection_failure = inner.known().new_connection_failure.clone().filter(|_| matches!(answer, Some(Ok(_))));
+    let new_failure = inner.known.lock().new_connection_failure.clone().filter(|_| matches!(answer, Some(Ok(_))));
     found.new_connections_fail =
-        matches!(new_connection_failure, Some(ConnectionFailure::StorageFailure(_) | ConnectionFailure::NoResponse(_)));
+        matches!(new_failure, Some(ConnectionFailure::StorageFailure(_) | ConnectionFailure::NoResponse(_)));
     found.turns_away = match &answer {
         Some(Err(ConnectionFailure::Refused(why))) => Some(why.clone()),
-        _ => new_connection_failure.map(|failure| failure.message().to_owned()),
+        _ => new_failure.map(|failure| failure.message().to_owned()),
     };
     found.is_disk_failing = matches!(answer, Some(Err(ConnectionFailure::StorageFailure(_))));
     if let (Some(postmaster), Some(Err(ConnectionFailure::NoResponse(_)))) = (files.postmaster, &answer) {
@@ -127,14 +127,14 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
         found.control = control(inner, files.control_stamp, deadline).await;
     }
     if found.accepts_connections {
-        inner.known().wal_on_disk = None;
+        inner.known.lock().wal_on_disk = None;
     } else if files.data_dir == DataDir::Present && files.unfinished.is_none() {
         found.wal_on_disk = Some(wal_on_disk::known_wal(inner, found.control.as_ref()));
     }
     found.can_rewind = can_rewind(inner, found.control.as_ref(), &files, deadline).await;
     found.lost_commits = inner.installation.lost_commits();
     found.obstacle = inner.obstacle(files.data_dir == DataDir::Present);
-    let known = inner.known();
+    let known = inner.known.lock();
     if files.postmaster.is_some() {
         found.postmaster_start_time.clone_from(&known.start_time);
         found.server_version = known.version.or(files.major);
@@ -159,7 +159,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     found.copy_idle_ms = files.copy_idle.map(as_ms);
     // At the end, because these durations count up to the observation.
     found.down_ms = inner.installation.down_for().map(as_ms);
-    found.writable_ms = inner.known().writable_since.map(|since| as_ms(since.elapsed()));
+    found.writable_ms = inner.known.lock().writable_since.map(|since| as_ms(since.elapsed()));
     found
 }
 
@@ -212,13 +212,13 @@ async fn read_files(inner: &Arc<ServerInner>, limit: Duration) -> Option<DataDir
         });
         files.await.ok()
     };
-    let is_first = inner.installation.postmaster.get().is_none() && inner.known().files.is_none();
+    let is_first = inner.installation.postmaster.get().is_none() && inner.known.lock().files.is_none();
     let limit = if is_first { limit.max(FIRST_READ_LIMIT) } else { limit };
     if let Ok(Some(files)) = timeout(limit, files).await {
         return Some(files);
     }
     tracing::warn!("the file system of the data directory did not answer within {limit:?}");
-    let last = inner.known().files.clone()?;
+    let last = inner.known.lock().files.clone()?;
     Some(DataDirFacts { postmaster: inner.installation.postmaster.living(), pid_file: None, ..last })
 }
 
@@ -237,7 +237,7 @@ fn open_error(directory: &Path) -> (Option<String>, Option<String>) {
 /// the decision based on this probe may release the leader key.
 fn kill_orphans_once(inner: &ServerInner, directory: &Path) {
     let last = inner.installation.postmaster.get();
-    if !process_tree::is_readable() || inner.known().orphans_killed_after.replace(last) == Some(last) {
+    if !process_tree::is_readable() || inner.known.lock().orphans_killed_after.replace(last) == Some(last) {
         return;
     }
     let killed = orphans::kill_orphans(directory);
@@ -248,7 +248,7 @@ fn kill_orphans_once(inner: &ServerInner, directory: &Path) {
 
 /// If the postmaster is a new one, forgets what was cached about the previous one, and wakes the watcher.
 fn register_postmaster(inner: &ServerInner, files: &DataDirFacts) {
-    let mut known = inner.known();
+    let mut known = inner.known.lock();
     known.files = Some(files.clone());
     if files.postmaster.is_none() || files.postmaster == known.postmaster {
         return;
@@ -283,7 +283,7 @@ async fn query_server(
 
 /// Why the server does not work, which is forgotten when it streams or accepts writes, or that its disk is full.
 fn present_failure(inner: &ServerInner, found: &InstanceState) -> Option<String> {
-    let mut known = inner.known();
+    let mut known = inner.known.lock();
     if found.monitor.as_ref().is_some_and(|monitor| !monitor.in_recovery || monitor.is_streaming()) {
         known.failure = None;
     }
@@ -334,7 +334,7 @@ fn log_refusal(inner: &ServerInner, answer: &Option<Result<MonitorResult, Connec
         Some(Err(ConnectionFailure::Refused(why) | ConnectionFailure::StorageFailure(why))) => Some(why.clone()),
         Some(Err(ConnectionFailure::NotReady(_) | ConnectionFailure::NoResponse(_))) | None => return,
     };
-    let before = std::mem::replace(&mut inner.known().refusal, why.clone());
+    let before = std::mem::replace(&mut inner.known.lock().refusal, why.clone());
     match why {
         Some(why) if before.as_ref() != Some(&why) => {
             tracing::warn!("the server is up, but could not be observed: {why}");
@@ -353,7 +353,7 @@ async fn server_facts(
     deadline: Instant,
 ) {
     let is_adopted = {
-        let mut known = inner.known();
+        let mut known = inner.known.lock();
         known.start_time = Some(answer.start_time);
         known.version = Some(answer.version);
         known.has_archive = answer.monitor.is_archiving;
@@ -374,13 +374,13 @@ async fn server_facts(
             Err(_) => tracing::warn!("the settings of the running server could not be read in time"),
         }
     }
-    if answer.monitor.in_recovery && inner.known().is_promoted_by_others.is_none() {
+    if answer.monitor.in_recovery && inner.known.lock().is_promoted_by_others.is_none() {
         // Once is enough: promotions that this agent requests are recorded.
         let left = deadline.saturating_duration_since(Instant::now());
         let asked = inner.run_query(left, |client| Box::pin(query::is_promotion_ongoing(client))).await;
         // PostgreSQL does not report a promotion whose signal file it has not read yet.
         let is_final = |is_ongoing: &bool| *is_ongoing || !files.is_promotion_requested;
-        inner.known().is_promoted_by_others = asked.ok().filter(is_final);
+        inner.known.lock().is_promoted_by_others = asked.ok().filter(is_final);
     }
     inner.wal_processes.watch(&answer.wal_processes, ask.senders, &inner.events);
     let mut monitor = answer.monitor;
@@ -393,7 +393,7 @@ async fn server_facts(
     {
         monitor.has_next_history = has_next_history(inner, timeline, deadline).await;
     }
-    let of = inner.known().postmaster;
+    let of = inner.known.lock().postmaster;
     (found.unready_slots, found.broken_slots) = inner.slot_maintenance.pending_slots(of, &monitor);
     found.monitor = Some(monitor);
 }
@@ -402,11 +402,11 @@ async fn server_facts(
 /// a process and some milliseconds. Health checks would open one each while nothing arrives from the upstream. So the
 /// answer is used again until the server has replayed more WAL: only a record can change the timeline.
 async fn standby_timeline(inner: &ServerInner, replayed: Lsn, deadline: Instant) -> Option<Timeline> {
-    let last = inner.known().standby_timeline;
+    let last = inner.known.lock().standby_timeline;
     if let Some((_, timeline)) = last.filter(|(at, _)| *at == replayed) {
         return Some(timeline);
     }
-    let of = inner.known().postmaster;
+    let of = inner.known.lock().postmaster;
     let limit = deadline.saturating_duration_since(Instant::now());
     let asked = async {
         let target = ConnectionTarget::new(&inner.installation.local_replication_params())?;
@@ -414,7 +414,7 @@ async fn standby_timeline(inner: &ServerInner, replayed: Lsn, deadline: Instant)
     };
     match timeout(limit, asked).await {
         Ok(Ok(identity)) => {
-            let mut known = inner.known();
+            let mut known = inner.known.lock();
             if known.postmaster == of {
                 known.standby_timeline = Some((replayed, identity.timeline));
             }
@@ -449,14 +449,14 @@ async fn control(inner: &ServerInner, stamp: Option<(SystemTime, u64)>, deadline
         return None;
     }
     let stamp = stamp?;
-    if let Some((of, control)) = &inner.known().control
+    if let Some((of, control)) = &inner.known.lock().control
         && *of == stamp
     {
         return Some(control.clone());
     }
     match timeout_at(deadline, inner.installation.control_data()).await {
         Ok(Ok(control)) => {
-            inner.known().control = Some((stamp, control.clone()));
+            inner.known.lock().control = Some((stamp, control.clone()));
             Some(control)
         }
         Ok(Err(error)) => {
@@ -480,7 +480,7 @@ async fn can_rewind(
     {
         return false;
     }
-    let is_rewindable = match (control, inner.known().is_rewindable) {
+    let is_rewindable = match (control, inner.known.lock().is_rewindable) {
         (Some(control), _) => Some(control.rewindable),
         (None, known) => known,
     };
@@ -491,12 +491,12 @@ async fn can_rewind(
             _ => return false,
         },
     };
-    inner.known().is_rewindable = Some(is_rewindable);
+    inner.known.lock().is_rewindable = Some(is_rewindable);
     is_rewindable && has_rewind_program(inner, &files.rewind_program, deadline).await
 }
 
 async fn has_rewind_program(inner: &ServerInner, path: &Path, deadline: Instant) -> bool {
-    if let Some((of, works)) = &inner.known().has_rewind_program
+    if let Some((of, works)) = &inner.known.lock().has_rewind_program
         && of == path
     {
         return *works;
@@ -507,7 +507,7 @@ async fn has_rewind_program(inner: &ServerInner, path: &Path, deadline: Instant)
         Ok(Err(_)) => false,
         Err(_) => return false,
     };
-    inner.known().has_rewind_program = Some((path.to_owned(), works));
+    inner.known.lock().has_rewind_program = Some((path.to_owned(), works));
     works
 }
 

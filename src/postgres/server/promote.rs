@@ -95,13 +95,13 @@ pub(super) async fn promote(
         program.run_ok(&CancellationToken::new()).await?;
     }
     let since = {
-        let mut known = inner.known();
+        let mut known = inner.known.lock();
         known.role = Some(Role::Promoted);
         *known.promoting_since.get_or_insert_with(Instant::now)
     };
     let is_done = wait(inner, postmaster, limit, since + wal_fetch::PROMOTION_LIMIT).await?;
     if is_done {
-        let mut known = inner.known();
+        let mut known = inner.known.lock();
         known.role = Some(Role::Primary);
         known.recovery = None;
         drop(known);
@@ -151,7 +151,7 @@ async fn in_production(inner: &ServerInner) -> bool {
     }
     {
         let since = writable_since(&data_dir);
-        let mut known = inner.known();
+        let mut known = inner.known.lock();
         known.writable_since = Some(known.writable_since.map_or(since, |found| found.min(since)));
     }
     inner.installation.control_data().await.is_ok_and(|control| control.cluster_state == "in production")

@@ -70,7 +70,7 @@ pub(super) async fn mark_ready(inner: &Arc<ServerInner>) {
     inner.awaits_ready.store(false, Ordering::Release);
     inner.events.notify_one();
     inner.watcher.notify_one();
-    if inner.known().custom_bootstrap.is_none() {
+    if inner.known.lock().custom_bootstrap.is_none() {
         back_up_config(inner).await;
     }
 }

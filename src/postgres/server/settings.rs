@@ -39,7 +39,7 @@ pub(super) async fn adopt(inner: &ServerInner) -> Result<(), PgError> {
 }
 
 async fn adopt_locked(inner: &ServerInner) -> Result<(), PgError> {
-    if inner.known().is_adopted {
+    if inner.known.lock().is_adopted {
         return Ok(());
     }
     let live = inner.run_query(QUERY_LIMIT, |client| Box::pin(query::settings(client))).await?;
@@ -49,7 +49,7 @@ async fn adopt_locked(inner: &ServerInner) -> Result<(), PgError> {
     let is_operators = inner.installation.config().parameters.contains_key(parameters::SYNCHRONOUS);
     let recovery = recovery_on_disk(&config_file);
     {
-        let mut known = inner.known();
+        let mut known = inner.known.lock();
         if known.managed.is_none() && !is_operators {
             // Commits may wait for these standbys. Without this line, the setting would be lost silently.
             known.managed = taken.get(parameters::SYNCHRONOUS).filter(|names| !names.is_empty()).cloned();
@@ -64,7 +64,7 @@ async fn adopt_locked(inner: &ServerInner) -> Result<(), PgError> {
         known.is_adopted = true;
     }
     let pending = pending(inner, &live).await;
-    inner.known().pending = pending;
+    inner.known.lock().pending = pending;
     tracing::info!("took over the running server");
     Ok(())
 }
@@ -91,7 +91,7 @@ pub(super) async fn configure(
 }
 
 pub(super) async fn set_synchronous(inner: &Arc<ServerInner>, value: Option<&str>) -> Result<(), PgError> {
-    inner.known().managed = value.map(str::to_owned);
+    inner.known.lock().managed = value.map(str::to_owned);
     apply(inner, false).await.map(drop)
 }
 
@@ -122,23 +122,23 @@ pub(super) async fn apply_or_retry(inner: &Arc<ServerInner>, force: bool) -> Res
 /// next start writes everything.
 pub(super) async fn apply(inner: &Arc<ServerInner>, force: bool) -> Result<bool, PgError> {
     if inner.installation.state().0 != PostgresState::Running || !inner.installation.is_running() {
-        inner.known().must_reload |= force;
+        inner.known.lock().must_reload |= force;
         return Ok(false);
     }
-    if inner.known().custom_bootstrap.is_some() {
+    if inner.known.lock().custom_bootstrap.is_some() {
         tracing::info!("Skipping PostgreSQL configuration update while in custom bootstrap.");
         return Ok(true);
     }
     let rewriting = inner.rewriting.lock().await;
     // The server may not answer, and the agent's loop gives up after some seconds, perhaps between the write and the
     // reload. The next call then finds nothing to write, and must reload all the same.
-    let was_interrupted = std::mem::replace(&mut inner.known().must_reload, true);
+    let was_interrupted = std::mem::replace(&mut inner.known.lock().must_reload, true);
     // This must come first: writing the parameters would overwrite values that only the server knows.
     let (live, is_access_restored) = match ask_settings(inner).await {
         Ok(live) => (live, false),
         Err(error) => (restore_access(inner, error).await?, true),
     };
-    let before = inner.known().wanted.clone();
+    let before = inner.known.lock().wanted.clone();
     let kept = recovery_in_force(inner, &live);
     let files = files(inner, kept.clone(), SignalFile::Keep).await?;
     let changes = reload::changes(&files.parameters, &before, &live);
@@ -151,12 +151,12 @@ pub(super) async fn apply(inner: &Arc<ServerInner>, force: bool) -> Result<bool,
         false => ChangedFiles { main: false, access: blocking(move || files.write_access()).await? },
     };
     if !must_write && !written.access && !is_access_restored {
-        inner.known().must_reload = false;
+        inner.known.lock().must_reload = false;
         tracing::info!("No PostgreSQL configuration items changed, nothing to reload.");
         return Ok(true);
     }
     if must_write {
-        inner.known().pending.extend(changes.pending);
+        inner.known.lock().pending.extend(changes.pending);
     }
     reload_after(inner, &before).await?;
     drop(rewriting);
@@ -166,7 +166,7 @@ pub(super) async fn apply(inner: &Arc<ServerInner>, force: bool) -> Result<bool,
 /// Whether `postgresql.conf` differs from what the agent last wrote.
 fn is_changed_by_others(inner: &ServerInner) -> bool {
     let path = inner.installation.config_file();
-    let ours = inner.known().main_file.clone();
+    let ours = inner.known.lock().main_file.clone();
     let is_changed = ours.is_some_and(|ours| std::fs::read_to_string(&path).is_ok_and(|text| text != ours));
     if is_changed {
         tracing::warn!("{} was changed outside of pgherd and is now rewritten", path.display());
@@ -208,7 +208,7 @@ fn recovery_in_force(inner: &ServerInner, live: &[ServerParameter]) -> BTreeMap<
         let fixed = live.iter().filter(|live| is_recovery_parameter(&live.name)).filter(is_fixed);
         return fixed.map(|live| (live.name.clone(), live.shown.clone())).collect();
     }
-    let known = inner.known().recovery.clone();
+    let known = inner.known.lock().recovery.clone();
     known.unwrap_or_else(|| recovery_on_disk(&inner.installation.config_file()))
 }
 
@@ -232,17 +232,17 @@ pub(super) async fn wanted_parameters(inner: &ServerInner) -> Result<BTreeMap<St
     let major = version::of_data_dir(&directory)
         .ok_or_else(|| PgError::Refused(format!("{}: PG_VERSION cannot be read", directory.display())))?;
     let program = inner.installation.programs_version().await?;
-    let running = inner.installation.postmaster.living().and_then(|_| inner.known().version);
+    let running = inner.installation.postmaster.living().and_then(|_| inner.known.lock().version);
     let version = running.unwrap_or(program);
     let version = if version::major(version) == major { version } else { major };
-    let managed = inner.known().managed.clone();
-    let is_feedback_forced = inner.known().feedback == Some(true);
+    let managed = inner.known.lock().managed.clone();
+    let is_feedback_forced = inner.known.lock().feedback == Some(true);
     let mut effective = parameters::effective(&inner.installation.config(), version, managed.as_deref());
     if !effective.unknown.is_empty() {
         let known = if running.is_none_or(|running| running == program) {
             inner.installation.described_parameters().await?
         } else {
-            inner.known().wanted.keys().map(|name| name.to_lowercase()).collect()
+            inner.known.lock().wanted.keys().map(|name| name.to_lowercase()).collect()
         };
         effective.keep_known(&known);
     }
@@ -274,7 +274,7 @@ pub(super) async fn write(
     let files = files(inner, recovery.clone(), signal).await?;
     let parameters = files.parameters.clone();
     let (written, text) = blocking(move || files.write()).await?;
-    let mut known = inner.known();
+    let mut known = inner.known.lock();
     known.main_file = Some(text);
     known.wanted = parameters;
     known.recovery = Some(recovery);
@@ -296,7 +296,7 @@ async fn reload_after(inner: &Arc<ServerInner>, before: &BTreeMap<String, String
         return Err(PgError::Refused(format!("the server (pid {}) could not be signalled to reload", postmaster.pid)));
     }
     let (role, is_bootstrap) = {
-        let mut known = inner.known();
+        let mut known = inner.known.lock();
         known.must_reload = false;
         (known.role.unwrap_or(Role::Replica), known.custom_bootstrap.is_some())
     };
@@ -320,8 +320,8 @@ async fn reload_after(inner: &Arc<ServerInner>, before: &BTreeMap<String, String
         }
     };
     let pending = pending(inner, &live).await;
-    if !pending.is_empty() && pending != inner.known().pending {
-        let wanted = inner.known().wanted.clone();
+    if !pending.is_empty() && pending != inner.known.lock().pending {
+        let wanted = inner.known.lock().wanted.clone();
         let is_ours = |name: &&str| wanted.contains_key(*name) || before.contains_key(*name);
         let external: Vec<&str> = pending.keys().map(String::as_str).filter(|name| !is_ours(name)).collect();
         if !external.is_empty() {
@@ -332,7 +332,7 @@ async fn reload_after(inner: &Arc<ServerInner>, before: &BTreeMap<String, String
             );
         }
     }
-    inner.known().pending = pending;
+    inner.known.lock().pending = pending;
     Ok(())
 }
 
@@ -348,7 +348,7 @@ async fn settings_after(client: &Client, time: f64) -> Result<Option<Vec<ServerP
 /// The parameters that need a restart, by the server's own report, with their present and future values.
 async fn pending(inner: &ServerInner, live: &[ServerParameter]) -> BTreeMap<String, PendingValue> {
     let mut found = BTreeMap::new();
-    let wanted = inner.known().wanted.clone();
+    let wanted = inner.known.lock().wanted.clone();
     for live in live.iter().filter(|live| live.is_pending) {
         if is_recovery_parameter(&live.name) || live.name == "hot_standby" {
             continue;

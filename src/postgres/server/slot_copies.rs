@@ -82,7 +82,7 @@ async fn oldest_wal(inner: &ServerInner) -> Option<Lsn> {
 
 /// Sets whether `hot_standby_feedback` is forced to `on`, and applies a change.
 pub(super) async fn force_feedback(inner: &Arc<ServerInner>, on: bool) -> Result<(), PgError> {
-    let before = inner.known().feedback.replace(on);
+    let before = inner.known.lock().feedback.replace(on);
     if before.unwrap_or(false) == on {
         return Ok(());
     }

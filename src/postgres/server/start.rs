@@ -149,7 +149,7 @@ async fn start_now(
     tracing::info!("postmaster pid={}", postmaster.pid);
     inner.installation.postmaster.set(postmaster);
     {
-        let mut known = inner.known();
+        let mut known = inner.known.lock();
         known.set_postmaster(Some(postmaster));
         known.is_adopted = true;
         known.is_promoted_by_others = Some(false);
@@ -221,7 +221,7 @@ async fn prepare(inner: &Arc<ServerInner>, plan: &StartPlan) -> Result<Postmaste
             blocking(move || promote::release_timelines(&wal_dir, own)).await?;
         }
     }
-    let custom_bootstrap = inner.known().custom_bootstrap;
+    let custom_bootstrap = inner.known.lock().custom_bootstrap;
     if let Some(custom_bootstrap) = custom_bootstrap {
         config = custom_bootstrap.adjusted(&config, &mut wanted);
     }
@@ -242,7 +242,7 @@ async fn prepare(inner: &Arc<ServerInner>, plan: &StartPlan) -> Result<Postmaste
         files.write()
     })
     .await?;
-    let mut known = inner.known();
+    let mut known = inner.known.lock();
     known.role = Some(plan.role);
     known.wanted = wanted;
     known.main_file = Some(text);
@@ -284,7 +284,7 @@ fn recovery_settings(
             Ok((BTreeMap::new(), SignalFile::Keep))
         }
         Recovery::Keep => {
-            let kept = inner.known().recovery.clone();
+            let kept = inner.known.lock().recovery.clone();
             Ok((kept.unwrap_or_else(|| recovery_on_disk(config_file)), SignalFile::Keep))
         }
         Recovery::Standby(upstream) => {

@@ -11,7 +11,7 @@ use super::ServerInner;
 /// What is known about the WAL of a server that accepts no connections. `control`: its control data, if it is stopped.
 /// The agent is notified when the end of the WAL is known.
 pub(super) fn known_wal(inner: &ServerInner, control: Option<&ControlData>) -> WalOnDisk {
-    let mut known = inner.known();
+    let mut known = inner.known.lock();
     let found = known.wal_on_disk.as_ref();
     let Some(control) = control else {
         // A server that starts only adds to the WAL that it had.
@@ -31,10 +31,12 @@ pub(super) fn known_wal(inner: &ServerInner, control: Option<&ControlData>) -> W
 pub(super) async fn watch(inner: Arc<ServerInner>) {
     loop {
         inner.stopped_wal.notified().await;
-        let Some(control) = inner.known().wal_on_disk.as_ref().map(|(control, _)| control.clone()) else { continue };
+        let Some(control) = inner.known.lock().wal_on_disk.as_ref().map(|(control, _)| control.clone()) else {
+            continue;
+        };
         let wal = read(&inner, &control).await;
         let is_news = {
-            let mut known = inner.known();
+            let mut known = inner.known.lock();
             let entry = known.wal_on_disk.as_mut().filter(|(of, _)| *of == control);
             entry.is_some_and(|(_, known)| std::mem::replace(known, wal) != wal)
         };

@@ -2,9 +2,10 @@
 //! does.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -31,14 +32,14 @@ impl WalProcesses {
     /// the complete list, so the other processes are no longer watched. Probes by the REST API read only part of the
     /// list.
     pub(super) fn watch(&self, seen: &[i32], is_all: bool, events: &Arc<Notify>) {
-        let mut watched = locked(&self.watched);
+        let mut watched = self.watched.lock();
         watched.retain(|pid, waits| (!is_all || seen.contains(pid)) && !waits.is_finished());
         for pid in seen {
             watched.entry(*pid).or_insert_with(|| {
                 let (pid, events, pace) = (*pid, Arc::clone(events), Arc::clone(&self.pace));
                 AbortOnDropHandle::new(tokio::spawn(async move {
                     if process_ended(pid).await {
-                        let at = locked(&pace).next(Instant::now());
+                        let at = pace.lock().next(Instant::now());
                         tokio::time::sleep_until(at).await;
                         events.notify_one();
                     }
@@ -70,10 +71,6 @@ impl EventThrottle {
         self.last = Some(at);
         at
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -117,7 +114,7 @@ mod tests {
         // next one.
         streams.watch(&[pid], true, &events);
         let until_tried = async {
-            while !locked(&streams.watched)[&pid].is_finished() {
+            while !streams.watched.lock()[&pid].is_finished() {
                 tokio::task::yield_now().await;
             }
         };

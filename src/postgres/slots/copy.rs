@@ -107,10 +107,6 @@ pub fn oldest_wal(wal_dir: &Path, segment_size: u64) -> Option<Lsn> {
 
 /// Writes the state files into the `pg_replslot` directory of a stopped server. Each slot is synced to disk before it
 /// gets its final name.
-///
-/// # Errors
-///
-/// Fails if a file cannot be written.
 pub fn write(directory: &Path, originals: &[PrimarySlot]) -> Result<(), PgError> {
     originals.iter().try_for_each(|original| {
         write_one(directory, original)

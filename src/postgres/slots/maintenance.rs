@@ -2,9 +2,9 @@
 //! failover.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
 use tokio_util::task::AbortOnDropHandle;
@@ -39,14 +39,10 @@ struct SlotCopyStates {
 }
 
 impl SlotMaintenance {
-    fn known(&self) -> MutexGuard<'_, SlotCopyStates> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the slots that have not been checked yet, and the slots that must be copied again, based on a probe of
     /// this postmaster.
     pub fn pending_slots(&self, of: Option<Postmaster>, monitor: &Monitor) -> (BTreeSet<String>, BTreeSet<String>) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if known.of != of {
             *known = SlotCopyStates { of, ..SlotCopyStates::default() };
         }
@@ -61,7 +57,7 @@ impl SlotMaintenance {
 
     /// Starts a maintenance round, unless one is running.
     pub fn start_round(&self, round: impl FnOnce() -> AbortOnDropHandle<()>) {
-        let mut running = self.round.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.round.lock();
         if running.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
             *running = Some(round());
         }
@@ -69,7 +65,7 @@ impl SlotMaintenance {
 
     /// Cancels the running round, because the server will be stopped or promoted.
     pub fn cancel_round(&self) {
-        drop(self.round.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(self.round.lock().take());
     }
 
     /// Runs one round. `true`: the state of a slot has changed.
@@ -121,7 +117,7 @@ impl SlotMaintenance {
             let code = moved.ok().and_then(Result::err).and_then(|error| error.code().cloned());
             // The WAL that the slot needs is missing, or the slot was invalidated.
             if [Some(SqlState::UNDEFINED_FILE), Some(SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE)].contains(&code) {
-                self.known().broken.insert(name.clone());
+                self.known.lock().broken.insert(name.clone());
                 is_broken = true;
             }
         }
@@ -143,7 +139,7 @@ impl SlotMaintenance {
             return warn_without_feedback(&local).await.map(|()| false);
         };
         let ours = horizons(&local, "true", &update.unready).await?;
-        let mut known = self.known();
+        let mut known = self.known.lock();
         let mut is_news = false;
         for name in &update.unready {
             let (Some(Some(original)), Some(Some(copy))) = (theirs.get(name), ours.get(name)) else { continue };
@@ -200,8 +196,8 @@ mod tests {
         let monitor = Monitor { in_recovery: true, slots, ..Monitor::default() };
         let names = |of: &BTreeSet<String>| of.iter().cloned().collect::<Vec<_>>();
         assert_eq!(names(&maintenance.pending_slots(None, &monitor).0), ["a", "b"]);
-        maintenance.known().ready.insert("a".to_owned());
-        maintenance.known().broken.insert("b".to_owned());
+        maintenance.known.lock().ready.insert("a".to_owned());
+        maintenance.known.lock().broken.insert("b".to_owned());
         let (unready, broken) = maintenance.pending_slots(None, &monitor);
         assert_eq!((names(&unready), names(&broken)), (vec!["b".to_owned()], vec!["b".to_owned()]));
         let primary = Monitor { in_recovery: false, ..monitor.clone() };

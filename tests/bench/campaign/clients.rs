@@ -3,10 +3,11 @@
 //! A single client that follows the primary would not notice two primaries.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
 use crate::hosts::Hosts;
@@ -51,24 +52,24 @@ impl Clients {
     }
 
     pub fn count(&self) -> usize {
-        self.rows.lock().unwrap().len()
+        self.rows.lock().len()
     }
 
     /// All rows that were acknowledged since `moment`, in the order of their acknowledgement.
     pub fn since(&self, moment: Instant) -> Vec<Acknowledged> {
-        let rows = self.rows.lock().unwrap();
+        let rows = self.rows.lock();
         rows[rows.partition_point(|row| row.at < moment)..].to_vec()
     }
 
     /// Number of rows that were acknowledged before `moment`.
     pub fn before(&self, moment: Instant) -> usize {
-        self.rows.lock().unwrap().partition_point(|row| row.at < moment)
+        self.rows.lock().partition_point(|row| row.at < moment)
     }
 
     /// Waits until a row is acknowledged after `moment`. `false`: there was none within the limit.
     pub async fn write_after(&self, moment: Instant, limit: Duration) -> bool {
         while moment.elapsed() < limit {
-            if self.rows.lock().unwrap().last().is_some_and(|row| row.at > moment) {
+            if self.rows.lock().last().is_some_and(|row| row.at > moment) {
                 return true;
             }
             tokio::time::sleep(STEP).await;
@@ -78,20 +79,20 @@ impl Clients {
 
     /// Whether another host than this one has acknowledged a row that was sent after `moment`.
     pub fn have_written_without(&self, host: usize, moment: Instant) -> bool {
-        let rows = self.rows.lock().unwrap();
+        let rows = self.rows.lock();
         rows.iter().rev().take_while(|row| row.at > moment).any(|row| row.host != host && row.sent > moment)
     }
 
     /// Longest time between two acknowledgements since `moment`.
     pub fn longest_gap_since(&self, moment: Instant) -> Duration {
-        let rows = self.rows.lock().unwrap();
+        let rows = self.rows.lock();
         let first = rows.partition_point(|row| row.at < moment).saturating_sub(1);
         rows[first..].windows(2).map(|pair| pair[1].at - pair[0].at).max().unwrap_or_default()
     }
 
     /// The rows that the current leader lacks, of those from number `first` on.
     pub async fn lost(&self, hosts: &Hosts, first: usize) -> Vec<Acknowledged> {
-        let rows = self.rows.lock().unwrap()[first..].to_vec();
+        let rows = self.rows.lock()[first..].to_vec();
         let Some(least) = rows.iter().map(|row| row.id).min() else { return Vec::new() };
         loop {
             if let Some(present) = present(hosts, least).await {
@@ -164,6 +165,6 @@ async fn write_on(client: &Client, host: usize, ids: &AtomicU64, rows: &Rows, re
 
 /// Appends a row. The lock guarantees that the rows are in the order of their times.
 fn note(rows: &Rows, row: impl FnOnce(Instant) -> Acknowledged) {
-    let mut rows = rows.lock().unwrap();
+    let mut rows = rows.lock();
     rows.push(row(Instant::now()));
 }

@@ -14,10 +14,11 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::json;
 
 /// Rows and columns of the recorded terminal.
@@ -66,7 +67,7 @@ impl Terminal {
         thread::spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(count @ 1..) = stdout.read(&mut bytes) {
-                let mut output = shared.lock().unwrap();
+                let mut output = shared.lock();
                 output.parser.process(&bytes[..count]);
                 output.events.push((Instant::now(), bytes[..count].to_vec()));
             }
@@ -78,7 +79,7 @@ impl Terminal {
     fn wait(&self, what: &str, is_so: impl Fn(&str) -> bool) -> String {
         let give_up = Instant::now() + LIMIT;
         loop {
-            let screen = self.output.lock().unwrap().parser.screen().contents();
+            let screen = self.output.lock().parser.screen().contents();
             if is_so(&screen) {
                 return screen;
             }
@@ -89,7 +90,7 @@ impl Terminal {
 
     /// Begins the recording with the present screen.
     fn record(&self) {
-        let mut output = self.output.lock().unwrap();
+        let mut output = self.output.lock();
         let screen = output.parser.screen().state_formatted();
         output.events = vec![(Instant::now(), screen)];
     }
@@ -154,7 +155,7 @@ fn main() {
     assert!(Command::new("sh").args(["-c", kill]).status().unwrap().success(), "{kill}");
     top.wait("another member leads", |screen| leader(screen).is_some_and(|name| Some(name) != leader(&before)));
     sleep(SHOWN);
-    let output = top.output.lock().unwrap();
+    let output = top.output.lock();
     write("failover.cast", &asciicast(&output.events));
     write("failover.svg", &svg::picture(output.parser.screen()));
 }

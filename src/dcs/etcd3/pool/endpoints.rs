@@ -23,9 +23,9 @@ impl Pool {
     /// servers do not respond.
     pub(super) async fn resolve_srv(&self, operation: &StoreOperation) -> Result<(), DcsError> {
         let access = self.access();
-        let Some(srv) = access.srv.as_ref().filter(|_| !self.state().is_srv_current) else { return Ok(()) };
+        let Some(srv) = access.srv.as_ref().filter(|_| !self.state.lock().is_srv_current) else { return Ok(()) };
         let (is_first, start_offset) = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let is_first = state.srv_urls.is_empty();
             // Only one request waits for name servers that do not respond. They are asked again after the next failure.
             state.is_srv_current = !is_first;
@@ -35,7 +35,7 @@ impl Pool {
         let until = Instant::now() + if is_first { left } else { left / 3 };
         match srv.find(access.tls.clone(), start_offset, until).await {
             Ok(urls) => {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 if state.current.is_empty() {
                     state.current = urls.first().cloned().unwrap_or_default();
                 }
@@ -52,11 +52,11 @@ impl Pool {
     /// Returns the connection to an endpoint, and connects if necessary. Half of the remaining time is for connecting,
     /// but at least a second.
     pub(super) async fn connection(&self, url: &str, until: Instant) -> Result<(u64, Connection), EtcdError> {
-        if let Some((id, connection)) = self.state().connections.get(url) {
+        if let Some((id, connection)) = self.state.lock().connections.get(url) {
             return Ok((*id, connection.clone()));
         }
         let (connection, access) = self.connect(url, until).await?;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.connection_count += 1;
         let id = state.connection_count;
         // If the settings have changed in the meantime, the connection is used only once.
@@ -70,7 +70,7 @@ impl Pool {
     async fn connect(&self, url: &str, until: Instant) -> Result<(Connection, Arc<Etcd3Access>), EtcdError> {
         let limit = (until.saturating_duration_since(Instant::now()) / 2).max(MIN_TRY_TIME);
         let (access, first) = {
-            let state = self.state();
+            let state = self.state.lock();
             (
                 Arc::clone(&state.access),
                 FirstAddress { index: state.start_offset, after: state.failed.get(url).copied() },
@@ -82,7 +82,7 @@ impl Pool {
             connection.disable_idle_stream();
         }
         if let Err(failure) = self.check_cluster(url, &connection, until).await {
-            self.state().failed.insert(url.to_owned(), connection.server);
+            self.state.lock().failed.insert(url.to_owned(), connection.server);
             return Err(failure);
         }
         Ok((connection, access))
@@ -106,7 +106,7 @@ impl Pool {
             }
             Err(failure) => return Err(failure),
         };
-        if !self.state().identity.is_known()
+        if !self.state.lock().identity.is_known()
             && let Some(cluster) = cluster_id(header.as_ref())
         {
             self.join_cluster(ServerIdentity { url: url.to_owned(), cluster, has_keys }, until).await?;
@@ -129,7 +129,7 @@ impl Pool {
             let others = join_all(others.map(|url| self.identify(url, until))).await;
             servers.extend(others.into_iter().flatten());
         }
-        self.state().identity.join(select_cluster(&servers).map_err(EtcdError::NotServed)?);
+        self.state.lock().identity.join(select_cluster(&servers).map_err(EtcdError::NotServed)?);
         Ok(())
     }
 
@@ -143,7 +143,7 @@ impl Pool {
     }
 
     pub(super) fn drop_connection(&self, url: &str, id: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.connections.get(url).is_some_and(|(known, _)| *known == id)
             && let Some((_, connection)) = state.connections.remove(url)
         {
@@ -153,7 +153,7 @@ impl Pool {
     }
 
     pub(super) fn set_current(&self, url: &str) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.current != url {
             tracing::info!(from = state.current, to = url, "etcd endpoint changed");
             state.current = url.to_owned();
@@ -163,7 +163,7 @@ impl Pool {
 
     /// Returns all endpoints: the current one, then those that the servers, DNS and the configuration name.
     pub(super) fn candidate_urls(&self) -> Vec<String> {
-        let state = self.state();
+        let state = self.state.lock();
         let mut urls: Vec<String> = Vec::new();
         let discovered = rotated(&state.discovered, state.start_offset);
         for url in std::iter::once(&state.current).chain(discovered).chain(&state.srv_urls).chain(state.configured()) {
@@ -176,7 +176,7 @@ impl Pool {
 
     pub(super) fn leave_endpoint(&self, url: &str) {
         let next = self.candidate_urls().into_iter().find(|other| other != url);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(next) = next.filter(|_| state.current == url) {
             state.current = next;
             self.endpoint_changes.send_modify(|count| *count += 1);
@@ -196,7 +196,7 @@ impl Pool {
         let voters: Vec<PbMember> = response.members.into_iter().filter(|member| !member.is_learner).collect();
         let count = voters.len();
         let mut urls: Vec<String> = voters.into_iter().flat_map(|member| member.client_ur_ls).collect();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // etcd's own proxy names itself instead of the servers, without a header.
         state.has_caching_proxy = response.header.is_none();
         if !state.has_caching_proxy {
