@@ -1,9 +1,10 @@
 //! The servers of a simulation, the network between them, and the invariants that must hold after every tick.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
-use pgherd::cluster::{MemberName, StandbyNames, Tags};
+use parking_lot::{Mutex, MutexGuard};
+use pgherd::cluster::{MemberName, Tags};
 use pgherd::dcs::memory::MemoryStore;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -13,8 +14,10 @@ use tokio::time::Instant;
 use crate::children::Children;
 use crate::dcs::DcsServer;
 use crate::rng::SeededRng;
-use crate::server::{HalfOpen, Phase, Receiver, Server};
+use crate::server::{HalfOpen, Phase, Server};
 use crate::simulation::ClusterSetup;
+
+mod replication;
 
 pub(crate) const LEADER: &str = "/service/sim/leader";
 
@@ -251,7 +254,7 @@ impl Servers {
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, SimState> {
-        self.state.lock().unwrap()
+        self.state.lock()
     }
 
     pub(crate) fn index(&self, name: &str) -> Option<usize> {
@@ -546,132 +549,6 @@ impl SimState {
             }
         }
         (!lost.is_empty()).then(|| format!("{} rows from {} on", lost.len(), lost[0]))
-    }
-
-    /// Advances the replication of one standby: its connection, the WAL it receives and the positions it reports.
-    fn replicate(&mut self, member: usize, servers: &Servers) {
-        let me = &self.servers[member];
-        let disk_is_full = self.defects.get(member).is_some_and(|defects| defects.disk_is_full);
-        let follows = me.is_up() && me.in_recovery && !me.is_frozen && !disk_is_full;
-        if !follows {
-            return;
-        }
-        let followed = me.upstream.as_ref().and_then(|name| servers.index(name)).filter(|up| *up != member);
-        let upstream = if me.follows_remote { Some(servers.remote()) } else { followed };
-        let now = Instant::now();
-        let Some(up) = upstream else {
-            self.servers[member].receiver = None;
-            return;
-        };
-        let is_connected = me.receiver.is_some_and(|receiver| receiver.from == up);
-        if !is_connected {
-            self.servers[member].receiver = None;
-            let source = &self.servers[up];
-            // A standby retries at irregular intervals.
-            let connects = source.is_up() && !source.is_frozen && self.can_connect(member, up) && self.rng.percent(8);
-            let lacks_segment = self.servers[member].lacks_segment;
-            let is_same_cluster = self.servers[member].is_upgraded == source.is_upgraded;
-            if connects && is_same_cluster && !lacks_segment && self.servers[member].may_stream_from(&self.servers[up])
-            {
-                self.next_pid += 1;
-                let pid = self.next_pid;
-                self.servers[member].receiver =
-                    Some(Receiver { from: up, confirmed: 0, last_message: now, pid, half_open: None });
-            } else if connects {
-                // The standby receives the history files before the upstream refuses to stream.
-                self.servers[member].has_next_history = self.servers[up].timeline() > self.servers[member].timeline();
-            }
-        }
-        let Some(mut receiver) = self.servers[member].receiver else { return };
-        if let Some(status) = receiver.half_open {
-            if status == HalfOpen::Streaming && now > receiver.last_message + RECEIVER_TIMEOUT {
-                self.servers[member].receiver = None;
-            }
-            return;
-        }
-        let (down, back) = (!self.cut[up][member], !self.cut[member][up]);
-        let is_dead = !self.servers[up].is_alive() && down;
-        if is_dead || now > receiver.last_message + STREAM_TIMEOUT {
-            self.servers[member].receiver = None;
-            return;
-        }
-        let lags = (self.lag_percent > 0 && self.rng.below(100) < self.lag_percent) || self.receives_no_wal[member];
-        if down && self.servers[up].sends() && !lags {
-            let Ok([me, source]) = self.servers.get_disjoint_mut([member, up]) else { return };
-            if !me.may_stream_from(source) {
-                me.receiver = None;
-                return;
-            }
-            if !me.is_part_of(source) {
-                if me.is_on_lost_fork_of(source) {
-                    me.receiver = None;
-                    return;
-                }
-                let from = servers.names.get(up).map_or("the remote primary", |name| name.as_str());
-                let text = format!("{} streams from {from} although it has diverged", servers.names[member]);
-                return self.report_violation(text);
-            }
-            me.wal.extend_from_slice(&source.wal[me.wal.len()..]);
-            me.history.clone_from(&source.history);
-            me.has_next_history = false;
-            if back {
-                receiver.last_message = now;
-            }
-        }
-        if back && !lags {
-            receiver.confirmed = self.servers[member].wal.len();
-        }
-        self.servers[member].receiver = Some(receiver);
-    }
-
-    /// The position in the WAL of this server up to which commits need not wait for standbys any longer.
-    fn confirmed_position(&self, member: usize, names: &[MemberName]) -> usize {
-        let reached = |wanted: &StandbyNames| {
-            if wanted.number == 0 {
-                return usize::MAX;
-            }
-            let position = |(name, server): (&MemberName, &Server)| {
-                let receiver = server.receiver.filter(|receiver| receiver.from == member)?;
-                wanted.names.contains(&name.to_lowercase()).then_some(receiver.confirmed)
-            };
-            let mut positions: Vec<usize> = names.iter().zip(&self.servers).filter_map(position).collect();
-            positions.sort_unstable();
-            positions.len().checked_sub(wanted.number).map_or(0, |at| positions[at])
-        };
-        let sync_names = &self.servers[member].sync_names;
-        let before = sync_names.previous.as_ref().filter(|(_, until)| Instant::now() < *until);
-        reached(&sync_names.current).max(before.map_or(0, |(old, _)| reached(old)))
-    }
-
-    /// Acknowledges the commits that need not wait any longer.
-    fn acknowledge(&mut self, names: &[MemberName], is_protected: bool) {
-        let confirmed: Vec<usize> = (0..names.len()).map(|member| self.confirmed_position(member, names)).collect();
-        // Rows that a machine acknowledges in asynchronous mode between its resumption and the action of the guard are
-        // lost, also if synchronous mode was switched on in the meantime. With synchronous standbys, commits wait for
-        // them, and they no longer stream from this machine.
-        let may_lose_rows =
-            |member| self.is_just_resumed(member) && self.servers[member].sync_names.current.number == 0;
-        let protected: Vec<bool> = (0..names.len()).map(|member| is_protected && !may_lose_rows(member)).collect();
-        let Self { pending_commits, servers, acknowledged, acknowledged_count, last_acknowledged, .. } = self;
-        let sorted = acknowledged.len().saturating_sub(1);
-        pending_commits.retain(|commit| {
-            let server = &servers[commit.member];
-            if server.incarnation != commit.incarnation || !server.is_up() {
-                return false;
-            }
-            if server.is_frozen || commit.position > confirmed[commit.member] {
-                return true;
-            }
-            *acknowledged_count += 1;
-            last_acknowledged[commit.member] = Some((commit.position, commit.row));
-            if protected[commit.member] {
-                acknowledged.push(commit.row);
-            }
-            false
-        });
-        if !acknowledged[sorted..].is_sorted() {
-            acknowledged.sort_unstable();
-        }
     }
 
     /// Checks that at most one server accepts writes.
