@@ -18,7 +18,6 @@ use nix::unistd::{User, geteuid};
 use serde_json::Value;
 use tracing::{info, warn};
 
-use crate::config::generate::Host;
 use crate::config::overlay::EnvVars;
 use crate::config::spilo::{self, ContainerFacts, SpiloConfig, VERSIONED};
 use crate::config::{LocalConfig, pg_environment, yaml};
@@ -70,11 +69,10 @@ pub struct ContainerError(String);
 
 /// The configuration that the environment variables define.
 pub fn configuration() -> SpiloConfig {
-    // Unlike the address, the name does not depend on a name server.
-    let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
-    let host = this_host();
-    let host = Host { name: name.unwrap_or(host.name), address: host.address };
-    spilo::translate(&environment(), &ContainerFacts { host, memory: memory(), user: libpq::os_user_name() })
+    spilo::translate(
+        &environment(),
+        &ContainerFacts { host: this_host(), memory: memory(), user: libpq::os_user_name() },
+    )
 }
 
 /// Prepares the container, and replaces this process by the agent.

@@ -3,13 +3,13 @@
 mod running;
 
 use std::io::{self, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::Path;
 
 use serde_json::{Map, Value};
 
 use crate::config::ConfigError;
-use crate::config::generate::{Host, complete_sample, layout, template};
+use crate::config::generate::{FILL_IN, Host, complete_sample, layout, template};
 use crate::config::overlay::{self, EnvVars};
 use crate::io::files;
 
@@ -17,8 +17,10 @@ use super::cli::Cli;
 use super::host_probe;
 use super::task::chain;
 
-/// An address of other hosts, for the route to them. No host has it, because it is for documentation (RFC 5737).
-const OTHER_HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1));
+/// Addresses of other hosts, for the route to them. No host has them, because they are for documentation (RFC 5737 and
+/// 3849).
+const OTHER_HOSTS: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
 /// Why no configuration was generated, with the next step.
 #[derive(Debug, thiserror::Error)]
@@ -76,22 +78,31 @@ fn sample(environment: &EnvVars) -> Result<Map<String, Value>, String> {
     Ok(document)
 }
 
-/// Returns the host's name, and its first address that others can reach; IPv4 is preferred.
+/// Returns the host's name, and an address that others can reach.
 pub(crate) fn this_host() -> Host {
     let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
-    let found = name.and_then(|name| {
-        let mut addresses: Vec<SocketAddr> = (name.as_str(), 0).to_socket_addrs().ok()?.collect();
-        addresses.sort_by_key(SocketAddr::is_ipv6);
-        let address = for_others(addresses.first()?.ip(), || host_probe::source_address(OTHER_HOST));
-        Some(Host { address: address.to_string(), name })
-    });
-    found.unwrap_or_else(Host::unknown)
+    let Some(name) = name.filter(|name| !name.is_empty()) else { return Host::unknown() };
+    let mut own: Vec<SocketAddr> = (name.as_str(), 0).to_socket_addrs().into_iter().flatten().collect();
+    own.sort_by_key(SocketAddr::is_ipv6);
+    let outgoing = || OTHER_HOSTS.into_iter().find_map(|host| host_probe::source_address(host).ok());
+    let address = for_others(own.first().map(SocketAddr::ip), outgoing, host_probe::interface_addresses);
+    Host { name, address: address.map_or_else(|| FILL_IN.to_owned(), |address| address.to_string()) }
 }
 
-/// The address of this host for other hosts. `own`: that of its name, which is 127.0.1.1 on many Debian systems.
-/// `outgoing`: the address from which this host sends to others; without a network, `own` is sufficient.
-fn for_others(own: IpAddr, outgoing: impl FnOnce() -> io::Result<IpAddr>) -> IpAddr {
-    if own.is_loopback() { outgoing().unwrap_or(own) } else { own }
+/// The address of this host for other hosts. `own`: that of its name, which is 127.0.1.1 on many Debian systems, or
+/// missing. `outgoing`: the address from which this host sends to others. On a network without a way out, it must have
+/// a single address; IPv4 is preferred.
+fn for_others(
+    own: Option<IpAddr>,
+    outgoing: impl FnOnce() -> Option<IpAddr>,
+    interfaces: impl FnOnce() -> Vec<IpAddr>,
+) -> Option<IpAddr> {
+    let single = || {
+        let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = interfaces().into_iter().partition(IpAddr::is_ipv4);
+        let all = if v4.is_empty() { v6 } else { v4 };
+        if let [address] = *all { Some(address) } else { None }
+    };
+    own.filter(|own| !own.is_loopback()).or_else(outgoing).or_else(single).or(own)
 }
 
 fn write(text: &str, path: Option<&Path>) -> Result<(), GenerateError> {
@@ -113,10 +124,20 @@ mod tests {
     #[test]
     fn an_address_that_only_this_host_reaches_is_replaced() {
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
-        let outgoing = || Ok(address("10.0.0.7"));
-        assert_eq!(for_others(address("127.0.1.1"), outgoing), address("10.0.0.7"));
-        assert_eq!(for_others(address("10.0.0.5"), outgoing), address("10.0.0.5"));
-        let offline = || Err(io::ErrorKind::NetworkUnreachable.into());
-        assert_eq!(for_others(address("127.0.1.1"), offline), address("127.0.1.1"));
+        let choose = |own: Option<&str>, outgoing: Option<&str>, interfaces: &[&str]| {
+            let interfaces = interfaces.iter().map(|text| address(text)).collect();
+            for_others(own.map(address), || outgoing.map(address), || interfaces).map(|found| found.to_string())
+        };
+        for (own, outgoing, interfaces, expected) in [
+            (Some("10.0.0.5"), Some("10.0.0.7"), &["10.0.0.7"][..], Some("10.0.0.5")),
+            (Some("127.0.1.1"), Some("10.0.0.7"), &[], Some("10.0.0.7")),
+            (None, Some("10.0.0.7"), &[], Some("10.0.0.7")),
+            (None, None, &["fd00::7", "10.0.0.7"], Some("10.0.0.7")),
+            (None, None, &["fd00::7"], Some("fd00::7")),
+            (None, None, &["10.0.0.7", "172.17.0.1"], None),
+            (Some("127.0.1.1"), None, &[], Some("127.0.1.1")),
+        ] {
+            assert_eq!(choose(own, outgoing, interfaces).as_deref(), expected, "{own:?} {outgoing:?} {interfaces:?}");
+        }
     }
 }
