@@ -6,17 +6,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use serde_json::Value;
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 use crate::api::RestBackend as _;
-use crate::api::invitation::{Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, NoToken};
-use crate::cluster::{MemberName, Operation, OperationOutcome, OperationResult, PeerAnswer};
+use crate::api::invitation::{Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, JoinService, NoToken};
+use crate::cluster::member::parse_conn_url;
+use crate::cluster::{ClusterView, MemberName, Operation, OperationOutcome, OperationResult, PeerAnswer};
 use crate::config::Etcd3Config;
 use crate::config::new_member::ETCD_SETTINGS;
 use crate::config::secret_files::FileSetting;
 use crate::io::clock::{Clock as _, SystemClock};
+use crate::io::reach::reach;
 use crate::io::{files, random};
 
 use super::configuration::ConfigFiles;
@@ -25,9 +26,6 @@ use super::task::chain;
 
 /// How long the answer to a wrong token is delayed, so that trying many of them takes too long.
 const REFUSAL_DELAY: Duration = Duration::from_secs(1);
-
-/// How long to wait for a connection to a port of the new host.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of ports to try.
 const MAX_PORTS: usize = 8;
@@ -48,26 +46,29 @@ impl AgentNode {
             tokio::time::sleep(REFUSAL_DELAY).await;
             return Err(refusal(403, message));
         }
-        self.check_name(&request.name).await?;
+        let view = self.load().await.map_err(|error| refusal(503, chain(&error)))?;
+        self.check_name(&view, &request.name).await?;
         check_ports(&me, &request).await?;
-        tracing::info!(name = ?request.name, address = %request.address, "a host joins the cluster");
         let server_version = self.live(true).await.map(|live| live.server_version);
         let files = Arc::clone(&self.files);
         let parts = blocking(move || collect(&files)).await.map_err(cannot)?;
+        let services = reached(services(&view, parts.etcd_servers.as_deref().unwrap_or_default())).await;
+        let now_ms = SystemClock.now_ms();
         if !request.is_dry_run {
-            self.record_operation(&operation(&request, SystemClock.now_ms())).await;
+            tracing::info!(name = ?request.name, address = %request.address, "a host joins the cluster");
+            self.record_operation(&operation(&request, now_ms)).await;
         }
-        Ok(JoinAnswer { name: me.to_string(), scope: self.scope.clone(), server_version, ..parts })
+        let (name, scope, now_ms) = (me.to_string(), self.scope.clone(), Some(now_ms));
+        Ok(JoinAnswer { name, scope, server_version, services, now_ms, ..parts })
     }
 
     /// A new member may only have the name of one that is gone.
-    async fn check_name(&self, name: &str) -> Result<(), JoinRefusal> {
+    async fn check_name(&self, view: &ClusterView, name: &str) -> Result<(), JoinRefusal> {
         let name = MemberName::from(name);
         let in_use = || refusal(409, format!("{name} is the name of a member that runs"));
         if name == self.facts().name {
             return Err(in_use());
         }
-        let view = self.load().await.map_err(|error| refusal(503, chain(&error)))?;
         let Some(api_url) = view.member(&name).and_then(|member| member.api_url()) else { return Ok(()) };
         let answers = self.ask_peers(&BTreeMap::from([(name.clone(), api_url.to_owned())])).await;
         let is_silent = answers.get(&name).is_none_or(|answer| matches!(answer, PeerAnswer::Unreachable(_)));
@@ -105,19 +106,40 @@ fn operation(request: &JoinRequest, at_ms: i64) -> Operation {
     }
 }
 
+/// The programs of the cluster to which a new member connects.
+fn services(view: &ClusterView, etcd_servers: &[String]) -> Vec<JoinService> {
+    let service = |name: String, (host, port): (String, u16)| JoinService { name, host, port };
+    let members = view.members.iter().flat_map(|member| {
+        let api = member.api_url().and_then(parse_conn_url).map(|(host, port, _)| (host, port));
+        let server =
+            member.address().map(|address| service(format!("the PostgreSQL server of {}", member.name), address));
+        [server, api.map(|address| service(format!("the REST API of {}", member.name), address))]
+    });
+    let etcd = etcd_servers.iter().filter_map(|url| parse_conn_url(url)).flat_map(|(host, port, _)| {
+        // Its servers reach each other at the next port.
+        [port, port.saturating_add(1)].map(|port| Some(service("an etcd server".to_owned(), (host.clone(), port))))
+    });
+    members.chain(etcd).flatten().collect()
+}
+
+/// Those that this host reaches: a new one need not reach a member that is gone.
+async fn reached(services: Vec<JoinService>) -> Vec<JoinService> {
+    let attempts = services.into_iter().map(async |service| {
+        let is_reached = reach(&service.host, service.port).await.is_ok();
+        is_reached.then_some(service)
+    });
+    join_all(attempts).await.into_iter().flatten().collect()
+}
+
 /// Connects to the ports of the new host, which listens on them during its request. So a firewall that blocks them is
 /// found before the host is set up.
 async fn check_ports(me: &str, request: &JoinRequest) -> Result<(), JoinRefusal> {
-    let address = request.address;
-    let attempts = request.ports.iter().take(MAX_PORTS).map(|port| async move {
-        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((address, *port))).await;
-        matches!(connected, Ok(Ok(_))).then_some(()).ok_or(*port)
+    let address = request.address.to_string();
+    let attempts = request.ports.iter().take(MAX_PORTS).map(async |port| {
+        let is_blocked = reach(&address, *port).await.is_err();
+        is_blocked.then(|| port.to_string())
     });
-    let blocked: Vec<String> = futures::future::join_all(attempts)
-        .await
-        .into_iter()
-        .filter_map(|reached| Some(reached.err()?.to_string()))
-        .collect();
+    let blocked: Vec<String> = join_all(attempts).await.into_iter().flatten().collect();
     if blocked.is_empty() {
         return Ok(());
     }
@@ -157,6 +179,8 @@ fn collect(config: &ConfigFiles) -> Result<JoinAnswer, String> {
         files: inside,
         etcd_servers,
         other_files,
+        services: Vec::new(),
+        now_ms: None,
     })
 }
 

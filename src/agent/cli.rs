@@ -148,7 +148,7 @@ pub struct JoinArgs {
     #[arg(value_name = "ADDRESS[:PORT]")]
     pub member: String,
     /// The token of the invitation; without it, a terminal asks for it
-    #[arg(long, value_name = "TOKEN", env = "PGHERD_TOKEN", hide_env_values = true)]
+    #[arg(long, value_name = "TOKEN", env = "PGHERD_TOKEN", hide_env_values = true, allow_hyphen_values = true)]
     pub token: Option<String>,
     /// A file with the token
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
@@ -310,6 +310,13 @@ impl Cli {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_token_may_begin_with_a_hyphen() {
+        let parsed = Cli::try_parse_from(["pgherd", "join", "10.0.0.1", "--token", "-4x", "--name", "b"]).unwrap();
+        let Some(Command::Join(args)) = parsed.command else { panic!("{parsed:?}") };
+        assert_eq!((args.token.as_deref(), args.host.name.as_deref()), (Some("-4x"), Some("b")));
+    }
 
     #[test]
     fn usual_command_lines_are_parsed_like_clap_parses_them() {

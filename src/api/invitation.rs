@@ -198,6 +198,23 @@ pub struct JoinAnswer {
     /// Files that the configuration names elsewhere. The operator has to copy them.
     #[serde(default)]
     pub other_files: Vec<String>,
+    /// What the new host must reach. The member that answers reaches all of them.
+    #[serde(default)]
+    pub services: Vec<JoinService>,
+    /// The time of the member's clock, in milliseconds since the epoch.
+    #[serde(default)]
+    pub now_ms: Option<i64>,
+}
+
+/// A program of another host to which the new member connects.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinService {
+    /// What it is, for messages.
+    pub name: String,
+    /// Its host name or address.
+    pub host: String,
+    /// Its port.
+    pub port: u16,
 }
 
 /// A file of the configuration.

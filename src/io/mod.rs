@@ -6,6 +6,7 @@ pub mod clock;
 pub mod failure;
 pub mod files;
 pub mod random;
+pub(crate) mod reach;
 pub mod secret_file;
 pub(crate) mod stop_request;
 pub mod terminal;

@@ -22,6 +22,11 @@ pub(super) enum Access {
     Owner,
 }
 
+/// Whether the file is complete: an interrupted call leaves an empty one.
+pub(super) fn has_content(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|found| found.len() > 0)
+}
+
 /// Creates files and directories for the services.
 pub(super) struct Writer {
     /// `None`: they run as the current user.
@@ -33,9 +38,7 @@ pub(super) struct Writer {
 impl Writer {
     /// Creates a file, unless it exists.
     pub(super) fn create(&self, path: &Path, text: &str, access: Access) -> Result<(), Failure> {
-        // An empty file is what an interrupted call leaves.
-        let found = fs::metadata(path).ok();
-        if found.as_ref().is_some_and(|found| found.len() > 0) {
+        if has_content(path) {
             return Ok(());
         }
         if self.is_dry_run {
@@ -51,7 +54,7 @@ impl Writer {
         };
         let owner = self.user.as_ref().filter(|_| access == Access::Owner);
         // The file gets its content when it has its owner.
-        if found.is_none() {
+        if !path.exists() {
             files::create_private(path, b"").map_err(failed)?;
         }
         chown(path, owner.map(|user| user.uid.as_raw()), group).map_err(failed)?;
@@ -61,7 +64,9 @@ impl Writer {
 
     /// Creates a directory and its parents, unless it exists. With `Access::Service`, the services may write to it.
     pub(super) fn directory(&self, path: &Path, access: Access) -> Result<(), Failure> {
-        if path.exists() || self.is_dry_run {
+        // An interrupted call leaves an empty directory, perhaps with another owner.
+        let is_used = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
+        if is_used || self.is_dry_run {
             return Ok(());
         }
         let failed = |error| Failure::new(format!("cannot create {}", path.display())).because(error);
@@ -83,7 +88,7 @@ impl Writer {
         key: &Path,
         make: impl FnOnce() -> Result<KeyedCertificate, Failure>,
     ) -> Result<(), Failure> {
-        if certificate.exists() {
+        if has_content(certificate) {
             return Ok(());
         }
         let made = if self.is_dry_run { KeyedCertificate::default() } else { make()? };
@@ -111,6 +116,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let writer = Writer { user: None, is_dry_run: false };
         let path = dir.path().join("a/b");
+        // An interrupted call has left it without content.
+        fs::create_dir(dir.path().join("a")).unwrap();
+        fs::write(&path, "").unwrap();
         writer.create(&path, "first", Access::Owner).unwrap();
         writer.create(&path, "second", Access::All).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "first");

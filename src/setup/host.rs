@@ -65,7 +65,10 @@ impl Host {
                 .because(error)
         })?;
         let name = args.name.clone().unwrap_or_else(|| short(&found.name));
-        check_name("name", &name)?;
+        check_name("name", &name).map_err(|error| match args.name {
+            Some(_) => error,
+            None => Failure::new("the name of this host cannot be used; choose one with --name").because(error),
+        })?;
         let port = |given: Option<u16>, default: u16, option: &str, count: u16| match given {
             None if is_dir => free_port(address, default, count),
             given => {

@@ -21,6 +21,7 @@ use crate::api::{Client, HttpResponse};
 use crate::config::address::{join_host_port, split_host_port};
 use crate::config::{Etcd3Config, LocalConfig, merge};
 use crate::etcd::settings::{EtcdSettings, forget_removal};
+use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::failure::Failure;
 use crate::io::secret_file;
 use crate::io::stop_request::StopRequest;
@@ -30,7 +31,7 @@ use crate::io::tls::{self, Trust};
 use super::files::{Access, Writer};
 use super::host::{self, Host, Programs};
 use super::places::Places;
-use super::{client, existing, introduce, say, services, write_etcd, write_identity, write_member};
+use super::{client, existing, introduce, peers, say, services, write_etcd, write_identity, write_member};
 
 /// The port of the REST API, if the address names none.
 const API_PORT: u16 = 8008;
@@ -43,6 +44,10 @@ const ETCD_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The pause between two looks at the list of etcd servers, which its service writes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How often the way to the other hosts is checked, and the pause between.
+const CHECKS: u32 = 3;
+const CHECK_PAUSE: Duration = Duration::from_secs(2);
 
 /// The status code for a name that another member has.
 const NAME_IN_USE: u16 = 409;
@@ -153,7 +158,10 @@ impl<'a> Joining<'a> {
             return Ok(cluster);
         }
         let mut host = Host::choose(&self.args.host, Some(self.address))?;
-        let answer = self.ask(&mut host).await?;
+        let mut answer = self.check(&mut host).await?;
+        if !self.args.host.dry_run {
+            answer = self.ask(&mut host, false).await?;
+        }
         host::check_name("name of the cluster", &answer.scope)?;
         let major = answer.server_version.map(|found| found / host::MAJOR);
         let programs = Programs::find(major)?;
@@ -191,8 +199,23 @@ impl<'a> Joining<'a> {
         places.members().contains(&scope).then_some(scope)
     }
 
+    /// Asks without effect, and checks the way to the other hosts. Their servers may just be starting again, or move to
+    /// another host.
+    async fn check(&self, host: &mut Host) -> Result<JoinAnswer, Failure> {
+        let mut attempt = 1;
+        loop {
+            let answer = self.ask(host, true).await?;
+            match peers::check(&answer, SystemClock.now_ms()).await {
+                Ok(()) => return Ok(answer),
+                Err(error) if attempt == CHECKS => return Err(error),
+                Err(_) => sleep(CHECK_PAUSE).await,
+            }
+            attempt += 1;
+        }
+    }
+
     /// Sends the invitation. If another member on the same machine has the host's name, a number follows it.
-    async fn ask(&self, host: &mut Host) -> Result<JoinAnswer, Failure> {
+    async fn ask(&self, host: &mut Host, is_dry_run: bool) -> Result<JoinAnswer, Failure> {
         let client = client(self.ca.path())?;
         let first = host.name.clone();
         let may_rename = self.args.host.dir.is_some() && self.args.host.name.is_none();
@@ -205,7 +228,7 @@ impl<'a> Joining<'a> {
                 name: host.name.clone(),
                 address: host.address,
                 ports: host.ports().to_vec(),
-                is_dry_run: self.args.host.dry_run,
+                is_dry_run,
             };
             let body = serde_json::to_value(&request).map_err(|error| Failure::new("no request").because(error))?;
             let answer = client.post(&self.api_url, "/join", Some(&body)).await;

@@ -7,6 +7,7 @@ mod host;
 mod identity;
 mod init;
 mod join;
+mod peers;
 mod places;
 mod services;
 

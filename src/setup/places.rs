@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 
 use crate::config::new_member::ETCD_SETTINGS;
 
+use super::files::has_content;
+
 /// The places of one host's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Places {
@@ -31,7 +33,8 @@ impl Places {
     /// The clusters with a member on this host.
     pub(super) fn members(&self) -> Vec<String> {
         let files = std::fs::read_dir(&self.config).into_iter().flatten().flatten();
-        let names = files.filter_map(|file| file.file_name().to_str()?.strip_suffix(".yml").map(str::to_owned));
+        let complete = files.filter(|file| has_content(&file.path()));
+        let names = complete.filter_map(|file| file.file_name().to_str()?.strip_suffix(".yml").map(str::to_owned));
         names.filter(|name| format!("{name}.yml") != ETCD_SETTINGS).collect()
     }
 
