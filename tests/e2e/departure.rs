@@ -68,15 +68,12 @@ async fn members_leave_are_forgotten_and_return() {
     cluster.start(leader);
     cluster.wait_healthy(LONG).await;
 
-    // A host is lost. It is forgotten only when its lease has ended.
+    // A host is lost. The command waits until its lease has ended.
     let lost = (0..3).find(|i| *i != next && *i != leader).unwrap();
     let name = cluster.members[lost].name.clone();
     cluster.kill_agent(lost);
     cluster.kill_postmaster(lost);
-    let early = cluster.ctl(&["forget", &scope, &name, "--yes"]);
-    assert_eq!(early.status.code(), Some(7), "{}\n{}", stdout(&early), stderr(&early));
-    let is_forgotten = async || cluster.ctl(&["forget", &scope, &name, "--yes"]).status.success();
-    cluster.until("the end of the lease", LONG, is_forgotten).await;
+    cluster.run_ctl(&["forget", &scope, &name, "--yes"]);
     cluster.run_ctl(&["list", &scope, "--check"]);
     assert!(!slots(&cluster, next).await.contains(&name), "{}", cluster.dump());
 

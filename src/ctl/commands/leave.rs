@@ -29,6 +29,9 @@ const STOP_LIMIT: Duration = Duration::from_secs(900);
 /// How long the leader may take to notice that the member has gone, and to replace it as the synchronous standby.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 
+/// How much longer than `ttl` the key of a lost member may stay: a new leader of the DCS prolongs all leases.
+const LEASE_MARGIN: Duration = Duration::from_secs(10);
+
 /// Interval between two reads of the DCS while a member stops.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -87,11 +90,6 @@ struct Removal<'a> {
 }
 
 /// Runs `leave`.
-///
-/// # Errors
-///
-/// Fails if the cluster has no such member, if it leads and no other member can take over, if it does not stop in time,
-/// or if the user declines.
 pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit, CtlError> {
     let removal = Removal::new(context, args.cluster.as_deref(), args.group, &args.member)?;
     let view = removal.session.load_known().await?;
@@ -107,10 +105,6 @@ pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit,
 }
 
 /// Runs `forget`.
-///
-/// # Errors
-///
-/// The member is unknown or runs, the cluster has no leader, or the user declines.
 pub(super) async fn forget(context: &Context<'_>, args: &ForgetArgs) -> Result<Exit, CtlError> {
     let removal = Removal::new(context, args.cluster.as_deref(), args.group, &args.member)?;
     let view = removal.session.load_known().await?;
@@ -120,7 +114,10 @@ pub(super) async fn forget(context: &Context<'_>, args: &ForgetArgs) -> Result<E
         let error = CtlError::new(format!("{name} runs, so it cannot be forgotten"));
         return Err(error.next(format!("pgherdctl leave {cluster} {name}")));
     }
-    Err(removal.silent(&view))
+    match removal.wait_for_lease(&view).await? {
+        Some(view) => removal.forget_absent(&view).await,
+        None => Err(removal.silent(&view)),
+    }
 }
 
 impl<'a> Removal<'a> {
@@ -148,14 +145,38 @@ impl<'a> Removal<'a> {
         }
     }
 
-    /// The error for a member that does not answer and has a key in the DCS.
+    /// Waits until the key of a member that does not answer has ended with its lease, and until there is a leader.
+    /// `None`: the key remains, so the member runs, or its key has no lease.
+    async fn wait_for_lease(&self, view: &ClusterView) -> Result<Option<ClusterView>, CtlError> {
+        if self.is_in_kubernetes() {
+            return Ok(None);
+        }
+        let (name, limit) = (&self.name, ClusterTiming::of(view).ttl + LEASE_MARGIN);
+        let _progress = self.session.progress(&format!("{name} does not answer; waiting until its key has ended"));
+        let deadline = Instant::now() + limit;
+        let unknown = format!("{name} does not answer, and it is not known whether its key has ended");
+        loop {
+            // If the host also ran the leader of the DCS, there is no answer for some seconds.
+            let view = self.session.load_after_request(&unknown, Some(deadline)).await?;
+            let is_gone = view.member(name).is_none();
+            let is_over = Instant::now() >= deadline;
+            if is_over || (is_gone && view.leader_member().is_some()) {
+                return Ok(is_gone.then_some(view));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// The error for a member that does not answer and whose key stays in the DCS.
     fn silent(&self, view: &ClusterView) -> CtlError {
         let (name, cluster) = (&self.name, self.session.cluster);
         let next = if self.is_in_kubernetes() {
             format!("delete its pod, then: pgherdctl forget {cluster} {name}")
         } else {
             let ttl = ClusterTiming::of(view).ttl.as_secs();
-            format!("if it is lost, its key ends within {ttl} s, then: pgherdctl forget {cluster} {name}")
+            format!(
+                "if it is lost, its key ends within {ttl} s, and it can be removed: pgherdctl forget {cluster} {name}"
+            )
         };
         let error = CtlError::new(format!("{name} does not answer, but its key is still in the DCS"));
         error.with_exit(Exit::Unreachable).next(next)
