@@ -29,7 +29,9 @@ use super::settings::Settings;
 use super::shared_state::SharedState;
 use super::task::chain;
 use super::watchdog::Watchdog;
+use leader_probe::LeaderProbe;
 
+mod leader_probe;
 mod leadership;
 mod observe;
 mod writes;
@@ -87,6 +89,7 @@ pub(super) struct Executor {
     stored_urls: MemberUrls,
     /// The last change of the leader is being recorded.
     recording: Option<JoinHandle<()>>,
+    leader_probe: LeaderProbe,
 }
 
 impl Executor {
@@ -116,6 +119,7 @@ impl Executor {
             has_stored_term: true,
             stored_urls: MemberUrls::default(),
             recording: None,
+            leader_probe: LeaderProbe::default(),
         }
     }
 
@@ -242,10 +246,6 @@ impl Executor {
             self.stored_urls = MemberUrls::default();
             self.settings.forget_copy();
         }
-    }
-
-    async fn ask_peers(&self, seen: &mut Observation, members: &BTreeMap<MemberName, String>) {
-        seen.done.peers = Some(self.ports.peers.ask(members, seen.instance.system_id.as_ref()).await);
     }
 
     async fn check_source(&self, upstream: &Upstream) -> Result<(), String> {

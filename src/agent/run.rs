@@ -308,6 +308,7 @@ impl Runner {
         let unable_from = unable_from.and_then(|ms| self.began.checked_add(Duration::from_millis(ms)));
         let absent = self.absent(seen);
         let watchdog_works = executor.watchdog.works(settings, executor.lease.leads() && !settings.pause);
+        let awaits_stream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_stream);
         executor.shared.update(|state| {
             state.unable_from = unable_from;
             state.node = node.clone();
@@ -320,7 +321,6 @@ impl Runner {
             state.last_decision = (decision.rule, self.log.status().to_owned());
             state.advice = decision.reason.advice();
             state.absent = absent;
-            let awaits_stream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_stream);
             state.wal_on_disk = ha::wal_on_disk(seen, &self.memory);
             state.connecting_since = self.memory.stream.connecting_since.filter(|_| awaits_stream);
             state.is_watchdog_unusable = seen.watchdog == ha::Watchdog::Unusable;
@@ -330,6 +330,10 @@ impl Runner {
         executor.shared.publish_role(seen.instance.is_primary());
         if settings.pause || !self.may_lead(seen) {
             executor.disarm(seen).await;
+        }
+        let leader = seen.view().and_then(|view| view.member(view.leader_name()?));
+        if let Some(leader) = leader.filter(|_| self.is_following && awaits_stream) {
+            self.executor.probe_leader(leader);
         }
     }
 
