@@ -15,7 +15,7 @@ FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help build install package image demo test build-for-glibc setup-demo setup-package setup-test setup-campaign setup-container test-container setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help build install package image demo test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-hosts setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
@@ -27,6 +27,7 @@ help:
 	@echo 'make package           a Debian package and an archive, in target/package; with GLIBC=2.31 also for Debian 11 and Ubuntu 20.04'
 	@echo 'make image             a container image with podman, docker or buildah; IMAGE=name, PG_MAJORS="15 17"'
 	@echo
+	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
 	@echo 'make test-container    runs three members from the container image (needs root)'
 	@echo 'make test-statefulset  runs a StatefulSet with the controllers and the scheduler of Kubernetes (needs root)'
 	@echo
@@ -75,9 +76,6 @@ setup-package:
 setup-test:
 	@.ci/setup test
 
-setup-campaign:
-	@.ci/setup campaign
-
 setup-container:
 	@.ci/setup container
 
@@ -102,6 +100,10 @@ run-tests:
 
 test-container: setup-container $(if $(PROGRAMS),,build)
 	$(CARGO) test --test container -- --ignored --nocapture members_run_in_containers
+
+test-hosts: export PGHERD_TEST_NO_SKIP := 1
+test-hosts: setup-test
+	$(CARGO) test --test hosts -- --ignored --nocapture all_steps
 
 test-statefulset: export PGHERD_TEST_NO_SKIP := 1
 test-statefulset: setup-statefulset $(if $(PROGRAMS),,build)
@@ -138,7 +140,7 @@ fuzz: setup-demo
 	  timeout $$((FUZZ_SECONDS + 60)) nice "$$program" --exact {} --nocapture --quiet || \
 	  { echo 'At least one parser has failed: its input is in target/fuzz.'; exit 1; }
 
-campaign: setup-campaign
+campaign: setup-test
 	$(CARGO) bench --bench campaign
 
 clean:

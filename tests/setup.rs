@@ -165,48 +165,6 @@ fn an_interrupted_start_leaves_nothing_running() {
 }
 
 #[test]
-fn a_member_leaves_with_its_etcd_server_and_returns() {
-    unprivileged::run("a_member_leaves_with_its_etcd_server_and_returns", async { departure() });
-}
-
-fn departure() {
-    let mut machine = Machine::new();
-    machine.start(1, &with_ports(&["init", "demo", "--name", "node1"], &ports())).wait_for(RUNS);
-    let invite = |machine: &Machine| {
-        let line = machine.succeeds(1, &["invite", "demo", "--for", "5m"]);
-        line.split_whitespace().map(str::to_owned).collect::<Vec<_>>()
-    };
-    let words = invite(&machine);
-    for (member, name) in [(2, "node2"), (3, "node3")] {
-        let args: Vec<&str> = words[1..].iter().map(String::as_str).chain(["--name", name]).collect();
-        machine.start(member, &with_ports(&args, &ports())).wait_for(RUNS);
-    }
-    let servers = |machine: &Machine| fs::read_to_string(machine.dir(2).join("servers")).unwrap().lines().count();
-    assert_eq!(servers(&machine), 3);
-
-    // The leader leaves, which may also be the leader of etcd.
-    machine.succeeds(2, &["leave", "demo", "node1", "--yes"]);
-    let first = &mut machine.members[0];
-    let began = Instant::now();
-    while first.process.try_wait().unwrap().is_none() {
-        assert!(began.elapsed() < LIMIT, "the member does not end:\n{}", first.output());
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    assert!(first.output().contains("because this host leaves the cluster"), "{}", first.output());
-    // With two hosts, a second server would only add another host whose loss stops writes.
-    while servers(&machine) != 1 {
-        assert!(began.elapsed() < LIMIT, "still {} servers", servers(&machine));
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    machine.succeeds(2, &["wait", "demo", "--for", "healthy"]);
-
-    let line = machine.succeeds(3, &["invite", "demo"]);
-    let words: Vec<&str> = line.split_whitespace().collect();
-    machine.start(1, &words[1..]).wait_for("etcd has 3 servers");
-    machine.succeeds(1, &["wait", "demo", "--for", "healthy"]);
-}
-
-#[test]
 fn three_members_join_lose_one_and_return() {
     unprivileged::run("three_members_join_lose_one_and_return", async { three_members() });
 }

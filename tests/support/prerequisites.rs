@@ -9,7 +9,8 @@ use std::ops::RangeInclusive;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// Set by `make test`: a missing program makes a test fail instead of skipping it.
 pub const NO_SKIP: &str = "PGHERD_TEST_NO_SKIP";
@@ -60,7 +61,7 @@ const PORTS: RangeInclusive<u16> = 22_500..=31_999;
 /// whose name only one process can have. All users of the machine share these names.
 pub fn free_port() -> u16 {
     static HELD: Mutex<Vec<UnixDatagram>> = Mutex::new(Vec::new());
-    let mut held = HELD.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut held = HELD.lock();
     // Processes start their search at different ports, so that they rarely compete.
     let (from, count) = (std::process::id() as usize * 97, PORTS.len());
     for port in PORTS.cycle().skip(from % count).take(count) {

@@ -31,6 +31,7 @@ mod clients;
 mod etcd;
 mod faults;
 mod hosts;
+#[path = "../../support/network.rs"]
 mod network;
 mod past;
 mod plan;
@@ -131,10 +132,7 @@ async fn run_shards(plan: &Plan) -> bool {
 /// Starts this program again in its own namespaces.
 fn start(shard: &Shard) -> Child {
     let own = std::env::current_exe().expect("a program knows its path");
-    let mut command = Command::new("unshare");
-    command.args(["--net", "--mount", "--pid", "--ipc", "--fork", "--kill-child", "--mount-proc"]);
-    // The shell is process 1 of the namespace: it adopts orphaned processes, and exits with this program.
-    command.args(["bash", "-c", "\"$0\"; exit $?"]).arg(own);
+    let mut command = Command::from(network::in_own_namespaces(&own));
     command.env(SHARD, serde_json::to_string(shard).expect("a shard is plain data"));
     command.stdin(Stdio::piped()).kill_on_drop(true);
     command.spawn().unwrap_or_else(|error| panic!("unshare (util-linux) does not start: {error}"))

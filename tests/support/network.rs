@@ -1,5 +1,8 @@
 //! Hosts as network namespaces on one bridge, and the faults of their network.
 
+#![allow(dead_code, unreachable_pub, reason = "each program uses a part of this module")]
+
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// The first three bytes of every address. The network exists only in this program's network namespace.
@@ -52,6 +55,16 @@ pub fn shell(script: &str) {
     assert!(output.status.success(), "{script}\n{}", String::from_utf8_lossy(&output.stderr));
 }
 
+/// A command that runs a program in namespaces of its own. When the command dies, the kernel removes the program's
+/// children, mounts and interfaces.
+pub fn in_own_namespaces(program: &Path) -> Command {
+    let mut command = Command::new("unshare");
+    command.args(["--net", "--mount", "--pid", "--ipc", "--fork", "--kill-child", "--mount-proc"]);
+    // The shell is process 1 of the namespace: it adopts orphaned processes, and exits with the program.
+    command.args(["bash", "-c", "\"$0\" \"$@\"; exit $?"]).arg(program);
+    command
+}
+
 /// Creates the bridge, with an address for the clients, and the hosts.
 pub fn build(count: usize) {
     let mut script = format!(
@@ -99,6 +112,13 @@ fn between_hosts(peers: &str, ports: &str) -> (String, String) {
         [rule("sport"), rule("dport")].join("\n")
     };
     (rules("saddr"), rules("daddr"))
+}
+
+/// Lets host `i` ignore connections from another host to one of its ports until [`restore`], as a firewall does.
+pub fn close_port(i: usize, port: u16, from: usize) {
+    let rule = format!("ip saddr {} tcp dport {port} drop", address(from));
+    let table = format!("table inet cut {{\nchain incoming {{\ntype filter hook input priority 0\n{rule}\n}}\n}}");
+    shell(&format!("nsenter --net={} nft -f - <<'RULES'\n{table}\nRULES", namespace(i)));
 }
 
 /// Connects the host to the bridge and removes all rules.

@@ -1,0 +1,111 @@
+//! Clients that write all the time, one for each host.
+
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::network::address;
+
+/// The pause of a client between two rows.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// A row that a server has acknowledged.
+#[derive(Clone, Copy, Debug)]
+pub struct Row {
+    pub number: u32,
+    pub host: usize,
+    pub at: Instant,
+}
+
+/// A row may be lost if it was acknowledged so shortly before its server's host was lost: replication is asynchronous.
+const IN_FLIGHT: Duration = Duration::from_millis(100);
+
+/// What the clients have written.
+struct Log {
+    is_over: AtomicBool,
+    losses: Mutex<Vec<(usize, Instant)>>,
+    numbers: AtomicU32,
+    acknowledged: Mutex<Vec<Row>>,
+}
+
+pub struct Writer {
+    log: Arc<Log>,
+    clients: Vec<JoinHandle<()>>,
+}
+
+/// Runs a statement on a host, if it has the primary. Each one has a connection of its own.
+fn psql(host: usize, password: &str, sql: &str) -> bool {
+    let target = format!(
+        "host={} user=postgres dbname=postgres sslmode=require target_session_attrs=read-write connect_timeout=2 \
+         tcp_user_timeout=2000",
+        address(host)
+    );
+    let mut psql = Command::new("psql");
+    psql.args(["-X", "-q", "-d", &target, "-c", sql]).env("PGPASSWORD", password);
+    psql.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap().success()
+}
+
+impl Writer {
+    /// Creates the table `written` on host 0 and begins to write.
+    pub fn start(hosts: usize, password: &str) -> Self {
+        assert!(psql(0, password, "CREATE TABLE written (number int)"), "the first write fails");
+        let log = Arc::new(Log {
+            is_over: AtomicBool::new(false),
+            losses: Mutex::default(),
+            numbers: AtomicU32::new(0),
+            acknowledged: Mutex::default(),
+        });
+        let client = |host: usize| {
+            let (log, password) = (Arc::clone(&log), password.to_owned());
+            std::thread::spawn(move || {
+                while !log.is_over.load(Ordering::Relaxed) {
+                    let number = log.numbers.fetch_add(1, Ordering::Relaxed);
+                    if psql(host, &password, &format!("INSERT INTO written VALUES ({number})")) {
+                        log.acknowledged.lock().push(Row { number, host, at: Instant::now() });
+                    }
+                    std::thread::sleep(PAUSE);
+                }
+            })
+        };
+        let clients = (0..hosts).map(client).collect();
+        Self { log, clients }
+    }
+
+    /// The rows that were acknowledged.
+    pub fn rows(&self) -> Vec<Row> {
+        self.log.acknowledged.lock().clone()
+    }
+
+    /// Remembers that a host is lost from now on.
+    pub fn lose(&self, host: usize) {
+        self.log.losses.lock().push((host, Instant::now()));
+    }
+
+    /// Whether the row was on its way to the standbys when its host was lost.
+    pub fn was_in_flight(&self, row: &Row) -> bool {
+        let is_close = |at: Instant| at.saturating_duration_since(row.at).max(row.at.saturating_duration_since(at));
+        self.log.losses.lock().iter().any(|(host, at)| *host == row.host && is_close(*at) < IN_FLIGHT)
+    }
+
+    /// The longest time after `since` in which no row was acknowledged.
+    pub fn longest_pause_since(&self, since: Instant) -> Duration {
+        let later = self.rows().into_iter().map(|row| row.at).filter(|at| *at > since);
+        let times: Vec<Instant> = [since].into_iter().chain(later).chain([Instant::now()]).collect();
+        times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+    }
+
+    pub fn stop(&mut self) {
+        self.log.is_over.store(true, Ordering::Relaxed);
+        self.clients.drain(..).for_each(|client| client.join().unwrap());
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.log.is_over.store(true, Ordering::Relaxed);
+    }
+}
