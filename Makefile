@@ -37,7 +37,7 @@ help:
 	@echo 'make bench-at-rest     memory, processor time, DCS and REST requests of pgherd and Patroni'
 	@echo 'make bench-ctl         time, memory and DCS reads of pgherdctl and patronictl'
 	@echo 'make bench-backup      backup and restore of 10 GB (PGHERD_BENCH_GB) by pgherd, and by hand with pgBackRest'
-	@echo 'make fuzz              random inputs for each parser, FUZZ_SECONDS (3600) for each; FUZZ=yaml: only that parser'
+	@echo 'make fuzz              ten million random inputs for each parser, within FUZZ_SECONDS (3600); FUZZ=yaml: only that parser'
 	@echo 'make campaign          random faults in clusters of pgherd and Patroni: lost rows, write outages (needs root, takes long)'
 	@echo 'make recording         the picture of a failover in README.md, and a recording of it for asciinema'
 
@@ -134,8 +134,8 @@ recording: setup-demo
 # Each parser gets a process of its own, because an input may kill it. A parser that does not end is stopped.
 fuzz: export FUZZ_SECONDS ?= 3600
 fuzz: setup-demo
-	@program=$$($(CARGO) test --lib --no-run 2>&1 | sed -n 's/.*(\(target.*\))/\1/p'); \
-	[ -n "$$program" ] || { $(CARGO) test --lib --no-run; exit 1; }; \
+	@program=$$($(CARGO) test --profile fuzz --lib --no-run 2>&1 | sed -n 's/.*(\(target.*\))/\1/p'); \
+	[ -n "$$program" ] || { $(CARGO) test --profile fuzz --lib --no-run; exit 1; }; \
 	"$$program" --list | sed -n 's/^\(.*::fuzz_$(FUZZ).*\): test$$/\1/p' | xargs -P "$$(nproc)" -I{} \
 	  timeout $$((FUZZ_SECONDS + 60)) nice "$$program" --exact {} --nocapture --quiet || \
 	  { echo 'At least one parser has failed: its input is in target/fuzz.'; exit 1; }

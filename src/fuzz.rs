@@ -2,7 +2,7 @@
 //! time and without a panic.
 //!
 //! Each target is a unit test beside its parser, named `fuzz_…`. In `make test` each reads a few hundred inputs, always
-//! the same ones. `make fuzz` goes on for an hour with new ones, and keeps an input that fails in
+//! the same ones. `make fuzz` goes on with ten million new ones, for an hour at most, and keeps an input that fails in
 //! `target/fuzz/TARGET`. Its copy in `tests/fixtures/fuzz/TARGET/` is read first from then on.
 
 #[path = "../tests/support/rng.rs"]
@@ -21,7 +21,10 @@ use rng::SeededRng;
 /// The number of changed inputs in `make test`.
 const RUNS: u32 = 300;
 
-/// The environment variable with the number of seconds for new inputs.
+/// The number of changed inputs in `make fuzz`.
+const LONG_RUNS: u32 = 10_000_000;
+
+/// The environment variable with the time limit of `make fuzz`, in seconds.
 const SECONDS: &str = "FUZZ_SECONDS";
 
 /// Longer inputs are cut.
@@ -32,6 +35,9 @@ const LONGEST_EXAMPLE: usize = 4 << 10;
 
 /// The most processor time for one input, in a build without optimization.
 const MOST_TIME: Duration = Duration::from_secs(3);
+
+/// The same in `make fuzz`, whose build is optimized.
+const MOST_TIME_OPTIMIZED: Duration = Duration::from_millis(500);
 
 /// Texts that parsers may treat in a special way, with blanks between them.
 const TOKENS: &str = "0 -1 1e999 65536 4294967296 9223372036854775808 -99999999999999999999 0x . .. % %% \\ \\x \\u ' \" \"\" ` \
@@ -66,29 +72,32 @@ pub(crate) fn run(
     let seconds = std::env::var(SECONDS).ok().map(|seconds| Duration::from_secs(seconds.parse().unwrap()));
     fs::create_dir_all(root.join("target/fuzz")).unwrap();
     let file = root.join("target/fuzz").join(target);
+    let most_time = if seconds.is_some() { MOST_TIME_OPTIMIZED } else { MOST_TIME };
     let mut seen = BTreeSet::new();
     for input in &inputs {
-        seen.insert(form(&check(&file, input, &parse)));
+        seen.insert(form(&check(&file, input, most_time, &parse)));
     }
     let mut rng = SeededRng::new(if seconds.is_some() { u64::from(std::process::id()) + now().as_secs() } else { 1 });
     // If the parser kills the process or does not end, this file has the reason. Emptying it each time would be slow.
     let current = seconds.map(|_| fs::File::create(&file).unwrap());
     let (began, mut runs) = (now(), 0);
-    while seconds.map_or(runs < RUNS, |limit| now() - began < limit) {
+    let tokens: Vec<&str> = TOKENS.split(' ').collect();
+    while seconds.map_or(runs < RUNS, |limit| runs < LONG_RUNS && now() - began < limit) {
         runs += 1;
-        let input = changed(&mut rng, &inputs);
+        let input = changed(&mut rng, &inputs, &tokens);
         if let Some(current) = &current {
             current.write_all_at(&input, 0).unwrap();
             current.set_len(input.len() as u64).unwrap();
         }
-        let form = form(&check(&file, &input, &parse));
+        let form = form(&check(&file, &input, most_time, &parse));
         if inputs.len() < 5_000 && input.len() <= LONGEST_EXAMPLE && seen.insert(form) {
             inputs.push(input);
         }
     }
     let _ = fs::remove_file(&file);
     if seconds.is_some() {
-        println!("{target}: {runs} inputs, {} forms of outcomes, no failure", seen.len());
+        let (seconds, forms) = (processor_time().as_secs(), seen.len());
+        println!("{target}: {runs} inputs in {seconds} s of processor time, {forms} forms of outcomes, no failure");
     }
 }
 
@@ -97,19 +106,23 @@ fn now() -> Duration {
     Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC).unwrap())
 }
 
+/// The processor time that this thread has used.
+fn processor_time() -> Duration {
+    Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap())
+}
+
 /// An outcome without its numbers, and without its end.
 fn form(outcome: &str) -> String {
     outcome.chars().filter(|c| !c.is_ascii_digit()).take(200).collect()
 }
 
 /// Runs the parser, and fails with the path of a copy of the input if the parser panics or takes long.
-fn check(file: &Path, input: &[u8], parse: &impl Fn(&[u8]) -> String) -> String {
-    let used = || Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap());
-    let before = used();
+fn check(file: &Path, input: &[u8], most_time: Duration, parse: &impl Fn(&[u8]) -> String) -> String {
+    let before = processor_time();
     let outcome = catch_unwind(AssertUnwindSafe(|| parse(input)));
-    let took = used() - before;
+    let took = processor_time() - before;
     let why = match &outcome {
-        Ok(_) if took < MOST_TIME => return outcome.unwrap_or_default(),
+        Ok(_) if took < most_time => return outcome.unwrap_or_default(),
         Ok(_) => format!("takes {took:?}"),
         Err(_) => "panics".to_owned(),
     };
@@ -119,8 +132,7 @@ fn check(file: &Path, input: &[u8], parse: &impl Fn(&[u8]) -> String) -> String 
 }
 
 /// A copy of one of the inputs with a few random changes.
-fn changed(rng: &mut SeededRng, inputs: &[Vec<u8>]) -> Vec<u8> {
-    let tokens: Vec<&str> = TOKENS.split(' ').collect();
+fn changed(rng: &mut SeededRng, inputs: &[Vec<u8>], tokens: &[&str]) -> Vec<u8> {
     let mut input = inputs[rng.index(inputs.len())].clone();
     for _ in 0..rng.between(1, 6) {
         let from = rng.index(input.len() + 1);
