@@ -41,9 +41,10 @@ help:
 	@echo 'make campaign          random faults in clusters of pgherd and Patroni: lost rows, write outages (needs root, takes long)'
 	@echo 'make recording         the picture of a failover in README.md, and a recording of it for asciinema'
 
+# Incremental compilation would make the first build longer.
 demo: setup-demo
-	@[ -e target/debug/pgherd ] || echo 'Building pgherd. This takes some 5 minutes on two cores, but only the first time.'
-	$(CARGO) build --bins
+	@[ -e target/debug/pgherd ] || echo 'Building pgherd. This takes 3 to 4 minutes on two cores, but only the first time.'
+	CARGO_INCREMENTAL=0 $(CARGO) build --bins
 	./target/debug/pgherd demo $(DEMO)
 
 test: setup-test fmt lint doc run-tests

@@ -66,7 +66,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// except the commands.
 const CTL: &[(&str, &[&str])] = &[
     ("view", &["view"]),
-    ("plan", &["view", "plan", "error", "exit", "render::difflib"]),
+    ("plan", &["view", "plan", "error", "exit"]),
     ("answers", &["view", "answers", "documents"]),
     ("render", &["view", "render", "documents"]),
     ("gather", &["view", "gather", "Context", "CtlError", "ErrorKind", "Exit"]),
@@ -232,7 +232,7 @@ fn defining_module(module: &str, path: &str, imports: &Imports) -> Option<String
             at = below;
             continue;
         }
-        // `use async_trait::async_trait` imports a name from the crate of the same name.
+        // `use tempfile::tempfile` imports a name from the crate of the same name.
         let import = imports[&at].get(name).filter(|import| import.split("::").next() != Some(name));
         return match import {
             Some(import) => {
@@ -331,7 +331,8 @@ fn imports_go_down_only() {
         };
         for path in names_below(&text, "crate::") {
             let target = path.split("::").next().unwrap();
-            let is_item = target.starts_with(char::is_uppercase);
+            // Constants and macros are in the root of the crate.
+            let is_item = target.starts_with(char::is_uppercase) || target == "dyn_async";
             let is_own = target == layer || is_item;
             if !is_own && !allowed.iter().any(|allowed| path.starts_with(allowed)) {
                 broken.push(format!("{file}: crate::{path}"));

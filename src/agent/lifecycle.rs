@@ -20,6 +20,7 @@ use crate::api::{Client, ClientError, RestBackend as _, health};
 use crate::cluster::{ClusterView, DataDir, Version};
 use crate::config::{Dynamic, LocalConfig, Origins, PostgresConfig, Severity};
 use crate::dcs::{self, ClusterLocation, Dcs, DcsError, Leadership, Timing};
+use crate::io::blocking;
 use crate::io::clock::{SystemClock, since_boot};
 use crate::io::tls;
 use crate::postgres::installation::Installation;
@@ -265,7 +266,7 @@ fn watch_named_files(files: &ConfigFiles, shared: Arc<SharedState>, helpers: &Ha
 /// for other processes in the data directory, whose disk may never answer.
 async fn wait_for_thread(thread: std::thread::JoinHandle<()>, limit: Duration) {
     let name = thread.thread().name().unwrap_or_default().to_owned();
-    let ended = tokio::task::spawn_blocking(move || thread.join());
+    let ended = blocking::run(move || thread.join());
     if tokio::time::timeout(limit, ended).await.is_err() {
         warn!("the agent ends although its thread {name} is blocked; does the disk of the data directory answer?");
     }

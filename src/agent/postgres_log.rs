@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster::event::EventsHead;
 use crate::cluster::{Event, EventKind, MemberName};
+use crate::io::blocking;
 use crate::io::clock::{Clock, SystemClock};
 use crate::postgres::Server;
 use crate::postgres::server_log::LogFiles;
@@ -40,7 +41,7 @@ impl PostgresLog {
             return Err("other requests read PostgreSQL's log; try again later".to_owned());
         };
         let files = LogFiles::find(self.server.installation()).await?;
-        let read = tokio::task::spawn_blocking(move || {
+        let read = blocking::run(move || {
             let began = Instant::now();
             let found = files.read(since_ms, until_ms);
             let rest = began.elapsed().min(MAX_REST);

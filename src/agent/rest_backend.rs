@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use macro_rules_attribute::apply;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -19,7 +19,9 @@ use crate::cluster::upgrade::UpgradeState;
 use crate::cluster::{ClusterView, FailoverKey, Lsn, MemberName, Operation, PeerAnswer, Version};
 use crate::config::DcsConfig;
 use crate::dcs::{DcsError, update_operations};
+use crate::dyn_async;
 use crate::ha::{Reply, RequestKind};
+use crate::io::blocking;
 use crate::io::clock::since_boot;
 
 use super::backups::Backups;
@@ -75,7 +77,7 @@ pub(super) struct AgentNode {
     pub(super) shared_load: SharedLoad,
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl api::RestBackend for AgentNode {
     fn facts(&self) -> NodeFacts {
         let (holds_lock, log_queue) = (self.shared.leads(), self.log.waiting());
@@ -304,7 +306,7 @@ impl AgentNode {
                 let _turn = turn;
                 files.record_promise(name, until)
             };
-            tokio::task::spawn_blocking(write).await.unwrap_or_else(|died| Err(died.into()))
+            blocking::run(write).await.unwrap_or_else(|died| Err(died.into()))
         };
         let failure = match tokio::time::timeout(PROMISE_TIMEOUT, record).await {
             Ok(Ok(())) => return Ok(()),

@@ -12,6 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::api::server_health::{ServerHealth, WalSlot};
+use crate::io::blocking;
 use crate::io::clock::{Clock, SystemClock};
 use crate::postgres::connection::CONNECT_LIMIT;
 use crate::postgres::{Server, major_upgrade, query, version};
@@ -50,7 +51,7 @@ impl ServerHealthReader {
         health.trusting_rules = trusting_rules;
         let (server, slots) = (Arc::clone(&self.server), std::mem::take(&mut health.slots));
         let unmeasured = slots.clone();
-        let measured = tokio::task::spawn_blocking(move || {
+        let measured = blocking::run(move || {
             let _permit = permit;
             let installation = server.installation();
             let (wal_dir, major) = (installation.wal_dir(), version::of_data_dir(&installation.data_dir()));

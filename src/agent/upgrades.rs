@@ -21,6 +21,7 @@ use crate::cluster::upgrade::{
 use crate::cluster::{SystemId, as_ms};
 use crate::dcs::Dcs;
 use crate::ha::{Reply, RequestKind};
+use crate::io::blocking;
 use crate::io::clock::{Clock, SystemClock};
 use crate::postgres::restored_copy::{self, RoomShortage};
 use crate::postgres::{PgError, Server, data_dir_removal, major_upgrade, programs, version};
@@ -173,7 +174,7 @@ impl Upgrades {
                 restored_copy::missing_room(&data_dir, if is_rehearsal { size_bytes } else { NEW_CATALOGUES }, false),
             )
         };
-        let looked = tokio::task::spawn_blocking(look).await;
+        let looked = blocking::run(look).await;
         let (size_bytes, free_bytes, shortage) = looked.map_err(|error| PgError::Refused(error.to_string()))?;
         if let Some(RoomShortage { place, free, needed }) = shortage {
             let (free, needed, place) = (free >> 20, needed >> 20, place.display());
@@ -245,7 +246,7 @@ impl Upgrades {
             last.state.pause_ms = Some(as_ms(pause));
         }
         let data_dir = installation.data_dir();
-        let removed = tokio::task::spawn_blocking(move || major_upgrade::remove_old_data(&data_dir)).await;
+        let removed = blocking::run(move || major_upgrade::remove_old_data(&data_dir)).await;
         if let Ok(Err(error)) = removed {
             warn!("the old data are not needed and could not be removed: {error}");
         }
@@ -373,7 +374,7 @@ async fn clean_up(server: Arc<Server>, stop: CancellationToken) {
         // The data and the files beside them may be in use by an upgrade or a restore.
         if let Ok(turn) = server.installation().copies().try_lock_owned() {
             let data_dir = server.installation().data_dir();
-            let removed = tokio::task::spawn_blocking(move || {
+            let removed = blocking::run(move || {
                 let _turn = turn;
                 match restored_copy::is_replacing_data_dir(&data_dir) {
                     true => Ok(false),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::sync::watch;
@@ -19,6 +19,7 @@ use crate::cluster::{
 };
 use crate::config::Dynamic;
 use crate::dcs::DcsError;
+use crate::dyn_async;
 
 use super::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
 use super::login::{DatabaseUser, LoginResult};
@@ -29,7 +30,7 @@ use super::server_health::ServerHealth;
 ///
 /// The server may drop any of the futures before it is complete, because the client has disconnected or a deadline has
 /// passed. The agent must then finish or undo the work, and must not hang.
-#[async_trait]
+#[apply(dyn_async!)]
 pub trait RestBackend: Send + Sync + 'static {
     /// Returns what the agent knows now. Must not block.
     fn facts(&self) -> NodeFacts;

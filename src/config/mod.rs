@@ -6,6 +6,7 @@ pub mod backup;
 pub mod ciphers;
 pub mod command_line;
 pub mod dcs;
+pub(crate) mod difflib;
 pub mod dynamic;
 mod finding;
 pub mod generate;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::api::client::Client;
 use crate::cluster::ClusterView;
+use crate::config::difflib;
 use crate::config::{DcsConfig, OperatorConfig, Severity};
 use crate::dcs::{
     Backend, Catalog, ClusterLocation, Dcs, DcsError, HealthCheck, StoreHealth, Timing, connect_as_operator,
@@ -19,7 +20,7 @@ use super::exit::Exit;
 use super::extended_args::ExtendedArgs;
 use super::operation::OperationRecord;
 use super::outcome::OutcomeRecorder;
-use super::render::{Format, difflib};
+use super::render::Format;
 use super::settings;
 use super::ui::Ui;
 use super::view::Groups;

@@ -14,11 +14,11 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
+use crate::config::difflib;
 use crate::config::{merge, yaml};
 
 use super::GlobalArgs;
 use super::error::CtlError;
-use super::render::difflib;
 
 /// Environment variable with the name of the context; `--context` overrides it.
 const VARIABLE: &str = "PGHERDCTL_CONTEXT";

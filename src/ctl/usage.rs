@@ -8,10 +8,12 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
+use crate::config::difflib;
+
 use super::Personality;
 use super::exit::Exit;
 use super::features::{Features, PgherdctlOnly};
-use super::render::{difflib, python};
+use super::render::python;
 use super::ui::Ui;
 use super::{Cli, CtlError, extended_args, outcome, report};
 

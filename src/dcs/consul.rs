@@ -43,7 +43,7 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
+use macro_rules_attribute::apply;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value};
 use tokio::time::sleep;
@@ -54,6 +54,7 @@ use super::renewals::{RenewalObserver, renewal_key};
 use super::{ChangedSetting, DcsError, StoreServer, Timing};
 use crate::cluster::{MemberName, Session, Version};
 use crate::config::{Consistency, ConsulConfig, DcsConfig};
+use crate::dyn_async;
 use crate::io::clock::since_boot;
 use access::ConsulAccess;
 use client::{ConsulClient, SessionCreation, TxnOutcome, op};
@@ -256,7 +257,7 @@ fn contended(what: &str) -> KeyStoreError {
     KeyStoreError::NoResponse(format!("{what} changes all the time").into())
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl KeyStore for Consul {
     fn set_timing(&self, timing: Timing) {
         let mut own = self.own.lock();
@@ -340,7 +341,7 @@ impl KeyStore for Consul {
         &self,
         key: &str,
         value: &[u8],
-        unchanged: Option<(&str, Option<Version>)>,
+        unchanged: Option<(&'a str, Option<Version>)>,
     ) -> Result<bool, KeyStoreError> {
         for _ in 0..TRIES {
             let session = self.guaranteed_session().await?;

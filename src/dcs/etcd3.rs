@@ -23,9 +23,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use etcd_client::proto::{PbLeaseGrantRequest, PbLeaseKeepAliveRequest, PbLeaseTimeToLiveRequest, PbPutResponse};
 use futures::future::try_join_all;
+use macro_rules_attribute::apply;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
@@ -36,6 +36,7 @@ use super::layout::{KeyValue, Layout, session_of_lease, write};
 use super::{Catalog, ChangedSetting, Dcs, DcsError, Leadership, SessionLifetime, Timing};
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::{DcsConfig, Etcd3Config};
+use crate::dyn_async;
 use access::Etcd3Access;
 use cache::{CacheLookup, ViewCache};
 use pool::{Pool, PoolError, PoolResponse, StoreOperation};
@@ -268,7 +269,7 @@ fn lease_expired(operation: &StoreOperation) -> DcsError {
     DcsError::Refused { what: operation.what.to_owned(), source: Some("the lease has ended in the meantime".into()) }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Dcs for Etcd3 {
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {
         let operation = self.operation("reading the cluster", true);
@@ -380,12 +381,12 @@ impl Dcs for Etcd3 {
         &self,
         sessions: &BTreeSet<Session>,
     ) -> Result<BTreeMap<Session, SessionLifetime>, DcsError> {
-        let operation = self.operation("reading the state of the leases", true);
+        let operation = &self.operation("reading the state of the leases", true);
         let leases = sessions.iter().filter_map(|session| Some((session.clone(), session.0.parse::<i64>().ok()?)));
         let leases: Vec<(Session, i64)> = leases.collect();
-        let requests = leases.into_iter().map(async |(session, id)| {
+        let requests = leases.into_iter().map(|(session, id)| async move {
             let request = PbLeaseTimeToLiveRequest { id, keys: false };
-            let lease = self.call(&request, &operation).await?.response;
+            let lease = self.call(&request, operation).await?.response;
             let seconds = |number: i64| u64::try_from(number).ok().map(Duration::from_secs);
             // The time of a lease that has ended is -1.
             let lifetime = seconds(lease.ttl).zip(seconds(lease.granted_ttl));
@@ -402,7 +403,7 @@ impl Dcs for Etcd3 {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Leadership for Etcd3 {
     fn set_timing(&self, timing: Timing) {
         if self.timing.borrow().ttl != timing.ttl {
@@ -530,7 +531,7 @@ impl Leadership for Etcd3 {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Catalog for Etcd3 {
     async fn names(&self) -> Result<Vec<String>, DcsError> {
         let operation = self.operation("reading the names of the clusters", true);

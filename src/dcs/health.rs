@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
+use macro_rules_attribute::apply;
+
+use crate::dyn_async;
 
 use super::DcsError;
 
@@ -40,7 +42,7 @@ pub struct StoreHealth {
 }
 
 /// Checks the servers of a store and the permissions of members.
-#[async_trait]
+#[apply(dyn_async!)]
 pub trait HealthCheck: Send + Sync {
     /// Contacts every server and tries the operations of a member. It leaves no keys behind and wakes no member.
     ///

@@ -11,7 +11,7 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use async_trait::async_trait;
+use macro_rules_attribute::apply;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
@@ -28,6 +28,7 @@ use super::{
 };
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::DcsConfig;
+use crate::dyn_async;
 
 mod leadership;
 #[cfg(test)]
@@ -91,7 +92,7 @@ pub(super) enum Precondition {
 ///
 /// Each store must keep the contract in [`super`] for sessions: only these calls renew a session, and `true` for a
 /// session key means that the majority has confirmed the key after the session was renewed.
-#[async_trait]
+#[apply(dyn_async!)]
 pub(super) trait KeyStore: Send + Sync + 'static {
     /// Sets the timing. After a change of `ttl` the next request uses a new session.
     fn set_timing(&self, timing: Timing);
@@ -139,7 +140,7 @@ pub(super) trait KeyStore: Send + Sync + 'static {
         &self,
         key: &str,
         value: &[u8],
-        unchanged: Option<(&str, Option<Version>)>,
+        unchanged: Option<(&'a str, Option<Version>)>,
     ) -> Result<bool, KeyStoreError>;
 
     /// Renews the session and ensures that the key has this value and belongs to the session: the key is attached if it
@@ -378,7 +379,7 @@ impl<S: KeyStore> KeyValueDcs<S> {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl<S: KeyStore> Dcs for KeyValueDcs<S> {
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {
         let view = match self.recent_view() {
@@ -475,7 +476,7 @@ impl<S: KeyStore> Dcs for KeyValueDcs<S> {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl<S: KeyStore> Catalog for KeyValueDcs<S> {
     async fn names(&self) -> Result<Vec<String>, DcsError> {
         let prefix = self.layout.prefix();
@@ -489,7 +490,7 @@ impl<S: KeyStore> Catalog for KeyValueDcs<S> {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl<S: KeyStore> HealthCheck for KeyValueDcs<S> {
     async fn check_health(&self) -> Result<StoreHealth, DcsError> {
         let (what, key, prefix) =

@@ -48,7 +48,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use async_trait::async_trait;
+use macro_rules_attribute::apply;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
@@ -59,6 +59,7 @@ use super::layout::write;
 use super::{Catalog, ClusterLocation, Dcs, DcsError, SessionLifetime, Timing};
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::KubernetesConfig;
+use crate::dyn_async;
 use crate::io::tls::{self, TlsError};
 use access::ApiServers;
 use api::{Api, ApiError, ApiOperation, RetryPolicy};
@@ -382,7 +383,7 @@ impl Kubernetes {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Dcs for Kubernetes {
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {
         let operation = self.operation("reading the cluster", true);
@@ -567,7 +568,7 @@ impl Dcs for Kubernetes {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Catalog for Kubernetes {
     async fn names(&self) -> Result<Vec<String>, DcsError> {
         let operation = self.operation("reading the names of the clusters", true);

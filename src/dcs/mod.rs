@@ -35,12 +35,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use macro_rules_attribute::apply;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::DcsConfig;
+use crate::dyn_async;
 
 mod budget;
 mod changed;
@@ -126,7 +127,7 @@ impl Default for Timing {
 ///
 /// All methods return [`DcsError::Unavailable`] when the store does not respond in time, and [`DcsError::Denied`] or
 /// [`DcsError::Refused`] when it rejects the request.
-#[async_trait]
+#[apply(dyn_async!)]
 pub trait Dcs: Send + Sync {
     /// Reads all documents of the cluster.
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError>;
@@ -190,7 +191,7 @@ pub trait Dcs: Send + Sync {
 /// # Errors
 ///
 /// As for [`Dcs`]; also [`DcsError::Refused`] when the connection belongs to no member.
-#[async_trait]
+#[apply(dyn_async!)]
 pub trait Leadership: Dcs {
     /// Sets the timing. After a change of `ttl` the next write uses a new session.
     fn set_timing(&self, timing: Timing);
@@ -252,7 +253,7 @@ pub trait Leadership: Dcs {
 }
 
 /// All clusters of a namespace.
-#[async_trait]
+#[apply(dyn_async!)]
 pub trait Catalog: Send + Sync {
     /// Returns the names of the clusters, sorted.
     async fn names(&self) -> Result<Vec<String>, DcsError>;

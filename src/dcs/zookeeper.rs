@@ -29,8 +29,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures::future::join_all;
+use macro_rules_attribute::apply;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::time::{Instant, timeout};
@@ -41,6 +41,7 @@ use super::layout::{KeyValue, session_of_lease};
 use super::{ChangedSetting, DcsError, StoreServer, Timing, start_offset};
 use crate::cluster::{MemberName, Session, Version};
 use crate::config::{DcsConfig, ZooKeeperConfig};
+use crate::dyn_async;
 use access::ZooKeeperAccess;
 use cache::KeyCache;
 use client::ClientRuntime;
@@ -226,7 +227,7 @@ impl IdleConnection {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl KeyStore for ZooKeeper {
     fn set_timing(&self, timing: Timing) {
         *self.timing.lock() = timing;
@@ -301,7 +302,7 @@ impl KeyStore for ZooKeeper {
         &self,
         key: &str,
         value: &[u8],
-        unchanged: Option<(&str, Option<Version>)>,
+        unchanged: Option<(&'a str, Option<Version>)>,
     ) -> Result<bool, KeyStoreError> {
         let (key, value) = (key.to_owned(), value.to_vec());
         let unchanged = unchanged.map(|(key, version)| (key.to_owned(), version));
@@ -327,7 +328,7 @@ impl KeyStore for ZooKeeper {
 
     async fn servers(&self) -> Result<(Vec<StoreServer>, Vec<String>), KeyStoreError> {
         let servers = self.access().servers().await?;
-        let descriptions = servers.into_iter().map(async |address| {
+        let descriptions = servers.into_iter().map(|address| async move {
             let state = access::describe(&address).await;
             StoreServer { address, state }
         });

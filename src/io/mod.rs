@@ -1,8 +1,10 @@
 //! System services that several layers use: clocks, files, random text, secrets, terminals, TLS.
 
 pub mod alarm;
+pub(crate) mod blocking;
 pub(crate) mod child;
 pub mod clock;
+mod dyn_async;
 pub mod failure;
 pub mod files;
 pub mod random;

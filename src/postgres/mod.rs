@@ -64,7 +64,7 @@ pub use server::Server;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use macro_rules_attribute::apply;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -74,6 +74,8 @@ pub use crate::cluster::server::{
 };
 use crate::cluster::{HistoryLine, InstanceState, Role, SlotCopyUpdate, Timeline, Upstream};
 use crate::config::PostgresConfig;
+use crate::dyn_async;
+use crate::io::blocking;
 
 /// Why an operation on the server failed, in words an operator can act on.
 #[derive(Debug, thiserror::Error)]
@@ -164,7 +166,7 @@ pub struct ClonePlan {
 ///
 /// [`PgError`] names the program, query or file that has failed. The agent logs it and decides again after the next
 /// probe.
-#[async_trait]
+#[apply(dyn_async!)]
 pub trait Postgres: Send + Sync {
     /// Reads the state of the server and its files once, within a time limit.
     async fn probe(&self, ask: &Probe) -> InstanceState;
@@ -321,6 +323,6 @@ pub trait Postgres: Send + Sync {
 
 /// Runs blocking work on files outside of the runtime's worker threads.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, PgError> + Send + 'static) -> Result<T, PgError> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = blocking::run(work).await;
     done.unwrap_or_else(|error| Err(PgError::Refused(format!("work on files was aborted: {error}"))))
 }

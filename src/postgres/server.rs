@@ -31,8 +31,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
-use async_trait::async_trait;
 use futures::future::BoxFuture;
+use macro_rules_attribute::apply;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
@@ -45,6 +45,7 @@ use crate::cluster::{
     Timeline, UnfinishedJob, Upstream, WalOnDisk,
 };
 use crate::config::{BootstrapConfig, PostgresConfig};
+use crate::dyn_async;
 
 use super::callbacks::Callbacks;
 use super::client_backends::client_backends;
@@ -362,7 +363,7 @@ impl ServerInner {
     /// job calls this before it begins to work there. Probes report programs that cannot be killed.
     async fn end_leftovers(&self) -> Result<(), PgError> {
         let data_dir = self.installation.data_dir();
-        let ended = tokio::task::spawn_blocking(move || leftovers::kill_all(&data_dir, None));
+        let ended = crate::io::blocking::run(move || leftovers::kill_all(&data_dir, None));
         match timeout(LEFTOVERS_LIMIT, ended).await {
             Ok(Ok(Ok(()))) => {
                 self.known.lock().obstacle = None;
@@ -424,7 +425,7 @@ impl ServerInner {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Postgres for Server {
     async fn probe(&self, ask: &Probe) -> InstanceState {
         probe::probe(&self.inner, ask).await

@@ -133,7 +133,7 @@ async fn record(config: &PostgresConfig, hangs: bool) {
         true => fs::write(silent, ""),
         false => fs::remove_file(silent),
     };
-    let _ = tokio::task::spawn_blocking(write).await;
+    let _ = crate::io::blocking::run(write).await;
 }
 
 /// Reads the history of a timeline from the archive.

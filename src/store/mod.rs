@@ -44,6 +44,8 @@ use disk::Disk;
 use owner::Owner;
 use state::StoreState;
 
+use crate::io::blocking;
+
 pub mod access;
 mod disk;
 mod owner;
@@ -185,7 +187,7 @@ pub async fn serve(
 async fn open(data_dir: &Path) -> Result<(Disk, StoreState), StoreError> {
     let dir = data_dir.to_path_buf();
     let now = Instant::now();
-    let opened = tokio::task::spawn_blocking(move || {
+    let opened = blocking::run(move || {
         let (disk, contents) = Disk::open(&dir)?;
         let path = disk.file().to_path_buf();
         let state =

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use etcd_client::{Client, DeleteOptions, PutOptions};
+use macro_rules_attribute::apply;
 use pgherd::cluster::{LeaderKey, Session};
 use pgherd::config::{DcsConfig, Etcd3Config};
 use pgherd::dcs::layout::Layout;
 use pgherd::dcs::memory::MemoryStore;
 use pgherd::dcs::{ClusterLocation, Dcs, Leadership, Timing, connect_as_member, connect_as_operator};
+use pgherd::dyn_async;
 use serde_json::{Map, Value, json};
 
 use crate::etcd::Server;
@@ -20,7 +21,7 @@ use crate::etcd::Server;
 pub(crate) const TIMING: Timing =
     Timing { ttl: Duration::from_secs(3), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(30) };
 
-#[async_trait]
+#[apply(dyn_async!)]
 pub(crate) trait Backend: Send + Sync {
     /// The shortest timing that the store accepts.
     fn timing(&self) -> Timing;
@@ -56,7 +57,7 @@ impl MemoryBackend {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Backend for MemoryBackend {
     fn timing(&self) -> Timing {
         TIMING
@@ -65,11 +66,11 @@ impl Backend for MemoryBackend {
     async fn member(&self, scope: &str, group: Option<u32>, name: &str) -> Arc<dyn Leadership> {
         let handle = self.0.handle_at(Layout::new("service", scope, group), Some(name));
         handle.set_timing(TIMING);
-        handle
+        handle as _
     }
 
     async fn operator(&self, scope: &str, group: Option<u32>) -> Arc<dyn Dcs> {
-        self.0.handle_at(Layout::new("service", scope, group), None)
+        self.0.handle_at(Layout::new("service", scope, group), None) as _
     }
 
     async fn section(&self, _scope: &str) -> Option<Value> {
@@ -110,7 +111,7 @@ impl RemoteBackend {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Backend for RemoteBackend {
     fn timing(&self) -> Timing {
         TIMING

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures::future::join_all;
+use macro_rules_attribute::apply;
 use pgherd::cluster::{FailoverKey, Lsn, Session, Status, SyncState};
 use pgherd::config::{DcsConfig, KubernetesConfig};
 use pgherd::dcs::{
     ClusterLocation, Dcs, DcsError, Leadership, Timing, connect_as_member, connect_as_operator, open_catalog,
 };
+use pgherd::dyn_async;
 use serde_json::{Map, Value, json};
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Instant, sleep, timeout};
@@ -132,7 +133,7 @@ impl KubernetesBackend {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Backend for KubernetesBackend {
     fn timing(&self) -> Timing {
         backend::TIMING

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use macro_rules_attribute::apply;
 use pgherd::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use pgherd::config::DcsConfig;
 use pgherd::dcs::memory::{MemoryHandle, MemoryStore};
 use pgherd::dcs::{ChangedSetting, Dcs, DcsError, LastRenewal, Leadership, SessionLifetime, Timing};
+use pgherd::dyn_async;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -182,7 +183,7 @@ macro_rules! forward {
     }};
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Dcs for SimDcs {
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {
         if let Some(view) = self.outdated_view() {
@@ -271,7 +272,7 @@ impl Dcs for SimDcs {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Leadership for SimDcs {
     fn reconfigure(&self, config: &DcsConfig) -> Result<Vec<ChangedSetting>, DcsError> {
         self.handle.reconfigure(config)

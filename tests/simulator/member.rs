@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
+use macro_rules_attribute::apply;
 use parking_lot::Mutex;
 use pgherd::agent::{
     ConfigSource, DeadlineState, EffectiveConfig, ExitReason, FailsafeTerm, LeaderLease, MemberUrls, Peers, Ports,
@@ -14,6 +14,7 @@ use pgherd::agent::{
 use pgherd::api::FailsafeRequest;
 use pgherd::cluster::{Lsn, MemberName, PeerAnswer, PostgresState, Role, SystemId};
 use pgherd::config::Dynamic;
+use pgherd::dyn_async;
 use pgherd::ha::{Decision, DemoteMode, Importance, Memory, NodeConfig, Observation, Step};
 use pgherd::io::clock::Clock;
 use serde_json::{Map, Value};
@@ -61,7 +62,7 @@ struct SimPeers {
     processes: Arc<Mutex<Vec<Arc<AgentProcess>>>>,
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Peers for SimPeers {
     async fn request_failsafe(
         &self,

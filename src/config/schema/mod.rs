@@ -14,11 +14,13 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
+use super::difflib;
+
 pub use table::known_dcs;
 
 /// How similar an unknown section must be to a known one, from 0 to 1, to be taken for a misspelt one. Other tools have
 /// sections in the same file, so this is higher than for commands.
-const MIN_SIMILARITY: f32 = 0.75;
+const MIN_SIMILARITY: f64 = 0.75;
 
 /// A key or a value that the schema does not allow.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,7 +102,7 @@ pub fn misspelt_sections(document: &Map<String, Value>) -> Vec<(&str, &'static s
     let known: Vec<&'static str> = table::known_sections().collect();
     let unknown = document.iter().filter(|(name, value)| value.is_object() && !known.contains(&name.as_str()));
     let with_meant = unknown.filter_map(|(name, _)| {
-        let meant = similar::get_close_matches(name.as_str(), &known, 1, MIN_SIMILARITY).pop()?;
+        let meant = difflib::closest(name, known.iter().copied(), MIN_SIMILARITY)?;
         Some((name.as_str(), meant))
     });
     with_meant.collect()

@@ -3,10 +3,10 @@
 use serde_json::{Map, Value};
 
 use crate::cluster::config_change;
+use crate::config::difflib::close_match;
 use crate::config::parameters::{self, ParameterCheck, ParameterEffect};
 use crate::config::postgresql::LOCAL_ONLY;
 use crate::config::{Dynamic, TimingLimits, places};
-use crate::ctl::render::difflib::close_match;
 
 /// Prefix of PostgreSQL parameters, whose names may contain dots.
 const PARAMETERS_PREFIX: &str = "postgresql.parameters.";

@@ -9,8 +9,8 @@ use serde_json::{Map, Value};
 
 pub(crate) use crate::api::requests::HandoverKind;
 use crate::cluster::{ClusterView, FailoverKey, Member, MemberName, Version};
+use crate::config::difflib;
 use crate::ctl::exit::Exit;
-use crate::ctl::render::difflib;
 use crate::ctl::view::ClusterTiming;
 
 use super::schedule::Schedule;

@@ -1,9 +1,9 @@
 //! Selects the members of a command by role and name. Pure.
 
 use crate::cluster::{ClusterView, Member, MemberName};
+use crate::config::difflib;
 use crate::ctl::error::CtlError;
 use crate::ctl::exit::Exit;
-use crate::ctl::render::difflib;
 use crate::ctl::view::{Mode, RoleFilter, ShownRole, find, parts, shown_role};
 
 use super::{NotReady, PromptAnswers, Refusal};

@@ -1,7 +1,7 @@
 //! Renders the difference between two configurations.
 
-use super::difflib::{Change, changes};
 use crate::cluster::printable;
+use crate::config::difflib::{Change, changes};
 
 /// Number of context lines around a change.
 const CONTEXT: usize = 3;

@@ -5,7 +5,6 @@ use clap::builder::PossibleValue;
 
 pub mod answers;
 pub mod diff;
-pub mod difflib;
 pub mod events;
 pub mod grid;
 pub mod history;

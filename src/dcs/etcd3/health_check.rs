@@ -2,25 +2,26 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use etcd_client::proto::{PbLeaseGrantRequest, PbMemberListRequest, PbStatusRequest};
 use futures::future::join_all;
+use macro_rules_attribute::apply;
 use tokio::time::Instant;
 
 use super::Etcd3;
 use super::connection::EtcdError;
 use crate::dcs::DcsError;
 use crate::dcs::health::{HealthCheck, RequiredPermission, StoreHealth, StoreServer, is_granted};
+use crate::dyn_async;
 
 /// Time limit for the status of one server.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl HealthCheck for Etcd3 {
     async fn check_health(&self) -> Result<StoreHealth, DcsError> {
         let operation = self.operation("looking at the servers", true);
         let members = self.call(&PbMemberListRequest { linearizable: true }, &operation).await?.response.members;
-        let requests = members.iter().map(async |member| {
+        let requests = members.iter().map(|member| async move {
             let Some(url) = member.client_ur_ls.first() else {
                 let state = Err("it has no address for clients".to_owned());
                 return StoreServer { address: member.name.clone(), state };

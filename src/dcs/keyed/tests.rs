@@ -1,6 +1,8 @@
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::dyn_async;
+
 use super::*;
 
 /// A store that confirms the second request to renew the leader key, just in time, and answers no other request.
@@ -9,7 +11,7 @@ struct HangingStore {
     has_been_asked: AtomicBool,
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl KeyStore for HangingStore {
     fn set_timing(&self, _: Timing) {}
 
@@ -57,7 +59,7 @@ impl KeyStore for HangingStore {
         &self,
         _: &str,
         _: &[u8],
-        _: Option<(&str, Option<Version>)>,
+        _: Option<(&'a str, Option<Version>)>,
     ) -> Result<bool, KeyStoreError> {
         pending().await
     }

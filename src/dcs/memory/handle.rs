@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use macro_rules_attribute::apply;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
@@ -20,6 +20,7 @@ use crate::dcs::{
     Catalog, ChangedSetting, Dcs, DcsError, HealthCheck, LastRenewal, Leadership, SessionLifetime, StoreHealth,
     StoreServer, Timing,
 };
+use crate::dyn_async;
 
 /// How the store responds to one handle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -136,7 +137,7 @@ fn is_version(state: &MemoryState, key: &str, expected: Option<Version>) -> bool
     expected.is_none_or(|version| state.keys.get(key).is_some_and(|kv| kv.version == version))
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Dcs for MemoryHandle {
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {
         let me = self.watcher.me.as_ref();
@@ -255,7 +256,7 @@ impl Dcs for MemoryHandle {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Leadership for MemoryHandle {
     /// The in-memory store has no connection settings.
     fn reconfigure(&self, _config: &DcsConfig) -> Result<Vec<ChangedSetting>, DcsError> {
@@ -384,7 +385,7 @@ impl Leadership for MemoryHandle {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl Catalog for MemoryHandle {
     async fn names(&self) -> Result<Vec<String>, DcsError> {
         let read = |state: &mut MemoryState, _: &mut HandleState| {
@@ -402,7 +403,7 @@ impl Catalog for MemoryHandle {
     }
 }
 
-#[async_trait]
+#[apply(dyn_async!)]
 impl HealthCheck for MemoryHandle {
     async fn check_health(&self) -> Result<StoreHealth, DcsError> {
         let lease_duration = self.call("looking at the model", |_, own| own.timing.ttl).await?;

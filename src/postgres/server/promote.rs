@@ -137,7 +137,7 @@ async fn wait(
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         if fetch_until.take_if(|until| *until <= Instant::now()).is_some() {
-            let _ = tokio::task::spawn_blocking(move || wal_fetch::kill_running(postmaster)).await;
+            let _ = crate::io::blocking::run(move || wal_fetch::kill_running(postmaster)).await;
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Compares sequences with the algorithm of Python's `difflib`, so that diffs have the same hunks as `patronictl`'s.
 
-use std::collections::HashMap;
-use std::hash::Hash;
+use std::collections::BTreeMap;
 
 /// A common run of items: its start in the old and in the new sequence, and its length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,7 +12,7 @@ struct Block {
 
 /// One change between two sequences, or a run without a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Change {
+pub(crate) struct Change {
     /// Whether both ranges have the same items.
     pub is_equal: bool,
     /// Range in the old sequence: start and end (exclusive).
@@ -23,8 +22,8 @@ pub struct Change {
 }
 
 /// All common runs. Finds the longest one first, the earliest of several, then those to its left and right.
-fn blocks<T: Eq + Hash>(old: &[T], new: &[T]) -> Vec<Block> {
-    let mut positions: HashMap<&T, Vec<usize>> = HashMap::new();
+fn blocks<T: Ord>(old: &[T], new: &[T]) -> Vec<Block> {
+    let mut positions: BTreeMap<&T, Vec<usize>> = BTreeMap::new();
     for (j, item) in new.iter().enumerate() {
         positions.entry(item).or_default().push(j);
     }
@@ -42,17 +41,12 @@ fn blocks<T: Eq + Hash>(old: &[T], new: &[T]) -> Vec<Block> {
     found
 }
 
-fn longest<T: Eq + Hash>(
-    old: &[T],
-    positions: &HashMap<&T, Vec<usize>>,
-    a: (usize, usize),
-    b: (usize, usize),
-) -> Block {
+fn longest<T: Ord>(old: &[T], positions: &BTreeMap<&T, Vec<usize>>, a: (usize, usize), b: (usize, usize)) -> Block {
     let mut best = Block { a: a.0, b: b.0, size: 0 };
     // For each position in `new`: length of the common run that ends there and at the previous item of `old`.
-    let mut lengths: HashMap<usize, usize> = HashMap::new();
+    let mut lengths: BTreeMap<usize, usize> = BTreeMap::new();
     for (i, item) in old.iter().enumerate().take(a.1).skip(a.0) {
-        let mut next = HashMap::new();
+        let mut next = BTreeMap::new();
         let candidates = positions.get(item).map(Vec::as_slice).unwrap_or_default();
         for &j in candidates.iter().filter(|j| (b.0..b.1).contains(*j)) {
             let size = j.checked_sub(1).and_then(|j| lengths.get(&j)).copied().unwrap_or(0) + 1;
@@ -67,7 +61,7 @@ fn longest<T: Eq + Hash>(
 }
 
 /// The changes from `old` to `new`, in order. The ranges cover both sequences.
-pub fn changes<T: Eq + Hash>(old: &[T], new: &[T]) -> Vec<Change> {
+pub(crate) fn changes<T: Ord>(old: &[T], new: &[T]) -> Vec<Change> {
     let mut changes = Vec::new();
     let (mut i, mut j) = (0, 0);
     let end = Block { a: old.len(), b: new.len(), size: 0 };
@@ -107,13 +101,20 @@ fn ratio(a: &str, b: &str) -> f64 {
 
 /// The known word that is most similar to `word`, if its ratio is at least 0.6, the default of
 /// `difflib.get_close_matches`.
-pub fn close_match<'a>(word: &str, known: &'a [String]) -> Option<&'a str> {
-    let scored = known.iter().map(|other| (ratio(other, word), other.as_str())).filter(|(ratio, _)| *ratio >= 0.6);
-    scored.max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, other)| other)
+pub(crate) fn close_match<'a>(word: &str, known: &'a [String]) -> Option<&'a str> {
+    closest(word, known.iter().map(String::as_str), 0.6)
+}
+
+/// The known word that is most similar to `word`, if its ratio is at least `cutoff`.
+pub(super) fn closest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>, cutoff: f64) -> Option<&'a str> {
+    // Such a word cannot reach the cutoff, and its ratio would take long.
+    let is_short = |other: &&str| word.chars().count() as f64 * cutoff <= 2.0 * other.len() as f64;
+    let scored = known.into_iter().filter(is_short).map(|other| (ratio(other, word), other));
+    scored.filter(|(ratio, _)| *ratio >= cutoff).max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, other)| other)
 }
 
 /// The most similar known word as a question. `None` if several are equally similar, as `pg1` and `pg2` are to `pg9`.
-pub fn did_you_mean(word: &str, known: &[String]) -> Option<String> {
+pub(crate) fn did_you_mean(word: &str, known: &[String]) -> Option<String> {
     let meant = close_match(word, known)?;
     let best = ratio(meant, word);
     let is_alone = known.iter().filter(|other| ratio(other, word) >= best).count() == 1;
