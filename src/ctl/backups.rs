@@ -14,10 +14,8 @@ use super::cluster_session::ClusterSession;
 use super::gather::backups::state;
 use super::member_request::{LivenessCheck, MemberRequest, RequestOutcome, TimedRequest, send};
 use super::view::{copied, find};
+use super::waiter::{Look, Waiter};
 use super::{CtlError, Exit};
-
-/// Time between two requests for the state of the work.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The program gives up when the member has reported no running work for this time.
 const STATE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -74,36 +72,32 @@ pub(super) async fn wait_for_end(
         None => what == BackupWork::Restore && ended.work == what && ended.at.cast_unsigned() >= id.accepted_ms / 1_000,
     };
     let progress = session.progress(&format!("{leader} works in the backup repository"));
-    let (mut last_report, mut phase) = (tokio::time::Instant::now(), None);
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let report = state(client, view, leader).await;
-        if let Ok(now) = &report
-            && let Some(ended) = now.ended.iter().chain(&now.earlier).find(|ended| is_requested(ended))
-        {
-            return Ok(BackupState { ended: Some(ended.clone()), ..now.clone() });
+    let mut phase = None;
+    let look = async || {
+        let now = match state(client, view, leader).await {
+            Ok(now) => now,
+            Err(why) => return Ok(unknown_outcome(why)),
+        };
+        if let Some(ended) = now.ended.iter().chain(&now.earlier).find(|ended| is_requested(ended)) {
+            return Ok(Look::Done(BackupState { ended: Some(ended.clone()), ..now.clone() }));
         }
-        match report {
-            Ok(BackupState { running: Some(running), .. }) => {
-                last_report = tokio::time::Instant::now();
-                if running.phase != phase {
-                    phase = running.phase;
-                    phase.map_or(Ok(()), |phase| session.message(&format!("{leader}: {}", phase.description())))?;
-                }
-                if let Some(done) = &running.copying {
-                    let task = phase.map_or_else(|| running.work.description(), |phase| phase.description());
-                    progress.set(&format!("{leader}: {task}, {}", copied(done)));
-                }
-            }
-            Ok(_) | Err(_) if last_report.elapsed() < STATE_TIMEOUT => {}
-            no_report => {
-                let why = no_report.err().unwrap_or_else(|| "the member has not started it".to_owned());
-                let error =
-                    CtlError::new("it was requested, and its outcome is unknown").with_exit(Exit::Unknown).because(why);
-                return Err(error.next("look at `list` and `backup list`"));
-            }
+        let Some(running) = now.running else { return Ok(unknown_outcome("the member has not started it".to_owned())) };
+        if running.phase != phase {
+            phase = running.phase;
+            phase.map_or(Ok(()), |phase| session.message(&format!("{leader}: {}", phase.description())))?;
         }
-    }
+        if let Some(done) = &running.copying {
+            let task = phase.map_or_else(|| running.work.description(), |phase| phase.description());
+            progress.set(&format!("{leader}: {task}, {}", copied(done)));
+        }
+        Ok(Look::Progress)
+    };
+    Waiter::default().until(STATE_TIMEOUT, look).await
+}
+
+fn unknown_outcome(why: String) -> Look<BackupState> {
+    let error = CtlError::new("it was requested, and its outcome is unknown").with_exit(Exit::Unknown).because(why);
+    Look::NotYet(Err(error.next("look at `list` and `backup list`")))
 }
 
 /// Asks the leader to check a restore without starting it (`dry_run`), and returns its plan.

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Zoned;
-use tokio::time::{Instant, sleep};
 
 use crate::api::{Client, HttpResponse};
 use crate::cluster::{
@@ -25,10 +24,8 @@ use super::render::{Format, members};
 use super::report::report;
 use super::ui::Progress;
 use super::view::{self, ClusterTiming, Groups, Mode};
+use super::waiter::{Look, Waiter};
 use super::{Context, CtlError, Exit, Personality};
-
-/// Time between two reads while the program waits for the members.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl From<Refusal> for CtlError {
     fn from(refusal: Refusal) -> Self {
@@ -107,31 +104,39 @@ impl<'a> ClusterSession<'a> {
         Ok(self.groups.part(Arc::unwrap_or_clone(view)))
     }
 
-    /// Reads the cluster after a change was requested. Without an answer of the DCS, pgherdctl tries again until
-    /// `retry_until`. The error of the DCS alone would say that nothing was done, so the message is `unknown`, which
-    /// says what was requested.
-    pub(super) async fn load_after_request(
-        &self,
-        unknown: &str,
-        retry_until: Option<Instant>,
-    ) -> Result<ClusterView, CtlError> {
-        let retry_until = retry_until.filter(|_| self.personality().continues_after_failure());
-        loop {
-            let error = match self.load().await {
-                Ok(view) => return Ok(view),
-                Err(error) => error,
-            };
-            if retry_until.is_none_or(|end| Instant::now() >= end) {
-                let next = format!("`list {}` shows it when the DCS answers again", self.cluster);
-                return Err(CtlError::new(unknown).because(error).with_exit(Exit::Unknown).next(next));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+    /// Reads the cluster after a change was requested. The error of the DCS alone would say that nothing was done, so the
+    /// message is `unknown`, which says what was requested.
+    pub(super) async fn load_after_request(&self, unknown: &str) -> Result<ClusterView, CtlError> {
+        self.load().await.map_err(|error| {
+            let next = format!("`list {}` shows it when the DCS answers again", self.cluster);
+            CtlError::new(unknown).because(error).with_exit(Exit::Unknown).next(next)
+        })
     }
 
-    /// Counts changes of the cluster's keys. Positions, timelines and recorded operations do not count.
-    pub(super) fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
-        self.dcs.changes()
+    /// Looks again after each change of the cluster's keys.
+    pub(super) fn waiter(&self) -> Waiter {
+        Waiter::default().and_after(self.dcs.changes())
+    }
+
+    /// After a change was requested, waits until the cluster meets a condition. Returns its last state, which does not
+    /// meet it if the time limit is over. `unknown`: as in [`Self::load_after_request`].
+    pub(super) async fn until(
+        &self,
+        limit: Duration,
+        unknown: &str,
+        mut condition: impl FnMut(&ClusterView) -> bool,
+    ) -> Result<ClusterView, CtlError> {
+        let look = async || match self.load_after_request(unknown).await {
+            Ok(view) if condition(&view) => Ok(Look::Done(view)),
+            Err(error) if !self.personality().continues_after_failure() => Err(error),
+            result => Ok(Look::NotYet(result)),
+        };
+        self.waiter().until(limit, look).await
+    }
+
+    /// The problems that `list --check` finds in the keys.
+    pub(super) fn problems(&self, view: &ClusterView) -> Vec<String> {
+        view::members(self.cluster, self.groups, view, false).problem_texts()
     }
 
     /// Reads the cluster at the start of a command, and checks with [`Context::check_known`] that it exists.
@@ -405,30 +410,19 @@ impl<'a> ClusterSession<'a> {
 
     /// Waits until every member runs and replicates again, then prints them (`--wait`).
     pub(super) async fn wait_until_healthy(&self, before: &ClusterView) -> Result<Exit, CtlError> {
-        let limit =
-            super::plan::switchover::pickup_limit(ClusterTiming::of(before)) + ClusterTiming::of(before).start_timeout;
-        let deadline = Instant::now() + limit;
+        let timing = ClusterTiming::of(before);
+        let limit = super::plan::switchover::pickup_limit(timing) + timing.start_timeout;
         let _progress = self.context.ui.progress("waiting until all members run and replicate");
-        loop {
-            let unknown = "it is done, but it is unknown whether all members run and replicate";
-            let view = self.load_after_request(unknown, Some(deadline)).await?;
-            let problems = view::members(self.cluster, self.groups, &view, false).problem_texts();
-            let is_late = Instant::now() >= deadline;
-            if problems.is_empty() || is_late {
-                self.show_members(&view)?;
-            }
-            if problems.is_empty() {
-                return Ok(Exit::Done);
-            }
-            if is_late {
-                let error = CtlError::new(format!(
-                    "it is done, but the cluster still has problems after {} s",
-                    limit.as_secs()
-                ));
-                return Err(error.because(problems.join("; ")).with_exit(Exit::Partly).next("look at `list`"));
-            }
-            sleep(POLL_INTERVAL).await;
+        let unknown = "it is done, but it is unknown whether all members run and replicate";
+        let view = self.until(limit, unknown, |view| self.problems(view).is_empty()).await?;
+        self.show_members(&view)?;
+        let problems = self.problems(&view);
+        if problems.is_empty() {
+            return Ok(Exit::Done);
         }
+        let error =
+            CtlError::new(format!("it is done, but the cluster still has problems after {} s", limit.as_secs()));
+        Err(error.because(problems.join("; ")).with_exit(Exit::Partly).next("look at `list`"))
     }
 
     /// Whether `--wait` was given.

@@ -2,16 +2,13 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::cluster_session::ClusterSession;
 use super::view::{ClusterProgress, ClusterTiming, pause};
+use super::waiter::Look;
 use super::{CtlError, ErrorKind};
 use crate::cluster::{ClusterView, LeaderChange, Operation, Timeline};
-
-/// The DCS is read after each change, and at least this often, because timelines and recorded operations change without
-/// an event.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a new leader may take to record the change after the cluster is whole.
 const RECORD_LIMIT: Duration = Duration::from_secs(3);
@@ -51,10 +48,10 @@ impl Follower {
     /// Waits for the answer to a request, and prints the steps in the meantime. A failed read of the DCS is ignored.
     pub(super) async fn during<T>(&mut self, session: &ClusterSession<'_>, request: impl Future<Output = T>) -> T {
         tokio::pin!(request);
-        let mut changes = session.changes();
+        let mut waiter = session.waiter();
         loop {
             let look = async {
-                let _ = timeout(POLL_INTERVAL, changes.changed()).await;
+                waiter.pause().await;
                 session.load().await
             };
             tokio::select! {
@@ -91,40 +88,25 @@ impl Follower {
 
     async fn wait(mut self, session: &ClusterSession<'_>) -> Result<(), CtlError> {
         let _progress = session.progress("waiting until the cluster is whole again");
-        let deadline = Instant::now() + self.limit;
-        let mut changes = session.changes();
-        let mut whole_since = None;
-        let (view, missing, change) = loop {
-            let is_late = Instant::now() >= deadline;
-            let state = async {
-                let view = session.load().await?;
-                let change = self.leader_change(session, &view).await?;
-                Ok::<_, CtlError>((view, change))
-            };
-            let (view, change) = match state.await {
-                Err(_) if !is_late => {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                    continue;
-                }
-                state => state?,
+        let (limit, mut whole_since) = (self.limit, None);
+        let look = async || {
+            let (view, change) = match self.read(session).await {
+                Ok(read) => read,
+                Err(error) => return Ok(Look::NotYet(Err(error))),
             };
             self.report(session, &view)?;
             let missing = self.progress.missing(session.groups(), &view);
-            if missing.is_empty() {
+            let is_done = missing.is_empty() && {
                 let since = *whole_since.get_or_insert_with(Instant::now);
                 let is_expected = change.is_none() && self.has_new_timeline(&view);
                 let is_recorded = !is_expected || !view.leader_member().is_some_and(|leader| leader.runs_pgherd());
                 let has_lag = self.progress.has_new_lag(session.groups(), &view);
-                let limit = if has_lag { self.lag_limit } else { RECORD_LIMIT };
-                if (is_recorded && !has_lag) || since.elapsed() >= limit {
-                    break (view, missing, change);
-                }
-            }
-            if is_late {
-                break (view, missing, change);
-            }
-            let _ = timeout(POLL_INTERVAL, changes.changed()).await;
+                (is_recorded && !has_lag) || since.elapsed() >= if has_lag { self.lag_limit } else { RECORD_LIMIT }
+            };
+            let state = (view, missing, change);
+            Ok(if is_done { Look::Done(state) } else { Look::NotYet(Ok(state)) })
         };
+        let (view, missing, change) = session.waiter().until(limit, look).await?;
         if !session.has_wait_option() {
             session.show_members(&view)?;
         }
@@ -143,15 +125,14 @@ impl Follower {
         view.leader_member().and_then(|leader| leader.timeline()) > self.timeline
     }
 
-    /// What the new leader has recorded about the change.
-    async fn leader_change(
-        &self,
-        session: &ClusterSession<'_>,
-        view: &ClusterView,
-    ) -> Result<Option<LeaderChange>, CtlError> {
-        let Some(leader) = view.leader_member().filter(|_| self.has_new_timeline(view)) else { return Ok(None) };
-        let Some(timeline) = leader.timeline() else { return Ok(None) };
-        let operations = session.operations().await?;
-        Ok(operations.leader_change(timeline, &leader.name).map(|(_, change)| change.clone()))
+    /// Reads the cluster, and what its new leader has recorded about the change.
+    async fn read(&self, session: &ClusterSession<'_>) -> Result<(ClusterView, Option<LeaderChange>), CtlError> {
+        let view = session.load().await?;
+        let leader = view.leader_member().filter(|_| self.has_new_timeline(&view));
+        let change = match leader.and_then(|leader| Some((leader.timeline()?, &leader.name))) {
+            Some((timeline, name)) => session.operations().await?.leader_change(timeline, name).map(|it| it.1.clone()),
+            None => None,
+        };
+        Ok((view, change))
     }
 }

@@ -2,9 +2,6 @@
 //! until the cluster is whole again.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
-
-use tokio::time::Instant;
 
 use crate::api::{Client, HttpResponse};
 use crate::cluster::ClusterView;
@@ -95,7 +92,7 @@ async fn refuse_fallback(
 ) -> Result<(), CtlError> {
     let (RequestOutcome::NotSent(why) | RequestOutcome::Unknown(why)) = outcome else { return Ok(()) };
     let may_be_taken = matches!(outcome, RequestOutcome::Unknown(_));
-    if may_be_taken && plan.is_accepted_in(&load_after_request(session, plan, None).await?) {
+    if may_be_taken && plan.is_accepted_in(&session.load_after_request(&unknown_outcome(plan)).await?) {
         return Ok(());
     }
     let error = CtlError::new(format!("{} has not taken the request for the switchover", plan.recipient));
@@ -157,7 +154,8 @@ async fn report_outcome(
             settle(session, view, plan, follower, end).await
         }
         RequestOutcome::Answered(answer) => {
-            if !is_unknown(&answer) || !plan.is_accepted_in(&load_after_request(session, plan, None).await?) {
+            if !is_unknown(&answer) || !plan.is_accepted_in(&session.load_after_request(&unknown_outcome(plan)).await?)
+            {
                 return Err(request_error(plan.kind, &answer));
             }
             // The member has stopped waiting for the outcome, but the request is still in the DCS.
@@ -170,7 +168,7 @@ async fn report_outcome(
             settle(session, view, plan, follower, end).await
         }
         RequestOutcome::Unknown(why) => {
-            let current = load_after_request(session, plan, None).await?;
+            let current = session.load_after_request(&unknown_outcome(plan)).await?;
             if plan.is_accepted_in(&current) {
                 return report_lost_answer(session, plan, &current, &why);
             }
@@ -180,14 +178,9 @@ async fn report_outcome(
     }
 }
 
-/// Reads the cluster after a request with an unknown outcome, again until `retry_until` if the DCS does not answer.
-async fn load_after_request(
-    session: &ClusterSession<'_>,
-    plan: &HandoverPlan,
-    retry_until: Option<Instant>,
-) -> Result<ClusterView, CtlError> {
-    let unknown = format!("the {} was requested, its outcome is unknown", plan.kind.word());
-    session.load_after_request(&unknown, retry_until).await
+/// The message if the cluster cannot be read after the request.
+fn unknown_outcome(plan: &HandoverPlan) -> String {
+    format!("the {} was requested, its outcome is unknown", plan.kind.word())
 }
 
 /// Asks the members and returns why the leader would refuse a switchover now, by the rules of the agents. `None`: it
@@ -339,7 +332,7 @@ async fn fall_back_to_dcs(
     }
     if plan.scheduled.is_some() {
         session.result(&session.dated("The request is in the DCS"))?;
-        session.show_members(&load_after_request(session, plan, None).await?)?;
+        session.show_members(&session.load_after_request(&unknown_outcome(plan)).await?)?;
         return Ok(Exit::Done);
     }
     watch_request(session, view, plan).await
@@ -354,24 +347,21 @@ async fn watch_request(
     let word = plan.kind.word();
     let limit = plans::pickup_limit(ClusterTiming::of(before));
     session.message(&format!("waiting up to {} s for the members to act on it", limit.as_secs()))?;
-    let deadline = Instant::now() + limit;
     let _progress = session.progress(&format!("waiting for the {word}"));
-    loop {
-        let current = load_after_request(session, plan, Some(deadline)).await?;
-        if let Some(leader) = current.leader_name().filter(|leader| Some(leader.as_str()) != plan.leader.as_deref()) {
-            session.result(&session.dated(&format!("The leader is now \"{leader}\"")))?;
-            let is_expected_leader = plan.candidate.as_deref().is_none_or(|name| name.is_empty() || *leader == name);
-            return Ok(if is_expected_leader { Exit::Done } else { Exit::Failed });
-        }
-        if current.failover_request().is_none() {
-            let error = CtlError::new(format!("the members removed the request for the {word} without executing it"));
-            return Err(error.next("the leader's log says why"));
-        }
-        if Instant::now() >= deadline {
-            let error = CtlError::new(format!("no member has acted on the request for the {word} yet"));
-            let error = error.with_exit(Exit::Unknown);
-            return Err(error.next("it stays in the DCS: look at `list`, or write another one over it"));
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
+    let new_leader = |view: &ClusterView| {
+        view.leader_name().filter(|leader| Some(leader.as_str()) != plan.leader.as_deref()).cloned()
+    };
+    let has_ended = |view: &ClusterView| new_leader(view).is_some() || view.failover_request().is_none();
+    let current = session.until(limit, &unknown_outcome(plan), has_ended).await?;
+    if let Some(leader) = new_leader(&current) {
+        session.result(&session.dated(&format!("The leader is now \"{leader}\"")))?;
+        let is_expected_leader = plan.candidate.as_deref().is_none_or(|name| name.is_empty() || leader == name);
+        return Ok(if is_expected_leader { Exit::Done } else { Exit::Failed });
     }
+    if current.failover_request().is_none() {
+        let error = CtlError::new(format!("the members removed the request for the {word} without executing it"));
+        return Err(error.next("the leader's log says why"));
+    }
+    let error = CtlError::new(format!("no member has acted on the request for the {word} yet"));
+    Err(error.with_exit(Exit::Unknown).next("it stays in the DCS: look at `list`, or write another one over it"))
 }

@@ -42,6 +42,7 @@ mod handover;
 mod interrupt;
 pub mod libpq;
 mod live;
+mod member_events;
 mod member_request;
 mod omitted_cluster;
 mod operation;
@@ -62,6 +63,7 @@ mod top;
 mod ui;
 mod usage;
 pub mod view;
+mod waiter;
 mod watch;
 mod web;
 

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
-
 use super::cluster_session::ClusterSession;
 use super::view::parts;
+use super::waiter::{Look, Waiter};
 use crate::api::Client;
 use crate::cluster::{ClusterView, MemberName};
 
@@ -25,22 +24,22 @@ pub(super) async fn wait_for_replay(
     members: &[MemberName],
 ) {
     let Some(part) = parts(view).find(|part| part.leader_name() == Some(restarted)) else { return };
-    let standbys = members.iter().filter(|name| *name != restarted && part.member(name).is_some());
+    let mut behind: Vec<_> = members.iter().filter(|name| *name != restarted && part.member(name).is_some()).collect();
     let _progress = session.progress("waiting until the standbys have the new settings of the leader");
-    let replayed = async {
-        let written = loop {
-            match position(client, part, restarted, "location").await {
-                Some(written) => break written,
-                None => sleep(POLL_INTERVAL).await,
-            }
-        };
-        for name in standbys {
-            while position(client, part, name, "replayed_location").await < Some(written) {
-                sleep(POLL_INTERVAL).await;
-            }
+    let mut written = None;
+    let look = async || {
+        if written.is_none() {
+            written = position(client, part, restarted, "location").await;
         }
+        while let Some(name) = behind.last() {
+            if written.is_none() || position(client, part, name, "replayed_location").await < written {
+                return Ok(Look::NotYet(Ok(())));
+            }
+            behind.pop();
+        }
+        Ok(Look::Done(()))
     };
-    let _ = timeout(REPLAY_LIMIT, replayed).await;
+    let _ = Waiter::every(POLL_INTERVAL).until(REPLAY_LIMIT, look).await;
 }
 
 /// A WAL position from the status of a member; `None`: it is not known now.

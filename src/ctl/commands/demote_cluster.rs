@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use serde_json::{Map, Value};
-use tokio::time::Instant;
 
 use crate::cluster::{ClusterView, MemberName, Role};
 use crate::ctl::advice::next_step;
@@ -12,6 +11,7 @@ use crate::ctl::features::{Completion, Features};
 use crate::ctl::member_request::{MemberRequest, RequestOutcome, TimedRequest};
 use crate::ctl::plan::Refusal;
 use crate::ctl::view::ClusterTiming;
+use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit, Personality};
 
 /// Interval between two checks of the cluster.
@@ -219,32 +219,30 @@ async fn wait(
     direction: &Direction,
 ) -> Result<ClusterView, CtlError> {
     let timing = ClusterTiming::of(before);
-    let deadline = match session.personality() {
-        Personality::Patronictl => None,
-        Personality::Pgherdctl => Some(Instant::now() + timing.start_timeout + 2 * timing.ttl),
+    let (waiter, limit, is_patronictl) = match session.personality() {
+        Personality::Patronictl => (Waiter::every(POLL_INTERVAL), Duration::MAX, true),
+        Personality::Pgherdctl => (session.waiter(), timing.start_timeout + 2 * timing.ttl, false),
     };
     let mut last_line = String::new();
     let spinner = session.progress(&format!("waiting for the {}", direction.noun));
     let unknown = format!("the {} was requested, its outcome is unknown", direction.noun);
-    loop {
-        let view = session.load_after_request(&unknown, deadline).await?;
-        if is_done(&view, previous, direction) {
-            return Ok(view);
-        }
+    let look = async || {
+        let view = match session.load_after_request(&unknown).await {
+            Ok(view) if is_done(&view, previous, direction) => return Ok(Look::Done(view)),
+            Err(error) if !is_patronictl => return Ok(Look::NotYet(Err(error))),
+            read => read?,
+        };
         let line = progress(&view, previous, direction);
         spinner.set(&line);
-        if deadline.is_none() || line != last_line {
+        if is_patronictl || line != last_line {
             session.message(&with_timestamp(session, &line))?;
         }
-        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-            let error =
-                CtlError::new(format!("The configuration is changed, but the {} takes too long", direction.noun))
-                    .with_exit(Exit::Unknown);
-            return Err(error.next("it continues in the background; see `list` and the leader's log"));
-        }
         last_line = line;
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+        let error = CtlError::new(format!("The configuration is changed, but the {} takes too long", direction.noun));
+        let next = "it continues in the background; see `list` and the leader's log";
+        Ok(Look::NotYet(Err(error.with_exit(Exit::Unknown).next(next))))
+    };
+    waiter.until(limit, look).await
 }
 
 fn is_done(view: &ClusterView, previous: &MemberName, direction: &Direction) -> bool {

@@ -50,7 +50,7 @@ pub(super) async fn run(context: &Context<'_>, args: &IncidentArgs) -> Result<Ex
     let mut reader = EventReader::new(context, name)?;
     let mut events = reader.read().await?;
     let mut missing = reader.missing();
-    let (messages, problems) = reader.read_postgres_logs(span).await;
+    let (messages, problems) = reader.members.read_postgres_logs(span).await;
     events.extend(messages);
     sort_by_cause(&mut events);
     missing.extend(problems);

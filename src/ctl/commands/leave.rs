@@ -4,8 +4,6 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
 use crate::api::Client;
 use crate::cluster::{ClusterView, MemberName, printable};
 use crate::config::DcsConfig;
@@ -20,6 +18,7 @@ use crate::ctl::plan::targets;
 use crate::ctl::plan::{Prompt, PromptAnswer};
 use crate::ctl::pooler::PoolerArgs;
 use crate::ctl::view::{ClusterTiming, Mode, agent, is_expected, members, span};
+use crate::ctl::waiter::Look;
 use crate::ctl::{Context, CtlError, Exit};
 use crate::etcd::remove_host;
 
@@ -31,9 +30,6 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 
 /// How much longer than `ttl` the key of a lost member may stay: a new leader of the DCS prolongs all leases.
 const LEASE_MARGIN: Duration = Duration::from_secs(10);
-
-/// Interval between two reads of the DCS while a member stops.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Arguments of `leave`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -153,18 +149,10 @@ impl<'a> Removal<'a> {
         }
         let (name, limit) = (&self.name, ClusterTiming::of(view).ttl + LEASE_MARGIN);
         let _progress = self.session.progress(&format!("{name} does not answer; waiting until its key has ended"));
-        let deadline = Instant::now() + limit;
         let unknown = format!("{name} does not answer, and it is not known whether its key has ended");
-        loop {
-            // If the host also ran the leader of the DCS, there is no answer for some seconds.
-            let view = self.session.load_after_request(&unknown, Some(deadline)).await?;
-            let is_gone = view.member(name).is_none();
-            let is_over = Instant::now() >= deadline;
-            if is_over || (is_gone && view.leader_member().is_some()) {
-                return Ok(is_gone.then_some(view));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+        let is_gone = |view: &ClusterView| view.member(name).is_none();
+        let view = self.session.until(limit, &unknown, |view| is_gone(view) && view.leader_member().is_some()).await?;
+        Ok(Some(view).filter(is_gone))
     }
 
     /// The error for a member that does not answer and whose key stays in the DCS.
@@ -277,14 +265,10 @@ impl<'a> Removal<'a> {
         let (name, session) = (&self.name, &self.session);
         session.begin(&format!("shutdown of {name}"));
         let _progress = session.progress(&format!("waiting until {name} has stopped"));
-        let deadline = Instant::now() + STOP_LIMIT;
         let unknown = format!("{name} was told to leave, and it is not known whether it has stopped");
-        while session.load_after_request(&unknown, Some(deadline)).await?.member(name).is_some() {
-            if Instant::now() >= deadline {
-                let error = CtlError::new(format!("{name} has not stopped within {} s", STOP_LIMIT.as_secs()));
-                return Err(error.with_exit(Exit::Unknown).next("see the log of its agent, and repeat this command"));
-            }
-            sleep(POLL_INTERVAL).await;
+        if session.until(STOP_LIMIT, &unknown, |view| view.member(name).is_none()).await?.member(name).is_some() {
+            let error = CtlError::new(format!("{name} has not stopped within {} s", STOP_LIMIT.as_secs()));
+            return Err(error.with_exit(Exit::Unknown).next("see the log of its agent, and repeat this command"));
         }
         self.context.ui.track_change(|tracker| tracker.end(true));
         Ok(())
@@ -348,22 +332,20 @@ impl<'a> Removal<'a> {
     async fn forget_at_leader(&self, before: &ClusterView) -> Result<Exit, CtlError> {
         let (name, session) = (&self.name, &self.session);
         let unknown = format!("{name} is not running, and it is not known whether the leader has forgotten it");
-        let view = session.load_after_request(&unknown, None).await?;
+        let view = session.load_after_request(&unknown).await?;
         if is_expected(&view, name) {
             let Some(leader) = view.leader_member() else {
                 let error = CtlError::new(format!("there is no leader that could forget {name}"));
                 return Err(error.next("repeat this command when there is one"));
             };
             let request = self.forget_request(&view);
-            let deadline = Instant::now() + SETTLE_LIMIT;
-            let answer = loop {
+            let ask = async || {
                 let answer = session.ask_member(&self.client, &view, &leader.name, "removal", &request).await?;
                 // The leader may have read the DCS just before the member deleted its key.
-                if answer.status != 412 || !answer.text.contains("still") || Instant::now() >= deadline {
-                    break answer;
-                }
-                sleep(POLL_INTERVAL).await;
+                let is_early = answer.status == 412 && answer.text.contains("still");
+                Ok(if is_early { Look::NotYet(Ok(answer)) } else { Look::Done(answer) })
             };
+            let answer = session.waiter().until(SETTLE_LIMIT, ask).await?;
             match answer.status {
                 200 => {}
                 501 => return Err(self.cannot_forget(&leader.name, &agent(&leader.data))),
@@ -397,22 +379,15 @@ impl<'a> Removal<'a> {
     /// place.
     async fn wait_until_whole(&self, before: &ClusterView) -> Result<(), CtlError> {
         let session = &self.session;
-        let problems = |view: &ClusterView| members(session.cluster, session.groups(), view, false).problem_texts();
-        let known = problems(before);
+        let known = session.problems(before);
+        let new_problems = |view: &ClusterView| -> Vec<String> {
+            session.problems(view).into_iter().filter(|problem| !known.contains(problem)).collect()
+        };
         let _progress = session.progress("waiting until the cluster is whole again");
-        let deadline = Instant::now() + SETTLE_LIMIT + ClusterTiming::of(before).loop_wait;
-        loop {
-            let unknown = format!("{} is removed, but the state of the cluster is unknown", self.name);
-            let mut new = problems(&session.load_after_request(&unknown, Some(deadline)).await?);
-            new.retain(|problem| !known.contains(problem));
-            if new.is_empty() {
-                return Ok(());
-            }
-            if Instant::now() >= deadline {
-                return session.warn(&format!("the cluster is not whole yet: {}", new.join("; ")));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+        let limit = SETTLE_LIMIT + ClusterTiming::of(before).loop_wait;
+        let unknown = format!("{} is removed, but the state of the cluster is unknown", self.name);
+        let new = new_problems(&session.until(limit, &unknown, |view| new_problems(view).is_empty()).await?);
+        if new.is_empty() { Ok(()) } else { session.warn(&format!("the cluster is not whole yet: {}", new.join("; "))) }
     }
 
     /// The error for a leader whose agent does not know the request.

@@ -11,11 +11,8 @@ use crate::ctl::gather::operations;
 use crate::ctl::member_request::{MemberRequest, TimedRequest};
 use crate::ctl::render::{Format, operations as render};
 use crate::ctl::view::{OperationState, is_backup_work, operation_status, pending_request};
+use crate::ctl::waiter::Look;
 use crate::ctl::{Context, CtlError, Exit, pager};
-
-/// An operation that has not ended is looked at after each change of the cluster, and at least this often, because its
-/// recorded outcome causes no event.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Subcommands of `op`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -138,19 +135,19 @@ async fn attach(context: &Context<'_>, args: &AttachArgs) -> Result<Exit, CtlErr
     let session = ClusterSession::new(context, name, context.default_group(None))?;
     let mut follower: Option<Follower> = None;
     let progress = session.progress(&format!("following operation {}", args.operation));
-    let mut changes = session.changes();
-    let (state, message) = loop {
+    let look = async || {
         let (view, all) = futures::try_join!(session.load_known(), session.operations())?;
         let operation = operations::recorded(&all, name, &args.operation)?;
         let follower = follower.get_or_insert_with(|| Follower::attached(&session, &view, &operation));
         follower.report(&session, &view)?;
         let (state, message) = operations::status(context, &operation, &view).await?;
         if !state.is_open() {
-            break (state, message);
+            return Ok(Look::Done((state, message)));
         }
         progress.set(&format!("{}: {message}", state.word()));
-        let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
+        Ok(Look::Progress)
     };
+    let (state, message) = session.waiter().until(Duration::MAX, look).await?;
     drop(progress);
     let colon = if message.is_empty() { "" } else { ": " };
     session.result(&format!("Operation {} is {}{colon}{message}", args.operation, state.word()))?;

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Map, Value};
-use tokio::time::Instant;
 
 use crate::api::HttpResponse;
 use crate::cluster::wal_on_disk::surplus;
@@ -240,19 +239,12 @@ async fn wait(
 ) -> Result<Vec<Member>, CtlError> {
     let has_api = |member: &&Member| member.api_url().is_some();
     let known: BTreeSet<&MemberName> = before.members.iter().filter(has_api).map(|member| &member.name).collect();
-    let deadline = Instant::now() + limit;
     let _progress = session.progress("waiting for the members");
     let (_, done) = verb_forms(is_pause);
     let unknown = format!("the cluster is {done}, but it is unknown whether all members have confirmed it");
-    loop {
-        let view = session.load_after_request(&unknown, Some(deadline)).await?;
-        let is_late = |member: &&Member| known.contains(&member.name) && member.is_paused() != is_pause;
-        let late: Vec<Member> = view.members.iter().filter(is_late).cloned().collect();
-        if late.is_empty() || Instant::now() >= deadline {
-            return Ok(late);
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
+    let is_late = |member: &Member| known.contains(&member.name) && member.is_paused() != is_pause;
+    let view = session.until(limit, &unknown, |view| !view.members.iter().any(is_late)).await?;
+    Ok(view.members.into_iter().filter(is_late).collect())
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Map;
 use tokio::process::Command;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::api::Client;
 use crate::cluster::{ClusterView, Member, MemberName, Role};
@@ -27,10 +27,8 @@ use crate::ctl::pooler::{PoolerArgs, Poolers, during_restart};
 use crate::ctl::replay::wait_for_replay;
 use crate::ctl::time_span::time_limit;
 use crate::ctl::view::{ClusterTiming, Groups, Mode, RoleFilter, Survey, find, is_plain_host};
+use crate::ctl::waiter::Look;
 use crate::ctl::{Context, CtlError, Exit};
-
-/// Interval between two looks at the members.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After this time, the command says for whom it waits.
 const SILENCE: Duration = Duration::from_secs(5);
@@ -231,7 +229,7 @@ impl Roll<'_> {
     /// Returns the first state in which another member may be restarted.
     async fn wait_until_ready(&self) -> Result<Survey, CtlError> {
         let (began, mut said) = (Instant::now(), String::new());
-        loop {
+        let look = async || {
             let why = match self.survey().await {
                 Ok(survey) => match self.state(&survey).next_step() {
                     RollStep::Wait(why) => why,
@@ -239,22 +237,20 @@ impl Roll<'_> {
                     | RollStep::RestartLeader(_)
                     | RollStep::SwitchOver(_)
                     | RollStep::GiveUp(_)
-                    | RollStep::Finished => return Ok(survey),
+                    | RollStep::Finished => return Ok(Look::Done(survey)),
                 },
                 Err(error) if error.exit() == Exit::Unreachable => error.to_string(),
                 Err(error) => return Err(error),
             };
-            if began.elapsed() >= self.args.timeout {
-                let text = format!("gave up after {} s; no other member is restarted", self.args.timeout.as_secs());
-                let next = format!("pgherdctl explain {}; then repeat the command", self.session.cluster);
-                return Err(CtlError::new(text).because(why).next(next));
-            }
             if began.elapsed() >= SILENCE && said != why {
                 self.session.step(self.began.elapsed(), &format!("waiting: {why}"))?;
-                said = why;
+                said.clone_from(&why);
             }
-            sleep(POLL_INTERVAL).await;
-        }
+            let text = format!("gave up after {} s; no other member is restarted", self.args.timeout.as_secs());
+            let next = format!("pgherdctl explain {}; then repeat the command", self.session.cluster);
+            Ok(Look::NotYet(Err(CtlError::new(text).because(why).next(next))))
+        };
+        self.session.waiter().until(self.args.timeout, look).await
     }
 
     /// Notes that the server of a member is restarted now. `count`: by a restart, and not by a switchover.

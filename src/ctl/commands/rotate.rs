@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::value_parser;
-use tokio::time::{Instant, sleep};
 
 use crate::api::Client;
 use crate::api::login::{DatabaseUser, LoginResult};
@@ -17,6 +16,7 @@ use crate::config::CtlConfig;
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::plan::{Prompt, PromptAnswer};
+use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit, operation};
 
 mod new_password;
@@ -323,27 +323,23 @@ impl Rotation<'_> {
         &self,
         check: impl AsyncFn(&str) -> Result<(), CheckFailure>,
     ) -> Result<Vec<MissingMember>, CtlError> {
-        let deadline = Instant::now() + self.limit;
         let _progress = self.session.progress("waiting for the members' files");
         let mut open: Vec<&(MemberName, String)> = self.members.iter().collect();
-        loop {
-            let (mut left, mut missing) = (Vec::new(), Vec::new());
-            for member in open {
+        let look = async || {
+            let mut missing = Vec::new();
+            for member in std::mem::take(&mut open) {
                 let (name, api_url) = member;
                 match check(api_url.as_str()).await {
                     Ok(()) => self.session.member_result(name, &format!("{name} has the new password"))?,
                     Err(failure) => {
-                        left.push(member);
+                        open.push(member);
                         missing.push(MissingMember { name: name.clone(), failure });
                     }
                 }
             }
-            if left.is_empty() || Instant::now() >= deadline {
-                return Ok(missing);
-            }
-            open = left;
-            sleep(POLL_INTERVAL).await;
-        }
+            Ok(if open.is_empty() { Look::Done(missing) } else { Look::NotYet(Ok(missing)) })
+        };
+        Waiter::every(POLL_INTERVAL).until(self.limit, look).await
     }
 
     /// The error if only some members have the new password.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use serde_json::{Map, Value, json};
-use tokio::time::{Instant, sleep};
 
 use crate::api::Client;
 use crate::cluster::backup::BackupSummary;
@@ -19,6 +18,7 @@ use crate::ctl::member_request::{MemberRequest, TimedRequest};
 use crate::ctl::plan::upgrade::{UpgradeInput, refusals};
 use crate::ctl::pooler::{PoolerArgs, Poolers, during_restart};
 use crate::ctl::view::{bytes, copied, find, pause, server_version};
+use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 
 /// Time between two requests for the state of the upgrade.
@@ -266,45 +266,37 @@ impl Upgrade<'_> {
         let what = if self.args.rehearse { "rehearsal" } else { "upgrade" };
         session.begin(what);
         let progress = session.progress(&format!("{leader}: {what}"));
-        let mut last_answer = Instant::now();
-        loop {
-            let why = match state(&self.client, self.view, leader).await {
-                Ok(state) if state.accepted == *accepted => {
-                    last_answer = Instant::now();
-                    for step in state.steps.iter().skip(*printed) {
-                        session.step(Duration::from_millis(step.after_ms), &step.text)?;
-                        *printed += 1;
-                    }
-                    if let Some(copying) = &state.copying {
-                        progress.set(&format!("{leader} copies its data: {}", copied(copying)));
-                    }
-                    if let Some(UpgradeOutcome::Failed(why)) = &state.outcome {
-                        session.completed(what);
-                        let error = CtlError::new(format!("the {what} has failed; the cluster has the old version"));
-                        let next = format!("correct the cause and try again; the log of {leader} has more");
-                        return Err(error.because(why.as_str()).next(next));
-                    }
-                    let is_reached = match until {
-                        Milestone::Prepared => state.is_prepared,
-                        Milestone::Writable => state.pause_ms.is_some(),
-                        Milestone::End => state.outcome.is_some(),
-                    };
-                    if is_reached {
-                        session.completed(what);
-                        return Ok(state);
-                    }
-                    String::new()
+        let look = async || {
+            let state = match state(&self.client, self.view, leader).await {
+                Ok(state) if state.accepted == *accepted => state,
+                other => {
+                    let why = other.err().unwrap_or_else(|| "it was restarted, or carries out another request".into());
+                    let error = CtlError::new(format!("the outcome of the {what} is unknown")).with_exit(Exit::Unknown);
+                    let next = format!("pgherdctl explain {}", session.cluster);
+                    return Ok(Look::NotYet(Err(error.because(format!("{leader}: {why}")).next(next))));
                 }
-                Ok(_) => "it was restarted, or carries out another request".to_owned(),
-                Err(why) => why,
             };
-            if last_answer.elapsed() >= SILENCE_LIMIT {
-                let error = CtlError::new(format!("the outcome of the {what} is unknown")).with_exit(Exit::Unknown);
-                let next = format!("pgherdctl explain {}", session.cluster);
-                return Err(error.because(format!("{leader}: {why}")).next(next));
+            for step in state.steps.iter().skip(*printed) {
+                session.step(Duration::from_millis(step.after_ms), &step.text)?;
+                *printed += 1;
             }
-            sleep(POLL_INTERVAL).await;
-        }
+            if let Some(copying) = &state.copying {
+                progress.set(&format!("{leader} copies its data: {}", copied(copying)));
+            }
+            if let Some(UpgradeOutcome::Failed(why)) = &state.outcome {
+                session.completed(what);
+                let error = CtlError::new(format!("the {what} has failed; the cluster has the old version"));
+                let next = format!("correct the cause and try again; the log of {leader} has more");
+                return Err(error.because(why.as_str()).next(next));
+            }
+            let is_reached = match until {
+                Milestone::Prepared => state.is_prepared,
+                Milestone::Writable => state.pause_ms.is_some(),
+                Milestone::End => state.outcome.is_some(),
+            };
+            Ok(if is_reached { Look::Done(state) } else { Look::Progress })
+        };
+        Waiter::every(POLL_INTERVAL).until(SILENCE_LIMIT, look).await.inspect(|_| session.completed(what))
     }
 }
 

@@ -3,18 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use crate::cluster::Lsn;
 use crate::ctl::answers::condition::{Condition, MoreFacts};
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::{old_replicas, operations, survey};
 use crate::ctl::time_span::time_limit;
 use crate::ctl::view::{OperationState, members};
+use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
-
-/// Interval between two checks of the conditions.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `wait`.
 #[derive(Clone, Debug, clap::Args)]
@@ -50,29 +46,24 @@ pub struct WaitArgs {
 /// Runs `wait`.
 pub(super) async fn run(context: &Context<'_>, args: &WaitArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
-    let deadline = Instant::now().checked_add(args.timeout);
     let progress = context.ui.progress(&format!("waiting for cluster {name}"));
-    loop {
-        let result = missing(context, name, args).await;
-        let now = Instant::now();
-        let is_late = deadline.is_some_and(|deadline| now >= deadline);
-        let missing = match result {
-            // The DCS may be reachable again soon.
-            Err(error) if error.exit() == Exit::Unreachable && !is_late => error.to_string(),
-            result => result?,
-        };
-        if missing.is_empty() {
-            context.report(&format!("Cluster {name} is ready"))?;
-            return Ok(Exit::Done);
+    let look = async || match missing(context, name, args).await {
+        Ok(missing) if missing.is_empty() => Ok(Look::Done(())),
+        Ok(missing) => {
+            progress.set(&missing);
+            let text = format!("gave up waiting for cluster {name} after {} s", args.timeout.as_secs_f64());
+            Ok(Look::NotYet(Err(CtlError::new(text).because(missing).next(format!("pgherdctl explain {name}")))))
         }
-        progress.set(&missing);
-        if is_late {
-            let error =
-                CtlError::new(format!("gave up waiting for cluster {name} after {} s", args.timeout.as_secs_f64()));
-            return Err(error.because(missing).next(format!("pgherdctl explain {name}")));
+        // The DCS may be reachable again soon.
+        Err(error) if error.exit() == Exit::Unreachable => {
+            progress.set(&error.to_string());
+            Ok(Look::NotYet(Err(error)))
         }
-        tokio::time::sleep_until(deadline.map_or(now + POLL_INTERVAL, |end| end.min(now + POLL_INTERVAL))).await;
-    }
+        Err(error) => Err(error),
+    };
+    Waiter::default().until(args.timeout, look).await?;
+    context.report(&format!("Cluster {name} is ready"))?;
+    Ok(Exit::Done)
 }
 
 /// The conditions that are not met yet, as text. Empty if all are met.

@@ -8,15 +8,17 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Instants, Update};
 use crate::api::Client;
-use crate::cluster::event::{Event, EventKind, EventsHead};
+use crate::cluster::event::{Event, EventKind};
 use crate::cluster::{ClusterView, MemberName};
 use crate::ctl::context::DCS_CALL_TIMEOUT;
+use crate::ctl::member_events::MemberEvents;
 use crate::ctl::view::Groups;
+use crate::ctl::waiter::Waiter;
 use crate::ctl::{Context, CtlError, Ui};
 use crate::dcs::{Dcs, DcsError};
 
@@ -28,9 +30,6 @@ const KEYS_PERIOD: Duration = Duration::from_secs(5);
 
 /// Time limit for the status of all members. A member that needs longer counts as silent.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Time limit for the events of all agents. The first response contains all that an agent has recorded.
-const EVENTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Updates that wait for the reader of the feed. If there are more, the next ones are read later.
 const MAX_WAITING: usize = 16;
@@ -61,7 +60,9 @@ impl Feed {
         let (reader, dcs) = (Arc::new(reader), context.dcs(cluster, groups)?);
         let mut readers =
             vec![tokio::spawn(Arc::clone(&reader).read_keys(dcs)), tokio::spawn(Arc::clone(&reader).read_statuses())];
-        readers.extend(with_events.then(|| tokio::spawn(reader.read_events())));
+        if with_events {
+            readers.push(tokio::spawn(reader.read_events(MemberEvents::new(context)?)));
+        }
         Ok(Self { updates, _readers: readers.into_iter().map(AbortOnDropHandle::new).collect() })
     }
 
@@ -91,7 +92,7 @@ impl Reader {
     }
 
     async fn read_keys(self: Arc<Self>, dcs: Arc<dyn Dcs>) {
-        let mut changes = dcs.changes();
+        let mut waiter = Waiter::every(KEYS_PERIOD).and_after(dcs.changes());
         loop {
             let answer = match timeout(DCS_CALL_TIMEOUT, try_join(dcs.load(), dcs.read_operations())).await {
                 Ok(answer) => answer,
@@ -106,8 +107,7 @@ impl Reader {
                 Err(error) => Err(CtlError::dcs("", error).causes().join(": ")),
             };
             self.send(Update::Keys(update)).await;
-            // After the time limit, the keys are read without a change.
-            let _ = timeout(KEYS_PERIOD, changes.changed()).await;
+            waiter.pause().await;
         }
     }
 
@@ -128,25 +128,18 @@ impl Reader {
 
     /// Reads what the agents have decided and warned of. Members that run Patroni, or that refuse the request, report
     /// nothing. The changes in the DCS, which the agents record as well, follow from the keys.
-    async fn read_events(self: Arc<Self>) {
-        let client = self.client.with_timeout(EVENTS_TIMEOUT);
-        let mut ticks = interval(PERIOD);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut next: BTreeMap<MemberName, u64> = BTreeMap::new();
+    async fn read_events(self: Arc<Self>, mut logs: MemberEvents) {
+        let is_own = |event: &Event| matches!(event.kind, EventKind::Decision | EventKind::Warning | EventKind::Agent);
         loop {
-            ticks.tick().await;
-            let client = &client;
-            let asked = self.members().into_iter().map(|(name, api_url)| {
-                let from = next.get(&name).map_or_else(String::new, |next| format!("?from={next}"));
-                async move { (name, client.get_guarded(&api_url, &format!("/events{from}")).await) }
-            });
-            for (name, answer) in join_all(asked).await {
-                let Some((head, events)) = answer.ok().and_then(|answer| parse_events(&answer.text)) else { continue };
-                next.insert(name, head.next);
-                if !events.is_empty() {
-                    self.send(Update::Events(events)).await;
-                }
+            let keys = Arc::clone(&self.keys.borrow());
+            logs.retain(&keys.members);
+            logs.add(&keys.members);
+            let events: Vec<Event> =
+                logs.read().await.into_iter().flat_map(|(_, events)| events).filter(is_own).collect();
+            if !events.is_empty() {
+                self.send(Update::Events(events)).await;
             }
+            sleep(PERIOD).await;
         }
     }
 
@@ -155,15 +148,6 @@ impl Reader {
         let keys = self.keys.borrow();
         keys.members.iter().filter_map(|member| Some((member.name.clone(), member.api_url()?.to_owned()))).collect()
     }
-}
-
-/// Parses the response to `GET /events`. `None`: it is none.
-fn parse_events(text: &str) -> Option<(EventsHead, Vec<Event>)> {
-    let mut lines = text.lines();
-    let head = serde_json::from_str(lines.next()?).ok()?;
-    let events = lines.filter_map(|line| serde_json::from_str(line).ok());
-    let is_own = |event: &Event| matches!(event.kind, EventKind::Decision | EventKind::Warning | EventKind::Agent);
-    Some((head, events.filter(is_own).collect()))
 }
 
 /// The clocks of a command, and the uptime counted from the creation of this value.
