@@ -16,8 +16,8 @@ use crate::dcs::{Dcs, update_operations};
 
 use super::advice::{after_failed_restart, next_step};
 use super::error::ErrorSubject;
+use super::log::{CommandEvent, Told, record};
 use super::member_request::{self, LivenessCheck, RequestOutcome, TimedRequest};
-use super::operation;
 use super::plan::targets::{self, MemberSelector, listed};
 use super::plan::{NotReady, PlanInput, Prompt, PromptAnswer, PromptAnswers, Refusal};
 use super::render::{Format, members};
@@ -100,12 +100,12 @@ impl<'a> ClusterSession<'a> {
     pub(super) async fn load(&self) -> Result<ClusterView, CtlError> {
         let call = self.dcs.load();
         let view = self.context.call_dcs(format!("could not read cluster {}", self.cluster), call).await?;
-        self.context.recorder.leader(view.leader_name().map(|name| name.as_str()));
+        self.context.log.add_leader(view.leader_name());
         Ok(self.groups.part(Arc::unwrap_or_clone(view)))
     }
 
-    /// Reads the cluster after a change was requested. The error of the DCS alone would say that nothing was done, so the
-    /// message is `unknown`, which says what was requested.
+    /// Reads the cluster after a change was requested. The error of the DCS alone would say that nothing was done, so
+    /// the message is `unknown`, which says what was requested.
     pub(super) async fn load_after_request(&self, unknown: &str) -> Result<ClusterView, CtlError> {
         self.load().await.map_err(|error| {
             let next = format!("`list {}` shows it when the DCS answers again", self.cluster);
@@ -154,7 +154,7 @@ impl<'a> ClusterSession<'a> {
 
     /// The ID under which this command is recorded, if it has changed something.
     pub(super) fn operation_id(&self) -> Option<String> {
-        self.context.operation.id()
+        self.context.log.operation_id()
     }
 
     /// Records that an operation is cancelled.
@@ -168,7 +168,7 @@ impl<'a> ClusterSession<'a> {
 
     /// Adds the time without writes to the document of the command.
     pub(super) fn report_pause(&self, ms: u64) {
-        self.context.recorder.write_pause(ms);
+        self.context.log.add(CommandEvent::WritePause(ms));
     }
 
     /// Writes the key `failover`, and replaces an existing request. `false`: the DCS has not written it.
@@ -180,7 +180,7 @@ impl<'a> ClusterSession<'a> {
             scheduled_at: key.scheduled_at.clone(),
             ..Operation::default()
         };
-        operation::begin(self.context, &self.dcs, change).await?;
+        record::begin(self.context, &self.dcs, change).await?;
         self.begin(&format!("change of the leader of cluster {}", self.cluster));
         self.context.write_dcs(what, self.dcs.write_failover(key, None)).await
     }
@@ -299,14 +299,14 @@ impl<'a> ClusterSession<'a> {
             ..Operation::default()
         };
         // A warning that cannot be printed must not stop the request.
-        let _ = operation::begin(self.context, &self.dcs, change).await;
+        let _ = record::begin(self.context, &self.dcs, change).await;
         self.begin(&request.what.describe(member, self.cluster));
         let outcome = member_request::send(client, LivenessCheck::default(), api_url, request).await;
         match &outcome {
             RequestOutcome::Answered(answer) => {
-                self.context.ui.track_change(|tracker| tracker.end(answer.is_success()))
+                self.context.log.add(CommandEvent::Ended { is_success: answer.is_success() })
             }
-            RequestOutcome::NotSent(_) => self.context.ui.track_change(|tracker| tracker.end(false)),
+            RequestOutcome::NotSent(_) => self.context.log.add(CommandEvent::Ended { is_success: false }),
             // The member may still execute it, so the message after Ctrl-C must mention it.
             RequestOutcome::Unknown(_) => {}
         }
@@ -379,18 +379,17 @@ impl<'a> ClusterSession<'a> {
 
     /// Notes that an operation was started which continues if this command is interrupted.
     pub(super) fn begin(&self, what: &str) {
-        self.context.ui.track_change(|tracker| tracker.begin(what));
+        self.context.log.add(CommandEvent::Requested(what.to_owned()));
     }
 
     /// Notes that such an operation has completed.
     pub(super) fn completed(&self, what: &str) {
-        self.context.ui.track_change(|tracker| tracker.completed(what));
+        self.context.log.add(CommandEvent::Completed(what.to_owned()));
     }
 
     /// Notes the members that have not been asked yet.
     pub(super) fn set_remaining(&self, members: &[MemberName]) {
-        let names = members.iter().map(ToString::to_string).collect();
-        self.context.ui.track_change(|tracker| tracker.set_remaining(names));
+        self.context.log.add(CommandEvent::Remaining(members.to_vec()));
     }
 
     /// With `--dry-run`, prints the request to each member and returns `true`. Otherwise does nothing and returns
@@ -451,31 +450,26 @@ impl<'a> ClusterSession<'a> {
         }
     }
 
-    /// Prints or records a result of the command.
+    /// Tells a result of the command.
     pub(super) fn result(&self, line: &str) -> Result<(), CtlError> {
-        if self.context.is_recording() {
-            self.context.recorder.message(line);
-            return Ok(());
-        }
-        self.context.ui.result(line)
+        self.context.tell(Told::Result { member: None, text: line.to_owned() })
     }
 
-    /// Prints or records a successful result for one member.
+    /// Tells a successful result for one member.
     pub(super) fn member_result(&self, member: &str, line: &str) -> Result<(), CtlError> {
-        self.context.recorder.member(member, Exit::Done, line, None);
-        if self.context.is_recording() { Ok(()) } else { self.context.ui.result(line) }
+        self.context.tell(Told::Result { member: Some(member.to_owned()), text: line.to_owned() })
     }
 
-    /// Prints and records a problem with one member.
+    /// Tells a problem with one member.
     pub(super) fn member_problem(
         &self,
-        member: &str,
+        name: &str,
         exit: Exit,
         line: &str,
         next: Option<&str>,
     ) -> Result<(), CtlError> {
-        self.context.recorder.member(member, exit, line, next);
-        self.print_problem(line, next)
+        let member = Some((name.to_owned(), exit));
+        self.context.tell(Told::Problem { member, text: line.to_owned(), next: next.map(str::to_owned) })
     }
 
     /// Reports that a member has refused a request.
@@ -492,28 +486,14 @@ impl<'a> ClusterSession<'a> {
         Ok(exit)
     }
 
-    /// Prints and records a problem, with the next step. As patronictl, it goes to stdout without the next step.
+    /// Tells a problem, with the next step.
     pub(super) fn problem(&self, line: &str, next: Option<&str>) -> Result<(), CtlError> {
-        self.context.recorder.message(line);
-        self.print_problem(line, next)
+        self.context.tell(Told::Problem { member: None, text: line.to_owned(), next: next.map(str::to_owned) })
     }
 
-    fn print_problem(&self, line: &str, next: Option<&str>) -> Result<(), CtlError> {
-        if self.personality().has_python_messages() {
-            return self.context.ui.result(line);
-        }
-        self.context.ui.error_message(line)?;
-        match next {
-            Some(next) => self.context.ui.hint(next),
-            None => Ok(()),
-        }
-    }
-
-    /// Prints and records a step of the change, with the time since the command began.
+    /// Tells a step of the change, with the time since the command began.
     pub(super) fn step(&self, elapsed: Duration, step: &str) -> Result<(), CtlError> {
-        let seconds = elapsed.as_secs_f64();
-        self.context.operation.add_step(format!("{seconds:.1} s: {step}"));
-        self.message(&format!("{seconds:>6.1} s  {step}"))
+        self.context.tell(Told::Step(elapsed, step.to_owned()))
     }
 
     /// Prints what the command is doing.

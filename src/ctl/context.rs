@@ -18,8 +18,7 @@ use crate::dcs::{
 use super::error::{CtlError, ErrorSubject};
 use super::exit::Exit;
 use super::extended_args::ExtendedArgs;
-use super::operation::OperationRecord;
-use super::outcome::OutcomeRecorder;
+use super::log::{CommandEvent, CommandLog, Told, terminal};
 use super::render::Format;
 use super::settings;
 use super::ui::Ui;
@@ -126,12 +125,10 @@ pub struct Context<'a> {
     pub global: GlobalArgs,
     /// The options that patronictl does not have.
     pub extended: ExtendedArgs,
-    /// Records the results if the command must write one document at its end.
-    pub recorder: OutcomeRecorder,
     /// The command's name, such as `backup create`.
     pub command: String,
-    /// The record of this command in the DCS.
-    pub operation: OperationRecord,
+    /// What the command has done.
+    pub(super) log: Arc<CommandLog>,
     dcs_factory: DcsFactory,
 }
 
@@ -154,9 +151,8 @@ impl<'a> Context<'a> {
             environment,
             global: global.clone(),
             extended: global.extended.clone(),
-            recorder: OutcomeRecorder::default(),
             command: String::new(),
-            operation: OperationRecord::default(),
+            log: Arc::default(),
             dcs_factory,
         })
     }
@@ -192,13 +188,16 @@ impl<'a> Context<'a> {
         self.extended.format.is_some_and(|format| format != Format::Pretty)
     }
 
-    /// Prints or records the outcome of a command that has no other output.
+    /// Adds a line to the command's log, and prints it unless it belongs to the document at the end.
+    pub(super) fn tell(&self, line: Told) -> Result<(), CtlError> {
+        let printed = terminal::print(self.ui, &line, self.is_recording());
+        self.log.add(CommandEvent::Tells(line));
+        printed
+    }
+
+    /// Tells the outcome of a command that has no other output.
     pub fn report(&self, line: &str) -> Result<(), CtlError> {
-        if self.is_recording() {
-            self.recorder.message(line);
-            return Ok(());
-        }
-        self.ui.message(line)
+        self.tell(Told::Summary(line.to_owned()))
     }
 
     /// The cluster from the command line, else the configured scope.

@@ -14,6 +14,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use clap::builder::Resettable;
 use clap::{CommandFactory, FromArgMatches};
@@ -39,14 +40,12 @@ mod features;
 mod follow;
 mod gather;
 mod handover;
-mod interrupt;
 pub mod libpq;
 mod live;
+mod log;
 mod member_events;
 mod member_request;
 mod omitted_cluster;
-mod operation;
-mod outcome;
 mod pager;
 mod personality;
 mod plan;
@@ -71,6 +70,7 @@ pub use context::{Context, DcsFactory};
 pub use error::{CtlError, ErrorKind};
 pub use exit::Exit;
 use features::{Features, InvokedCommand};
+use log::{CommandEvent, CommandLog, document, interrupt, record};
 pub use personality::Personality;
 pub use ui::Ui;
 
@@ -199,7 +199,7 @@ pub struct Invocation {
     pub environment: BTreeMap<String, String>,
 }
 
-/// Runs the program: builds the runtime, runs the command, and ends at Ctrl-C.
+/// Runs the program: builds the runtime, and runs the command.
 pub fn main(args: Vec<OsString>, environment: BTreeMap<String, String>) -> ExitCode {
     if let Some(shell) = environment.get(complete::SHELL).cloned() {
         return complete::main(&shell, &args, environment);
@@ -213,19 +213,13 @@ pub fn main(args: Vec<OsString>, environment: BTreeMap<String, String>) -> ExitC
         Err(error) => return ExitCode::from(report::report(&ui, &CtlError::new("no runtime").because(error))),
     };
     let invocation = Invocation { args, environment };
-    let code = runtime.block_on(async {
-        tokio::select! {
-            biased;
-            code = run(&invocation, &ui, DcsFactory::real()) => code,
-            () = ui.wait_for_interrupt() => report::report(&ui, &ui.interrupt_error()),
-        }
-    });
+    let code = runtime.block_on(run(&invocation, &ui, DcsFactory::real()));
     // After Ctrl-C at a prompt, a thread still waits for input. Do not wait for it.
     runtime.shutdown_background();
     ExitCode::from(code)
 }
 
-/// Runs one command line and returns the exit code. All output goes through `ui`.
+/// Runs one command line until its end or Ctrl-C, and returns the exit code. All output goes through `ui`.
 pub async fn run(invocation: &Invocation, ui: &Ui, dcs_factory: DcsFactory) -> u8 {
     let personality = ui.personality();
     ui.choose_color(extended_args::scan_color(&invocation.args).unwrap_or_default(), &invocation.environment);
@@ -235,7 +229,14 @@ pub async fn run(invocation: &Invocation, ui: &Ui, dcs_factory: DcsFactory) -> u
     };
     ui.choose_color(cli.global.extended.color, &invocation.environment);
     let result = match Context::new(ui, &cli.global, &invocation.environment, dcs_factory) {
-        Ok(context) => run_command(context, &mut cli).await,
+        Ok(context) => {
+            let log = Arc::clone(&context.log);
+            tokio::select! {
+                biased;
+                result = run_command(context, &mut cli) => result,
+                () = ui.wait_for_interrupt() => return report::report(ui, &interrupt::error(&log)),
+            }
+        }
         Err(error) => report_config_error(ui, &cli, error),
     };
     if cli.invoked.features.is_plugin {
@@ -253,7 +254,7 @@ async fn run_command(mut context: Context<'_>, cli: &mut Cli) -> Result<Exit, Ct
         Personality::Patronictl => commands::run(&context, &cli.command).await,
         Personality::Pgherdctl => {
             let result = run_as_pgherdctl(&mut context, cli).await;
-            outcome::write_document(context.ui, cli, context.settings.scope.as_deref(), &context.recorder, &result)?;
+            document::write(context.ui, cli, context.settings.scope.as_deref(), &context.log, &result)?;
             result
         }
     }
@@ -274,15 +275,16 @@ async fn run_as_pgherdctl(context: &mut Context<'_>, cli: &mut Cli) -> Result<Ex
     context.command.clone_from(&invoked.name);
     let is_change = invoked.features.reports;
     if is_change {
-        context.ui.begin_change(invoked.cluster.as_deref().or(context.settings.scope.as_deref()).unwrap_or_default());
+        let cluster = invoked.cluster.as_ref().or(context.settings.scope.as_ref());
+        context.log.add(CommandEvent::Begins(cluster.cloned().unwrap_or_default()));
     }
     let result = tokio::select! {
         biased;
         result = commands::run(context, command) => result,
         // With `-f json` and the like, the document must say what the interrupted command has done.
-        () = context.ui.wait_for_interrupt(), if is_change => Err(context.ui.interrupt_error()),
+        () = context.ui.wait_for_interrupt(), if is_change => Err(interrupt::error(&context.log)),
     };
-    operation::end(context, &result).await?;
+    record::end(context, &result).await?;
     match result {
         Err(error) if error.unknown_cluster().is_some() => Err(context.with_suggestion(error).await),
         result => result,
@@ -292,6 +294,6 @@ async fn run_as_pgherdctl(context: &mut Context<'_>, cli: &mut Cli) -> Result<Ex
 /// Reports that the configuration cannot be used, also as a document if one was requested.
 fn report_config_error(ui: &Ui, cli: &Cli, error: CtlError) -> Result<Exit, CtlError> {
     let result = Err(error);
-    outcome::write_document(ui, cli, None, &outcome::OutcomeRecorder::default(), &result)?;
+    document::write(ui, cli, None, &CommandLog::default(), &result)?;
     result
 }

@@ -23,7 +23,6 @@ use crate::io::clock::{Clock, SystemClock};
 use super::Personality;
 use super::colour::{self, ColorChoice};
 use super::error::CtlError;
-use super::interrupt::ChangeTracker;
 
 mod fold;
 pub(super) mod questions;
@@ -88,7 +87,6 @@ pub struct Ui {
     /// The local time zone. Most commands do not need it, and to find its name, the library lists all time zones.
     zone: OnceLock<TimeZone>,
     asking: AtomicBool,
-    tracker: Mutex<ChangeTracker>,
     /// Whether this is the terminal of the process, so that Ctrl-C applies; `false` in tests.
     is_real: bool,
     /// Whether another program has the terminal now, so that Ctrl-C is meant for that one.
@@ -114,7 +112,6 @@ impl Ui {
             is_dumb: AtomicBool::new(false),
             zone: OnceLock::new(),
             asking: AtomicBool::new(false),
-            tracker: Mutex::default(),
             is_real: true,
             is_lent: AtomicBool::new(false),
             spinner: Mutex::new(None),
@@ -190,21 +187,6 @@ impl Ui {
     /// Rows and columns of the terminal on stdout; `None` if stdout is not a terminal.
     pub fn screen(&self) -> Option<(u16, u16)> {
         self.terminals.output.then(|| console::Term::stdout().size_checked()).flatten()
-    }
-
-    /// Notes that the command starts to change a cluster.
-    pub fn begin_change(&self, cluster: &str) {
-        self.track_change(|tracker| *tracker = ChangeTracker::change(cluster));
-    }
-
-    /// Updates the progress of the command, which is reported after Ctrl-C.
-    pub fn track_change(&self, update: impl FnOnce(&mut ChangeTracker)) {
-        update(&mut self.tracker.lock());
-    }
-
-    /// The error to report if Ctrl-C ends the command now.
-    pub fn interrupt_error(&self) -> CtlError {
-        self.tracker.lock().interrupt_error()
     }
 
     /// Waits for Ctrl-C. Ignores it while another program has the terminal.

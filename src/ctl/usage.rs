@@ -13,9 +13,10 @@ use crate::config::difflib;
 use super::Personality;
 use super::exit::Exit;
 use super::features::{Features, PgherdctlOnly};
+use super::log::document;
 use super::render::python;
 use super::ui::Ui;
-use super::{Cli, CtlError, extended_args, outcome, report};
+use super::{Cli, CtlError, extended_args, report};
 
 /// Whether patronictl does not have this argument.
 fn is_pgherdctl_only(arg: &Arg) -> bool {
@@ -95,7 +96,7 @@ fn write_document(ui: &Ui, args: &[OsString], error: &clap::Error) -> Result<(),
     let tip = paragraphs.find_map(|part| part.strip_prefix("tip: ").map(str::to_owned).filter(is_useful));
     let help = || format!("see `{}`", ["pgherdctl", &words, "--help"].join(" ").replace("  ", " "));
     let error = CtlError::usage(message).next(tip.unwrap_or_else(help));
-    outcome::write_usage_error(
+    document::write_usage_error(
         ui,
         extended_args::scan_format(args),
         Some(words).filter(|words| !words.is_empty()),

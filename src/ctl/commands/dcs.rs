@@ -8,6 +8,7 @@ use crate::config::secret_files::FileSetting;
 use crate::config::{Dynamic, OperatorConfig};
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::latency::measure;
+use crate::ctl::log::CommandEvent;
 use crate::ctl::{Context, CtlError, Exit};
 use crate::dcs::{Dcs, DcsError, StoreHealth, update_operations};
 use crate::io::secret_file;
@@ -163,7 +164,7 @@ async fn migrate(context: &Context<'_>, name: &str, to: &Path) -> Result<Exit, C
         context.report(&format!("Would copy the keys of cluster {name} to section `{section}` of {}", to.display()))?;
         return Ok(Exit::Done);
     }
-    context.ui.track_change(|tracker| tracker.begin(&format!("copying the keys of cluster {name}")));
+    context.log.add(CommandEvent::Requested(format!("copying the keys of cluster {name}")));
     context.write_dcs(format!("could not copy the keys of cluster {name}"), copy_keys(&view, new.as_ref())).await?;
     let old = context.dcs(name, groups)?;
     let copy_operations = async {

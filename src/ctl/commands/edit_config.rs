@@ -6,7 +6,7 @@ use crate::cluster::{ClusterView, ConfigKey, Member, Operation, config_change};
 use crate::config::yaml::{self as yaml_text, YamlError};
 use crate::config::{TimingLimits, merge};
 use crate::ctl::features::{Completion, Features, PgherdctlOnly};
-use crate::ctl::operation;
+use crate::ctl::log::{CommandEvent, record};
 use crate::ctl::plan::configuration::{
     effects, missing_setting, rejected_by_patroni, unknown_settings, unusable_settings, with_setting,
 };
@@ -391,8 +391,8 @@ async fn store(
     let what = format!("could not write the configuration of cluster {name}");
     let after = document(&change.after)?;
     let changes = config_change::changes(&key.document.clone().unwrap_or_default(), after);
-    operation::begin(context, &dcs, Operation { config: Some(changes), ..Operation::default() }).await?;
-    context.ui.track_change(|tracker| tracker.begin(&format!("change of the configuration of cluster {name}")));
+    record::begin(context, &dcs, Operation { config: Some(changes), ..Operation::default() }).await?;
+    context.log.add(CommandEvent::Requested(format!("change of the configuration of cluster {name}")));
     let written = context.write_dcs(what, dcs.write_config(after, Some(key.version))).await;
     if written.map_err(|error| change.keep_edited(context, error))? {
         context.report("Configuration changed")?;

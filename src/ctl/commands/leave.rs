@@ -12,6 +12,7 @@ use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::last_contact::last_contact;
 use crate::ctl::gather::member_cache::{CachedMember, MemberCache};
 use crate::ctl::handover::hand_over;
+use crate::ctl::log::CommandEvent;
 use crate::ctl::member_request::{MemberRequest, TimedRequest};
 use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions, candidates, response_limit};
 use crate::ctl::plan::targets;
@@ -126,7 +127,7 @@ impl<'a> Removal<'a> {
         let session = ClusterSession::new(context, context.cluster_name(cluster)?, context.default_group(group))?;
         let cache = MemberCache::new(context.environment, &context.settings, session.cluster);
         let client = session.client()?;
-        context.ui.track_change(|tracker| tracker.is_repeatable = true);
+        context.log.add(CommandEvent::Repeatable);
         Ok(Self { context, session, client, name: name.into(), cache })
     }
 
@@ -270,7 +271,7 @@ impl<'a> Removal<'a> {
             let error = CtlError::new(format!("{name} has not stopped within {} s", STOP_LIMIT.as_secs()));
             return Err(error.with_exit(Exit::Unknown).next("see the log of its agent, and repeat this command"));
         }
-        self.context.ui.track_change(|tracker| tracker.end(true));
+        self.context.log.add(CommandEvent::Ended { is_success: true });
         Ok(())
     }
 

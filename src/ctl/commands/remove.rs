@@ -4,6 +4,7 @@ use crate::cluster::ClusterView;
 use crate::ctl::cluster_session::show_members;
 use crate::ctl::features::{Completion, Features, PgherdctlOnly};
 use crate::ctl::gather::member_cache::MemberCache;
+use crate::ctl::log::{CommandEvent, Told};
 use crate::ctl::render::{Format, members};
 use crate::ctl::view::{self, Groups};
 use crate::ctl::{Context, CtlError, Exit, Personality};
@@ -65,7 +66,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RemoveArgs) -> Result<Exit
     if context.extended.dry_run {
         return would_remove(context, name, &view);
     }
-    context.ui.track_change(|tracker| tracker.begin(&format!("removal of cluster {name}")));
+    context.log.add(CommandEvent::Requested(format!("removal of cluster {name}")));
     context.write_dcs(format!("could not remove cluster {name}"), dcs.delete_cluster()).await?;
     if context.personality().follows_changes() {
         MemberCache::new(context.environment, &context.settings, name).delete();
@@ -97,11 +98,7 @@ fn show(
 /// Says what the command would delete, and what would bring it back.
 fn would_remove(context: &Context<'_>, name: &str, view: &ClusterView) -> Result<Exit, CtlError> {
     let line = format!("Would remove everything about cluster {name} from the DCS, but no data of PostgreSQL");
-    if context.is_recording() {
-        context.recorder.message(&line);
-    } else {
-        context.ui.result(&line)?;
-    }
+    context.tell(Told::Result { member: None, text: line })?;
     if let Some(leader) = view.leader_name() {
         context.ui.warn(&format!("{leader} leads the cluster: stop its agents first, or they write the keys again"))?;
     }

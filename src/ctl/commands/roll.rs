@@ -17,6 +17,7 @@ use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::server_health;
 use crate::ctl::gather::survey::survey;
 use crate::ctl::handover::hand_over;
+use crate::ctl::log::CommandEvent;
 use crate::ctl::member_request::{MemberRequest, TimedRequest};
 use crate::ctl::plan::restart::response_limit;
 use crate::ctl::plan::roll::{RestartedMember, RollState, RollStep, start_time};
@@ -82,7 +83,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RollArgs) -> Result<Exit, 
         let error = CtlError::new("in maintenance mode, no other member takes over from the leader");
         return Err(error.next(format!("pgherdctl resume {cluster}")));
     }
-    context.ui.track_change(|tracker| tracker.is_repeatable = true);
+    context.log.add(CommandEvent::Repeatable);
     let wanted = MemberSelector::of(cluster, MemberAction::Restart, &args.members, RoleFilter::Any);
     let wanted = MemberSelector { is_strict: true, ..wanted };
     let (Selection::Members(selected) | Selection::AskWhich(selected)) =

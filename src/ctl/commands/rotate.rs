@@ -15,9 +15,10 @@ use crate::cluster::{ClusterView, MemberName, Operation};
 use crate::config::CtlConfig;
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
+use crate::ctl::log::{CommandEvent, record};
 use crate::ctl::plan::{Prompt, PromptAnswer};
 use crate::ctl::waiter::{Look, Waiter};
-use crate::ctl::{Context, CtlError, Exit, operation};
+use crate::ctl::{Context, CtlError, Exit};
 
 mod new_password;
 mod role;
@@ -207,7 +208,7 @@ impl Rotation<'_> {
         let mut on_leader = RoleOnLeader::find(self.context, &self.view, &role).await?;
         let dcs = self.context.dcs(self.session.cluster, self.session.groups())?;
         let change = Operation { leader: self.view.leader_name().cloned(), ..Operation::default() };
-        operation::begin(self.context, &dcs, change).await?;
+        record::begin(self.context, &dcs, change).await?;
         self.session.begin(&format!("change of the password of role {role}"));
         self.new.save()?;
         if let Err(error) = on_leader.set_password(&self.new.secret).await {
@@ -217,7 +218,7 @@ impl Rotation<'_> {
             self.new.discard()?;
             return Err(error);
         }
-        self.context.ui.track_change(|tracker| tracker.end(true));
+        self.context.log.add(CommandEvent::Ended { is_success: true });
         self.session.message(&format!(
             "PostgreSQL has the new password of role {role}. {}Now replace it in the files of all members ({setting}). \
              Open connections continue. If this command is interrupted, run it again with {}.",

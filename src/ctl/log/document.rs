@@ -4,95 +4,69 @@
 //! recorded instead and written as one document at the end. Prompts, progress and error messages still go to stderr. An
 //! error is written as a document, too.
 
-use parking_lot::Mutex;
+use super::{CommandEvent, CommandLog, Told};
+use crate::ctl::Cli;
+use crate::ctl::documents::{CommandFailure, CommandOutcome, MemberOutcome};
+use crate::ctl::error::{CtlError, ErrorKind};
+use crate::ctl::exit::Exit;
+use crate::ctl::render::{Format, pgherdctl};
+use crate::ctl::ui::Ui;
 
-use super::Cli;
-use super::documents::{CommandFailure, CommandOutcome, MemberOutcome};
-use super::error::{CtlError, ErrorKind};
-use super::exit::Exit;
-use super::render::{Format, pgherdctl};
-use super::ui::Ui;
-
-/// The results so far.
+/// The results of a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct RecordedResults {
     messages: Vec<String>,
     members: Vec<MemberOutcome>,
     leader_before: Option<String>,
     leader: Option<String>,
-    /// Whether the leader before the change is known.
-    has_leader_before: bool,
     write_pause_ms: Option<u64>,
 }
 
 impl RecordedResults {
-    /// The results of `--dry-run`: no member has done anything.
-    fn of_dry_run(mut self) -> Self {
-        self.members.iter_mut().for_each(|member| member.result = of_dry_run(member.result));
-        self
-    }
-}
-
-fn of_dry_run(end: Exit) -> Exit {
-    if end == Exit::Done { Exit::DryRun } else { end }
-}
-
-/// Records the results of a running command.
-#[derive(Debug, Default)]
-pub struct OutcomeRecorder(Mutex<RecordedResults>);
-
-impl OutcomeRecorder {
-    fn update(&self, change: impl FnOnce(&mut RecordedResults)) {
-        change(&mut self.0.lock());
-    }
-
-    /// Records a message about the command as a whole.
-    pub fn message(&self, text: &str) {
-        self.update(|results| results.messages.push(text.to_owned()));
-    }
-
-    /// Records the result for a member, and replaces an earlier one for the same member.
-    pub fn member(&self, name: &str, end: Exit, reason: &str, next: Option<&str>) {
-        let (name, reason, next) = (name.to_owned(), reason.to_owned(), next.map(str::to_owned));
-        self.update(|results| {
-            results.members.retain(|member| member.name != name);
-            results.members.push(MemberOutcome { name, result: end, reason, next });
-        });
-    }
-
-    /// Records for how long no server accepted writes.
-    pub fn write_pause(&self, ms: u64) {
-        self.update(|results| results.write_pause_ms = Some(ms));
-    }
-
-    /// Records the leader; called whenever the cluster is read.
-    pub fn leader(&self, name: Option<&str>) {
-        self.update(|results| {
-            results.leader = name.map(str::to_owned);
-            if !results.has_leader_before {
-                results.has_leader_before = true;
-                results.leader_before.clone_from(&results.leader);
+    /// `done`: the result of a member that has no problem.
+    fn of(log: &CommandLog, done: Exit) -> Self {
+        let leaders: Vec<_> = log.leaders().into_iter().map(|name| name.map(|name| name.to_string())).collect();
+        let (leader_before, leader) = (leaders.first().cloned().flatten(), leaders.last().cloned().flatten());
+        let mut results = Self { leader_before, leader, ..Self::default() };
+        for event in log.events() {
+            if let CommandEvent::WritePause(ms) = event {
+                results.write_pause_ms = Some(ms);
             }
-        });
+            let CommandEvent::Tells(line) = event else { continue };
+            let (member, reason, next) = match line {
+                Told::Step(..) => continue,
+                Told::Summary(text) => (None, text, None),
+                Told::Result { member, text } => (member.map(|name| (name, done)), text, None),
+                Told::Problem { member, text, next } => (member, text, next),
+            };
+            match member {
+                // The last result for a member counts.
+                Some((name, result)) => {
+                    results.members.retain(|member| member.name != name);
+                    results.members.push(MemberOutcome { name, result, reason, next });
+                }
+                None => results.messages.push(reason),
+            }
+        }
+        results
     }
 }
 
 /// Writes the document of a command that has ended, if the format requires one. `scope` is the name of the cluster if
 /// the command line has none.
-pub(super) fn write_document(
+pub(in crate::ctl) fn write(
     ui: &Ui,
     cli: &Cli,
     scope: Option<&str>,
-    recorder: &OutcomeRecorder,
+    log: &CommandLog,
     result: &Result<Exit, CtlError>,
 ) -> Result<(), CtlError> {
     let Some(format) = cli.global.extended.format.filter(|format| *format != Format::Pretty) else { return Ok(()) };
-    let results = recorder.0.lock().clone();
     let command = &cli.invoked;
     let head = DocumentHead { command: Some(&command.name), cluster: command.cluster.as_deref().or(scope) };
-    let is_dry_run = cli.global.extended.dry_run;
-    let results = if is_dry_run { results.of_dry_run() } else { results };
-    match result.as_ref().map(|end| if is_dry_run { of_dry_run(*end) } else { *end }) {
+    let done = if cli.global.extended.dry_run { Exit::DryRun } else { Exit::Done };
+    let results = RecordedResults::of(log, done);
+    match result.as_ref().map(|end| if *end == Exit::Done { done } else { *end }) {
         Ok(_) if !command.features.reports => Ok(()),
         Err(error) if error.kind == ErrorKind::ClosedPipe => Ok(()),
         Ok(end) if format.is_document() => ui.data(&pgherdctl::document(&outcome(head, end, results), format)),
@@ -110,7 +84,7 @@ pub(super) fn write_document(
 }
 
 /// Writes the document of an error in the command line. `words` is the name of the command, if there is one.
-pub(super) fn write_usage_error(
+pub(in crate::ctl) fn write_usage_error(
     ui: &Ui,
     format: Option<Format>,
     words: Option<String>,

@@ -12,22 +12,25 @@ use crate::dcs::{Dcs, update_operations};
 use crate::io::random;
 use crate::postgres::libpq::os_user_name;
 
-use super::error::ErrorKind;
-use super::{Context, CtlError, Exit};
-pub(super) use record::OperationRecord;
-use record::WrittenOperation;
-
-mod record;
+use super::{CommandEvent, CommandLog, Told};
+use crate::ctl::{Context, CtlError, ErrorKind, Exit};
 
 /// Environment variable with the name to record. By default it is `USER@HOST`.
 const ACTOR: &str = "PGHERDCTL_ACTOR";
 
 /// Records that the command begins to change a cluster; called before each request. `change` contains the leader and
 /// what is changed. This function adds the ID, the time, the command, the actor and the reason.
-pub(super) async fn begin(context: &Context<'_>, dcs: &Arc<dyn Dcs>, change: Operation) -> Result<(), CtlError> {
+pub(in crate::ctl) async fn begin(
+    context: &Context<'_>,
+    dcs: &Arc<dyn Dcs>,
+    change: Operation,
+) -> Result<(), CtlError> {
     // Cancelling is recorded in the cancelled operation.
-    let is_recorded = context.command.starts_with("op ") || context.operation.add_members(&change.members);
-    if is_recorded || !context.personality().keeps_records() {
+    if context.command.starts_with("op ") || !context.personality().keeps_records() {
+        return Ok(());
+    }
+    if context.log.operation_id().is_some() {
+        context.log.add(CommandEvent::Affects(change.members));
         return Ok(());
     }
     let operation = Operation {
@@ -39,14 +42,13 @@ pub(super) async fn begin(context: &Context<'_>, dcs: &Arc<dyn Dcs>, change: Ope
         ..change
     };
     write(context, dcs, &operation).await?;
-    context.ui.track_change(|tracker| tracker.set_operation(&operation.id));
-    *context.operation.0.lock() = Some(WrittenOperation { dcs: Arc::clone(dcs), operation });
+    context.log.add(CommandEvent::Recorded(Box::new(operation), Arc::clone(dcs)));
     Ok(())
 }
 
 /// Adds the outcome of the command. An unknown outcome is left open: it follows from the state of the cluster.
-pub(super) async fn end(context: &Context<'_>, result: &Result<Exit, CtlError>) -> Result<(), CtlError> {
-    let Some(WrittenOperation { dcs, mut operation }) = context.operation.0.lock().take() else { return Ok(()) };
+pub(in crate::ctl) async fn end(context: &Context<'_>, result: &Result<Exit, CtlError>) -> Result<(), CtlError> {
+    let Some((mut operation, dcs)) = recorded(&context.log) else { return Ok(()) };
     let failure = match result {
         Ok(Exit::Done) if operation.scheduled_at.is_some() => return write(context, &dcs, &operation).await,
         Ok(Exit::Done) => None,
@@ -59,6 +61,22 @@ pub(super) async fn end(context: &Context<'_>, result: &Result<Exit, CtlError>) 
     let at_ms = context.ui.timestamp().as_millisecond();
     operation.outcome = Some(OperationOutcome { at_ms, result, message: failure });
     write(context, &dcs, &operation).await
+}
+
+/// The recorded operation, with the members and the steps that came after its beginning.
+fn recorded(log: &CommandLog) -> Option<(Operation, Arc<dyn Dcs>)> {
+    let mut events = log.events().into_iter();
+    let (mut operation, dcs) =
+        events.find_map(|event| if let CommandEvent::Recorded(it, dcs) = event { Some((*it, dcs)) } else { None })?;
+    for event in events {
+        if let CommandEvent::Affects(mut members) = event {
+            members.retain(|name| !operation.members.contains(name));
+            operation.members.extend(members);
+        } else if let CommandEvent::Tells(Told::Step(elapsed, text)) = event {
+            operation.steps.push(format!("{:.1} s: {text}", elapsed.as_secs_f64()));
+        }
+    }
+    Some((operation, dcs))
 }
 
 async fn write(context: &Context<'_>, dcs: &Arc<dyn Dcs>, operation: &Operation) -> Result<(), CtlError> {

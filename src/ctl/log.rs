@@ -1,0 +1,94 @@
+//! What the running command has done, as one list of events.
+//!
+//! A command adds each event once. The list has four readers: [`terminal`] prints an event at once, [`document`] writes
+//! the outcome for `-f json` and the like, [`interrupt`] says after Ctrl-C what is done and what goes on, and
+//! [`record`] keeps the operation in the DCS.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::exit::Exit;
+use crate::cluster::{MemberName, Operation};
+use crate::dcs::Dcs;
+
+pub(super) mod document;
+pub(super) mod interrupt;
+pub(super) mod record;
+pub(super) mod terminal;
+
+/// Something that a command has seen or done.
+#[derive(Clone)]
+pub(super) enum CommandEvent {
+    /// The command begins to change this cluster.
+    Begins(String),
+    /// The same command continues where it was interrupted.
+    Repeatable,
+    /// The DCS names this leader.
+    Leader(Option<MemberName>),
+    /// The command is recorded as this operation in this DCS.
+    Recorded(Box<Operation>, Arc<dyn Dcs>),
+    /// The recorded operation changes these members, too.
+    Affects(Vec<MemberName>),
+    /// This was requested, and goes on if the command is interrupted.
+    Requested(String),
+    /// What was requested last has ended.
+    Ended { is_success: bool },
+    /// One of several things that were requested together has completed.
+    Completed(String),
+    /// These members have not been asked yet.
+    Remaining(Vec<MemberName>),
+    /// For how many milliseconds no server accepted writes.
+    WritePause(u64),
+    /// The operator is told something.
+    Tells(Told),
+}
+
+/// What a command tells the operator.
+#[derive(Clone)]
+pub(super) enum Told {
+    /// A step of the change, with the time since it began.
+    Step(Duration, String),
+    /// A result, of the command or for one member.
+    Result { member: Option<String>, text: String },
+    /// The outcome of a command that has no other output.
+    Summary(String),
+    /// A problem, of the command or with one member, and the next step.
+    Problem { member: Option<(String, Exit)>, text: String, next: Option<String> },
+}
+
+/// The events of the running command, oldest first.
+#[derive(Default)]
+pub(super) struct CommandLog(Mutex<Vec<CommandEvent>>);
+
+impl CommandLog {
+    /// Adds an event.
+    pub(super) fn add(&self, event: CommandEvent) {
+        self.0.lock().push(event);
+    }
+
+    /// Adds the leader if it has changed. A command may read the DCS for hours.
+    pub(super) fn add_leader(&self, leader: Option<&MemberName>) {
+        if self.leaders().last().is_none_or(|last| last.as_ref() != leader) {
+            self.add(CommandEvent::Leader(leader.cloned()));
+        }
+    }
+
+    /// The ID under which the command is recorded, if it has changed something.
+    pub(super) fn operation_id(&self) -> Option<String> {
+        self.select(|event| if let CommandEvent::Recorded(it, _) = event { Some(it.id.clone()) } else { None }).pop()
+    }
+
+    fn leaders(&self) -> Vec<Option<MemberName>> {
+        self.select(|event| if let CommandEvent::Leader(name) = event { Some(name.clone()) } else { None })
+    }
+
+    fn select<T>(&self, value: impl FnMut(&CommandEvent) -> Option<T>) -> Vec<T> {
+        self.0.lock().iter().filter_map(value).collect()
+    }
+
+    fn events(&self) -> Vec<CommandEvent> {
+        self.0.lock().clone()
+    }
+}
