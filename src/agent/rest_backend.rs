@@ -16,7 +16,7 @@ use crate::api::server_health::ServerHealth;
 use crate::api::{FailoverForecast, FailsafeRefusal, FailsafeRequest, LiveStatus, NodeCommand, NodeFacts, RoleState};
 use crate::cluster::backup::BackupState;
 use crate::cluster::upgrade::UpgradeState;
-use crate::cluster::{ClusterView, FailoverKey, Lsn, MemberName, Operation, PeerAnswer, Version};
+use crate::cluster::{ClusterView, FailoverKey, Lsn, MemberName, MemberReport, Operation, PeerAnswer, Version};
 use crate::config::DcsConfig;
 use crate::dcs::{DcsError, update_operations};
 use crate::dyn_async;
@@ -97,21 +97,21 @@ impl api::RestBackend for AgentNode {
             scheduled_restart: state.scheduled_restart.clone(),
             pending_restart: state.instance.pending_restart.clone(),
             watchdog_failed: state.is_watchdog_unusable,
-            is_guard_missing: self.shared.lease.guard().get() == guard::GuardState::Missing,
-            is_api_open: state.node.is_api_open,
+            report: MemberReport {
+                is_guard_missing: self.shared.lease.guard().get() == guard::GuardState::Missing,
+                is_api_open: state.node.is_api_open,
+                connecting_since: state.connecting_since,
+                copying: self.backups.copy_progress(),
+                backup: state.backup.clone().filter(|_| holds_lock),
+                ..MemberReport::of_server(&state.instance)
+            },
             is_unable: state.unable_from.is_some_and(|at| at <= Instant::now()),
             log_queue,
             last_decision: state.last_decision.clone(),
             advice: state.advice.clone(),
             refusal: state.refusal.clone(),
             absent: state.absent.clone(),
-            turns_away: state.instance.turns_away.clone(),
-            failure: state.instance.failure.clone(),
-            connecting_since: state.connecting_since,
-            copying: self.backups.copy_progress(),
             wal_on_disk: state.wal_on_disk,
-            archiving: state.instance.archiving,
-            backup: state.backup.clone().filter(|_| holds_lock),
             dcs_last_seen: i64::try_from(state.dcs_last_seen).unwrap_or(i64::MAX),
             system_id: state.instance.system_id.clone(),
             files: self.files.file_status(),

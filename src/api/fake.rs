@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use crate::cluster::backup::BackupState;
 use crate::cluster::upgrade::UpgradeState;
 use crate::cluster::{
-    ClusterView, ConfigKey, FailoverKey, Lsn, Member, MemberName, Operation, PeerAnswer, PostgresState, Role, SystemId,
-    Tags, Timeline, Version,
+    ClusterView, ConfigKey, FailoverKey, Lsn, Member, MemberName, MemberReport, Operation, PeerAnswer, PostgresState,
+    Role, SystemId, Tags, Timeline, Version,
 };
 use crate::config::Dynamic;
 use crate::dcs::DcsError;
@@ -55,21 +55,14 @@ pub(super) fn leader_facts() -> NodeFacts {
         scheduled_restart: None,
         pending_restart: BTreeMap::new(),
         watchdog_failed: false,
-        is_guard_missing: false,
-        is_api_open: false,
+        report: MemberReport::default(),
         is_unable: false,
         log_queue: (0, 0),
         last_decision: (600, "no action. I am (pg1), the leader with the lock".to_owned()),
         advice: None,
         refusal: None,
         absent: BTreeMap::new(),
-        turns_away: None,
-        failure: None,
-        connecting_since: None,
-        copying: None,
-        archiving: None,
         wal_on_disk: None,
-        backup: None,
         dcs_last_seen: 1_795_186_805,
         is_failsafe_active: false,
         failsafe: Some(BTreeMap::new()),

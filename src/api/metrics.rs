@@ -86,7 +86,7 @@ pub(super) fn forecast(facts: &NodeFacts, forecast: &FailoverForecast) -> String
 /// Returns the metrics of the backups, which the leader makes. They follow those of [`render`]. Unknown values are left
 /// out.
 pub(super) fn backups(facts: &NodeFacts, state: &BackupState) -> String {
-    let Some(summary) = &facts.backup else { return String::new() };
+    let Some(summary) = &facts.report.backup else { return String::new() };
     let mut page = Page::new(facts, 2048);
     let help = "The newest backup is too old, damaged or missing, its test failed, or the repository is damaged.";
     page.series("gauge", "pgherd_backup_alarm", help, u8::from(summary.alarm.is_some()));
@@ -190,15 +190,15 @@ fn cluster(page: &mut Page, snapshot: &StatusSnapshot<'_>) {
 
 /// Adds metrics that Patroni does not have; their names begin with `pgherd_`.
 fn pgherd_metrics(page: &mut Page, snapshot: &StatusSnapshot<'_>) {
-    let since = snapshot.facts.connecting_since.unwrap_or(0);
+    let since = snapshot.facts.report.connecting_since.unwrap_or(0);
     let help = "Since when a standby has waited for its upstream, seconds since the epoch, 0 when it does not.";
     page.series("gauge", "pgherd_connecting_since", help, since);
     let help = "Nothing would stop a primary whose agent dies, although the guard should.";
-    page.series("gauge", "pgherd_guard_missing", help, u8::from(snapshot.facts.is_guard_missing));
+    page.series("gauge", "pgherd_guard_missing", help, u8::from(snapshot.facts.report.is_guard_missing));
     let help = "The running server does not accept its agent's new connections, and so probably no others.";
-    page.series("gauge", "pgherd_refuses_connections", help, u8::from(snapshot.facts.turns_away.is_some()));
+    page.series("gauge", "pgherd_refuses_connections", help, u8::from(snapshot.facts.report.turns_away.is_some()));
     files(page, &snapshot.facts.files);
-    if let Some(archiving) = &snapshot.facts.archiving {
+    if let Some(archiving) = &snapshot.facts.report.archiving {
         archive(page, archiving);
     }
 }

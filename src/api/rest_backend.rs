@@ -9,13 +9,13 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::cluster::backup::{BackupState, BackupSummary, BackupWork};
+use crate::cluster::backup::{BackupState, BackupWork};
 use crate::cluster::recovery::TableSelection;
 use crate::cluster::restore::RestoreOrder;
 use crate::cluster::upgrade::{UpgradeOrder, UpgradeState};
 use crate::cluster::{
-    Archiving, ClusterView, CopyProgress, FailoverKey, Lsn, MemberName, Operation, PeerAnswer, PendingValue,
-    PostgresState, ReinitRequest, RestartRequest, Role, ScheduledRestart, SystemId, Tags, Timeline, Version, WalOnDisk,
+    ClusterView, FailoverKey, Lsn, MemberName, MemberReport, Operation, PeerAnswer, PendingValue, PostgresState,
+    ReinitRequest, RestartRequest, Role, ScheduledRestart, SystemId, Tags, Timeline, Version, WalOnDisk,
 };
 use crate::config::Dynamic;
 use crate::dcs::DcsError;
@@ -154,10 +154,8 @@ pub struct NodeFacts {
     pub pending_restart: BTreeMap<String, PendingValue>,
     /// The watchdog is required but not available.
     pub watchdog_failed: bool,
-    /// There is no guard that would stop the server if its agent were suspended or died, although one is configured.
-    pub is_guard_missing: bool,
-    /// Anyone who reaches the REST API can execute commands.
-    pub is_api_open: bool,
+    /// What it reports beyond Patroni's fields.
+    pub report: MemberReport,
     /// The leader's server does not accept writes, and is not expected to within `primary_start_timeout`.
     pub is_unable: bool,
     /// Number of queued log lines, and of lines lost since the last report of lost lines.
@@ -171,20 +169,8 @@ pub struct NodeFacts {
     /// The replication slots that this leader keeps for absent members, and when it last saw each member, in seconds
     /// since the epoch. A leader sees them from the beginning of its leadership at the earliest.
     pub absent: BTreeMap<String, i64>,
-    /// Why a running PostgreSQL refuses the agent's connections.
-    pub turns_away: Option<String>,
-    /// Why PostgreSQL has ended, did not start or could not be promoted.
-    pub failure: Option<String>,
-    /// Since when the standby has waited for its upstream, in seconds since the epoch. `None` unless that takes long.
-    pub connecting_since: Option<i64>,
-    /// The progress of the copy that is being made; `None` if there is none, or if its progress is unknown.
-    pub copying: Option<CopyProgress>,
     /// The WAL of a server that accepts no connections.
     pub wal_on_disk: Option<WalOnDisk>,
-    /// The state of WAL archiving; `None` if the server does not archive.
-    pub archiving: Option<Archiving>,
-    /// Summary of the cluster's backups, on the member that makes them.
-    pub backup: Option<BackupSummary>,
     /// When the DCS was last read, in seconds since the epoch; 0: never.
     pub dcs_last_seen: i64,
     /// A failsafe request was accepted within the last `ttl`, by this member or by the others.

@@ -2,10 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::cluster::archiving::ARCHIVING;
-use crate::cluster::backup::BACKUP;
 use crate::cluster::copying::COPYING;
-use crate::cluster::member::{API_OPEN, CONNECTING_SINCE, GUARD_MISSING, PGHERD_VERSION, SERVER_FAILURE, TURNS_AWAY};
+use crate::cluster::member::{CONNECTING_SINCE, PGHERD_VERSION};
 use crate::cluster::wal_on_disk::WAL_ON_DISK;
 use crate::cluster::{ClusterView, Lag, Lsn, Member, PostgresState, Role};
 use crate::config::{Dynamic, SynchronousMode};
@@ -104,6 +102,7 @@ impl StatusSnapshot<'_> {
             }
         }
         self.agent_fields(&mut fields);
+        fields.extend(self.facts.report.fields());
         if !self.facts.absent.is_empty() {
             fields.insert(ABSENT.to_owned(), json!(self.facts.absent));
         }
@@ -137,12 +136,6 @@ impl StatusSnapshot<'_> {
         if facts.watchdog_failed {
             put("watchdog_failed", true.into());
         }
-        if facts.is_guard_missing {
-            put(GUARD_MISSING, true.into());
-        }
-        if facts.is_api_open {
-            put(API_OPEN, true.into());
-        }
         let (waiting, lost) = facts.log_queue;
         if waiting > MAX_HIDDEN_LINES {
             put("logger_queue_size", waiting.into());
@@ -150,26 +143,8 @@ impl StatusSnapshot<'_> {
                 put("logger_records_lost", lost.into());
             }
         }
-        if let Some(why) = &facts.failure {
-            put(SERVER_FAILURE, json!(why));
-        }
-        if let Some(why) = &facts.turns_away {
-            put(TURNS_AWAY, why.as_str().into());
-        }
-        if let Some(since) = facts.connecting_since {
-            put(CONNECTING_SINCE, since.into());
-        }
-        if let Some(progress) = &facts.copying {
-            put(COPYING, json!(progress));
-        }
         if let Some(wal) = facts.wal_on_disk.filter(|_| self.live.is_none()) {
             put(WAL_ON_DISK, json!(wal));
-        }
-        if let Some(archiving) = &facts.archiving {
-            put(ARCHIVING, json!(archiving));
-        }
-        if let Some(backup) = &facts.backup {
-            put(BACKUP, json!(backup));
         }
         if !facts.files.certificates.is_empty() {
             put(CERTIFICATES, json!(facts.files.certificates));

@@ -1,10 +1,6 @@
 //! The state of WAL archiving (PostgreSQL's manual, "Continuous Archiving").
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
-
-/// The field of a member's value, and of `GET /patroni`, that contains an [`Archiving`].
-pub const ARCHIVING: &str = "archiving";
 
 /// Archiving is behind when a segment has waited for this many seconds.
 const BEHIND_AFTER_S: i64 = 60;
@@ -60,15 +56,10 @@ impl Archiving {
 
     /// The published form. Sizes are included only while segments wait: otherwise an idle cluster would write to the
     /// DCS whenever other files on the disk grow.
-    pub fn published(&self) -> Value {
+    pub fn published(self) -> Self {
         let waits = self.ready_segments > 0;
         let or_none = |bytes: Option<u64>| bytes.filter(|_| waits);
-        json!(Self { wal_bytes: or_none(self.wal_bytes), free_bytes: or_none(self.free_bytes), ..*self })
-    }
-
-    /// Reads it from a member's value or its `GET /patroni`; `None`: the member reports nothing.
-    pub fn of(data: &Map<String, Value>) -> Option<Self> {
-        Self::deserialize(data.get(ARCHIVING)?).ok()
+        Self { wal_bytes: or_none(self.wal_bytes), free_bytes: or_none(self.free_bytes), ..self }
     }
 }
 
@@ -141,11 +132,7 @@ mod tests {
             Archiving { wal_bytes: Some(1), free_bytes: Some(2), last_archived: Some(3), ..Archiving::default() };
         assert_eq!(Archiving { free_bytes: Some(9), ..idle }.published(), idle.published());
         let waits = Archiving { ready_segments: 1, ..idle };
-        let data = Map::from_iter([(ARCHIVING.to_owned(), waits.published())]);
-        assert_eq!(Archiving::of(&data), Some(waits));
-        for damaged in [json!(null), json!("x"), json!({"failures": -1})] {
-            assert_eq!(Archiving::of(&Map::from_iter([(ARCHIVING.to_owned(), damaged)])), None);
-        }
+        assert_eq!(waits.published(), waits);
     }
 
     #[test]

@@ -13,25 +13,9 @@ use super::version::{Session, Version};
 /// The field of a member's value that identifies pgherd; it contains the release.
 pub const PGHERD_VERSION: &str = "pgherd";
 
-/// The field of a member's value that reports that its lease has no guard although it should have one.
-pub const GUARD_MISSING: &str = "guard_missing";
-
-/// The field of a member's value that reports that everybody who can reach its REST API may give it commands.
-pub const API_OPEN: &str = "api_open";
-
 /// The field in which a standby reports since when it has waited for its upstream, in seconds since the epoch. Only
 /// present after a long wait.
 pub const CONNECTING_SINCE: &str = "connecting_since";
-
-/// The field in which a member reports why its running server refuses the agent's connections, in PostgreSQL's words.
-pub const TURNS_AWAY: &str = "turns_away";
-
-/// The key of a member's value with the reason why its server does not work, in PostgreSQL's words.
-pub const SERVER_FAILURE: &str = "server_failure";
-
-/// The field in which a standby names the member that it streams from. Only present if that is another member than the
-/// one in its tag `replicatefrom`, or, without this tag, another one than the leader.
-pub const STREAMS_FROM: &str = "streams_from";
 
 /// A member as it is stored under `members/`. The value is kept as it was read, including unknown fields and the order
 /// of keys.

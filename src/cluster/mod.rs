@@ -21,6 +21,7 @@ mod peer;
 pub mod printable;
 pub mod recovery;
 pub mod redact;
+mod report;
 mod requests;
 pub mod restore;
 mod role;
@@ -52,6 +53,7 @@ pub use member::Member;
 pub use names::{MemberName, SystemId};
 pub use operations::{Operation, OperationOutcome, OperationResult, Operations};
 pub use peer::PeerAnswer;
+pub use report::MemberReport;
 pub use requests::{FailoverKey, ReinitRequest, RestartRequest, ScheduledRestart};
 pub use role::{PostgresState, Role};
 pub use server::{

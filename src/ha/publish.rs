@@ -2,13 +2,11 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::cluster::archiving::ARCHIVING;
-use crate::cluster::backup::{BACKUP, BACKUP_SERVER};
-use crate::cluster::copying::COPYING;
+use crate::cluster::backup::BACKUP_SERVER;
 use crate::cluster::leader_change::LEADERSHIP_END;
-use crate::cluster::member::{API_OPEN, CONNECTING_SINCE, PGHERD_VERSION, SERVER_FAILURE, STREAMS_FROM, TURNS_AWAY};
+use crate::cluster::member::PGHERD_VERSION;
 use crate::cluster::wal_on_disk::WAL_ON_DISK;
-use crate::cluster::{Lsn, MemberName, Monitor, PostgresState, Role};
+use crate::cluster::{Archiving, Lsn, MemberName, MemberReport, Monitor, PostgresState, Role};
 use crate::{COMPATIBLE_VERSION, VERSION};
 
 use super::decision::Task;
@@ -32,9 +30,6 @@ pub(super) fn member_value(seen: &Observation, memory: &Memory) -> Map<String, V
     put("role", json!(role.as_str()));
     put("version", json!(COMPATIBLE_VERSION));
     put(PGHERD_VERSION, json!(VERSION));
-    if node.is_api_open {
-        put(API_OPEN, json!(true));
-    }
     if let Some(url) = &node.proxy_url {
         put("proxy_url", json!(url));
     }
@@ -55,31 +50,14 @@ pub(super) fn member_value(seen: &Observation, memory: &Memory) -> Map<String, V
         put("pending_restart_reason", json!(seen.instance.pending_restart));
     }
     wal_part(seen, memory, state, &mut put);
-    let awaits_stream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_stream);
-    if let Some(since) = memory.stream.connecting_since.filter(|_| awaits_stream) {
-        put(CONNECTING_SINCE, json!(since));
-    }
     if let Some(end) = &memory.leader_change.end {
         put(LEADERSHIP_END, json!(end));
     }
-    if let Some(upstream) = unexpected_upstream(seen) {
-        put(STREAMS_FROM, json!(upstream));
-    }
-    for (key, why) in [(TURNS_AWAY, &seen.instance.turns_away), (SERVER_FAILURE, &seen.instance.failure)] {
-        why.iter().for_each(|why| put(key, json!(why)));
-    }
-    if let Some(progress) = &seen.instance.copying {
-        put(COPYING, json!(progress));
-    }
-    // Only the leader publishes the backups, because it creates them.
-    if let Some(backup) = seen.backup.as_ref().filter(|_| seen.leads()) {
-        put(BACKUP, json!(backup));
+    for (key, entry) in report(seen, memory).fields() {
+        put(&key, entry);
     }
     if let Some(server) = &node.backup_server {
         put(BACKUP_SERVER, json!(server));
-    }
-    if let Some(archiving) = &seen.instance.archiving {
-        put(ARCHIVING, archiving.published());
     }
     if let Some(restart) = &memory.restart.scheduled {
         let mut published = restart.published.clone();
@@ -90,6 +68,19 @@ pub(super) fn member_value(seen: &Observation, memory: &Memory) -> Map<String, V
         put("pause", json!(true));
     }
     value
+}
+
+fn report(seen: &Observation, memory: &Memory) -> MemberReport {
+    let awaits_stream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_stream);
+    MemberReport {
+        is_api_open: seen.node.is_api_open,
+        connecting_since: memory.stream.connecting_since.filter(|_| awaits_stream),
+        streams_from: unexpected_upstream(seen).map(ToString::to_string),
+        // Only the leader publishes the backups, because it creates them.
+        backup: seen.backup.clone().filter(|_| seen.leads()),
+        archiving: seen.instance.archiving.map(Archiving::published),
+        ..MemberReport::of_server(&seen.instance)
+    }
 }
 
 /// The member from which this standby streams, if neither its tag `replicatefrom` nor the leader key names it.

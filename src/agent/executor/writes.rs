@@ -11,8 +11,7 @@ use tracing::{info, warn};
 use crate::agent::guard;
 use crate::agent::lease::RequestInstant;
 use crate::agent::task::chain;
-use crate::cluster::member::GUARD_MISSING;
-use crate::cluster::{FailoverKey, LeaderChange, MemberName, Status, SyncState, Version};
+use crate::cluster::{FailoverKey, LeaderChange, MemberName, MemberReport, Status, SyncState, Version};
 use crate::dcs::{DcsError, update_operations};
 use crate::ha::{LockOutcome, Observation, Step};
 
@@ -252,9 +251,8 @@ impl Executor {
 
     pub(super) async fn publish(&mut self, value: &Map<String, Value>) {
         let mut value = value.clone();
-        if self.lease.guard().get() == guard::GuardState::Missing {
-            value.insert(GUARD_MISSING.to_owned(), true.into());
-        }
+        let is_guard_missing = self.lease.guard().get() == guard::GuardState::Missing;
+        value.extend(MemberReport { is_guard_missing, ..MemberReport::default() }.fields());
         let dcs = Arc::clone(&self.ports.dcs);
         if self.attempt_unless_unresponsive(dcs.touch_member(&value)).await.is_some() {
             self.shared.update(|state| state.published = value);

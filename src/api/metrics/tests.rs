@@ -2,6 +2,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::api::fake::{leader_facts, leader_forecast, primary_live, view};
+use crate::cluster::MemberReport;
 use crate::cluster::backup::tests::backup;
 use crate::cluster::backup::{Backup, BackupKind, BackupSummary, RunningWork};
 
@@ -14,7 +15,7 @@ fn names(text: &str) -> BTreeSet<&str> {
 #[test]
 fn unknown_values_of_the_archive_are_absent() {
     let page = |archiving| {
-        let facts = NodeFacts { archiving, ..leader_facts() };
+        let facts = NodeFacts { report: MemberReport { archiving, ..MemberReport::default() }, ..leader_facts() };
         render(&StatusSnapshot { facts: &facts, live: None, view: None, dynamic: &facts.dynamic })
     };
     assert!(!page(None).contains("pgherd_archive_"));
@@ -31,7 +32,7 @@ fn unknown_values_of_the_backups_are_absent() {
     };
     let mut facts = leader_facts();
     assert_eq!(values(&facts, &BackupState::default()), "", "another member leads");
-    facts.backup = Some(BackupSummary::default());
+    facts.report.backup = Some(BackupSummary::default());
     assert_eq!(values(&facts, &BackupState::default()), "alarm 0, failures_in_row 0, running 0");
 
     let work = BackupWork::Create(BackupKind::Full);
@@ -42,7 +43,7 @@ fn unknown_values_of_the_backups_are_absent() {
         last_failure: Some(1_500),
         ..BackupState::default()
     };
-    facts.backup = Some(state.summary(2_100, 1_000, None));
+    facts.report.backup = Some(state.summary(2_100, 1_000, None));
     let expected = "alarm 0, failures_in_row 0, running 1, last_success_timestamp_seconds 2000, \
                     last_failure_timestamp_seconds 1500, duration_seconds 10, size_bytes 5, \
                     window_start_timestamp_seconds 1000";
@@ -56,7 +57,7 @@ fn unknown_values_of_the_backups_are_absent() {
 fn alert_rules_and_dashboard_use_existing_metrics() {
     let mut facts = leader_facts();
     let some = Some(1);
-    facts.archiving = Some(Archiving {
+    facts.report.archiving = Some(Archiving {
         last_archived: some,
         last_failed: some,
         ready_since: some,
@@ -65,7 +66,7 @@ fn alert_rules_and_dashboard_use_existing_metrics() {
         full_in_seconds: Some(1),
         ..Archiving::default()
     });
-    facts.backup = Some(BackupSummary { last: some, tested: some, ..BackupSummary::default() });
+    facts.report.backup = Some(BackupSummary { last: some, tested: some, ..BackupSummary::default() });
     let certificates = [("restapi.certfile".to_owned(), 1)].into();
     facts.files = std::sync::Arc::new(FileStatus { certificates, ..FileStatus::default() });
     let (live, view) = (primary_live(), view());

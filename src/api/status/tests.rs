@@ -4,6 +4,7 @@ use std::sync::Arc;
 use crate::api::fake::{dynamic, leader_facts, object, recorded_answers, recorded_view};
 use crate::api::rest_backend::FileStatus;
 use crate::api::wire::to_text;
+use crate::cluster::MemberReport;
 use crate::cluster::{CopyProgress, RestartRequest, ScheduledRestart, SystemId, Tags, Timeline};
 
 use super::*;
@@ -129,7 +130,7 @@ fn a_long_log_queue_is_reported() {
 #[test]
 fn an_open_rest_api_is_reported() {
     for is_api_open in [true, false] {
-        let facts = NodeFacts { is_api_open, ..leader_facts() };
+        let facts = NodeFacts { report: MemberReport { is_api_open, ..MemberReport::default() }, ..leader_facts() };
         let snapshot = StatusSnapshot { facts: &facts, live: None, view: None, dynamic: &facts.dynamic };
         assert_eq!(snapshot.document().contains_key("api_open"), is_api_open);
     }
@@ -139,7 +140,7 @@ fn an_open_rest_api_is_reported() {
 fn the_progress_of_a_copy_is_reported() {
     let progress = CopyProgress { percent: 42, ..CopyProgress::default() };
     for copying in [Some(progress), None] {
-        let facts = NodeFacts { copying, ..leader_facts() };
+        let facts = NodeFacts { report: MemberReport { copying, ..MemberReport::default() }, ..leader_facts() };
         let snapshot = StatusSnapshot { facts: &facts, live: None, view: None, dynamic: &facts.dynamic };
         assert_eq!(CopyProgress::of(&snapshot.document()), copying);
     }
@@ -147,7 +148,8 @@ fn the_progress_of_a_copy_is_reported() {
 
 #[test]
 fn a_missing_guard_is_reported() {
-    let facts = NodeFacts { is_guard_missing: true, ..leader_facts() };
+    let facts =
+        NodeFacts { report: MemberReport { is_guard_missing: true, ..MemberReport::default() }, ..leader_facts() };
     let snapshot = StatusSnapshot { facts: &facts, live: None, view: None, dynamic: &facts.dynamic };
     assert_eq!(snapshot.document()["guard_missing"], true);
     assert!(crate::api::metrics::render(&snapshot).contains("pgherd_guard_missing{scope=\"demo\",name=\"pg1\"} 1\n"));

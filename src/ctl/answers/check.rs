@@ -202,7 +202,8 @@ fn scheduled(view: &MembersView, limits: &CheckLimits) -> HealthFinding {
 
 /// `None` if no member reports the state of its archive.
 fn archive(view: &MembersView, now: i64) -> Option<HealthFinding> {
-    let archiving = checked(view).filter_map(|row| row.archiving).max_by_key(|archiving| archiving.ready_segments)?;
+    let archiving =
+        checked(view).filter_map(|row| row.report.archiving).max_by_key(|archiving| archiving.ready_segments)?;
     let found = problems(view, Topic::Archive);
     let waiting = archiving.ready_segments;
     let is_urgent = archiving.full_in_seconds.is_some_and(|seconds| seconds < CRITICAL_SECONDS_UNTIL_FULL);

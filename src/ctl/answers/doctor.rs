@@ -369,7 +369,7 @@ fn watchdog(survey: &Survey) -> Option<HealthFinding> {
 }
 
 fn api(view: &MembersView) -> HealthFinding {
-    let open: Vec<&str> = view.rows().filter(|row| row.is_api_open).map(|row| row.name.as_str()).collect();
+    let open: Vec<&str> = view.rows().filter(|row| row.report.is_api_open).map(|row| row.name.as_str()).collect();
     match open.is_empty() {
         true => HealthFinding::new("access", Severity::Ok, "no member is known to take commands from everybody"),
         false => {

@@ -179,7 +179,7 @@ impl Facts<'_> {
             explanation.reasons.push(format!("if its agent has failed, its lease ends within {ttl} s"));
             explanation.next.push(format!("pgherdctl explain {cluster} {leader}"));
         } else if problem.is_some() {
-            let failure = self.row(leader).and_then(|row| row.failure.as_ref());
+            let failure = self.row(leader).and_then(|row| row.report.failure.as_ref());
             explanation.reasons.extend(failure.map(|why| format!("PostgreSQL says: {why}")));
             let is_full = self.row(leader).is_some_and(|row| row.full_disk().is_some());
             if is_full {
@@ -236,7 +236,7 @@ impl Facts<'_> {
             }
             _ if !row.serves() => Some(in_state("its server", &row.state)),
             _ if row.is_read_only => Some("accepts no writes, because its server is still in recovery".to_owned()),
-            _ if row.turns_away.is_some() => Some("its server does not let its agent in".to_owned()),
+            _ if row.report.turns_away.is_some() => Some("its server does not let its agent in".to_owned()),
             _ => row.full_disk().map(|_| "writes fail".to_owned()),
         })
     }
@@ -359,7 +359,7 @@ impl Facts<'_> {
         if let Some(problem) = self.survey.status(name).and_then(server_problem).filter(|_| row.serves()) {
             return format!("{name} does not work: {problem}");
         }
-        match (row.serves(), row.connecting_since) {
+        match (row.serves(), row.report.connecting_since) {
             (true, _) if self.silence(name).is_some() => {
                 format!("{name} does not answer; in the DCS, it is still a {role} and {}", row.state)
             }
@@ -409,27 +409,18 @@ impl Facts<'_> {
             }
             _ => {}
         }
-        let speaker = if row.connecting_since.is_some() { "it receives no WAL" } else { "PostgreSQL says" };
-        reasons.extend(row.failure.as_ref().map(|why| format!("{speaker}: {why}")));
-        reasons.extend(row.copying.as_ref().map(|progress| format!("it copies data: {}", copied(progress))));
-        reasons.extend(row.turns_away.as_ref().map(|why| format!("PostgreSQL does not let its agent in: {why}")));
-        if row.is_guard_missing {
-            reasons.push("it has no guard: a primary here goes on when its agent dies".to_owned());
-        }
-        for (parameter, old, new) in &row.pending_reasons {
-            reasons.push(format!("{parameter} waits for a restart: {old} -> {new}"));
-        }
+        reasons.extend(reported_reasons(row));
         let next = &mut explanation.next;
         if row.is_pending_restart && row.serves() {
             next.push(format!("pgherdctl restart {cluster} {name}"));
         }
-        if row.failure.is_some() && !row.serves() {
+        if row.report.failure.is_some() && !row.serves() {
             next.push(format!(
                 "correct that cause; if a setting is wrong: pgherdctl edit-config {cluster} --undo   (takes back the last \
                  change)"
             ));
         }
-        if let Some(since) = row.connecting_since.filter(|_| row.failure.is_none()) {
+        if let Some(since) = row.report.connecting_since.filter(|_| row.report.failure.is_none()) {
             let minutes = self.now.saturating_sub(since) / 60 + 1;
             next.push(format!(
                 "pgherdctl events {cluster} --since {minutes}min   (a warning of {name} has the reason)"
@@ -452,6 +443,22 @@ impl Facts<'_> {
             None => {}
         }
     }
+}
+
+/// What a member reports about its own state, one sentence each.
+fn reported_reasons(row: &Row) -> Vec<String> {
+    let (report, mut reasons) = (&row.report, Vec::new());
+    let speaker = if report.connecting_since.is_some() { "it receives no WAL" } else { "PostgreSQL says" };
+    reasons.extend(report.failure.as_ref().map(|why| format!("{speaker}: {why}")));
+    reasons.extend(report.copying.as_ref().map(|progress| format!("it copies data: {}", copied(progress))));
+    reasons.extend(report.turns_away.as_ref().map(|why| format!("PostgreSQL does not let its agent in: {why}")));
+    if report.is_guard_missing {
+        reasons.push("it has no guard: a primary here goes on when its agent dies".to_owned());
+    }
+    for (parameter, old, new) in &row.pending_reasons {
+        reasons.push(format!("{parameter} waits for a restart: {old} -> {new}"));
+    }
+    reasons
 }
 
 /// Since when and why this member leads, and what the change has cost. `None`: it is not known. `now_ms`: the current

@@ -6,8 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use jiff::Timestamp;
 
-use crate::cluster::Member;
-use crate::cluster::member::SERVER_FAILURE;
+use crate::cluster::{Member, MemberReport};
 use crate::ctl::answers::explain::{Question, explain, missing_stream, takeover};
 use crate::ctl::answers::past::explain_past;
 use crate::ctl::event_reader::EventReader;
@@ -105,7 +104,7 @@ async fn why_no_stream(context: &Context<'_>, survey: &Survey, question: &Questi
     let Question::Member(name) = question else { return None };
     let member = survey.view.member(name)?;
     // Members of the current version publish the reason itself.
-    let since = member.connecting_since().filter(|_| !member.data.contains_key(SERVER_FAILURE))?;
+    let since = member.connecting_since().filter(|_| MemberReport::of(&member.data).failure.is_none())?;
     let events = EventReader::new(context, &survey.cluster).ok()?.read().await.ok()?;
     missing_stream(name, since, &events)
 }

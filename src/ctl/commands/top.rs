@@ -8,7 +8,7 @@ use tokio::time::interval;
 
 use crate::ctl::colour::is_dumb;
 use crate::ctl::features::{Completion, Features};
-use crate::ctl::gather::last_known;
+use crate::ctl::gather::members_fallback;
 use crate::ctl::live::feed::{Feed, PERIOD, Stopwatch};
 use crate::ctl::live::{LiveCluster, Update};
 use crate::ctl::top::draw::{ScreenStyle, draw, is_utf8};
@@ -42,7 +42,7 @@ pub struct TopArgs {
 /// Runs `top`.
 pub(super) async fn run(context: &Context<'_>, args: &TopArgs) -> Result<Exit, CtlError> {
     let (ui, name, groups) = (context.ui, context.cluster_name(args.cluster.as_deref())?, context.default_group(None));
-    let (keys, dcs_problem) = last_known::read(context, name, groups).await?;
+    let (keys, dcs_problem) = members_fallback::read_keys(context, name, groups).await?;
     let keys = Arc::new(keys);
     let terminals = ui.terminals();
     if !terminals.input || !terminals.output || is_dumb(context.environment) || context.is_recording() {

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use crate::config::Secret;
 use crate::ctl::features::{Completion, Features};
-use crate::ctl::gather::last_known;
+use crate::ctl::gather::members_fallback;
 use crate::ctl::live::feed::{Feed, PERIOD, Stopwatch};
 use crate::ctl::live::{LiveCluster, Update};
 use crate::ctl::web::WebServer;
@@ -57,7 +57,7 @@ pub(super) async fn run(context: &Context<'_>, args: &WebArgs) -> Result<Exit, C
     let access = Access::new(address, token).map_err(|why| {
         CtlError::usage(why).next("write one with `openssl rand -hex 24 > FILE`, and name the file with --token-file")
     })?;
-    let (keys, dcs_problem) = last_known::read(context, name, groups).await?;
+    let (keys, dcs_problem) = members_fallback::read_keys(context, name, groups).await?;
     let keys = Arc::new(keys);
     let listener = TcpListener::bind(address).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;

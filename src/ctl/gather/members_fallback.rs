@@ -7,21 +7,15 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use crate::api::{Client, NodeStatus};
-use crate::cluster::backup::BackupSummary;
-use crate::cluster::member::{API_OPEN, CONNECTING_SINCE, GUARD_MISSING, SERVER_FAILURE, TURNS_AWAY};
-use crate::cluster::tags::is_truthy;
-use crate::cluster::{Archiving, CopyProgress, Lag, Lsn};
-use crate::ctl::view::{
-    Groups, MembersView, Mode, NO_ANSWER, Part, Position, Row, ShownRole, Switchover, ViewSource, agent,
-    is_replication_unknown, lag_limit, pending_reasons, scheduled_restart,
-};
+use crate::api::Client;
+use crate::cluster::{ClusterView, Lag};
+use crate::ctl::view::{self, Groups, MembersView, NO_ANSWER, Part, ViewSource};
 use crate::ctl::{Context, CtlError, ErrorKind, Exit};
-use crate::dcs::Timing;
 
 use super::member_cache::{CachedMember, MemberCache};
+use super::member_responses::{FallbackTarget, MemberResponse, keys, leading_role};
 
 /// If the DCS has not answered within this time, the members are asked, too.
 const HEAD_START: Duration = Duration::from_secs(1);
@@ -78,6 +72,28 @@ pub(super) async fn read_with_fallback(
     assemble(query, &answers, &why).ok_or_else(|| add_member_errors(error, &answers))
 }
 
+/// Reads the keys of a cluster, for commands that need more than its members. If the DCS does not answer, they are made
+/// from the responses of the members in the cache, and the second value says why.
+pub(crate) async fn read_keys(
+    context: &Context<'_>,
+    cluster: &str,
+    groups: Groups,
+) -> Result<(ClusterView, Option<String>), CtlError> {
+    let error = match context.load_known(cluster, groups).await {
+        Err(error) if error.exit() == Exit::Unreachable => error,
+        read => return Ok((read?, None)),
+    };
+    let targets = targets(context, &MemberCache::new(context.environment, &context.settings, cluster), groups);
+    if targets.is_empty() {
+        return Err(error);
+    }
+    let mut answers = ask(context, &targets, Duration::MAX).await?;
+    // The status of a member has more fields than its entry in the list of another one.
+    answers.iter_mut().for_each(|answer| answer.cluster = None);
+    let own: Vec<&MemberResponse> = answers.iter().filter(|answer| answer.may_belong_to(cluster)).collect();
+    Ok((keys(&own), Some(error.causes().join(": "))))
+}
+
 /// Whether the DCS does not answer, or none is configured and `--member-url` was given instead.
 fn is_dcs_unreachable(error: &CtlError, context: &Context<'_>) -> bool {
     let is_missing =
@@ -101,22 +117,6 @@ fn add_member_errors(error: CtlError, answers: &[MemberResponse]) -> CtlError {
     let whys: Vec<String> = answers.iter().map(why).collect();
     let hint = error.hint.clone().unwrap_or_default();
     error.next(format!("{hint}; its members do not answer either ({})", whys.join("; ")))
-}
-
-/// A member to ask.
-#[derive(Clone, Debug)]
-struct FallbackTarget {
-    /// `None` for one of `--member-url`.
-    name: Option<String>,
-    group: i64,
-    api_url: String,
-    address: Option<(String, u16)>,
-}
-
-impl FallbackTarget {
-    fn label(&self) -> &str {
-        self.name.as_deref().unwrap_or(&self.api_url)
-    }
 }
 
 fn targets(context: &Context<'_>, cache: &MemberCache, groups: Groups) -> Vec<FallbackTarget> {
@@ -145,30 +145,6 @@ fn complete_url(url: &str) -> String {
     if has_path { url } else { format!("{}/patroni", url.trim_end_matches('/')) }
 }
 
-/// The responses of a member to `GET /patroni` and `GET /cluster`.
-struct MemberResponse {
-    target: FallbackTarget,
-    status: Result<NodeStatus, String>,
-    cluster: Option<Value>,
-}
-
-impl MemberResponse {
-    fn name(&self) -> Option<String> {
-        let name = self.status.as_ref().ok().and_then(|status| status.data.get("patroni")?.get("name")?.as_str());
-        name.map(str::to_owned).or_else(|| self.target.name.clone())
-    }
-
-    fn data(&self) -> Option<&Map<String, Value>> {
-        self.status.as_ref().ok().map(|status| &status.data)
-    }
-
-    fn number(&self, key: &str) -> Option<Lsn> {
-        let data = self.data()?;
-        let wal = data.get("xlog").or_else(|| data.get("wal"))?;
-        wal.get(key)?.as_u64().filter(|lsn| *lsn > 0).map(Lsn)
-    }
-}
-
 async fn ask(
     context: &Context<'_>,
     targets: &[FallbackTarget],
@@ -195,14 +171,7 @@ fn assemble(
     answers: &[MemberResponse],
     why: &str,
 ) -> Option<MembersView> {
-    let scope_of = |answer: &MemberResponse| match (&answer.cluster, answer.data()) {
-        (_, Some(data)) => data.get("patroni").and_then(|patroni| patroni.get("scope")?.as_str().map(str::to_owned)),
-        (Some(cluster), None) => cluster.get("scope").and_then(Value::as_str).map(str::to_owned),
-        (None, None) => None,
-    };
-    // A cached address may belong to another cluster now.
-    let valid: Vec<&MemberResponse> =
-        answers.iter().filter(|answer| scope_of(answer).is_none_or(|scope| scope == cluster)).collect();
+    let valid: Vec<&MemberResponse> = answers.iter().filter(|answer| answer.may_belong_to(cluster)).collect();
     let answered = valid.iter().filter(|answer| answer.status.is_ok() || answer.cluster.is_some()).count();
     if answered == 0 {
         return None;
@@ -216,173 +185,38 @@ fn assemble(
         part(*group, &of_group)
     });
     let parts: Vec<Part> = parts.collect();
-    let reported_by = valid.iter().find(|answer| answer.cluster.is_some()).map(|answer| {
-        let name = answer.name();
-        name.unwrap_or_else(|| answer.target.api_url.clone())
-    });
+    let reported_by = valid.iter().find(|answer| answer.cluster.is_some()).map(|answer| answer.name().to_owned());
     let source = ViewSource::Members { why: why.to_owned(), asked: answers.len(), answered, reported_by };
     let (cluster, is_unknown, is_out_of_reach) = (cluster.to_owned(), false, false);
     Some(MembersView { cluster, groups, is_extended, is_unknown, source, is_out_of_reach, parts })
 }
 
+/// One group, without what only the DCS knows.
 fn part(group: i64, answers: &[&MemberResponse]) -> Part {
-    let whole = answers.iter().find_map(|answer| answer.cluster.as_ref());
-    let mut rows: Vec<Row> = match whole {
-        Some(cluster) => array(cluster, "members").iter().filter_map(Value::as_object).map(row_of_cluster).collect(),
-        None => rows_of_statuses(answers),
-    };
-    rows.sort_by(|a, b| a.name.cmp(&b.name));
-    let has_flag =
-        |key: &str| answers.iter().filter_map(|answer| answer.data()).any(|data| data.get(key).is_some_and(is_truthy));
-    let is_paused = whole.map_or_else(|| has_flag("pause"), |cluster| cluster.get("pause").is_some_and(is_truthy));
-    let has = |role| rows.iter().any(|row: &Row| row.role == role);
-    let mode = Mode {
-        is_paused,
-        // The end of maintenance mode is only in the DCS.
-        paused_until: None,
-        is_synchronous: has(ShownRole::SyncStandby) || has(ShownRole::QuorumStandby),
-        is_quorum: has(ShownRole::QuorumStandby),
-        is_standby_cluster: has(ShownRole::StandbyLeader),
-    };
-    let leaders: Vec<&Row> = rows.iter().filter(|row| row.role.is_leader()).collect();
-    let leader = if let [leader] = leaders.as_slice() { Some(leader.name.clone()) } else { None };
-    let system = answers.iter().find_map(|answer| answer.data()?.get("database_system_identifier")?.as_str());
-    let switchover = whole.and_then(|cluster| {
-        let planned = cluster.get("scheduled_switchover")?;
-        let text = |key: &str| planned.get(key).and_then(Value::as_str).map(str::to_owned);
-        Some(Switchover { at: text("at")?, from: text("from"), to: text("to") })
-    });
-    let initialize = system.map(str::to_owned);
-    Part {
-        group,
-        initialize,
-        mode,
-        leader,
-        session: None,
-        lease_end: None,
-        pause_origin: None,
-        // The configured values are only in the DCS.
-        loop_wait: Timing::default().loop_wait,
-        switchover,
-        lag_limit: lag_limit(None),
-        sync: None,
-        rows,
-        missing: Vec::new(),
-    }
-}
-
-fn array<'a>(value: &'a Value, key: &str) -> &'a [Value] {
-    value.get(key).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
-}
-
-/// A member from the response to `GET /cluster`.
-fn row_of_cluster(member: &Map<String, Value>) -> Row {
-    let text = |key: &str| member.get(key).and_then(Value::as_str);
-    let role = match text("role").unwrap_or_default() {
-        "leader" => ShownRole::Leader,
-        "standby_leader" => ShownRole::StandbyLeader,
-        "sync_standby" => ShownRole::SyncStandby,
-        "quorum_standby" => ShownRole::QuorumStandby,
-        _ => ShownRole::Replica,
-    };
-    let position = |kind: &str| Position {
-        lsn: text(&format!("{kind}_lsn")).and_then(|lsn| lsn.parse().ok()),
-        lag: member.get(&format!("{kind}_lag")).and_then(Value::as_u64).map_or(Lag::Unknown, Lag::Bytes),
-    };
-    let port = member.get("port").and_then(Value::as_u64).and_then(|port| u16::try_from(port).ok());
-    Row {
-        address: text("host").map(|host| (host.to_owned(), port.unwrap_or(5432))),
-        api_url: text("api_url").map(str::to_owned),
-        positions: (!role.is_leader()).then(|| (position("receive"), position("replay"))),
-        ..row(text("name").unwrap_or_default(), role, text("state").unwrap_or_default(), member)
-    }
-}
-
-/// One row per member that was asked, from its own status.
-fn rows_of_statuses(answers: &[&MemberResponse]) -> Vec<Row> {
-    let leader = answers.iter().filter_map(|answer| answer.number("location")).max();
-    let mut rows: Vec<Row> = Vec::new();
-    for answer in answers {
-        let name = answer.name().unwrap_or_else(|| answer.target.api_url.clone());
-        let mut row = match answer.data() {
-            Some(data) => row_of_status(&name, data, answer, leader),
-            None => row(&name, ShownRole::Replica, NO_ANSWER, &Map::new()),
-        };
-        row.address = answer.target.address.clone();
-        row.api_url = Some(answer.target.api_url.clone());
-        // `--member-url` may name a cached member by another address.
-        match rows.iter().position(|other| other.name == name) {
-            Some(index) if rows[index].state == NO_ANSWER => rows[index] = row,
-            Some(_) => {}
-            None => rows.push(row),
+    let keys = keys(answers);
+    let mut part = Part { sync: None, missing: Vec::new(), ..view::part(group, &keys) };
+    for row in &mut part.rows {
+        let Some(member) = keys.member(&row.name) else { continue };
+        row.last_seen = member.data.get("dcs_last_seen").and_then(Value::as_i64).filter(|seconds| *seconds > 0);
+        if !member.data.contains_key("state") {
+            NO_ANSWER.clone_into(&mut row.state);
+        }
+        // Several members may say that they lead.
+        if let Some(role) = leading_role(member) {
+            (row.role, row.positions) = (role, None);
+        }
+        if let Some((receive, replay)) = row.positions.as_mut().filter(|_| keys.status.optime.is_none()) {
+            (receive.lag, replay.lag) = (Lag::Unknown, Lag::Unknown);
         }
     }
-    rows
-}
-
-fn row_of_status(name: &str, data: &Map<String, Value>, answer: &MemberResponse, leader: Option<Lsn>) -> Row {
-    let text = |key: &str| data.get(key).and_then(Value::as_str);
-    let is = |key: &str| data.get(key).is_some_and(is_truthy);
-    let role = match text("role").unwrap_or_default() {
-        "primary" | "master" => ShownRole::Leader,
-        "standby_leader" => ShownRole::StandbyLeader,
-        _ if is("sync_standby") => ShownRole::SyncStandby,
-        _ if is("quorum_standby") => ShownRole::QuorumStandby,
-        _ => ShownRole::Replica,
-    };
-    let server_state = text("state").unwrap_or_default();
-    let state = match role {
-        ShownRole::Leader => server_state,
-        _ => text("replication_state").unwrap_or(server_state),
-    };
-    let position = |key: &str| {
-        let lsn = answer.number(key);
-        Position { lsn, lag: leader.map_or(Lag::Unknown, |leader| Lag::between(leader, lsn)) }
-    };
-    let positions = (!role.is_leader()).then(|| (position("received_location"), position("replayed_location")));
-    Row { positions, ..row(name, role, state, data) }
-}
-
-/// The fields that both responses have in common.
-fn row(name: &str, role: ShownRole, state: &str, data: &Map<String, Value>) -> Row {
-    Row {
-        name: name.to_owned(),
-        is_shown: true,
-        address: None,
-        api_url: None,
-        // Whether the member really follows it depends on the other members.
-        follows: data.get("tags").and_then(|tags| tags.get("replicatefrom")?.as_str()).map(str::to_owned),
-        streams_from: None,
-        session: None,
-        last_seen: data.get("dcs_last_seen").and_then(Value::as_i64).filter(|seconds| *seconds > 0),
-        catch_up: None,
-        role,
-        state: state.to_owned(),
-        is_replication_unknown: is_replication_unknown(role, state, data),
-        connecting_since: data.get(CONNECTING_SINCE).and_then(Value::as_i64).filter(|_| !role.is_leader()),
-        timeline: data.get("timeline").filter(|value| !value.is_null()).cloned(),
-        positions: None,
-        replay_age: None,
-        agent: agent(data),
-        is_guard_missing: data.get(GUARD_MISSING).is_some_and(is_truthy),
-        is_api_open: data.get(API_OPEN).is_some_and(is_truthy),
-        surplus_wal: None,
-        turns_away: data.get(TURNS_AWAY).and_then(Value::as_str).map(str::to_owned),
-        failure: data.get(SERVER_FAILURE).and_then(Value::as_str).map(str::to_owned),
-        is_read_only: false,
-        archiving: Archiving::of(data),
-        backup: BackupSummary::of(data),
-        copying: CopyProgress::of(data),
-        is_pending_restart: data.get("pending_restart").is_some_and(is_truthy),
-        pending_reasons: pending_reasons(data),
-        scheduled_restart: scheduled_restart(data),
-        tags: data.get("tags").and_then(Value::as_object).cloned(),
-    }
+    part
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::NodeStatus;
+    use crate::cluster::Lsn;
     use serde_json::json;
 
     fn answer(name: &str, status: Option<Value>, cluster: Option<Value>) -> MemberResponse {
@@ -452,6 +286,12 @@ mod tests {
         assert_eq!(view.problem_texts(), ["several members say that they lead: pg1, pg2"]);
         let part = view.parts.remove(0);
         assert!(part.leader.is_none() && part.rows.iter().all(|row| row.role.is_leader()));
+    }
+
+    #[test]
+    fn without_a_leader_the_lag_is_unknown() {
+        let (receive, replay) = seen(&[standby("pg2")]).unwrap().parts[0].rows[0].positions.unwrap();
+        assert_eq!((receive.lsn, receive.lag, replay.lag), (Some(Lsn(90)), Lag::Unknown, Lag::Unknown));
     }
 
     #[test]

@@ -69,7 +69,7 @@ impl Part {
     /// What the leader knows about the backups. For a moment after a change of the leader, only the old one knows them.
     pub fn newest_backup(&self) -> Option<&BackupSummary> {
         let leads = |row: &Row| self.leader.as_ref() == Some(&row.name);
-        let known = self.rows.iter().filter_map(|row| Some((leads(row), row.backup.as_ref()?)));
+        let known = self.rows.iter().filter_map(|row| Some((leads(row), row.report.backup.as_ref()?)));
         known.max_by_key(|(leads, backup)| (!backup.is_unread, *leads, backup.last)).map(|(_, backup)| backup)
     }
 
@@ -84,7 +84,7 @@ impl Part {
 impl Row {
     /// Its file system without free space, in the words of the system. PostgreSQL goes on there, but refuses writes.
     pub fn full_disk(&self) -> Option<&str> {
-        self.failure.as_deref().filter(|why| why.contains("No space left on device"))
+        self.report.failure.as_deref().filter(|why| why.contains("No space left on device"))
     }
 
     /// Whether PostgreSQL is in the state that the member's role requires, as far as that is known.
@@ -156,7 +156,7 @@ fn problems_of_part(part: &Part) -> Vec<Problem> {
         problems.push(Topic::Leader.problem(format!("its leader {name} has published nothing")));
     }
     for row in &part.rows {
-        let alarm = row.backup.as_ref().and_then(|backup| backup.alarm.clone());
+        let alarm = row.report.backup.as_ref().and_then(|backup| backup.alarm.clone());
         let alarm = alarm.map(|alarm| Topic::Backup.problem(alarm));
         let found =
             [member_problem(row, leader, part.lag_limit), connection_problem(row), archiving_problem(row), alarm];
@@ -173,7 +173,7 @@ fn problems_of_part(part: &Part) -> Vec<Problem> {
 fn member_problem(row: &Row, leader: Option<&Row>, lag_limit: u64) -> Option<Problem> {
     let name = &row.name;
     // It may still replay WAL from the archive.
-    if row.connecting_since.is_some() && matches!(row.state.as_str(), "running" | "in archive recovery") {
+    if row.report.connecting_since.is_some() && matches!(row.state.as_str(), "running" | "in archive recovery") {
         return Some(Topic::Replication.problem(format!("{name} cannot connect to its upstream{}", why(row))));
     }
     if !row.serves() {
@@ -208,17 +208,17 @@ fn member_problem(row: &Row, leader: Option<&Row>, lag_limit: u64) -> Option<Pro
 
 /// The reason of a server that does not work, if it is known.
 fn why(row: &Row) -> String {
-    row.failure.as_ref().map(|why| format!(": {why}")).unwrap_or_default()
+    row.report.failure.as_ref().map(|why| format!(": {why}")).unwrap_or_default()
 }
 
 fn connection_problem(row: &Row) -> Option<Problem> {
-    let why = row.turns_away.as_ref()?;
+    let why = row.report.turns_away.as_ref()?;
     let topic = if row.role.is_leader() { Topic::Leader } else { Topic::Replication };
     Some(topic.problem(format!("{} refuses connections: {why}", row.name)))
 }
 
 fn archiving_problem(row: &Row) -> Option<Problem> {
-    let archiving = row.archiving.filter(|archiving| archiving.is_behind)?;
+    let archiving = row.report.archiving.filter(|archiving| archiving.is_behind)?;
     let segments = archiving.ready_segments;
     let text = format!("archiving is behind: WAL segments that wait on {}: {segments}", row.name);
     Some(Topic::Archive.problem(text))

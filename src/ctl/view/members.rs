@@ -5,11 +5,10 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use crate::cluster::backup::BackupSummary;
-use crate::cluster::member::{API_OPEN, GUARD_MISSING, PGHERD_VERSION, SERVER_FAILURE, STREAMS_FROM, TURNS_AWAY};
+use crate::cluster::member::PGHERD_VERSION;
 use crate::cluster::tags::is_truthy;
 use crate::cluster::wal_on_disk::surplus;
-use crate::cluster::{Archiving, ClusterView, CopyProgress, Lag, Lsn, Member, MemberName, Session};
+use crate::cluster::{ClusterView, Lag, Lsn, Member, MemberName, MemberReport, Session};
 
 use super::{
     ClusterTiming, Groups, Mode, ShownRole, ViewSource, cell_text, is_replication_unknown, lag_limit, shown_role,
@@ -98,8 +97,6 @@ pub struct Row {
     pub api_url: Option<String>,
     /// The replica that it follows; `None`: the leader.
     pub follows: Option<String>,
-    /// The member that it streams from, if neither its tag `replicatefrom` nor the leader key names it.
-    pub streams_from: Option<String>,
     /// The session that its key belongs to.
     pub session: Option<Session>,
     /// When its agent was last in contact with the DCS, in seconds since the epoch; `None` if unknown.
@@ -113,9 +110,6 @@ pub struct Row {
     pub state: String,
     /// Whether it is not known if a running standby replicates, because an old version of Patroni runs it.
     pub is_replication_unknown: bool,
-    /// Since when a standby has been trying to connect to its upstream, in seconds since the epoch; only published
-    /// after some time.
-    pub connecting_since: Option<i64>,
     /// The timeline, as the member publishes it.
     pub timeline: Option<Value>,
     /// The received and the replayed position; `None` for the leader.
@@ -126,24 +120,12 @@ pub struct Row {
     pub agent: String,
     /// Whether settings wait for a restart.
     pub is_pending_restart: bool,
-    /// Whether the member has no guard although it should have one.
-    pub is_guard_missing: bool,
-    /// Whether the REST API executes commands without authentication.
-    pub is_api_open: bool,
-    /// Why the running PostgreSQL refuses the agent's connection.
-    pub turns_away: Option<String>,
-    /// Why PostgreSQL has ended, did not start or could not be promoted.
-    pub failure: Option<String>,
+    /// What it reports beyond Patroni's fields.
+    pub report: MemberReport,
     /// Whether the server of the leader is in recovery, so that it accepts no writes.
     pub is_read_only: bool,
     /// How much more WAL the stopped server has than every running one, in bytes.
     pub surplus_wal: Option<u64>,
-    /// The state of WAL archiving, if the member publishes it.
-    pub archiving: Option<Archiving>,
-    /// The state of the backups, from the member that makes them.
-    pub backup: Option<BackupSummary>,
-    /// The progress of the copy that the member makes: of another member or from a backup.
-    pub copying: Option<CopyProgress>,
     /// The settings that wait for a restart: name, old and new value.
     pub pending_reasons: Vec<(String, String, String)>,
     /// The scheduled restart: its time, and the PostgreSQL version below which it applies.
@@ -160,7 +142,7 @@ impl Row {
 
     /// The upstream that the member publishes if it is another one than configured, else the one from the tag.
     pub fn real_upstream(&self) -> Option<&str> {
-        self.streams_from.as_deref().or(self.upstream())
+        self.report.streams_from.as_deref().or(self.upstream())
     }
 }
 
@@ -216,7 +198,8 @@ pub fn members(name: &str, groups: Groups, cluster: &ClusterView, is_extended: b
     MembersView { cluster, groups, is_extended, is_unknown, source, is_out_of_reach: false, parts }
 }
 
-fn part(group: i64, cluster: &ClusterView) -> Part {
+/// Builds the view of one Citus group, or of a cluster without Citus.
+pub fn part(group: i64, cluster: &ClusterView) -> Part {
     let mode = Mode::of(cluster.config_document());
     let request = cluster.failover_request();
     let text = |name: &Option<MemberName>| name.as_ref().filter(|name| !name.is_empty()).map(ToString::to_string);
@@ -291,34 +274,28 @@ fn row(member: &Member, cluster: &ClusterView, mode: Mode) -> Row {
     let server_state = member.data.get("state").and_then(Value::as_str).unwrap_or_default();
     let state =
         if role == ShownRole::Leader { server_state } else { member.replication_state().unwrap_or(server_state) };
+    let mut report = MemberReport::of(&member.data);
+    report.connecting_since.take_if(|_| role.is_leader());
     Row {
+        report,
         name: member.name.to_string(),
         is_shown: true,
         address: member.address(),
         api_url: member.api_url().map(str::to_owned),
         follows: cluster.cascade_source(&member.name, &member.tags()).map(|source| source.name.to_string()),
-        streams_from: member.data.get(STREAMS_FROM).and_then(Value::as_str).map(str::to_owned),
         session: member.session.clone(),
         last_seen: None,
         catch_up: None,
         role,
         state: state.to_owned(),
         is_replication_unknown: is_replication_unknown(role, state, &member.data),
-        connecting_since: member.connecting_since().filter(|_| !role.is_leader()),
         timeline: member.data.get("timeline").filter(|value| !value.is_null()).cloned(),
         positions: (!role.is_leader()).then(|| positions(member, cluster.last_lsn(), state)),
         replay_age: None,
         agent: agent(&member.data),
-        is_guard_missing: member.data.get(GUARD_MISSING).is_some_and(is_truthy),
-        is_api_open: member.data.get(API_OPEN).is_some_and(is_truthy),
-        turns_away: member.data.get(TURNS_AWAY).and_then(Value::as_str).map(str::to_owned),
-        failure: member.data.get(SERVER_FAILURE).and_then(Value::as_str).map(str::to_owned),
         // Only servers in recovery have a replayed position.
         is_read_only: role == ShownRole::Leader && server_state == "running" && member.replay_lsn().is_some(),
         surplus_wal: surplus(cluster, member),
-        archiving: Archiving::of(&member.data),
-        backup: BackupSummary::of(&member.data),
-        copying: CopyProgress::of(&member.data),
         is_pending_restart: member.data.get("pending_restart").is_some_and(is_truthy),
         pending_reasons: pending_reasons(&member.data),
         scheduled_restart: scheduled_restart(&member.data),
@@ -358,8 +335,8 @@ pub fn pending_reasons(data: &Map<String, Value>) -> Vec<(String, String, String
     reasons.iter().map(|(name, reason)| (name.clone(), text(reason, "old_value"), text(reason, "new_value"))).collect()
 }
 
-/// The scheduled restart, from a member key or a response of the REST API.
-pub fn scheduled_restart(data: &Map<String, Value>) -> Option<(String, Option<String>)> {
+/// The scheduled restart.
+fn scheduled_restart(data: &Map<String, Value>) -> Option<(String, Option<String>)> {
     let restart = data.get("scheduled_restart")?.as_object()?;
     let text = |key: &str| restart.get(key).and_then(Value::as_str).map(str::to_owned);
     Some((text("schedule")?, text("postgres_version")))

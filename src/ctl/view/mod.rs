@@ -20,8 +20,8 @@ pub use groups::{Groups, find, parts};
 pub use health::{Problem, Topic};
 pub use history::{HistoryView, cause, history};
 pub use members::{
-    KnownFrom, MembersView, MissingMember, Part, Position, Row, Switchover, Sync, agent, is_expected, members,
-    pending_reasons, scheduled_restart,
+    KnownFrom, MembersView, MissingMember, Part, Position, Row, Switchover, Sync, agent, is_expected, members, part,
+    pending_reasons,
 };
 pub use mode::{ClusterTiming, Mode, lag_limit};
 pub use old_replicas::is_replication_unknown;

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::member::GUARD_MISSING;
-use crate::cluster::tags::is_truthy;
-use crate::cluster::{ClusterView, InstanceState, Lsn, Member, MemberName};
+use crate::cluster::{ClusterView, InstanceState, Lsn, Member, MemberName, MemberReport};
 use crate::config::Dynamic;
 use crate::ha::context::Context;
 use crate::ha::election::failover_possible;
@@ -122,7 +120,7 @@ impl Outage {
 /// Whether a guard would stop the member's PostgreSQL if its agent ended. `None`: not known, because the member runs
 /// Patroni.
 pub fn is_guarded(member: &Member) -> Option<bool> {
-    member.runs_pgherd().then(|| !member.data.get(GUARD_MISSING).is_some_and(is_truthy))
+    member.runs_pgherd().then(|| !MemberReport::of(&member.data).is_guard_missing)
 }
 
 impl ForecastInput<'_> {

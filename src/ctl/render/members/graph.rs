@@ -116,7 +116,7 @@ fn tree_node(row: &Row) -> TreeNode<'_> {
     TreeNode {
         name: &row.name,
         is_leader: row.role.is_leader(),
-        upstream: row.streams_from.as_deref().or(row.follows.as_deref()),
+        upstream: row.report.streams_from.as_deref().or(row.follows.as_deref()),
     }
 }
 

@@ -104,13 +104,13 @@ fn member_document(row: &Row) -> Member {
         replay_lag_bytes: lag(replay),
         replay_lag_seconds: row.replay_age,
         catch_up_seconds: row.catch_up,
-        streams_from: row.streams_from.clone(),
+        streams_from: row.report.streams_from.clone(),
         last_seen_epoch_seconds: row.last_seen,
-        connecting_since_epoch_seconds: row.connecting_since,
-        rejects_agent: row.turns_away.clone(),
-        guard_missing: row.is_guard_missing,
-        api_open: row.is_api_open,
-        archiving: row.archiving.map(|archiving| Archiving {
+        connecting_since_epoch_seconds: row.report.connecting_since,
+        rejects_agent: row.report.turns_away.clone(),
+        guard_missing: row.report.is_guard_missing,
+        api_open: row.report.is_api_open,
+        archiving: row.report.archiving.map(|archiving| Archiving {
             behind: archiving.is_behind,
             ready_segments: archiving.ready_segments,
             ready_since_epoch_seconds: archiving.ready_since,
@@ -120,7 +120,7 @@ fn member_document(row: &Row) -> Member {
             free_bytes: archiving.free_bytes,
             full_in_seconds: archiving.full_in_seconds,
         }),
-        backup: row.backup.as_ref().map(|backup| BackupHealth {
+        backup: row.report.backup.as_ref().map(|backup| BackupHealth {
             alarm: backup.alarm.clone(),
             last_epoch_seconds: backup.last,
             last_type: backup.kind.map(|kind| kind.as_str().to_owned()),
@@ -128,7 +128,7 @@ fn member_document(row: &Row) -> Member {
             failures_in_row: backup.failures,
             problem: backup.problem.clone(),
         }),
-        copying: row.copying.map(|progress| Copying {
+        copying: row.report.copying.map(|progress| Copying {
             percent: progress.percent,
             bytes: progress.bytes,
             total_bytes: progress.total_bytes,
@@ -240,7 +240,7 @@ fn heading_of(view: &MembersView) -> String {
 
 /// State of a member's WAL archiving. `None` if it does not archive.
 fn archiving(row: &Row, now: i64) -> Option<String> {
-    let archiving = row.archiving?;
+    let archiving = row.report.archiving?;
     let name = &row.name;
     if archiving.ready_segments == 0 {
         return Some(match archiving.last_archived {
@@ -365,18 +365,18 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
         let names: Vec<&str> = part.rows.iter().filter(has_problem).map(|row| row.name.as_str()).collect();
         (!names.is_empty()).then(|| names.join(", "))
     };
-    if let Some(names) = names_of(|row| row.is_guard_missing) {
+    if let Some(names) = names_of(|row| row.report.is_guard_missing) {
         remarks.push(format!(
             "Without a guard, so that a primary continues to run when its agent dies (see the agent's log): {names}."
         ));
     }
-    if let Some(names) = names_of(|row| row.is_api_open) {
+    if let Some(names) = names_of(|row| row.report.is_api_open) {
         remarks.push(format!(
             "Open to commands from everyone who reaches the REST API (set restapi.authentication): {names}."
         ));
     }
     for row in &part.rows {
-        if let Some(why) = &row.turns_away {
+        if let Some(why) = &row.report.turns_away {
             remarks.push(format!("PostgreSQL of {} runs, but rejects its agent's connections: {why}", row.name));
         }
     }
@@ -386,7 +386,7 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
         Some(format!("{state}; it has {surplus} more WAL than every running member."))
     };
     remarks.extend(part.rows.iter().filter_map(surplus));
-    let copying = |row: &Row| Some(format!("Copy on {}: {}.", row.name, copied(row.copying.as_ref()?)));
+    let copying = |row: &Row| Some(format!("Copy on {}: {}.", row.name, copied(row.report.copying.as_ref()?)));
     remarks.extend(part.rows.iter().filter_map(copying));
     remarks.extend(part.rows.iter().filter_map(|row| archiving(row, now)));
     remarks.extend(part.newest_backup().map(|one| backup(one, now)));
@@ -406,7 +406,7 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
 
 /// Servers that do not do their work although they run, and the reasons of those that have ended.
 fn failed_servers(view: &MembersView, part: &Part) -> Vec<String> {
-    let has_failed = |row: &Row| row.failure.is_some() || row.is_read_only;
+    let has_failed = |row: &Row| row.report.failure.is_some() || row.is_read_only;
     let failed: Vec<&Row> = part.rows.iter().filter(|row| has_failed(row)).collect();
     let Some(first) = failed.first() else { return Vec::new() };
     let is_one = |member: &Option<String>| failed.iter().any(|row| Some(&row.name) == member.as_ref());

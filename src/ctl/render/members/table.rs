@@ -26,13 +26,14 @@ const COLUMNS: [Column<'static>; 8] = [
 
 /// State of a member. A running standby that cannot connect to its upstream is `connecting`.
 pub(super) fn state_word(row: &Row) -> &str {
-    if row.connecting_since.is_some() && row.state == "running" { CONNECTING } else { &row.state }
+    if row.report.connecting_since.is_some() && row.state == "running" { CONNECTING } else { &row.state }
 }
 
 /// [`state_word`], and how long a standby has been trying to connect to its upstream.
 pub(super) fn state_text(row: &Row, now: i64) -> String {
     let word = state_word(row);
-    let Some(waited) = row.connecting_since.map(|since| now.saturating_sub(since)).filter(|waited| *waited > 0) else {
+    let Some(waited) = row.report.connecting_since.map(|since| now.saturating_sub(since)).filter(|waited| *waited > 0)
+    else {
         return word.to_owned();
     };
     let waited = span(waited);
@@ -172,7 +173,7 @@ pub(super) fn sentence(text: &str, shade: Shade, style: TermStyle) -> String {
 /// Whether to name the member and refer to `explain`. If the DCS does not answer, that command says nothing about a
 /// silent member. A server whose reason is known has a sentence with that reason.
 fn is_worth_explaining(view: &MembersView, row: &Row) -> bool {
-    shade_of(row) == Shade::Bad && row.failure.is_none() && (row.state != NO_ANSWER || view.source.is_dcs())
+    shade_of(row) == Shade::Bad && row.report.failure.is_none() && (row.state != NO_ANSWER || view.source.is_dcs())
 }
 
 /// The sentences about members that need attention, each with the next command, and about what few members have.
@@ -185,7 +186,7 @@ pub(super) fn sentences(view: &MembersView, part: &Part, style: TermStyle) -> Ve
         lines.push(next(&format!("explain {cluster} {}", row.name)));
     }
     for row in part.rows.iter().filter(|row| row.is_shown) {
-        if let Some(upstream) = &row.streams_from {
+        if let Some(upstream) = &row.report.streams_from {
             let expected = row.upstream().or(part.leader.as_deref()).unwrap_or("the leader");
             let text = format!("{} streams from {upstream}, and not from {expected}.", row.name);
             lines.push(sentence(&text, Shade::Warn, style));

@@ -1,0 +1,93 @@
+//! What a member that runs pgherd reports about itself beyond Patroni's fields.
+//!
+//! Its key in the DCS and its `GET /patroni` contain these fields, and `pgherdctl` reads them from both.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+use super::archiving::Archiving;
+use super::backup::BackupSummary;
+use super::copying::CopyProgress;
+use super::instance::InstanceState;
+
+/// The fields of one member. Those that are `None` or `false` are not written.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberReport {
+    /// Everybody who can reach its REST API may give it commands.
+    #[serde(rename = "api_open")]
+    pub is_api_open: bool,
+    /// Since when the standby has waited for its upstream, in seconds since the epoch; only after a long wait.
+    pub connecting_since: Option<i64>,
+    /// The member that it streams from, if that is another one than its tag `replicatefrom` names or, without this tag,
+    /// than the leader.
+    pub streams_from: Option<String>,
+    /// Why its running server refuses the agent's connections, in PostgreSQL's words.
+    pub turns_away: Option<String>,
+    /// Why its server has ended, did not start or could not be promoted, in PostgreSQL's words.
+    #[serde(rename = "server_failure")]
+    pub failure: Option<String>,
+    /// The progress of the copy that it makes, of another member or from a backup.
+    pub copying: Option<CopyProgress>,
+    /// The state of the cluster's backups, from the member that makes them.
+    pub backup: Option<BackupSummary>,
+    /// The state of WAL archiving, if its server archives.
+    pub archiving: Option<Archiving>,
+    /// No guard would stop its server if the agent died, although one is configured.
+    #[serde(rename = "guard_missing")]
+    pub is_guard_missing: bool,
+}
+
+impl MemberReport {
+    /// The fields that follow from the state of the server.
+    pub fn of_server(instance: &InstanceState) -> Self {
+        Self {
+            turns_away: instance.turns_away.clone(),
+            failure: instance.failure.clone(),
+            copying: instance.copying,
+            archiving: instance.archiving,
+            ..Self::default()
+        }
+    }
+
+    /// Reads a member's value or its `GET /patroni`. A field with a value of another form counts as absent.
+    pub fn of(data: &Map<String, Value>) -> Self {
+        Self::deserialize(data).unwrap_or_else(|_| {
+            let mut usable = data.clone();
+            usable.retain(|key, value| Self::deserialize(&json!({key: value})).is_ok());
+            Self::deserialize(&usable).unwrap_or_default()
+        })
+    }
+
+    /// The fields to write.
+    pub fn fields(&self) -> Map<String, Value> {
+        let Value::Object(mut fields) = json!(self) else { return Map::new() };
+        fields.retain(|_, value| !matches!(value, Value::Null | Value::Bool(false)));
+        fields
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fields_keep_the_names_of_earlier_versions() {
+        let written = json!({
+            "api_open": true, "connecting_since": 7, "streams_from": "b", "turns_away": "full", "server_failure": "no",
+            "copying": {"percent": 3}, "backup": {"last": 5, "failures": 0}, "guard_missing": true,
+            "archiving": {"failures": 1, "failures_in_row": 1, "ready_segments": 2, "is_behind": false},
+        });
+        assert_eq!(Value::Object(MemberReport::of(written.as_object().unwrap()).fields()), written);
+        assert_eq!(MemberReport::default().fields(), Map::new());
+    }
+
+    #[test]
+    fn a_damaged_field_hides_no_other() {
+        for damaged in [json!("x"), json!({"ready_segments": -1}), json!(null)] {
+            let data = json!({"state": "running", "archiving": damaged, "api_open": 1, "server_failure": "no"});
+            let expected = MemberReport { failure: Some("no".to_owned()), ..MemberReport::default() };
+            assert_eq!(MemberReport::of(data.as_object().unwrap()), expected);
+        }
+    }
+}
