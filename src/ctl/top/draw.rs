@@ -8,12 +8,12 @@ use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{HighlightSpacing, Paragraph, Row, Table, TableState, Wrap};
+use ratatui::widgets::{Block, HighlightSpacing, Padding, Paragraph, Row, Table, TableState, Wrap};
 
 use super::{Top, pause_command};
 use crate::cluster::printable;
 use crate::ctl::documents::Severity;
-use crate::ctl::live::{LiveMember, LiveView};
+use crate::ctl::live::{LiveEvent, LiveMember, LiveView};
 use crate::ctl::render::tree::indented;
 use crate::ctl::view::{bytes, span};
 
@@ -22,6 +22,9 @@ const MIN_WRITE_SCALE: u64 = 1 << 16;
 
 /// Maximum number of lines for problems.
 const MAX_PROBLEMS: usize = 3;
+
+/// From this number of columns on, the screen also shows the members' agents and the last change of the leader.
+const WIDE: u16 = 140;
 
 /// Whether the terminal shows UTF-8, as far as the environment says.
 pub(crate) fn is_utf8(environment: &BTreeMap<String, String>) -> bool {
@@ -95,13 +98,31 @@ pub(crate) fn draw(frame: &mut Frame<'_>, view: &LiveView, top: &Top, style: &Sc
     frame.render_widget(writes_line(view, width, style), writes);
     draw_members(frame, members, view, top, style);
     frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), middle);
-    let lines = top.events(view).iter().map(|event| {
-        let colour = if event.severity == Severity::Ok { Style::new() } else { style.colour(event.severity) };
-        let text = Span::styled(printable::line(&event.text).into_owned(), colour);
-        Line::from(vec![Span::raw(style.time(event.time_ms) + "  "), text])
-    });
-    frame.render_widget(Paragraph::new(lines.take(usize::from(events.height)).collect::<Vec<_>>()), events);
+    draw_past(frame, events, view, top, style);
     frame.render_widget(foot_line(view, top, style), foot);
+}
+
+/// The events and, on a wide screen, the last change of the leader with the decisions that led to it.
+fn draw_past(frame: &mut Frame<'_>, area: Rect, view: &LiveView, top: &Top, style: &ScreenStyle) {
+    let change = view.last_change.as_ref().filter(|_| area.width >= WIDE);
+    let side = Constraint::Percentage(if change.is_some() { 45 } else { 0 });
+    let [left, right] = Layout::horizontal([Constraint::Fill(1), side]).areas(area);
+    let events = top.events(view).iter().take(usize::from(area.height)).map(|event| event_line(event, style));
+    frame.render_widget(Paragraph::new(events.collect::<Vec<_>>()), left);
+    let Some(change) = change else { return };
+    let age = span(view.time_ms.saturating_sub(change.time_ms).max(0) / 1000);
+    let heading = Line::styled(format!("Last change of the leader, {age} ago"), style.modifier(Modifier::BOLD));
+    let sentences = change.sentences.iter().map(|sentence| Line::raw(printable::line(sentence).into_owned()));
+    let decisions = change.decisions.iter().map(|event| event_line(event, style));
+    let lines: Vec<_> = [heading].into_iter().chain(sentences).chain([Line::default()]).chain(decisions).collect();
+    let margin = Block::new().padding(Padding::left(3));
+    frame.render_widget(Paragraph::new(lines).block(margin).wrap(Wrap { trim: true }), right);
+}
+
+fn event_line(event: &LiveEvent, style: &ScreenStyle) -> Line<'static> {
+    let colour = if event.severity == Severity::Ok { Style::new() } else { style.colour(event.severity) };
+    let text = Span::styled(printable::line(&event.text).into_owned(), colour);
+    Line::from(vec![Span::raw(style.time(event.time_ms) + "  "), text])
 }
 
 fn draw_head(frame: &mut Frame<'_>, area: Rect, view: &LiveView, style: &ScreenStyle) {
@@ -143,12 +164,15 @@ fn draw_members(frame: &mut Frame<'_>, area: Rect, view: &LiveView, top: &Top, s
     let timeline = |member: &LiveMember| member.timeline.map_or_else(String::new, |timeline| timeline.to_string());
     let state_width = view.members.iter().map(|member| member.state.len()).max().unwrap_or(0).clamp(9, 20);
     let timeline_width = view.members.iter().map(|member| timeline(member).len()).max().unwrap_or(0).clamp(3, 10);
+    let agent = |member: &LiveMember| printable::line(&member.agent).into_owned();
+    let agent_width = view.members.iter().map(|member| member.agent.len()).max().unwrap_or(0).clamp(5, 20);
+    let agent_width = Some(agent_width).filter(|_| area.width >= WIDE);
     // Two columns for the mark of the selected member, and one after each other column.
     let room = usize::from(area.width).saturating_sub(14 + state_width + timeline_width + 8 + 7);
+    let room = room.saturating_sub(agent_width.map_or(0, |width| width + 1));
     // Names have precedence over the curve: often, only their ends differ.
     let name_width = names.iter().map(|name| Span::raw(name).width()).max().unwrap_or(0).clamp(6, room.max(6));
     let curve_width = room.saturating_sub(name_width);
-    let widths = [name_width, 14, state_width, timeline_width, 8].map(|width| u16::try_from(width).unwrap_or(u16::MAX));
     let lags = view.members.iter().flat_map(|member| member.lags.iter().flatten());
     let full = lags.copied().max().unwrap_or(0).max(view.lag_limit);
     let row = |(member, name): (&LiveMember, &String)| {
@@ -160,20 +184,24 @@ fn draw_members(frame: &mut Frame<'_>, area: Rect, view: &LiveView, top: &Top, s
         let is_far = member.lags.last().copied().flatten().is_some_and(|lag| lag > view.lag_limit);
         let severity = if member.healthy { Severity::Ok } else { Severity::Critical };
         let lag_style = if is_far { style.colour(Severity::Warning) } else { Style::new() };
-        Row::new([
+        let cells = [
             Span::raw(name.clone()),
             Span::raw(member.role.title()),
             Span::styled(printable::line(&member.state).into_owned(), style.colour(severity)),
             Span::raw(format!("{:>timeline_width$}", timeline(member))),
             Span::styled(lag, lag_style),
             Span::styled(style.curve(&member.lags, curve_width, full), lag_style),
-        ])
+        ];
+        Row::new(cells.into_iter().chain(agent_width.map(|_| Span::raw(agent(member)))))
     };
     let past = span((curve_width as f64 * view.step_seconds) as i64);
     let timeline_title = format!("{:>timeline_width$}", "TL");
     let header = ["Member", "Role", "State", &timeline_title, "     Lag"].map(str::to_owned).into_iter();
-    let header = Row::new(header.chain([format!("Lag in the last {past}")]));
-    let widths = widths.into_iter().map(Constraint::Length).chain([Constraint::Fill(1)]);
+    let header =
+        Row::new(header.chain([format!("Lag in the last {past}")]).chain(agent_width.map(|_| "Agent".to_owned())));
+    let length = |width: usize| Constraint::Length(u16::try_from(width).unwrap_or(u16::MAX));
+    let widths = [name_width, 14, state_width, timeline_width, 8].map(length).into_iter();
+    let widths = widths.chain([Constraint::Fill(1)]).chain(agent_width.map(length));
     let table = Table::new(view.members.iter().zip(&names).map(row), widths)
         .header(header.style(style.modifier(Modifier::DIM)))
         .highlight_symbol("> ")

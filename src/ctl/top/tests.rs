@@ -10,7 +10,7 @@ use super::draw::{ScreenStyle, draw};
 use super::*;
 use crate::cluster::{Event, EventKind};
 use crate::ctl::live::tests::{cluster, keys, statuses};
-use crate::ctl::live::{Instants, LiveCluster, Update};
+use crate::ctl::live::{Instants, LastChange, LiveCluster, Update};
 use crate::ctl::view::Groups;
 
 fn at(seconds: u64) -> Instants {
@@ -51,6 +51,17 @@ fn press(top: &mut Top, view: &LiveView, key: char) -> Action {
 #[test]
 fn everything_fits_on_a_small_terminal() {
     insta::assert_snapshot!(screen(&live().view(at(61)), &Top::default(), (80, 24), &style(true, true)));
+}
+
+#[test]
+fn a_wide_terminal_shows_the_agents_and_the_last_change_of_the_leader() {
+    let mut view = live().view(at(61));
+    let decision = Event::new(at(19).wall_ms, EventKind::Decision, Some(&"a".into()), "promoted self to leader");
+    let sentences = ["a leads instead of b since timeline 2.", "No server accepted writes for 0.4 s."];
+    let (sentences, decisions) = (sentences.map(str::to_owned).into(), vec![LiveEvent::of(&decision)]);
+    view.last_change = Some(LastChange { time_ms: at(20).wall_ms, sentences, decisions });
+    insta::assert_snapshot!(screen(&view, &Top::default(), (140, 18), &style(true, true)));
+    assert!(!screen(&view, &Top::default(), (139, 18), &style(true, true)).contains("Last change"));
 }
 
 #[test]
