@@ -2,8 +2,10 @@
 //! It uses what the members have published in the DCS.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::api::FailoverForecast;
@@ -35,8 +37,28 @@ impl PastPosition {
     }
 }
 
+/// The snapshot, the settings and the leader's [past position](PastPosition).
+type Inputs = (Arc<ClusterView>, Arc<Dynamic>, Lsn);
+
+/// The last forecast. Its inputs change once per cycle at most, and metrics may be requested much more often.
+#[derive(Default)]
+pub(super) struct LastForecast(Mutex<Option<(Inputs, FailoverForecast)>>);
+
+impl LastForecast {
+    /// The forecast for these inputs.
+    pub(super) fn of(&self, (view, settings, position): Inputs) -> FailoverForecast {
+        let mut last = self.0.lock();
+        last.take_if(|(was, _)| !Arc::ptr_eq(&was.0, &view) || !Arc::ptr_eq(&was.1, &settings) || was.2 != position);
+        let (_, forecast) = last.get_or_insert_with(|| {
+            let forecast = failover_forecast(&view, &settings, position);
+            ((view, settings, position), forecast)
+        });
+        forecast.clone()
+    }
+}
+
 /// What would happen if the leader of this snapshot were lost now. `position`: its [past position](PastPosition).
-pub(super) fn failover_forecast(view: &ClusterView, settings: &Dynamic, position: Lsn) -> FailoverForecast {
+fn failover_forecast(view: &ClusterView, settings: &Dynamic, position: Lsn) -> FailoverForecast {
     let status = Status { optime: Some(position), ..view.status.clone() };
     let view = ClusterView { status, ..view.clone() };
     let answers: BTreeMap<MemberName, PeerAnswer> =
@@ -80,6 +102,19 @@ mod tests {
         let names = ["a", "b", "c"];
         let ours = |cluster: ClusterBuilder, name: &&str| cluster.member_field(name, PGHERD_VERSION, json!("0.1.0"));
         names.iter().fold(ClusterBuilder::new(&names), ours)
+    }
+
+    #[test]
+    fn the_last_forecast_is_not_used_for_other_inputs() {
+        let (last, settings) = (LastForecast::default(), Arc::new(Dynamic::default()));
+        let candidates =
+            |view: &Arc<ClusterView>, lsn| last.of((Arc::clone(view), Arc::clone(&settings), Lsn(lsn))).candidates;
+        let [two, three] =
+            [&["a", "b"][..], &["a", "b", "c"]].map(|names| Arc::new(ClusterBuilder::new(names).build()));
+        assert_eq!(
+            [candidates(&two, 1), candidates(&two, 1), candidates(&three, 1), candidates(&three, 1 << 40)],
+            [1, 1, 2, 0]
+        );
     }
 
     #[test]

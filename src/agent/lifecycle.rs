@@ -31,6 +31,7 @@ use super::backups::Backups;
 use super::configuration::ConfigFiles;
 use super::connection_check;
 use super::executor::ExitReason;
+use super::failover_forecast::LastForecast;
 use super::failsafe_term::FailsafeTerm;
 use super::file_watch;
 use super::guard::{self, previous::PreviousGuards};
@@ -246,6 +247,7 @@ fn create_node(
         logins: LoginCheck::new(Arc::clone(server)),
         server_health: ServerHealthReader::new(Arc::clone(server)),
         shared_load: SharedLoad::default(),
+        forecast: LastForecast::default(),
     }
 }
 

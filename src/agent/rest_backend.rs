@@ -26,7 +26,7 @@ use crate::io::clock::since_boot;
 
 use super::backups::Backups;
 use super::configuration::ConfigFiles;
-use super::failover_forecast::failover_forecast;
+use super::failover_forecast::LastForecast;
 use super::guard;
 use super::live_status::LiveStatusCache;
 use super::logging::Log;
@@ -75,6 +75,7 @@ pub(super) struct AgentNode {
     pub(super) server_health: ServerHealthReader,
     pub(super) files: Arc<ConfigFiles>,
     pub(super) shared_load: SharedLoad,
+    pub(super) forecast: LastForecast,
 }
 
 #[apply(dyn_async!)]
@@ -151,7 +152,7 @@ impl api::RestBackend for AgentNode {
             let position = state.leader_position.get().filter(|_| view.has_lock(&state.node.name));
             (Arc::clone(&state.settings), position)
         });
-        Some(failover_forecast(&view, &settings, position?))
+        Some(self.forecast.of((view, settings, position?)))
     }
 
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {

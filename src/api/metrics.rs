@@ -1,6 +1,7 @@
 //! `GET /metrics`: the member's status in Prometheus's text format.
 
 use std::fmt::{Display, Write as _};
+use std::sync::LazyLock;
 
 use crate::COMPATIBLE_VERSION;
 use crate::cluster::backup::{BackupState, BackupWork};
@@ -13,6 +14,16 @@ use super::timestamp::Timestamp;
 
 /// Content type of the response.
 pub(super) const CONTENT_TYPE: &str = "text/plain";
+
+/// Patroni's version as a number with two digits for each part.
+static VERSION: LazyLock<String> =
+    LazyLock::new(|| COMPATIBLE_VERSION.split('.').map(|part| format!("{part:0>2}")).collect());
+
+/// The help text of `patroni_postgres_state`.
+static STATE_HELP: LazyLock<String> = LazyLock::new(|| {
+    let values = PostgresState::ALL.map(|state| format!("{}={}", state.number(), state_name(state)));
+    format!("What PostgreSQL does, -1 when unknown.\n# Values: {}", values.join(", "))
+});
 
 struct Page {
     labels: String,
@@ -43,12 +54,18 @@ impl Page {
     }
 
     fn metric(&mut self, kind: &str, name: &str, help: &str, value: impl Display) {
-        self.series(kind, &format!("patroni_{name}"), help, value);
+        self.add(kind, ["patroni_", name], help, &value);
     }
 
     fn series(&mut self, kind: &str, name: &str, help: &str, value: impl Display) {
+        self.add(kind, ["", name], help, &value);
+    }
+
+    fn add(&mut self, kind: &str, [prefix, name]: [&str; 2], help: &str, value: &dyn Display) {
+        let head = ["# HELP ", prefix, name, " ", help, "\n# TYPE ", prefix, name, " ", kind, "\n", prefix, name];
+        self.text.extend(head.into_iter().chain([self.labels.as_str()]));
         // Writing to a String cannot fail.
-        let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name}{} {value}\n", self.labels);
+        let _ = writeln!(self.text, " {value}");
     }
 
     fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
@@ -141,8 +158,7 @@ fn seconds(text: Option<&str>) -> String {
 fn server(page: &mut Page, snapshot: &StatusSnapshot<'_>) {
     let (live, role) = (snapshot.live, snapshot.role());
     let standby = live.filter(|live| live.in_recovery);
-    let version: String = COMPATIBLE_VERSION.split('.').map(|part| format!("{part:0>2}")).collect();
-    page.gauge("version", "Version of Patroni that this agent is compatible with.", version);
+    page.gauge("version", "Version of Patroni that this agent is compatible with.", &*VERSION);
     page.flag("postgres_running", "PostgreSQL runs.", snapshot.state() == PostgresState::Running.as_str());
     let started = seconds(live.and_then(|live| live.postmaster_start_time.as_deref()));
     page.gauge("postmaster_start_time", "When PostgreSQL was started, seconds since the epoch.", started);
@@ -179,12 +195,9 @@ fn cluster(page: &mut Page, snapshot: &StatusSnapshot<'_>) {
     page.gauge("dcs_last_seen", "Last successful contact with the DCS, seconds since the epoch.", facts.dcs_last_seen);
     page.flag("pending_restart", "A parameter waits for a restart.", !facts.pending_restart.is_empty());
     page.flag("is_paused", "Maintenance mode.", snapshot.dynamic.pause);
-    let values: Vec<String> =
-        PostgresState::ALL.iter().map(|state| format!("{}={}", state.number(), state_name(*state))).collect();
     let number = PostgresState::ALL.iter().find(|state| state.as_str() == snapshot.state()).map(|state| state.number());
     let number = number.map_or("-1".to_owned(), |number| number.to_string());
-    let help = format!("What PostgreSQL does, -1 when unknown.\n# Values: {}", values.join(", "));
-    page.gauge("postgres_state", &help, number);
+    page.gauge("postgres_state", &STATE_HELP, number);
     page.gauge("failover_priority", "Preference in a failover, 0 is never.", facts.tags.failover_priority());
 }
 
