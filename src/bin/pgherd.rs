@@ -15,6 +15,7 @@ use pgherd::cluster::printable;
 use pgherd::demo;
 use pgherd::etcd;
 use pgherd::ha::rules;
+use pgherd::io::failure;
 use pgherd::postgres::supervisor;
 use pgherd::setup;
 use tokio::runtime::Builder;
@@ -34,10 +35,8 @@ fn main() -> ExitCode {
         Ok(code) => code,
         Err(error) => {
             eprintln!("pgherd: {}", printable::message(&error.to_string()));
-            let mut cause = error.source();
-            while let Some(inner) = cause {
-                eprintln!("  caused by: {}", printable::message(&inner.to_string()));
-                cause = inner.source();
+            for cause in error.source().map(failure::causes).unwrap_or_default() {
+                eprintln!("  caused by: {}", printable::message(&cause));
             }
             ExitCode::FAILURE
         }

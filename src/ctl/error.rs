@@ -5,6 +5,7 @@ use std::error::Error;
 use super::exit::Exit;
 use crate::cluster::printable;
 use crate::dcs::DcsError;
+use crate::io::failure;
 
 /// Why the command ended; decides the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,17 +191,8 @@ impl CtlError {
 
     /// The causes, outermost first.
     pub fn causes(&self) -> Vec<String> {
-        let mut causes = Vec::new();
-        let mut next = Error::source(self);
-        while let Some(error) = next {
-            let text = printable::without_error_numbers(&error.to_string());
-            // Some libraries repeat their source in their own text.
-            if causes.last().is_none_or(|last: &String| !last.ends_with(&text)) {
-                causes.push(text);
-            }
-            next = error.source();
-        }
-        causes
+        let causes = Error::source(self).map(failure::causes).unwrap_or_default();
+        causes.iter().map(|text| printable::without_error_numbers(text)).collect()
     }
 }
 

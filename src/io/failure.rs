@@ -1,6 +1,7 @@
 //! The error of a command for people, and the texts of any error's causes.
 
 use std::error::Error;
+use std::iter::successors;
 
 /// A failed command: one sentence for the user, with the cause and the next step.
 #[derive(Debug, thiserror::Error)]
@@ -26,16 +27,10 @@ pub(crate) fn chain(error: &dyn Error) -> String {
     causes(error).join(": ")
 }
 
-/// Returns the texts of an error and of its causes. A cause that the text before it already ends with is left out.
-pub(crate) fn causes(error: &dyn Error) -> Vec<String> {
-    let mut texts = vec![error.to_string()];
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        let text = inner.to_string();
-        if !texts.last().is_some_and(|last| last.ends_with(&text)) {
-            texts.push(text);
-        }
-        cause = inner.source();
-    }
+/// Returns the texts of an error and of its causes. A cause that the text before it already ends with is left out,
+/// because some libraries repeat their source in their own text.
+pub fn causes(error: &dyn Error) -> Vec<String> {
+    let mut texts: Vec<String> = successors(Some(error), |error| (*error).source()).map(ToString::to_string).collect();
+    texts.dedup_by(|cause, before| before.ends_with(cause.as_str()));
     texts
 }

@@ -3,6 +3,8 @@
 //!
 //! They are found among this user's processes by their data directory. Its device and inode are compared, so that
 //! another path or mount of the same directory is recognised. No other user can hide such a process.
+//!
+//! Version 0.1 stands for the first builds. Hosts may still run them, so their guards must be taken over, too.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
