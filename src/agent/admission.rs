@@ -16,9 +16,9 @@ use crate::cluster::{ClusterView, MemberName, Operation, OperationOutcome, Opera
 use crate::config::Etcd3Config;
 use crate::config::new_member::ETCD_SETTINGS;
 use crate::config::secret_files::FileSetting;
-use crate::io::blocking;
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::reach::reach;
+use crate::io::spawn;
 use crate::io::{files, random};
 
 use super::configuration::ConfigFiles;
@@ -79,7 +79,7 @@ impl AgentNode {
 
 /// Reads files on a thread of its own: a disk that does not answer must not block those that answer requests.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, String> {
-    blocking::run(work).await.map_err(|error| error.to_string())?
+    spawn::blocking(work).await.map_err(|error| error.to_string())?
 }
 
 /// The inner error is the reason why the token is refused, the outer one why this member cannot check any.

@@ -20,6 +20,7 @@ use crate::cluster::{CopyProgress, as_ms};
 use crate::config::{BackupConfig, BackupPolicy};
 use crate::ha::backup::{BackupInput, BackupPlan, count_failure, next_backup, stall_limit};
 use crate::io::clock::{Clock, SystemClock};
+use crate::io::spawn;
 use crate::postgres::{PgError, Server, backup_engine, data_dir_removal};
 
 use super::shared_state::SharedState;
@@ -188,7 +189,7 @@ impl Backups {
         let backups = Arc::new(Self { server, shared, state: Mutex::default(), wake: Notify::new() });
         let worker = Arc::clone(&backups).run(stop.child_token());
         let file_server = Arc::clone(&backups).serve_files(stop.child_token());
-        let task = helpers.spawn(async move {
+        let task = spawn::task_on(helpers, async move {
             tokio::join!(worker, file_server);
         });
         (backups, AbortOnDropHandle::new(task))

@@ -17,6 +17,7 @@ use crate::api::FailsafeRequest;
 use crate::cluster::{Divergence, FollowChange, HistoryLine, MemberName, StopMode, Timeline, Upstream, Version};
 use crate::dcs::DcsError;
 use crate::ha::{Observation, Step, Task};
+use crate::io::spawn;
 use crate::postgres::{PgError, StopPlan};
 
 use super::jobs::Jobs;
@@ -269,7 +270,7 @@ impl Executor {
 
     fn repair_stream(&self, upstream: Upstream, line: String) {
         let postgres = Arc::clone(&self.ports.postgres);
-        self.ports.helpers.spawn(async move {
+        spawn::task_on(&self.ports.helpers, async move {
             // Not in the macro, which evaluates its arguments only if warnings are logged.
             let cause = postgres.repair_stream(&upstream).await;
             warn!("{line}: {cause}");

@@ -17,7 +17,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 use tracing::debug;
 
-use crate::io::blocking;
+use crate::io::spawn;
 use crate::postgres::process::readable;
 
 use super::named_files::{FileVersion, FileVersions};
@@ -65,7 +65,7 @@ async fn next_event(watch: Option<DirectoryWatch>) {
 /// Watches the directories of these files, and then reads the present versions. The disk may not answer for a while, so
 /// this does not run on the caller's thread.
 async fn begin(files: FileVersions) -> (Option<DirectoryWatch>, FileVersions) {
-    let begun = blocking::run(move || {
+    let begun = spawn::blocking(move || {
         let watch = watch_directories(files.keys().map(Path::new));
         let present = |path: String| {
             let version = FileVersion::of(&path);

@@ -11,6 +11,7 @@ use tracing::{error, info, warn};
 
 use crate::config::PostgresConfig;
 use crate::ha::{EndedTask, Task};
+use crate::io::spawn;
 use crate::postgres::{PgError, Postgres};
 
 use super::task::{TaskHandle, chain, field};
@@ -65,7 +66,7 @@ impl Jobs {
     /// Starts a checkpoint.
     pub(super) fn checkpoint(&mut self) {
         let (postgres, wake) = (Arc::clone(&self.postgres), Arc::clone(&self.wake));
-        self.checkpoint = Some(self.helpers.spawn(async move {
+        self.checkpoint = Some(spawn::task_on(&self.helpers, async move {
             let result = postgres.checkpoint().await;
             if result.is_err() {
                 // The loop orders the next checkpoint as soon as it is woken.
@@ -91,7 +92,7 @@ impl Jobs {
     /// Starts a new WAL segment after a promotion. The loop does not depend on the result.
     pub(super) fn switch_wal(&self) {
         let postgres = Arc::clone(&self.postgres);
-        self.helpers.spawn(async move {
+        spawn::task_on(&self.helpers, async move {
             tokio::time::sleep(SWITCH_WAL_PAUSE).await;
             match postgres.switch_wal().await {
                 Ok(()) => info!("started a new WAL segment after the promotion"),
@@ -108,7 +109,7 @@ impl Jobs {
     pub(super) fn reconfigure(&mut self, config: Arc<PostgresConfig>, force: bool) {
         let (postgres, wake) = (Arc::clone(&self.postgres), Arc::clone(&self.wake));
         let earlier = self.reconfiguration.take();
-        self.reconfiguration = Some(self.helpers.spawn(async move {
+        self.reconfiguration = Some(spawn::task_on(&self.helpers, async move {
             if let Some(earlier) = earlier {
                 let _ = earlier.await;
             }

@@ -20,8 +20,8 @@ use crate::api::{Client, ClientError, RestBackend as _, health};
 use crate::cluster::{ClusterView, DataDir, Version};
 use crate::config::{Dynamic, LocalConfig, Origins, PostgresConfig, Severity};
 use crate::dcs::{self, ClusterLocation, Dcs, DcsError, Leadership, Timing};
-use crate::io::blocking;
 use crate::io::clock::{SystemClock, since_boot};
+use crate::io::spawn;
 use crate::io::tls;
 use crate::postgres::installation::Installation;
 use crate::postgres::process::{stop_immediately, ticks};
@@ -175,11 +175,11 @@ async fn run_with_log(
     let upgrades = Arc::new(upgrades);
     let node = Arc::new(create_node(files, log, Arc::clone(&shared), ports, (backups, upgrades), &server));
     let serving = super::rest::serve(Arc::clone(files), Arc::clone(&node), rest_shutdown.clone());
-    let api = helpers.spawn(serving).await.unwrap_or_else(|died| resume_unwind(died.into_panic()));
+    let api = spawn::task_on(helpers, serving).await.unwrap_or_else(|died| resume_unwind(died.into_panic()));
     let api = api.map_err(StartError)?;
     let deadline = watch_deadline(&runner, Arc::clone(&server))?;
     let guard = start_guard_keeper(&runner, &server, files, previous_guards)?;
-    let _hooks = AbortOnDropHandle::new(tokio::spawn(serve_signals(signals, Arc::clone(&shared))));
+    let _hooks = AbortOnDropHandle::new(spawn::task(serve_signals(signals, Arc::clone(&shared))));
     let _file_watch = watch_named_files(files, Arc::clone(&shared), helpers);
     notify.ready();
     let _keep_alive = keep_alive(Arc::clone(notify), node);
@@ -255,20 +255,20 @@ fn create_node(
 /// noticed, too.
 fn keep_alive(notify: Arc<Notify>, node: Arc<AgentNode>) -> AbortOnDropHandle<()> {
     let works = move || health::liveness(&node.facts(), Instant::now()).is_success();
-    AbortOnDropHandle::new(tokio::spawn(async move { notify.keep_alive(works).await }))
+    AbortOnDropHandle::new(spawn::task(async move { notify.keep_alive(works).await }))
 }
 
 /// Reloads secrets and certificates when their files change.
 fn watch_named_files(files: &ConfigFiles, shared: Arc<SharedState>, helpers: &Handle) -> AbortOnDropHandle<()> {
     let changed = move || shared.order_reload(ReloadScope::NamedFiles);
-    AbortOnDropHandle::new(helpers.spawn(file_watch::watch_files(files.watched_files(), changed)))
+    AbortOnDropHandle::new(spawn::task_on(helpers, file_watch::watch_files(files.watched_files(), changed)))
 }
 
 /// Waits for the end of a thread, at most `limit`. The thread for the deadline first stops the server, and then looks
 /// for other processes in the data directory, whose disk may never answer.
 async fn wait_for_thread(thread: std::thread::JoinHandle<()>, limit: Duration) {
     let name = thread.thread().name().unwrap_or_default().to_owned();
-    let ended = blocking::run(move || thread.join());
+    let ended = spawn::blocking(move || thread.join());
     if tokio::time::timeout(limit, ended).await.is_err() {
         warn!("the agent ends although its thread {name} is blocked; does the disk of the data directory answer?");
     }
@@ -501,7 +501,7 @@ fn listen_to_signals(shutdown: CancellationToken, notify: Arc<Notify>) -> Result
     let open = |kind| signal(kind).map_err(|error| StartError(format!("signals cannot be handled: {error}")));
     let (mut terminate, mut interrupt) = (open(SignalKind::terminate())?, open(SignalKind::interrupt())?);
     let signals = Signals { reload: open(SignalKind::hangup())?, journal: open(SignalKind::user_defined1())? };
-    tokio::spawn(async move {
+    spawn::task(async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::api::LiveStatus;
 use crate::cluster::Lsn;
+use crate::io::spawn;
 use crate::postgres::{Postgres, Probe};
 
 /// Timeout of a status query.
@@ -89,9 +90,9 @@ impl LiveStatusCache {
         let started = *state.query_started.get_or_insert_with(Instant::now);
         if running.is_none() {
             let this = Arc::clone(self);
-            tokio::spawn(async move {
+            spawn::task(async move {
                 // Run the query in a task of its own, so that a panic does not leave the callers waiting.
-                let query = tokio::spawn((this.query)());
+                let query = spawn::task((this.query)());
                 let live = query.await.unwrap_or_default().map(Arc::new);
                 let mut state = this.state.lock();
                 state.query_started = None;

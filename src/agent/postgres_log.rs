@@ -12,8 +12,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster::event::EventsHead;
 use crate::cluster::{Event, EventKind, MemberName};
-use crate::io::blocking;
 use crate::io::clock::{Clock, SystemClock};
+use crate::io::spawn;
 use crate::postgres::Server;
 use crate::postgres::server_log::LogFiles;
 
@@ -41,11 +41,11 @@ impl PostgresLog {
             return Err("other requests read PostgreSQL's log; try again later".to_owned());
         };
         let files = LogFiles::find(self.server.installation()).await?;
-        let read = blocking::run(move || {
+        let read = spawn::blocking(move || {
             let began = Instant::now();
             let found = files.read(since_ms, until_ms);
             let rest = began.elapsed().min(MAX_REST);
-            tokio::spawn(async move {
+            spawn::task(async move {
                 tokio::time::sleep(rest).await;
                 drop(permit);
             });

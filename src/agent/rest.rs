@@ -12,6 +12,7 @@ use tracing::{error, info};
 
 use crate::api;
 use crate::config::RestApiConfig;
+use crate::io::spawn;
 
 use super::configuration::ConfigFiles;
 use super::rest_backend::AgentNode;
@@ -41,7 +42,7 @@ pub(super) async fn serve(
     let mut rest = Rest { node, receiver, listen, servers: JoinSet::new(), stop: shutdown.child_token() };
     rest.start(listener);
     let mut changes = files.subscribe();
-    Ok(tokio::spawn(async move {
+    Ok(spawn::task(async move {
         loop {
             tokio::select! {
                 () = shutdown.cancelled() => break,

@@ -21,8 +21,8 @@ use crate::config::DcsConfig;
 use crate::dcs::{DcsError, update_operations};
 use crate::dyn_async;
 use crate::ha::{Reply, RequestKind};
-use crate::io::blocking;
 use crate::io::clock::since_boot;
+use crate::io::spawn;
 
 use super::backups::Backups;
 use super::configuration::ConfigFiles;
@@ -307,7 +307,7 @@ impl AgentNode {
                 let _turn = turn;
                 files.record_promise(name, until)
             };
-            blocking::run(write).await.unwrap_or_else(|died| Err(died.into()))
+            spawn::blocking(write).await.unwrap_or_else(|died| Err(died.into()))
         };
         let failure = match tokio::time::timeout(PROMISE_TIMEOUT, record).await {
             Ok(Ok(())) => return Ok(()),

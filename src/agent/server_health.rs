@@ -12,8 +12,8 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::api::server_health::{ServerHealth, WalSlot};
-use crate::io::blocking;
 use crate::io::clock::{Clock, SystemClock};
+use crate::io::spawn;
 use crate::postgres::connection::CONNECT_LIMIT;
 use crate::postgres::{Server, major_upgrade, query, version};
 
@@ -51,7 +51,7 @@ impl ServerHealthReader {
         health.trusting_rules = trusting_rules;
         let (server, slots) = (Arc::clone(&self.server), std::mem::take(&mut health.slots));
         let unmeasured = slots.clone();
-        let measured = blocking::run(move || {
+        let measured = spawn::blocking(move || {
             let _permit = permit;
             let installation = server.installation();
             let (wal_dir, major) = (installation.wal_dir(), version::of_data_dir(&installation.data_dir()));

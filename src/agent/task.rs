@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::{Recovery, RewindOutcome, Role, StopMode, StopProgress, Timeline};
 use crate::ha::{Task, TaskOutcome};
 pub(super) use crate::io::failure::{causes, chain};
+use crate::io::spawn;
 use crate::postgres::{ClonePlan, PgError, Postgres, StartPlan, StopPlan};
 
 /// A running task.
@@ -41,7 +42,7 @@ impl TaskHandle {
         let handle = {
             let (task, cancel, progress) = (task.clone(), cancel.clone(), Arc::clone(&progress));
             let is_finished = Arc::clone(&is_finished);
-            helpers.spawn(async move {
+            spawn::task_on(helpers, async move {
                 let outcome = with_progress(&task, postgres.as_ref(), &cancel, &progress, &wake).await;
                 // Set this before notifying: the loop checks the task once when it is woken.
                 is_finished.store(true, Ordering::Release);

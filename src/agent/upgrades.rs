@@ -21,8 +21,8 @@ use crate::cluster::upgrade::{
 use crate::cluster::{SystemId, as_ms};
 use crate::dcs::Dcs;
 use crate::ha::{Reply, RequestKind};
-use crate::io::blocking;
 use crate::io::clock::{Clock, SystemClock};
+use crate::io::spawn;
 use crate::postgres::restored_copy::{self, RoomShortage};
 use crate::postgres::{PgError, Server, data_dir_removal, major_upgrade, programs, version};
 
@@ -79,7 +79,7 @@ impl Upgrades {
         helpers: &Handle,
         stop: &CancellationToken,
     ) -> Self {
-        helpers.spawn(clean_up(Arc::clone(&server), stop.clone()));
+        spawn::task_on(helpers, clean_up(Arc::clone(&server), stop.clone()));
         let (helpers, stop) = (helpers.clone(), stop.clone());
         Self { server, shared, dcs, helpers, stop, last: Mutex::default() }
     }
@@ -120,7 +120,7 @@ impl Upgrades {
         *self.last.lock() =
             Some(LastUpgrade { state, began: Instant::now(), cancel: cancel.clone(), go: CancellationToken::new() });
         let this = Arc::clone(self);
-        self.helpers.spawn(async move {
+        spawn::task_on(&self.helpers, async move {
             this.run(&order, programs, &cancel).await;
             drop(turn);
             clean_up(Arc::clone(&this.server), this.stop.clone()).await;
@@ -174,7 +174,7 @@ impl Upgrades {
                 restored_copy::missing_room(&data_dir, if is_rehearsal { size_bytes } else { NEW_CATALOGUES }, false),
             )
         };
-        let looked = blocking::run(look).await;
+        let looked = spawn::blocking(look).await;
         let (size_bytes, free_bytes, shortage) = looked.map_err(|error| PgError::Refused(error.to_string()))?;
         if let Some(RoomShortage { place, free, needed }) = shortage {
             let (free, needed, place) = (free >> 20, needed >> 20, place.display());
@@ -246,7 +246,7 @@ impl Upgrades {
             last.state.pause_ms = Some(as_ms(pause));
         }
         let data_dir = installation.data_dir();
-        let removed = blocking::run(move || major_upgrade::remove_old_data(&data_dir)).await;
+        let removed = spawn::blocking(move || major_upgrade::remove_old_data(&data_dir)).await;
         if let Ok(Err(error)) = removed {
             warn!("the old data are not needed and could not be removed: {error}");
         }
@@ -374,7 +374,7 @@ async fn clean_up(server: Arc<Server>, stop: CancellationToken) {
         // The data and the files beside them may be in use by an upgrade or a restore.
         if let Ok(turn) = server.installation().copies().try_lock_owned() {
             let data_dir = server.installation().data_dir();
-            let removed = blocking::run(move || {
+            let removed = spawn::blocking(move || {
                 let _turn = turn;
                 match restored_copy::is_replacing_data_dir(&data_dir) {
                     true => Ok(false),

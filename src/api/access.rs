@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::cluster::ClusterView;
 use crate::config::address::split_host_port;
 use crate::config::{RestApiConfig, Secret, VerifyClient, ciphers};
-use crate::io::blocking;
+use crate::io::spawn;
 use crate::io::tls::{self, ClientAuth, Identity, ServerTls, TlsError};
 use crate::io::web_page;
 use crate::{COMPATIBLE_VERSION, VERSION};
@@ -121,7 +121,7 @@ impl RestSettings {
             Some(cert) => {
                 // The disk with the certificates may not answer. It must not block the threads that answer requests.
                 let config = config.clone();
-                let loaded = blocking::run(move || server_tls(&config, &cert)).await;
+                let loaded = spawn::blocking(move || server_tls(&config, &cert)).await;
                 Some(loaded.unwrap_or_else(|died| std::panic::resume_unwind(died.into_panic()))?)
             }
         };

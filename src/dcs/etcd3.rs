@@ -37,6 +37,7 @@ use super::{Catalog, ChangedSetting, Dcs, DcsError, Leadership, SessionLifetime,
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::{DcsConfig, Etcd3Config};
 use crate::dyn_async;
+use crate::io::spawn;
 use access::Etcd3Access;
 use cache::{CacheLookup, ViewCache};
 use pool::{Pool, PoolError, PoolResponse, StoreOperation};
@@ -284,7 +285,7 @@ impl Dcs for Etcd3 {
             let (pool, layout, me) = (self.pool.clone(), self.layout.clone(), self.me.clone());
             let (timing, changes, cache) = (self.timing.subscribe(), self.changes.clone(), self.cache.clone());
             let watcher = Etcd3Watcher::new(pool, layout, me, timing, changes, cache);
-            AbortOnDropHandle::new(tokio::spawn(watcher.run()))
+            AbortOnDropHandle::new(spawn::task(watcher.run()))
         });
         self.changes.subscribe()
     }

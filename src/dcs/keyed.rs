@@ -29,6 +29,7 @@ use super::{
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::DcsConfig;
 use crate::dyn_async;
+use crate::io::spawn;
 
 mod leadership;
 #[cfg(test)]
@@ -396,7 +397,7 @@ impl<S: KeyStore> Dcs for KeyValueDcs<S> {
         self.watcher.get_or_init(|| {
             let (store, layout, me) = (Arc::clone(&self.store), self.layout.clone(), self.me.clone());
             let (changes, status_changed_at) = (self.changes.clone(), Arc::clone(&self.status_changed_at));
-            AbortOnDropHandle::new(tokio::spawn(watch(store, layout, me, changes, status_changed_at)))
+            AbortOnDropHandle::new(spawn::task(watch(store, layout, me, changes, status_changed_at)))
         });
         self.changes.subscribe()
     }

@@ -60,6 +60,7 @@ use super::{Catalog, ClusterLocation, Dcs, DcsError, SessionLifetime, Timing};
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::KubernetesConfig;
 use crate::dyn_async;
+use crate::io::spawn;
 use crate::io::tls::{self, TlsError};
 use access::ApiServers;
 use api::{Api, ApiError, ApiOperation, RetryPolicy};
@@ -421,7 +422,7 @@ impl Dcs for Kubernetes {
                 changes: self.changes.clone(),
                 restarts: self.restarts.subscribe(),
             };
-            AbortOnDropHandle::new(tokio::spawn(watcher.run()))
+            AbortOnDropHandle::new(spawn::task(watcher.run()))
         });
         self.changes.subscribe()
     }

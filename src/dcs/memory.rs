@@ -18,6 +18,7 @@ use super::layout::{KeyValue, Layout, session_of_lease};
 use super::renewals::renewal_key;
 use super::wakeup;
 use crate::cluster::{ClusterView, MemberName, Session, Version};
+use crate::io::spawn;
 
 mod handle;
 
@@ -136,7 +137,7 @@ impl Inner {
         let mut state = self.state.lock();
         if !state.has_expiry_task && !state.leases.is_empty() {
             state.has_expiry_task = true;
-            tokio::spawn(expire_leases(Arc::downgrade(self), self.granted.clone()));
+            spawn::task(expire_leases(Arc::downgrade(self), self.granted.clone()));
         }
     }
 }

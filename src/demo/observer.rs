@@ -14,6 +14,7 @@ use crate::ctl::render::{Format, TermStyle, members};
 use crate::ctl::view::{self, Groups};
 use crate::dcs::{self, ClusterLocation, Dcs, Timing};
 use crate::io::clock::local_now;
+use crate::io::spawn;
 
 use super::plan::DemoPlan;
 use super::plan::files::{OPERATOR, SCOPE};
@@ -125,7 +126,7 @@ impl SqlSession {
     /// Connects. The caller sets the timeout.
     pub(super) async fn open(target: &Config) -> Result<Self, tokio_postgres::Error> {
         let (client, connection) = target.connect(NoTls).await?;
-        let driver = tokio::spawn(async move {
+        let driver = spawn::task(async move {
             let _ = connection.await;
         });
         Ok(Self { client, _driver: AbortOnDropHandle::new(driver) })

@@ -8,6 +8,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::Config;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::io::spawn;
+
 use super::observer::SqlSession;
 
 /// Pause between two rows.
@@ -30,7 +32,7 @@ impl Writer {
     pub(super) fn start(target: Config) -> Self {
         let acknowledged = Arc::new(Mutex::new(Vec::new()));
         let times = Arc::clone(&acknowledged);
-        let task = tokio::spawn(async move {
+        let task = spawn::task(async move {
             let mut session: Option<SqlSession> = None;
             let insert = format!("INSERT INTO {TABLE} DEFAULT VALUES");
             loop {

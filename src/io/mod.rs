@@ -1,7 +1,6 @@
 //! System services that several layers use: clocks, files, random text, secrets, terminals, TLS.
 
 pub mod alarm;
-pub(crate) mod blocking;
 pub(crate) mod child;
 pub mod clock;
 mod dyn_async;
@@ -10,6 +9,7 @@ pub mod files;
 pub mod random;
 pub(crate) mod reach;
 pub mod secret_file;
+pub(crate) mod spawn;
 pub(crate) mod stop_request;
 pub mod terminal;
 pub mod tls;

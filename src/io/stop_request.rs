@@ -5,6 +5,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::failure::Failure;
+use super::spawn;
 
 /// Listens for the signals. The first one requests a clean stop, the second one an immediate stop.
 pub(crate) struct StopRequest {
@@ -22,7 +23,7 @@ impl StopRequest {
         let mut hang_up = open(SignalKind::hangup())?;
         let (requested, forced) = (CancellationToken::new(), CancellationToken::new());
         let order = [requested.clone(), forced.clone()];
-        let listener = tokio::spawn(async move {
+        let listener = spawn::task(async move {
             for token in order {
                 tokio::select! {
                     _ = interrupt.recv() => {}

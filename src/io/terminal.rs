@@ -4,8 +4,9 @@ use std::io::Write as _;
 
 use nix::sys::termios::{LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
 
+use super::spawn;
+
 use crate::cluster::printable;
-use crate::io::blocking;
 
 /// Disables the echo of typed text until dropped. Ctrl-C ends a process without dropping anything, so the program must
 /// wait for it (`tokio::signal::ctrl_c`) and drop this then.
@@ -34,7 +35,7 @@ impl Drop for EchoOff {
 pub async fn read_password(question: &str) -> std::io::Result<String> {
     let echo_off = EchoOff::new(LocalFlags::empty());
     eprint_now(question)?;
-    let read = blocking::run(|| {
+    let read = spawn::blocking(|| {
         let mut line = String::new();
         std::io::stdin().read_line(&mut line).map(|_| line)
     });

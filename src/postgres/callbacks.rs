@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::Role;
+use crate::io::spawn;
 
 use super::Callback;
 use super::process_tree;
@@ -93,7 +94,7 @@ impl CallbackWorker {
     fn start(is_reload: bool) -> Self {
         let (newest, calls) = watch::channel(PendingCallback::default());
         let (done, taken) = watch::channel(0);
-        Self { newest, taken, _task: AbortOnDropHandle::new(tokio::spawn(run(calls, done, is_reload))) }
+        Self { newest, taken, _task: AbortOnDropHandle::new(spawn::task(run(calls, done, is_reload))) }
     }
 }
 

@@ -11,6 +11,8 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::io::spawn;
+
 use super::PgError;
 use super::libpq::{self, PgEnvironment};
 use super::pgpass::ConnParams;
@@ -223,7 +225,7 @@ async fn try_transport(
         let allows_other_transport = error.code().is_some() && !matches!(failure, ConnectionFailure::NotReady(_));
         (failure, allows_other_transport)
     })?;
-    let task = tokio::spawn(async move {
+    let task = spawn::task(async move {
         if let Err(error) = connection.await {
             tracing::debug!("connection lost: {error}");
         }

@@ -75,7 +75,7 @@ pub use crate::cluster::server::{
 use crate::cluster::{HistoryLine, InstanceState, Role, SlotCopyUpdate, Timeline, Upstream};
 use crate::config::PostgresConfig;
 use crate::dyn_async;
-use crate::io::blocking;
+use crate::io::spawn;
 
 /// Why an operation on the server failed, in words an operator can act on.
 #[derive(Debug, thiserror::Error)]
@@ -323,6 +323,6 @@ pub trait Postgres: Send + Sync {
 
 /// Runs blocking work on files outside of the runtime's worker threads.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, PgError> + Send + 'static) -> Result<T, PgError> {
-    let done = blocking::run(work).await;
+    let done = spawn::blocking(work).await;
     done.unwrap_or_else(|error| Err(PgError::Refused(format!("work on files was aborted: {error}"))))
 }

@@ -19,6 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::cluster::redact;
 use crate::cluster::tags::is_truthy;
 pub use crate::config::command_line::split;
+use crate::io::spawn;
 
 use super::PgError;
 use super::copy_meter::CopyMeter;
@@ -363,7 +364,7 @@ impl OutputCapture {
     fn start(mut stream: impl AsyncRead + Unpin + Send + 'static, meter: Option<Arc<CopyMeter>>) -> Self {
         let kept = Arc::new(Mutex::new(Vec::new()));
         let into = Arc::clone(&kept);
-        let reader = tokio::spawn(async move {
+        let reader = spawn::task(async move {
             let mut chunk = [0; 8192];
             // The length of an unfinished line at the end of `kept`.
             let mut unfinished = 0;

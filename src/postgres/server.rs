@@ -46,6 +46,7 @@ use crate::cluster::{
 };
 use crate::config::{BootstrapConfig, PostgresConfig};
 use crate::dyn_async;
+use crate::io::spawn;
 
 use super::callbacks::Callbacks;
 use super::client_backends::client_backends;
@@ -233,12 +234,12 @@ impl Server {
         });
         let here = Arc::clone(&inner);
         let watchers = [
-            AbortOnDropHandle::new(tokio::spawn(readiness::watch(Arc::clone(&inner)))),
-            AbortOnDropHandle::new(tokio::spawn(archiving::watch(Arc::clone(&inner)))),
-            AbortOnDropHandle::new(tokio::spawn(disk_space::watch(Arc::clone(&inner)))),
-            AbortOnDropHandle::new(tokio::spawn(new_connections::watch(Arc::clone(&inner)))),
-            AbortOnDropHandle::new(tokio::spawn(wal_on_disk::watch(Arc::clone(&inner)))),
-            AbortOnDropHandle::new(tokio::spawn(async move { wal_fetch::watch(&here.installation).await })),
+            AbortOnDropHandle::new(spawn::task(readiness::watch(Arc::clone(&inner)))),
+            AbortOnDropHandle::new(spawn::task(archiving::watch(Arc::clone(&inner)))),
+            AbortOnDropHandle::new(spawn::task(disk_space::watch(Arc::clone(&inner)))),
+            AbortOnDropHandle::new(spawn::task(new_connections::watch(Arc::clone(&inner)))),
+            AbortOnDropHandle::new(spawn::task(wal_on_disk::watch(Arc::clone(&inner)))),
+            AbortOnDropHandle::new(spawn::task(async move { wal_fetch::watch(&here.installation).await })),
         ];
         Self { inner, _watchers: watchers }
     }
@@ -363,7 +364,7 @@ impl ServerInner {
     /// job calls this before it begins to work there. Probes report programs that cannot be killed.
     async fn end_leftovers(&self) -> Result<(), PgError> {
         let data_dir = self.installation.data_dir();
-        let ended = crate::io::blocking::run(move || leftovers::kill_all(&data_dir, None));
+        let ended = spawn::blocking(move || leftovers::kill_all(&data_dir, None));
         match timeout(LEFTOVERS_LIMIT, ended).await {
             Ok(Ok(Ok(()))) => {
                 self.known.lock().obstacle = None;

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::{HistoryLine, Timeline};
 use crate::config::PostgresConfig;
 use crate::config::backup::{BackupConfig, shell_quote};
+use crate::io::spawn;
 
 use super::installation::Installation;
 use super::process::Postmaster;
@@ -133,7 +134,7 @@ async fn record(config: &PostgresConfig, hangs: bool) {
         true => fs::write(silent, ""),
         false => fs::remove_file(silent),
     };
-    let _ = crate::io::blocking::run(write).await;
+    let _ = spawn::blocking(write).await;
 }
 
 /// Reads the history of a timeline from the archive.

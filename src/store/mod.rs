@@ -44,7 +44,7 @@ use disk::Disk;
 use owner::Owner;
 use state::StoreState;
 
-use crate::io::blocking;
+use crate::io::spawn;
 
 pub mod access;
 mod disk;
@@ -158,7 +158,7 @@ pub async fn serve(
     let _stop_if_dropped = stop.clone().halt.drop_guard();
     let file = disk.file().to_path_buf();
     let (owner, handle) = Owner::new(state, disk);
-    let mut owner = tokio::spawn(owner.run(stop.clone()));
+    let mut owner = spawn::task(owner.run(stop.clone()));
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
     let scheme = if access.identity.is_some() { "https" } else { "http" };
     let info = service::ServerInfo { scheme, address, file };
@@ -187,7 +187,7 @@ pub async fn serve(
 async fn open(data_dir: &Path) -> Result<(Disk, StoreState), StoreError> {
     let dir = data_dir.to_path_buf();
     let now = Instant::now();
-    let opened = blocking::run(move || {
+    let opened = spawn::blocking(move || {
         let (disk, contents) = Disk::open(&dir)?;
         let path = disk.file().to_path_buf();
         let state =

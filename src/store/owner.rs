@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until, timeout};
 use tonic::Status;
 
-use crate::io::blocking;
+use crate::io::spawn;
 
 use super::disk::{Disk, random_number};
 use super::refusal::Refusal;
@@ -202,7 +202,7 @@ impl Owner {
     async fn commit(&self, changes: Changes) -> Result<(), StoreError> {
         let disk = Arc::clone(&self.disk);
         let commit = move || disk.lock().commit(&changes);
-        let result = match blocking::run(commit).await {
+        let result = match spawn::blocking(commit).await {
             Ok(result) => result,
             Err(panic) => {
                 Err(StoreError::Write { path: self.disk.lock().file().to_path_buf(), source: Box::new(panic) })

@@ -9,7 +9,7 @@ use tracing::warn;
 
 use crate::agent::named_files::FileVersion;
 use crate::config::BackupConfig;
-use crate::io::blocking;
+use crate::io::spawn;
 use crate::postgres::{PgError, backup_engine};
 
 use super::Backups;
@@ -87,7 +87,7 @@ impl Backups {
         let server = backup.server()?;
         let paths = [&server.certfile, &server.keyfile, &server.cafile].map(String::clone);
         // The disk may not answer for a while.
-        let files = blocking::run(move || paths.map(|path| FileVersion::of(&path))).await.ok()?;
+        let files = spawn::blocking(move || paths.map(|path| FileVersion::of(&path))).await.ok()?;
         Some(ServerInput { backup, files })
     }
 }

@@ -16,8 +16,8 @@ use crate::cluster::backup::{Backup, BackupKind, BackupWork, RestorePhase};
 use crate::cluster::restore::{Branch, Drill, RestoreOrder, RestorePlan, RestorePoint, RestoreTarget};
 use crate::cluster::{HistoryLine, Timeline};
 use crate::ha::{self, RequestKind};
-use crate::io::blocking;
 use crate::io::clock::local_now;
+use crate::io::spawn;
 use crate::postgres::restored_copy::{self, RestoreRequest};
 use crate::postgres::{PgError, Postgres as _, backup_engine, data_dir_removal, major_upgrade};
 
@@ -169,7 +169,7 @@ impl Backups {
             )));
         }
         let data_dir = self.server.installation().data_dir();
-        let is_replaceable = blocking::run(move || restored_copy::check_replaceable(&data_dir)).await;
+        let is_replaceable = spawn::blocking(move || restored_copy::check_replaceable(&data_dir)).await;
         is_replaceable.unwrap_or_else(|error| Err(refused(error.to_string())))?;
         self.base_with_room(order, true).await
     }
@@ -189,7 +189,7 @@ impl Backups {
         let plan = self.base(order, purpose).await?;
         let size_bytes = plan.size_bytes;
         let check = move || restored_copy::check_room(&data_dir, size_bytes, replaces_data_dir);
-        blocking::run(check).await.unwrap_or_else(|error| Err(refused(error.to_string())))?;
+        spawn::blocking(check).await.unwrap_or_else(|error| Err(refused(error.to_string())))?;
         Ok(plan)
     }
 

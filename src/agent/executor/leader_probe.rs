@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster::{ClusterView, Member, MemberName, PeerAnswer};
 use crate::ha::Observation;
+use crate::io::spawn;
 
 use super::Executor;
 
@@ -41,7 +42,7 @@ impl Executor {
         }
         let (peers, silent, name) =
             (Arc::clone(&self.ports.peers), Arc::clone(&self.leader_probe.silent), leader.name.clone());
-        self.leader_probe.running = Some(self.ports.helpers.spawn(async move {
+        self.leader_probe.running = Some(spawn::task_on(&self.ports.helpers, async move {
             let began = Instant::now();
             let answers = peers.ask(&BTreeMap::from([(name.clone(), api_url)]), None).await;
             let is_silent = matches!(answers.get(&name), Some(PeerAnswer::Unreachable(_)));

@@ -12,6 +12,7 @@ use crate::agent::lease::RequestInstant;
 use crate::agent::task::{chain, field};
 use crate::cluster::StopMode;
 use crate::ha::Observation;
+use crate::io::spawn;
 use crate::postgres::StopPlan;
 
 use super::{Executor, ExitReason};
@@ -67,7 +68,7 @@ impl Executor {
             return;
         }
         let (watchdog, postgres) = (Arc::clone(&self.watchdog), Arc::clone(&self.ports.postgres));
-        self.ports.helpers.spawn(async move {
+        spawn::task_on(&self.ports.helpers, async move {
             let deadline = Instant::now() + CLIENT_CHECK_TIMEOUT;
             while watchdog.is_active() && Instant::now() < deadline {
                 if !postgres.serves_clients().await {

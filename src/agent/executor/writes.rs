@@ -14,6 +14,7 @@ use crate::agent::task::chain;
 use crate::cluster::{FailoverKey, LeaderChange, MemberName, MemberReport, Status, SyncState, Version};
 use crate::dcs::{DcsError, update_operations};
 use crate::ha::{LockOutcome, Observation, Step};
+use crate::io::spawn;
 
 use super::Executor;
 
@@ -178,7 +179,7 @@ impl Executor {
     pub(super) fn record_leader_change(&mut self, change: LeaderChange) {
         let dcs = Arc::clone(&self.ports.dcs);
         let earlier = self.recording.take();
-        self.recording = Some(self.ports.helpers.spawn(async move {
+        self.recording = Some(spawn::task_on(&self.ports.helpers, async move {
             if let Some(earlier) = earlier {
                 let _ = earlier.await;
             }

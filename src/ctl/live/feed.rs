@@ -21,6 +21,7 @@ use crate::ctl::view::Groups;
 use crate::ctl::waiter::Waiter;
 use crate::ctl::{Context, CtlError, Ui};
 use crate::dcs::{Dcs, DcsError};
+use crate::io::spawn;
 
 /// The time between two requests to each member.
 pub(crate) const PERIOD: Duration = Duration::from_secs(2);
@@ -59,9 +60,9 @@ impl Feed {
         };
         let (reader, dcs) = (Arc::new(reader), context.dcs(cluster, groups)?);
         let mut readers =
-            vec![tokio::spawn(Arc::clone(&reader).read_keys(dcs)), tokio::spawn(Arc::clone(&reader).read_statuses())];
+            vec![spawn::task(Arc::clone(&reader).read_keys(dcs)), spawn::task(Arc::clone(&reader).read_statuses())];
         if with_events {
-            readers.push(tokio::spawn(reader.read_events(MemberEvents::new(context)?)));
+            readers.push(spawn::task(reader.read_events(MemberEvents::new(context)?)));
         }
         Ok(Self { updates, _readers: readers.into_iter().map(AbortOnDropHandle::new).collect() })
     }

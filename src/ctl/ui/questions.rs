@@ -8,7 +8,7 @@ use nix::sys::termios::LocalFlags;
 
 use super::Ui;
 use crate::ctl::error::CtlError;
-use crate::io::blocking;
+use crate::io::spawn;
 use crate::io::terminal::EchoOff;
 
 /// What to do with an edited text.
@@ -157,7 +157,7 @@ impl Ui {
         let input = Arc::clone(&self.input);
         let read = move || reader(&mut **input.lock());
         let failed = |error: std::io::Error| CtlError::new("could not read the standard input").because(error);
-        match blocking::run(read).await {
+        match spawn::blocking(read).await {
             Ok(result) => result.map_err(failed),
             Err(error) => Err(failed(std::io::Error::other(error))),
         }

@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::CLUSTER_PAGE;
+use crate::io::spawn;
 use crate::io::web_page;
 
 use access::{Access, AccessDenied};
@@ -68,7 +69,7 @@ impl WebServer {
             if connections.len() >= MAX_CONNECTIONS {
                 connections.pop_front();
             }
-            connections.push_back(AbortOnDropHandle::new(tokio::spawn(Arc::clone(&server).connection(stream))));
+            connections.push_back(AbortOnDropHandle::new(spawn::task(Arc::clone(&server).connection(stream))));
         }
     }
 

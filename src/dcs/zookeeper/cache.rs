@@ -18,6 +18,7 @@ use zookeeper_client::{AddWatchMode, Error, EventType, WatchedEvent};
 use super::nodes::{SEQUENTIAL_PREFIX, Znode, Znodes, child, directory, if_exists, parent};
 use crate::dcs::keyed::KeyStoreError;
 use crate::dcs::layout::KeyValue;
+use crate::io::spawn;
 
 /// Keys, sorted by name.
 pub(super) type CachedKeys = Arc<Vec<KeyValue>>;
@@ -54,7 +55,7 @@ impl KeyCache {
                 tracing::debug!(?failure, "the watch of ZooKeeper has ended");
             }
         };
-        Self { prefix: prefix.to_owned(), keys, readers, task: AbortOnDropHandle::new(tokio::spawn(task)) }
+        Self { prefix: prefix.to_owned(), keys, readers, task: AbortOnDropHandle::new(spawn::task(task)) }
     }
 
     /// Waits until the keys have changed more than `seen` times, then returns the number of changes and the keys.

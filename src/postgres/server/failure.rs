@@ -8,6 +8,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::io::clock::{Clock as _, SystemClock};
+use crate::io::spawn;
 use crate::postgres::server_log::LogFiles;
 
 use super::{ServerInner, blocking, disk_space, file_check};
@@ -45,7 +46,7 @@ const ABOUT_CLIENTS: [&str; 14] = [
 /// Looks for the reason in the background.
 pub(super) fn find(inner: &Arc<ServerInner>) {
     let inner = Arc::clone(inner);
-    tokio::spawn(async move {
+    spawn::task(async move {
         sleep(DELAY).await;
         if let Ok(Some(reason)) = timeout(LIMIT, reason(&inner)).await {
             tracing::warn!("PostgreSQL ended or did not start: {reason}");

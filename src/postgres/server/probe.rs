@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::{
     ControlData, DataDir, InstanceState, Lsn, PostgresState, SystemId, Timeline, UnfinishedJob, as_ms,
 };
-use crate::io::blocking;
+use crate::io::spawn;
 use crate::postgres::connection::ConnectionFailure;
 use crate::postgres::process::{PidFile, PidFileOwner, Postmaster};
 use crate::postgres::programs::Program;
@@ -206,7 +206,7 @@ async fn read_files(inner: &Arc<ServerInner>, limit: Duration) -> Option<DataDir
     // Only one read at a time: while the disk does not answer, each read blocks a thread.
     let files = async {
         let permit = Arc::clone(&inner.file_reads).acquire_owned().await.ok()?;
-        let files = blocking::run(move || {
+        let files = spawn::blocking(move || {
             let files = read();
             drop(permit);
             files
@@ -434,7 +434,7 @@ async fn has_next_history(inner: &Arc<ServerInner>, timeline: Timeline, deadline
     let here = Arc::clone(inner);
     let looked = async {
         let permit = Arc::clone(&inner.file_reads).acquire_owned().await.ok()?;
-        let look = blocking::run(move || {
+        let look = spawn::blocking(move || {
             let _permit = permit;
             let next = Timeline(timeline.0.saturating_add(1));
             here.installation.wal_dir().join(next.history_file()).exists()

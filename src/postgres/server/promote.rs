@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::{HistoryLine, Role, Timeline};
 use crate::io::clock::{Clock, SystemClock, local_zone};
 use crate::io::files;
+use crate::io::spawn;
 use crate::postgres::conf::write;
 use crate::postgres::control_data::{ClusterState, read_control_head};
 use crate::postgres::process::{PidFileOwner, Postmaster};
@@ -137,7 +138,7 @@ async fn wait(
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         if fetch_until.take_if(|until| *until <= Instant::now()).is_some() {
-            let _ = crate::io::blocking::run(move || wal_fetch::kill_running(postmaster)).await;
+            let _ = spawn::blocking(move || wal_fetch::kill_running(postmaster)).await;
         }
     }
 }

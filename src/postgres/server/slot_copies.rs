@@ -7,6 +7,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::{Lsn, Role, SlotCopyUpdate, Upstream, WantedSlot};
+use crate::io::spawn;
 use crate::postgres::slots::copy::{self, PrimarySlot};
 use crate::postgres::{PgError, Recovery, StartOutcome, StartPlan, query};
 
@@ -15,7 +16,7 @@ use super::{QUERY_LIMIT, ServerInner, blocking, settings, start};
 pub(super) fn update(inner: &Arc<ServerInner>, update: &SlotCopyUpdate) {
     let (here, update) = (Arc::clone(inner), update.clone());
     let round = || {
-        AbortOnDropHandle::new(tokio::spawn(async move {
+        AbortOnDropHandle::new(spawn::task(async move {
             if here.slot_maintenance.run_round(&here.installation, &update).await {
                 here.events.notify_one();
             }

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{PendingValue, PostgresState};
+use crate::io::spawn;
 use crate::postgres::conf::{parameters, recovery};
 use crate::postgres::process::{self, PidFileOwner, Postmaster, PostmasterCommand};
 use crate::postgres::{
@@ -188,7 +189,7 @@ async fn prepare_cancellable(
     cancel: &CancellationToken,
 ) -> Result<PostmasterCommand, PgError> {
     let (here, plan) = (Arc::clone(inner), plan.clone());
-    let preparing = tokio::spawn(async move { prepare(&here, &plan).await });
+    let preparing = spawn::task(async move { prepare(&here, &plan).await });
     tokio::select! {
         biased;
         () = cancel.cancelled() => {

@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::io::spawn;
 use crate::postgres::process::process_ended;
 
 /// If these processes exit repeatedly, the notifications are spaced out: by the first value, then doubled up to the
@@ -37,7 +38,7 @@ impl WalProcesses {
         for pid in seen {
             watched.entry(*pid).or_insert_with(|| {
                 let (pid, events, pace) = (*pid, Arc::clone(events), Arc::clone(&self.pace));
-                AbortOnDropHandle::new(tokio::spawn(async move {
+                AbortOnDropHandle::new(spawn::task(async move {
                     if process_ended(pid).await {
                         let at = pace.lock().next(Instant::now());
                         tokio::time::sleep_until(at).await;
