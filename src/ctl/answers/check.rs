@@ -85,9 +85,13 @@ fn members(view: &MembersView, limits: &CheckLimits) -> HealthFinding {
     let missing: Vec<&str> = view.parts.iter().flat_map(|part| &part.missing).map(|one| one.name.as_str()).collect();
     let is_few = limits.members.is_some_and(|least| there < least);
     let severity = if is_few || !missing.is_empty() { Severity::Warning } else { Severity::Ok };
+    let next = match missing.as_slice() {
+        [name] => view.advice_for_missing(name),
+        _ => "start the agents of the others, or see their logs".to_owned(),
+    };
     let missing = if missing.is_empty() { String::new() } else { format!(", missing: {}", missing.join(", ")) };
     let finding = HealthFinding::new("members", severity, counted(there, "member") + &missing).value(there as f64);
-    let finding = finding.next("start the agents of the others, or see their logs");
+    let finding = finding.next(next);
     limits.members.map_or(finding.clone(), |least| finding.limit(least as f64))
 }
 

@@ -9,7 +9,7 @@ use crate::cluster::{ClusterView, Event, EventKind, Member, MemberName, Operatio
 use crate::config::Dynamic;
 use crate::ctl::documents::{ChanceWord, Explanation, MemberChance, RequirementWord};
 use crate::ctl::view::{
-    Groups, MembersView, Mode, NO_ANSWER, Row, ShownRole, Survey, bytes, cause, copied, in_state, members, pause,
+    Groups, MembersView, Mode, NO_ANSWER, Part, Row, ShownRole, Survey, bytes, cause, copied, in_state, members, pause,
     shown_role, span,
 };
 use crate::ha::forecast::{ForecastInput, MemberForecast};
@@ -208,6 +208,9 @@ impl Facts<'_> {
             explanation.reasons.push(problem.text);
         }
         explanation.reasons.extend(members.missing_texts());
+        explanation
+            .next
+            .extend(members.parts.iter().flat_map(Part::expected).map(|name| members.advice_for_missing(name)));
         explanation.next.dedup();
     }
 
@@ -388,7 +391,7 @@ impl Facts<'_> {
             if missing.any(|it| it.name == name || it.name == slot) {
                 explanation.answer =
                     format!("{name} has no member key in the DCS: its agent does not run, or cannot reach the DCS");
-                explanation.next.push(format!("start the agent of {name}, or see its log"));
+                explanation.next.push(self.members.advice_for_missing(name));
             } else {
                 explanation.answer = format!("cluster {cluster} has no member {name}");
             }

@@ -59,13 +59,23 @@ impl MembersView {
     /// `list` has found may have been removed. [`Self::problems`] contains only a missing leader: commands with
     /// `--wait` must not wait for a host that was lost earlier.
     pub fn missing_texts(&self) -> Vec<String> {
-        let missing = self.parts.iter().flat_map(|part| &part.missing);
-        let missing = missing.filter(|member| matches!(member.known_from, KnownFrom::Sync | KnownFrom::Slot));
-        missing.map(|member| format!("{} is missing", member.name)).collect()
+        self.parts.iter().flat_map(Part::expected).map(|name| format!("{name} is missing")).collect()
+    }
+
+    /// What to do about a missing member.
+    pub fn advice_for_missing(&self, name: &str) -> String {
+        let cluster = &self.cluster;
+        format!("start the agent of {name}, or see its log; if its host is gone: pgherdctl forget {cluster} {name}")
     }
 }
 
 impl Part {
+    /// The missing members that the cluster itself expects, apart from the leader.
+    pub fn expected(&self) -> impl Iterator<Item = &str> {
+        let missing = self.missing.iter().filter(|it| matches!(it.known_from, KnownFrom::Sync | KnownFrom::Slot));
+        missing.map(|member| member.name.as_str())
+    }
+
     /// What the leader knows about the backups. For a moment after a change of the leader, only the old one knows them.
     pub fn newest_backup(&self) -> Option<&BackupSummary> {
         let leads = |row: &Row| self.leader.as_ref() == Some(&row.name);

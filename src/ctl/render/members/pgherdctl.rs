@@ -348,17 +348,7 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
         }
         _ => {}
     }
-    // A missing leader is reported above.
-    let missing: Vec<String> = part
-        .missing
-        .iter()
-        .filter(|missing| missing.known_from != KnownFrom::Leader)
-        .map(|missing| missing_member_text(missing, now))
-        .collect();
-    if !missing.is_empty() {
-        // No count of the present members: the table may show only some of them.
-        remarks.push(format!("Missing: {}.", missing.join(", ")));
-    }
+    remarks.extend(missing_members(view, part, now));
     remarks.extend(idle_replicas(view, part));
     remarks.extend(failed_servers(view, part));
     let names_of = |has_problem: fn(&&Row) -> bool| {
@@ -402,6 +392,16 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
         remarks.push(format!("Not reached from the leader (replicatefrom goes in a circle): {}.", names.join(", ")));
     }
     remarks
+}
+
+/// The members without a key. A missing leader has a remark of its own.
+fn missing_members(view: &MembersView, part: &Part, now: i64) -> Vec<String> {
+    let missing = part.missing.iter().filter(|missing| missing.known_from != KnownFrom::Leader);
+    let missing: Vec<String> = missing.map(|missing| missing_member_text(missing, now)).collect();
+    // No count of the present members: the table may show only some of them.
+    let remark = (!missing.is_empty()).then(|| format!("Missing: {}.", missing.join(", ")));
+    let next = part.expected().next().map(|name| format!("  -> pgherdctl explain {} {name}", view.cluster));
+    remark.into_iter().chain(next).collect()
 }
 
 /// Servers that do not do their work although they run, and the reasons of those that have ended.
