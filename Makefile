@@ -15,7 +15,7 @@ FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help build install package image demo test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-hosts setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help build install package image demo test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-hosts test-install setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
@@ -28,6 +28,7 @@ help:
 	@echo 'make image             a container image with podman, docker or buildah; IMAGE=name, PG_MAJORS="15 17"'
 	@echo
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
+	@echo 'make test-install      runs the demo after `cargo install --git` of the last commit, and from its package'
 	@echo 'make test-container    runs three members from the container image (needs root)'
 	@echo 'make test-statefulset  runs a StatefulSet with the controllers and the scheduler of Kubernetes (needs root)'
 	@echo
@@ -105,6 +106,10 @@ test-container: setup-container $(if $(PROGRAMS),,build)
 test-hosts: export PGHERD_TEST_NO_SKIP := 1
 test-hosts: setup-test
 	$(CARGO) test --test hosts -- --ignored --nocapture all_steps
+
+test-install: export PGHERD_TEST_NO_SKIP := 1
+test-install: setup-test
+	$(CARGO) test --test package -- --ignored --nocapture the_demo_runs_after_cargo_install
 
 test-statefulset: export PGHERD_TEST_NO_SKIP := 1
 test-statefulset: setup-statefulset $(if $(PROGRAMS),,build)

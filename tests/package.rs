@@ -389,6 +389,33 @@ fn a_member_runs_from_the_package_and_a_purge_leaves_its_data() {
     }
 }
 
+/// Installs the last commit with cargo, makes a package of these programs, and runs the demo with both.
+#[test]
+#[ignore = "`make test-install` runs it"]
+fn the_demo_runs_after_cargo_install_and_from_the_package() {
+    let root = Root::new();
+    // The clone and the build are deleted before the programs run. Only the downloaded crates are shared.
+    let build = tempfile::tempdir().unwrap();
+    let home =
+        std::env::var_os("CARGO_HOME").map_or_else(|| std::env::home_dir().unwrap().join(".cargo"), PathBuf::from);
+    for shared in ["registry", "config.toml"].into_iter().filter(|name| home.join(name).exists()) {
+        std::os::unix::fs::symlink(home.join(shared), build.path().join(shared)).unwrap();
+    }
+    let mut install = Command::new(env!("CARGO"));
+    install
+        .args(["install", "--debug", "--locked", "--git", &format!("file://{REPOSITORY}"), "--root"])
+        .arg(root.path("cargo"));
+    run(install.env("CARGO_HOME", build.path()).env("CARGO_TARGET_DIR", build.path().join("target")));
+    drop(build);
+
+    let (package, _) = make_package(&root.path("cargo/bin"), &root.path("packages"), "none");
+    root.dpkg("--install", &package);
+    for (program, directory) in [("cargo/bin/pgherd", "first"), ("usr/bin/pgherd", "second")] {
+        let mut demo = Command::new(root.path(program));
+        println!("{}", run(demo.args(["demo", "--script", "--dir"]).arg(root.path(directory)).current_dir("/")));
+    }
+}
+
 /// Whether pgherdctl can use the store with this configuration.
 fn can_use_store(root: &Root, config: &str) -> bool {
     // The paths of secrets are relative to the file.
