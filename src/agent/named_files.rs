@@ -88,8 +88,8 @@ impl NamedFiles {
             };
             match secret_file::read(Path::new(path)) {
                 Ok(secret) => {
-                    if let Some(exposure) = secret.exposure {
-                        report(Severity::Warning, format!("{path}: {exposure}"));
+                    if let Some(warning) = secret.warning {
+                        report(Severity::Warning, format!("{path}: {warning}"));
                     }
                     if last.is_some_and(|last| last != secret.text) {
                         report(Severity::Info, format!("{path} was changed; the new secret is used from now on"));

@@ -115,7 +115,7 @@ pub(super) fn read_secrets(merged: &mut MergedConfig, environment: &BTreeMap<Str
         let secret = secret_file::read(Path::new(path));
         let finding = match &secret {
             Ok(secret) => {
-                secret.exposure.as_ref().map(|why| Finding::warning(setting, format!("{setting}: {path}: {why}")))
+                secret.warning.as_ref().map(|why| Finding::warning(setting, format!("{setting}: {path}: {why}")))
             }
             Err(_) if is_in_unknown_directory(path) => {
                 let text = format!("{setting}: {path} is not checked, because only systemd sets this variable");

@@ -145,7 +145,8 @@ impl Etcd3Config {
 
     /// The endpoints in a file: one `host:port` or URL per line. Other lines, such as comments, are left out.
     pub fn read_hosts(text: &str) -> Vec<String> {
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']).map(str::trim);
+        let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
         let host = |line: &str| match line.contains("://") {
             true => Some(line.to_owned()),
             false => split_host_port(line, ETCD_PORT).map(|(host, port)| join_host_port(&host, port)),

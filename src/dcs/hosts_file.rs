@@ -59,5 +59,7 @@ mod tests {
         fs::write(&path, "https://10.0.0.1:2379\n  b \na:1\n").unwrap();
         assert_eq!(hosts(&only_file).unwrap(), ["https://10.0.0.1:2379", "b:2379", "a:1"]);
         assert_eq!(hosts(&both).unwrap(), ["a:1", "https://10.0.0.1:2379", "b:2379"]);
+        fs::write(&path, "\u{feff}a:1\r\nb:2\rc:3").unwrap();
+        assert_eq!(hosts(&only_file).unwrap(), ["a:1", "b:2", "c:3"]);
     }
 }

@@ -12,10 +12,10 @@ const MAX_BYTES: u64 = 64 << 10;
 
 /// The content of a file.
 pub struct SecretFile {
-    /// The secret, without the newline at the end of the file.
+    /// The secret, without the empty lines at the end of the file.
     pub text: String,
-    /// What other users of this host may do with the file, and the advice to change that. `None`: nothing.
-    pub exposure: Option<String>,
+    /// What is probably not intended, such as that other users of this host may read the file, and how to change it.
+    pub warning: Option<String>,
 }
 
 /// Reads a file. Never blocks on a pipe or device.
@@ -36,23 +36,27 @@ pub fn read(path: &Path) -> Result<SecretFile, String> {
     if bytes.len() as u64 > MAX_BYTES {
         return Err(format!("is larger than {} KiB; it may contain nothing but the secret", MAX_BYTES >> 10));
     }
-    let mut text = String::from_utf8(bytes).map_err(|_| "is not a text in UTF-8".to_owned())?;
-    if text.ends_with('\n') {
-        text.pop();
-        text.truncate(text.strip_suffix('\r').unwrap_or(&text).len());
-    }
+    let text = String::from_utf8(bytes).map_err(|_| "is not a text in UTF-8".to_owned())?;
+    let text = match text.split_once('\n') {
+        Some((line, rest)) if rest.trim().is_empty() => line.strip_suffix('\r').unwrap_or(line).to_owned(),
+        Some(_) | None => text,
+    };
     if text.is_empty() {
         return Err("is empty".to_owned());
     }
     if text.contains(char::is_control) {
         return Err("has several lines or control characters; it may contain nothing but the secret".to_owned());
     }
-    let exposure = match metadata.permissions().mode() & 0o006 {
+    let warning = match metadata.permissions().mode() & 0o006 {
+        // The mark stays: something may be encrypted with this key already.
+        0 if text.starts_with('\u{feff}') => {
+            Some("it begins with a byte order mark, which counts as a part of the secret".to_owned())
+        }
         0 => None,
         0o004 => Some("every user of this host may read it; remove that with chmod o-r".to_owned()),
         _ => Some("every user of this host may change it; remove that with chmod o-rw".to_owned()),
     };
-    Ok(SecretFile { text, exposure })
+    Ok(SecretFile { text, warning })
 }
 
 #[cfg(test)]
@@ -68,14 +72,14 @@ mod tests {
             fs::write(&path, content).unwrap();
             read(&path).map(|secret| secret.text)
         };
-        for content in ["a b", "a b\n", "a b\r\n"] {
+        for content in ["a b", "a b\n", "a b\r\n", "a b\n\n", "a b\r\n  \r\n"] {
             assert_eq!(read_text(content.as_bytes()).unwrap(), "a b");
         }
         assert_eq!(read_text(b" a ").unwrap(), " a ", "only the newline is removed");
         for (content, part) in [
             (&b""[..], "is empty"),
             (b"\n", "is empty"),
-            (b"secret\n\n", "several lines"),
+            (b"\nsecret", "several lines"),
             (b"secret\nother", "several lines"),
             (b"secret\0", "control characters"),
             (b"secret\xff", "UTF-8"),
@@ -98,14 +102,23 @@ mod tests {
     }
 
     #[test]
+    fn a_byte_order_mark_is_kept_and_reported() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), "\u{feff}key\r\n").unwrap();
+        let secret = read(file.path()).unwrap();
+        assert_eq!(secret.text, "\u{feff}key");
+        assert!(secret.warning.unwrap().contains("byte order mark"));
+    }
+
+    #[test]
     fn other_users_should_have_no_permissions() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), "x").unwrap();
         for (mode, part) in [(0o600, None), (0o440, None), (0o644, Some("may read")), (0o666, Some("may change"))] {
             fs::set_permissions(file.path(), fs::Permissions::from_mode(mode)).unwrap();
-            let exposure = read(file.path()).unwrap().exposure;
-            assert_eq!(exposure.is_some(), part.is_some(), "{mode:o}");
-            assert!(part.is_none_or(|part| exposure.unwrap().contains(part)), "{mode:o}");
+            let warning = read(file.path()).unwrap().warning;
+            assert_eq!(warning.is_some(), part.is_some(), "{mode:o}");
+            assert!(part.is_none_or(|part| warning.unwrap().contains(part)), "{mode:o}");
         }
     }
 }

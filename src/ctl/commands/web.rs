@@ -86,8 +86,8 @@ pub(super) async fn run(context: &Context<'_>, args: &WebArgs) -> Result<Exit, C
 
 fn token(context: &Context<'_>, path: &Path) -> Result<Secret, CtlError> {
     let file = secret_file::read(path).map_err(|why| CtlError::usage(format!("{} {why}", path.display())))?;
-    if let Some(exposure) = file.exposure {
-        context.ui.warn(&format!("{}: {exposure}", path.display()))?;
+    if let Some(warning) = file.warning {
+        context.ui.warn(&format!("{}: {warning}", path.display()))?;
     }
     Ok(Secret::new(file.text))
 }

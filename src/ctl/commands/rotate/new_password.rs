@@ -106,8 +106,8 @@ fn generate() -> Result<Secret, CtlError> {
 
 fn read(context: &Context<'_>, path: &Path) -> Result<Secret, CtlError> {
     let file = secret_file::read(path).map_err(|why| CtlError::usage(format!("{} {why}", path.display())))?;
-    if let Some(exposure) = &file.exposure {
-        context.ui.warn(&format!("{}: {exposure}", path.display()))?;
+    if let Some(warning) = &file.warning {
+        context.ui.warn(&format!("{}: {warning}", path.display()))?;
     }
     Ok(Secret::new(file.text))
 }
