@@ -16,7 +16,9 @@ use crate::api::server_health::ServerHealth;
 use crate::api::{FailoverForecast, FailsafeRefusal, FailsafeRequest, LiveStatus, NodeCommand, NodeFacts, RoleState};
 use crate::cluster::backup::BackupState;
 use crate::cluster::upgrade::UpgradeState;
-use crate::cluster::{ClusterView, FailoverKey, Lsn, MemberName, MemberReport, Operation, PeerAnswer, Version};
+use crate::cluster::{
+    ClusterView, FailoverKey, InstanceState, Lsn, MemberName, MemberReport, Operation, PeerAnswer, Version,
+};
 use crate::config::DcsConfig;
 use crate::dcs::{DcsError, update_operations};
 use crate::dyn_async;
@@ -210,7 +212,13 @@ impl api::RestBackend for AgentNode {
     }
 
     async fn server_health(&self) -> Result<ServerHealth, String> {
-        let health = self.server_health.read().await?;
+        let mut health = self.server_health.read().await?;
+        self.shared.read(|state| {
+            let InstanceState { unready_slots, broken_slots, .. } = &state.instance;
+            for slot in health.logical_slots.iter_mut().flatten() {
+                slot.is_unready = unready_slots.contains(&slot.name) || broken_slots.contains(&slot.name);
+            }
+        });
         Ok(ServerHealth {
             watchdog: self.shared.read(|state| state.watchdog_works),
             is_api_open_to_host: self.files.local().restapi.is_open_to_host(),

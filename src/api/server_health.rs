@@ -23,6 +23,9 @@ pub struct ServerHealth {
     pub checksum_failures: u64,
     /// The replication slots that keep WAL.
     pub slots: Vec<WalSlot>,
+    /// The logical replication slots; `None`: the agent has an earlier version.
+    #[serde(default)]
+    pub logical_slots: Option<Vec<LogicalSlot>>,
     /// Space that is available to the server on the file system of `pg_wal`; `None`: unknown.
     #[serde(default)]
     pub free_bytes: Option<u64>,
@@ -45,6 +48,22 @@ pub struct ServerHealth {
     pub is_api_open_to_host: bool,
     /// The parameters from the configuration that should be the same on all members.
     pub settings: BTreeMap<String, String>,
+}
+
+/// The slot of a logical consumer, or its copy on a standby.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogicalSlot {
+    /// Its name.
+    pub name: String,
+    /// Whether a client is connected to it.
+    pub is_active: bool,
+    /// Whether it ends with its session. So does a copy that PostgreSQL has not synchronised yet.
+    pub is_temporary: bool,
+    /// Why PostgreSQL has invalidated it, such as `wal_removed`.
+    pub invalidation: Option<String>,
+    /// Whether it is a copy by the agent that may not be usable after a promotion yet.
+    #[serde(default)]
+    pub is_unready: bool,
 }
 
 /// A replication slot that keeps WAL.

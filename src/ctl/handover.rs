@@ -1,23 +1,24 @@
 //! Changes the leader of a cluster: asks the operator, sends the request for a switchover or failover, and follows it
 //! until the cluster is whole again.
 
-use std::collections::BTreeMap;
-
 use crate::api::{Client, HttpResponse};
 use crate::cluster::ClusterView;
 
 use super::advice::next_step;
-use super::answers::explain::{Question, explain};
 use super::cluster_session::ClusterSession;
 use super::documents::{ChanceWord, MemberChance};
 use super::follow::Follower;
-use super::gather::survey::survey;
 use super::member_request::{MemberRequest, RequestOutcome, TimedRequest};
 use super::plan::switchover::{self as plans, HandoverKind, HandoverOptions, HandoverPlan};
 use super::plan::{Prompt, PromptAnswer};
 use super::pooler::{PoolerArgs, Poolers};
-use super::view::{ClusterTiming, Groups};
+use super::view::{ClusterTiming, Groups, Mode};
 use super::{Context, CtlError, Exit};
+use chances::chances;
+pub(super) use consumers::ConsumerArgs;
+
+mod chances;
+mod consumers;
 
 /// Asks the user, sends the request, and reports the result.
 pub(super) async fn hand_over(
@@ -40,15 +41,19 @@ pub(super) async fn hand_over(
     }
     let now = session.now();
     let input = session.plan_input(&view, &now, is_forced);
-    let plan = session.ask_until_planned(|answers| plans::plan(&input, kind, &options, answers)).await?;
+    let mut plan = session.ask_until_planned(|answers| plans::plan(&input, kind, &options, answers)).await?;
     if let Some(warning) = &plan.warning {
         session.warn(warning)?;
     }
     if context.extended.dry_run
-        && let Some(why) = refusal(context, &session, &plan).await?
+        && let Some(why) = refusal(context, &session, &view, &plan).await?
     {
         let error = CtlError::new(format!("the switchover would be refused: {why}"));
         return Err(error.next(format!("pgherdctl explain {} switchover", session.cluster)));
+    }
+    let is_now = kind == HandoverKind::Switchover && plan.scheduled.is_none();
+    if is_now && !options.ignores_consumers && session.personality().is_strict() {
+        consumers::protect(context, &session, &view, &mut plan).await?;
     }
     let mut addresses = poolers.addresses(&session, &view);
     if plan.scheduled.is_some() && !addresses.is_empty() {
@@ -188,24 +193,20 @@ fn unknown_outcome(plan: &HandoverPlan) -> String {
 async fn refusal(
     context: &Context<'_>,
     session: &ClusterSession<'_>,
+    view: &ClusterView,
     plan: &HandoverPlan,
 ) -> Result<Option<String>, CtlError> {
     if plan.kind == HandoverKind::Failover || plan.scheduled.is_some() {
         return Ok(None);
     }
-    let survey = survey(context, session.cluster, session.groups()).await?;
-    let candidate = plan.candidate.as_deref().filter(|name| !name.is_empty());
-    if survey.settings.pause && candidate.is_none() {
+    if Mode::of(view.config_document()).is_paused && plan.candidate.as_deref().is_none_or(str::is_empty) {
         return Ok(Some("in maintenance mode, it needs a candidate".to_owned()));
     }
-    let now = session.now().timestamp().as_second();
-    let members = explain(&survey, &Question::Switchover, &BTreeMap::new(), now).members;
-    let is_asked = |it: &&MemberChance| it.chance != ChanceWord::Leads && candidate.is_none_or(|name| it.name == name);
-    let asked: Vec<&MemberChance> = members.iter().filter(is_asked).collect();
+    let asked = chances(context, session, plan).await?;
     if asked.iter().any(|it| it.chance != ChanceWord::CannotLead) {
         return Ok(None);
     }
-    let why = |it: &&MemberChance| format!("{} cannot lead: {}", it.name, it.why.as_deref().unwrap_or("not known"));
+    let why = |it: &MemberChance| format!("{} cannot lead: {}", it.name, it.why.as_deref().unwrap_or("not known"));
     Ok(Some(asked.iter().map(why).collect::<Vec<_>>().join("; ")))
 }
 

@@ -378,6 +378,11 @@ pub async fn server_health(client: &Client) -> Result<Value, Error> {
            'kept_bytes', GREATEST(pg_catalog.pg_wal_lsn_diff(w.lsn, s.restart_lsn), 0)::int8, \
            'segment', CASE WHEN NOT w.in_recovery THEN pg_catalog.pg_walfile_name(s.restart_lsn) END)), '[]'::json) \
            FROM pg_catalog.pg_replication_slots s WHERE s.restart_lsn IS NOT NULL), \
+         'logical_slots', (SELECT COALESCE(pg_catalog.json_agg(pg_catalog.json_build_object('name', l.slot_name, \
+           'is_active', l.active, 'is_temporary', l.temporary, 'invalidation', COALESCE(j ->> 'invalidation_reason', \
+             CASE WHEN j ->> 'conflicting' = 'true' THEN 'rows_removed' \
+               WHEN j ->> 'wal_status' = 'lost' THEN 'wal_removed' END)) ORDER BY l.slot_name), '[]'::json) \
+           FROM pg_catalog.pg_replication_slots l, pg_catalog.to_jsonb(l) j WHERE l.slot_type = 'logical'), \
          'settings', (SELECT COALESCE(pg_catalog.json_object_agg(c.name, c.setting), '{}'::json) \
            FROM pg_catalog.pg_settings c WHERE c.source IN ('command line', 'configuration file') \
            AND c.name !~ '[.]|command$|conninfo|_file$|_directory$|_directories$|_dir$|^recovery_|_names$' \

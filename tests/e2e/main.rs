@@ -20,6 +20,7 @@ mod circles;
 mod commands;
 #[path = "../support/consul.rs"]
 mod consul;
+mod consumers;
 mod crash;
 mod damaged_keys;
 mod deleted_keys;

@@ -9,6 +9,7 @@ use crate::ctl::documents::{HealthFinding, Severity};
 use crate::ctl::view::{ServerReport, ServerReports, Survey, bytes, counted, span};
 
 use super::all_of;
+use super::consumers::Consumers;
 use super::doctor::is_watchdog_missing;
 
 /// Clocks may differ by this much, in milliseconds.
@@ -38,6 +39,7 @@ pub fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFinding> 
     }
     let cluster = &survey.cluster;
     findings.extend([clocks(&known), settings(&known), wal(&known, cluster), transactions(&known), checksums(&known)]);
+    findings.extend(Consumers::of(&survey.view, reports).map(|consumers| consumers.finding(&survey.view)));
     findings.extend(hints(&known, cluster));
     findings.extend(open_hosts(&known));
     findings.extend(trusting_rules(&known, cluster));

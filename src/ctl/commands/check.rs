@@ -2,14 +2,15 @@
 
 use crate::config::parameters::units;
 use crate::ctl::answers::check::{CheckLimits, findings, member_findings};
+use crate::ctl::answers::consumers::{self, Consumers};
 use crate::ctl::answers::{servers, worst};
 use crate::ctl::documents::{Check, HealthFinding, Severity};
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::render::answers;
 use crate::ctl::{Context, CtlError, Exit, gather};
 
-/// The topic whose findings come from the members, not from the DCS.
-const SETTINGS: &str = "settings";
+/// The topics whose findings come from the members, not from the DCS.
+const OF_SERVERS: [&str; 2] = ["settings", consumers::TOPIC];
 
 /// Arguments of `check`.
 #[derive(Clone, Debug, clap::Args)]
@@ -41,7 +42,7 @@ pub struct CheckArgs {
 }
 
 /// Values of `--only`.
-const TOPICS: [&str; 12] = [
+const TOPICS: [&str; 13] = [
     "leader",
     "members",
     "replication",
@@ -53,7 +54,8 @@ const TOPICS: [&str; 12] = [
     "archive",
     "backup",
     "dcs",
-    SETTINGS,
+    OF_SERVERS[0],
+    OF_SERVERS[1],
 ];
 
 /// Parses a size in bytes, with or without a unit.
@@ -78,8 +80,8 @@ pub(super) async fn run(context: &Context<'_>, args: &CheckArgs) -> Result<Exit,
         Some(name) => views.into_iter().flat_map(|view| member_findings(view, name, &limits, now)).collect(),
         None => {
             let has_dcs = views.iter().all(|view| view.source.is_dcs());
-            let settings = settings(context, args, &cluster, has_dcs).await?;
-            views.iter().flat_map(|view| findings(view, &limits, now)).chain(settings).collect()
+            let servers = of_servers(context, args, &cluster, has_dcs).await?;
+            views.iter().flat_map(|view| findings(view, &limits, now)).chain(servers).collect()
         }
     };
     if !args.only.is_empty() {
@@ -110,20 +112,22 @@ fn missing(topic: &str, cluster: &str, args: &CheckArgs) -> HealthFinding {
     HealthFinding::new(topic, severity, text).next(format!("pgherdctl doctor {cluster}"))
 }
 
-/// Compares the PostgreSQL settings of the members. Only agents of pgherd report them, and only to clients that may
-/// send commands. `None`: they are not known, or `--only` does not ask for them.
-async fn settings(
+/// Compares the PostgreSQL settings and the logical slots of the members. Only agents of pgherd report them, and only
+/// to clients that may send commands. No findings: they are not known, or `--only` does not ask for them.
+async fn of_servers(
     context: &Context<'_>,
     args: &CheckArgs,
     cluster: &str,
     has_dcs: bool,
-) -> Result<Option<HealthFinding>, CtlError> {
-    let is_wanted = args.only.is_empty() || args.only.iter().any(|topic| topic == SETTINGS);
+) -> Result<Vec<HealthFinding>, CtlError> {
+    let is_wanted = args.only.is_empty() || args.only.iter().any(|topic| OF_SERVERS.contains(&topic.as_str()));
     if !is_wanted || !has_dcs {
-        return Ok(None);
+        return Ok(Vec::new());
     }
     let view = context.load(cluster, context.default_group(None)).await?;
-    Ok(servers::different_settings(&gather::server_health::ask(context, &view).await?))
+    let reports = gather::server_health::ask(context, &view).await?;
+    let consumers = Consumers::of(&view, &reports).map(|consumers| consumers.finding(&view));
+    Ok(servers::different_settings(&reports).into_iter().chain(consumers).collect())
 }
 
 #[cfg(test)]

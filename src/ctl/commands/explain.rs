@@ -7,11 +7,13 @@ use futures::future::join_all;
 use jiff::Timestamp;
 
 use crate::cluster::{Member, MemberReport};
+use crate::ctl::answers::consumers::Consumers;
 use crate::ctl::answers::explain::{Question, explain, missing_stream, takeover};
 use crate::ctl::answers::past::explain_past;
 use crate::ctl::event_reader::EventReader;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::operations;
+use crate::ctl::gather::server_health;
 use crate::ctl::gather::survey::survey;
 use crate::ctl::plan::{past_time, targets};
 use crate::ctl::render::{answers, past};
@@ -81,6 +83,12 @@ async fn answer(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlEr
         let (_, operations) = operations::read(context, &cluster, context.default_group(None)).await?;
         if let Some(why) = takeover(leader, &survey.view, &operations, now.as_millisecond()) {
             explanation.reasons.insert(0, why);
+        }
+    }
+    if matches!(question, Question::Failover | Question::Switchover) {
+        let reports = server_health::ask_for_consumers(context, &survey.view).await?;
+        if let Some(consumers) = Consumers::of(&survey.view, &reports) {
+            consumers.add_to(&mut explanation, question == Question::Switchover);
         }
     }
     if let Some(why) = why_no_stream(context, &survey, &question).await {

@@ -11,7 +11,7 @@ use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::last_contact::last_contact;
 use crate::ctl::gather::member_cache::{CachedMember, MemberCache};
-use crate::ctl::handover::hand_over;
+use crate::ctl::handover::{ConsumerArgs, hand_over};
 use crate::ctl::log::CommandEvent;
 use crate::ctl::member_request::{MemberRequest, TimedRequest};
 use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions, candidates, response_limit};
@@ -54,6 +54,8 @@ pub struct LeaveArgs {
     pub group: Option<i64>,
     #[command(flatten)]
     pub poolers: PoolerArgs,
+    #[command(flatten)]
+    pub consumers: ConsumerArgs,
 }
 
 /// Arguments of `forget`.
@@ -98,7 +100,7 @@ pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit,
     if !removal.answers(member.api_url()).await {
         return Err(removal.silent(&view));
     }
-    removal.leave(&view, &args.poolers).await
+    removal.leave(&view, args).await
 }
 
 /// Runs `forget`.
@@ -210,7 +212,7 @@ impl<'a> Removal<'a> {
     }
 
     /// Removes a member that runs.
-    async fn leave(&self, view: &ClusterView, poolers: &PoolerArgs) -> Result<Exit, CtlError> {
+    async fn leave(&self, view: &ClusterView, args: &LeaveArgs) -> Result<Exit, CtlError> {
         let (name, session) = (&self.name, &self.session);
         let (cluster, hands_over) = (session.cluster, self.must_hand_over(view));
         self.confirm(
@@ -223,9 +225,11 @@ impl<'a> Removal<'a> {
         )
         .await?;
         if hands_over {
-            let options = HandoverOptions { leader: Some(name.to_string()), ..HandoverOptions::default() };
+            let ignores_consumers = args.consumers.ignore_consumers;
+            let options =
+                HandoverOptions { leader: Some(name.to_string()), ignores_consumers, ..HandoverOptions::default() };
             let session = ClusterSession::new(self.context, cluster, session.groups())?;
-            let end = hand_over(self.context, session, HandoverKind::Switchover, options, true, poolers).await?;
+            let end = hand_over(self.context, session, HandoverKind::Switchover, options, true, &args.poolers).await?;
             if end != Exit::Done {
                 return Ok(end);
             }

@@ -16,7 +16,7 @@ use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::server_health;
 use crate::ctl::gather::survey::survey;
-use crate::ctl::handover::hand_over;
+use crate::ctl::handover::{ConsumerArgs, hand_over};
 use crate::ctl::log::CommandEvent;
 use crate::ctl::member_request::{MemberRequest, TimedRequest};
 use crate::ctl::plan::restart::response_limit;
@@ -66,6 +66,8 @@ pub struct RollArgs {
     pub reboot: Option<String>,
     #[command(flatten)]
     pub poolers: PoolerArgs,
+    #[command(flatten)]
+    pub consumers: ConsumerArgs,
     /// How long a command may take, and a member until it replicates again: 90s, 5min
     #[arg(long, value_name = "TIME", default_value = "15min", value_parser = time_limit)]
     pub timeout: Duration,
@@ -329,6 +331,7 @@ impl Roll<'_> {
         let options = HandoverOptions {
             leader: Some(leader.to_string()),
             candidate: self.args.candidate.clone(),
+            ignores_consumers: self.args.consumers.ignore_consumers,
             ..HandoverOptions::default()
         };
         let session = ClusterSession::new(self.context, self.session.cluster, self.session.groups())?;

@@ -2,7 +2,7 @@
 
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
-use crate::ctl::handover::hand_over;
+use crate::ctl::handover::{ConsumerArgs, hand_over};
 use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions};
 use crate::ctl::pooler::PoolerArgs;
 use crate::ctl::{Context, CtlError, Exit};
@@ -36,6 +36,8 @@ pub struct SwitchoverArgs {
     pub force: bool,
     #[command(flatten)]
     pub poolers: PoolerArgs,
+    #[command(flatten)]
+    pub consumers: ConsumerArgs,
 }
 
 /// Arguments of `failover`.
@@ -64,6 +66,7 @@ pub(super) async fn run(context: &Context<'_>, args: &SwitchoverArgs) -> Result<
         leader: args.leader.clone(),
         candidate: args.candidate.clone(),
         scheduled: args.scheduled.clone(),
+        ignores_consumers: args.consumers.ignore_consumers,
     };
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     hand_over(

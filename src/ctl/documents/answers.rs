@@ -193,6 +193,8 @@ pub enum RequirementWord {
     Guard,
     /// The leader's lease, which must end first unless the leader releases it.
     Lease,
+    /// It has the slots of the logical consumers; only present if the leader has such slots.
+    Consumers,
 }
 
 /// Whether a requirement is met.

@@ -1,4 +1,4 @@
-//! Asks the agents for the state of their servers and hosts, for `doctor`.
+//! Asks the agents for the state of their servers and hosts, for `doctor` and other checks.
 
 use std::time::Duration;
 
@@ -14,6 +14,9 @@ use crate::ctl::{Context, CtlError};
 /// Time limit for the response of a member, which asks its PostgreSQL and its disk.
 const TIMEOUT: Duration = Duration::from_secs(6);
 
+/// A switchover waits this long for the leader's logical slots. It may be the way out of a server that hangs.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Asks all members that run pgherd at the same time.
 ///
 /// # Errors
@@ -24,6 +27,16 @@ pub(crate) async fn ask(context: &Context<'_>, view: &ClusterView) -> Result<Ser
     let members = view.members.iter().filter(|member| member.runs_pgherd());
     let asked = members.map(|member| async move { (member.name.clone(), ask_member(context, client, member).await) });
     Ok(join_all(asked).await.into_iter().collect())
+}
+
+/// Like [`ask`], but there are no responses unless the leader says at once that it has logical slots.
+pub(crate) async fn ask_for_consumers(context: &Context<'_>, view: &ClusterView) -> Result<ServerReports, CtlError> {
+    let Some(leader) = view.leader_member().filter(|leader| leader.runs_pgherd()) else {
+        return Ok(ServerReports::new());
+    };
+    let report = ask_member(context, &context.api(LEADER_TIMEOUT)?, leader).await;
+    let has_slots = report.is_ok_and(|report| report.health.logical_slots.is_some_and(|slots| !slots.is_empty()));
+    if has_slots { ask(context, view).await } else { Ok(ServerReports::new()) }
 }
 
 async fn ask_member(context: &Context<'_>, client: &Client, member: &Member) -> Result<ServerReport, String> {

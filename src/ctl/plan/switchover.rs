@@ -25,6 +25,8 @@ pub(crate) struct HandoverOptions {
     pub candidate: Option<String>,
     /// `--scheduled`.
     pub scheduled: Option<String>,
+    /// `--ignore-consumers`.
+    pub ignores_consumers: bool,
 }
 
 /// The request for a switchover or failover, and the member that gets it.

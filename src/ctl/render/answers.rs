@@ -300,6 +300,7 @@ fn requirement_title(check: &RequirementCheck) -> String {
             RequirementWord::Pause => "Maintenance mode",
             RequirementWord::Guard => "Guard",
             RequirementWord::Lease => "Leader's lease",
+            RequirementWord::Consumers => "Logical consumers",
         }
         .to_owned(),
     }

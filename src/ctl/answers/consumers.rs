@@ -1,0 +1,222 @@
+//! Whether logical consumers, such as subscriptions, can continue after a change of the leader: their slots must exist
+//! on the new one, valid and complete.
+
+use crate::api::server_health::LogicalSlot;
+use crate::cluster::{ClusterView, MemberName};
+use crate::ctl::documents::{
+    ChanceWord, Explanation, HealthFinding, RequirementCheck, RequirementVerdict, RequirementWord, Severity,
+};
+use crate::ctl::view::{ServerReports, counted};
+
+use super::all_of;
+
+/// The topic of `check` and `doctor`.
+pub const TOPIC: &str = "consumers";
+
+/// How a slot gets to the standbys.
+pub const ADVICE: &str = "add the slot to the setting `slots`; or, from PostgreSQL 17 on, give it the option \
+                          `failover` and set sync_replication_slots";
+
+/// The logical slots of the leader, and what the other members report about their copies.
+pub struct Consumers<'a> {
+    slots: Vec<&'a LogicalSlot>,
+    leader: &'a MemberName,
+    reports: &'a ServerReports,
+}
+
+/// What a switchover does about the consumers.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ConsumerVerdict {
+    /// No connected consumer is known to miss changes, whichever candidate takes over.
+    Any,
+    /// That is so only for some candidates, of which this is the first.
+    Only(String),
+    /// Each candidate would harm a connected consumer, for these reasons.
+    Refused(String),
+}
+
+fn slots_of<'a>(reports: &'a ServerReports, member: &str) -> Option<&'a [LogicalSlot]> {
+    reports.get(member)?.as_ref().ok()?.health.logical_slots.as_deref()
+}
+
+/// A subscription uses such a slot while it copies a table, and creates it again if necessary.
+fn is_table_sync(slot: &LogicalSlot) -> bool {
+    slot.name.starts_with("pg_") && slot.name.contains("_sync_")
+}
+
+impl<'a> Consumers<'a> {
+    /// `None`: the leader has no slot of a consumer, or that is not known.
+    pub fn of(view: &'a ClusterView, reports: &'a ServerReports) -> Option<Self> {
+        let leader = view.leader_name()?;
+        let slots: Vec<_> =
+            slots_of(reports, leader)?.iter().filter(|it| !it.is_temporary && !is_table_sync(it)).collect();
+        (!slots.is_empty()).then_some(Self { slots, reports, leader })
+    }
+
+    /// The slots that would not work on this member, each with the reason. `None`: that is not known.
+    fn unusable(&self, member: &str) -> Option<Vec<(&'a LogicalSlot, String)>> {
+        let copies = slots_of(self.reports, member)?;
+        let why = |slot: &LogicalSlot| match copies.iter().find(|copy| copy.name == slot.name) {
+            None => Some("missing".to_owned()),
+            Some(LogicalSlot { invalidation: Some(reason), .. }) => Some(format!("invalid ({reason})")),
+            Some(copy) => (copy.is_temporary || copy.is_unready).then(|| "not synchronised yet".to_owned()),
+        };
+        let valid = self.slots.iter().filter(|slot| slot.invalidation.is_none());
+        Some(valid.filter_map(|slot| Some((*slot, why(slot)?))).collect())
+    }
+
+    /// A sentence for each unusable slot on this member whose consumer is connected, or is not.
+    fn sentences(&self, member: &str, is_active: bool) -> Vec<String> {
+        let slots = self.unusable(member).into_iter().flatten().filter(|(slot, _)| slot.is_active == is_active);
+        slots.map(|(slot, why)| format!("slot {} is {why} on {member}", slot.name)).collect()
+    }
+
+    /// Judges a switchover to one of these members. One that is known to be ready comes before one that does not say.
+    pub fn verdict(&self, candidates: &[String]) -> ConsumerVerdict {
+        let (fit, unfit): (Vec<&String>, Vec<&String>) =
+            candidates.iter().partition(|name| self.sentences(name, true).is_empty());
+        match fit.into_iter().min_by_key(|name| self.unusable(name).is_none()) {
+            _ if unfit.is_empty() => ConsumerVerdict::Any,
+            Some(name) => ConsumerVerdict::Only(name.clone()),
+            None => ConsumerVerdict::Refused(
+                unfit.iter().flat_map(|name| self.sentences(name, true)).collect::<Vec<_>>().join("; "),
+            ),
+        }
+    }
+
+    /// What an operator should know before one of these members takes over, apart from the verdict.
+    pub fn warnings(&self, candidates: &[String]) -> Vec<String> {
+        let of_member = |name: &String| match self.unusable(name) {
+            None => vec![format!("it is not known whether {name} has the slots of the logical consumers")],
+            Some(_) => {
+                let sentences = self.sentences(name, false).into_iter();
+                sentences
+                    .map(|sentence| format!("{sentence}: its consumer, which is not connected, would miss changes"))
+                    .collect()
+            }
+        };
+        candidates.iter().flat_map(of_member).collect()
+    }
+
+    /// Adds a row to the table of requirements. Consumers prevent only a switchover: in a failover, the cluster comes
+    /// first.
+    pub fn add_to(&self, explanation: &mut Explanation, is_switchover: bool) {
+        let mut is_advised = false;
+        for member in explanation.members.iter_mut().filter(|member| member.chance != ChanceWord::Leads) {
+            let unusable = self.unusable(&member.name);
+            let (verdict, text) = match unusable.as_ref().map(|all| all.iter().min_by_key(|(slot, _)| !slot.is_active))
+            {
+                None => (RequirementVerdict::Unknown, String::new()),
+                Some(None) => (RequirementVerdict::Met, self.slots.len().to_string()),
+                Some(Some((slot, why))) => {
+                    is_advised = true;
+                    let is_refused = is_switchover && slot.is_active;
+                    let verdict = if is_refused { RequirementVerdict::Unmet } else { RequirementVerdict::Warning };
+                    (verdict, format!("{} {why}", slot.name))
+                }
+            };
+            let requirement = RequirementWord::Consumers;
+            member.requirements.push(RequirementCheck { requirement, verdict, text, value: None, limit: None });
+        }
+        if is_advised {
+            explanation
+                .reasons
+                .push("a logical consumer misses changes if its slot does not work on the new leader".into());
+            explanation.next.push(ADVICE.to_owned());
+        }
+    }
+
+    /// A warning if a slot is invalid, or if a consumer is connected and no standby could serve it.
+    pub fn finding(&self, view: &ClusterView) -> HealthFinding {
+        let invalid =
+            self.slots.iter().filter_map(|slot| Some(format!("{} ({})", slot.name, slot.invalidation.as_ref()?)));
+        let invalid: Vec<String> = invalid.collect();
+        if !invalid.is_empty() {
+            let text = format!("{} has invalidated logical slots: {}", self.leader, all_of(&invalid));
+            return HealthFinding::new(TOPIC, Severity::Warning, text)
+                .next("drop them; their consumers need new slots and a new copy of the data");
+        }
+        let others = view.members.iter().filter(|member| member.name != *self.leader && !member.tags().nofailover());
+        let others: Vec<String> = others.map(|member| member.name.to_string()).collect();
+        let is_ready = |name: &String| self.unusable(name).is_some() && self.sentences(name, true).is_empty();
+        let slots = counted(self.slots.len(), "logical slot");
+        match self.verdict(&others) {
+            ConsumerVerdict::Refused(why) => {
+                let text = format!("a logical consumer would miss changes after a failover: {why}");
+                HealthFinding::new(TOPIC, Severity::Warning, text).next(ADVICE)
+            }
+            ConsumerVerdict::Any | ConsumerVerdict::Only(_) if others.is_empty() || others.iter().any(is_ready) => {
+                HealthFinding::new(TOPIC, Severity::Ok, slots)
+            }
+            ConsumerVerdict::Any | ConsumerVerdict::Only(_) => {
+                let text = format!("{slots}; no standby says that it could serve their consumers");
+                HealthFinding::new(TOPIC, Severity::Unknown, text).next("look at pg_replication_slots on the standbys")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::server_health::ServerHealth;
+    use crate::cluster::builder::ClusterBuilder;
+    use crate::ctl::view::ServerReport;
+
+    fn slot(name: &str) -> LogicalSlot {
+        LogicalSlot { name: name.to_owned(), ..LogicalSlot::default() }
+    }
+
+    /// `a` leads, with the connected consumer `cdc`, an idle one, and two slots that need no copy.
+    fn reports(b: Option<Vec<LogicalSlot>>, c: Option<Vec<LogicalSlot>>) -> ServerReports {
+        let active = |name| LogicalSlot { is_active: true, ..slot(name) };
+        let temporary = LogicalSlot { is_temporary: true, ..active("once") };
+        let a = Some(vec![active("cdc"), slot("idle"), temporary, active("pg_16400_sync_16385_7")]);
+        let report = |logical_slots| ServerReport {
+            health: ServerHealth { logical_slots, ..ServerHealth::default() },
+            ahead_ms: (0, 0),
+        };
+        [("a", a), ("b", b), ("c", c)].into_iter().map(|(name, slots)| (name.into(), Ok(report(slots)))).collect()
+    }
+
+    fn judge(reports: &ServerReports, candidates: &[&str]) -> (ConsumerVerdict, Vec<String>, Severity) {
+        let view = ClusterBuilder::new(&["a", "b", "c"]).build();
+        let (consumers, candidates) =
+            (Consumers::of(&view, reports).unwrap(), candidates.iter().map(ToString::to_string).collect::<Vec<_>>());
+        (consumers.verdict(&candidates), consumers.warnings(&candidates), consumers.finding(&view).severity)
+    }
+
+    #[test]
+    fn a_copy_must_exist_and_be_valid_and_complete() {
+        let all = || Some(vec![slot("cdc"), slot("idle")]);
+        assert_eq!(judge(&reports(all(), all()), &["b", "c"]), (ConsumerVerdict::Any, vec![], Severity::Ok));
+        for (copy, why) in [
+            (slot("other"), "missing"),
+            (LogicalSlot { is_temporary: true, ..slot("cdc") }, "not synchronised yet"),
+            (LogicalSlot { is_unready: true, ..slot("cdc") }, "not synchronised yet"),
+            (LogicalSlot { invalidation: Some("rows_removed".into()), ..slot("cdc") }, "invalid (rows_removed)"),
+        ] {
+            let reports = reports(Some(vec![copy, slot("idle")]), all());
+            assert_eq!(judge(&reports, &["b"]).0, ConsumerVerdict::Refused(format!("slot cdc is {why} on b")));
+            assert_eq!(judge(&reports, &["b", "c"]), (ConsumerVerdict::Only("c".into()), vec![], Severity::Ok));
+        }
+        assert_eq!(judge(&reports(Some(vec![]), Some(vec![])), &[]).2, Severity::Warning);
+    }
+
+    #[test]
+    fn an_idle_consumer_and_a_member_that_does_not_say_prevent_nothing() {
+        let (verdict, warnings, _) = judge(&reports(Some(vec![slot("cdc")]), None), &["b", "c"]);
+        assert_eq!((verdict, warnings.len()), (ConsumerVerdict::Any, 2));
+        assert!(warnings[0].starts_with("slot idle is missing on b") && warnings[1].contains("not known whether c"));
+        let (verdict, _, severity) = judge(&reports(Some(vec![]), None), &["b", "c"]);
+        assert_eq!((verdict, severity), (ConsumerVerdict::Only("c".into()), Severity::Unknown));
+    }
+
+    #[test]
+    fn an_invalid_slot_of_the_leader_is_reported_and_prevents_nothing() {
+        let mut reports = reports(Some(vec![]), Some(vec![]));
+        let lost = LogicalSlot { invalidation: Some("wal_removed".into()), is_active: true, ..slot("cdc") };
+        reports.get_mut("a").unwrap().as_mut().unwrap().health.logical_slots = Some(vec![lost]);
+        assert_eq!(judge(&reports, &["b"]), (ConsumerVerdict::Any, vec![], Severity::Warning));
+    }
+}
