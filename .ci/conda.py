@@ -21,7 +21,7 @@ from pathlib import Path
 
 import rattler
 
-CHANNEL = "https://conda.anaconda.org/conda-forge"
+CHANNEL = rattler.Channel("conda-forge").base_url.rstrip("/")
 LOCK = Path(__file__).with_name("conda.txt")
 
 # The directory of each version, and the command that must succeed after the installation.
