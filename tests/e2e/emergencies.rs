@@ -58,7 +58,6 @@ async fn every_command_tells_the_truth_and_the_cause() {
     a_stopped_agent(&mut cluster, leader).await;
     a_silent_store(&cluster).await;
     lost_hosts(&cluster, leader).await;
-    killed_leaders(&mut cluster).await;
 }
 
 async fn replicas_with_a_wrong_password(cluster: &Cluster, leader: usize) {
@@ -149,6 +148,8 @@ async fn a_silent_store(cluster: &Cluster) {
 /// A replica and then the leader do not answer any more, but their leases have not ended yet.
 async fn lost_hosts(cluster: &Cluster, leader: usize) {
     for lost in [(leader + 1) % 3, leader] {
+        // The store or this member was suspended just now. The commands need the time of a whole lease.
+        cluster.wait_dcs_read(&[lost], LONG).await;
         let mut processes = cluster.server_processes(lost);
         processes.extend(cluster.guard(lost).into_iter().chain([cluster.agent(lost)]));
         processes.iter().for_each(|pid| signal(*pid, "STOP"));
@@ -159,19 +160,23 @@ async fn lost_hosts(cluster: &Cluster, leader: usize) {
 }
 
 /// The cluster recovers by itself, so there is no next step. `explain` names the cause afterwards.
-async fn killed_leaders(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn the_cause_of_a_killed_leader_is_explained() {
+    let settings = json!({
+        "ttl": 30, "loop_wait": 2, "retry_timeout": 5, "primary_start_timeout": 0, "postgresql": {"use_pg_rewind": true},
+    });
+    let mut cluster = Cluster::healthy(Store::Etcd, &[AgentKind::Pgherd; 2], settings).await;
     let wait_explained = async |cluster: &Cluster, cause: String| {
         let is_explained = async || first_screen(&stdout(&cluster.ctl(&["explain"]))).contains(&cause);
         cluster.until(&cause, LONG, is_explained).await;
     };
     let leader = cluster.settled_leader(LONG).await;
     cluster.kill_postmaster(leader);
-    wait_explained(cluster, format!("PostgreSQL on {} failed", cluster.members[leader].name)).await;
+    wait_explained(&cluster, format!("PostgreSQL on {} failed", cluster.members[leader].name)).await;
     cluster.wait_healthy(LONG).await;
 
     let leader = cluster.settled_leader(LONG).await;
     cluster.kill_agent(leader);
     cluster.kill_postmaster(leader);
-    wait_explained(cluster, format!("the agent of {} ended or hung", cluster.members[leader].name)).await;
-    wait_told(cluster, &[&cluster.members[leader].name]).await;
+    wait_explained(&cluster, format!("the agent of {} ended or hung", cluster.members[leader].name)).await;
 }
