@@ -44,7 +44,7 @@ help:
 
 # Incremental compilation would make the first build longer.
 demo: setup-demo
-	@[ -e target/debug/pgherd ] || echo 'Building pgherd. This takes 3 to 4 minutes on two cores, but only the first time.'
+	@[ -e target/debug/pgherd ] || echo 'Building pgherd. This takes about 4 minutes on two cores, but only the first time.'
 	CARGO_INCREMENTAL=0 $(CARGO) build --bins
 	./target/debug/pgherd demo $(DEMO)
 
