@@ -33,9 +33,19 @@ pub(super) async fn protect(
     view: &ClusterView,
     plan: &mut HandoverPlan,
 ) -> Result<(), CtlError> {
+    let mut has_consumers = false;
     let look = async || {
-        let reports = server_health::ask_for_consumers(context, view).await?;
+        // A leader that has named its consumers and then misses an answer still has them.
+        let reports = match has_consumers {
+            true => server_health::ask(context, view).await?,
+            false => server_health::ask_for_consumers(context, view).await?,
+        };
+        if let Some(Err(why)) = view.leader_name().and_then(|leader| reports.get(leader)) {
+            let error = CtlError::new("the slots of the logical consumers cannot be checked, so the leader stays");
+            return Ok(Look::NotYet(Err(error.because(why.as_str()).next("try again, or add --ignore-consumers"))));
+        }
         let Some(consumers) = Consumers::of(view, &reports) else { return Ok(Look::Done(None)) };
+        has_consumers = true;
         let mut able = chances(context, session, plan).await?;
         able.retain(|member| member.chance != ChanceWord::CannotLead);
         able.sort_by_key(|member| member.chance != ChanceWord::WouldLead);
