@@ -125,7 +125,7 @@ fn services(view: &ClusterView, etcd_servers: &[String]) -> Vec<JoinService> {
 
 /// Those that this host reaches: a new one need not reach a member that is gone.
 async fn reached(services: Vec<JoinService>) -> Vec<JoinService> {
-    let attempts = services.into_iter().map(async |service| {
+    let attempts = services.into_iter().map(|service| async move {
         let is_reached = reach(&service.host, service.port).await.is_ok();
         is_reached.then_some(service)
     });
@@ -135,9 +135,9 @@ async fn reached(services: Vec<JoinService>) -> Vec<JoinService> {
 /// Connects to the ports of the new host, which listens on them during its request. So a firewall that blocks them is
 /// found before the host is set up.
 async fn check_ports(me: &str, request: &JoinRequest) -> Result<(), JoinRefusal> {
-    let address = request.address.to_string();
-    let attempts = request.ports.iter().take(MAX_PORTS).map(async |port| {
-        let is_blocked = reach(&address, *port).await.is_err();
+    let address = &request.address.to_string();
+    let attempts = request.ports.iter().take(MAX_PORTS).map(|port| async move {
+        let is_blocked = reach(address, *port).await.is_err();
         is_blocked.then(|| port.to_string())
     });
     let blocked: Vec<String> = join_all(attempts).await.into_iter().flatten().collect();

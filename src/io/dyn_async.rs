@@ -6,8 +6,10 @@
 
 /// With `#[apply(dyn_async!)]` on a trait or on its implementation, `async fn read(&self, key: &str) -> T` becomes
 /// `fn read<'a>(&'a self, key: &'a str) -> BoxFuture<'a, T>`. The methods cannot be generic, and a reference
-/// within a tuple or a slice must be written as `&'a`. Pass no `async` closure to an iterator in such a method: with
-/// Rust 1.95, the next incremental build crashes. A closure with an `async move` block works.
+/// within a tuple or a slice must be written as `&'a`.
+///
+/// With Rust 1.95, incremental builds crash if such a method, or a function that it awaits, passes an `async` closure
+/// to an iterator. A closure with an `async move` block works.
 #[macro_export]
 macro_rules! dyn_async {
     // The head of the trait or implementation, up to its items.

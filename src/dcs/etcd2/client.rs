@@ -458,10 +458,10 @@ impl Etcd2Client {
 
     /// Returns the version of every server.
     pub(super) async fn versions(&self) -> Vec<StoreServer> {
-        let (access, known) = (self.access(), self.servers.lock().known.clone());
-        let requests = known.into_iter().map(async |address| {
+        let (access, known) = (&self.access(), self.servers.lock().known.clone());
+        let requests = known.into_iter().map(|address| async move {
             let answer = async {
-                self.read_response(self.start_request(&access, &address, &Etcd2Request::get("version")).await?).await
+                self.read_response(self.start_request(access, &address, &Etcd2Request::get("version")).await?).await
             };
             let state = match timeout(SERVER_TIMEOUT, answer).await {
                 Ok(answer) => answer.map_err(|failure| failure.reason()).map(|answer| version(&answer.body)),
