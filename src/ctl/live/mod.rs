@@ -434,7 +434,8 @@ impl LiveCluster {
 
     /// The last change of the leader: as its new leader has recorded it, else from the key `history`.
     fn last_change(&self) -> Option<LastChange> {
-        let began = event::timelines(&self.keys).pop();
+        let mut timelines = event::timelines(&self.keys);
+        let began = timelines.pop();
         let recorded = self.operations.iter().rev().find_map(|one| Some((one, one.leader_change.as_ref()?)));
         // A member that runs Patroni records nothing, so the recorded change may be an older one.
         let last = began.as_ref().and_then(|began| began.after.clone());
@@ -444,11 +445,11 @@ impl LiveCluster {
             (None, Some(began)) => (began.at_ms, vec![LiveEvent::of(began).text]),
             (None, None) => return None,
         };
-        let is_near = |event: &&Event| {
-            let (before, after) = DECISIONS_MS;
-            let time = time_ms.saturating_sub(before)..=time_ms.saturating_add(after);
-            event.kind == EventKind::Decision && time.contains(&event.at_ms)
-        };
+        let (before, after) = DECISIONS_MS;
+        // A decision between two changes belongs to the nearer one.
+        let middle = timelines.last().map_or(i64::MIN, |previous| previous.at_ms.midpoint(time_ms));
+        let time = time_ms.saturating_sub(before).max(middle)..=time_ms.saturating_add(after);
+        let is_near = |event: &&Event| event.kind == EventKind::Decision && time.contains(&event.at_ms);
         let decisions = self.events.iter().filter(is_near).map(LiveEvent::of).collect();
         Some(LastChange { time_ms, sentences, decisions })
     }

@@ -171,6 +171,18 @@ fn the_last_change_has_its_cause_its_cost_and_the_decisions_around_it() {
 }
 
 #[test]
+fn the_decisions_of_the_change_before_are_left_out() {
+    let mut live = live();
+    let line = |timeline, time: &str| json!([timeline, 500, "", format!("1970-01-01T00:{time}+00:00"), "a"]);
+    let raw = json!([line(1, "16:50"), line(2, "17:10")]);
+    live.update(at(31), keys(cluster().with(|keys| keys.history = Some(History { raw }))));
+    let decision = |seconds, text| Event::new(at(seconds).wall_ms, EventKind::Decision, Some(&"a".into()), text);
+    live.update(at(32), Update::Events(vec![decision(11, "earlier"), decision(29, "last")]));
+    let decisions = live.view(at(33)).last_change.unwrap().decisions;
+    assert_eq!(decisions.iter().map(|one| &*one.text).collect::<Vec<_>>(), ["a: last"]);
+}
+
+#[test]
 fn a_restarted_agent_does_not_repeat_its_events() {
     let mut live = live();
     let event = |seconds, text| Event::new(at(seconds).wall_ms, EventKind::Warning, Some(&"b".into()), text);
