@@ -93,7 +93,7 @@ const CRATE_USERS: &[(&str, &[&str])] = &[
     ("etcd_client", &["dcs/etcd3", "etcd/client", "store"]),
     ("reqwest", &["api/client", "dcs/http", "dcs/consul", "dcs/etcd2", "dcs/zookeeper/exhibitor", "io/tls"]),
     ("zookeeper_client", &["dcs/zookeeper"]),
-    ("kube::", &["dcs/kubernetes"]),
+    ("hyper_rustls", &["dcs/kubernetes/client"]),
     ("comfy_table", &["ctl/render"]),
     ("indicatif", &["ctl/ui", "demo"]),
     ("ratatui", &["ctl/top"]),

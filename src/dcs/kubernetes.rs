@@ -37,7 +37,10 @@
 //! objects        names, labels and annotations
 //! pod            the pod's labels, and the address in the Endpoints
 //! api            requests, retries, and the classification of errors
-//! access         connection settings
+//! access         the servers, and which of them is in use
+//! client         HTTP with one server
+//! kubeconfig     where the server is, and who logs in
+//! login          tokens, and the programs that print them
 //! requested_pause  the header with which an overloaded server asks for a pause
 //! health_check   the permissions of members
 //! watcher        the task behind `changes()`, and its copy of the objects
@@ -70,8 +73,11 @@ use watcher::{KubernetesWatcher, ObjectCache};
 
 mod access;
 mod api;
+mod client;
 mod health_check;
+mod kubeconfig;
 mod leadership;
+mod login;
 mod objects;
 mod observer;
 mod pod;

@@ -1,65 +1,49 @@
-//! Connection settings and clients for the API servers: the service account inside of a pod, a kubeconfig elsewhere.
+//! The API servers, and which of them is in use.
 //!
-//! The client library reads the files with the token and the CA certificate again at least once per minute, as all
-//! Kubernetes clients do. The kubelet replaces them long before they expire. If a server rejects the credentials
-//! earlier, they are read at once.
+//! The file with the token is read again once per minute, as all Kubernetes clients do. The kubelet replaces it long
+//! before it expires. If a server rejects the credentials earlier, or does not respond, all files are read at once.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher as _;
 use std::mem;
-use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
-use futures::StreamExt;
-use hyper::Response;
-use kube::client::{ClientBuilder, DynBody};
-use kube::config::Kubeconfig;
-use kube::{Client, Config};
+use hyper::Uri;
 use serde_json::Value;
 use tokio::time::Instant;
-use tower::BoxError;
-use tower::util::MapResponseLayer;
 
+use super::client::ApiClient;
+use super::kubeconfig::{Entry, KubeContext};
+use super::login::Login;
 use super::requested_pause::RequestedPause;
 use crate::config::KubernetesConfig;
 use crate::dcs::DcsError;
-use crate::dcs::http::MAX_RESPONSE_BYTES;
-use crate::io::tls;
-
-/// Time limit for establishing a connection. Requests have their own timeouts.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The time until the addresses of the API servers are requested again after the server has denied this.
 const DENIED_PAUSE: Duration = Duration::from_secs(60);
 
-/// The context of a kubeconfig that Patroni prefers if none is configured.
-const DEFAULT_CONTEXT: &str = "kind-kind";
-
 /// An API server, or the service in front of them, with the client that has its connections.
 struct ApiServer {
     url: String,
-    config: Config,
-    client: Client,
+    cluster: Entry,
+    login: Arc<Login>,
+    client: ApiClient,
     requested_pause: RequestedPause,
 }
 
 impl ApiServer {
-    fn open(url: String, config: Config) -> Result<Self, kube::Error> {
+    fn open(cluster: Entry, login: Arc<Login>) -> Result<Self, String> {
         let requested_pause = RequestedPause::default();
-        let client = client(config.clone(), &requested_pause)?;
-        Ok(Self { url, config, client, requested_pause })
+        let client = ApiClient::new(&cluster, &login, &requested_pause)?;
+        Ok(Self { url: cluster.text("server").unwrap_or_default(), cluster, login, client, requested_pause })
     }
 
     /// Replaces the client by one without connections, which reads the files with the credentials again. `false`: the
     /// client stays as it was.
     fn reconnect(&mut self) -> bool {
-        let account = &self.config.auth_info;
-        // A login program blocks this thread until it ends. Only the kubeconfig of an operator has one.
-        if account.exec.is_some() || account.auth_provider.is_some() {
-            return false;
-        }
-        match client(self.config.clone(), &self.requested_pause) {
+        self.login.forget_token();
+        match ApiClient::new(&self.cluster, &self.login, &self.requested_pause) {
             Ok(client) => self.client = client,
             Err(error) => {
                 tracing::debug!(%error, "the connections to {} are kept", self.url);
@@ -68,30 +52,6 @@ impl ApiServer {
         }
         true
     }
-}
-
-/// Creates a client that limits the size of responses, and remembers when the server asks for a pause. The library
-/// itself reads a complete error page, and a complete line of a watch, into memory, and its errors contain no headers.
-fn client(config: Config, requested_pause: &RequestedPause) -> Result<Client, kube::Error> {
-    let requested_pause = requested_pause.clone();
-    let layer = MapResponseLayer::new(move |response: Response<Box<DynBody>>| {
-        requested_pause.observe(response.headers());
-        limited(response)
-    });
-    Ok(ClientBuilder::try_from(config)?.with_layer(&layer).build())
-}
-
-/// Ends a response with an error after the maximum size. A watch that has received so much is opened again.
-fn limited(response: Response<Box<DynBody>>) -> Response<Body> {
-    response.map(|body| {
-        let mut left = MAX_RESPONSE_BYTES;
-        let chunks = Body::new(body).into_data_stream().map(move |chunk| {
-            let chunk = chunk?;
-            left = left.checked_sub(chunk.len()).ok_or("the answer is too long")?;
-            Ok::<_, BoxError>(chunk)
-        });
-        Body::from_stream(chunks)
-    })
 }
 
 /// Clients for all known API servers.
@@ -114,11 +74,9 @@ pub(super) struct ApiServers {
 impl ApiServers {
     /// Creates the clients. No request is sent yet.
     pub(super) fn open(config: &KubernetesConfig) -> Result<Self, DcsError> {
-        tls::install_provider();
-        let access = access(config)?;
-        let unusable = |error: kube::Error| DcsError::Config(format!("section `kubernetes`: {error}"));
+        let service = KubeContext::find(config).and_then(|it| ApiServer::open(it.cluster.clone(), Login::new(it)?));
         Ok(Self {
-            service: ApiServer::open(access.cluster_url.to_string(), access).map_err(unusable)?,
+            service: service.map_err(|problem| DcsError::Config(format!("section `kubernetes`: {problem}")))?,
             direct: Vec::new(),
             is_bypassing: config.bypass_api_service,
             next_discovery: None,
@@ -143,7 +101,7 @@ impl ApiServers {
     }
 
     /// The client for the server in use.
-    pub(super) fn current(&mut self) -> Client {
+    pub(super) fn current(&mut self) -> ApiClient {
         self.in_use().client.clone()
     }
 
@@ -168,18 +126,12 @@ impl ApiServers {
     /// Reads the files with the credentials again, because the server in use has rejected them. `false`: there are
     /// none.
     pub(super) fn reload_credentials(&mut self) -> bool {
-        self.credentials_file().is_some() && self.in_use().reconnect()
-    }
-
-    fn credentials_file(&self) -> Option<&str> {
-        let account = &self.service.config.auth_info;
-        let token = account.token_file.as_deref().filter(|_| account.token.is_none());
-        token.or(account.client_certificate.as_deref())
+        self.service.login.file().is_some() && self.in_use().reconnect()
     }
 
     /// What an operator can do if all servers reject the credentials.
     pub(super) fn credentials_advice(&self) -> String {
-        match self.credentials_file() {
+        match self.service.login.file() {
             Some(file) => format!(
                 "the credentials in {file} have expired or were revoked; replace this file, a restart is not necessary \
                  (in a pod, the kubelet replaces it: see the kubelet's log, or delete the pod)"
@@ -235,11 +187,12 @@ impl ApiServers {
 
     /// Creates the client for a server behind the service. Its certificate must be valid for the name of the service.
     fn open_direct(&self, url: String) -> Option<ApiServer> {
-        let mut config = self.service.config.clone();
-        let name = config.cluster_url.host().map(|host| host.trim_matches(['[', ']']).to_owned());
-        config.tls_server_name = config.tls_server_name.or(name);
-        config.cluster_url = url.parse().ok()?;
-        ApiServer::open(url, config).ok()
+        let mut cluster = self.service.cluster.clone();
+        let service: Uri = self.service.url.parse().ok()?;
+        let name = service.host().map(|host| host.trim_matches(['[', ']']).to_owned());
+        cluster.settings["tls-server-name"] = cluster.text("tls-server-name").or(name).into();
+        cluster.settings["server"] = url.into();
+        ApiServer::open(cluster, Arc::clone(&self.service.login)).ok()
     }
 }
 
@@ -260,45 +213,6 @@ fn urls(endpoints: &Value) -> Vec<String> {
         }
     }
     urls
-}
-
-fn access(config: &KubernetesConfig) -> Result<Config, DcsError> {
-    let is_in_pod = config.kubeconfig.is_none() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
-    let mut access = if is_in_pod {
-        Config::incluster().map_err(|error| {
-            DcsError::Config(format!(
-                "section `kubernetes`: the pod's service account cannot be used ({error}); set `serviceAccountName` \
-                 and leave `automountServiceAccountToken` on in the pod's specification"
-            ))
-        })?
-    } else {
-        from_kubeconfig(config)?
-    };
-    if let Some(path) = &config.cacert {
-        let certificates = tls::read_certificates(path)
-            .map_err(|error| DcsError::Config(format!("section `kubernetes`: `cacert`: {error}")))?;
-        access.root_cert = Some(certificates.iter().map(|certificate| certificate.to_vec()).collect());
-        access.root_cert_file = Some(PathBuf::from(path));
-    }
-    access.connect_timeout = Some(CONNECT_TIMEOUT);
-    // This crate does the retries, because only it knows which requests may be repeated.
-    access.default_retry = false;
-    Ok(access)
-}
-
-fn from_kubeconfig(config: &KubernetesConfig) -> Result<Config, DcsError> {
-    let unusable = |error| {
-        DcsError::Config(format!(
-            "section `kubernetes`: this is not a pod, and the kubeconfig cannot be used ({error}); name one in the \
-             variable KUBECONFIG or in `kubernetes.kubeconfig`"
-        ))
-    };
-    let file = config.kubeconfig.as_ref().map_or_else(Kubeconfig::read, Kubeconfig::read_from);
-    let mut file = file.map_err(unusable)?;
-    let is_there = file.contexts.iter().any(|context| context.name == DEFAULT_CONTEXT);
-    let default_context = is_there.then(|| DEFAULT_CONTEXT.to_owned());
-    file.current_context = config.context.clone().or(default_context).or(file.current_context);
-    Config::try_from(file).map_err(unusable)
 }
 
 #[cfg(test)]
@@ -350,28 +264,5 @@ mod tests {
         assert_eq!(tried.pop(), Some(servers.address()));
         tried.sort();
         assert_eq!(tried, ["https://10.0.0.1:6443", "https://10.0.0.2:6443", "https://10.0.0.3:6443"]);
-    }
-
-    #[test]
-    fn the_context_kind_kind_precedes_the_current_one() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("config").display().to_string();
-        let file = |names: &[&str]| {
-            let clusters =
-                names.iter().map(|name| json!({"name": name, "cluster": {"server": format!("https://{name}")}}));
-            let contexts = names.iter().map(|name| json!({"name": name, "context": {"cluster": name, "user": "u"}}));
-            let users = json!([{"name": "u", "user": {"token": "x"}}]);
-            let (clusters, contexts): (Vec<_>, Vec<_>) = (clusters.collect(), contexts.collect());
-            json!({"clusters": clusters, "contexts": contexts, "users": users, "current-context": "a"}).to_string()
-        };
-        let config = KubernetesConfig { kubeconfig: Some(path.clone()), ..KubernetesConfig::default() };
-        let host = |config: &KubernetesConfig| access(config).unwrap().cluster_url.host().unwrap().to_owned();
-        std::fs::write(&path, file(&["a", "b"])).unwrap();
-        assert_eq!(host(&config), "a");
-        assert_eq!(host(&KubernetesConfig { context: Some("b".into()), ..config.clone() }), "b");
-        std::fs::write(&path, file(&["a", "kind-kind"])).unwrap();
-        assert_eq!(host(&config), "kind-kind");
-        let lost = access(&KubernetesConfig { context: Some("c".into()), ..config }).unwrap_err().to_string();
-        assert!(lost.contains("kubeconfig"), "{lost}");
     }
 }

@@ -1,15 +1,11 @@
 //! Requests to the API server, with retries and the classification of errors.
 
-use std::error::Error;
 use std::mem;
 use std::time::Duration;
 
-use futures::{AsyncReadExt, Stream, StreamExt};
-use hyper::{Method, Request};
-use kube::Client;
-use kube::core::WatchEvent;
-use kube::core::params::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams, WatchParams};
-use kube::core::response::reason::NOT_FOUND;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use hyper::Method;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -17,11 +13,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::access::ApiServers;
+use super::client::{ApiClient, ApiRequest, BoxedError, Detail, SendError, WatchEvent};
 use super::objects::{Object, ObjectList, ObjectNames, Resource};
 use crate::dcs::{DcsError, budget};
-
-/// The maximum length of a server's message in an error.
-const MAX_MESSAGE_CHARS: usize = 1000;
 
 /// Status codes of a server that does not work or has lost its store.
 const RETRIABLE_CODES: [u16; 3] = [500, 503, 504];
@@ -84,8 +78,6 @@ impl ApiError {
     }
 }
 
-type BuiltRequest = Result<Request<Vec<u8>>, kube::core::request::Error>;
-
 /// The API servers, for the objects of one cluster.
 pub(super) struct Api {
     pub(super) names: ObjectNames,
@@ -101,7 +93,7 @@ impl Api {
     }
 
     /// The client for the server in use, and the number of switches so far.
-    fn current(&self) -> (Client, u64) {
+    fn current(&self) -> (ApiClient, u64) {
         let mut servers = self.servers.lock();
         let switches = *self.switches.borrow();
         (servers.current(), switches)
@@ -126,9 +118,21 @@ impl Api {
         budget::round(time_limit, self.servers.lock().count(), budget::min_try_time(time_limit)).per_try
     }
 
-    fn at(&self, resource: Resource) -> kube::core::Request {
-        let (namespace, resource) = (&self.names.namespace, self.names.resource(resource));
-        kube::core::Request::new(format!("/api/v1/namespaces/{namespace}/{resource}"))
+    /// The path of all objects of this kind.
+    fn all(&self, resource: Resource) -> String {
+        format!("/api/v1/namespaces/{}/{}", self.names.namespace, self.names.resource(resource))
+    }
+
+    /// A request for the object with this name.
+    fn one(&self, method: Method, resource: Resource, name: &str, detail: Detail) -> ApiRequest {
+        let name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
+        ApiRequest::new(method, format!("{}/{name}", self.all(resource)), detail)
+    }
+
+    /// A request for the cluster's objects of this kind.
+    fn selected(&self, resource: Resource, detail: Detail) -> ApiRequest {
+        let query = vec![("labelSelector", self.names.selector())];
+        ApiRequest { query, ..ApiRequest::new(Method::GET, self.all(resource), detail) }
     }
 
     /// Reads the metadata of an object as the majority of the store has it.
@@ -138,7 +142,7 @@ impl Api {
         resource: Resource,
         name: &str,
     ) -> Result<Option<Object>, DcsError> {
-        if_exists(self.send(operation, self.at(resource).get_metadata(name, &GetParams::default())).await, operation)
+        if_exists(self.send(operation, self.one(Method::GET, resource, name, Detail::Metadata)).await, operation)
     }
 
     /// Reads a complete object.
@@ -148,13 +152,12 @@ impl Api {
         resource: Resource,
         name: &str,
     ) -> Result<Option<Value>, DcsError> {
-        if_exists(self.send(operation, self.at(resource).get(name, &GetParams::default())).await, operation)
+        if_exists(self.send(operation, self.one(Method::GET, resource, name, Detail::Whole)).await, operation)
     }
 
     /// Lists the cluster's objects as the majority of the store has them.
     pub(super) async fn list(&self, operation: &ApiOperation, resource: Resource) -> Result<ObjectList, DcsError> {
-        let list = ListParams::default().labels(&self.names.selector());
-        self.send(operation, self.at(resource).list_metadata(&list))
+        self.send(operation, self.selected(resource, Detail::MetadataOfList))
             .await
             .map_err(|failed| failed.into_error(operation.what))
     }
@@ -166,7 +169,7 @@ impl Api {
         name: &str,
         body: &Value,
     ) -> Result<Object, ApiError> {
-        self.send(operation, self.at(resource).patch_metadata(name, &PatchParams::default(), &Patch::Merge(body))).await
+        self.send(operation, self.one(Method::PATCH, resource, name, Detail::Metadata).with_body(body)).await
     }
 
     pub(super) async fn create(
@@ -175,7 +178,7 @@ impl Api {
         resource: Resource,
         body: &Value,
     ) -> Result<Object, ApiError> {
-        self.send(operation, self.at(resource).create(&PostParams::default(), body.to_string().into_bytes())).await
+        self.send(operation, ApiRequest::new(Method::POST, self.all(resource), Detail::Whole).with_body(body)).await
     }
 
     /// Deletes an object. It may be absent already.
@@ -185,11 +188,8 @@ impl Api {
         resource: Resource,
         name: &str,
     ) -> Result<(), DcsError> {
-        if_exists(
-            self.send::<Value>(operation, self.at(resource).delete(name, &DeleteParams::default())).await,
-            operation,
-        )
-        .map(drop)
+        let request = self.one(Method::DELETE, resource, name, Detail::Whole);
+        if_exists(self.send::<Value>(operation, request).await, operation).map(drop)
     }
 
     /// Opens a watch on the cluster's objects from this version. The server ends it after this number of seconds. It
@@ -200,16 +200,16 @@ impl Api {
         version: u64,
         seconds: u32,
         time_limit: Duration,
-    ) -> Result<impl Stream<Item = Result<WatchEvent<Object>, kube::Error>> + Unpin + use<>, kube::Error> {
-        let watch = WatchParams::default().labels(&self.names.selector()).timeout(seconds);
-        let request =
-            self.at(resource).watch_metadata(&watch, &version.to_string()).map_err(kube::Error::BuildRequest)?;
+    ) -> Result<BoxStream<'static, Result<WatchEvent, SendError>>, SendError> {
+        let mut request = self.selected(resource, Detail::Metadata);
+        request.query.extend(["watch", "allowWatchBookmarks"].map(|option| (option, true.to_string())));
+        request.query.extend([("timeoutSeconds", seconds.to_string()), ("resourceVersion", version.to_string())]);
         let (client, seen) = self.current();
-        let opened = timeout(self.try_limit(time_limit), client.request_events::<Object>(request)).await;
-        let events = match opened.unwrap_or_else(|error| Err(kube::Error::Service(error.into()))) {
+        let opened = timeout(self.try_limit(time_limit), client.watch(&request)).await;
+        let events = match opened.unwrap_or_else(|error| Err(SendError::NoResponse(error.into()))) {
             Ok(events) => events,
             Err(error) => {
-                if !matches!(error, kube::Error::Api(_)) {
+                if matches!(error, SendError::NoResponse(_)) {
                     self.switch_server(seen);
                 }
                 return Err(error);
@@ -222,7 +222,7 @@ impl Api {
 
     /// Returns the version of the server.
     pub(super) async fn version(&self, operation: &ApiOperation) -> Result<String, DcsError> {
-        let request = kube::core::Request::new("/version").list(&ListParams::default());
+        let request = ApiRequest::new(Method::GET, "/version".to_owned(), Detail::Whole);
         let version: Value = self.send(operation, request).await.map_err(|failed| failed.into_error(operation.what))?;
         Ok(version.get("gitVersion").and_then(Value::as_str).unwrap_or_default().to_owned())
     }
@@ -240,8 +240,8 @@ impl Api {
         let what = json!({"namespace": self.names.namespace, "verb": verb, "resource": resource, "name": name});
         let (api, kind) = ("authorization.k8s.io/v1", "SelfSubjectAccessReview");
         let review = json!({"apiVersion": api, "kind": kind, "spec": {"resourceAttributes": what}});
-        let at = kube::core::Request::new(format!("/apis/{api}/selfsubjectaccessreviews"));
-        let request = at.create(&PostParams::default(), review.to_string().into_bytes());
+        let path = format!("/apis/{api}/selfsubjectaccessreviews");
+        let request = ApiRequest::new(Method::POST, path, Detail::Whole).with_body(&review);
         let answer: Value = self.send(operation, request).await.map_err(|failed| failed.into_error(operation.what))?;
         Ok(answer.pointer("/status/allowed") == Some(&Value::Bool(true)))
     }
@@ -253,8 +253,8 @@ impl Api {
             return;
         }
         let once = ApiOperation { retry_policy: RetryPolicy::Never, ..*operation };
-        let at = kube::core::Request::new("/api/v1/namespaces/default/endpoints");
-        match self.send::<Value>(&once, at.get("kubernetes", &GetParams::default())).await {
+        let path = "/api/v1/namespaces/default/endpoints/kubernetes".to_owned();
+        match self.send::<Value>(&once, ApiRequest::new(Method::GET, path, Detail::Whole)).await {
             Ok(endpoints) => {
                 if self.servers.lock().set_addresses(&endpoints) {
                     self.switches.send_modify(|switches| *switches += 1);
@@ -269,16 +269,14 @@ impl Api {
         }
     }
 
-    async fn send<T: DeserializeOwned>(&self, operation: &ApiOperation, request: BuiltRequest) -> Result<T, ApiError> {
-        let unusable = |error| DcsError::Refused { what: operation.what.to_owned(), source: Some(Box::new(error)) };
-        let request = request.map_err(|error| ApiError::Dcs(unusable(error)))?;
+    async fn send<T: DeserializeOwned>(&self, operation: &ApiOperation, request: ApiRequest) -> Result<T, ApiError> {
         let min_try_time = budget::min_try_time(operation.time_limit);
         let (mut tries, mut has_reloaded) = (0_u32, false);
         loop {
             let (client, seen) = self.current();
             let left = operation.deadline.saturating_duration_since(Instant::now());
             let limit = left.min(self.try_limit(operation.time_limit));
-            let failure = match timeout(limit, send_once::<T>(&client, request.clone())).await {
+            let failure = match timeout(limit, client.send(&request)).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(error)) => self.classify(error),
                 Err(_) => RequestFailure::NoResponse(format!("no answer within {limit:?}").into()),
@@ -330,16 +328,15 @@ impl Api {
         }
     }
 
-    fn classify(&self, error: kube::Error) -> RequestFailure {
-        let kube::Error::Api(status) = error else {
-            return RequestFailure::NoResponse(Box::new(error));
+    fn classify(&self, error: SendError) -> RequestFailure {
+        let status = match error {
+            SendError::Status(status) => status,
+            SendError::NoResponse(source) => return RequestFailure::NoResponse(source),
         };
-        let wait = status.details.as_ref().map_or(0, |details| details.retry_after_seconds);
-        let wait = Duration::from_secs(wait.into()).max(self.servers.lock().requested_pause());
-        // The page of a proxy may be long.
-        let source: BoxedError = status.message.chars().take(MAX_MESSAGE_CHARS).collect::<String>().into();
+        let wait = status.retry_after().max(self.servers.lock().requested_pause());
+        let source: BoxedError = status.message.into();
         match status.code {
-            404 if status.reason == NOT_FOUND => RequestFailure::Absent,
+            404 if status.reason == "NotFound" => RequestFailure::Absent,
             // A proxy that does not reach the API server. This must not look like a cluster without a leader.
             404 => RequestFailure::NoResponse(source),
             409 => RequestFailure::Conflict,
@@ -356,16 +353,6 @@ impl Api {
         }
     }
 }
-
-/// Sends a request and parses the response.
-async fn send_once<T: DeserializeOwned>(client: &Client, request: Request<Vec<u8>>) -> Result<T, kube::Error> {
-    let mut response = Box::pin(client.request_stream(request).await?);
-    let mut body = Vec::new();
-    response.read_to_end(&mut body).await.map_err(kube::Error::ReadEvents)?;
-    serde_json::from_slice(&body).map_err(kube::Error::SerdeError)
-}
-
-type BoxedError = Box<dyn Error + Send + Sync>;
 
 /// A failed try, classified by its consequences.
 enum RequestFailure {
@@ -411,10 +398,10 @@ fn if_exists<T>(answer: Result<T, ApiError>, operation: &ApiOperation) -> Result
 }
 
 /// Describes a request in the terms of a role: `patch configmaps/demo-leader in namespace pg`.
-fn describe(request: &Request<Vec<u8>>) -> String {
-    let parts: Vec<&str> = request.uri().path().trim_matches('/').split('/').collect();
+fn describe(request: &ApiRequest) -> String {
+    let parts: Vec<&str> = request.path.trim_matches('/').split('/').collect();
     let (namespace, resource) = (parts.get(3).copied().unwrap_or_default(), parts.get(4..).unwrap_or_default());
-    let verb = match *request.method() {
+    let verb = match request.method {
         Method::GET if resource.len() < 2 => "list",
         Method::GET => "get",
         Method::PATCH => "patch",
@@ -430,10 +417,9 @@ mod tests {
 
     #[test]
     fn a_request_is_described_like_a_rule_of_a_role() {
-        let at = kube::core::Request::new("/api/v1/namespaces/pg/configmaps");
-        let list = at.list(&ListParams::default().labels("a=b")).unwrap();
+        let list = ApiRequest::new(Method::GET, "/api/v1/namespaces/pg/configmaps".to_owned(), Detail::Whole);
         assert_eq!(describe(&list), "list configmaps in namespace pg");
-        let patch = at.patch("demo", &PatchParams::default(), &Patch::Merge(Value::Null)).unwrap();
+        let patch = ApiRequest::new(Method::PATCH, format!("{}/demo", list.path), Detail::Whole);
         assert_eq!(describe(&patch), "patch configmaps/demo in namespace pg");
     }
 }

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use kube::core::WatchEvent;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::api::{Api, ApiOperation, RetryPolicy};
+use super::client::{SendError, WatchEvent};
 use super::objects::{Object, Resource, StateDocument};
 use super::observer::LeaderObserver;
 use crate::cluster::{ClusterView, MemberName};
@@ -120,7 +120,7 @@ impl KubernetesWatcher {
             let max_wait = self.timing.borrow().retry_timeout;
             let mut events = match self.api.watch(resource, version, WATCH_SECONDS, max_wait).await {
                 Ok(events) => events,
-                Err(kube::Error::Api(status)) if status.code == 403 => {
+                Err(SendError::Status(status)) if status.code == 403 => {
                     let what = format!("{WHAT} (watch {})", self.api.names.resource(resource));
                     return Err(DcsError::Denied { what, source: Some(status.message.into()) });
                 }
@@ -139,11 +139,7 @@ impl KubernetesWatcher {
                         self.apply_event(resource, object, false);
                     }
                     WatchEvent::Deleted(object) => self.apply_event(resource, object, true),
-                    WatchEvent::Bookmark(bookmark) => {
-                        if let Ok(version) = bookmark.metadata.resource_version.parse() {
-                            self.change(resource, |part| part.version = version);
-                        }
-                    }
+                    WatchEvent::Bookmark(object) => self.change(resource, |part| part.version = object.version()),
                     WatchEvent::Error(status) => return Err(watch_error(status.message.into())),
                 }
             }
