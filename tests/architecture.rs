@@ -50,7 +50,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "io",
             "api",
             "dcs",
-            "etcd::remove_host",
+            "etcd::OwnEtcd",
             "agent::cli",
             "agent::inspection",
             "postgres::auth_methods",

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
@@ -13,11 +14,12 @@ use etcd_client::{
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pgherd::config::etcd_servers::ServerList;
 use pgherd::etcd::settings::{EtcdSettings, forget_removal};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::prerequisites::{free_port, program};
+use crate::prerequisites::{cache, found_or_skip, free_port, program};
 
 #[path = "support/prerequisites.rs"]
 mod prerequisites;
@@ -99,8 +101,21 @@ impl Host {
     fn start(&mut self) {
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_pgherd"));
-        command.arg("etcd").arg(&self.file).stdout(log.try_clone().unwrap()).stderr(log);
+        let path = format!("{}:{}", self.programs().display(), std::env::var("PATH").unwrap());
+        command.env("PATH", path).arg("etcd").arg(&self.file).stdout(log.try_clone().unwrap()).stderr(log);
         self.service = Some(command.spawn().unwrap());
+    }
+
+    /// A directory that comes first on the service's `PATH`.
+    fn programs(&self) -> PathBuf {
+        self.file.with_file_name("bin")
+    }
+
+    /// Replaces the program `etcd` of this host, as a package does.
+    fn install(&self, program: &Path) {
+        fs::create_dir_all(self.programs()).unwrap();
+        symlink(program, self.programs().join("next")).unwrap();
+        fs::rename(self.programs().join("next"), self.programs().join("etcd")).unwrap();
     }
 
     /// Kills the service. Its etcd must end with it.
@@ -253,7 +268,7 @@ async fn three_hosts_get_three_servers_which_repair_themselves() {
     cluster.expect_voters(&["a", "b", "c"]).await;
     for name in ["a", "b", "c"] {
         let file = cluster.host(name).settings.servers_file.clone();
-        let count = async || (fs::read_to_string(&file).unwrap().lines().count() == 3).then_some(());
+        let count = async || (ServerList::read(&fs::read_to_string(&file).unwrap()).servers.len() == 3).then_some(());
         assert!(wait_for(count).await.is_some(), "{name} does not know all servers");
     }
 
@@ -282,6 +297,41 @@ async fn three_hosts_get_three_servers_which_repair_themselves() {
     assert!(!cluster.hosts[0].is_listening(), "etcd is stopped first");
     cluster.host("a").start();
     cluster.expect_voters(&["a", "b", "c"]).await;
+
+    servers_are_updated_one_after_the_other(&mut cluster).await;
+}
+
+/// All hosts get etcd 3.5 at once. Then one gets a 3.6, which must not follow that version.
+async fn servers_are_updated_one_after_the_other(cluster: &mut Cluster) {
+    let newer = Some(cache().join("etcd")).filter(|file| file.is_file());
+    let Some(newer) = found_or_skip(newer, "etcd 3.5", "nothing; run .ci/etcd") else { return };
+    let version = |host: &Host| fs::read_to_string(host.settings.directory.join("version")).unwrap_or_default();
+    let all_work =
+        async || cluster.hosts.iter().all(|host| host.is_listening() && !version(host).is_empty()).then_some(());
+    assert!(wait_for(all_work).await.is_some(), "{}", cluster.logs());
+    cluster.hosts.iter().for_each(|host| host.install(&newer));
+    let updated = wait_for(async || {
+        assert!(cluster.hosts.iter().filter(|host| host.is_listening()).count() >= 2, "{}", cluster.logs());
+        cluster.hosts.iter().all(|host| version(host) == "3.5.16").then_some(())
+    });
+    assert!(updated.await.is_some(), "{}", cluster.logs());
+    for host in &cluster.hosts {
+        assert_eq!(cluster.connect(host).await.status().await.unwrap().version(), "3.5.16");
+    }
+
+    let (false_one, started) = (cluster.dir.path().join("etcd-3.6"), cluster.dir.path().join("started"));
+    let script = format!("#!/bin/sh\n[ $1 = --version ] || touch {}\necho etcd Version: 3.6.1\n", started.display());
+    fs::write(&false_one, script).unwrap();
+    fs::set_permissions(&false_one, fs::Permissions::from_mode(0o755)).unwrap();
+    cluster.hosts[0].install(&false_one);
+    for consequence in ["do not restart this host", "this host's server stays down"] {
+        let text = format!("install 3.5.26 or a later version of 3.5 on all hosts first. Until then, {consequence}");
+        let refused = async || cluster.hosts[0].log().contains(&text).then_some(());
+        assert!(wait_for(refused).await.is_some(), "{}", cluster.logs());
+        cluster.host("a").kill();
+        cluster.host("a").start();
+    }
+    assert!(!started.exists());
 }
 
 #[tokio::test]

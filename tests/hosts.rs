@@ -17,6 +17,7 @@ mod writer;
 
 use std::collections::HashSet;
 use std::fs;
+use std::process::Output;
 use std::time::Instant;
 
 use lab::{CLUSTER, Lab, name, text};
@@ -126,6 +127,85 @@ fn a_lost_host_is_replaced() {
         writer.stop();
         lab.wait("3 etcd servers", |lab| lab.etcd_servers(1) == 3);
         leave_and_return(lab, 1, 2);
+        lab.succeeds(1, &["dcs", "replace", CLUSTER, "--host", &name(3), "--yes"]);
+        assert!(lab.dir(3).join("etcd/data.old").exists());
+        lab.wait_healthy(1);
+        recover_and_let_return(lab, [1, 2, 3]);
+    });
+}
+
+fn query(lab: &Lab, host: usize, sql: &str) -> Output {
+    lab.ctl(host, &["query", CLUSTER, "-U", "postgres", "-c", sql])
+}
+
+/// Lets `left` continue without the hosts that are off. If no member takes over by itself, `candidate` is told to.
+fn recover(lab: &mut Lab, left: usize, lost: &[usize], candidate: usize) {
+    let names = lost.iter().map(|host| name(*host)).collect::<Vec<_>>().join(",");
+    let unconfirmed = lab.ctl(left, &["dcs", "recover", CLUSTER, "--yes"]);
+    assert!(text(&unconfirmed).contains(&format!("--lost {names}")), "{}", text(&unconfirmed));
+    lab.step(&format!("dcs recover without {names}, until the next write"), 60, |lab| {
+        let recovered = text(&lab.ctl(left, &["dcs", "recover", CLUSTER, "--lost", &names]));
+        assert!(recovered.contains("etcd answers again"), "{recovered}");
+        println!("{recovered}");
+        if recovered.contains("pgherdctl failover") {
+            lab.succeeds(left, &["failover", CLUSTER, "--candidate", &name(candidate), "--yes"]);
+        }
+        lab.wait("write", |lab| query(lab, left, "CREATE TABLE IF NOT EXISTS recovered ()").status.success());
+    });
+}
+
+/// Lost hosts return with their old data. They must not elect a second primary.
+fn let_return(lab: &mut Lab, left: usize, lost: &[usize]) {
+    for host in lost {
+        network::restore(*host);
+        let again: &[&str] = if *host == 0 { &["init", CLUSTER] } else { &["join", "unused"] };
+        lab.begin(*host, again);
+    }
+    for host in lost {
+        lab.wait_for(*host, &format!("{} follows the leader", name(*host)));
+        assert!(query(lab, *host, "TABLE recovered").status.success());
+    }
+    lab.wait_healthy(left);
+}
+
+/// The leader's host and another one are lost, and with them the majority of the etcd servers.
+fn recover_and_let_return(lab: &mut Lab, hosts: [usize; 3]) {
+    let refused = text(&lab.ctl(hosts[0], &["dcs", "recover", CLUSTER, "--lost", &name(hosts[1])]));
+    assert!(refused.contains("nothing to recover"), "{refused}");
+    let leader = lab.leader(hosts[0]).unwrap();
+    let left = hosts.into_iter().find(|host| *host != leader).unwrap();
+    let lost: Vec<usize> = hosts.into_iter().filter(|host| *host != left).collect();
+    lost.iter().for_each(|host| network::cut(*host, Cut::Cable));
+    lost.iter().for_each(|host| lab.power_off(*host));
+    recover(lab, left, &lost, left);
+    let_return(lab, left, &lost);
+    lab.wait("3 etcd servers", |lab| lab.etcd_servers(left) == 3);
+}
+
+/// Of two hosts, the one with the leader and the only etcd server is lost. Then a witness makes that harmless.
+#[test]
+fn two_hosts_are_recovered_and_get_a_witness() {
+    lab::run("two_hosts_are_recovered_and_get_a_witness", |lab| {
+        lab.start(0, &["init", CLUSTER, "--address", &address(0)]);
+        lab.join(1, 0, &[]);
+        assert!(lab.output(1).contains("If host1 is lost, nobody takes over"), "{}", lab.output(1));
+        lab.power_off(0);
+        recover(lab, 1, &[0], 1);
+        let_return(lab, 1, &[0]);
+
+        lab.join(2, 1, &["--witness"]);
+        assert!(lab.output(2).contains("etcd has 3 servers"), "{}", lab.output(2));
+        assert!(!lab.dir(2).join("secrets").exists() && !lab.dir(2).join("data").exists());
+        let invitation = lab.invitation(1);
+        let same_name: Vec<&str> = invitation.iter().map(String::as_str).chain(["--name", "host3"]).collect();
+        let refused = text(&lab.set_up(3, &same_name));
+        assert!(refused.contains("host3 is the name of a host whose etcd server runs"), "{refused}");
+        lab.wait_healthy(0);
+        lab.power_off(1);
+        lab.wait("other leader", |lab| lab.leader(0) == Some(0));
+        lab.succeeds(0, &["forget", CLUSTER, &name(1), "--yes"]);
+        lab.succeeds(0, &["leave", CLUSTER, &name(2), "--yes"]);
+        lab.wait_end(2);
     });
 }
 

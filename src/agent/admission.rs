@@ -13,7 +13,7 @@ use crate::api::RestBackend as _;
 use crate::api::invitation::{Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, JoinService, NoToken};
 use crate::cluster::member::parse_conn_url;
 use crate::cluster::{ClusterView, MemberName, Operation, OperationOutcome, OperationResult, PeerAnswer};
-use crate::config::Etcd3Config;
+use crate::config::etcd_servers::ServerList;
 use crate::config::new_member::ETCD_SETTINGS;
 use crate::config::secret_files::FileSetting;
 use crate::io::clock::{Clock as _, SystemClock};
@@ -52,7 +52,8 @@ impl AgentNode {
         check_ports(&me, &request).await?;
         let server_version = self.live(true).await.map(|live| live.server_version);
         let files = Arc::clone(&self.files);
-        let parts = blocking(move || collect(&files)).await.map_err(cannot)?;
+        let (parts, list) = blocking(move || collect(&files)).await.map_err(cannot)?;
+        check_host_name(&list, &request).await?;
         let services = reached(services(&view, parts.etcd_servers.as_deref().unwrap_or_default())).await;
         let now_ms = SystemClock.now_ms();
         if !request.is_dry_run {
@@ -74,6 +75,18 @@ impl AgentNode {
         let answers = self.ask_peers(&BTreeMap::from([(name.clone(), api_url.to_owned())])).await;
         let is_silent = answers.get(&name).is_none_or(|answer| matches!(answer, PeerAnswer::Unreachable(_)));
         if is_silent && !view.has_lock(&name) { Ok(()) } else { Err(in_use()) }
+    }
+}
+
+/// A new host may not have the name of another one whose etcd server runs, such as a witness.
+async fn check_host_name(list: &ServerList, request: &JoinRequest) -> Result<(), JoinRefusal> {
+    let Some((host, port, _)) = list.hosts.get(&request.name).and_then(|url| parse_conn_url(url)) else {
+        return Ok(());
+    };
+    let is_same = host.parse() == Ok(request.address) && request.ports.contains(&port);
+    match is_same || reach(&host, port).await.is_err() {
+        true => Ok(()),
+        false => Err(refusal(409, format!("{} is the name of a host whose etcd server runs", request.name))),
     }
 }
 
@@ -148,8 +161,8 @@ async fn check_ports(me: &str, request: &JoinRequest) -> Result<(), JoinRefusal>
     Err(refusal(422, format!("{me} does not reach {ports} {} of {address}", blocked.join(", "))))
 }
 
-/// The configuration and its files, without what belongs to this host.
-fn collect(config: &ConfigFiles) -> Result<JoinAnswer, String> {
+/// The configuration and its files, without what belongs to this host, and the cluster's own etcd servers.
+fn collect(config: &ConfigFiles) -> Result<(JoinAnswer, ServerList), String> {
     let path = config.path().ok_or("it has no configuration file")?;
     let path = std::path::absolute(path).map_err(|error| error.to_string())?;
     let directory = if path.is_dir() { path } else { files::directory_of(&path).to_owned() };
@@ -170,24 +183,24 @@ fn collect(config: &ConfigFiles) -> Result<JoinAnswer, String> {
         inside.push(JoinFile { path: relative.display().to_string(), text });
     }
     let hosts_file = document.get("etcd3").and_then(|section| section.get("hosts_file")).and_then(Value::as_str);
-    let etcd_servers = directory.join(ETCD_SETTINGS).exists().then(|| servers(hosts_file)).transpose()?;
-    Ok(JoinAnswer {
+    let list = directory.join(ETCD_SETTINGS).exists().then(|| servers(hosts_file)).transpose()?;
+    let answer = JoinAnswer {
         name: String::new(),
         scope: String::new(),
         server_version: None,
         directory: directory.display().to_string(),
         document,
         files: inside,
-        etcd_servers,
+        etcd_servers: list.as_ref().map(|list| list.servers.clone()),
         other_files,
         services: Vec::new(),
         now_ms: None,
-    })
+    };
+    Ok((answer, list.unwrap_or_default()))
 }
 
-/// The client URLs of the cluster's etcd servers.
-fn servers(hosts_file: Option<&str>) -> Result<Vec<String>, String> {
+fn servers(hosts_file: Option<&str>) -> Result<ServerList, String> {
     let path = hosts_file.ok_or("etcd3.hosts_file is not set")?;
     let text = files::read_small(Path::new(path)).map_err(|error| format!("{path}: {error}"))?;
-    Ok(Etcd3Config::read_hosts(&text))
+    Ok(ServerList::read(&text))
 }

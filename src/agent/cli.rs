@@ -153,6 +153,9 @@ pub struct JoinArgs {
     /// A file with the token
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
+    /// Run only etcd on this host, and no PostgreSQL: the third host for two with data
+    #[arg(long, conflicts_with_all = ["port", "api_port", "data_dir"])]
+    pub witness: bool,
     /// This host
     #[command(flatten)]
     pub host: HostArgs,

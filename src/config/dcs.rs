@@ -38,6 +38,8 @@ pub struct Etcd3Config {
     pub hosts: Vec<String>,
     /// A file with further endpoints, one per line.
     pub hosts_file: Option<String>,
+    /// The generation of the servers in that file, once it is read: see [`super::etcd_servers::ServerList`].
+    pub generation: u64,
     /// Domain for discovery by DNS SRV records.
     pub srv: Option<String>,
     /// Suffix of the SRV service name.

@@ -8,6 +8,7 @@ pub mod command_line;
 pub mod dcs;
 pub(crate) mod difflib;
 pub mod dynamic;
+pub mod etcd_servers;
 mod finding;
 pub mod generate;
 pub mod keepalive;

@@ -10,6 +10,9 @@ use super::merge;
 /// The settings of `pgherd etcd`, beside the configuration of the member. No cluster may have this name.
 pub const ETCD_SETTINGS: &str = "etcd.yml";
 
+/// The configuration of `pgherdctl` on a host that has only an etcd server. No cluster may have this name either.
+pub const WITNESS_SETTINGS: &str = "witness.yml";
+
 /// The files with the passwords, below the directory `secrets`.
 pub const PASSWORDS: [&str; 4] = ["superuser", "replication", "rewind", "restapi"];
 

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::DcsError;
 use crate::config::Etcd3Config;
+use crate::config::etcd_servers::ServerList;
 use crate::io::files;
 
 /// Adds the servers in the file to those that the section names. A file that cannot be used is an error only if the
@@ -15,11 +16,11 @@ pub(super) fn with_hosts_file<'a>(
 ) -> Result<Cow<'a, Etcd3Config>, DcsError> {
     let Some(path) = &config.hosts_file else { return Ok(Cow::Borrowed(config)) };
     let read = files::read_small(Path::new(path)).map_err(|error| error.to_string());
-    let found = read.map(|text| Etcd3Config::read_hosts(&text));
+    let found = read.map(|text| ServerList::read(&text));
     let problem = match found {
-        Ok(hosts) if !hosts.is_empty() => {
-            let mut config = config.clone();
-            let new = hosts.into_iter().filter(|host| !config.hosts.contains(host)).collect::<Vec<_>>();
+        Ok(ServerList { servers, generation, .. }) if !servers.is_empty() => {
+            let mut config = Etcd3Config { generation, ..config.clone() };
+            let new = servers.into_iter().filter(|host| !config.hosts.contains(host)).collect::<Vec<_>>();
             config.hosts.extend(new);
             return Ok(Cow::Owned(config));
         }

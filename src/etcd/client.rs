@@ -6,12 +6,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use etcd_client::{
-    AlarmAction, AlarmOptions, AlarmType, Certificate, Client, CompactionOptions, ConnectOptions, GetOptions, Identity,
-    MemberAddOptions, PutOptions, ResponseHeader, TlsOptions,
+    AlarmAction, AlarmOptions, AlarmType, Certificate, Client, CompactionOptions, Compare, CompareOp, ConnectOptions,
+    GetOptions, Identity, MemberAddOptions, PutOptions, ResponseHeader, TlsOptions, Txn, TxnOp,
 };
+use futures::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
+
+use super::version::EtcdVersion;
 
 /// Time limit for each request.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -22,9 +25,14 @@ const REWRITE_LIMIT: Duration = Duration::from_secs(60);
 /// How long the key of a host that waits outlives its service, in seconds.
 const WAITING_TTL: i64 = 10;
 
+/// How long a host may take to restart its server, in seconds.
+const TURN_TTL: i64 = 60;
+
 const PREFIX: &str = "/pgherd/";
 const HOSTS: &str = "/pgherd/hosts/";
 const WAITING: &str = "/pgherd/waiting/";
+const GENERATION: &str = "/pgherd/generation";
+const TURN: &str = "/pgherd/turn";
 
 /// The key of a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +58,8 @@ pub(super) struct EtcdMember {
 pub(super) struct View {
     /// The ID of the etcd cluster.
     pub(super) cluster: u64,
+    /// See [`crate::config::etcd_servers::ServerList`].
+    pub(super) generation: u64,
     pub(super) members: Vec<EtcdMember>,
     pub(super) hosts: BTreeMap<String, HostKey>,
     pub(super) waiting: BTreeSet<String>,
@@ -63,6 +73,7 @@ pub(super) struct ServerStatus {
     pub(super) leader: u64,
     /// etcd accepts no writes, because a server has used up its space.
     pub(super) is_full: bool,
+    pub(super) version: Option<EtcdVersion>,
 }
 
 impl View {
@@ -150,6 +161,13 @@ impl Connections {
         Err(problem)
     }
 
+    /// Asks all these servers at once. Returns the state of the latest generation that has a majority.
+    pub(super) async fn latest_view(&self, urls: &[String]) -> Result<View, String> {
+        let views = join_all(urls.iter().map(|url| self.view_of(url))).await;
+        let latest = views.into_iter().max_by_key(|view| view.as_ref().ok().map(|view| view.generation));
+        latest.unwrap_or_else(|| Err("no server is known".to_owned()))
+    }
+
     async fn view_of(&self, url: &str) -> Result<View, String> {
         // The first request is answered only with a majority. After it, this server's own list is current, too.
         let (found, listed) = self
@@ -162,7 +180,9 @@ impl Connections {
         view.cluster = found.header().map_or(0, ResponseHeader::cluster_id);
         for pair in found.kvs() {
             let key = String::from_utf8_lossy(pair.key());
-            if let Some(name) = key.strip_prefix(WAITING) {
+            if key == GENERATION {
+                view.generation = String::from_utf8_lossy(pair.value()).parse().unwrap_or_default();
+            } else if let Some(name) = key.strip_prefix(WAITING) {
                 view.waiting.insert(name.to_owned());
             } else if let Some(name) = key.strip_prefix(HOSTS)
                 && let Ok(host) = serde_json::from_slice(pair.value())
@@ -186,7 +206,7 @@ impl Connections {
         let status = self.ask(url, async |client| client.status().await).await?;
         let id = status.header().map_or(0, ResponseHeader::member_id);
         let is_full = status.errors().iter().any(|error| error.contains("NOSPACE"));
-        Ok(ServerStatus { id, leader: status.leader(), is_full })
+        Ok(ServerStatus { id, leader: status.leader(), is_full, version: EtcdVersion::parse(status.version()) })
     }
 
     /// Adds this host to the list of hosts.
@@ -198,6 +218,25 @@ impl Connections {
     /// Removes a host from the list of hosts.
     pub(super) async fn forget(&self, url: &str, name: &str) -> Result<(), String> {
         self.ask(url, async |client| client.delete(format!("{HOSTS}{name}"), None).await).await.map(drop)
+    }
+
+    pub(super) async fn set_generation(&self, url: &str, generation: u64) -> Result<(), String> {
+        self.ask(url, async |client| client.put(GENERATION, generation.to_string(), None).await).await.map(drop)
+    }
+
+    /// Takes the right to restart a server. Returns its lease; `None`: another host has it.
+    pub(super) async fn take_turn(&self, url: &str) -> Result<Option<i64>, String> {
+        self.ask(url, async |client| {
+            let lease = client.lease_grant(TURN_TTL, None).await?.id();
+            let put = TxnOp::put(TURN, "", Some(PutOptions::new().with_lease(lease)));
+            let take = Txn::new().when([Compare::version(TURN, CompareOp::Equal, 0)]).and_then([put]);
+            Ok(client.txn(take).await?.succeeded().then_some(lease))
+        })
+        .await
+    }
+
+    pub(super) async fn revoke(&self, url: &str, lease: i64) -> Result<(), String> {
+        self.ask(url, async |client| client.lease_revoke(lease).await).await.map(drop)
     }
 
     /// Announces that a host waits for a server. Returns the lease, to be passed to the next call.

@@ -3,23 +3,26 @@
 //!
 //! ```text
 //! settings  the file that describes this host
-//! run       the loop: reads the state, does the duty of this host, and leads the others
+//! run       the loop: reads the state, does the duty of this host, and leads the others; recovery; updates
 //! duty      what this host has to do (pure)
 //! step      the next change of the list of servers (pure); for the service beside etcd's leader
 //! client    requests to etcd
 //! process   etcd as a child process, and its data
-//! removal   lets a host leave
+//! version   which versions of etcd may follow each other
+//! operator  what `pgherdctl` does with the servers
 //! ```
 //!
 //! The hosts of a cluster are the keys `/pgherd/hosts/NAME`. A host without a server holds the key
-//! `/pgherd/waiting/NAME` while its service runs.
+//! `/pgherd/waiting/NAME` while its service runs. `/pgherd/generation` exists after a recovery, and `/pgherd/turn` while a
+//! host restarts its server for an update.
 
 mod client;
 mod duty;
+mod operator;
 mod process;
-mod removal;
 pub mod run;
 pub mod settings;
 mod step;
+mod version;
 
-pub use removal::remove_host;
+pub use operator::OwnEtcd;

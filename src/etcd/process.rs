@@ -19,7 +19,7 @@ use crate::postgres::supervisor;
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 /// etcd's own program.
-const PROGRAM: &str = "etcd";
+pub(super) const PROGRAM: &str = "etcd";
 
 /// As what a server starts.
 pub(super) enum StartAs {
@@ -29,6 +29,8 @@ pub(super) enum StartAs {
     Joiner(Vec<(String, String)>),
     /// It has data.
     Member,
+    /// It has data, and continues with them as the only server.
+    Survivor,
 }
 
 /// The running server.
@@ -92,6 +94,7 @@ fn arguments(settings: &EtcdSettings, start_as: &StartAs) -> Vec<String> {
     }
     match start_as {
         StartAs::Member => {}
+        StartAs::Survivor => add("force-new-cluster", "true"),
         StartAs::Founder(token) => {
             add("initial-cluster", &format!("{}={peer}", settings.name));
             add("initial-cluster-state", "new");

@@ -7,7 +7,6 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use futures::future::join_all;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
@@ -15,11 +14,14 @@ use super::client::{ClientFiles, Connections, EtcdMember, HostKey, View};
 use super::duty::{Duty, OwnState, duty, is_listed, is_removed};
 use super::process::{EtcdProcess, StartAs, has_data, move_data_aside};
 use super::settings::{EtcdSettings, SettingsError};
-use super::step::{self, Contact, Server, Step};
 use crate::agent::notify::{self, Notify};
 use crate::cluster::printable;
-use crate::config::Etcd3Config;
+use crate::config::etcd_servers::ServerList;
 use crate::io::{files, random, tls};
+
+mod lead;
+mod recovery;
+mod update;
 
 /// The pause between two looks at the state.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -38,9 +40,6 @@ const REPEATED: Duration = Duration::from_secs(600);
 /// systemd starts the agent when this service is ready. Without a majority of the servers, that is the case after this
 /// time: the agent is needed then, too.
 const READY_LIMIT: Duration = Duration::from_secs(10);
-
-/// The pause between two attempts to free etcd's space.
-const SPACE_PAUSE: Duration = Duration::from_secs(600);
 
 /// How often the lease of a host that waits is renewed.
 const RENEWAL: Duration = Duration::from_secs(3);
@@ -111,6 +110,11 @@ struct Service {
     last_waiting: Instant,
     /// When etcd's space was last freed.
     freed: Option<Instant>,
+    /// When the other hosts were last asked for their generation.
+    asked_generation: Option<Instant>,
+    /// etcd was started as [`StartAs::Survivor`], and has not answered yet.
+    is_forced: bool,
+    update: update::Update,
     started: Instant,
     notify: Notify,
     is_ready: bool,
@@ -135,6 +139,9 @@ impl Service {
             contacts: BTreeMap::new(),
             last_waiting: Instant::now(),
             freed: None,
+            asked_generation: None,
+            is_forced: false,
+            update: update::Update::default(),
             started: Instant::now(),
             notify: Notify::new(notify::socket_name(&environment).as_deref()),
             is_ready: false,
@@ -144,15 +151,20 @@ impl Service {
 
     /// Returns when this host was removed from the cluster.
     async fn work(&mut self) -> Result<(), EtcdError> {
-        // With data, etcd starts before anything else: the other hosts may be waiting for this server.
+        self.find_successor().await?.map_or(Ok(()), |view| self.write_servers(&view))?;
+        // With data, etcd starts before a majority is known: the other hosts may be waiting for this server.
         if has_data(&self.settings) {
-            self.start(&StartAs::Member)?;
+            self.start(&StartAs::Member).await?;
         }
         loop {
-            self.note_end();
-            let view = self.look().await;
-            if let Some(view) = &view {
-                self.write_servers(view)?;
+            self.note_end()?;
+            let view = match self.find_successor().await? {
+                None => self.look().await,
+                successor => successor,
+            };
+            match &view {
+                Some(view) => self.adopt(view).await?,
+                None => self.recover_on_request().await?,
             }
             let own = self.own_state()?;
             let duty = duty(&self.settings, own, view.as_ref());
@@ -169,6 +181,7 @@ impl Service {
             let has_learner = view.as_ref().is_some_and(|view| view.members.iter().any(|member| member.is_learner));
             if let Some(view) = &view {
                 self.lead(view).await;
+                self.update(view).await?;
             }
             self.report_ready(view.is_some());
             let is_changing = has_learner || duty != Duty::Run || !self.is_ready;
@@ -183,17 +196,33 @@ impl Service {
         }
     }
 
-    fn note_end(&mut self) {
-        let Some((status, duration)) = self.process.as_mut().and_then(EtcdProcess::ended) else { return };
+    fn note_end(&mut self) -> Result<(), EtcdError> {
+        let Some((status, duration)) = self.process.as_mut().and_then(EtcdProcess::ended) else { return Ok(()) };
         self.process = None;
         self.early_ends = if duration < EARLY { self.early_ends + 1 } else { 0 };
         tracing::warn!("etcd has ended after {duration:.1?}: {status}");
+        if std::mem::take(&mut self.is_forced) {
+            tracing::warn!("etcd cannot be recovered from the data of this host, and begins without any");
+            move_data_aside(&self.settings).map_err(at(&self.settings.directory))?;
+        }
+        Ok(())
+    }
+
+    /// Brings the files of this host, and the generation in etcd, up to date.
+    async fn adopt(&mut self, view: &View) -> Result<(), EtcdError> {
+        self.is_forced = false;
+        if self.take_request() {
+            tracing::warn!("the request for a recovery is ignored, because a majority of the servers answers");
+        }
+        self.enter_generation(view).await?;
+        self.publish_generation(view).await;
+        self.write_servers(view)
     }
 
     /// The state that the majority of the servers has. `None`: there is no majority, or none is reached.
     async fn look(&mut self) -> Option<View> {
         let own = self.settings.client_url();
-        let listed = self.listed_servers().into_iter().filter(|url| *url != own);
+        let listed = self.server_list().servers.into_iter().filter(|url| *url != own);
         let urls: Vec<String> = self.process.iter().map(|_| own.clone()).chain(listed).collect();
         match self.servers.view(&urls).await {
             Ok(view) => Some(view),
@@ -212,21 +241,27 @@ impl Service {
         }
     }
 
-    fn listed_servers(&self) -> Vec<String> {
-        let text = files::read_small(&self.settings.servers_file).unwrap_or_default();
-        Etcd3Config::read_hosts(&text)
+    fn server_list(&self) -> ServerList {
+        ServerList::read(&files::read_small(&self.settings.servers_file).unwrap_or_default())
     }
 
     fn write_servers(&self, view: &View) -> Result<(), EtcdError> {
         let voters = view.members.iter().filter(|member| !member.is_learner);
-        let mut urls: Vec<&String> = voters.flat_map(|member| &member.client_urls).collect();
-        urls.sort();
-        if urls.is_empty() || self.listed_servers().iter().eq(urls.iter().copied()) {
-            return Ok(());
-        }
-        let text: String = urls.iter().map(|url| format!("{url}\n")).collect();
+        let mut servers: Vec<String> = voters.flat_map(|member| member.client_urls.clone()).collect();
+        servers.sort();
+        let known = self.server_list();
+        let list = ServerList {
+            servers,
+            generation: view.generation.max(known.generation),
+            own_host: Some(self.settings.name.clone()),
+            hosts: view.hosts.values().map(|host| (host.name.clone(), host.client_url.clone())).collect(),
+        };
+        if list.servers.is_empty() || list == known { Ok(()) } else { self.write_server_list(&list) }
+    }
+
+    fn write_server_list(&self, list: &ServerList) -> Result<(), EtcdError> {
         let file = &self.settings.servers_file;
-        files::replace(file, text.as_bytes(), 0o644).map_err(at(file))
+        files::replace(file, list.to_string().as_bytes(), 0o644).map_err(at(file))
     }
 
     fn own_state(&self) -> Result<OwnState, EtcdError> {
@@ -241,7 +276,7 @@ impl Service {
             has_data: has_data(&self.settings),
             early_ends: self.early_ends,
             registered,
-            is_alone: self.listed_servers() == [self.settings.client_url()],
+            is_alone: self.server_list().servers == [self.settings.client_url()],
         })
     }
 
@@ -265,10 +300,12 @@ impl Service {
 
     async fn do_duty(&mut self, duty: Duty, view: Option<&View>) -> Result<(), EtcdError> {
         match duty {
-            Duty::Run if self.process.is_none() => self.start(&StartAs::Member),
+            Duty::Run if self.process.is_none() => self.start(&StartAs::Member).await,
             Duty::Run | Duty::Leave | Duty::AskAgain => Ok(()),
             // Without a token of its own, the new cluster would have the ID of an earlier one of this host.
-            Duty::Found => self.start(&StartAs::Founder(format!("{}-{}", self.settings.name, random::short_id()))),
+            Duty::Found => {
+                self.start(&StartAs::Founder(format!("{}-{}", self.settings.name, random::short_id()))).await
+            }
             Duty::Join => {
                 self.waiting = None;
                 let own = self.settings.peer_url();
@@ -278,7 +315,7 @@ impl Service {
                 };
                 let members = view.into_iter().flat_map(|view| &view.members);
                 let servers = members.flat_map(|it| it.peer_urls.iter().map(|url| (name(it, url), url.clone())));
-                self.start(&StartAs::Joiner(servers.collect()))
+                self.start(&StartAs::Joiner(servers.collect())).await
             }
             Duty::Wait => {
                 self.stop().await;
@@ -300,11 +337,16 @@ impl Service {
         }
     }
 
-    fn start(&mut self, start_as: &StartAs) -> Result<(), EtcdError> {
+    async fn start(&mut self, start_as: &StartAs) -> Result<(), EtcdError> {
+        if !self.may_start().await {
+            return Ok(());
+        }
+        self.is_forced = matches!(start_as, StartAs::Survivor);
         match start_as {
             StartAs::Founder(_) => tracing::info!("etcd starts with a new cluster"),
             StartAs::Joiner(_) => tracing::info!("etcd starts as a further server of the cluster"),
             StartAs::Member => tracing::info!("etcd starts with its data"),
+            StartAs::Survivor => tracing::info!("etcd starts with its data, as the only server"),
         }
         self.process = Some(EtcdProcess::start(&self.settings, start_as).map_err(EtcdError::Program)?);
         Ok(())
@@ -345,94 +387,5 @@ impl Service {
             }
             Err(problem) => self.report(format!("this host's damaged etcd server cannot be replaced yet: {problem}")),
         }
-    }
-
-    /// Changes the list of servers if etcd's leader runs on this host.
-    async fn lead(&mut self, view: &View) {
-        let own = self.settings.client_url();
-        let status = match self.process {
-            Some(_) => self.servers.status(&own).await.ok(),
-            None => None,
-        };
-        let Some(status) = status.filter(|status| status.id == status.leader) else {
-            self.contacts.clear();
-            self.last_waiting = Instant::now();
-            return;
-        };
-        if status.is_full {
-            self.free_space(&own, view).await;
-        }
-        let asked = view.members.iter().map(async |member| match member.client_urls.first() {
-            Some(url) => self.servers.status(url).await.is_ok_and(|status| status.id == member.id),
-            None => false,
-        });
-        let answers = join_all(asked).await;
-        let leader = view.member_at(&self.settings.peer_url()).map(|member| member.id);
-        let seen = self.observe(view, &answers, leader);
-        let Some(step) = step::step(&seen) else { return };
-        let done = match &step {
-            Step::Add(name) => match view.hosts.get(name) {
-                Some(host) => self.servers.add(&own, &host.peer_url).await,
-                None => return,
-            },
-            Step::Promote(id) => self.servers.promote(&own, *id).await,
-            Step::Remove(id) => self.servers.remove(&own, *id).await,
-            Step::HandOver(id) => self.servers.hand_over(&own, *id).await,
-        };
-        let name = |id: &u64| {
-            let member = view.members.iter().find(|member| member.id == *id);
-            member.map_or_else(String::new, |it| view.host_of(it).map_or(it.name.clone(), |host| host.name.clone()))
-        };
-        let text = match &step {
-            Step::Add(name) => format!("{name} gets an etcd server"),
-            Step::Promote(id) => format!("the etcd server of {} has a vote", name(id)),
-            Step::Remove(id) => format!("the etcd server of {} is removed", name(id)),
-            Step::HandOver(id) => format!("the etcd server of {} becomes etcd's leader", name(id)),
-        };
-        let text = printable::line(&text);
-        match done {
-            Ok(()) => tracing::info!("{text}"),
-            Err(problem) => tracing::debug!("not yet: {text}: {}", printable::line(&problem)),
-        }
-    }
-
-    async fn free_space(&mut self, own: &str, view: &View) {
-        // If the space is used up again at once, the keys themselves are too many.
-        if self.freed.is_some_and(|at| at.elapsed() < SPACE_PAUSE) {
-            return;
-        }
-        self.freed = Some(Instant::now());
-        match self.servers.free_space(own, view).await {
-            Ok(()) => tracing::warn!("etcd had used up its space; old revisions of the keys were removed"),
-            Err(problem) => self.report(format!("etcd has used up its space, and none could be freed: {problem}")),
-        }
-    }
-
-    /// What [`step`] needs to know. `answers`: whether each member has answered now.
-    fn observe(&mut self, view: &View, answers: &[bool], leader: Option<u64>) -> step::Servers {
-        let now = Instant::now();
-        self.contacts.retain(|id, _| view.members.iter().any(|member| member.id == *id));
-        let mut list = Vec::new();
-        for (member, answers) in view.members.iter().zip(answers) {
-            let contact = self.contacts.entry(member.id).or_insert((*answers, now));
-            if contact.0 != *answers {
-                *contact = (*answers, now);
-            }
-            let time = now - contact.1;
-            list.push(Server {
-                id: member.id,
-                host: view.host_of(member).map(|host| host.name.clone()),
-                is_learner: member.is_learner,
-                is_leader: Some(member.id) == leader,
-                contact: if *answers { Contact::Answers(time) } else { Contact::Silent(time) },
-            });
-        }
-        let has_no_server = |host: &&HostKey| view.member_at(&host.peer_url).is_none();
-        let waiting = view.waiting.iter().filter_map(|name| view.hosts.get(name)).filter(has_no_server);
-        let waiting: Vec<String> = waiting.map(|host| host.name.clone()).collect();
-        if !waiting.is_empty() {
-            self.last_waiting = now;
-        }
-        step::Servers { list, hosts: view.hosts.len(), waiting, not_waited: now - self.last_waiting }
     }
 }

@@ -129,6 +129,16 @@ impl EtcdSettings {
     pub fn registration_file(&self) -> PathBuf {
         self.directory.join("registered")
     }
+
+    /// The file with the version of etcd that has last worked on this host.
+    pub(super) fn version_file(&self) -> PathBuf {
+        self.directory.join("version")
+    }
+}
+
+/// The file beside the list of servers with which `pgherdctl dcs recover` makes its request.
+pub(super) fn recovery_file(servers_file: &Path) -> PathBuf {
+    servers_file.with_extension("recover")
 }
 
 /// Lets a host that was removed from a cluster join one again: the service adds it to the list of hosts at its next

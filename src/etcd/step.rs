@@ -84,6 +84,15 @@ pub(super) fn step(servers: &Servers) -> Option<Step> {
     foreign().or_else(|| servers.promote_or_remove_learner()).or_else(|| servers.shrink()).or_else(|| servers.grow())
 }
 
+/// The number of voters for this number of hosts.
+pub(super) fn wanted_voters(hosts: usize) -> usize {
+    match hosts {
+        0..=2 => 1,
+        3 | 4 => 3,
+        _ => 5,
+    }
+}
+
 impl Servers {
     /// The voters that count: those whose host is in the cluster.
     fn voters(&self) -> usize {
@@ -91,11 +100,7 @@ impl Servers {
     }
 
     fn wanted(&self) -> usize {
-        match self.hosts {
-            0..=2 => 1,
-            3 | 4 => 3,
-            _ => 5,
-        }
+        wanted_voters(self.hosts)
     }
 
     fn promote_or_remove_learner(&self) -> Option<Step> {

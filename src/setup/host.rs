@@ -32,6 +32,8 @@ pub(super) struct Host {
     pub(super) api_port: u16,
     /// etcd's port for clients. Its servers reach each other at the next one.
     pub(super) etcd_port: u16,
+    /// It runs only etcd, so the first two ports are not used.
+    pub(super) is_witness: bool,
 }
 
 /// PostgreSQL's programs.
@@ -44,7 +46,7 @@ pub(super) struct Programs {
 
 impl Host {
     /// Chooses what the options leave open. `address`: that of the connection to the cluster, if there is one.
-    pub(super) fn choose(args: &HostArgs, address: Option<IpAddr>) -> Result<Self, Failure> {
+    pub(super) fn choose(args: &HostArgs, address: Option<IpAddr>, is_witness: bool) -> Result<Self, Failure> {
         let found = this_host();
         let local: IpAddr = Ipv4Addr::LOCALHOST.into();
         let is_dir = args.dir.is_some();
@@ -83,17 +85,19 @@ impl Host {
             }
         };
         Ok(Self {
-            port: port(args.port, 5432, "--port", 1)?,
-            api_port: port(args.api_port, 8008, "--api-port", 1)?,
+            port: if is_witness { 0 } else { port(args.port, 5432, "--port", 1)? },
+            api_port: if is_witness { 0 } else { port(args.api_port, 8008, "--api-port", 1)? },
             etcd_port: port(args.etcd_port, 2379, "--etcd-port", 2)?,
             name,
             address,
+            is_witness,
         })
     }
 
     /// The ports in the order of the options.
-    pub(super) fn ports(&self) -> [u16; 4] {
-        [self.port, self.api_port, self.etcd_port, self.etcd_port + 1]
+    pub(super) fn ports(&self) -> Vec<u16> {
+        let member = [self.port, self.api_port].into_iter().filter(|_| !self.is_witness);
+        member.chain([self.etcd_port, self.etcd_port + 1]).collect()
     }
 
     /// The settings of the member on this host.
@@ -235,9 +239,9 @@ mod tests {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
         let args = HostArgs { name: Some("a".to_owned()), dir: Some("/d".into()), ..HostArgs::default() };
-        let chosen = Host::choose(&args, None).unwrap();
+        let chosen = Host::choose(&args, None, false).unwrap();
         assert_eq!(chosen.address, IpAddr::from([127, 0, 0, 1]));
-        let error = Host::choose(&HostArgs { api_port: Some(port), ..args }, None).unwrap_err().to_string();
+        let error = Host::choose(&HostArgs { api_port: Some(port), ..args }, None, false).unwrap_err().to_string();
         assert!(error.contains(&port.to_string()) && error.contains("--api-port"), "{error}");
         assert_ne!(free_port([127, 0, 0, 1].into(), port, 1).unwrap(), port);
     }

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::agent::cli::InitArgs;
 use crate::config::generate::{allow_usual_locks, map_at};
-use crate::config::new_member::{PASSWORDS, new_member};
+use crate::config::new_member::{ETCD_SETTINGS, PASSWORDS, WITNESS_SETTINGS, new_member};
 use crate::io::failure::Failure;
 use crate::io::stop_request::StopRequest;
 
@@ -20,8 +20,11 @@ use super::{existing, identity, introduce, invitation, say, services, write_etcd
 /// The error says what to change. The same command then continues.
 pub async fn init(args: &InitArgs) -> Result<(), Failure> {
     check_name("name of the cluster", &args.cluster)?;
-    if args.cluster == "etcd" {
-        return Err(Failure::new("the cluster cannot have the name etcd, because that of its file would be in use"));
+    if [ETCD_SETTINGS, WITNESS_SETTINGS].contains(&format!("{}.yml", args.cluster).as_str()) {
+        let name = &args.cluster;
+        return Err(Failure::new(format!(
+            "the cluster cannot have the name {name}, because that of its file is in use"
+        )));
     }
     let dir = args.host.dir.as_ref().map(std::path::absolute).transpose();
     let places = Places::new(dir.map_err(|error| Failure::new("--dir is no usable path").because(error))?);
@@ -49,7 +52,7 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
 /// Writes all files of the first member.
 fn write(args: &InitArgs, places: &Places, writer: &Writer) -> Result<(), Failure> {
     let programs = Programs::find(args.pg_version)?;
-    let host = Host::choose(&args.host, None)?;
+    let host = Host::choose(&args.host, None, false)?;
     let data_dir = args.host.data_dir.clone().unwrap_or_else(|| places.data(&args.cluster, programs.major));
     if std::fs::read_dir(&data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
         let dir = data_dir.display();

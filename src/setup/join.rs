@@ -16,10 +16,12 @@ use tokio_rustls::TlsConnector;
 
 use crate::agent::cli::JoinArgs;
 use crate::agent::departure;
+use crate::api::HttpResponse;
 use crate::api::invitation::{Invitation, JoinAnswer, JoinRequest};
-use crate::api::{Client, HttpResponse};
 use crate::config::address::{join_host_port, split_host_port};
-use crate::config::{Etcd3Config, LocalConfig, merge};
+use crate::config::etcd_servers::ServerList;
+use crate::config::generate::layout;
+use crate::config::{LocalConfig, merge};
 use crate::etcd::settings::{EtcdSettings, forget_removal};
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::failure::Failure;
@@ -28,10 +30,10 @@ use crate::io::stop_request::StopRequest;
 use crate::io::terminal::read_password;
 use crate::io::tls::{self, Trust};
 
-use super::files::{Access, Writer};
+use super::files::{Access, Writer, has_content};
 use super::host::{self, Host, Programs};
 use super::places::Places;
-use super::{client, existing, introduce, peers, say, services, write_etcd, write_identity, write_member};
+use super::{client, existing, introduce, peers, say, say_ports, services, write_etcd, write_identity, write_member};
 
 /// The port of the REST API, if the address names none.
 const API_PORT: u16 = 8008;
@@ -66,6 +68,9 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
     let user = host::user(&places)?;
     let writer = Writer { user, is_dry_run: args.host.dry_run };
     let stop = StopRequest::listen()?;
+    if args.witness || has_content(&places.witness()) {
+        return join_as_witness(args, &places, &writer, &stop).await;
+    }
     let cluster = tokio::select! {
         () = stop.requested() => Err(services::interrupted()),
         prepared = prepare(args, &places, &writer) => prepared,
@@ -79,10 +84,38 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
     if has_token(args) {
         undo_departure(&places, &local)?;
     }
-    services::run(&places, &cluster, &local, &stop, async |client, api_url| {
-        report_etcd(&places, client, api_url).await;
+    services::run(&places, &cluster, &local, &stop, async |_, _| {
+        report_etcd(&places).await;
         say(&format!("See: pgherdctl -c {} list", places.member(&cluster).display()));
         Ok(())
+    })
+    .await
+}
+
+/// Adds a host that runs only etcd, or starts it again.
+async fn join_as_witness(args: &JoinArgs, places: &Places, writer: &Writer, stop: &StopRequest) -> Result<(), Failure> {
+    if let Some(cluster) = places.members().first() {
+        return Err(Failure::new(format!("this host has a member of {cluster}, so it cannot be a witness")));
+    }
+    if has_token(args) && !args.witness {
+        let path = places.witness();
+        return Err(Failure::new(format!("this host is a witness; add --witness, or delete {} first", path.display())));
+    }
+    if !has_content(&places.witness()) {
+        tokio::select! {
+            () = stop.requested() => Err(services::interrupted()),
+            written = async { Joining::begin(args).await?.write_witness(places, writer).await } => written,
+        }?;
+    }
+    if writer.is_dry_run {
+        return Ok(());
+    }
+    if has_token(args) {
+        undo_removal(places)?;
+    }
+    services::run_witness(places, stop, async || {
+        report_etcd(places).await;
+        say(&format!("See: pgherdctl -c {} list", places.witness().display()));
     })
     .await
 }
@@ -105,12 +138,17 @@ fn undo_departure(places: &Places, local: &LocalConfig) -> Result<(), Failure> {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
         Ok(()) | Err(_) => {}
     }
+    undo_removal(places)
+}
+
+/// Lets the service of etcd add this host to the cluster again.
+fn undo_removal(places: &Places) -> Result<(), Failure> {
     if !places.etcd().exists() {
         return Ok(());
     }
     let settings = EtcdSettings::read(&places.etcd());
     let settings = settings.map_err(|error| Failure::new("the settings of etcd cannot be used").because(error))?;
-    forget_removal(&settings).map_err(failed)
+    forget_removal(&settings).map_err(|error| Failure::new("this host cannot return to the cluster").because(error))
 }
 
 fn has_token(args: &JoinArgs) -> bool {
@@ -157,12 +195,7 @@ impl<'a> Joining<'a> {
         if let Some(cluster) = self.known_cluster(places).await {
             return Ok(cluster);
         }
-        let mut host = Host::choose(&self.args.host, Some(self.address))?;
-        let mut answer = self.check(&mut host).await?;
-        if !self.args.host.dry_run {
-            answer = self.ask(&mut host, false).await?;
-        }
-        host::check_name("name of the cluster", &answer.scope)?;
+        let (host, answer) = self.apply().await?;
         let major = answer.server_version.map(|found| found / host::MAJOR);
         let programs = Programs::find(major)?;
         let data_dir = self.args.host.data_dir.clone();
@@ -171,25 +204,37 @@ impl<'a> Joining<'a> {
         for file in &answer.other_files {
             say(&format!("Copy {file} from {}: it is outside of {}", answer.name, answer.directory));
         }
-        writer.directory(&places.config, Access::All)?;
-        for file in &answer.files {
-            let path = below(&places.config, &file.path)?;
-            let is_key = path.extension().is_some_and(|extension| extension == "key");
-            let access = match path.extension().and_then(|extension| extension.to_str()) {
-                Some("pem" | "crt") => Access::All,
-                _ if is_key => Access::Owner,
-                _ => Access::Service,
-            };
-            writer.create(&path, &file.text, access)?;
-        }
-        write_identity(writer, places, &host)?;
-        if let Some(servers) = &answer.etcd_servers {
-            write_etcd(writer, places, &host, Some(servers))?;
-        }
+        write_files(&answer, |_| true, (writer, places, &host))?;
         let mut document = moved(&answer, places);
         merge::patch(&mut document, &host.member(places, &data_dir, &programs).settings());
         write_member(writer, places, &answer.scope, &document)?;
         Ok(answer.scope)
+    }
+
+    /// Writes the certificates, the settings of etcd, and those of `pgherdctl`. A witness stores no passwords.
+    async fn write_witness(&self, places: &Places, writer: &Writer) -> Result<(), Failure> {
+        let (host, answer) = self.apply().await?;
+        say_ports(&host, true);
+        write_files(&answer, |path| path.starts_with(places.tls()), (writer, places, &host))?;
+        let mut document = moved(&answer, places);
+        document.retain(|key, _| ["scope", "namespace", "etcd3", "ctl"].contains(&key.as_str()));
+        let text =
+            format!("# For pgherdctl. This host has an etcd server, and no PostgreSQL.\n{}\n", layout(&document));
+        writer.create(&places.witness(), &text, Access::Service)
+    }
+
+    /// Checks this host, and then asks to join.
+    async fn apply(&self) -> Result<(Host, JoinAnswer), Failure> {
+        let mut host = Host::choose(&self.args.host, Some(self.address), self.args.witness)?;
+        let mut answer = self.check(&mut host).await?;
+        if host.is_witness && answer.etcd_servers.is_none() {
+            return Err(Failure::new("the hosts of this cluster run no etcd, so it needs no witness"));
+        }
+        if !self.args.host.dry_run {
+            answer = self.ask(&mut host, false).await?;
+        }
+        host::check_name("name of the cluster", &answer.scope)?;
+        Ok((host, answer))
     }
 
     /// The cluster of the member, if this host belongs to it already.
@@ -227,7 +272,7 @@ impl<'a> Joining<'a> {
                 token: self.invitation.to_string(),
                 name: host.name.clone(),
                 address: host.address,
-                ports: host.ports().to_vec(),
+                ports: host.ports(),
                 is_dry_run,
             };
             let body = serde_json::to_value(&request).map_err(|error| Failure::new("no request").because(error))?;
@@ -247,6 +292,28 @@ impl<'a> Joining<'a> {
         }
         unreachable!("the names are limited")
     }
+}
+
+/// Writes the wanted files of the answer, this host's certificate, and the settings of its etcd server.
+fn write_files(
+    answer: &JoinAnswer,
+    is_wanted: impl Fn(&Path) -> bool,
+    (writer, places, host): (&Writer, &Places, &Host),
+) -> Result<(), Failure> {
+    writer.directory(&places.config, Access::All)?;
+    for file in &answer.files {
+        let path = below(&places.config, &file.path)?;
+        let access = match path.extension().and_then(|extension| extension.to_str()) {
+            Some("pem" | "crt") => Access::All,
+            Some("key") => Access::Owner,
+            _ => Access::Service,
+        };
+        if is_wanted(&path) {
+            writer.create(&path, &file.text, access)?;
+        }
+    }
+    write_identity(writer, places, host)?;
+    answer.etcd_servers.as_ref().map_or(Ok(()), |servers| write_etcd(writer, places, host, Some(servers)))
 }
 
 /// Explains a refusal and the next step.
@@ -331,21 +398,25 @@ fn moved(answer: &JoinAnswer, places: &Places) -> Map<String, Value> {
 
 /// Says which loss the cluster survives: that depends on the number of etcd servers. Three servers need some seconds to
 /// work together.
-async fn report_etcd(places: &Places, client: &Client, api_url: &str) {
+async fn report_etcd(places: &Places) {
     if !places.etcd().exists() {
         return;
     }
-    let cluster = client.get(api_url, Some("/cluster")).await.ok().and_then(|answer| answer.json());
-    let members = cluster.and_then(|cluster| Some(cluster.get("members")?.as_array()?.len()));
     // Two hosts have one server.
-    let wanted = if members.is_some_and(|members| members > 2) { 3 } else { 1 };
-    let count = || std::fs::read_to_string(places.servers()).map_or(0, |text| Etcd3Config::read_hosts(&text).len());
+    let is_complete = |list: ServerList| list.is_registered() && (list.hosts.len() < 3 || list.servers.len() >= 3);
     let began = Instant::now();
-    while count() < wanted && began.elapsed() < ETCD_PATIENCE {
+    while !is_complete(places.server_list()) && began.elapsed() < ETCD_PATIENCE {
         sleep(POLL_INTERVAL).await;
     }
-    match count() {
-        0..3 => say("If the host with the only etcd server is lost, nobody takes over: join a third host"),
-        servers => say(&format!("etcd has {servers} servers: the cluster survives the loss of any one host")),
+    let list = places.server_list();
+    match list.servers.as_slice() {
+        servers @ [_, _, _, ..] => {
+            say(&format!("etcd has {} servers: the cluster survives the loss of any one host", servers.len()));
+        }
+        servers => say(&format!(
+            "If {} is lost, nobody takes over, because etcd needs it. Join a third\nhost, with --witness if it shall have \
+             no data",
+            servers.iter().map(|url| list.host_of(url)).collect::<Vec<_>>().join(" or ")
+        )),
     }
 }

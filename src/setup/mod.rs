@@ -112,10 +112,13 @@ fn existing(places: &Places, cluster: &str) -> Result<Option<LocalConfig>, Failu
 
 /// Describes the host before anything is changed.
 fn introduce(host: &Host, has_etcd: bool, major: u32, data_dir: &Path) {
-    let ports = host.ports().map(|port| port.to_string());
-    let shown = if has_etcd { &ports[..] } else { &ports[..2] };
-    say(&format!("This host: {}, {}, ports {}", host.name, host.address, shown.join(", ")));
+    say_ports(host, has_etcd);
     say(&format!("PostgreSQL {major}, data in {}", data_dir.display()));
+}
+
+fn say_ports(host: &Host, has_etcd: bool) {
+    let ports: Vec<String> = host.ports().iter().take(if has_etcd { 4 } else { 2 }).map(u16::to_string).collect();
+    say(&format!("This host: {}, {}, ports {}", host.name, host.address, ports.join(", ")));
 }
 
 /// The command with which other hosts join, valid from now on.

@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::new_member::ETCD_SETTINGS;
+use crate::config::etcd_servers::ServerList;
+use crate::config::new_member::{ETCD_SETTINGS, WITNESS_SETTINGS};
 
 use super::files::has_content;
 
@@ -35,12 +36,22 @@ impl Places {
         let files = std::fs::read_dir(&self.config).into_iter().flatten().flatten();
         let complete = files.filter(|file| has_content(&file.path()));
         let names = complete.filter_map(|file| file.file_name().to_str()?.strip_suffix(".yml").map(str::to_owned));
-        names.filter(|name| format!("{name}.yml") != ETCD_SETTINGS).collect()
+        names.filter(|name| ![ETCD_SETTINGS, WITNESS_SETTINGS].contains(&format!("{name}.yml").as_str())).collect()
     }
 
     /// The settings of this host's etcd server.
     pub(super) fn etcd(&self) -> PathBuf {
         self.config.join(ETCD_SETTINGS)
+    }
+
+    /// The configuration of `pgherdctl` on a host without PostgreSQL.
+    pub(super) fn witness(&self) -> PathBuf {
+        self.config.join(WITNESS_SETTINGS)
+    }
+
+    /// What the service of etcd knows of the cluster's servers and hosts.
+    pub(super) fn server_list(&self) -> ServerList {
+        ServerList::read(&std::fs::read_to_string(self.servers()).unwrap_or_default())
     }
 
     /// The directory of the certificates.

@@ -46,8 +46,7 @@ pub(super) async fn run(
     let client = client(&places.ca())?;
     let api_url = format!("https://{}", local.restapi.connect_address);
     let began = Instant::now();
-    let mut services = Services::start(places, cluster)?;
-    let start = async {
+    let start = async |services: &mut Services| {
         let does = match services.wait_until_ready(&client, &api_url).await? {
             Role::Primary => "leads",
             Role::Replica => "follows the leader of",
@@ -55,9 +54,38 @@ pub(super) async fn run(
         say(&format!("{} {does} cluster {cluster} ({} s)", local.name, began.elapsed().as_secs()));
         report(&client, &api_url).await
     };
+    run_services(Services::start(places, Some(cluster))?, stop, start).await
+}
+
+/// Like [`run`], for a host that has only an etcd server. It is ready when the others know it.
+pub(super) async fn run_witness(
+    places: &Places,
+    stop: &StopRequest,
+    report: impl AsyncFnOnce(),
+) -> Result<(), Failure> {
+    let began = Instant::now();
+    let start = async |services: &mut Services| {
+        while !places.server_list().is_registered() {
+            services.check_children()?;
+            if began.elapsed() > PATIENCE {
+                return Err(services.stuck("this host has not reached the cluster's etcd"));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        report().await;
+        Ok(())
+    };
+    run_services(Services::start(places, None)?, stop, start).await
+}
+
+async fn run_services(
+    mut services: Services,
+    stop: &StopRequest,
+    start: impl AsyncFnOnce(&mut Services) -> Result<(), Failure>,
+) -> Result<(), Failure> {
     let started = tokio::select! {
         () = stop.requested() => Err(interrupted()),
-        started = start => started,
+        started = start(&mut services) => started,
     };
     match (started, services) {
         (started, Services::Units { .. }) => started,
@@ -84,29 +112,29 @@ enum Role {
 enum Services {
     /// Units of systemd.
     Units {
-        /// The unit of the agent.
-        agent: String,
+        /// The unit of the agent, or that of etcd on a host without one.
+        last: String,
     },
     /// Child processes, the agent last.
     Children(Vec<Child>),
 }
 
 impl Services {
-    /// Starts the programs. They continue with what an earlier call has begun.
-    fn start(places: &Places, cluster: &str) -> Result<Self, Failure> {
+    /// Starts the programs. They continue with what an earlier call has begun. Without a cluster, only etcd starts.
+    fn start(places: &Places, cluster: Option<&str>) -> Result<Self, Failure> {
         let has_etcd = places.etcd().exists();
         if places.dir.is_none() {
-            let agent = format!("pgherd@{cluster}.service");
-            let units = has_etcd.then_some(ETCD_UNIT).into_iter().chain([agent.as_str()]);
+            let agent = cluster.map(|cluster| format!("pgherd@{cluster}.service"));
+            let units = has_etcd.then_some(ETCD_UNIT).into_iter().chain(agent.as_deref());
             systemctl(&[&["enable", "--now"], units.collect::<Vec<_>>().as_slice()].concat())?;
-            return Ok(Self::Units { agent });
+            return Ok(Self::Units { last: agent.unwrap_or_else(|| ETCD_UNIT.to_owned()) });
         }
         let own =
             std::env::current_exe().map_err(|error| Failure::new("cannot find the own program").because(error))?;
         let etcd = has_etcd.then(|| ("etcd", vec!["etcd".into(), places.etcd().into()]));
-        let agent = ("pgherd", vec![places.member(cluster).into()]);
+        let agent = cluster.map(|cluster| ("pgherd", vec![places.member(cluster).into()]));
         let child = |(name, args): (&str, Vec<OsString>)| child(name, &own, args, places.log(name));
-        let mut children: Vec<Child> = etcd.into_iter().chain([agent]).map(child).collect();
+        let mut children: Vec<Child> = etcd.into_iter().chain(agent).map(child).collect();
         children.iter_mut().try_for_each(Child::start)?;
         Ok(Self::Children(children))
     }
@@ -124,26 +152,28 @@ impl Services {
             if now != progress {
                 (progress, changed) = (now, Instant::now());
             }
-            if let Self::Children(children) = self {
-                for child in children.iter_mut() {
-                    if let Some(exit) = child.take_exit() {
-                        return Err(ended(child, &describe_exit(exit)));
-                    }
-                }
-            }
+            self.check_children()?;
             if changed.elapsed() > PATIENCE {
-                return Err(self.stuck(&status));
+                let advice = status.data.get("failure").or_else(|| status.data.get("advice")).and_then(Value::as_str);
+                let advice = advice.map(|advice| format!(" ({advice})")).unwrap_or_default();
+                return Err(self.stuck(&format!("the member is {}{advice}", status.state)));
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn stuck(&self, status: &NodeStatus) -> Failure {
-        let state = format!("nothing has changed for {} s: the member is {}", PATIENCE.as_secs(), status.state);
-        let advice = status.data.get("failure").or_else(|| status.data.get("advice")).and_then(Value::as_str);
-        let state = advice.map_or_else(|| state.clone(), |advice| format!("{state} ({advice})"));
+    /// Fails if a child process has ended.
+    fn check_children(&mut self) -> Result<(), Failure> {
+        let Self::Children(children) = self else { return Ok(()) };
+        children
+            .iter_mut()
+            .try_for_each(|child| child.take_exit().map_or(Ok(()), |exit| Err(ended(child, &describe_exit(exit)))))
+    }
+
+    fn stuck(&self, state: &str) -> Failure {
+        let state = format!("nothing has changed for {} s: {state}", PATIENCE.as_secs());
         match self {
-            Self::Units { agent } => Failure::new(format!("{state}. See: journalctl -u {agent}")),
+            Self::Units { last } => Failure::new(format!("{state}. See: journalctl -u {last}")),
             Self::Children(children) => {
                 let logs: Vec<String> = children.iter().map(|child| child.log.display().to_string()).collect();
                 Failure::new(format!("{state}. See: {}", logs.join(" ")))

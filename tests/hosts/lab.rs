@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use nix::unistd::{Pid, User};
+use pgherd::config::etcd_servers::ServerList;
 use serde_json::Value;
 
 use crate::network::{self, address, namespace};
@@ -219,7 +220,7 @@ impl Lab {
 
     /// The number of etcd servers that a host knows.
     pub fn etcd_servers(&self, host: usize) -> usize {
-        fs::read_to_string(self.dir(host).join("servers")).unwrap_or_default().lines().count()
+        ServerList::read(&fs::read_to_string(self.dir(host).join("servers")).unwrap_or_default()).servers.len()
     }
 
     /// Waits until `list --check` finds nothing wrong.

@@ -1,4 +1,4 @@
-//! `dcs`: checks the DCS, or copies the keys of a cluster to another one.
+//! `dcs`: checks the DCS, copies the keys of a cluster to another one, or repairs the cluster's own etcd.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,6 +13,8 @@ use crate::ctl::{Context, CtlError, Exit};
 use crate::dcs::{Dcs, DcsError, StoreHealth, update_operations};
 use crate::io::secret_file;
 
+mod own_etcd;
+
 /// Maximum number of requests of each kind that measure the latency.
 const SAMPLES: usize = 100;
 
@@ -21,12 +23,17 @@ const SAMPLES: usize = 100;
 #[command(after_help = "\
 Examples:
   pgherdctl dcs check demo                   whether the DCS answers, and how fast
-  pgherdctl dcs migrate demo --to NEW.yml    copy the keys of the paused cluster")]
+  pgherdctl dcs migrate demo --to NEW.yml    copy the keys of the paused cluster
+  pgherdctl dcs recover demo                 most etcd servers are lost for good")]
 pub enum DcsCommand {
     /// Check the DCS: servers, permissions, lifetime of the leader key, latency
     Check(CheckStoreArgs),
     /// Copy a paused cluster's keys to another DCS
     Migrate(MigrateArgs),
+    /// Begin again with an etcd server on this host, when most servers are lost for good
+    Recover(own_etcd::RecoverStoreArgs),
+    /// Give a host a new etcd server with empty data
+    Replace(own_etcd::ReplaceArgs),
 }
 
 /// Arguments of `dcs check`.
@@ -68,6 +75,8 @@ pub(super) async fn run(context: &Context<'_>, command: &DcsCommand) -> Result<E
     match command {
         DcsCommand::Check(args) => check(context, context.cluster_name(args.cluster.as_deref())?).await,
         DcsCommand::Migrate(args) => migrate(context, context.cluster_name(args.cluster.as_deref())?, &args.to).await,
+        DcsCommand::Recover(args) => own_etcd::recover(context, args).await,
+        DcsCommand::Replace(args) => own_etcd::replace(context, args).await,
     }
 }
 

@@ -21,7 +21,7 @@ use crate::ctl::pooler::PoolerArgs;
 use crate::ctl::view::{ClusterTiming, Mode, agent, is_expected, members, span};
 use crate::ctl::waiter::Look;
 use crate::ctl::{Context, CtlError, Exit};
-use crate::etcd::remove_host;
+use crate::etcd::OwnEtcd;
 
 /// How long a member may take to stop: the last checkpoint can be large.
 const STOP_LIMIT: Duration = Duration::from_secs(900);
@@ -285,17 +285,7 @@ impl<'a> Removal<'a> {
         let cluster = session.cluster;
         let cached = self.cache.load().into_iter().find(|member| name.matches(&member.name));
         if !is_expected(view, name) {
-            let operations = session.operations().await?;
-            let is_removal = |command: &str| matches!(command, "leave" | "forget");
-            let was_member =
-                cached.is_some() || operations.iter().any(|it| is_removal(&it.command) && it.members.contains(name));
-            if !was_member {
-                return Err(self.unknown(view));
-            }
-            self.cache.forget(name);
-            self.remove_etcd_server().await?;
-            session.member_result(name, &format!("Nothing is left of {name} in cluster {cluster}"))?;
-            return Ok(Exit::Done);
+            return self.forget_rest(view, cached.is_some()).await;
         }
         if self.answers(cached.as_ref().map(|member: &CachedMember| member.api_url.as_str())).await {
             let error = CtlError::new(format!("{name} answers, although it has no key in the DCS"));
@@ -316,6 +306,34 @@ impl<'a> Removal<'a> {
             return Ok(Exit::Done);
         }
         self.forget_at_leader(view).await
+    }
+
+    /// Removes what is left of a member that the leader does not expect, or a host without PostgreSQL.
+    async fn forget_rest(&self, view: &ClusterView, is_cached: bool) -> Result<Exit, CtlError> {
+        let (name, session) = (&self.name, &self.session);
+        let (cluster, operations) = (session.cluster, session.operations().await?);
+        let is_removal = |command: &str| matches!(command, "leave" | "forget");
+        let was_removed = operations.iter().any(|it| is_removal(&it.command) && it.members.contains(name));
+        let etcd = OwnEtcd::open(&self.context.settings.dcs).ok().flatten();
+        let is_host = etcd.is_some_and(|etcd| etcd.list.hosts.contains_key(name.as_str()));
+        if !(is_cached || was_removed || is_host) {
+            return Err(self.unknown(view));
+        }
+        if self.context.extended.dry_run {
+            session.member_result(name, &format!("Would remove what is left of {name} in cluster {cluster}"))?;
+            return Ok(Exit::Done);
+        }
+        if is_host && !was_removed {
+            self.confirm(
+                view,
+                format!("{name} has no PostgreSQL in cluster {cluster}. Remove it with its etcd server?"),
+            )
+            .await?;
+        }
+        self.cache.forget(name);
+        self.remove_etcd_server().await?;
+        session.member_result(name, &format!("Nothing is left of {name} in cluster {cluster}"))?;
+        Ok(Exit::Done)
     }
 
     /// The error for a name that the cluster does not know.
@@ -369,8 +387,11 @@ impl<'a> Removal<'a> {
 
     /// If the hosts of the cluster run their own etcd, the others replace or remove the server of this one.
     async fn remove_etcd_server(&self) -> Result<(), CtlError> {
-        let DcsConfig::Etcd3(config) = &self.context.settings.dcs else { return Ok(()) };
-        match remove_host(config, self.name.as_str()).await {
+        let removed = match OwnEtcd::open(&self.context.settings.dcs) {
+            Ok(Some(etcd)) => etcd.remove_host(self.name.as_str()).await,
+            opened => opened.map(drop),
+        };
+        match removed {
             Ok(()) => Ok(()),
             Err(problem) => self.session.warn(&format!(
                 "{} is still in the list of hosts with an etcd server, so repeat this command: {}",

@@ -53,7 +53,7 @@ pub enum Command {
     Check(check::CheckArgs),
     /// Print the settings that start a new cluster from another one's backup
     Clone(restore::CloneArgs),
-    /// Check the DCS, or move a cluster to another one
+    /// Check or repair the DCS, or move a cluster to another one
     #[command(subcommand)]
     Dcs(dcs::DcsCommand),
     /// Turn a cluster into a standby cluster, which follows a host or an archive

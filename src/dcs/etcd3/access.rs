@@ -107,6 +107,7 @@ impl ConfigSnapshot {
         let (a, b) = (&self.config, &new.config);
         let settings = changed_settings([
             ("etcd3.hosts", a.hosts != b.hosts),
+            ("etcd3.hosts_file", a.generation != b.generation),
             ("etcd3.srv", a.srv != b.srv),
             ("etcd3.srv_suffix", a.srv_suffix != b.srv_suffix),
             ("etcd3.use_proxies", a.use_proxies != b.use_proxies),
@@ -121,6 +122,11 @@ impl ConfigSnapshot {
     pub(super) fn needs_reconnect(&self, new: &Self) -> bool {
         let settings = |snapshot: &Self| (snapshot.config.is_https, snapshot.config.use_proxies);
         settings(self) != settings(new) || self.files != new.files
+    }
+
+    /// Whether an operator has given the servers up, and the new ones replace them.
+    pub(super) fn is_replaced_by(&self, new: &Self) -> bool {
+        new.config.generation > self.config.generation
     }
 
     /// Whether the servers, or the way to find them, have changed.

@@ -171,6 +171,14 @@ impl PoolState {
         }
     }
 
+    /// Accepts the cluster of the configured servers, like one that has lost its data.
+    fn forget_cluster(&mut self) {
+        tracing::warn!("etcd was recovered; only the servers in `etcd3.hosts_file` are used from now on");
+        (self.identity, self.term, self.revision, self.stale_since) = Default::default();
+        self.discovered.clear();
+        self.connections.clear();
+    }
+
     /// The configured endpoints, starting with the first one of this member.
     fn configured(&self) -> impl Iterator<Item = &String> {
         rotated(&self.access.urls, self.start_offset)
@@ -214,6 +222,9 @@ impl Pool {
         }
         if old.snapshot.needs_reconnect(&access.snapshot) {
             state.connections.clear();
+        }
+        if old.snapshot.is_replaced_by(&access.snapshot) {
+            state.forget_cluster();
         }
         if old.snapshot.has_other_servers(&access.snapshot) {
             state.replace_servers(&access);

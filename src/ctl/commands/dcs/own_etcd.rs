@@ -1,0 +1,218 @@
+//! `dcs replace` and `dcs recover`: repairs of the etcd servers that the hosts of a cluster run.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::cluster::{ClusterView, printable};
+use crate::ctl::cluster_session::ClusterSession;
+use crate::ctl::features::{Completion, Features};
+use crate::ctl::log::CommandEvent;
+use crate::ctl::view::ClusterTiming;
+use crate::ctl::waiter::{Look, Waiter};
+use crate::ctl::{Context, CtlError, Exit};
+use crate::etcd::OwnEtcd;
+
+/// How long a host may take to get a new server.
+const REPLACE_LIMIT: Duration = Duration::from_secs(60);
+
+/// How long the service may take to begin a new generation. Each of its requests to a lost host takes seconds.
+const RECOVER_LIMIT: Duration = Duration::from_secs(45);
+
+/// How much longer than `ttl` the members may take to elect a leader: they first have to find the new server.
+const ELECTION_MARGIN: Duration = Duration::from_secs(15);
+
+/// Arguments of `dcs replace`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
+For clusters that `pgherd init` has created. A server that cannot start is
+replaced without this command. Use it for one that runs with damaged data.
+
+Examples:
+  pgherdctl dcs replace demo --host node2")]
+pub struct ReplaceArgs {
+    /// Cluster; the configured scope by default
+    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
+    pub cluster: Option<String>,
+    /// The host of the server; this one by default
+    #[arg(long, value_name = "NAME", add = Completion::Member)]
+    pub host: Option<String>,
+}
+
+/// Arguments of `dcs recover`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
+For clusters that `pgherd init` has created. Run it as root on one host that is
+left. Make sure first that the lost hosts are off: if they run and do not reach
+this one, two members accept writes.
+
+Examples:
+  pgherdctl dcs recover demo --lost node1,node2")]
+pub struct RecoverStoreArgs {
+    /// Cluster; the configured scope by default
+    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
+    pub cluster: Option<String>,
+    /// Confirm that these hosts are off: all whose servers do not answer
+    #[arg(long, value_name = "NAMES")]
+    pub lost: Option<String>,
+}
+
+/// Returns the servers, and the name of this host.
+fn open(context: &Context<'_>) -> Result<(OwnEtcd, String), CtlError> {
+    let etcd = OwnEtcd::open(&context.settings.dcs);
+    let etcd = etcd.map_err(|why| CtlError::new("the list of etcd servers cannot be read").because(why))?;
+    etcd.and_then(|etcd| etcd.list.own_host.clone().map(|own| (etcd, own))).ok_or_else(|| {
+        let error = CtlError::new("pgherd runs no etcd on this host");
+        error.next(
+            "run this on a host that `pgherd init` or `pgherd join` has set up; repair another DCS with its own tools",
+        )
+    })
+}
+
+/// Runs `dcs replace`.
+pub(super) async fn replace(context: &Context<'_>, args: &ReplaceArgs) -> Result<Exit, CtlError> {
+    let cluster = context.cluster_name(args.cluster.as_deref())?;
+    let (etcd, own) = open(context)?;
+    let (host, voters) = (args.host.clone().unwrap_or(own), etcd.voters().await);
+    let names = |wanted: &dyn Fn(&str, bool) -> bool| {
+        let found = voters.iter().filter(|(name, answers)| wanted(name, *answers));
+        found.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
+    };
+    if names(&|name, _| name == host).is_empty() {
+        let error = CtlError::new(format!("{host} has no etcd server")).with_exit(Exit::NotFound);
+        return Err(error.next(format!("the servers are on {}", names(&|_, _| true))));
+    }
+    if voters.len() < 3 {
+        let error = CtlError::new(format!("without the server of {host}, etcd would have no majority"));
+        return Err(
+            error.next(format!("join a third host first; if etcd does not start: pgherdctl dcs recover {cluster}"))
+        );
+    }
+    let silent = names(&|name, answers| name != host && !answers);
+    if !silent.is_empty() {
+        let error = CtlError::new(format!("no server is replaced while another one does not answer: {silent}"));
+        return Err(error.with_exit(Exit::Unreachable).next(format!("pgherdctl dcs check {cluster}")));
+    }
+    if context.extended.dry_run {
+        context.report(&format!("Would remove the etcd server of {host}, and wait for a new one"))?;
+        return Ok(Exit::Done);
+    }
+    if !context.is_confirmed(false) && !context.ui.confirm(&format!("Replace the etcd server of {host}?")).await? {
+        return Err(CtlError::new("not confirmed: nothing was changed"));
+    }
+    context.log.add(CommandEvent::Requested(format!("replacement of the etcd server of {host}")));
+    etcd.remove_server(&host).await.map_err(|why| {
+        let error = CtlError::new(format!("it is not known whether the server of {host} was removed")).because(why);
+        error.with_exit(Exit::Unknown).next(format!("pgherdctl dcs check {cluster}"))
+    })?;
+    let _progress = context.ui.progress("waiting for the new server");
+    let look = async || {
+        let error = CtlError::new(format!("the server of {host} is removed, and no host has got a new one"));
+        let error = error.with_exit(Exit::Partly).next(format!("on {host}: journalctl -u pgherd-etcd"));
+        Ok(if etcd.count_voters().await == Ok(voters.len()) { Look::Done(()) } else { Look::NotYet(Err(error)) })
+    };
+    Waiter::default().until(REPLACE_LIMIT, look).await?;
+    context.report(&format!("The etcd server of {host} is replaced: there are {} again", voters.len()))?;
+    Ok(Exit::Done)
+}
+
+/// Runs `dcs recover`.
+pub(super) async fn recover(context: &Context<'_>, args: &RecoverStoreArgs) -> Result<Exit, CtlError> {
+    let cluster = context.cluster_name(args.cluster.as_deref())?;
+    let (etcd, own) = open(context)?;
+    let (has_majority, voters) = tokio::join!(etcd.has_majority(), etcd.voters());
+    let answering = voters.iter().filter(|(_, answers)| *answers).count();
+    if has_majority {
+        let error = CtlError::new("a majority of the etcd servers answers, so there is nothing to recover");
+        return Err(error.next(format!("for a host that is gone: pgherdctl forget {cluster} NAME")));
+    }
+    if 2 * answering > voters.len() {
+        let error = CtlError::new(format!("{answering} of {} etcd servers run, but they do not agree", voters.len()));
+        return Err(error.next("see whether they reach each other at their second port, usually 2380"));
+    }
+    let lost = voters.iter().filter(|(name, answers)| !answers && *name != own);
+    let lost: BTreeSet<&str> = lost.map(|(name, _)| name.as_str()).collect();
+    let listed = printable::line(&Vec::from_iter(lost.iter().copied()).join(",")).to_string();
+    let silent = if lost.is_empty() { "this host".to_owned() } else { listed.replace(',', ", ") };
+    context.ui.message(&format!(
+        "etcd has no majority: there is no answer from {silent}. It can begin again with one server, on {own}. Commits \
+         that only lost hosts have are lost then. If such a host still runs and does not reach {own}, two members may \
+         accept writes."
+    ))?;
+    if context.extended.dry_run {
+        context.report(&format!("Would begin again with an etcd server on {own}"))?;
+        return Ok(Exit::Done);
+    }
+    confirm_lost(context, args, &lost, &listed).await?;
+    begin_generation(context, &etcd).await?;
+    context.report(&format!("etcd answers again, with one server on {own}"))?;
+    let session = ClusterSession::new(context, cluster, context.default_group(None))?;
+    let end = wait_for_leader(&session, &lost).await?;
+    for name in &lost {
+        session.message(&format!("If {name} does not return: pgherdctl forget {cluster} {name}"))?;
+    }
+    Ok(end)
+}
+
+/// The operator types the names of the lost hosts. `--yes` does not replace that.
+async fn confirm_lost(
+    context: &Context<'_>,
+    args: &RecoverStoreArgs,
+    lost: &BTreeSet<&str>,
+    listed: &str,
+) -> Result<(), CtlError> {
+    let typed = match &args.lost {
+        Some(typed) => typed.clone(),
+        None if lost.is_empty() && (context.is_confirmed(false) || context.ui.confirm("Begin again?").await?) => {
+            String::new()
+        }
+        None if lost.is_empty() => return Err(CtlError::new("not confirmed: nothing was changed")),
+        None if context.ui.terminals().input => {
+            context.ui.prompt("Type the hosts that are off", None, "--lost").await?
+        }
+        None => {
+            let error = CtlError::usage("it has not been confirmed that the hosts are off");
+            return Err(error.next(format!("make sure of that, and add --lost {listed}")));
+        }
+    };
+    if typed.split([',', ' ']).filter(|name| !name.is_empty()).collect::<BTreeSet<_>>() == *lost {
+        return Ok(());
+    }
+    let error = CtlError::usage(format!("'{typed}' are not the hosts whose servers do not answer, '{listed}'"));
+    Err(error.next("nothing was done"))
+}
+
+async fn begin_generation(context: &Context<'_>, etcd: &OwnEtcd) -> Result<(), CtlError> {
+    let failed = |why| CtlError::new("the recovery cannot be requested").because(why).next("run this command as root");
+    etcd.order_recovery().map_err(failed)?;
+    context.log.add(CommandEvent::Requested("recovery of etcd".to_owned()));
+    let _progress = context.ui.progress("waiting for the service pgherd-etcd");
+    let look = async || Ok(if etcd.is_recovered().await { Look::Done(true) } else { Look::NotYet(Ok(false)) });
+    if Waiter::default().until(RECOVER_LIMIT, look).await? {
+        return Ok(());
+    }
+    Err(match etcd.withdraw_recovery() {
+        true => CtlError::new("the service of this host has not taken the request, and nothing was changed")
+            .with_exit(Exit::Unreachable)
+            .next("systemctl start pgherd-etcd"),
+        false => CtlError::new("the service has taken the request, but no new server answers")
+            .with_exit(Exit::Unknown)
+            .next("journalctl -u pgherd-etcd"),
+    })
+}
+
+/// Reports who leads. A replica does not take over by itself if it may lack commits: that is the operator's decision.
+async fn wait_for_leader(session: &ClusterSession<'_>, lost: &BTreeSet<&str>) -> Result<Exit, CtlError> {
+    let (cluster, unknown) = (session.cluster, "etcd is recovered, but the state of the cluster is unknown");
+    let _progress = session.progress("waiting for a leader");
+    let leader = |view: &ClusterView| view.leader_name().filter(|name| !lost.contains(name.as_str())).cloned();
+    let first = session.load_after_request(unknown).await?;
+    let ttl = if first.leader_name().is_some() { ClusterTiming::of(&first).ttl } else { Duration::ZERO };
+    let view = session.until(ttl + ELECTION_MARGIN, unknown, |view| leader(view).is_some()).await?;
+    if let Some(name) = leader(&view) {
+        session.result(&format!("{name} leads cluster {cluster}"))?;
+        return Ok(Exit::Done);
+    }
+    let next = format!("choose the member with the most WAL in `list`: pgherdctl failover {cluster} --candidate NAME");
+    session.problem("no member has taken over by itself", Some(&next))?;
+    Ok(Exit::Partly)
+}

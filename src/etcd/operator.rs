@@ -1,0 +1,101 @@
+//! What `pgherdctl` does with the cluster's own etcd: it removes hosts, replaces a server, and orders a recovery.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use futures::future::join_all;
+
+use super::client::{ClientFiles, Connections, View};
+use super::settings::recovery_file;
+use crate::config::DcsConfig;
+use crate::config::etcd_servers::ServerList;
+use crate::io::files;
+
+/// The etcd servers that `pgherd etcd` runs, as this host knows them.
+pub struct OwnEtcd {
+    file: PathBuf,
+    /// The servers and hosts when the command began.
+    pub list: ServerList,
+    connections: Connections,
+}
+
+/// The voting servers by their hosts' names: whether each one answers.
+pub type Voters = Vec<(String, bool)>;
+
+impl OwnEtcd {
+    /// `None`: the members find their DCS in another way than by `etcd3.hosts_file`.
+    pub fn open(config: &DcsConfig) -> Result<Option<Self>, String> {
+        let DcsConfig::Etcd3(config) = config else { return Ok(None) };
+        let Some(file) = config.hosts_file.as_ref().map(PathBuf::from) else { return Ok(None) };
+        let path = |path: &Option<String>| path.as_ref().map(PathBuf::from).unwrap_or_default();
+        let files = ClientFiles { ca: path(&config.cacert), cert: path(&config.cert), key: path(&config.key) };
+        Ok(Some(Self { list: read(&file)?, file, connections: Connections::new(files) }))
+    }
+
+    /// The state that a majority of the servers has. Hosts that had no server may have one by now.
+    async fn view(&self) -> Result<View, String> {
+        let others = self.list.hosts.values().filter(|url| !self.list.servers.contains(url));
+        let urls: Vec<String> = self.list.servers.iter().chain(others).cloned().collect();
+        self.connections.latest_view(&urls).await
+    }
+
+    /// Whether a majority of the servers agrees.
+    pub async fn has_majority(&self) -> bool {
+        self.view().await.is_ok()
+    }
+
+    /// Asks each listed server for its own state, which needs no majority.
+    pub async fn voters(&self) -> Voters {
+        let answers = join_all(self.list.servers.iter().map(|url| self.connections.status(url))).await;
+        let hosts = self.list.servers.iter().map(|url| self.list.host_of(url).to_owned());
+        hosts.zip(answers.iter().map(Result::is_ok)).collect()
+    }
+
+    /// Deletes the key of a host: the services of the other hosts then remove its server.
+    pub async fn remove_host(&self, name: &str) -> Result<(), String> {
+        self.connections.forget(&self.view().await?.source, name).await
+    }
+
+    /// Removes the server of a host. Its service then moves the data aside, and waits for a new one.
+    pub async fn remove_server(&self, host: &str) -> Result<(), String> {
+        let view = self.view().await?;
+        let member = view.hosts.get(host).and_then(|host| view.member_at(&host.peer_url));
+        let member = member.ok_or("it has no server any more")?;
+        let other = view.members.iter().find(|other| other.id != member.id && !other.is_learner);
+        let (other, url) = other.and_then(|it| Some((it, it.client_urls.first()?))).ok_or("it is the only server")?;
+        if let Some(own) = member.client_urls.first()
+            && self.connections.status(url).await?.leader == member.id
+        {
+            self.connections.hand_over(own, other.id).await?;
+        }
+        self.connections.remove(url, member.id).await
+    }
+
+    /// The number of voting servers that a majority knows.
+    pub async fn count_voters(&self) -> Result<usize, String> {
+        Ok(self.view().await?.members.iter().filter(|member| !member.is_learner).count())
+    }
+
+    /// Asks the service of this host to begin a new generation. The request is a file, because etcd stores nothing.
+    pub fn order_recovery(&self) -> Result<(), String> {
+        let path = recovery_file(&self.file);
+        files::replace(&path, b"", 0o644).map_err(|error| format!("{}: {error}", path.display()))
+    }
+
+    /// Withdraws that request. `false`: the service has taken it.
+    pub fn withdraw_recovery(&self) -> bool {
+        fs::remove_file(recovery_file(&self.file)).is_ok()
+    }
+
+    /// Whether a server of a later generation answers.
+    pub async fn is_recovered(&self) -> bool {
+        let Ok(now) = read(&self.file) else { return false };
+        now.generation > self.list.generation
+            && self.connections.view(&now.servers).await.is_ok_and(|view| view.generation >= now.generation)
+    }
+}
+
+fn read(file: &Path) -> Result<ServerList, String> {
+    let text = files::read_small(file).map_err(|error| format!("{}: {error}", file.display()))?;
+    Ok(ServerList::read(&text))
+}

@@ -1,0 +1,105 @@
+//! What the service beside etcd's leader does for all hosts: it changes the list of servers, and frees space.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::Instant;
+
+use super::Service;
+use crate::cluster::printable;
+use crate::etcd::client::{HostKey, View};
+use crate::etcd::step::{self, Contact, Server, Step};
+
+/// The pause between two attempts to free etcd's space.
+const SPACE_PAUSE: Duration = Duration::from_secs(600);
+
+impl Service {
+    /// Changes the list of servers if etcd's leader runs on this host.
+    pub(super) async fn lead(&mut self, view: &View) {
+        let own = self.settings.client_url();
+        let status = match self.process {
+            Some(_) => self.servers.status(&own).await.ok(),
+            None => None,
+        };
+        let Some(status) = status.filter(|status| status.id == status.leader) else {
+            self.contacts.clear();
+            self.last_waiting = Instant::now();
+            return;
+        };
+        if status.is_full {
+            self.free_space(&own, view).await;
+        }
+        let asked = view.members.iter().map(async |member| match member.client_urls.first() {
+            Some(url) => self.servers.status(url).await.is_ok_and(|status| status.id == member.id),
+            None => false,
+        });
+        let answers = join_all(asked).await;
+        let leader = view.member_at(&self.settings.peer_url()).map(|member| member.id);
+        let seen = self.observe(view, &answers, leader);
+        let Some(step) = step::step(&seen) else { return };
+        let done = match &step {
+            Step::Add(name) => match view.hosts.get(name) {
+                Some(host) => self.servers.add(&own, &host.peer_url).await,
+                None => return,
+            },
+            Step::Promote(id) => self.servers.promote(&own, *id).await,
+            Step::Remove(id) => self.servers.remove(&own, *id).await,
+            Step::HandOver(id) => self.servers.hand_over(&own, *id).await,
+        };
+        let name = |id: &u64| {
+            let member = view.members.iter().find(|member| member.id == *id);
+            member.map_or_else(String::new, |it| view.host_of(it).map_or(it.name.clone(), |host| host.name.clone()))
+        };
+        let text = match &step {
+            Step::Add(name) => format!("{name} gets an etcd server"),
+            Step::Promote(id) => format!("the etcd server of {} has a vote", name(id)),
+            Step::Remove(id) => format!("the etcd server of {} is removed", name(id)),
+            Step::HandOver(id) => format!("the etcd server of {} becomes etcd's leader", name(id)),
+        };
+        let text = printable::line(&text);
+        match done {
+            Ok(()) => tracing::info!("{text}"),
+            Err(problem) => tracing::debug!("not yet: {text}: {}", printable::line(&problem)),
+        }
+    }
+
+    async fn free_space(&mut self, own: &str, view: &View) {
+        // If the space is used up again at once, the keys themselves are too many.
+        if self.freed.is_some_and(|at| at.elapsed() < SPACE_PAUSE) {
+            return;
+        }
+        self.freed = Some(Instant::now());
+        match self.servers.free_space(own, view).await {
+            Ok(()) => tracing::warn!("etcd had used up its space; old revisions of the keys were removed"),
+            Err(problem) => self.report(format!("etcd has used up its space, and none could be freed: {problem}")),
+        }
+    }
+
+    /// What [`step`] needs to know. `answers`: whether each member has answered now.
+    fn observe(&mut self, view: &View, answers: &[bool], leader: Option<u64>) -> step::Servers {
+        let now = Instant::now();
+        self.contacts.retain(|id, _| view.members.iter().any(|member| member.id == *id));
+        let mut list = Vec::new();
+        for (member, answers) in view.members.iter().zip(answers) {
+            let contact = self.contacts.entry(member.id).or_insert((*answers, now));
+            if contact.0 != *answers {
+                *contact = (*answers, now);
+            }
+            let time = now - contact.1;
+            list.push(Server {
+                id: member.id,
+                host: view.host_of(member).map(|host| host.name.clone()),
+                is_learner: member.is_learner,
+                is_leader: Some(member.id) == leader,
+                contact: if *answers { Contact::Answers(time) } else { Contact::Silent(time) },
+            });
+        }
+        let has_no_server = |host: &&HostKey| view.member_at(&host.peer_url).is_none();
+        let waiting = view.waiting.iter().filter_map(|name| view.hosts.get(name)).filter(has_no_server);
+        let waiting: Vec<String> = waiting.map(|host| host.name.clone()).collect();
+        if !waiting.is_empty() {
+            self.last_waiting = now;
+        }
+        step::Servers { list, hosts: view.hosts.len(), waiting, not_waited: now - self.last_waiting }
+    }
+}

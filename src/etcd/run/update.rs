@@ -1,0 +1,117 @@
+//! After an update of etcd's program, the servers restart one after the other.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::Instant;
+
+use super::{EtcdError, Service, at};
+use crate::etcd::client::View;
+use crate::etcd::process::has_data;
+use crate::etcd::step::wanted_voters;
+use crate::etcd::version::{EtcdVersion, InstalledVersion};
+use crate::io::files;
+
+/// How long etcd's leader lets the other servers go first, so that the leadership changes only once.
+const LEADER_DELAY: Duration = Duration::from_secs(15);
+
+/// The state of updates on this host.
+#[derive(Default)]
+pub(super) struct Update {
+    installed: InstalledVersion,
+    /// The version that this service has started, until the server has answered.
+    starting: Option<EtcdVersion>,
+    /// Since when a later version is installed than the one that runs.
+    noticed: Option<Instant>,
+    /// The lease of the key that lets this host restart its server.
+    turn: Option<i64>,
+    /// The last obstacle in the log.
+    obstacle: Option<String>,
+}
+
+impl Service {
+    /// The version that has last worked with this host's data.
+    fn last_version(&self) -> Option<EtcdVersion> {
+        EtcdVersion::parse(&files::read_small(&self.settings.version_file()).ok()?)
+    }
+
+    /// Whether the installed program may start now. If so, the caller starts it.
+    pub(super) async fn may_start(&mut self) -> bool {
+        let installed = self.update.installed.read().await;
+        let before = self.last_version().filter(|_| has_data(&self.settings));
+        let obstacle = installed.zip(before).and_then(|(installed, before)| installed.obstacle(before));
+        self.update.starting = installed;
+        !self.is_blocked(obstacle.map(|why| format!("{why}. Until then, this host's server stays down")))
+    }
+
+    /// Logs an obstacle once. Returns whether there is one.
+    fn is_blocked(&mut self, obstacle: Option<String>) -> bool {
+        if let Some(why) = obstacle.as_ref().filter(|_| obstacle != self.update.obstacle) {
+            tracing::error!("{why}");
+        }
+        self.update.obstacle = obstacle;
+        self.update.obstacle.is_some()
+    }
+
+    /// Stops the server if a later version is installed and the cluster can spare it. The loop then starts that version.
+    pub(super) async fn update(&mut self, view: &View) -> Result<(), EtcdError> {
+        if self.process.is_none() {
+            return Ok(());
+        }
+        if let Some(version) = self.update.starting {
+            return self.complete_start(version, view).await;
+        }
+        let (Some(installed), Some(running)) = (self.update.installed.read().await, self.last_version()) else {
+            return Ok(());
+        };
+        if installed <= running {
+            self.update.noticed = None;
+            return Ok(());
+        }
+        let waited = self.update.noticed.get_or_insert_with(Instant::now).elapsed();
+        let Some((oldest, leads)) = self.versions_of_whole(view).await else { return Ok(()) };
+        let obstacle = installed.obstacle(oldest).map(|why| format!("{why}. Until then, do not restart this host"));
+        if self.is_blocked(obstacle) || (leads && view.members.len() > 1 && waited < LEADER_DELAY) {
+            return Ok(());
+        }
+        let Ok(Some(lease)) = self.servers.take_turn(&view.source).await else { return Ok(()) };
+        // The host before this one may have stopped its server since the last look.
+        if self.versions_of_whole(view).await.is_none() {
+            let _ = self.servers.revoke(&view.source, lease).await;
+            return Ok(());
+        }
+        tracing::info!("etcd restarts, because version {installed} is installed and {running} runs");
+        self.update.turn = Some(lease);
+        self.stop().await;
+        Ok(())
+    }
+
+    /// When the server answers, records its version, and lets the next host restart.
+    async fn complete_start(&mut self, version: EtcdVersion, view: &View) -> Result<(), EtcdError> {
+        if view.source != self.settings.client_url() {
+            return Ok(());
+        }
+        let file = self.settings.version_file();
+        files::replace(&file, version.to_string().as_bytes(), 0o600).map_err(at(&file))?;
+        self.update.starting = None;
+        if let Some(lease) = self.update.turn.take() {
+            // Otherwise it expires.
+            let _ = self.servers.revoke(&view.source, lease).await;
+        }
+        Ok(())
+    }
+
+    /// The oldest version among the servers, and whether this host's leads. `None`: a server is missing or silent. A
+    /// program that does not start then costs no second one.
+    async fn versions_of_whole(&self, view: &View) -> Option<(EtcdVersion, bool)> {
+        let voters = view.members.iter().filter(|member| !member.is_learner);
+        let urls: Vec<&String> = voters.filter_map(|member| member.client_urls.first()).collect();
+        if urls.len() != view.members.len() || urls.len() != wanted_voters(view.hosts.len()) {
+            return None;
+        }
+        let answers = join_all(urls.into_iter().map(|url| self.servers.status(url))).await;
+        let answers = answers.into_iter().collect::<Result<Vec<_>, _>>().ok()?;
+        let own = view.member_at(&self.settings.peer_url())?.id;
+        Some((answers.iter().map(|it| it.version).min()??, answers.iter().any(|it| it.leader == own)))
+    }
+}
