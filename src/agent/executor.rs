@@ -202,6 +202,7 @@ impl Executor {
             Step::DiscardUnfinished => log_error(self.stop_and_remove(postgres.discard_unfinished()).await),
             Step::ForgetUnfinished => log_error(postgres.forget_unfinished().await),
             Step::ReplaceData => log_error(self.stop_and_remove(postgres.replace_data()).await),
+            Step::ReturnToOldData => log_error(self.stop_and_remove(postgres.return_to_old_data()).await),
             Step::Reply { id, reply } => self.requests.answer(*id, reply),
             Step::Leave => self.leave(),
             Step::Exit { message, keep_server } => self.exit(message.clone(), *keep_server),

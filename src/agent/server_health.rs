@@ -61,12 +61,14 @@ impl ServerHealthReader {
             let later = later.filter(|version| major_upgrade::find_programs(installation, version * 10_000).is_some());
             let later = later.collect::<Vec<u32>>();
             let slots: Vec<WalSlot> = slots.into_iter().map(|slot| with_age(&wal_dir, slot)).collect();
-            (free_bytes(&wal_dir), installed, Some(later), slots)
+            let upgrade = installation.config().upgrade.clone().filter(|upgrade| upgrade.back_to.is_none());
+            let old_data = upgrade.and_then(|it| major_upgrade::find_old_data(&installation.data_dir(), &it.from_id));
+            (free_bytes(&wal_dir), installed, Some(later), slots, old_data)
         });
-        (health.free_bytes, health.installed_version, health.later_versions, health.slots) =
+        (health.free_bytes, health.installed_version, health.later_versions, health.slots, health.old_data) =
             match timeout(DISK_TIMEOUT, measured).await {
                 Ok(Ok(measured)) => measured,
-                Ok(Err(_)) | Err(_) => (None, None, None, unmeasured),
+                Ok(Err(_)) | Err(_) => (None, None, None, unmeasured, None),
             };
         health.now_ms = SystemClock.now_ms();
         Ok(health)

@@ -118,6 +118,11 @@ async fn execute(
                     Err(error) => tracing::warn!("all data are copied, because the old files cannot be used: {error}"),
                 }
             }
+            if task.keeps_old_data()
+                && let Err(error) = postgres.keep_old_data(cancel).await
+            {
+                return failed(error);
+            }
             if instead.is_some()
                 && let Err(error) = postgres.stop(&quick_stop(StopMode::Immediate), None, cancel).await
             {
@@ -156,7 +161,7 @@ async fn execute(
         Task::CopySlots { leader, slots } => copied(postgres.copy_slots(leader, slots, cancel).await),
         Task::CrashRecovery => done(postgres.crash_recovery(cancel).await),
         Task::ArchiveLast => done(postgres.archive_last_segment(cancel).await),
-        Task::LeadRestored { timeout_ms } => start_on_restored_data(postgres, *timeout_ms, cancel).await,
+        Task::LeadRestored { timeout_ms, .. } => start_on_restored_data(postgres, *timeout_ms, cancel).await,
     }
 }
 

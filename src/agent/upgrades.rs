@@ -15,10 +15,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::api::CommandReply;
+use crate::cluster::as_ms;
 use crate::cluster::upgrade::{
-    AcceptedUpgrade, UPGRADE, UpgradeOrder, UpgradeOutcome, UpgradeRecord, UpgradeState, UpgradeStep,
+    AcceptedUpgrade, OldEnd, UPGRADE, UpgradeOrder, UpgradeOutcome, UpgradeRecord, UpgradeState, UpgradeStep,
 };
-use crate::cluster::{SystemId, as_ms};
 use crate::dcs::Dcs;
 use crate::ha::{Reply, RequestKind};
 use crate::io::clock::{Clock, SystemClock};
@@ -27,16 +27,13 @@ use crate::postgres::restored_copy::{self, RoomShortage};
 use crate::postgres::{PgError, Server, data_dir_removal, major_upgrade, programs, version};
 
 use super::shared_state::SharedState;
-use super::task::chain;
+use super::task::{chain, wait_for_go};
 
 /// How often a running rehearsal checks that this member still leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The space that the new system catalogues need at most, in bytes. The files of tables are linked.
 const NEW_CATALOGUES: u64 = 512 << 20;
-
-/// How long a prepared upgrade waits for the request to continue. In the meantime, `pgherdctl` pauses PgBouncers.
-const GO_LIMIT: Duration = Duration::from_secs(60);
 
 /// How often the agent tries to delete what an upgrade has left.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
@@ -98,6 +95,9 @@ impl Upgrades {
         if order.go {
             return self.continue_prepared();
         }
+        if order.finish {
+            return self.delete_old_data().await;
+        }
         let (programs, accepted) = match self.accept(&order).await {
             Ok(accepted) => accepted,
             Err(why) => return CommandReply::Refused(why.to_string()),
@@ -126,6 +126,23 @@ impl Upgrades {
             clean_up(Arc::clone(&this.server), this.stop.clone()).await;
         });
         CommandReply::Ok(serde_json::json!(accepted).to_string())
+    }
+
+    /// Gives the way back up.
+    async fn delete_old_data(&self) -> CommandReply {
+        if self.shared.read(|state| state.settings.upgrade.as_ref().is_some_and(|it| it.back_to.is_some())) {
+            return CommandReply::Refused("the cluster returns to the old version".to_owned());
+        }
+        let data_dir = self.server.installation().data_dir();
+        let deleted = spawn::blocking(move || major_upgrade::delete_old_data(&data_dir)).await;
+        match deleted.unwrap_or_else(|error| Err(PgError::Refused(error.to_string()))) {
+            Ok(Some(path)) => {
+                info!("the data from before the upgrade are deleted, as an operator has requested: {}", path.display());
+                CommandReply::Ok("deleted".to_owned())
+            }
+            Ok(None) => CommandReply::Ok("this member keeps no old data".to_owned()),
+            Err(error) => CommandReply::Refused(error.to_string()),
+        }
     }
 
     fn continue_prepared(&self) -> CommandReply {
@@ -220,17 +237,20 @@ impl Upgrades {
         let done = |text: &str| self.add_step("upgrade", order.to, text.to_owned());
         let prepared = async {
             let new = self.while_leading(major_upgrade::prepare(installation, order, programs, cancel), cancel).await?;
-            self.record(Some((new, order.to))).await?;
+            let old = self.shared.read(|state| state.instance.system_id.clone());
+            let old = old.ok_or_else(|| PgError::Refused("the system identifier is unknown".to_owned()))?;
+            let record = UpgradeRecord { keepers: order.keepers.clone(), ..UpgradeRecord::new(old, new, order.to) };
+            self.record(Some(&record)).await?;
             done("everything is prepared");
             self.wait_for_go(cancel).await?;
-            major_upgrade::drop_unneeded(installation, order).await
+            major_upgrade::drop_unneeded(installation, order).await.map(|()| (record, SystemClock.now_ms()))
         };
         let replaced = match prepared.await {
-            Ok(()) => self.replace_data().await,
+            Ok(begun) => self.replace_data(order.to).await.map(|pause| (begun, pause)),
             Err(error) => Err(error),
         };
-        let pause = match replaced {
-            Ok(pause) => pause,
+        let ((record, stopped_ms), pause) = match replaced {
+            Ok(replaced) => replaced,
             Err(error) => {
                 if let Err(error) = restored_copy::discard(installation).await {
                     warn!("the new data are not needed and could not be removed: {error}");
@@ -245,11 +265,7 @@ impl Upgrades {
         if let Some(last) = self.last.lock().as_mut() {
             last.state.pause_ms = Some(as_ms(pause));
         }
-        let data_dir = installation.data_dir();
-        let removed = spawn::blocking(move || major_upgrade::remove_old_data(&data_dir)).await;
-        if let Ok(Err(error)) = removed {
-            warn!("the old data are not needed and could not be removed: {error}");
-        }
+        self.leave_old_data(record, stopped_ms).await;
         match major_upgrade::complete(installation, cancel).await {
             Ok(changes) => {
                 changes.iter().for_each(|it| done(&format!("{}: {}", it.database.as_deref().unwrap_or("-"), it.what)));
@@ -263,16 +279,29 @@ impl Upgrades {
         Ok(())
     }
 
-    /// Writes to the dynamic configuration which data replace the present ones. `None`: none do.
-    async fn record(&self, new: Option<(SystemId, u32)>) -> Result<(), PgError> {
-        let late = |_| PgError::Timeout(WRITE_LIMIT, "the DCS did not answer".to_owned());
-        tokio::time::timeout(WRITE_LIMIT, self.write_record(new)).await.map_err(late)?
+    /// Records where the old data end, and deletes those of this member, which share their files with the new ones.
+    async fn leave_old_data(&self, record: UpgradeRecord, at_ms: i64) {
+        let data_dir = self.server.installation().data_dir();
+        let here = data_dir.clone();
+        if let Ok(Some(checkpoint)) = spawn::blocking(move || major_upgrade::last_old_checkpoint(&here)).await
+            && let Err(error) =
+                self.record(Some(&UpgradeRecord { old_end: Some(OldEnd { at_ms, checkpoint }), ..record })).await
+        {
+            warn!("the end of the old data is not recorded, so `upgrade --back` cannot say what it costs: {error}");
+        }
+        if let Ok(Err(error)) = spawn::blocking(move || major_upgrade::remove_linked_data(&data_dir)).await {
+            warn!("the old data are not needed and could not be removed: {error}");
+        }
     }
 
-    async fn write_record(&self, new: Option<(SystemId, u32)>) -> Result<(), PgError> {
+    /// Writes to the dynamic configuration which data replace the present ones. `None`: none do.
+    async fn record(&self, record: Option<&UpgradeRecord>) -> Result<(), PgError> {
+        let late = |_| PgError::Timeout(WRITE_LIMIT, "the DCS did not answer".to_owned());
+        tokio::time::timeout(WRITE_LIMIT, self.write_record(record)).await.map_err(late)?
+    }
+
+    async fn write_record(&self, record: Option<&UpgradeRecord>) -> Result<(), PgError> {
         let failed = |why: String| PgError::Refused(format!("the dynamic configuration cannot be changed: {why}"));
-        let from_id = self.shared.read(|state| state.instance.system_id.clone());
-        let record = new.zip(from_id).map(|((to_id, version), from_id)| UpgradeRecord { from_id, to_id, version });
         for _ in 0..WRITE_TRIES {
             let view = self.dcs.load().await.map_err(|error| failed(chain(&error)))?;
             let config = view.config.as_ref().and_then(|config| Some((config.version, config.document.clone()?)));
@@ -294,19 +323,13 @@ impl Upgrades {
             last.go.clone()
         };
         let go = self.last.lock().as_mut().map(announce).ok_or(PgError::Cancelled)?;
-        tokio::select! {
-            () = go.cancelled() => Ok(()),
-            () = cancel.cancelled() => Err(PgError::Cancelled),
-            () = tokio::time::sleep(GO_LIMIT) => {
-                Err(PgError::Timeout(GO_LIMIT, "the request to continue did not come".to_owned()))
-            }
-        }
+        wait_for_go(&go, cancel).await
     }
 
     /// Lets the loop restart the server on the new data, which `pg_upgrade` fills in between.
-    async fn replace_data(&self) -> Result<Duration, PgError> {
+    async fn replace_data(&self, version: u32) -> Result<Duration, PgError> {
         let (began, data_dir) = (Instant::now(), self.server.installation().data_dir());
-        let reply = self.shared.ask(RequestKind::LeadRestored).await;
+        let reply = self.shared.ask(RequestKind::LeadUpgraded(version)).await;
         if restored_copy::exists(&data_dir) {
             let refused = match reply {
                 Reply::Refused(why) => why,
@@ -378,7 +401,7 @@ async fn clean_up(server: Arc<Server>, stop: CancellationToken) {
                 let _turn = turn;
                 match restored_copy::is_replacing_data_dir(&data_dir) {
                     true => Ok(false),
-                    false => major_upgrade::remove_old_data(&data_dir),
+                    false => major_upgrade::remove_linked_data(&data_dir),
                 }
             });
             match removed.await {

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::upgrade::OldData;
+
 /// The answer. A status document, which Patroni sends for an unknown path, does not have these fields.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ServerHealth {
@@ -36,6 +38,12 @@ pub struct ServerHealth {
     /// The later major versions (18) whose programs are installed; `None`: unknown.
     #[serde(default)]
     pub later_versions: Option<Vec<u32>>,
+    /// The data from before the cluster's last upgrade, if this host has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_data: Option<OldData>,
+    /// The version of the agent's program file, if that was replaced since the agent started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub installed_agent: Option<String>,
     /// Whether the watchdog device is armed if this member leads, and could be armed if it does not. `None`: the host
     /// has no device, or none is configured.
     #[serde(default)]

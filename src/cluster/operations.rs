@@ -235,16 +235,21 @@ impl Operations {
             let known = operation.leader_change.as_ref();
             known.is_some_and(|known| known.timeline == change.timeline && known.to == change.to)
         };
-        if let Some(operation) = self.0.iter_mut().find(is_known) {
+        // Timelines begin again with an upgrade to another major version.
+        let mut since_upgrade = self.0.iter_mut().rev().take_while(|it| it.command != "upgrade");
+        if let Some(operation) = since_upgrade.find(is_known) {
             operation.leader_change = Some(change.clone());
             return;
         }
+        let ids = (1..).map(|count| if count == 1 { String::new() } else { format!("-{count}") });
+        let mut ids = ids.map(|suffix| format!("timeline-{}{suffix}", change.timeline));
+        let id = ids.find(|id| self.0.iter().all(|known| known.id != *id)).unwrap_or_default();
         let requests = self.0.iter_mut().filter(|_| change.cause == Cause::Operator);
         let matching = requests.filter_map(|operation| Some((operation.matches(change)?, operation)));
         match matching.max_by_key(|(rank, operation)| (*rank, operation.at_ms)) {
             Some((_, operation)) => operation.leader_change = Some(change.clone()),
             None => self.0.push(Operation {
-                id: format!("timeline-{}", change.timeline),
+                id,
                 at_ms: change.at_ms,
                 command: "failover".to_owned(),
                 leader: change.from.clone(),

@@ -33,6 +33,8 @@ pub struct MemberReport {
     pub backup: Option<BackupSummary>,
     /// The state of WAL archiving, if its server archives.
     pub archiving: Option<Archiving>,
+    /// The major version to which `pg_upgrade` converts its data, while its server is stopped for that.
+    pub upgrading_to: Option<u32>,
     /// No guard would stop its server if the agent died, although one is configured.
     #[serde(rename = "guard_missing")]
     pub is_guard_missing: bool,

@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::copying::CopyProgress;
-use super::names::SystemId;
+use super::lsn::Lsn;
+use super::names::{MemberName, SystemId};
 
 /// The setting of the dynamic configuration that contains an [`UpgradeRecord`]. Patroni ignores it.
 pub const UPGRADE: &str = "upgrade";
@@ -18,6 +19,43 @@ pub struct UpgradeRecord {
     pub to_id: SystemId,
     /// The new major version, such as 18.
     pub version: u32,
+    /// The replicas that keep their old data and copy the new ones. `None`: see
+    /// [`ClusterView::last_replica`](super::ClusterView::last_replica).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keepers: Option<Vec<MemberName>>,
+    /// The end of the old data. `None`: the agent ended before it had recorded that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_end: Option<OldEnd>,
+    /// An operator has ordered the cluster back to the old data, which this member has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub back_to: Option<MemberName>,
+}
+
+impl UpgradeRecord {
+    /// The record of an upgrade that is prepared.
+    pub fn new(from_id: SystemId, to_id: SystemId, version: u32) -> Self {
+        Self { from_id, to_id, version, keepers: None, old_end: None, back_to: None }
+    }
+}
+
+/// The last moment of the old version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OldEnd {
+    /// When its server was told to stop.
+    pub at_ms: i64,
+    /// Its last checkpoint.
+    pub checkpoint: Lsn,
+}
+
+/// Data from before the last upgrade, on a member's host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OldData {
+    /// Their directory.
+    pub path: String,
+    /// Their last checkpoint. If it is that of [`OldEnd`], they have all rows.
+    pub checkpoint: Lsn,
+    /// They stay until `pgherdctl upgrade --finish`. Otherwise they are in use, or a copy of replaced data.
+    pub is_kept: bool,
 }
 
 /// What an operator requests: `POST /upgrade`.
@@ -25,6 +63,7 @@ pub struct UpgradeRecord {
 #[serde(deny_unknown_fields)]
 pub struct UpgradeOrder {
     /// The new major version, such as 18.
+    #[serde(default)]
     pub to: u32,
     /// Only try it, on a copy of the data.
     #[serde(default)]
@@ -38,6 +77,12 @@ pub struct UpgradeOrder {
     /// Continue the upgrade that is prepared.
     #[serde(default)]
     pub go: bool,
+    /// See [`UpgradeRecord::keepers`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keepers: Option<Vec<MemberName>>,
+    /// Delete the old data that this member keeps. It need not be the leader.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub finish: bool,
 }
 
 /// The answer to an accepted request.

@@ -80,10 +80,9 @@ impl ClusterView {
         self.is_unlocked() && session.is_some() && member.is_some_and(|member| member.session.as_ref() == session)
     }
 
-    /// Whether this replica keeps its old data after a major upgrade, as the way back to the old version. It is the
-    /// last one by name. The others use their old files for the new data.
-    pub fn keeps_old_data(&self, name: &MemberName) -> bool {
-        self.members.iter().map(|member| &member.name).filter(|name| !self.has_lock(name)).max() == Some(name)
+    /// The last replica by name. By default, it keeps its old data after a major upgrade, as the way back.
+    pub fn last_replica(&self) -> Option<&MemberName> {
+        self.members.iter().map(|member| &member.name).filter(|name| !self.has_lock(name)).max()
     }
 
     /// Whether `name` is in the leader key. The snapshot does not show whether the lease is still valid.

@@ -34,6 +34,9 @@ pub struct Pooler {
     pub port: u16,
     /// Names of databases in its configuration. Empty on the command line: all.
     pub databases: Vec<String>,
+    /// Its `query_wait_timeout` during the pause and after it, in seconds, if its own would end the clients' wait.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait_timeouts: Option<[String; 2]>,
 }
 
 impl std::fmt::Display for Pooler {
@@ -63,6 +66,7 @@ impl Pooler {
                 host,
                 port,
                 databases: Some(database.to_owned()).filter(|name| !name.is_empty()).into_iter().collect(),
+                wait_timeouts: None,
             }),
             _ => wrong("it does not name one PgBouncer", "write it as [USER@]HOST[:PORT][/DATABASE]"),
         }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Zoned;
+use serde_json::{Map, Value};
 
 use crate::api::{Client, HttpResponse};
 use crate::cluster::{
@@ -183,6 +184,19 @@ impl<'a> ClusterSession<'a> {
         record::begin(self.context, &self.dcs, change).await?;
         self.begin(&format!("change of the leader of cluster {}", self.cluster));
         self.context.write_dcs(what, self.dcs.write_failover(key, None)).await
+    }
+
+    /// Writes the dynamic configuration, which orders the members to do `what`. `false`: it has another version by now.
+    pub(super) async fn write_config(
+        &self,
+        what: &str,
+        document: &Map<String, Value>,
+        expected: Version,
+    ) -> Result<bool, CtlError> {
+        record::begin(self.context, &self.dcs, Operation::default()).await?;
+        self.begin(what);
+        let failed = format!("could not write the configuration of cluster {}", self.cluster);
+        self.context.write_dcs(failed, self.dcs.write_config(document, Some(expected))).await
     }
 
     /// Clears the key `failover` if it still has this version. `false`: it was changed.

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::future::join_all;
-use postgres_protocol::escape::escape_identifier;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::Client;
@@ -39,8 +39,14 @@ const LOGIN_LIMIT: Duration = Duration::from_secs(1);
 /// Time between two checks for such a login, which usually takes some milliseconds.
 const LOGIN_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The longest pause. By default, PgBouncer disconnects a client that has waited for 120 s (`query_wait_timeout`).
+/// The longest pause for a switchover or restart.
 const HOLD_LIMIT: Duration = Duration::from_secs(30);
+
+/// How much longer than a pause PgBouncer must let its clients wait (`query_wait_timeout`, 120 s by default).
+const WAIT_MARGIN: Duration = Duration::from_secs(10);
+
+/// How long the clients may take to get a server after a long pause.
+const DRAIN_LIMIT: Duration = Duration::from_secs(3);
 
 /// How long the load balancer may take to find the new leader, if that cannot be seen from here.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
@@ -75,11 +81,15 @@ impl Pooler {
     }
 
     /// Fails if several processes share the port. Each connection reaches any of them, and the others would not be
-    /// paused.
-    async fn check_processes(&self, environment: &PgEnvironment) -> Result<(), CtlError> {
+    /// paused. Notes whether its clients could not wait for a pause of this length.
+    async fn check_config(&mut self, environment: &PgEnvironment, hold: Duration) -> Result<(), CtlError> {
         let read = async { self.open(environment).await?.run("SHOW CONFIG").await.map_err(SqlError::into_message) };
         // Without an answer, the pause fails before it changes anything.
         let answers = timeout(PAUSE_LIMIT, read).await.ok().and_then(Result::ok).unwrap_or_default();
+        let needed = (hold + WAIT_MARGIN).as_secs();
+        let is_short = |text: &String| text.parse().is_ok_and(|seconds: f64| seconds > 0.0 && seconds < needed as f64);
+        self.wait_timeouts =
+            setting(&answers, "query_wait_timeout").filter(is_short).map(|own| [needed.to_string(), own]);
         if !shares_port(&answers) {
             return Ok(());
         }
@@ -92,6 +102,9 @@ impl Pooler {
     async fn pause(&self, environment: &PgEnvironment) -> Result<QueryConnection, String> {
         let pause = async {
             let mut console = self.open(environment).await?;
+            if let Some([during, _]) = &self.wait_timeouts {
+                set_wait_timeout(&mut console, during).await?;
+            }
             for database in &self.databases {
                 wait_for_logins(&mut console, database).await.map_err(SqlError::into_message)?;
                 console.run(&command("PAUSE", database)).await.map_err(SqlError::into_message)?;
@@ -116,8 +129,26 @@ impl Pooler {
                 Err(error) => return Err(error.into_message()),
             }
         }
-        Ok(())
+        let Some([_, after]) = &self.wait_timeouts else { return Ok(()) };
+        // The old limit would end the clients that still wait for their turn. A failed look leaves no way to know.
+        let deadline = Instant::now() + DRAIN_LIMIT;
+        while Instant::now() < deadline && console.run("SHOW POOLS").await.is_ok_and(|pools| has_waiting(&pools)) {
+            sleep(POLL_INTERVAL).await;
+        }
+        set_wait_timeout(console, after).await
     }
+}
+
+/// Changes only this setting. `RELOAD` would also activate changes in PgBouncer's file.
+async fn set_wait_timeout(console: &mut QueryConnection, seconds: &str) -> Result<(), String> {
+    let statement = format!("SET query_wait_timeout = {}", escape_literal(seconds));
+    console.run(&statement).await.map(drop).map_err(SqlError::into_message)
+}
+
+/// Whether clients wait for a server, according to `SHOW POOLS`.
+fn has_waiting(answers: &[SqlOutput]) -> bool {
+    let Some(SqlOutput::Rows { columns, rows }) = answers.first() else { return false };
+    rows.iter().any(|row| column_text(columns, row, "cl_waiting").is_some_and(|count| count != "0"))
 }
 
 /// A command of the console for one database.
@@ -127,13 +158,14 @@ fn command(verb: &str, database: &str) -> String {
 
 /// Whether `SHOW CONFIG` says that PgBouncer shares its port.
 fn shares_port(answers: &[SqlOutput]) -> bool {
-    let Some(SqlOutput::Rows { columns, rows }) = answers.first() else { return false };
-    let text = |row: &Vec<Value>, name: &str| column_text(columns, row, name);
-    let is_set = |row: &Vec<Value>| {
-        text(row, "key").is_some_and(|key| key == "so_reuseport")
-            && text(row, "value").is_some_and(|value| value != "0")
-    };
-    rows.iter().any(is_set)
+    setting(answers, "so_reuseport").is_some_and(|value| value != "0")
+}
+
+/// A value in the answer to `SHOW CONFIG`.
+fn setting(answers: &[SqlOutput], name: &str) -> Option<String> {
+    let Some(SqlOutput::Rows { columns, rows }) = answers.first() else { return None };
+    let row = rows.iter().find(|row| column_text(columns, row, "key").is_some_and(|key| key == name))?;
+    column_text(columns, row, "value")
 }
 
 /// Waits until PgBouncer is not logging in to the server. A pause would abort the login, and PgBouncer would take that
@@ -218,12 +250,22 @@ impl PoolerArgs {
 ///
 /// A PgBouncer cannot be paused, or the restart fails.
 pub(super) async fn during_restart<T>(
-    (context, session, client): (&Context<'_>, &ClusterSession<'_>, &Client),
+    with: (&Context<'_>, &ClusterSession<'_>, &Client),
     view: &ClusterView,
     addresses: &[String],
     restart: impl Future<Output = Result<T, CtlError>>,
 ) -> Result<T, CtlError> {
-    let paused = Poolers::find(context, session, view, addresses).await?.pause(session).await?;
+    during_pause(with, view, (addresses, HOLD_LIMIT), restart).await
+}
+
+/// Like [`during_restart`], with the longest time for which the clients wait.
+pub(super) async fn during_pause<T>(
+    (context, session, client): (&Context<'_>, &ClusterSession<'_>, &Client),
+    view: &ClusterView,
+    (addresses, hold): (&[String], Duration),
+    restart: impl Future<Output = Result<T, CtlError>>,
+) -> Result<T, CtlError> {
+    let paused = Poolers::find_for(context, session, view, addresses, hold).await?.pause(session).await?;
     let restarted = restart.await;
     let outcome = match &restarted {
         Ok(_) => RequestOutcome::Unknown(String::new()),
@@ -275,6 +317,8 @@ pub(super) struct Poolers<'a> {
     routes: Vec<Route>,
     /// Where another route leads to cannot be seen from here.
     has_hidden_route: bool,
+    /// The longest pause.
+    hold: Duration,
 }
 
 impl<'a> Poolers<'a> {
@@ -290,6 +334,16 @@ impl<'a> Poolers<'a> {
         view: &ClusterView,
         addresses: &[String],
     ) -> Result<Self, CtlError> {
+        Self::find_for(context, session, view, addresses, HOLD_LIMIT).await
+    }
+
+    async fn find_for(
+        context: &Context<'a>,
+        session: &ClusterSession<'_>,
+        view: &ClusterView,
+        addresses: &[String],
+        hold: Duration,
+    ) -> Result<Self, CtlError> {
         let environment = context.environment;
         let (mut poolers, mut routes): (Vec<Pooler>, Vec<Route>) = (Vec::new(), Vec::new());
         let mut has_hidden_route = false;
@@ -303,7 +357,7 @@ impl<'a> Poolers<'a> {
                     "check PGUSER, PGPASSWORD or ~/.pgpass; the user must be one of admin_users in pgbouncer.ini";
                 error.with_exit(Exit::Unreachable).next(format!("{next}. With --no-pooler, its clients get errors"))
             })?;
-            pooler.check_processes(environment).await?;
+            pooler.check_config(environment, hold).await?;
             let found_routes = check(&pooler, &found, view)?;
             if pooler.databases.is_empty() {
                 pooler.databases = found.into_iter().map(|database| database.name).collect();
@@ -326,7 +380,7 @@ impl<'a> Poolers<'a> {
                  the new leader accepts writes"
             ))?;
         }
-        Ok(Self { environment, poolers, routes, has_hidden_route })
+        Ok(Self { environment, poolers, routes, has_hidden_route, hold })
     }
 
     /// Pauses all of them, or none.
@@ -342,7 +396,7 @@ impl<'a> Poolers<'a> {
             let error = CtlError::new("cannot start the process that resumes PgBouncer").because(error);
             error.next("nothing was changed; try again, or without --pooler")
         };
-        let resumer = Resumer::start(&self.poolers, HOLD_LIMIT).await.map_err(failed)?;
+        let resumer = Resumer::start(&self.poolers, self.hold).await.map_err(failed)?;
         let since = Instant::now();
         let paused = join_all(self.poolers.iter().map(|pooler| pooler.pause(self.environment))).await;
         let (mut consoles, mut failure) = (Vec::new(), None);
@@ -455,7 +509,7 @@ impl PausedPoolers<'_> {
             }
             self.poolers.wait_for_leader(session, client).await;
         };
-        let is_late = timeout(HOLD_LIMIT.saturating_sub(self.since.elapsed()), wait).await.is_err();
+        let is_late = timeout(self.poolers.hold.saturating_sub(self.since.elapsed()), wait).await.is_err();
         let on_same_connection = resume_all(&mut self.consoles).await;
         let resumed = resumer.finish().await;
         let seconds = self.since.elapsed().as_secs_f64();

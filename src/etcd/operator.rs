@@ -2,14 +2,19 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use futures::future::join_all;
+use tokio::time::{Instant, sleep};
 
 use super::client::{ClientFiles, Connections, View};
 use super::settings::recovery_file;
 use crate::config::DcsConfig;
 use crate::config::etcd_servers::ServerList;
 use crate::io::files;
+
+/// How long etcd may refuse to remove a server.
+const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 
 /// The etcd servers that `pgherd etcd` runs, as this host knows them.
 pub struct OwnEtcd {
@@ -18,9 +23,6 @@ pub struct OwnEtcd {
     pub list: ServerList,
     connections: Connections,
 }
-
-/// The voting servers by their hosts' names: whether each one answers.
-pub type Voters = Vec<(String, bool)>;
 
 impl OwnEtcd {
     /// `None`: the members find their DCS in another way than by `etcd3.hosts_file`.
@@ -44,8 +46,9 @@ impl OwnEtcd {
         self.view().await.is_ok()
     }
 
-    /// Asks each listed server for its own state, which needs no majority.
-    pub async fn voters(&self) -> Voters {
+    /// Asks each listed server for its own state, which needs no majority. Returns their hosts, and whether each
+    /// one has answered.
+    pub async fn voters(&self) -> Vec<(String, bool)> {
         let answers = join_all(self.list.servers.iter().map(|url| self.connections.status(url))).await;
         let hosts = self.list.servers.iter().map(|url| self.list.host_of(url).to_owned());
         hosts.zip(answers.iter().map(Result::is_ok)).collect()
@@ -68,7 +71,16 @@ impl OwnEtcd {
         {
             self.connections.hand_over(own, other.id).await?;
         }
-        self.connections.remove(url, member.id).await
+        // etcd refuses until all servers have been connected for five seconds.
+        let began = Instant::now();
+        loop {
+            match self.connections.remove(url, member.id).await {
+                Err(problem) if problem.contains("unhealthy cluster") && began.elapsed() < SETTLE_LIMIT => {
+                    sleep(SETTLE_LIMIT / 20).await;
+                }
+                removed => return removed,
+            }
+        }
     }
 
     /// The number of voting servers that a majority knows.

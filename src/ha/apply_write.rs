@@ -66,6 +66,7 @@ impl Observation {
             | Step::DiscardUnfinished
             | Step::ForgetUnfinished
             | Step::ReplaceData
+            | Step::ReturnToOldData
             | Step::Reply { .. }
             | Step::Leave
             | Step::Exit { .. } => {}

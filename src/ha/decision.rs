@@ -196,6 +196,8 @@ pub enum Step {
     ForgetUnfinished,
     /// Stop the server and replace its data directory with the restored data.
     ReplaceData,
+    /// Stop the server and replace its data directory with the data from before the last upgrade.
+    ReturnToOldData,
     /// Respond to an operator's request.
     Reply {
         /// The request's ID.
@@ -277,6 +279,7 @@ impl Step {
             | Self::DiscardUnfinished
             | Self::ForgetUnfinished
             | Self::ReplaceData
+            | Self::ReturnToOldData
             | Self::Reply { .. }
             | Self::Leave
             | Self::Exit { .. } => Importance::Major,
@@ -375,6 +378,9 @@ pub enum Task {
     LeadRestored {
         /// How long to wait for connections, in milliseconds.
         timeout_ms: Option<u64>,
+        /// `pg_upgrade` first converts the data to this major version.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        upgrade_to: Option<u32>,
     },
 }
 
@@ -384,6 +390,9 @@ impl Task {
 
     /// The name of the action of a replica that follows an upgrade with its own files if possible.
     pub const FOLLOW_UPGRADE: &str = "following the upgrade";
+
+    /// The name of the action of a replica that follows an upgrade with a copy, and keeps its old data.
+    pub const COPY_UPGRADE: &str = "copying the upgraded data";
 
     /// Whether the server may be a primary afterwards. `is_standby`: the recovery configuration of a standby exists.
     pub fn may_create_primary(&self, is_standby: bool) -> bool {
@@ -414,6 +423,16 @@ impl Task {
         matches!(self, Self::Clone { instead: Some(action), .. } if action == Self::FOLLOW_UPGRADE)
     }
 
+    /// Whether this task keeps the old data as the way back from an upgrade.
+    pub fn keeps_old_data(&self) -> bool {
+        matches!(self, Self::Clone { instead: Some(action), .. } if action == Self::COPY_UPGRADE)
+    }
+
+    /// The major version to which this task converts the data.
+    pub fn upgrade_to(&self) -> Option<u32> {
+        if let Self::LeadRestored { upgrade_to, .. } = self { *upgrade_to } else { None }
+    }
+
     /// Name of the action in status lines and refusals.
     pub fn action(&self) -> String {
         match self {
@@ -427,6 +446,7 @@ impl Task {
             Self::CopySlots { .. } => "copy_logical_slots".into(),
             Self::CrashRecovery => "doing crash recovery in a single user mode".into(),
             Self::ArchiveLast => "archiving the last WAL segment".into(),
+            Self::LeadRestored { upgrade_to: Some(version), .. } => format!("upgrade to PostgreSQL {version}"),
             Self::LeadRestored { .. } => "replacing the data".into(),
         }
     }

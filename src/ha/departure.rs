@@ -94,6 +94,7 @@ fn forgotten<'a>(cx: &Context<'a>) -> impl Iterator<Item = &'a MemberName> {
         | RequestKind::CancelRestart
         | RequestKind::Reinitialize(_)
         | RequestKind::LeadRestored
+        | RequestKind::LeadUpgraded(_)
         | RequestKind::Leave => None,
     });
     named.filter(|name| objection(cx, name).is_none()).collect::<Vec<_>>().into_iter()

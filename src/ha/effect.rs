@@ -56,7 +56,7 @@ impl Step {
             Self::AcquireLeader | Self::TakeLeader => Some(Effect::TakeKey),
             Self::ReleaseLeader(_) => Some(Effect::ReleaseKey),
             Self::QuitNow => Some(Effect::Stop),
-            Self::RemoveDataDir | Self::AbandonBootstrap | Self::DiscardUnfinished | Self::ReplaceData => {
+            Self::RemoveDataDir | Self::AbandonBootstrap | Self::DiscardUnfinished | Self::ReplaceData | Self::ReturnToOldData => {
                 Some(Effect::Discard)
             }
             Self::Exit { .. } => Some(Effect::Exit),

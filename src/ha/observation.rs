@@ -237,6 +237,8 @@ pub enum RequestKind {
     Reinitialize(ReinitRequest),
     /// Replace the data with those that were restored to an earlier point in time, and lead with them.
     LeadRestored,
+    /// The same with data that `pg_upgrade` converts to this major version in between.
+    LeadUpgraded(u32),
     /// Stop the server and leave the cluster.
     Leave,
     /// Forget a member that has left or is lost: its replication slot, and its place among the synchronous standbys.

@@ -79,6 +79,7 @@ fn report(seen: &Observation, memory: &Memory) -> MemberReport {
         // Only the leader publishes the backups, because it creates them.
         backup: seen.backup.clone().filter(|_| seen.leads()),
         archiving: seen.instance.archiving.map(Archiving::published),
+        upgrading_to: seen.task.as_ref().and_then(|running| running.task.upgrade_to()),
         ..MemberReport::of_server(&seen.instance)
     }
 }

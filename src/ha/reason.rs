@@ -88,6 +88,11 @@ pub enum Reason {
         /// Time until the race.
         seconds_left: u64,
     },
+    /// The cluster returns to the version before its upgrade.
+    AwaitingOldVersion {
+        /// The member that has the old data.
+        member: String,
+    },
     /// Another member may have more WAL than this one, and its server is not up yet.
     AwaitingMember {
         /// Its name.
@@ -160,6 +165,10 @@ lines! {
     DemotedAfterFailedAcquire => "demoted self after trying and failing to obtain lock",
     DiscardingUnfinished => "setting aside the incomplete data directory that an interrupted agent has left",
     WaitingForUpgradedLeader => "the cluster was upgraded to another major version; waiting for its leader to copy the new data",
+    UpgradedLeaderLost => "the cluster was upgraded to another major version, and no running member has the new data. If their host does not return, continue with the old version: pgherdctl upgrade CLUSTER --back",
+    WaitingForOldLeader => "the cluster has returned to the version before its upgrade; waiting for its leader to copy the old data",
+    ReturningToOldData => "putting the data from before the upgrade in place",
+    KeepingNewVersion => "giving up the return to the old version",
     CompletingRestore => "completing the restore of the cluster to an earlier point in time, which an agent has not finished",
     UnfinishedWhilePaused => "an interrupted agent has left the data directory incomplete; it is set aside when maintenance mode ends",
     HalfRewoundWhilePaused => "postgres stays down because an interrupted agent has left the data directory half rewound; pg_rewind is run again when maintenance mode ends",
@@ -243,7 +252,8 @@ impl Reason {
             Self::NotRacingUnknownCluster { .. }
                 | Self::PrimaryWithoutKey { .. }
                 | Self::Obstructed { .. }
-                | Self::Plain(Line::WaitingForNamed)
+                | Self::AwaitingOldVersion { .. }
+                | Self::Plain(Line::WaitingForNamed | Line::UpgradedLeaderLost)
         );
         is_advice.then(|| self.to_string())
     }
@@ -296,6 +306,12 @@ impl fmt::Display for Reason {
                 let state = if *answers { "is starting" } else { "led last, does not answer yet" };
                 write!(f, "waiting for {member}, which {state} and {surplus}, for at most {limit_seconds} s")
             }
+            Self::AwaitingOldVersion { member } => write!(
+                f,
+                "the cluster returns to the version before its upgrade: waiting until {member} leads with the old data. \
+                 If it is lost, continue with the new version by a manual failover (pgherdctl failover CLUSTER \
+                 --candidate MEMBER)"
+            ),
             Self::PrimaryWithoutKey { member } => write!(
                 f,
                 "not racing for the leader key because PostgreSQL of {member} may run without this key and accept \

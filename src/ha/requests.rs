@@ -36,7 +36,8 @@ pub(super) fn requests(cx: &mut Context<'_>) -> RuleResult {
                 cx.step(Step::Reply { id: request.id, reply });
             }
             RequestKind::Reinitialize(reinit) => reinitialize(cx, request.id, reinit)?,
-            RequestKind::LeadRestored => lead_restored(cx, request.id)?,
+            RequestKind::LeadRestored => lead_restored(cx, request.id, None)?,
+            RequestKind::LeadUpgraded(version) => lead_restored(cx, request.id, Some(version))?,
             RequestKind::Leave => departure::leave(cx, request.id),
             RequestKind::Forget(name) => departure::forget(cx, request.id, &name),
         }
@@ -59,7 +60,7 @@ pub(super) fn refuse_without_dcs(cx: &mut Context<'_>) {
                 let reply = Reply::Refused("the DCS does not answer; try again when it does".into());
                 cx.step(Step::Reply { id: request.id, reply });
             }
-            RequestKind::LeadRestored => {}
+            RequestKind::LeadRestored | RequestKind::LeadUpgraded(_) => {}
         }
     }
 }
@@ -277,7 +278,7 @@ fn reinitialize(cx: &mut Context<'_>, id: u64, request: ReinitRequest) -> RuleRe
 /// From now on no other member may lead, because all of them have WAL from after the restored point in time. `/sync`
 /// records that before the server stops, and it stays valid when this agent or its host fails. An operator can override
 /// it with a manual failover.
-fn lead_restored(cx: &mut Context<'_>, id: u64) -> RuleResult {
+fn lead_restored(cx: &mut Context<'_>, id: u64, upgrade_to: Option<u32>) -> RuleResult {
     let view = cx.view().filter(|_| cx.has_lock() && cx.seen.leads() && cx.is_primary() && !cx.in_standby_cluster());
     let Some(view) = view else {
         return refuse(cx, id, "this member is no longer the leader");
@@ -292,7 +293,7 @@ fn lead_restored(cx: &mut Context<'_>, id: u64) -> RuleResult {
     sync::before_promotion(cx, view)?;
     cx.memory.restart.reply = Some(id);
     let timeout_ms = Some(as_ms(cx.settings().primary_start_timeout));
-    cx.begin(Task::LeadRestored { timeout_ms });
+    cx.begin(Task::LeadRestored { timeout_ms, upgrade_to });
     restart_initiated()
 }
 

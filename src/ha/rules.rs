@@ -22,6 +22,7 @@ use super::requests::requests;
 mod crashed;
 mod dcs_lost;
 mod demotion;
+mod downgrading;
 pub(super) mod empty_data_dir;
 mod following;
 mod holding_lock;
@@ -115,6 +116,12 @@ pub const TABLE: &[Rule] = &[
         decide: Always(obstacle::obstacle),
     },
     Rule {
+        number: 204,
+        sentence: "the cluster returns to the version before its upgrade",
+        may: &[Stop, ReleaseKey, Discard],
+        decide: WithView(downgrading::downgrading),
+    },
+    Rule {
         number: 205,
         sentence: "an agent ended while it filled or rewound the data directory",
         may: &[Discard, Rewind, Copy, Start, Stop, ReleaseKey],
@@ -152,7 +159,7 @@ pub const TABLE: &[Rule] = &[
     },
     Rule {
         number: 315,
-        sentence: "the cluster was upgraded, and the data directory has the old version",
+        sentence: "the cluster has changed its major version, and the data directory has the other one",
         may: &[Copy],
         decide: WithView(upgraded::upgraded),
     },

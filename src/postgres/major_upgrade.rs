@@ -24,12 +24,16 @@ use super::{PgError, blocking, data_dir_removal, leftovers, restored_copy, versi
 mod configuration;
 mod conversion;
 mod obstacles;
+mod old_data;
 mod own_files;
 mod programs;
 mod rehearsal;
 
 use conversion::{ClusterProperties, Conversion, missing_library};
+pub use old_data::{delete_old_data, find_old_data};
+pub(super) use old_data::{keep as keep_old_data, put_back as put_back_old_data};
 pub(super) use own_files::follow;
+pub use own_files::last_old_checkpoint;
 pub use programs::find_programs;
 pub use rehearsal::rehearse;
 
@@ -205,7 +209,7 @@ pub fn failure(data_dir: &Path) -> Option<String> {
 
 /// Deletes the old data, whose files the new server has changed, and what replicas needed to follow. Returns whether
 /// nothing is left: replicas may need their part for some minutes more. Blocks.
-pub fn remove_old_data(data_dir: &Path) -> Result<bool, PgError> {
+pub fn remove_linked_data(data_dir: &Path) -> Result<bool, PgError> {
     let is_package_gone = own_files::remove_package(data_dir);
     let copies = data_dir_removal::failed_copies(data_dir);
     let is_linked =

@@ -292,6 +292,12 @@ pub trait Postgres: Send + Sync {
     /// nothing if there is no such copy.
     async fn replace_data(&self) -> Result<(), PgError>;
 
+    /// Stops the server, and keeps its data as the way back from an upgrade. The data directory is empty then.
+    async fn keep_old_data(&self, cancel: &CancellationToken) -> Result<(), PgError>;
+
+    /// Replaces the data of the stopped server by those from before the last upgrade, as if these were restored.
+    async fn return_to_old_data(&self) -> Result<(), PgError>;
+
     /// Creates missing slots and drops unwanted ones.
     async fn sync_slots(&self, sync: &SlotSync) -> Result<(), PgError>;
 

@@ -646,6 +646,20 @@ impl Postgres for Server {
         replaced
     }
 
+    async fn keep_old_data(&self, cancel: &CancellationToken) -> Result<(), PgError> {
+        // After a clean shutdown, the control file shows how far the data go.
+        self.stop(&StopPlan { mode: StopMode::Fast, checkpoint: false, timeout: None }, None, cancel).await?;
+        self.inner.remove(major_upgrade::keep_old_data).await
+    }
+
+    async fn return_to_old_data(&self) -> Result<(), PgError> {
+        let _job = self.inner.start_job();
+        let upgrade = self.inner.installation.config().upgrade.clone();
+        let upgrade = upgrade.ok_or_else(|| PgError::Refused("no upgrade is known".to_owned()))?;
+        let (data_dir, keep) = self.inner.prepare_removal().await?;
+        blocking(move || major_upgrade::put_back_old_data(&data_dir, &upgrade.from_id, keep)).await
+    }
+
     async fn sync_slots(&self, sync: &SlotSync) -> Result<(), PgError> {
         let inner = &self.inner;
         let session = inner.session().await?;

@@ -623,6 +623,37 @@ impl Postgres for SimPostgres {
         Ok(())
     }
 
+    async fn keep_old_data(&self, cancel: &CancellationToken) -> Result<(), PgError> {
+        self.stop(&StopPlan { mode: StopMode::Fast, checkpoint: false, timeout: None }, None, cancel).await?;
+        let mut state = self.servers.state();
+        let empty = Server { incarnation: state.servers[self.index].incarnation + 1, ..Server::default() };
+        state.old_data[self.index] = Some(std::mem::replace(&mut state.servers[self.index], empty));
+        Ok(())
+    }
+
+    /// An agent can be killed after each of its steps: the marker, the removal of the new data, the return of the old.
+    async fn return_to_old_data(&self) -> Result<(), PgError> {
+        self.servers.end_orphans(self.index);
+        let is_in_place = self.with_server(|server| server.has_data && !server.is_upgraded);
+        if !is_in_place && self.servers.state().old_data[self.index].is_none() {
+            return Err(refused("there are no old data"));
+        }
+        let unfinished = Some(UnfinishedJob::Restored);
+        self.with_server(|server| server.unfinished = unfinished);
+        self.servers.state().acknowledged.clear();
+        if is_in_place {
+            return Ok(());
+        }
+        self.random_delay(1, 100).await;
+        self.with_server(|server| {
+            *server = Server { incarnation: server.incarnation + 1, unfinished, ..Server::default() }
+        });
+        self.random_delay(1, 100).await;
+        let old = self.servers.state().old_data[self.index].take().unwrap_or_default();
+        self.with_server(|server| *server = Server { incarnation: server.incarnation + 1, unfinished, ..old });
+        Ok(())
+    }
+
     async fn sync_slots(&self, _sync: &SlotSync) -> Result<(), PgError> {
         Ok(())
     }

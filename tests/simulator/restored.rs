@@ -1,13 +1,14 @@
-//! Point-in-time restores and upgrades of a running cluster, while agents, servers and machines die at any moment.
+//! Point-in-time restores and upgrades of a running cluster, and the way back from these, while agents, servers and machines die at any moment.
 
 use std::time::Duration;
 
 use pgherd::ha::RequestKind;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::postgres::{SYSTEM_ID, UPGRADED_ID};
 use crate::rng::SeededRng;
 use crate::seeds::in_paused_time;
+use crate::server::Server;
 use crate::servers::MemberSetup;
 use crate::simulation::{ClusterSetup, SimResult, Simulation};
 
@@ -43,8 +44,8 @@ impl Fault {
     }
 }
 
-/// Runs one seed. Returns how many restores have replaced the data.
-async fn play(seed: u64) -> SimResult<u64> {
+/// Runs one seed. Returns how many restores have replaced the data, and how many upgrades were taken back.
+async fn play(seed: u64) -> SimResult<(u64, u64)> {
     let mut rng = SeededRng::new(seed);
     let count = 3 + rng.index(2);
     let mode = [json!(false), json!(false), json!(true), json!("quorum")][rng.index(4)].clone();
@@ -64,7 +65,48 @@ async fn play(seed: u64) -> SimResult<u64> {
         sim.run_for(Duration::from_millis(5_000 + rng.below(20_000))).await?;
         restored += u64::from(restore(&mut sim, &mut rng).await?);
     }
-    Ok(restored)
+    let home = sim.servers.state().old_data.iter().position(Option::is_some);
+    if let Some(home) = home {
+        go_back(&mut sim, &mut rng, home, config).await?;
+    }
+    Ok((restored, u64::from(home.is_some())))
+}
+
+/// Orders an upgraded cluster back to the data that `home` has kept. The fault strikes this member or the leader.
+async fn go_back(sim: &mut Simulation, rng: &mut SeededRng, home: usize, mut config: Value) -> SimResult {
+    let Some(leader) = sim.leader() else { return Err(sim.failure("there is no leader")) };
+    let old_rows = sim.servers.state().old_data[home].as_ref().map(|old| old.wal.clone()).unwrap_or_default();
+    let (fault, victim) = (FAULTS[rng.index(FAULTS.len())], if rng.percent(50) { home } else { leader });
+    sim.log(format!("going back to the data of {}; fault: {fault:?} of {}", sim.name(home), sim.name(victim)));
+    config["upgrade"]["back_to"] = json!(sim.name(home));
+    // The order allows the members to set their data aside.
+    sim.servers.state().reinit_requested.fill(true);
+    sim.configure(config);
+    let mut has_old_led = false;
+    let mut run = async |sim: &mut Simulation, ms: u64| {
+        for _ in 0..=ms / 20 {
+            sim.run_for(Duration::from_millis(20)).await?;
+            let writable = sim.writable().map(|member| sim.servers.state().servers[member].is_upgraded);
+            has_old_led |= writable == Some(false);
+            if has_old_led && writable == Some(true) {
+                return Err(sim.failure("the new version accepts writes after the old one"));
+            }
+        }
+        Ok(())
+    };
+    run(sim, rng.below(3_000)).await?;
+    fault.inject(sim, victim);
+    run(sim, rng.below(40_000)).await?;
+    (0..sim.len()).for_each(|member| sim.ensure_agent(member));
+    for _ in 0..1_800 {
+        let is_old = |server: &Server| !server.is_upgraded && server.wal.starts_with(&old_rows);
+        let count = sim.len();
+        if sim.is_settled() && sim.servers.state().servers[..count].iter().all(is_old) {
+            return Ok(());
+        }
+        run(sim, 100).await?;
+    }
+    Err(sim.failure("the members do not all have the old data"))
 }
 
 /// Returns whether the data were replaced. A fault may come before that.
@@ -137,14 +179,15 @@ async fn run_and_check(sim: &mut Simulation, removed_rows: &[u64], time: Duratio
 fn a_restored_cluster_stays_restored_after_any_crash() {
     let number = |name: &str| std::env::var(name).ok().and_then(|count| count.parse::<u64>().ok());
     let (first, runs) = (number("FIRST").unwrap_or(0), number("RUNS").unwrap_or(RUNS));
-    let (mut failed, mut restored) = (Vec::new(), 0);
+    let (mut failed, mut restored, mut returned) = (Vec::new(), 0, 0);
     for seed in first..first + runs {
         match in_paused_time(play(seed)) {
-            Ok(count) => restored += count,
+            Ok(counts) => (restored, returned) = (restored + counts.0, returned + counts.1),
             Err(failure) => failed.push((seed, failure)),
         }
     }
     let all: Vec<String> = failed.iter().map(|(seed, failure)| format!("{seed}: {}", failure.message)).collect();
     assert!(failed.is_empty(), "{:?}\nseed {}\n{}", failed[0].1, failed[0].0, all.join("\n"));
     assert!(restored >= runs / 4, "only {restored} restores have replaced the data");
+    assert!(returned >= runs / 6, "only {returned} upgrades were taken back");
 }

@@ -126,6 +126,8 @@ pub(crate) struct SimState {
     pub(crate) dcs_hangs_after_renewal: Vec<bool>,
     /// The DCS server on each member's host.
     pub(crate) dcs_servers: Vec<DcsServer>,
+    /// The data from before an upgrade that each member keeps.
+    pub(crate) old_data: Vec<Option<Server>>,
     /// Number of starts that will fail, and how much longer a start takes.
     pub(crate) failing_starts: Vec<u64>,
     pub(crate) start_delay: Vec<Duration>,
@@ -215,6 +217,7 @@ impl Servers {
                 is_dcs_stopped: false,
                 dcs_hangs_after_renewal: vec![false; n],
                 dcs_servers: vec![DcsServer::default(); n],
+                old_data: vec![None; n],
                 failing_starts: vec![0; n],
                 start_delay: vec![Duration::ZERO; n],
                 defects: vec![ServerDefects::default(); n],

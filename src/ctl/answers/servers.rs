@@ -25,6 +25,9 @@ const USUAL_WAL_BYTES: u64 = 1 << 30;
 /// If a slot fills the disk within this time, that is critical, in seconds.
 const CRITICAL_SECONDS: u64 = 24 * 3_600;
 
+/// After this time, hardly anybody returns to the data from before an upgrade, in seconds.
+const OLD_DATA_SECONDS: i64 = 7 * 24 * 3_600;
+
 /// Number of settings that are named.
 const NAMED_SETTINGS: usize = 6;
 
@@ -44,6 +47,7 @@ pub fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFinding> 
     findings.extend(open_hosts(&known));
     findings.extend(trusting_rules(&known, cluster));
     findings.extend(watchdogs(survey, &known));
+    findings.extend(old_data(survey, &known));
     findings
 }
 
@@ -181,6 +185,18 @@ fn checksums(known: &Known<'_>) -> HealthFinding {
         }
         (true, true) => HealthFinding::new("checksums", Severity::Ok, "no page with a wrong checksum was read"),
     }
+}
+
+/// Reports the way back from the last upgrade; `None` if no member keeps one.
+fn old_data(survey: &Survey, known: &Known<'_>) -> Option<HealthFinding> {
+    let mut all = known.iter().filter_map(|(name, report)| Some((name, report, report.health.old_data.as_ref()?)));
+    let (name, report, old) = all.find(|(.., old)| old.is_kept)?;
+    let end = survey.settings.upgrade.as_ref().and_then(|upgrade| upgrade.old_end);
+    let age = end.map(|end| report.health.now_ms.saturating_sub(end.at_ms) / 1000);
+    let severity = if age.is_some_and(|age| age > OLD_DATA_SECONDS) { Severity::Warning } else { Severity::Ok };
+    let since = age.map(|age| format!(" for {}", span(age))).unwrap_or_default();
+    let text = format!("{name} has kept the data from before the last upgrade{since}, in {}", old.path);
+    Some(HealthFinding::new("upgrade", severity, text).next(format!("pgherdctl upgrade {} --finish", survey.cluster)))
 }
 
 /// Reports members on which `pg_rewind` cannot work; `None` if there are none.

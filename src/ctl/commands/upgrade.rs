@@ -1,4 +1,4 @@
-//! `upgrade`: upgrades a cluster to another major version of PostgreSQL, or rehearses that.
+//! `upgrade`: upgrades a cluster to another major version of PostgreSQL, rehearses that, or takes it back.
 
 use std::time::Duration;
 
@@ -16,10 +16,12 @@ use crate::ctl::follow::Follower;
 use crate::ctl::gather::server_health;
 use crate::ctl::member_request::{MemberRequest, TimedRequest};
 use crate::ctl::plan::upgrade::{UpgradeInput, refusals};
-use crate::ctl::pooler::{PoolerArgs, Poolers, during_restart};
+use crate::ctl::pooler::{PoolerArgs, Poolers, during_pause};
 use crate::ctl::view::{bytes, copied, find, pause, server_version};
 use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
+
+mod way_back;
 
 /// Time between two requests for the state of the upgrade.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,6 +31,12 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(30);
 
 /// Time limit of the request. The member first measures the size of its data.
 const REQUEST_LIMIT: Duration = Duration::from_secs(150);
+
+/// The clients of PgBouncer wait for twice the rehearsed pause and this time at most.
+const HOLD_MARGIN: Duration = Duration::from_secs(30);
+
+/// The same limit without a rehearsal.
+const UNREHEARSED_HOLD: Duration = Duration::from_secs(300);
 
 /// Arguments of `upgrade`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -40,18 +48,20 @@ interrupts writes.
 
 The upgrade itself stops the leader, runs pg_upgrade, and starts the new version.
 If pg_upgrade fails, the old version continues. The replicas follow with their
-own files, except the last one by name: it copies the new data and keeps the old
-ones.
+own files, except one: it copies the new data and keeps the old ones. With these,
+--back returns to the moment before the upgrade, until --finish deletes them.
 
 Examples:
   pgherdctl upgrade demo --to 18 --rehearse
-  pgherdctl upgrade demo --to 18 --drop-extension adminpack")]
+  pgherdctl upgrade demo --to 18 --drop-extension adminpack
+  pgherdctl upgrade demo --back
+  pgherdctl upgrade demo --finish")]
 pub struct UpgradeArgs {
     /// Cluster; the configured scope by default
     #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
     pub cluster: Option<String>,
     /// The new major version of PostgreSQL
-    #[arg(long, value_name = "MAJOR", required_unless_present = "cancel")]
+    #[arg(long, value_name = "MAJOR", required_unless_present_any = ["cancel", "back", "finish"])]
     pub to: Option<u32>,
     /// Only try the upgrade, on a copy of the data
     #[arg(long, conflicts_with_all = ["confirm", "without_rehearsal", "pooler", "no_pooler"])]
@@ -65,7 +75,16 @@ pub struct UpgradeArgs {
     /// Upgrade although that was not rehearsed
     #[arg(long)]
     pub without_rehearsal: bool,
-    /// Confirm the upgrade: the cluster's name again
+    /// The replica that keeps its old data as the way back, or `none`; the last one by name by default
+    #[arg(long, value_name = "MEMBER", requires = "to", add = Completion::Member)]
+    pub keep_old_data: Option<String>,
+    /// Return to the old version and its data; everything written since the upgrade is lost
+    #[arg(long, conflicts_with_all = ["to", "rehearse", "drop_extensions", "drop_slots", "pooler", "cancel", "finish"])]
+    pub back: bool,
+    /// Delete the old data, and give the way back up
+    #[arg(long, conflicts_with_all = ["to", "rehearse", "drop_extensions", "drop_slots", "pooler", "cancel", "confirm"])]
+    pub finish: bool,
+    /// Confirm the upgrade or --back: the cluster's name again
     #[arg(long, value_name = "NAME")]
     pub confirm: Option<String>,
     /// PgBouncers whose clients wait.
@@ -80,7 +99,16 @@ impl UpgradeArgs {
     fn order(&self) -> UpgradeOrder {
         let (drop_extensions, drop_slots) = (self.drop_extensions.clone(), self.drop_slots.clone());
         let (to, rehearse) = (self.to.unwrap_or_default(), self.rehearse);
-        UpgradeOrder { to, rehearse, drop_extensions, drop_slots, go: false }
+        UpgradeOrder { to, rehearse, drop_extensions, drop_slots, ..UpgradeOrder::default() }
+    }
+
+    /// The replicas that keep their old data.
+    fn keepers(&self, view: &ClusterView) -> Vec<MemberName> {
+        match self.keep_old_data.as_deref() {
+            Some("none") => Vec::new(),
+            Some(name) => vec![name.into()],
+            None => view.last_replica().into_iter().cloned().collect(),
+        }
     }
 }
 
@@ -95,6 +123,12 @@ pub(super) async fn run(context: &Context<'_>, args: &UpgradeArgs) -> Result<Exi
     let name = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, name, context.default_group(None))?;
     let view = session.load_known().await?;
+    if args.back {
+        return way_back::back(context, args, &session, &view).await;
+    }
+    if args.finish {
+        return way_back::finish(context, &session, &view).await;
+    }
     let leader = view.leader_name().ok_or_else(|| {
         CtlError::new("there is no leader, which would be upgraded").next(format!("pgherdctl explain {name}"))
     })?;
@@ -179,7 +213,8 @@ impl Upgrade<'_> {
 
     async fn run(&self) -> Result<Exit, CtlError> {
         let Self { context, session, view, client, .. } = self;
-        let (name, order) = (session.cluster, self.args.order());
+        let (name, keepers) = (session.cluster, self.args.keepers(view));
+        let order = UpgradeOrder { keepers: Some(keepers.clone()), ..self.args.order() };
         let confirmed = context.typed_name(self.args.cluster.as_deref(), self.args.confirm.as_deref())?;
         let reports = server_health::ask(context, view).await?;
         let last = state(client, view, self.leader).await.ok();
@@ -200,13 +235,7 @@ impl Upgrade<'_> {
             Some(UpgradeOutcome::Rehearsed(rehearsal)) => Some(rehearsal.pause_ms),
             Some(UpgradeOutcome::Upgraded | UpgradeOutcome::Failed(_)) | None => None,
         });
-        let expected =
-            expected.map_or("the time that pg_upgrade takes".to_owned(), |ms| format!("about {}", pause(ms)));
-        session.message(&format!(
-            "Cluster {name} will have PostgreSQL {}. No server accepts writes for {expected}. If the leader's host is lost in \
-             this time, no other member takes over by itself.",
-            order.to,
-        ))?;
+        session.message(&announcement(name, order.to, expected, keepers.first()))?;
         let poolers = self.args.poolers.addresses(session, view);
         // Fails before anything has changed if a PgBouncer cannot be paused.
         Poolers::find(context, session, view, &poolers).await?;
@@ -228,7 +257,8 @@ impl Upgrade<'_> {
             }
             self.follow(&accepted, &mut printed, Milestone::Writable).await
         };
-        let writable = during_restart((context, session, client), view, &poolers, replace).await?;
+        let hold = expected.map_or(UNREHEARSED_HOLD, |ms| Duration::from_millis(ms).saturating_mul(2) + HOLD_MARGIN);
+        let writable = during_pause((context, session, client), view, (&poolers, hold), replace).await?;
         self.follow(&accepted, &mut printed, Milestone::End).await?;
         session.result(&format!("Cluster {name} has PostgreSQL {}", server_version(accepted.to_version)))?;
         if let Some(ms) = writable.pause_ms {
@@ -236,6 +266,10 @@ impl Upgrade<'_> {
         }
         follower.report(session, &session.load().await?)?;
         follower.until_whole(session).await?;
+        if !keepers.is_empty() {
+            session
+                .message(&format!("To go back: pgherdctl upgrade {name} --back. To delete the old data: --finish"))?;
+        }
         Ok(Exit::Done)
     }
 
@@ -298,6 +332,19 @@ impl Upgrade<'_> {
         };
         Waiter::every(POLL_INTERVAL).until(SILENCE_LIMIT, look).await.inspect(|_| session.completed(what))
     }
+}
+
+/// What the operator confirms.
+fn announcement(cluster: &str, to: u32, pause_ms: Option<u64>, keeper: Option<&MemberName>) -> String {
+    let pause = pause_ms.map_or("the time that pg_upgrade takes".to_owned(), |ms| format!("about {}", pause(ms)));
+    let way_back = match keeper {
+        Some(name) => format!("{name} copies the new data, and keeps the old ones as the way back"),
+        None => "No member keeps the old data, so only a backup leads back".to_owned(),
+    };
+    format!(
+        "Cluster {cluster} will have PostgreSQL {to}. No server accepts writes for {pause}. If the leader's host is lost \
+         in this time, no other member takes over by itself. {way_back}."
+    )
 }
 
 /// The state of the upgrade, as the member reports it.

@@ -1,8 +1,12 @@
-//! What prevents the upgrade of a cluster to another major version. Pure.
+//! What prevents the upgrade of a cluster to another major version, and what the way back costs. Pure.
 
-use crate::cluster::upgrade::{UpgradeOrder, UpgradeOutcome, UpgradeState};
-use crate::cluster::{ClusterView, Member};
-use crate::ctl::view::{Mode, ServerReports, bytes};
+use jiff::{Timestamp, Zoned};
+
+use crate::cluster::upgrade::{UpgradeOrder, UpgradeOutcome, UpgradeRecord, UpgradeState};
+use crate::cluster::{ClusterView, Member, MemberName};
+use crate::config::Dynamic;
+use crate::ctl::error::CtlError;
+use crate::ctl::view::{Mode, ServerReports, bytes, span};
 
 /// A rehearsal is repeated after this time, in milliseconds.
 const REHEARSAL_AGE_MS: i64 = 7 * 24 * 3_600_000;
@@ -51,6 +55,9 @@ pub(crate) fn refusals(input: &UpgradeInput<'_>) -> Vec<UpgradeRefusal> {
         let next = "upgrade the cluster that it follows, and create this one again".to_owned();
         add("this is a standby cluster".to_owned(), next);
     }
+    for name in order.keepers.iter().flatten().filter(|name| view.member(name).is_none() || view.has_lock(name)) {
+        add(format!("{name} is no replica, so it cannot keep the old data"), format!("pgherdctl list {cluster}"));
+    }
     for member in &view.members {
         member_refusals(input, member, &mut add);
     }
@@ -84,6 +91,12 @@ fn member_refusals(input: &UpgradeInput<'_>, member: &Member, add: &mut impl FnM
         }
         None => return add(format!("{name} does not answer"), format!("pgherdctl explain {cluster} {name}")),
     };
+    if health.old_data.as_ref().is_some_and(|old| old.is_kept) {
+        add(
+            format!("{name} keeps the data from before the last upgrade"),
+            format!("pgherdctl upgrade {cluster} --finish"),
+        );
+    }
     let Some(installed) = &health.later_versions else {
         return add(format!("{name} does not say what is installed"), format!("update pgherd on {name}, or try again"));
     };
@@ -91,12 +104,13 @@ fn member_refusals(input: &UpgradeInput<'_>, member: &Member, add: &mut impl FnM
         add(format!("PostgreSQL {to} is not installed on {name}"), format!("install it there, e.g. postgresql-{to}"));
     }
     let size = input.rehearsal.map(|rehearsal| rehearsal.accepted.size_bytes);
-    if let (true, Some(size), Some(free)) = (input.view.keeps_old_data(name), size, health.free_bytes)
+    let is_keeper = input.order.keepers.iter().flatten().any(|keeper| keeper == name);
+    if let (true, Some(size), Some(free)) = (is_keeper, size, health.free_bytes)
         && free < size.saturating_add(LEAST_FREE)
     {
         let why =
             format!("{name} keeps its old data beside the new ones ({}), and {} are free", bytes(size), bytes(free));
-        add(why, "make room on this host, or remove the member and let it join again later".to_owned());
+        add(why, "make room on this host, or choose another replica with --keep-old-data".to_owned());
     }
 }
 
@@ -114,13 +128,77 @@ fn rehearsal_problem(input: &UpgradeInput<'_>) -> Option<String> {
     is_old.then(|| "the last rehearsal is more than a week old".to_owned())
 }
 
+/// The upgrade that has made the present data.
+pub(crate) fn last_upgrade(cluster: &str, view: &ClusterView) -> Result<UpgradeRecord, CtlError> {
+    let upgrade = view.config_document().and_then(|document| Dynamic::from_document(document).0.upgrade);
+    let why = match upgrade {
+        Some(upgrade) if view.system_id().as_ref() == Some(&upgrade.to_id) => return Ok(upgrade),
+        Some(_) => "has the version from before its last upgrade",
+        None => "was not upgraded by pgherd",
+    };
+    Err(CtlError::new(format!("cluster {cluster} {why}")).next(format!("pgherdctl version {cluster}")))
+}
+
+/// How a cluster returns to its old version.
+#[derive(Debug)]
+pub(crate) struct WayBack {
+    /// The member with the most complete old data.
+    pub home: MemberName,
+    /// What is lost, for the operator.
+    pub cost: String,
+}
+
+/// Chooses the member that leads with the old data.
+pub(crate) fn way_back(
+    cluster: &str,
+    view: &ClusterView,
+    upgrade: &UpgradeRecord,
+    reports: &ServerReports,
+    now: &Zoned,
+) -> Result<WayBack, CtlError> {
+    let may_lead = |name: &MemberName| view.member(name).is_some_and(|member| !member.tags().nofailover());
+    let found =
+        reports.iter().filter_map(|(name, report)| Some((name, report.as_ref().ok()?.health.old_data.as_ref()?)));
+    let Some((home, old)) = found.max_by_key(|(name, old)| (may_lead(name), old.checkpoint)) else {
+        let silent = reports.iter().filter_map(|(name, report)| Some(format!("{name}: {}", report.as_ref().err()?)));
+        let error = CtlError::new("no member that answers has the data from before the upgrade");
+        let error = silent.reduce(|all, one| format!("{all}; {one}")).into_iter().fold(error, CtlError::because);
+        return Err(error.next(format!("with backups: pgherdctl clone {cluster} NEW --to-name before-upgrade-…")));
+    };
+    if !may_lead(home) {
+        let error = CtlError::new(format!("only {home} has the data from before the upgrade, and it may not lead"));
+        return Err(error.next("remove its tag `nofailover`, and reload it"));
+    }
+    let lost = "Everything written since then";
+    let state = match upgrade.old_end {
+        None => format!("it is not known whether they have the last rows. {lost}"),
+        Some(end) => {
+            let at = Timestamp::from_millisecond(end.at_ms).unwrap_or_default().to_zoned(now.time_zone().clone());
+            let (time, ago) =
+                (at.strftime("%Y-%m-%d %H:%M:%S %Z"), span(now.timestamp().as_second() - end.at_ms / 1000));
+            let wal = bytes(view.last_lsn().bytes_since(end.checkpoint));
+            match end.checkpoint.bytes_since(old.checkpoint) {
+                0 => format!("they have all rows of {time}. {lost} ({ago}, about {wal} of WAL)"),
+                lacking => format!("they may lack the last {} of WAL before {time}. {lost} ({ago})", bytes(lacking)),
+            }
+        }
+    };
+    let cost = format!(
+        "{home} will lead with the old version and the data in {}: {state} is lost for the applications. The members \
+         keep their present data beside the data directory, and copy the old ones.",
+        old.path
+    );
+    Ok(WayBack { home: home.clone(), cost })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::api::server_health::ServerHealth;
     use crate::cluster::builder::ClusterBuilder;
     use crate::cluster::member::PGHERD_VERSION;
-    use crate::cluster::upgrade::{AcceptedUpgrade, Rehearsal, UpgradeObstacle};
+    use crate::cluster::upgrade::{AcceptedUpgrade, OldData, OldEnd, Rehearsal, UpgradeObstacle};
+    use crate::cluster::{Lsn, SystemId};
     use crate::ctl::view::ServerReport;
 
     fn rehearsed(to_version: u32, obstacles: Vec<UpgradeObstacle>) -> UpgradeState {
@@ -141,8 +219,32 @@ mod tests {
     }
 
     #[test]
+    fn the_way_back_uses_the_most_complete_data_and_says_what_is_lost() {
+        let view = members().with(|view| view.status.optime = Some(Lsn(9 << 20))).build();
+        let id = |text| SystemId::parse(text).unwrap();
+        let mut upgrade = UpgradeRecord::new(id("7710267184385916675"), id("7710267184385916999"), 18);
+        let now = Timestamp::from_second(2_520).unwrap().to_zoned(jiff::tz::TimeZone::UTC);
+        let back = |upgrade: &UpgradeRecord, checkpoints: [Option<u64>; 2]| {
+            let report = |checkpoint: Option<u64>| {
+                let old_data = checkpoint.map(|at| OldData { path: "/old".into(), checkpoint: Lsn(at), is_kept: true });
+                Ok(ServerReport { health: ServerHealth { old_data, ..ServerHealth::default() }, ahead_ms: (0, 0) })
+            };
+            let reports = ["a", "b"].map(MemberName::from).into_iter().zip(checkpoints.map(report)).collect();
+            way_back("demo", &view, upgrade, &reports, &now).map(|it| it.cost).unwrap_or_else(|error| error.to_string())
+        };
+        assert!(back(&upgrade, [None, None]).starts_with("no member that answers has"));
+        assert!(back(&upgrade, [None, Some(1)]).contains("not known whether they have the last rows"));
+        upgrade.old_end = Some(OldEnd { at_ms: 0, checkpoint: Lsn(1 << 20) });
+        let whole = back(&upgrade, [Some(1 << 20), Some(5)]);
+        assert!(whole.starts_with("a will lead") && whole.contains("all rows of 1970-01-01 00:00:00 UTC"), "{whole}");
+        assert!(whole.contains(&format!("(42 min, about {} of WAL)", bytes(8 << 20))), "{whole}");
+        assert!(back(&upgrade, [None, Some(0)]).contains(&format!("may lack the last {}", bytes(1 << 20))));
+    }
+
+    #[test]
     fn everything_that_prevents_an_upgrade_is_named_at_once() {
-        let (view, order) = (members().build(), UpgradeOrder { to: 18, ..UpgradeOrder::default() });
+        let (view, order) =
+            (members().build(), UpgradeOrder { to: 18, keepers: Some(vec!["b".into()]), ..UpgradeOrder::default() });
         let health = |free_bytes, later_versions| ServerHealth {
             free_bytes,
             later_versions: Some(later_versions),

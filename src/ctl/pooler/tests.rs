@@ -8,7 +8,7 @@ fn pooler(text: &str) -> Pooler {
 #[test]
 fn addresses() {
     let parts = |text: &str| {
-        let Pooler { user, host, port, databases } = pooler(text);
+        let Pooler { user, host, port, databases, .. } = pooler(text);
         (user.unwrap_or_default(), host, port, databases.join(","))
     };
     let expected =

@@ -182,6 +182,11 @@ fn problems_of_part(part: &Part) -> Vec<Problem> {
 
 fn member_problem(row: &Row, leader: Option<&Row>, lag_limit: u64) -> Option<Problem> {
     let name = &row.name;
+    if let Some(version) = row.report.upgrading_to {
+        return Some(
+            Topic::Leader.problem(format!("{name} accepts no writes while it is upgraded to PostgreSQL {version}")),
+        );
+    }
     // It may still replay WAL from the archive.
     if row.report.connecting_since.is_some() && matches!(row.state.as_str(), "running" | "in archive recovery") {
         return Some(Topic::Replication.problem(format!("{name} cannot connect to its upstream{}", why(row))));

@@ -71,7 +71,7 @@ pub(super) struct FailureStatus {
     pub(super) code: u16,
     pub(super) reason: String,
     pub(super) message: String,
-    details: Value,
+    details: Box<Value>,
 }
 
 impl FailureStatus {

@@ -164,7 +164,7 @@ fn downtime(cx: &Context<'_>, task: &Task, since_ms: u64) -> Option<Downtime> {
             line: Line::StoppedUnableToLead,
         }),
         // A restart begins with a shutdown, which takes as long as the clients do.
-        Task::Restart { timeout_ms, .. } | Task::LeadRestored { timeout_ms } => {
+        Task::Restart { timeout_ms, .. } | Task::LeadRestored { timeout_ms, .. } => {
             let limit_ms = timeout_ms.filter(|limit| *limit > 0).unwrap_or(RESTART_TIMEOUT_MS);
             cx.memory.start.since_ms.map(|since_ms| startup(since_ms, limit_ms))
         }

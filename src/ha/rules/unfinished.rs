@@ -57,13 +57,14 @@ pub(in crate::ha) fn unfinished(cx: &mut Context<'_>, view: &ClusterView) -> Rul
 /// leading, so this must be completed, even by an agent that knows nothing else about it, unless an operator has made
 /// another member the leader.
 fn restored(cx: &mut Context<'_>, view: &ClusterView, what: UnfinishedJob) -> RuleResult {
-    if let Some(leader) = cx.other_leader() {
+    let other_leader = cx.other_leader().map(|leader| format!("{leader} has become its leader"));
+    if let Some(why) = other_leader.or_else(|| is_return_given_up(cx, view).then(|| "that was given up".to_owned())) {
         if cx.is_paused() {
             return Flow::end(Line::UnfinishedWhilePaused);
         }
         cx.warn(format!(
-            "the cluster was being restored to an earlier point in time with the data here, but {leader} has become its \
-             leader: the restored data are discarded"
+            "the cluster was being restored to an earlier point in time with the data here, but {why}: the restored data \
+             are discarded"
         ));
         cx.step(Step::DiscardUnfinished);
         cx.memory.callbacks.pending = None;
@@ -85,6 +86,14 @@ fn restored(cx: &mut Context<'_>, view: &ClusterView, what: UnfinishedJob) -> Ru
         cx.step(Step::ForgetUnfinished);
     }
     PASS
+}
+
+/// Whether these are the data from before an upgrade, and an operator has decided for the new ones after all.
+fn is_return_given_up(cx: &Context<'_>, view: &ClusterView) -> bool {
+    cx.settings().upgrade.as_ref().is_some_and(|upgrade| {
+        let is_old = cx.instance().system_id.as_ref() == Some(&upgrade.from_id);
+        is_old && !cx.has_lock() && upgrade.back_to.is_none() && view.system_id().as_ref() == Some(&upgrade.to_id)
+    })
 }
 
 /// Data that were upgraded to another major version have another system identifier. From now on, it decides which data

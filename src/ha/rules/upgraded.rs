@@ -1,6 +1,7 @@
-//! The cluster was upgraded to another major version, and the local data have the old one.
+//! The cluster was upgraded to another major version, or has returned from it, and the local data have the other one.
 
-use crate::cluster::ClusterView;
+use crate::cluster::upgrade::UpgradeRecord;
+use crate::cluster::{ClusterView, UnfinishedJob};
 use crate::ha::context::{Context, Flow, PASS, RuleResult};
 use crate::ha::decision::{Step, Task};
 use crate::ha::reason::{Line, Reason};
@@ -8,34 +9,50 @@ use crate::ha::reason::{Line, Reason};
 use super::empty_data_dir::clone_source;
 use super::identity::is_requested_candidate;
 
-/// Follows the leader. One replica copies all data and sets the old ones aside, the others use their own files: see
-/// [`ClusterView::keeps_old_data`]. Until the leader answers, the server stays as it is: if the new data are
-/// lost, an operator can return to the old version by a manual failover.
+/// Follows the leader. Until it answers, the server stays as it is: if the new data are lost, an operator can return to
+/// the old version.
 pub(in crate::ha) fn upgraded(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     let (Some(known), Some(own)) = (view.system_id(), cx.instance().system_id.clone()) else { return PASS };
-    let upgrade = cx.settings().upgrade.as_ref().filter(|upgrade| upgrade.from_id == own && upgrade.to_id == known);
-    if known == own || upgrade.is_none() || cx.has_lock() || cx.is_paused() {
+    let Some(upgrade) = &cx.settings().upgrade else { return PASS };
+    let is_behind = upgrade.from_id == own && upgrade.to_id == known;
+    let is_ahead = upgrade.to_id == own && upgrade.from_id == known && upgrade.back_to.is_some();
+    let is_next_leader = cx.instance().unfinished == Some(UnfinishedJob::Restored);
+    if !(is_behind || is_ahead) || is_next_leader || cx.has_lock() || cx.is_paused() {
         return PASS;
     }
-    if view.is_unlocked() && is_requested_candidate(cx) {
+    if is_behind && view.is_unlocked() && is_requested_candidate(cx) {
         cx.warn("the cluster continues with the old version, because a manual failover names this member");
         cx.step(Step::SetInitialize(own.to_string()));
         return Flow::ask("the DCS to register the old data again");
     }
+    let waiting = match is_behind {
+        true if view.is_unlocked() => Line::UpgradedLeaderLost,
+        true => Line::WaitingForUpgradedLeader,
+        false => Line::WaitingForOldLeader,
+    };
     let Some((source, from)) = clone_source(cx, true).filter(|_| !view.is_unlocked()) else {
-        return Flow::end(Line::WaitingForUpgradedLeader);
+        return Flow::end(waiting);
     };
     match &cx.done().source {
         None => {
             cx.step(Step::CheckSource(source));
             Flow::ask("the upgraded server that the copy is to come from")
         }
-        Some(Err(_)) => Flow::end(Line::WaitingForUpgradedLeader),
+        Some(Err(_)) => Flow::end(waiting),
         Some(Ok(())) => {
-            let instead = if view.keeps_old_data(cx.me()) { "copying the upgraded data" } else { Task::FOLLOW_UPGRADE };
-            let instead = Some(instead.to_owned());
+            let instead = Some(action(cx, view, upgrade).to_owned());
             cx.begin(Task::Clone { source: Some(source), from: from.clone(), basebackup_only: true, instead });
             Flow::end(Reason::TryingToClone { from })
         }
+    }
+}
+
+/// A replica that is the way back copies all data and keeps the old ones. The others use their own files.
+fn action(cx: &Context<'_>, view: &ClusterView, upgrade: &UpgradeRecord) -> &'static str {
+    let is_keeper = upgrade.keepers.as_ref().map_or(view.last_replica() == Some(cx.me()), |it| it.contains(cx.me()));
+    match upgrade.back_to {
+        Some(_) => "copying the data of the old version",
+        None if is_keeper => Task::COPY_UPGRADE,
+        None => Task::FOLLOW_UPGRADE,
     }
 }

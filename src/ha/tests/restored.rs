@@ -137,7 +137,7 @@ fn upgraded_data_are_registered_and_then_copied() {
     assert!(decision.steps.contains(&Step::SetInitialize(new.to_string())), "{:?}", decision.steps);
 
     let registered = || cluster().with(|view| view.initialize = Some("7710267184385916999".to_owned()));
-    let record = UpgradeRecord { from_id: SystemId::parse(SYSTEM_ID).unwrap(), to_id: new, version: 18 };
+    let record = UpgradeRecord::new(SystemId::parse(SYSTEM_ID).unwrap(), new, 18);
     let upgraded = |view: ClusterBuilder| {
         scenario("b", view.build()).running(false).with(|seen| seen.settings.upgrade = Some(record.clone()))
     };
@@ -157,4 +157,47 @@ fn upgraded_data_are_registered_and_then_copied() {
     let mut other = upgraded(registered());
     other.seen.settings.upgrade = None;
     assert!(other.decide().steps.iter().any(|step| matches!(step, Step::Exit { .. })));
+}
+
+/// A member with the new data of a cluster that is ordered back to the old ones, which `b` has kept.
+fn ordered_back(name: &str, view: ClusterBuilder, is_primary: bool) -> Scenario {
+    let new = SystemId::parse("7710267184385916999").unwrap();
+    let record = UpgradeRecord::new(SystemId::parse(SYSTEM_ID).unwrap(), new.clone(), 18);
+    let view = view.with(|view| view.initialize = Some("7710267184385916999".to_owned()));
+    let mut scenario = scenario(name, view.build()).running(is_primary);
+    scenario.seen.settings.upgrade = Some(UpgradeRecord { back_to: Some("b".into()), ..record });
+    scenario.seen.instance.system_id = Some(new);
+    scenario
+}
+
+#[test]
+fn the_old_data_return_only_after_the_new_ones_have_stopped_leading() {
+    let decision = ordered_back("a", cluster(), true).decide();
+    assert!(matches!(task_of(&decision), Some(Task::Stop { .. })), "{:?}", decision.steps);
+    assert!(!decision.steps.iter().any(|step| matches!(step, Step::ReleaseLeader(_))));
+    let decision = ordered_back("b", cluster(), false).decide();
+    assert!(written_sync(&decision).is_none() && !decision.steps.contains(&Step::ReturnToOldData));
+
+    let decision = ordered_back("a", cluster().unlocked(), false).decide();
+    assert!(decision.rule == 204 && decision.reason.advice().is_some(), "{}", decision.reason);
+    let mut home = ordered_back("b", cluster().unlocked(), false);
+    let alone = SyncState { leader: Some("b".into()), ..SyncState::default() };
+    let decision = home.decide();
+    assert!(written_sync(&decision) == Some(&alone) && !decision.steps.contains(&Step::ReturnToOldData));
+    home.seen.view.edit().unwrap().sync = alone;
+    assert!(home.decide().steps.contains(&Step::ReturnToOldData));
+}
+
+#[test]
+fn a_manual_failover_gives_the_way_back_up() {
+    let decision = ordered_back("a", cluster().unlocked().failover(None, Some("a")), false).decide();
+    let is_written =
+        |step: &Step| matches!(step, Step::WriteConfig(document) if document["upgrade"].get("back_to").is_none());
+    assert!(decision.steps.iter().any(is_written), "{:?}", decision.steps);
+    // The member with the old data returns later, at a moment without a leader.
+    let mut late = ordered_back("b", cluster().unlocked(), false);
+    late.seen.settings.upgrade.as_mut().unwrap().back_to = None;
+    late.seen.instance.system_id = SystemId::parse(SYSTEM_ID);
+    late.seen.instance.unfinished = Some(UnfinishedJob::Restored);
+    assert!(late.decide().steps.contains(&Step::DiscardUnfinished));
 }

@@ -108,6 +108,12 @@ fn walk(root: &Path, name: &str, visit: &mut impl FnMut(&str, &fs::Metadata)) ->
     Ok(())
 }
 
+/// The last checkpoint of the old version that replicas can have, after an upgrade on this member. The control file has
+/// a later one, because `pg_upgrade` starts the old server. Blocks.
+pub fn last_old_checkpoint(data_dir: &Path) -> Option<Lsn> {
+    Some(read_header(&mut File::open(data_dir.join(PACKAGE)).ok()?).ok()?.checkpoint)
+}
+
 /// Deletes an old package. Returns whether there is none any more. Blocks.
 pub(super) fn remove_package(data_dir: &Path) -> bool {
     let path = data_dir.join(PACKAGE);

@@ -42,10 +42,17 @@ pub(in crate::postgres) async fn knows_version(
     Ok(ended.code != Some(UNKNOWN_VERSION))
 }
 
-/// Whether the repository has this cluster's backups from before its upgrade to another major version, and none since.
+/// Whether the repository is prepared for the other side of this cluster's last upgrade to another major version.
 async fn was_upgraded(installation: &Installation, cancel: &CancellationToken) -> bool {
     let Some(upgrade) = installation.config().upgrade.clone() else { return false };
-    let is_ours = installation.control_data().await.is_ok_and(|control| control.system_id == Some(upgrade.to_id));
+    let own = installation.control_data().await.ok().and_then(|control| control.system_id);
     let backups = backups(installation, None, cancel).await.unwrap_or_default();
-    is_ours && backups.last().is_some_and(|last| last.system_id == Some(upgrade.from_id))
+    let last = backups.last().and_then(|last| last.system_id.as_ref());
+    match upgrade.back_to {
+        None => own.as_ref() == Some(&upgrade.to_id) && last == Some(&upgrade.from_id),
+        // The new version may have had no backup yet.
+        Some(_) => {
+            own.as_ref() == Some(&upgrade.from_id) && [Some(&upgrade.from_id), Some(&upgrade.to_id)].contains(&last)
+        }
+    }
 }

@@ -1,0 +1,128 @@
+//! `upgrade --back` returns to the data from before an upgrade, and `upgrade --finish` deletes them.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::{UpgradeArgs, request};
+use crate::cluster::upgrade::{UPGRADE, UpgradeOrder, UpgradeRecord};
+use crate::cluster::{ClusterView, MemberName, Role};
+use crate::ctl::cluster_session::ClusterSession;
+use crate::ctl::confirm::confirm_by_name;
+use crate::ctl::follow::Follower;
+use crate::ctl::gather::server_health;
+use crate::ctl::plan::upgrade::{WayBack, last_upgrade, way_back};
+use crate::ctl::plan::{Prompt, PromptAnswer};
+use crate::ctl::view::{ClusterTiming, Mode};
+use crate::ctl::{Context, CtlError, Exit};
+
+/// How much longer than `ttl` the old version may take to accept writes.
+const START_MARGIN: Duration = Duration::from_secs(60);
+
+/// Runs `upgrade --back`. Once ordered, the members do everything, so the same command only waits again.
+pub(super) async fn back(
+    context: &Context<'_>,
+    args: &UpgradeArgs,
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+) -> Result<Exit, CtlError> {
+    let (cluster, upgrade) = (session.cluster, last_upgrade(session.cluster, view)?);
+    let confirmed = context.typed_name(args.cluster.as_deref(), args.confirm.as_deref())?;
+    let mut follower = Follower::new(session, view);
+    if Mode::of(view.config_document()).is_paused {
+        let error = CtlError::new("in maintenance mode, no agent stops or starts its PostgreSQL");
+        return Err(error.next(format!("pgherdctl resume {cluster}")));
+    }
+    let home = match upgrade.back_to.clone() {
+        Some(home) => home,
+        None => {
+            let (reports, now) = (server_health::ask(context, view).await?, context.ui.now());
+            let WayBack { home, cost } = way_back(cluster, view, &upgrade, &reports, &now)?;
+            session.message(&cost)?;
+            if context.extended.dry_run {
+                session.result(&format!("Would let {home} lead with the data from before the upgrade"))?;
+                return Ok(Exit::Done);
+            }
+            confirm_by_name(context, cluster, confirmed, "downgrade").await?;
+            order(session, &upgrade, &home).await?;
+            home
+        }
+    };
+    let leads = |view: &ClusterView| {
+        let is_writable = view.leader_member().is_some_and(|it| it.is_running() && it.role() == Some(Role::Primary));
+        is_writable && view.system_id().as_ref() == Some(&upgrade.from_id)
+    };
+    let unknown = "the way back is ordered, and it is not known how far the members have come";
+    let waiting = session.until(ClusterTiming::of(view).ttl + START_MARGIN, unknown, leads);
+    if !leads(&follower.during(session, waiting).await?) {
+        let error = CtlError::new(format!("the way back is ordered, but {home} does not lead yet"));
+        return Err(error.with_exit(Exit::Unknown).next(format!("pgherdctl explain {cluster}")));
+    }
+    session.completed(ORDER);
+    session.result(&format!("Cluster {cluster} has the data and the version from before its upgrade"))?;
+    follower.until_whole(session).await?;
+    Ok(Exit::Done)
+}
+
+/// What the members go on with after Ctrl-C.
+const ORDER: &str = "return to the old version";
+
+/// Names the member with the old data in the dynamic configuration.
+async fn order(session: &ClusterSession<'_>, upgrade: &UpgradeRecord, home: &MemberName) -> Result<(), CtlError> {
+    // The operator may have taken long to answer.
+    let view = session.load().await?;
+    let is_same = last_upgrade(session.cluster, &view)? == *upgrade;
+    if let Some((version, mut document)) = view.config.and_then(|key| Some((key.version, key.document?))) {
+        document.insert(UPGRADE.to_owned(), json!(UpgradeRecord { back_to: Some(home.clone()), ..upgrade.clone() }));
+        if is_same && session.write_config(ORDER, &document, version).await? {
+            return Ok(());
+        }
+    }
+    Err(CtlError::new("the configuration was changed at the same time, and nothing was done").next("try again"))
+}
+
+/// Runs `upgrade --finish`.
+pub(super) async fn finish(
+    context: &Context<'_>,
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+) -> Result<Exit, CtlError> {
+    let cluster = session.cluster;
+    if last_upgrade(cluster, view)?.back_to.is_some() {
+        return Err(
+            CtlError::new("the cluster is returning to the old version").next(format!("pgherdctl explain {cluster}"))
+        );
+    }
+    let (mut keepers, mut end) = (Vec::new(), Exit::Done);
+    for (name, report) in server_health::ask(context, view).await? {
+        match report {
+            Ok(report) => keepers.extend(report.health.old_data.filter(|old| old.is_kept).map(|old| (name, old.path))),
+            Err(why) => {
+                end = Exit::Partly;
+                let line = format!("it is not known whether {name} keeps old data: {why}");
+                session.member_problem(&name, end, &line, Some("repeat this command when it answers"))?;
+            }
+        }
+    }
+    if keepers.is_empty() {
+        session.result("No member that answers keeps data from before the upgrade")?;
+    }
+    let (client, request) = (session.client()?, request(&UpgradeOrder { finish: true, ..UpgradeOrder::default() }));
+    for (name, path) in &keepers {
+        if session.dry_run(std::slice::from_ref(name), &request)? {
+            continue;
+        }
+        let text = format!("Delete {path} on {name}? Then `upgrade --back` is not possible any more");
+        if !session.is_confirmed(false) && session.ask(&Prompt::Confirm { text }).await? != PromptAnswer::Confirm(true)
+        {
+            return Err(CtlError::new("not confirmed: the old data are kept"));
+        }
+        let answer = session.ask_member(&client, view, name, "removal of the old data", &request).await?;
+        if answer.is_success() {
+            session.member_result(name, &format!("{name} has deleted {path}"))?;
+        } else {
+            end = session.report_refusal("removal of the old data", name, &answer)?;
+        }
+    }
+    Ok(end)
+}

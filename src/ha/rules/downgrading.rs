@@ -1,0 +1,87 @@
+//! An operator has ordered the cluster back to the version before its upgrade.
+//!
+//! The primary with the new data stops and releases the leader key, and no member with such data races for it. The member
+//! that kept the old data then bars all others in `/sync`, and puts these data in place. From there on they are like
+//! restored ones: see [`super::unfinished`]. When the key `initialize` names them, the others copy them: see
+//! [`super::upgraded`].
+
+use serde_json::json;
+
+use crate::cluster::upgrade::{UPGRADE, UpgradeRecord};
+use crate::cluster::{ClusterView, Role, StopMode, UnfinishedJob, as_ms};
+use crate::ha::context::{Context, Flow, PASS, RuleResult};
+use crate::ha::decision::{Step, Task};
+use crate::ha::memory::{DemoteMode, RewindState};
+use crate::ha::reason::{Line, Reason};
+use crate::ha::sync;
+
+use super::identity::is_requested_candidate;
+
+/// How soon a replacement of the data is repeated if it has failed.
+const RETRY_MS: u64 = 1_000;
+
+/// The name of the action in status lines.
+const ACTION: &str = "return to the old version";
+
+/// Decides while the way back is ordered and the old data do not lead yet.
+pub(in crate::ha) fn downgrading(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+    let Some(upgrade) = cx.settings().upgrade.as_ref().filter(|_| !cx.is_paused()) else { return PASS };
+    let Some(home) = &upgrade.back_to else { return PASS };
+    let own = cx.instance().system_id.as_ref();
+    let has_new = own == Some(&upgrade.to_id);
+    if has_new {
+        stop_leading(cx)?;
+    }
+    let is_ready = own == Some(&upgrade.from_id) && cx.instance().unfinished == Some(UnfinishedJob::Restored);
+    if view.system_id().as_ref() != Some(&upgrade.to_id) || is_ready {
+        return PASS;
+    }
+    if has_new && view.is_unlocked() && is_requested_candidate(cx) {
+        return give_up(cx, view, upgrade);
+    }
+    if home != cx.me() || cx.other_leader().is_some() {
+        return Flow::end(Reason::AwaitingOldVersion { member: home.to_string() });
+    }
+    if cx.done().sync_conflict {
+        cx.wake_within(RETRY_MS);
+        return Flow::end(Line::ReturningToOldData);
+    }
+    sync::bar_other_members(cx, view)?;
+    cx.step(Step::ReturnToOldData);
+    // What is known of timelines is about the new data.
+    (cx.memory.cluster.timeline_owner, cx.memory.promotion.recorded_timeline) = (None, None);
+    cx.memory.rewind = RewindState::Initial;
+    cx.memory.start.is_fresh_clone = true;
+    cx.wake_within(RETRY_MS);
+    Flow::end(Line::ReturningToOldData)
+}
+
+/// Ends the writes to the new data. The shutdown is a clean one, so that their last WAL is archived.
+fn stop_leading(cx: &mut Context<'_>) -> RuleResult {
+    if cx.is_alive() && (cx.is_primary() || cx.instance().is_promoting) {
+        if cx.has_lock() {
+            let timeout_ms = Some(as_ms(cx.settings().stop_limit()));
+            cx.begin(Task::Stop { action: ACTION.into(), mode: StopMode::Fast, checkpoint: false, timeout_ms });
+        } else {
+            cx.demote(DemoteMode::ImmediateNolock, ACTION);
+        }
+        return Flow::end(Reason::InProgress { action: ACTION.into() });
+    }
+    if !cx.has_lock() {
+        return PASS;
+    }
+    cx.memory.role = Some(Role::Demoted);
+    cx.release(None);
+    cx.wake_within(1);
+    Flow::end(Reason::InProgress { action: ACTION.into() })
+}
+
+/// The member with the old data does not come: a manual failover continues with the new ones.
+fn give_up(cx: &mut Context<'_>, view: &ClusterView, upgrade: &UpgradeRecord) -> RuleResult {
+    cx.warn("the cluster continues with the new version, because a manual failover names this member");
+    let mut document = view.config_document().cloned().unwrap_or_default();
+    document.insert(UPGRADE.to_owned(), json!(UpgradeRecord { back_to: None, ..upgrade.clone() }));
+    cx.step(Step::WriteConfig(document));
+    cx.wake_within(1);
+    Flow::end(Line::KeepingNewVersion)
+}
