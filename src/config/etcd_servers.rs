@@ -1,5 +1,5 @@
-//! The file in which `pgherd etcd` lists the servers of a cluster's own etcd. It is the `etcd3.hosts_file` of the member,
-//! so everything except the servers is in comments.
+//! The file in which `pgherd etcd` lists the servers of a cluster's own etcd. It is the `etcd3.hosts_file` of the
+//! member, so everything except the servers is in comments.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,5 @@
-//! Point-in-time restores and upgrades of a running cluster, and the way back from these, while agents, servers and machines die at any moment.
+//! Point-in-time restores and upgrades of a running cluster, and the way back from these, while agents, servers and
+//! machines die at any moment.
 
 use std::time::Duration;
 

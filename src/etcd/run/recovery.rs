@@ -2,8 +2,8 @@
 //! alone.
 //!
 //! Lost hosts that return with their data would have a majority of their own, and their members would elect a second
-//! primary. So each service asks the servers of all hosts for their generation, before it starts etcd and then every few
-//! seconds. If one is later, the service gives its own server up and lets its member use the others.
+//! primary. So each service asks the servers of all hosts for their generation, before it starts etcd and then every
+//! few seconds. If one is later, the service gives its own server up and lets its member use the others.
 
 use std::fs;
 use std::time::Duration;

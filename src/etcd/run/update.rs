@@ -53,7 +53,8 @@ impl Service {
         self.update.obstacle.is_some()
     }
 
-    /// Stops the server if a later version is installed and the cluster can spare it. The loop then starts that version.
+    /// Stops the server if a later version is installed and the cluster can spare it. The loop then starts that
+    /// version.
     pub(super) async fn update(&mut self, view: &View) -> Result<(), EtcdError> {
         if self.process.is_none() {
             return Ok(());

@@ -1,8 +1,8 @@
 //! An operator has ordered the cluster back to the version before its upgrade.
 //!
-//! The primary with the new data stops and releases the leader key, and no member with such data races for it. The member
-//! that kept the old data then bars all others in `/sync`, and puts these data in place. From there on they are like
-//! restored ones: see [`super::unfinished`]. When the key `initialize` names them, the others copy them: see
+//! The primary with the new data stops and releases the leader key, and no member with such data races for it. The
+//! member that kept the old data then bars all others in `/sync`, and puts these data in place. From there on they are
+//! like restored ones: see [`super::unfinished`]. When the key `initialize` names them, the others copy them: see
 //! [`super::upgraded`].
 
 use serde_json::json;
