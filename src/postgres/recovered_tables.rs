@@ -2,9 +2,9 @@
 //!
 //! The backup is restored beside the cluster, see `restored_copy`. There the tables are moved into a schema of their
 //! own, without what refers to the outside: a foreign key would lock a table of the running cluster, and a trigger may
-//! need functions that are gone. `pg_dump` and `pg_restore` copy this schema in one transaction.
+//! need functions that are gone. `pg_dump` and `pg_restore` copy this schema in one transaction. Into a new
+//! database, they copy more: see [`new_database`].
 
-use std::path::Path;
 use std::sync::OnceLock;
 
 use tokio_postgres::Row;
@@ -22,8 +22,10 @@ use super::pgpass::ConnParams;
 use super::programs::Program;
 use super::restored_copy::{RestoreRequest, copy_files, discard, free_bytes, while_there_is_room};
 
-/// The free space that must remain after the copy, in bytes.
-const RESERVE: i64 = 1 << 30;
+mod new_database;
+
+/// The number of locks that the server of the copy has at least: `pg_dump` locks every table.
+const COPY_LOCKS: u64 = 200_000;
 
 const DATABASES: &str = "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1";
 
@@ -89,12 +91,35 @@ const NAMES: &str = "SELECT format('%I.%I', n.nspname, c.relname), format('%I.%I
 
 const MOVES: &str = "SELECT format('ALTER TABLE %s SET SCHEMA %I', t::regclass, $1::text) FROM taken";
 
-/// The number of locks for creating all tables of a schema in one transaction, and how many all clients of the server
-/// can hold together. The settings are those of the cluster, see [`super::isolated_server`].
-const LOCKS: &str = "SELECT count(*) + 2 * count(*) FILTER (WHERE reltoastrelid <> 0), \
-                     current_setting('max_locks_per_transaction')::int8 * \
-                     (current_setting('max_connections')::int8 + current_setting('max_prepared_transactions')::int8) \
-                     FROM pg_class WHERE relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = $1)";
+/// The views and foreign keys outside of the tables that depend on them: a description, the relation, and the name of
+/// the key.
+const DEPENDENTS: &str = "
+    SELECT DISTINCT format('view %s', r.ev_class::regclass), r.ev_class::regclass::text, NULL
+      FROM pg_depend d JOIN pg_rewrite r ON d.classid = 'pg_rewrite'::regclass AND r.oid = d.objid
+     WHERE r.rulename = '_RETURN' AND d.refclassid = 'pg_class'::regclass AND d.refobjid IN (SELECT t FROM taken)
+    UNION ALL
+    SELECT format('foreign key %I of %s', conname, conrelid::regclass), conrelid::regclass::text, conname::text
+      FROM pg_constraint WHERE contype = 'f' AND conparentid = 0
+       AND confrelid IN (SELECT t FROM taken) AND conrelid NOT IN (SELECT t FROM taken)
+     ORDER BY 1";
+
+/// Whether the cluster has this relation, and on it the constraint with this name if there is one.
+const EXISTS: &str = "SELECT to_regclass($1) IS NOT NULL AND ($2::text IS NULL OR EXISTS \
+                      (SELECT FROM pg_constraint WHERE conrelid = to_regclass($1) AND conname = $2))";
+
+/// The columns that probably refer to large objects, which are no part of a table.
+const LARGE_OBJECTS: &str = "SELECT format('large objects of column %I of %s', attname, attrelid::regclass) \
+                             FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid \
+                             WHERE attrelid IN (SELECT t FROM taken) AND attnum > 0 AND attinhcount = 0 \
+                             AND typname IN ('oid', 'lo') ORDER BY 1";
+
+/// The number of locks for creating all tables of a schema in one transaction.
+const NEEDED_LOCKS: &str = "SELECT count(*) + 2 * count(*) FILTER (WHERE reltoastrelid <> 0) \
+                            FROM pg_class WHERE relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = $1)";
+
+/// How many locks all clients of a server can hold together.
+const ALL_LOCKS: &str = "SELECT current_setting('max_locks_per_transaction')::int8 * \
+                         (current_setting('max_connections')::int8 + current_setting('max_prepared_transactions')::int8)";
 
 fn failed(error: tokio_postgres::Error) -> PgError {
     PgError::Query(describe(&error))
@@ -118,14 +143,22 @@ pub async fn check(installation: &Installation, mut selection: TableSelection) -
     let databases = texts(&session.query(DATABASES, &[]).await.map_err(failed)?);
     let own: Vec<&String> = databases.iter().filter(|name| *name != "postgres").collect();
     let dbname = match (&selection.dbname, own.as_slice()) {
-        (Some(name), _) if databases.contains(name) => name.clone(),
+        (Some(name), _) if databases.contains(name) || selection.into_database.is_some() => name.clone(),
         (Some(name), _) => {
-            return Err(refused(format!("there is no database {name}; there are {}", databases.join(", "))));
+            return Err(refused(format!(
+                "there is no database {name}; there are {}. If it was dropped, add --into-database",
+                databases.join(", ")
+            )));
         }
         (None, []) => "postgres".to_owned(),
         (None, [one]) => (*one).clone(),
         (None, _) => return Err(refused(format!("name the database of the tables: {}", databases.join(", ")))),
     };
+    selection.dbname = Some(dbname.clone());
+    if let Some(name) = &selection.into_database {
+        new_database::check_name(&session, name).await?;
+        return Ok(selection);
+    }
     let session = installation.connect_local(Some(&dbname), "pgherd", CONNECT_LIMIT).await?;
     let query = "SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = $1), \
                  (SELECT min(pubname)::text FROM pg_publication WHERE puballtables)";
@@ -139,10 +172,9 @@ pub async fn check(installation: &Installation, mut selection: TableSelection) -
     if let Some(publication) = row.get::<_, Option<String>>(1) {
         return Err(refused(format!(
             "publication {publication} in database {dbname} contains all tables, and its subscriptions would stop, \
-             because they do not have the new ones; create a cluster from the backup instead (pgherdctl clone)"
+             because they do not have the new ones; add --into-database {dbname}_recovered"
         )));
     }
-    selection.dbname = Some(dbname);
     Ok(selection)
 }
 
@@ -165,28 +197,90 @@ pub async fn copy(
         let server = copy_files(installation, wanted, &report, cancel).await?;
         let copy_back = async |_: PgSession| {
             report(RestorePhase::Checking);
-            let found = separate(installation, &server, selection).await?;
-            let found = mark_existing(installation, selection, found).await?;
-            load(installation, &server, selection, cancel).await?;
+            let dbname = selection.dbname.as_deref().unwrap_or_default();
+            let copy = server.connect(Some(dbname)).await.map_err(|error| refused(error.message()))?;
+            // Large tables are counted.
+            copy.batch_execute("SET statement_timeout = 0").await.map_err(failed)?;
+            let transfer = Transfer { installation, server: &server, copy: &copy, dbname, selection, cancel };
+            let found = match &selection.into_database {
+                Some(name) => new_database::copy(&transfer, name).await?,
+                None => copy_schema(&transfer).await?,
+            };
             let _ = recovered.set(found);
             Ok(())
         };
-        server.run(&[], copy_back, cancel).await
+        server.run(&[&lock_setting(installation)], copy_back, cancel).await
     };
     while_there_is_room(installation, false, work, cancel).await
 }
 
-/// Moves the tables of the copy into a schema of their own.
-async fn separate(
-    installation: &Installation,
-    server: &IsolatedServer<'_>,
-    selection: &TableSelection,
-) -> Result<RecoveredTables, PgError> {
-    let dbname = selection.dbname.as_deref();
-    let session = server.connect(dbname).await.map_err(|error| refused(error.message()))?;
-    // Large tables are counted.
-    session.batch_execute("SET statement_timeout = 0").await.map_err(failed)?;
-    let selected = selected(&session, selection).await?;
+/// The setting that gives the server of the copy enough locks. Its WAL needs at least those of the cluster.
+fn lock_setting(installation: &Installation) -> String {
+    let config = installation.config();
+    let number =
+        |name: &str| config.parameters.get(name).and_then(|value| value.parse::<u64>().ok()).unwrap_or(1).max(1);
+    format!(
+        "max_locks_per_transaction={}",
+        number("max_locks_per_transaction").max(COPY_LOCKS / number("max_connections"))
+    )
+}
+
+/// The way from a database of the restored copy into the cluster.
+struct Transfer<'a> {
+    installation: &'a Installation,
+    server: &'a IsolatedServer<'a>,
+    /// A connection to the database `dbname` of the copy.
+    copy: &'a PgSession,
+    dbname: &'a str,
+    selection: &'a TableSelection,
+    cancel: &'a CancellationToken,
+}
+
+impl Transfer<'_> {
+    fn check_room(&self, bytes: i64) -> Result<(), PgError> {
+        self.selection.check_room(bytes.unsigned_abs(), free_bytes(&self.installation.data_dir())).map_err(refused)
+    }
+
+    /// Copies the database into this one of the cluster, with these options of `pg_dump` and of `pg_restore`.
+    async fn load(&self, into: &str, dump: &[&str], restore: &[&str]) -> Result<(), PgError> {
+        let file = self.server.runtime_dir.join("tables").display().to_string();
+        let options = ["--format=custom", "--compress=1", "--no-publications", "--no-subscriptions", "--file", &file];
+        self.run("pg_dump", &self.server.params(Some(self.dbname)), &[&options, dump].concat()).await?;
+        let params = ConnParams { dbname: Some(into.to_owned()), ..self.installation.superuser_params() };
+        self.run("pg_restore", &params, &[restore, &["--exit-on-error", "--no-tablespaces", &file]].concat()).await
+    }
+
+    async fn run(&self, name: &str, params: &ConnParams, args: &[&str]) -> Result<(), PgError> {
+        let secrets = params.write_secrets(&self.server.runtime_dir.join("pgpass"))?;
+        let program = marked(Program::new(self.installation.program_path(name)), &self.server.data_dir).in_c_locale();
+        let program = program.args(args.iter().copied()).arg(format!("--dbname={}", params.text()));
+        program.envs(&secrets).run_ok(self.cancel).await.map(drop)
+    }
+}
+
+/// Copies the tables into a new schema of their database, all or nothing.
+async fn copy_schema(transfer: &Transfer<'_>) -> Result<RecoveredTables, PgError> {
+    let selection = transfer.selection;
+    let live = transfer.installation.connect_local(Some(transfer.dbname), "pgherd", CONNECT_LIMIT).await?;
+    let mut found = separate(transfer, Some(&live)).await?;
+    found.left_out.extend(texts(&transfer.copy.query(LARGE_OBJECTS, &[]).await.map_err(failed)?));
+    let needed = transfer.copy.query_one(NEEDED_LOCKS, &[&selection.into]).await.map_err(failed)?;
+    check_locks(needed.get(0), live.query_one(ALL_LOCKS, &[]).await.map_err(failed)?.get(0))?;
+    let schema = format!("--schema={}", quoted(&selection.into));
+    let loaded =
+        transfer.load(transfer.dbname, &[&schema], &["--single-transaction", "--no-owner", "--no-privileges"]).await;
+    loaded.map(|()| found).map_err(|error| match error.to_string() {
+        why if why.contains("does not exist") => {
+            refused(format!("{why}; --into-database also copies the types, functions and extensions"))
+        }
+        _ => error,
+    })
+}
+
+/// Moves the tables of the copy into a schema of their own. `live`: their database in the cluster, if it still exists.
+async fn separate(transfer: &Transfer<'_>, live: Option<&PgSession>) -> Result<RecoveredTables, PgError> {
+    let (session, selection) = (transfer.copy, transfer.selection);
+    let selected = selected(session, selection).await?;
     // From here on, all names are written with their schema.
     let begin = "SET search_path = ''; CREATE TEMP TABLE taken (t oid PRIMARY KEY); SET search_path = pg_temp";
     session.batch_execute(begin).await.map_err(failed)?;
@@ -196,10 +290,16 @@ async fn separate(
     for row in session.query(NAMES, &[&selected, into]).await.map_err(failed)? {
         let [original, copy, schema] = [0, 1, 2].map(|i| row.get::<_, String>(i));
         let count = session.query_one(&format!("SELECT count(*) FROM {original}"), &[]).await.map_err(failed)?;
-        let (rows, bytes, exists) = (count.get(0), row.get(3), false);
+        let (rows, bytes, exists) = (count.get(0), row.get(3), exists(live, &original, None).await?);
         tables.push(RecoveredTable { original, copy, schema, rows, bytes, exists });
     }
-    check_room(&installation.data_dir(), &tables)?;
+    transfer.check_room(tables.iter().map(|table| table.bytes).sum())?;
+    let mut also_gone = Vec::new();
+    for row in session.query(DEPENDENTS, &[]).await.map_err(failed)? {
+        if live.is_some() && !exists(live, row.get(1), row.get(2)).await? {
+            also_gone.push(row.get(0));
+        }
+    }
     for statement in texts(&session.query(PARENTS, &[]).await.map_err(failed)?) {
         session.batch_execute(&statement).await.map_err(failed)?;
     }
@@ -219,9 +319,12 @@ async fn separate(
     for statement in texts(&session.query(MOVES, &[into]).await.map_err(failed)?) {
         session.batch_execute(&statement).await.map_err(failed)?;
     }
-    let locks = session.query_one(LOCKS, &[into]).await.map_err(failed)?;
-    check_locks(locks.get(0), locks.get(1))?;
-    Ok(RecoveredTables { dbname: dbname.unwrap_or_default().to_owned(), tables, left_out })
+    Ok(RecoveredTables { dbname: transfer.dbname.to_owned(), tables, left_out, also_gone, database: None })
+}
+
+async fn exists(live: Option<&PgSession>, relation: &str, constraint: Option<&str>) -> Result<bool, PgError> {
+    let Some(live) = live else { return Ok(false) };
+    Ok(live.query_one(EXISTS, &[&relation, &constraint]).await.map_err(failed)?.get(0))
 }
 
 /// Leaves half of the lock table to the clients: if it is full, their statements fail.
@@ -229,7 +332,7 @@ fn check_locks(needed: i64, all: i64) -> Result<(), PgError> {
     match needed > all / 2 {
         true => Err(refused(format!(
             "the tables need {needed} locks in one transaction, of {all} for all clients; select fewer tables, or \
-             increase max_locks_per_transaction"
+             add --into-database"
         ))),
         false => Ok(()),
     }
@@ -253,63 +356,13 @@ async fn selected(session: &PgSession, selection: &TableSelection) -> Result<Vec
             return Err(refused(format!("there was no table {name} at that time{hint}")));
         };
         if !["r", "p"].contains(&row.get::<_, &str>(1)) || row.get(2) {
-            return Err(refused(format!("{name} is a view, a foreign table, or part of an extension, and no table")));
+            return Err(refused(format!(
+                "{name} is a view, a foreign table, or part of an extension, and no table; --database copies it"
+            )));
         }
         found.push(row.get(0));
     }
     Ok(found)
-}
-
-/// The data need room for the file of `pg_dump`, too.
-fn check_room(data_dir: &Path, tables: &[RecoveredTable]) -> Result<(), PgError> {
-    let needed = tables.iter().map(|table| table.bytes).sum::<i64>().saturating_mul(2).saturating_add(RESERVE);
-    let free = free_bytes(data_dir).and_then(|free| i64::try_from(free).ok()).unwrap_or(i64::MAX);
-    let megabytes = |bytes: i64| bytes >> 20;
-    match free < needed {
-        true => Err(refused(format!(
-            "the tables need {} MB beside the restored copy, and {} MB are free",
-            megabytes(needed),
-            megabytes(free)
-        ))),
-        false => Ok(()),
-    }
-}
-
-/// Copies the new schema into the running cluster, all or nothing.
-async fn load(
-    installation: &Installation,
-    server: &IsolatedServer<'_>,
-    selection: &TableSelection,
-    cancel: &CancellationToken,
-) -> Result<(), PgError> {
-    let dbname = selection.dbname.as_deref();
-    let file = server.runtime_dir.join("tables").display().to_string();
-    let run = async |name: &str, params: &ConnParams, args: &[&str]| {
-        let secrets = params.write_secrets(&server.runtime_dir.join("pgpass"))?;
-        let program = marked(Program::new(installation.program_path(name)), &server.data_dir).in_c_locale();
-        let program = program.args(args.iter().copied()).args(["--no-owner", "--no-privileges", "--no-tablespaces"]);
-        program.arg(format!("--dbname={}", params.text())).envs(&secrets).run_ok(cancel).await
-    };
-    let schema = format!("--schema={}", quoted(&selection.into));
-    let dump = ["--format=custom", "--compress=1", "--no-publications", "--no-subscriptions", &schema, "--file", &file];
-    run("pg_dump", &server.params(dbname), &dump).await?;
-    let mut params = installation.superuser_params();
-    params.dbname = dbname.map(str::to_owned).or(params.dbname);
-    run("pg_restore", &params, &["--single-transaction", "--exit-on-error", &file]).await.map(drop)
-}
-
-/// Finds out which tables still exist in the cluster.
-async fn mark_existing(
-    installation: &Installation,
-    selection: &TableSelection,
-    mut recovered: RecoveredTables,
-) -> Result<RecoveredTables, PgError> {
-    let session = installation.connect_local(selection.dbname.as_deref(), "pgherd", CONNECT_LIMIT).await?;
-    for table in &mut recovered.tables {
-        let row = session.query_one("SELECT to_regclass($1) IS NOT NULL", &[&table.original]).await.map_err(failed)?;
-        table.exists = row.get(0);
-    }
-    Ok(recovered)
 }
 
 fn quoted(name: &str) -> String {

@@ -113,7 +113,7 @@ pub enum Command {
     Restart(restart::RestartArgs),
     /// Restart PostgreSQL wherever that is necessary, one member after the other
     Roll(roll::RollArgs),
-    /// Copy lost tables from a backup into the running cluster
+    /// Copy lost tables or a database from a backup into the running cluster
     Recover(recover::RecoverArgs),
     /// Restore a running cluster to an earlier point in time
     Restore(restore::RestoreArgs),

@@ -1,14 +1,16 @@
-//! `recover`: copies lost tables from a backup into the running cluster.
+//! `recover`: copies lost tables or a lost database from a backup into the running cluster.
 
 use std::ops::ControlFlow;
 
 use serde_json::{Value, json};
 
+use crate::cluster::ClusterView;
 use crate::cluster::backup::BackupWork;
-use crate::cluster::recovery::{RecoveredTables, TableSelection};
+use crate::cluster::recovery::{RecoveredDatabase, RecoveredTables, TableSelection};
 use crate::ctl::backups::{self, ARCHIVE_TIMEOUT};
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
+use crate::ctl::gather::server_health;
 use crate::ctl::member_request::{MemberRequest, TimedRequest};
 use crate::ctl::restore_target::TargetArgs;
 use crate::ctl::view::{bytes, counted};
@@ -19,42 +21,80 @@ use crate::ctl::{Context, CtlError, Exit};
 #[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
 The leader restores a backup beside its data while the cluster continues to run, and copies the tables with their \
 indexes, constraints and sequences into a new schema. Nothing is replaced. What refers to other tables or functions is \
-not copied, and named. Only superusers can read the copies at first.
+not copied, and named. Only superusers can read the copies at first. A whole database is copied into a new one, with its owners \
+and permissions.
 Examples:
   pgherdctl recover demo --table public.orders --to \"12:00\"
-  pgherdctl recover demo --schema shop --dbname app --to-name before-upgrade --into old_shop")]
+  pgherdctl recover demo --schema shop --dbname app --to-name before-upgrade --into old_shop
+  pgherdctl recover demo --database app --to \"12:00\"")]
 pub struct RecoverArgs {
     /// Cluster; the configured scope by default
     #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
     pub cluster: Option<String>,
     /// Table, with its schema; repeat the option for several ones
-    #[arg(long = "table", value_name = "TABLE", required_unless_present = "schema", conflicts_with = "schema")]
+    #[arg(long = "table", value_name = "TABLE", required_unless_present_any = ["schema", "database"], conflicts_with = "schema")]
     pub tables: Vec<String>,
     /// Copy all tables of this schema
     #[arg(long, value_name = "SCHEMA")]
     pub schema: Option<String>,
+    /// Copy this whole database
+    #[arg(long, value_name = "DATABASE", conflicts_with_all = ["tables", "schema", "dbname"])]
+    pub database: Option<String>,
     /// Database of the tables, if the cluster has several
     #[arg(long, value_name = "DATABASE")]
     pub dbname: Option<String>,
     /// Restore target.
     #[command(flatten)]
     pub target: TargetArgs,
-    /// New schema for the tables
-    #[arg(long, value_name = "SCHEMA", default_value = "recovered")]
-    pub into: String,
+    /// New schema for the tables, `recovered` by default; with --database, the new database, DATABASE_recovered by
+    /// default
+    #[arg(long, value_name = "NAME")]
+    pub into: Option<String>,
+    /// Copy the tables into a new database, together with types, functions and extensions
+    #[arg(long, value_name = "DATABASE")]
+    pub into_database: Option<String>,
     /// Do not wait for the end
     #[arg(long)]
     pub no_wait: bool,
 }
 
+impl RecoverArgs {
+    fn selection(&self) -> TableSelection {
+        let Self { tables, schema, dbname, into, into_database, .. } = self.clone();
+        let usual = TableSelection { into: "recovered".to_owned(), ..TableSelection::default() };
+        let Some(name) = &self.database else {
+            return TableSelection {
+                tables,
+                schema,
+                dbname,
+                into: into.unwrap_or(usual.into),
+                into_database,
+                whole: false,
+                fullest_replica: None,
+            };
+        };
+        let into_database = into_database.or(into).or_else(|| Some(format!("{name}_recovered")));
+        TableSelection { dbname: Some(name.clone()), whole: true, into_database, ..usual }
+    }
+}
+
+/// What is copied, and where to.
+fn purpose(selection: &TableSelection) -> String {
+    match (&selection.into_database, &selection.dbname) {
+        (Some(new), Some(old)) if selection.whole => format!("database {old} into the new database {new}"),
+        (Some(new), _) => format!("the tables into the new database {new}, schema {}", selection.into),
+        (None, _) => format!("the tables into the new schema {}", selection.into),
+    }
+}
+
 /// Runs `recover`.
 pub(super) async fn run(context: &Context<'_>, args: &RecoverArgs) -> Result<Exit, CtlError> {
-    let RecoverArgs { tables, schema, dbname, into, .. } = args.clone();
-    let selection = TableSelection { tables, schema, dbname, into };
+    let mut selection = args.selection();
     selection.check().map_err(CtlError::usage)?;
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, cluster, context.default_group(None))?;
     let view = session.load_known().await?;
+    selection.fullest_replica = fullest_replica(context, &session, &view).await?;
     let (mut body, target) = args.target.body(&session)?;
     body.insert("do".to_owned(), "recover".into());
     if let Value::Object(selection) = json!(selection) {
@@ -64,11 +104,11 @@ pub(super) async fn run(context: &Context<'_>, args: &RecoverArgs) -> Result<Exi
     let plan = backups::plan(&session, &view, &client, &body).await?;
     let size = if plan.size_bytes > 0 { bytes(plan.size_bytes) } else { "size unknown".to_owned() };
     session.message(&format!(
-        "{leader} restores backup {} ({size}; {} are free) beside its data, {target}, and copies the tables into the new \
-         schema {}. The cluster continues to run.",
+        "{leader} restores backup {} ({size}; {} are free) beside its data, {target}, and copies {}. \
+         The cluster continues to run.",
         plan.backup,
         bytes(plan.free_bytes),
-        args.into
+        purpose(&selection)
     ))?;
     let request = TimedRequest { what: MemberRequest::Backup(body.clone()), limit: ARCHIVE_TIMEOUT };
     if session.dry_run(std::slice::from_ref(leader), &request)? {
@@ -84,7 +124,8 @@ pub(super) async fn run(context: &Context<'_>, args: &RecoverArgs) -> Result<Exi
     }
     let state = backups::wait_for_end(&session, &view, &client, leader, (&answer, BackupWork::Drill)).await?;
     match state.ended.map_or((None, None), |ended| (ended.problem, ended.recovered)) {
-        (None, Some(recovered)) => report(&session, &recovered),
+        (None, Some(RecoveredTables { database: Some(database), .. })) => report_database(&session, &database),
+        (None, Some(recovered)) => report(&session, &recovered, selection.into_database.is_none()),
         (why, _) => {
             let error = CtlError::new("no table was copied, and the cluster is unchanged");
             let error = error.because(why.unwrap_or_else(|| "the result is not known".to_owned()));
@@ -93,7 +134,42 @@ pub(super) async fn run(context: &Context<'_>, args: &RecoverArgs) -> Result<Exi
     }
 }
 
-fn report(session: &ClusterSession<'_>, recovered: &RecoveredTables) -> Result<Exit, CtlError> {
+/// The replica with the least free space, and that space in bytes. Warns about those that do not report it.
+async fn fullest_replica(
+    context: &Context<'_>,
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+) -> Result<Option<(String, u64)>, CtlError> {
+    let (reports, leader) = (server_health::ask(context, view).await?, backups::leader(view)?);
+    let mut known = Vec::new();
+    for name in view.members.iter().map(|member| &member.name).filter(|name| *name != leader) {
+        match reports.get(name).and_then(|report| report.as_ref().ok()?.health.free_bytes) {
+            Some(free) => known.push((name.to_string(), free)),
+            None => session.warn(&format!("it is not known whether {name} has room for the tables"))?,
+        }
+    }
+    Ok(known.into_iter().min_by_key(|(_, free)| *free))
+}
+
+fn report_database(session: &ClusterSession<'_>, database: &RecoveredDatabase) -> Result<Exit, CtlError> {
+    let RecoveredDatabase { original, copy, .. } = database;
+    let (tables, size) = (counted(database.tables.unsigned_abs(), "table"), bytes(database.bytes.unsigned_abs()));
+    session.result(&format!("Database {original} copied into {copy}: {tables}, {size}"))?;
+    if !database.missing_roles.is_empty() {
+        let roles = database.missing_roles.join(", ");
+        session.warn(&format!("owners and permissions were not copied, because roles are gone: {roles}"))?;
+    }
+    session
+        .message("Not copied: publications, subscriptions, the database's settings, and the permission to connect")?;
+    if !database.exists {
+        session.message(&format!("To put it back: ALTER DATABASE {copy} RENAME TO {original}"))?;
+    }
+    session.message(&format!("To let others in: GRANT CONNECT, TEMPORARY ON DATABASE {copy} TO …"))?;
+    Ok(Exit::Done)
+}
+
+/// `is_beside`: the copies are in the database of the originals.
+fn report(session: &ClusterSession<'_>, recovered: &RecoveredTables, is_beside: bool) -> Result<Exit, CtlError> {
     let number = counted(recovered.tables.len() as u64, "table");
     session.result(&format!("{number} copied into database {}", recovered.dbname))?;
     for table in &recovered.tables {
@@ -103,6 +179,13 @@ fn report(session: &ClusterSession<'_>, recovered: &RecoveredTables) -> Result<E
     }
     if !recovered.left_out.is_empty() {
         session.message(&format!("Not copied: {}", recovered.left_out.join(", ")))?;
+    }
+    if !recovered.also_gone.is_empty() {
+        session
+            .message(&format!("Also gone since then: {}; --database brings them", recovered.also_gone.join(", ")))?;
+    }
+    if !is_beside {
+        return Ok(Exit::Done);
     }
     let (present, gone): (Vec<_>, Vec<_>) = recovered.tables.iter().partition(|table| table.exists);
     if let Some(table) = gone.first() {
