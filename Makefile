@@ -15,7 +15,7 @@ FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help build install package image demo test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-hosts test-install setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help build install package image demo test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-hosts test-install test-large test-upgrade setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
@@ -28,6 +28,8 @@ help:
 	@echo 'make image             a container image with podman, docker or buildah; IMAGE=name, PG_MAJORS="15 17"'
 	@echo
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
+	@echo 'make test-upgrade      major upgrades of six pairs of versions under load, with times, and agents killed at each step'
+	@echo 'make test-large        roll, recover and upgrade with 8 GB under load, with times (needs 50 GB in /tmp)'
 	@echo 'make test-install      runs the demo after `cargo install --git` of the last commit, and from its package'
 	@echo 'make test-container    runs three members from the container image (needs root)'
 	@echo 'make test-statefulset  runs a StatefulSet with the controllers and the scheduler of Kubernetes (needs root)'
@@ -44,7 +46,7 @@ help:
 
 # Incremental compilation would make the first build longer.
 demo: setup-demo
-	@[ -e target/debug/pgherd ] || echo 'Building pgherd. This takes about 4 minutes on two cores, but only the first time.'
+	@[ -e target/debug/pgherd ] || echo 'Building pgherd. This takes about 3 minutes on two cores, but only the first time.'
 	CARGO_INCREMENTAL=0 $(CARGO) build --bins
 	./target/debug/pgherd demo $(DEMO)
 
@@ -106,6 +108,14 @@ test-container: setup-container $(if $(PROGRAMS),,build)
 test-hosts: export PGHERD_TEST_NO_SKIP := 1
 test-hosts: setup-test
 	$(CARGO) test --test hosts -- --ignored --nocapture all_steps
+
+test-upgrade: export PGHERD_TEST_NO_SKIP := 1
+test-upgrade: setup-test
+	$(CARGO) test --test e2e -- --ignored --nocapture --test-threads 1 upgrade:: upgrade_versions::
+
+test-large: export PGHERD_TEST_NO_SKIP := 1
+test-large: setup-test
+	$(CARGO) test --test e2e -- --ignored --nocapture large::
 
 test-install: export PGHERD_TEST_NO_SKIP := 1
 test-install: setup-test

@@ -62,6 +62,8 @@ struct WorkerState {
     last: BackupRequestId,
     /// Cancels the running work.
     cancel: Option<CancellationToken>,
+    /// Lets the restore continue that waits for this.
+    go: Option<CancellationToken>,
     /// The section `backup` of the configuration in the last round.
     config: Option<BackupConfig>,
     /// When the repository was last read.
@@ -145,8 +147,8 @@ impl WorkerState {
 enum BackupOrder {
     /// Work in the repository.
     Work(BackupWork),
-    /// Restore the cluster to an earlier time.
-    Restore(RestoreOrder),
+    /// Restore the cluster to an earlier time. `true`: wait for a request to continue before the data are replaced.
+    Restore(RestoreOrder, bool),
     /// Test a backup by restoring it.
     Drill(RestoreOrder),
     /// Copy lost tables from a backup.
@@ -157,7 +159,7 @@ impl BackupOrder {
     fn work(&self) -> BackupWork {
         match self {
             Self::Work(work) => *work,
-            Self::Restore(_) => BackupWork::Restore,
+            Self::Restore(..) => BackupWork::Restore,
             Self::Drill(_) | Self::Recover(..) => BackupWork::Drill,
         }
     }
@@ -353,7 +355,7 @@ impl Backups {
         let kind = match order {
             Some(BackupOrder::Work(BackupWork::Create(kind))) => Some(kind),
             Some(BackupOrder::Work(work)) => return self.work(work, &policy, stop).await,
-            Some(BackupOrder::Restore(order)) => return self.restore(order, stop).await,
+            Some(BackupOrder::Restore(order, hold)) => return self.restore(order, hold, stop).await,
             Some(BackupOrder::Drill(order)) => return self.drill(order, stop).await,
             Some(BackupOrder::Recover(order, selection)) => return self.recover(order, selection, stop).await,
             None => None,

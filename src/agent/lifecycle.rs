@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::os::unix::process::CommandExt as _;
 use std::panic::resume_unwind;
 use std::path::Path;
 use std::process::ExitCode;
@@ -44,6 +45,7 @@ use super::peers::{RestPeers, peer_client};
 use super::ports::{ConfigSource, Ports, ReloadScope};
 use super::postgres_log::PostgresLog;
 use super::reload::{LocalSettings, ReloadableConfig};
+use super::replacement::AgentProgram;
 use super::rest_backend::AgentNode;
 use super::run::Runner;
 use super::server_health::ServerHealthReader;
@@ -104,7 +106,15 @@ pub async fn run_agent(path: Option<&Path>, helpers: &Handle) -> Result<ExitCode
     info!("pgherd {} (compatible with Patroni {})", crate::VERSION, crate::COMPATIBLE_VERSION);
     let notify = Arc::new(Notify::new(systemd.as_deref()).with_watchdog(watchdog_interval));
     files.log_warnings();
-    let outcome = run_with_log(&files, &log, &notify, helpers).await;
+    let shutdown = CancellationToken::new();
+    let program = Arc::new(AgentProgram::new(&shutdown));
+    let mut outcome = run_with_log(&files, &log, &notify, (shutdown, &program), helpers).await;
+    if let Some(path) = program.next().filter(|_| outcome.as_ref().is_ok_and(|code| *code == ExitCode::SUCCESS)) {
+        info!("the agent starts again from {}", path.display());
+        log.flush(LOG_FLUSH_TIMEOUT);
+        let error = std::process::Command::new(path).args(std::env::args_os().skip(1)).exec();
+        outcome = Err(StartError(format!("{} cannot be run: {error}", path.display())));
+    }
     notify.stopping();
     let outcome = outcome.or_else(|error| {
         error!(critical = true, "{error}");
@@ -120,10 +130,10 @@ async fn run_with_log(
     files: &Arc<ConfigFiles>,
     log: &Log,
     notify: &Arc<Notify>,
+    (shutdown, program): (CancellationToken, &Arc<AgentProgram>),
     helpers: &Handle,
 ) -> Result<ExitCode, StartError> {
     let local = files.local();
-    let shutdown = CancellationToken::new();
     let signals = listen_to_signals(shutdown.clone(), Arc::clone(notify))?;
     if let Some(text) = files.departure() {
         warn!("{text}");
@@ -148,22 +158,9 @@ async fn run_with_log(
         () = shutdown.cancelled() => return Ok(ExitCode::SUCCESS),
         taken = take_over_data_dir(&server) => taken,
     };
-    let local_settings = LocalSettings {
-        files: Arc::clone(files),
-        log: log.clone(),
-        notify: Arc::clone(notify),
-        peers: Arc::clone(&peers),
-        dcs: Arc::clone(&dcs),
-    };
-    let config_source = ReloadableConfig::new(local_settings, server.events());
-    let ports = Ports {
-        dcs,
-        postgres: Arc::clone(&server) as Arc<dyn Postgres>,
-        peers,
-        config_source: Arc::new(config_source) as Arc<dyn ConfigSource>,
-        clock: Arc::new(SystemClock),
-        helpers: helpers.clone(),
-    };
+    let local_settings =
+        LocalSettings { files: Arc::clone(files), log: log.clone(), notify: Arc::clone(notify), peers, dcs };
+    let ports = create_ports(local_settings, &server, helpers);
     let runner = create_runner(files, ports.clone(), &dynamic, first);
     let shared = runner.shared_state();
     log.record_warnings(&shared.events);
@@ -172,8 +169,8 @@ async fn run_with_log(
     let (backups, _backup_task) = Backups::start(Arc::clone(&server), Arc::clone(&shared), &rest_shutdown, helpers);
     let dcs = Arc::clone(&ports.dcs);
     let upgrades = Upgrades::new(Arc::clone(&server), Arc::clone(&shared), dcs, helpers, &rest_shutdown);
-    let upgrades = Arc::new(upgrades);
-    let node = Arc::new(create_node(files, log, Arc::clone(&shared), ports, (backups, upgrades), &server));
+    let parts = (backups, Arc::new(upgrades), Arc::clone(program));
+    let node = Arc::new(create_node(files, log, Arc::clone(&shared), ports, parts, &server));
     let serving = super::rest::serve(Arc::clone(files), Arc::clone(&node), rest_shutdown.clone());
     let api = spawn::task_on(helpers, serving).await.unwrap_or_else(|died| resume_unwind(died.into_panic()));
     let api = api.map_err(StartError)?;
@@ -184,15 +181,31 @@ async fn run_with_log(
     notify.ready();
     let _keep_alive = keep_alive(Arc::clone(notify), node);
 
-    let ended = runner.run(shutdown).await;
+    let ended = runner.run(program.stop.clone()).await;
 
-    notify.stopping();
+    // systemd would end a service that has announced its end.
+    if program.next().is_some() {
+        notify.reloading()
+    } else {
+        notify.stopping()
+    }
     server.wait_for_callbacks(CALLBACK_START_TIMEOUT).await;
     rest_shutdown.cancel();
     let _ = api.await;
     wait_for_thread(deadline, THREAD_TIMEOUT).await;
     wait_for_thread(guard, THREAD_TIMEOUT).await;
     Ok(exit_code(ended, &shared))
+}
+
+fn create_ports(local: LocalSettings, server: &Arc<Server>, helpers: &Handle) -> Ports {
+    Ports {
+        dcs: Arc::clone(&local.dcs),
+        postgres: Arc::clone(server) as Arc<dyn Postgres>,
+        peers: Arc::clone(&local.peers) as _,
+        config_source: Arc::new(ReloadableConfig::new(local, server.events())) as Arc<dyn ConfigSource>,
+        clock: Arc::new(SystemClock),
+        helpers: helpers.clone(),
+    }
 }
 
 /// The loop, with everything that the previous agent has stored for this one.
@@ -231,7 +244,7 @@ fn create_node(
     log: &Log,
     shared: Arc<SharedState>,
     ports: Ports,
-    (backups, upgrades): (Arc<Backups>, Arc<Upgrades>),
+    (backups, upgrades, program): (Arc<Backups>, Arc<Upgrades>, Arc<AgentProgram>),
     server: &Arc<Server>,
 ) -> AgentNode {
     AgentNode {
@@ -242,6 +255,7 @@ fn create_node(
         log: log.clone(),
         backups,
         upgrades,
+        program,
         files: Arc::clone(files),
         postgres_log: PostgresLog::new(Arc::clone(server)),
         logins: LoginCheck::new(Arc::clone(server)),

@@ -41,6 +41,7 @@ mod postgres_log;
 mod promise;
 mod promise_record;
 mod reload;
+mod replacement;
 pub mod replay;
 mod requests;
 mod rest;

@@ -35,6 +35,7 @@ use super::logging::Log;
 use super::login_check::LoginCheck;
 use super::ports::{Ports, ReloadScope};
 use super::postgres_log::PostgresLog;
+use super::replacement::AgentProgram;
 use super::server_health::ServerHealthReader;
 use super::shared_load::SharedLoad;
 use super::shared_state::SharedState;
@@ -72,6 +73,7 @@ pub(super) struct AgentNode {
     pub(super) log: Log,
     pub(super) backups: Arc<Backups>,
     pub(super) upgrades: Arc<Upgrades>,
+    pub(super) program: Arc<AgentProgram>,
     pub(super) postgres_log: PostgresLog,
     pub(super) logins: LoginCheck,
     pub(super) server_health: ServerHealthReader,
@@ -219,7 +221,9 @@ impl api::RestBackend for AgentNode {
                 slot.is_unready = unready_slots.contains(&slot.name) || broken_slots.contains(&slot.name);
             }
         });
+        let installed_agent = self.program.replaced_version().await;
         Ok(ServerHealth {
+            installed_agent,
             watchdog: self.shared.read(|state| state.watchdog_works),
             is_api_open_to_host: self.files.local().restapi.is_open_to_host(),
             ..health
@@ -252,6 +256,12 @@ impl api::RestBackend for AgentNode {
             NodeCommand::ScheduleRestart(restart) => RequestKind::ScheduleRestart(restart),
             NodeCommand::CancelRestart => RequestKind::CancelRestart,
             NodeCommand::Reinitialize(request) => RequestKind::Reinitialize(request),
+            NodeCommand::RestartAgent => {
+                return match self.program.restart().await {
+                    Ok(version) => api::CommandReply::Ok(format!("the agent starts again as version {version}")),
+                    Err(why) => api::CommandReply::Refused(why),
+                };
+            }
             NodeCommand::Leave if matches!(self.files.local().dcs, DcsConfig::Kubernetes(_)) => {
                 let why = "in Kubernetes, the pod would start again: reduce the number of replicas instead";
                 return api::CommandReply::Refused(why.into());
@@ -260,7 +270,10 @@ impl api::RestBackend for AgentNode {
             NodeCommand::Forget(name) => RequestKind::Forget(name),
             // Backup commands do not go through the loop.
             NodeCommand::Backup(order) => return self.backups.order(order),
-            NodeCommand::Restore { order, dry_run } => return self.backups.order_restore(order, dry_run).await,
+            NodeCommand::Restore { order, dry_run, hold } => {
+                return self.backups.order_restore(order, dry_run, hold).await;
+            }
+            NodeCommand::ContinueRestore => return self.backups.continue_restore(),
             NodeCommand::Recover { order, selection, dry_run } => {
                 return self.backups.order_recovery(order, selection, dry_run).await;
             }

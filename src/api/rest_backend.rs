@@ -250,6 +250,8 @@ pub enum NodeCommand {
     Restart(RestartRequest),
     /// Restart PostgreSQL later.
     ScheduleRestart(ScheduledRestart),
+    /// End the agent as SIGTERM does, and run its program file again. The reply arrives before that.
+    RestartAgent,
     /// Cancel the scheduled restart.
     CancelRestart,
     /// Delete the data directory and clone it again.
@@ -267,7 +269,11 @@ pub enum NodeCommand {
         order: RestoreOrder,
         /// Only return the plan.
         dry_run: bool,
+        /// Wait for [`Self::ContinueRestore`] before the data are replaced.
+        hold: bool,
     },
+    /// Replace the data with those of the restore that waits for this.
+    ContinueRestore,
     /// Copy lost tables from a backup into the cluster. The reply arrives when that has started, or contains only the
     /// plan.
     Recover {

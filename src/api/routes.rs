@@ -440,7 +440,7 @@ fn no_backups() -> ApiResponse {
 /// Handles `POST /backup`. The default is `{"do": "create", "type": "incremental"}`. `do` is `create`, `verify`,
 /// `expire`, `drill` (test a backup), `point` (create a restore point), `restore` with a target as in
 /// [`RestoreTarget::read`], `recover` with a [`TableSelection`] and such a target, or `clone`, which archives the WAL
-/// up to now and returns a plan.
+/// up to now and returns a plan. A restore with `hold` waits for `go` before it replaces the data.
 async fn backup(node: &dyn RestBackend, body: &RequestBody) -> Result<ApiResponse, ApiResponse> {
     let body = body.optional()?;
     let wrong = |why: &str| ApiResponse::text(StatusCode::BAD_REQUEST, why);
@@ -476,9 +476,10 @@ async fn backup(node: &dyn RestBackend, body: &RequestBody) -> Result<ApiRespons
                     selection.check().map_err(|why| wrong(&why))?;
                     NodeCommand::Recover { order, selection, dry_run }
                 }
-                _ => NodeCommand::Restore { order, dry_run },
+                _ => NodeCommand::Restore { order, dry_run, hold: body.get("hold").is_some_and(is_truthy) },
             }
         }
+        "go" => NodeCommand::ContinueRestore,
         "drill" => NodeCommand::Drill(text("backup")?),
         "point" => match text("name")?.filter(|name| RestorePoint::is_name(name)) {
             Some(name) => NodeCommand::RestorePoint(name),
@@ -548,7 +549,8 @@ async fn run_command(node: &dyn RestBackend, command: NodeCommand, done: u16, re
 }
 
 async fn restart(node: &dyn RestBackend, request: &ApiRequest) -> Result<ApiResponse, ApiResponse> {
-    let body = request.body.optional()?;
+    let mut body = request.body.optional()?;
+    let (is_agent, is_plain) = (body.remove("agent").is_some_and(|value| is_truthy(&value)), body.is_empty());
     if body.contains_key("schedule") {
         let view = load(node).await?;
         if settings(&node.facts(), Some(&view)).pause {
@@ -557,6 +559,10 @@ async fn restart(node: &dyn RestBackend, request: &ApiRequest) -> Result<ApiResp
         }
     }
     Ok(match parse_restart(&body, request.now_ms)? {
+        _ if is_agent && !is_plain => {
+            ApiResponse::text(StatusCode::BAD_REQUEST, "agent cannot be combined with other keys")
+        }
+        _ if is_agent => run_command(node, NodeCommand::RestartAgent, 202, 409).await,
         RestartOrder::Now(request) => run_command(node, NodeCommand::Restart(request), 200, 503).await,
         RestartOrder::Later(restart) => run_command(node, NodeCommand::ScheduleRestart(restart), 202, 409).await,
     })

@@ -215,6 +215,8 @@ pub enum RestorePhase {
     Replaying,
     /// The restored data are read to check them.
     Checking,
+    /// The restored data wait for the request to continue. In the meantime, `pgherdctl` pauses PgBouncers.
+    Ready,
     /// The restored data replace the cluster's; the server is down for a short time.
     Replacing,
 }
@@ -226,6 +228,7 @@ impl RestorePhase {
             Self::Copying => "copying the backup",
             Self::Replaying => "replaying WAL",
             Self::Checking => "reading what was restored",
+            Self::Ready => "the restored data are ready",
             Self::Replacing => "replacing the data",
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::api::Client;
-use crate::cluster::backup::{BackupRequestId, BackupState, BackupWork, EndedWork};
+use crate::cluster::backup::{BackupRequestId, BackupState, BackupWork, EndedWork, RestorePhase};
 use crate::cluster::restore::RestorePlan;
 use crate::cluster::{ClusterView, MemberName};
 
@@ -60,7 +60,19 @@ pub(super) async fn wait_for_end(
     view: &ClusterView,
     client: &Client,
     leader: &MemberName,
+    accepted: (&str, BackupWork),
+) -> Result<BackupState, CtlError> {
+    wait_for(session, view, client, leader, accepted, None).await
+}
+
+/// Like [`wait_for_end`], but also returns in this phase. The state then has no `ended`.
+pub(super) async fn wait_for(
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+    client: &Client,
+    leader: &MemberName,
     (answer, what): (&str, BackupWork),
+    wanted: Option<RestorePhase>,
 ) -> Result<BackupState, CtlError> {
     let id: BackupRequestId = serde_json::from_str(answer).map_err(|_| {
         let error = CtlError::new(format!("{leader} has accepted the request, with an unexpected answer"));
@@ -82,9 +94,13 @@ pub(super) async fn wait_for_end(
             return Ok(Look::Done(BackupState { ended: Some(ended.clone()), ..now.clone() }));
         }
         let Some(running) = now.running else { return Ok(unknown_outcome("the member has not started it".to_owned())) };
-        if running.phase != phase {
+        // `Ready` is told by the wait that ends with it.
+        if running.phase != phase && (wanted.is_some() || running.phase != Some(RestorePhase::Ready)) {
             phase = running.phase;
             phase.map_or(Ok(()), |phase| session.message(&format!("{leader}: {}", phase.description())))?;
+        }
+        if wanted.is_some() && phase == wanted {
+            return Ok(Look::Done(BackupState { ended: None, ..now }));
         }
         if let Some(done) = &running.copying {
             let task = phase.map_or_else(|| running.work.description(), |phase| phase.description());

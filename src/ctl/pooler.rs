@@ -16,6 +16,7 @@ use crate::config::pooler::{InvalidPooler, Pooler, configured_poolers};
 use crate::postgres::libpq::PgEnvironment;
 
 use super::cluster_session::ClusterSession;
+use super::documents::{HealthFinding, Severity};
 use super::features::PgherdctlOnly;
 use super::libpq::{self, LoginArgs};
 use super::member_request::RequestOutcome;
@@ -80,17 +81,20 @@ impl Pooler {
         Ok(found)
     }
 
+    /// The answer to `SHOW CONFIG`. Without one, a pause fails before it changes anything.
+    async fn read_config(&self, environment: &PgEnvironment) -> Vec<SqlOutput> {
+        let read = async { self.open(environment).await?.run("SHOW CONFIG").await.map_err(SqlError::into_message) };
+        timeout(PAUSE_LIMIT, read).await.ok().and_then(Result::ok).unwrap_or_default()
+    }
+
     /// Fails if several processes share the port. Each connection reaches any of them, and the others would not be
     /// paused. Notes whether its clients could not wait for a pause of this length.
-    async fn check_config(&mut self, environment: &PgEnvironment, hold: Duration) -> Result<(), CtlError> {
-        let read = async { self.open(environment).await?.run("SHOW CONFIG").await.map_err(SqlError::into_message) };
-        // Without an answer, the pause fails before it changes anything.
-        let answers = timeout(PAUSE_LIMIT, read).await.ok().and_then(Result::ok).unwrap_or_default();
+    fn check_config(&mut self, answers: &[SqlOutput], hold: Duration) -> Result<(), CtlError> {
         let needed = (hold + WAIT_MARGIN).as_secs();
         let is_short = |text: &String| text.parse().is_ok_and(|seconds: f64| seconds > 0.0 && seconds < needed as f64);
         self.wait_timeouts =
-            setting(&answers, "query_wait_timeout").filter(is_short).map(|own| [needed.to_string(), own]);
-        if !shares_port(&answers) {
+            setting(answers, "query_wait_timeout").filter(is_short).map(|own| [needed.to_string(), own]);
+        if !shares_port(answers) {
             return Ok(());
         }
         let error = CtlError::new(format!("several processes share the port of {self} (so_reuseport)"));
@@ -204,6 +208,8 @@ struct PooledDatabase {
     /// The name of the database on the server.
     database: String,
     is_paused: bool,
+    /// `None`: that of the whole PgBouncer.
+    pool_mode: Option<String>,
 }
 
 /// Reads the result of `SHOW DATABASES`. Leaves out the console.
@@ -217,6 +223,7 @@ fn databases(answers: &[SqlOutput]) -> Vec<PooledDatabase> {
             port: text("port")?.parse().ok()?,
             database: text("database").unwrap_or_else(|| name.clone()),
             is_paused: text("paused").is_some_and(|paused| paused != "0"),
+            pool_mode: text("pool_mode").filter(|mode| !mode.is_empty()),
             name,
         })
     };
@@ -273,6 +280,35 @@ pub(super) async fn during_pause<T>(
     };
     paused.resume(session, client, |_| false, &outcome).await;
     restarted
+}
+
+/// The finding of `doctor` about a PgBouncer of the setting `poolers`: whether it could be paused.
+pub(super) async fn finding(environment: &PgEnvironment, view: &ClusterView, address: &str) -> HealthFinding {
+    let warning = |text: String, next: &str| HealthFinding::new("poolers", Severity::Warning, text).next(next);
+    let mut pooler = match Pooler::parse(address) {
+        Ok(pooler) => pooler,
+        Err(InvalidPooler { why, next }) => return warning(format!("the address of a PgBouncer: {why}"), next),
+    };
+    let found = match pooler.read_databases(environment).await {
+        Ok(found) => found,
+        Err(why) => {
+            let next = "start it, or check PGUSER and PGPASSWORD; until then, planned changes need --no-pooler";
+            return warning(format!("the console of {pooler} cannot be used from here: {why}"), next);
+        }
+    };
+    let config = pooler.read_config(environment).await;
+    if let Err(error) = pooler.check_config(&config, HOLD_LIMIT).and_then(|()| check(&pooler, &found, view)) {
+        return warning(error.to_string(), error.hint.as_deref().unwrap_or_default());
+    }
+    let usual = setting(&config, "pool_mode");
+    match found.iter().find(|database| database.pool_mode.as_ref().or(usual.as_ref()).is_some_and(|it| it == "session"))
+    {
+        Some(database) => warning(
+            format!("{pooler}: database {} can be paused only while it has no clients", database.name),
+            "use pool_mode = transaction instead of session",
+        ),
+        None => HealthFinding::new("poolers", Severity::Ok, format!("{pooler} can be paused for planned changes")),
+    }
 }
 
 /// Where PgBouncer connects to, as seen from this host.
@@ -357,7 +393,7 @@ impl<'a> Poolers<'a> {
                     "check PGUSER, PGPASSWORD or ~/.pgpass; the user must be one of admin_users in pgbouncer.ini";
                 error.with_exit(Exit::Unreachable).next(format!("{next}. With --no-pooler, its clients get errors"))
             })?;
-            pooler.check_config(environment, hold).await?;
+            pooler.check_config(&pooler.read_config(environment).await, hold)?;
             let found_routes = check(&pooler, &found, view)?;
             if pooler.databases.is_empty() {
                 pooler.databases = found.into_iter().map(|database| database.name).collect();

@@ -7,7 +7,7 @@ use crate::cluster::backup::{
     Backup, BackupKind, BackupServer, BackupStandby, BackupState, BackupWork, EndedWork, FailedBackups,
 };
 use crate::cluster::restore::{Branch, RestoreOrder, RestorePoint, RestoreTarget};
-use crate::cluster::{ClusterView, Lag, Member};
+use crate::cluster::{ClusterView, Lag, Member, SystemId, Timeline};
 use crate::config::BackupPolicy;
 use crate::config::backup::{BackupTarget, crontab};
 
@@ -242,6 +242,32 @@ pub fn restore_base<'a>(
     })
 }
 
+/// The backup and the timeline for a target before a major upgrade. `None`: the target is later, or does not show when
+/// it is. Each version has timelines and positions of its own, and the history of the old one is not at hand.
+pub fn base_before_upgrade<'a>(
+    backups: &'a [Backup],
+    order: &RestoreOrder,
+    own: Option<&SystemId>,
+) -> Option<(&'a Backup, Timeline)> {
+    let point = |backup: &'a Backup| {
+        backup.points.iter().find(|point| matches!(&order.target, RestoreTarget::Name(name) if *name == point.name))
+    };
+    let time = if let RestoreTarget::Time(at) = &order.target { Some(at.as_second()) } else { None };
+    let fits = |backup: &&'a Backup| match &order.backup {
+        Some(name) => *name == backup.name,
+        None => point(backup).is_some() || (backup.is_intact() && time.is_some_and(|at| backup.ended < at)),
+    };
+    let base = backups.iter().filter(fits).max_by_key(|backup| backup.ended).filter(|backup| !backup.is_of(own))?;
+    let same = || backups.iter().filter(|backup| backup.system_id == base.system_id);
+    let points = same().flat_map(|backup| &backup.points).map(|point| (point.at, point.timeline));
+    let known = same().filter_map(|backup| Some((backup.ended, backup.timeline()?))).chain(points);
+    // An upgrade begins with a restore point, so each time before it has a later one here.
+    let by_time = known.filter(|(at, _)| time.is_some_and(|time| *at >= time)).min().map(|(_, timeline)| timeline);
+    let found = same().find_map(point).map(|point| point.timeline).or(by_time);
+    let found = found.or(base.timeline().filter(|_| order.backup.is_some()))?;
+    Some((base, order.timeline.unwrap_or(found)))
+}
+
 /// All known restore points.
 pub fn restore_points(backups: &[Backup]) -> impl Iterator<Item = &RestorePoint> {
     backups.iter().flat_map(|backup| &backup.points)
@@ -429,6 +455,28 @@ mod tests {
         };
         let [full, incremental] = [BackupKind::Full, BackupKind::Incremental].map(Some);
         assert_eq!([0, 1, 2, 3].map(next), [full, incremental, full, incremental]);
+    }
+
+    #[test]
+    fn a_time_before_an_upgrade_is_on_a_timeline_of_the_old_version() {
+        let [old, new] = ["7710267184385916675", "7710267184385916999"].map(SystemId::parse);
+        let made = |at: i64, timeline: u32, system_id: &Option<SystemId>| {
+            let wal = (String::new(), format!("{timeline:08X}0000000000000001"));
+            Backup { wal, system_id: system_id.clone(), ..backup(BackupKind::Full, at) }
+        };
+        let mut backups = [made(1_000, 2, &old), made(2_000, 3, &old), made(4_000, 1, &new)];
+        backups[1].points.push(RestorePoint { name: "last".into(), at: 3_000, timeline: Timeline(5), lsn: Lsn(9) });
+        let found = |target, backup: Option<&str>| {
+            let order = RestoreOrder { target, timeline: None, backup: backup.map(str::to_owned) };
+            base_before_upgrade(&backups, &order, new.as_ref()).map(|(backup, timeline)| (backup.ended, timeline.0))
+        };
+        let time = |second| RestoreTarget::Time(jiff::Timestamp::from_second(second).unwrap());
+        let by_time = [500, 1_500, 2_500, 3_500, 4_500].map(|second| found(time(second), None));
+        assert_eq!(by_time, [None, Some((1_000, 3)), Some((2_000, 5)), None, None]);
+        assert_eq!(found(RestoreTarget::Name("last".into()), None), Some((2_000, 5)));
+        assert_eq!(found(RestoreTarget::Name("last".into()), Some("1000")), Some((1_000, 5)));
+        assert_eq!(found(RestoreTarget::Immediate, Some("1000")), Some((1_000, 2)));
+        assert_eq!((found(RestoreTarget::End, None), found(RestoreTarget::Lsn(Lsn(1)), None)), (None, None));
     }
 
     #[test]

@@ -92,8 +92,8 @@ pub async fn backups(installation: &Installation, cancel: &CancellationToken) ->
     backup_job::own_backups(installation, backups_of(installation, None, cancel).await?).await
 }
 
-/// The backups of the cluster named `stanza`, or of the configured one.
-async fn backups_of(
+/// The backups of the cluster named `stanza`, or of the configured one, also those from before an upgrade.
+pub async fn backups_of(
     installation: &Installation,
     stanza: Option<&str>,
     cancel: &CancellationToken,

@@ -11,10 +11,10 @@ use crate::slots::wait_true;
 const LONG: Duration = Duration::from_secs(90);
 
 /// `pg_recvlogical` on one slot. Dropping this ends it.
-struct Consumer(Child);
+pub struct Consumer(Child);
 
 impl Consumer {
-    async fn connect(cluster: &Cluster, i: usize, slot: &str) -> Self {
+    pub async fn connect(cluster: &Cluster, i: usize, slot: &str) -> Self {
         let mut command = Command::new(pg_bin().join("pg_recvlogical"));
         command.args(["--start", "--no-loop", "--file", "-", "--slot", slot, "--dbname", &cluster.dsn(i)]);
         let consumer = Self(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap());
@@ -63,6 +63,7 @@ async fn a_switchover_keeps_the_slots_of_connected_consumers() {
     for (args, is_success, text) in [
         ("explain e2e switchover", true, "Logical consumers NO by_hand missing"),
         ("explain e2e failover", true, "Logical consumers ! by_hand missing"),
+        ("forecast e2e", true, &missing),
         ("check e2e --only consumers", false, &missing),
         ("doctor e2e", false, &missing),
         ("switchover e2e --yes", false, &missing),

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::harness::{AgentKind, Cluster, PASSWORD, Store, free_port, http, stderr};
+use crate::harness::{AgentKind, Cluster, PASSWORD, Store, free_port, http, stderr, stdout};
 use crate::pgbench::Pgbench;
+use crate::pooler_chain::as_pooler_admin;
 use crate::prerequisites::found_or_skip;
 use crate::services::{Service, generate, haproxy, pgbouncer};
 use crate::writer::{Writer, assert_nothing_lost};
@@ -37,7 +38,7 @@ fn prometheus(cluster: &Cluster, program: &Path) -> (Service, u16) {
 }
 
 /// Whether the server behind this port is a standby.
-async fn is_standby(port: u16) -> Option<bool> {
+pub async fn is_standby(port: u16) -> Option<bool> {
     let dsn = format!("host=127.0.0.1 port={port} user=postgres password={PASSWORD} dbname=postgres connect_timeout=2");
     let (client, connection) = tokio_postgres::connect(&dsn, tokio_postgres::NoTls).await.ok()?;
     tokio::spawn(connection);
@@ -160,6 +161,10 @@ async fn roll_behind_a_paused_pooler(cluster: &mut Cluster, pool: u16) {
         }
         members
     };
+    let findings = stdout(&as_pooler_admin(cluster, &["doctor", "e2e", "-f", "json"]));
+    assert!(findings.contains("can be paused"), "{findings}");
+    let findings = stdout(&cluster.ctl(&["doctor", "e2e"]));
+    assert!(findings.contains("the console of"), "without a password: {findings}");
     cluster.until("pending restarts", LONG, async || pending(cluster).await == 3).await;
     run_with_pooler(cluster, &["roll", "e2e", "--yes"]);
     let leader = cluster.settled_leader(LONG).await;
@@ -174,12 +179,7 @@ async fn roll_behind_a_paused_pooler(cluster: &mut Cluster, pool: u16) {
 
 /// Runs a command that pauses PgBouncer, and asserts that it succeeds.
 fn run_with_pooler(cluster: &mut Cluster, args: &[&str]) {
-    let before = cluster.environment.len();
-    cluster
-        .environment
-        .extend([("PGUSER", "postgres"), ("PGPASSWORD", PASSWORD)].map(|(name, value)| (name.into(), value.into())));
-    let output = cluster.ctl(args);
-    cluster.environment.truncate(before);
+    let output = as_pooler_admin(cluster, args);
     let messages = stderr(&output);
     assert!(
         output.status.success() && messages.contains("PgBouncer is resumed"),

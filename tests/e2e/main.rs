@@ -48,6 +48,7 @@ mod harness;
 mod interrupted_bootstrap;
 #[path = "../support/kubernetes.rs"]
 mod kubernetes;
+mod large;
 mod load_balancers;
 mod local_access;
 mod migration;
@@ -63,6 +64,7 @@ mod patroni_tools;
 mod pause;
 mod pgbench;
 mod planned_switchover;
+mod pooler_chain;
 mod power_failure;
 #[path = "../support/prerequisites.rs"]
 mod prerequisites;
@@ -93,6 +95,7 @@ mod synchronous;
 mod tls;
 mod unusable_server;
 mod upgrade;
+mod upgrade_versions;
 mod versions;
 mod watchdog;
 #[allow(dead_code, reason = "shared with the benchmark")]

@@ -27,7 +27,7 @@ pub struct ClientView {
     /// The longest transaction.
     latency: Duration,
     /// The longest time in which no transaction of any client has ended.
-    gap: Duration,
+    pub gap: Duration,
 }
 
 impl fmt::Display for ClientView {

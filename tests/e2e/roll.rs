@@ -1,6 +1,7 @@
-//! `roll` with a command of the operator instead of each restart. `load_balancers` covers changed settings and the
-//! clients of a PgBouncer.
+//! `roll` with a command of the operator instead of each restart, and with a new program of the agents.
+//! `load_balancers` covers changed settings and the clients of a PgBouncer.
 
+use std::fs;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -42,8 +43,27 @@ async fn each_member_is_rebooted_once_and_the_leader_hands_over_before() {
     let text = stdout(&rolled) + &stderr(&rolled);
     assert!(rolled.status.success() && text.contains("needs no further restart"), "{text}\n{}", cluster.dump());
     let expected = format!("n{} at 127.0.0.1\nn{leader} at 127.0.0.1\n", 1 - leader);
-    assert_eq!(std::fs::read_to_string(log).unwrap(), expected, "{text}");
+    assert_eq!(fs::read_to_string(log).unwrap(), expected, "{text}");
     assert_eq!(cluster.settled_leader(LONG).await, 1 - leader, "{text}");
     let after = starts(&cluster).await;
     assert!((0..2).all(|i| before[i] != after[i]), "{before:?} {after:?}");
+
+    a_new_program_runs_in_the_same_processes(&cluster).await;
+}
+
+/// The agents' program is replaced as a package does it: first by one that does not run.
+async fn a_new_program_runs_in_the_same_processes(cluster: &Cluster) {
+    let (program, working) = (cluster.path("pgherd"), cluster.path("working"));
+    fs::copy(&program, &working).unwrap();
+    fs::rename(cluster.write_script("broken", "#!/bin/sh\nexit 1\n"), &program).unwrap();
+    let (code, text) = cluster.request("POST", 0, "/restart", &json!({"agent": true})).await.unwrap();
+    assert!(code == 409 && text.contains("does not run"), "{code} {text}");
+
+    fs::rename(working, &program).unwrap();
+    let (out, err) = cluster.run_ctl_with_stderr(&["roll", "e2e", "--yes"]);
+    assert!(err.contains("n0, n1: a new program of pgherd") && out.contains("no further restart"), "{out}{err}");
+    for i in 0..2 {
+        assert_eq!(fs::read_link(format!("/proc/{}/exe", cluster.agent(i))).unwrap(), program, "{}", cluster.dump());
+    }
+    assert!(cluster.run_ctl(&["roll", "e2e", "--yes"]).contains("No member of cluster e2e needs a restart"));
 }

@@ -6,14 +6,16 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::harness::{AgentKind, Cluster, Store, stderr, stdout};
+use crate::harness::{AgentKind, Cluster, PASSWORD, Store, stderr, stdout};
+use crate::pgbench::Pgbench;
+use crate::pooler_chain::PoolerChain;
 use crate::versions::programs;
-use crate::writer::{Writer, assert_nothing_lost};
+use crate::writer::{Writer, assert_nothing_lost, lost};
 
 const LONG: Duration = Duration::from_secs(60);
 
 /// Installs versions of PostgreSQL beside each other, and makes the members use the first one.
-fn install(cluster: &Cluster, versions: &[u32]) -> Option<()> {
+pub fn install(cluster: &Cluster, versions: &[u32]) -> Option<()> {
     for version in versions {
         cluster.make_dir(&format!("pg{version}"));
         symlink(programs(*version)?, cluster.path(&format!("pg{version}/bin"))).unwrap();
@@ -105,10 +107,7 @@ async fn versions(cluster: &Cluster) -> Option<Vec<u64>> {
 async fn a_cluster_is_upgraded_while_its_clients_write() {
     let settings = json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 5});
     let mut cluster = Cluster::new(Store::Etcd, &[AgentKind::Pgherd; 3], settings);
-    // `PGHERD_UPGRADE=13-17` tries other versions.
-    let wanted = std::env::var("PGHERD_UPGRADE").unwrap_or_else(|_| "15-18".to_owned());
-    let (from, to) = wanted.split_once('-').unwrap();
-    let [old, new] = [from, to].map(|version| version.parse::<u32>().unwrap());
+    let (old, new, to) = (15, 18, "18");
     if install(&cluster, &[old, new]).is_none() {
         return;
     }
@@ -136,19 +135,13 @@ async fn a_cluster_is_upgraded_while_its_clients_write() {
 
     let leader = cluster.settled_leader(LONG).await;
     cluster.sql(leader, "DROP TABLE audit").await.unwrap();
-    let (out, err) = cluster.run_ctl_with_stderr(&upgrade);
-    assert!(
-        out.contains(&format!("has PostgreSQL {to}")) && out.contains("No server accepted writes for"),
-        "{out}\n{err}"
-    );
-    cluster
-        .until("the new version everywhere", LONG, async || versions(&cluster).await == Some(vec![u64::from(new); 3]))
-        .await;
-    cluster.wait_healthy(LONG).await;
+    let before = writer.acknowledged();
+    upgrade_behind_a_pooler(&cluster, leader, &upgrade).await;
+    wait_for_version(&cluster, new).await;
     writer.wait_acknowledged_after(Instant::now(), LONG).await;
     // One replica uses its own files. The other one keeps them, as the way back.
     let replicas: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
-    let old_data = |i: usize| directories(&cluster).iter().any(|name| name.starts_with(&format!("data-n{i}.failed-")));
+    let old_data = |i: usize| directories(&cluster).contains(&format!("data-n{i}.before-upgrade"));
     assert_eq!(replicas.iter().map(|i| old_data(*i)).collect::<Vec<_>>(), [false, true], "{}", cluster.dump());
     assert_eq!(cluster.count_in_log(replicas[0], "replica has been created using basebackup"), 1, "{}", cluster.dump());
     // The members' files still name the old programs.
@@ -157,51 +150,158 @@ async fn a_cluster_is_upgraded_while_its_clients_write() {
     cluster.start(leader);
     cluster.wait_healthy(LONG).await;
     assert_eq!(versions(&cluster).await, Some(vec![u64::from(new); 3]));
-    assert_nothing_lost(&cluster, writer.finish().await).await;
+    let written = writer.finish().await;
+    assert_nothing_lost(&cluster, written.clone()).await;
+
+    let (_, err) = cluster.run_ctl_with_stderr(&["upgrade", "--back", "--confirm", "e2e"]);
+    let err = err.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(err.contains(&format!("n{} will lead", replicas[1])) && err.contains("they have all rows of"), "{err}");
+    wait_for_version(&cluster, old).await;
+    assert_nothing_lost(&cluster, before).await;
+    assert_eq!(
+        lost(&cluster, written.last().copied().into_iter().collect()).await.len(),
+        1,
+        "written with the new version"
+    );
+    let again = cluster.ctl(&["upgrade", "--back", "--confirm", "e2e"]);
+    assert!(stderr(&again).contains("has the version from before its last upgrade"), "{}", stderr(&again));
 }
 
-/// Begins an upgrade, kills the leader's agent as soon as `is_due`, and starts it again.
-async fn interrupt_upgrade(cluster: &mut Cluster, leader: usize, is_due: impl Fn(&Cluster) -> bool) {
-    let args = ["upgrade", "--to", "18", "--without-rehearsal", "--confirm", "e2e"];
+/// No transaction fails, although PgBouncer by itself would let its clients wait for less time.
+async fn upgrade_behind_a_pooler(cluster: &Cluster, leader: usize, upgrade: &[&str]) {
+    let Some(pooler) = PoolerChain::start(cluster).await else { return };
+    let pgbench = Pgbench::start(cluster, leader, pooler.port).await;
+    // Shorter than the pause.
+    pooler.console("SET query_wait_timeout = 2").await;
+    let address = pooler.address();
+    let mut command = cluster.ctl_command(&[upgrade, &["--pooler", &address]].concat());
+    command.env("PGUSER", "postgres").env("PGPASSWORD", PASSWORD).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let command = command.spawn().unwrap();
+    cluster
+        .until("an explanation that names the upgrade", LONG, async || {
+            let states = stdout(&cluster.ctl(&["explain", "e2e"]));
+            states.split_whitespace().collect::<Vec<_>>().join(" ").contains("accepts no writes while it is upgraded")
+        })
+        .await;
+    let output = command.wait_with_output().unwrap();
+    let (out, err) = (stdout(&output), stderr(&output));
+    assert!(out.contains("has PostgreSQL 18") && out.contains("No server accepted writes for"), "{out}\n{err}");
+    let seen = pgbench.finish(cluster).await;
+    assert_eq!(seen.failed, 0, "{seen}\n{err}\n{}\n{}", cluster.log_of("pgbench"), cluster.log_of("pgbouncer"));
+    let limit = pooler.console("SHOW CONFIG").await.into_iter().find(|[name, _]| name == "query_wait_timeout");
+    assert_eq!(limit.map(|[_, seconds]| seconds.parse::<f64>().unwrap()), Some(2.0));
+}
+
+pub async fn wait_for_version(cluster: &Cluster, major: u32) {
+    let wanted = Some(vec![u64::from(major); cluster.members.len()]);
+    cluster
+        .until(&format!("PostgreSQL {major} everywhere"), LONG * 3, async || versions(cluster).await == wanted)
+        .await;
+    cluster.wait_healthy(LONG * 3).await;
+}
+
+/// A moment at which an agent is killed: when a file or directory with this beginning of its name exists.
+struct Interruption {
+    /// The command that is running.
+    args: &'static str,
+    /// `true`: the leader's agent and its files; `false`: the replica's.
+    is_leader: bool,
+    /// What follows the name of the data directory.
+    file: &'static str,
+    /// The versions with which the cluster may continue.
+    ends_with: &'static [u32],
+}
+
+const UPGRADE: &str = "upgrade --to 18 --without-rehearsal --confirm e2e";
+const WITH_OWN_FILES: &str = "upgrade --to 18 --without-rehearsal --confirm e2e --keep-old-data none";
+const BACK: &str = "upgrade --back --confirm e2e";
+
+/// `pg_upgrade` works on the stopped data.
+const LINKING: Interruption =
+    Interruption { args: UPGRADE, is_leader: true, file: "/global/pg_control.old", ends_with: &[17] };
+
+/// The new data are in place.
+const REPLACED: Interruption = Interruption { file: ".failed-", ends_with: &[18], ..LINKING };
+
+/// Runs the command, kills it and an agent at the moment, and starts the agent again.
+async fn interrupt(cluster: &mut Cluster, at: &Interruption) {
+    let leader = cluster.settled_leader(LONG).await;
+    let victim = if at.is_leader { leader } else { 1 - leader };
+    let path = cluster.path(&format!("data-n{victim}{}", at.file));
+    let found = || {
+        let names = std::fs::read_dir(path.parent().unwrap()).into_iter().flatten().flatten().map(|it| it.path());
+        names.filter(|name| name.to_str().unwrap().starts_with(path.to_str().unwrap())).collect::<Vec<_>>()
+    };
+    let (args, earlier) = (at.args.split(' ').collect::<Vec<_>>(), found());
     let mut command = cluster.ctl_command(&args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    cluster.until("the moment to interrupt the upgrade", LONG, async || is_due(cluster)).await;
-    cluster.kill_agent(leader);
+    let began = Instant::now();
+    while found().iter().all(|name| earlier.contains(name)) {
+        assert!(began.elapsed() < LONG, "no {}\n{}", path.display(), cluster.dump());
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    cluster.kill_agent(victim);
     command.kill().unwrap();
     command.wait().unwrap();
-    cluster.start(leader);
-    cluster.wait_healthy(LONG).await;
+    cluster.start(victim);
+    let is_whole = async || {
+        let all = versions(cluster).await.unwrap_or_default();
+        at.ends_with.iter().any(|major| all == [u64::from(*major); 2]) && cluster.is_healthy().await
+    };
+    cluster.until(&format!("one version after {}", at.file), LONG * 2, is_whole).await;
+    for i in 0..2 {
+        let count = cluster.sql(i, "SELECT count(*) FROM t").await.unwrap();
+        assert_eq!(count[0][0].as_deref(), Some("1000"), "{}", cluster.dump());
+    }
+    let is_clean =
+        async || !directories(cluster).iter().any(|name| name.contains("restored") || name.contains("unfinished"));
+    cluster.until("no directory of the upgrade", LONG, is_clean).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_interrupted_upgrade_ends_with_one_version_and_all_rows() {
+async fn two_members_with_rows() -> Option<Cluster> {
     let settings = json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 5});
     let mut cluster = Cluster::new(Store::Etcd, &[AgentKind::Pgherd; 2], settings);
-    if install(&cluster, &[17, 18]).is_none() {
-        return;
-    }
+    install(&cluster, &[17, 18])?;
     (0..2).for_each(|i| cluster.start(i));
     cluster.wait_healthy(LONG).await;
     let leader = cluster.settled_leader(LONG).await;
     cluster.sql(leader, "CREATE TABLE t AS SELECT generate_series(1, 1000) AS id").await.unwrap();
-    let count =
-        async |cluster: &Cluster, i: usize| cluster.sql(i, "SELECT count(*) FROM t").await.unwrap()[0][0].clone();
+    Some(cluster)
+}
 
-    // pg_upgrade works on the stopped data: the old version continues.
-    let data_dir = format!("data-n{leader}");
-    let links = |cluster: &Cluster| cluster.path(&data_dir).join("global/pg_control.old").exists();
-    interrupt_upgrade(&mut cluster, leader, links).await;
-    assert_eq!(versions(&cluster).await, Some(vec![17; 2]), "{}", cluster.dump());
-    let leader = cluster.settled_leader(LONG).await;
-    assert_eq!(count(&cluster, leader).await.as_deref(), Some("1000"));
-    assert!(!directories(&cluster).iter().any(|name| name.contains("restored")), "{:?}", directories(&cluster));
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_upgrade_ends_with_one_version_and_all_rows() {
+    let Some(mut cluster) = two_members_with_rows().await else { return };
+    interrupt(&mut cluster, &LINKING).await;
+    interrupt(&mut cluster, &REPLACED).await;
 
-    // The new data are in place: the new version continues.
-    let data_dir = format!("data-n{leader}.failed-");
-    let is_replaced = |cluster: &Cluster| directories(cluster).iter().any(|name| name.starts_with(&data_dir));
-    interrupt_upgrade(&mut cluster, leader, is_replaced).await;
-    cluster.until("the new version everywhere", LONG, async || versions(&cluster).await == Some(vec![18; 2])).await;
-    cluster.wait_healthy(LONG).await;
-    for i in 0..2 {
-        assert_eq!(count(&cluster, i).await.as_deref(), Some("1000"), "{}", cluster.dump());
+    assert!(stdout(&cluster.ctl(&["doctor", "e2e", "-f", "json"])).contains("has kept the data from before"));
+    assert!(cluster.run_ctl(&["upgrade", "--finish", "--yes"]).contains("has deleted"));
+    assert!(!directories(&cluster).iter().any(|name| name.contains("before-upgrade")));
+    let refused = stderr(&cluster.ctl(&BACK.split(' ').collect::<Vec<_>>()));
+    assert!(refused.contains("no member that answers has the data"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "`make test-upgrade` runs it"]
+async fn an_agent_is_killed_at_each_step() {
+    let Some(mut cluster) = two_members_with_rows().await else { return };
+    let replica = |args, file, ends_with| Interruption { args, is_leader: false, file, ends_with };
+    for at in [
+        Interruption { file: ".restored/PG_VERSION", ..LINKING },
+        Interruption { file: ".restored/pgherd.upgrade", ..LINKING },
+        Interruption { file: ".restored/pg_upgrade_output.d", ..LINKING },
+        LINKING,
+        Interruption { file: ".restored/pgsql_tmp.pgherd-upgrade", ends_with: &[17, 18], ..LINKING },
+        REPLACED,
+        replica(BACK, ".unfinished", &[17]),
+        replica(UPGRADE, ".before-upgrade", &[18]),
+        replica(BACK, ".failed-", &[17]),
+        replica(WITH_OWN_FILES, ".restored", &[18]),
+    ] {
+        if at.args != BACK && versions(&cluster).await == Some(vec![18; 2]) {
+            cluster.run_ctl(&BACK.split(' ').collect::<Vec<_>>());
+            wait_for_version(&cluster, 17).await;
+        }
+        interrupt(&mut cluster, &at).await;
     }
 }

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use crate::agent::task::wait_for_go;
 use crate::api::CommandReply;
 use crate::cluster::backup::{Backup, BackupKind, BackupWork, RestorePhase};
 use crate::cluster::restore::{Branch, Drill, RestoreOrder, RestorePlan, RestorePoint, RestoreTarget};
@@ -92,7 +93,7 @@ fn check_replaced(reply: ha::Reply, has_copy: bool) -> Result<(), PgError> {
 impl Backups {
     /// Queues a restore of the cluster; [`Self::state`] shows its progress and result. `dry_run`: only returns the
     /// plan.
-    pub(in crate::agent) async fn order_restore(&self, order: RestoreOrder, dry_run: bool) -> CommandReply {
+    pub(in crate::agent) async fn order_restore(&self, order: RestoreOrder, dry_run: bool, hold: bool) -> CommandReply {
         if let Err(why) = self.ready_for(BackupWork::Restore).map(drop) {
             return CommandReply::Refused(why.to_owned());
         }
@@ -102,7 +103,7 @@ impl Backups {
         };
         if !dry_run {
             // `pgherdctl` has just requested the plan, so the archive is not listed again.
-            return self.take(BackupOrder::Restore(order));
+            return self.take(BackupOrder::Restore(order, hold));
         }
         let missing = self.missing_wal(&order, &plan).await;
         answer_plan(plan, missing)
@@ -112,6 +113,7 @@ impl Backups {
     /// new cluster reads WAL only from the archive, and fails if the archive ends before its target.
     pub(in crate::agent) async fn plan_clone(&self, order: RestoreOrder) -> CommandReply {
         let plan = match self.base(&order, Purpose::Clone).await {
+            Ok(plan) if plan.unknown_wal.is_some() => return CommandReply::Ok(serde_json::json!(plan).to_string()),
             Ok(plan) => plan,
             Err(error) => return CommandReply::Refused(error.to_string()),
         };
@@ -212,7 +214,6 @@ impl Backups {
                  pending restart, restart it",
             ));
         }
-        let lines = self.history(timeline).await?;
         if !self.state.lock().checks.is_read {
             self.read(&CancellationToken::new()).await;
         }
@@ -221,15 +222,20 @@ impl Backups {
             let why = self.state.lock().published.problem.clone();
             return Err(refused(why.unwrap_or_else(|| "the repository could not be read yet; try again".to_owned())));
         };
-        if purpose != Purpose::Clone {
-            self.retain_own(&mut backups);
-        }
-        if purpose == Purpose::Test {
-            // A failed test can be repeated.
-            backups.iter_mut().for_each(|backup| backup.drill = None);
-        }
-        let branch = Branch { timeline: Some(timeline), lines };
-        let backup = ha::backup::restore_base(&backups, order, &branch, now()).map_err(refused)?;
+        let earlier = if purpose == Purpose::Clone { self.base_before_upgrade(order).await } else { None };
+        let unknown_wal = earlier.as_ref().map(|_| "the WAL from before an upgrade is not listed".to_owned());
+        let (backup, timeline) = match earlier {
+            Some(found) => found,
+            None => {
+                self.retain_own(&mut backups);
+                if purpose == Purpose::Test {
+                    // A failed test can be repeated.
+                    backups.iter_mut().for_each(|backup| backup.drill = None);
+                }
+                let branch = Branch { timeline: Some(timeline), lines: self.history(timeline).await? };
+                (ha::backup::restore_base(&backups, order, &branch, now()).map_err(refused)?.clone(), timeline)
+            }
+        };
         let data_dir = self.server.installation().data_dir();
         let free_bytes = restored_copy::free_bytes(&data_dir).unwrap_or(u64::MAX);
         let tablespaces = data_dir_removal::tablespaces(&data_dir);
@@ -237,8 +243,14 @@ impl Backups {
             (backup.name.clone(), backup.started, backup.ended, backup.size_bytes);
         let stanza =
             self.server.installation().config().backup.as_ref().map(|backup| backup.stanza.clone()).unwrap_or_default();
-        let unknown_wal = None;
         Ok(RestorePlan { stanza, backup, started, ended, timeline, size_bytes, free_bytes, tablespaces, unknown_wal })
+    }
+
+    /// The backup and the timeline for a target before an upgrade. The list that the agent keeps has no such backups.
+    async fn base_before_upgrade(&self, order: &RestoreOrder) -> Option<(Backup, Timeline)> {
+        let all = backup_engine::backups_of(self.server.installation(), None, &CancellationToken::new()).await.ok()?;
+        let own = self.shared.read(|state| state.instance.system_id.clone());
+        ha::backup::base_before_upgrade(&all, order, own.as_ref()).map(|(backup, timeline)| (backup.clone(), timeline))
     }
 
     /// Removes the backups from before an upgrade to another major version: the present WAL does not continue them.
@@ -257,12 +269,13 @@ impl Backups {
     }
 
     /// Restores the cluster.
-    pub(super) async fn restore(&self, order: RestoreOrder, stop: &CancellationToken) {
+    pub(super) async fn restore(&self, order: RestoreOrder, hold: bool, stop: &CancellationToken) {
         let _turn = self.server.installation().copies().lock_owned().await;
         let began = self.begin(BackupWork::Restore);
         let beside = async |cancel: &CancellationToken| {
             let wanted = self.wanted(&order, true, cancel).await?;
-            restored_copy::restore(self.server.installation(), &wanted, |phase| self.set_phase(phase), cancel).await
+            restored_copy::restore(self.server.installation(), &wanted, |phase| self.set_phase(phase), cancel).await?;
+            if hold { self.wait_for_go(cancel).await } else { Ok(()) }
         };
         let mut done = self.while_leading(stop, beside).await.map(|()| None);
         if done.is_ok() {
@@ -279,6 +292,22 @@ impl Backups {
         }
         self.read(stop).await;
         self.end(BackupWork::Restore, began, done);
+    }
+
+    async fn wait_for_go(&self, cancel: &CancellationToken) -> Result<(), PgError> {
+        let go = self.state.lock().go.insert(CancellationToken::new()).clone();
+        self.set_phase(RestorePhase::Ready);
+        let waited = wait_for_go(&go, cancel).await;
+        self.state.lock().go = None;
+        waited
+    }
+
+    /// Lets the restore continue whose data are ready.
+    pub(in crate::agent) fn continue_restore(&self) -> CommandReply {
+        match self.state.lock().go.as_ref().map(CancellationToken::cancel) {
+            Some(()) => CommandReply::Ok("the restore continues".to_owned()),
+            None => CommandReply::Refused("no restore waits for the request to continue".to_owned()),
+        }
     }
 
     /// Makes the loop restart the server on the restored data. Returns the `pgherdctl` options that undo the restore.

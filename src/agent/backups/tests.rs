@@ -178,9 +178,9 @@ fn waiting_requests_are_combined_and_a_restore_comes_first() {
     assert_eq!(state.accept(BackupOrder::Work(BackupWork::Verify)), verify);
     let order = RestoreOrder { target: RestoreTarget::End, timeline: None, backup: None };
     assert!(!state.has_restore());
-    state.accept(BackupOrder::Restore(order.clone()));
+    state.accept(BackupOrder::Restore(order.clone(), false));
     assert!(state.has_restore() && state.is_restore_waiting());
-    assert_eq!(state.take_order(true), Some(BackupOrder::Restore(order)));
+    assert_eq!(state.take_order(true), Some(BackupOrder::Restore(order, false)));
     assert!(state.has_restore() && !state.is_restore_waiting());
     assert_eq!(state.take_order(true), Some(create(BackupKind::Full)));
     assert_eq!(state.take_order(true), Some(BackupOrder::Work(BackupWork::Verify)));

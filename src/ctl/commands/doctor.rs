@@ -3,7 +3,10 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use futures::future::join_all;
+
 use crate::config::DcsConfig;
+use crate::config::pooler::configured_poolers;
 use crate::ctl::answers::check::{self, CheckLimits};
 use crate::ctl::answers::doctor::{Latency, findings, quorum, token};
 use crate::ctl::answers::{servers, worst};
@@ -12,7 +15,7 @@ use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::{self, latency::measure, server_health, survey::survey};
 use crate::ctl::render::answers;
 use crate::ctl::view::{Groups, MembersView, Survey};
-use crate::ctl::{Context, CtlError, Exit, pager};
+use crate::ctl::{Context, CtlError, Exit, pager, pooler};
 
 /// Number of reads and of writes that measure the latency of the DCS.
 const SAMPLES: usize = 10;
@@ -60,6 +63,8 @@ async fn from_dcs(
     let mut found: Vec<_> = views.iter().flat_map(|view| findings(&survey, view, latency, now)).collect();
     found.extend(store(context, &survey, groups, now).await);
     found.extend(servers::findings(&survey, &server_health::ask(context, &survey.view).await?));
+    let poolers = survey.view.config_document().map(configured_poolers).unwrap_or_default();
+    found.extend(join_all(poolers.iter().map(|it| pooler::finding(context.environment, &survey.view, it))).await);
     Ok(found)
 }
 

@@ -6,13 +6,14 @@ use std::ops::ControlFlow;
 use serde_json::{Map, Value, json};
 
 use crate::cluster::MemberName;
-use crate::cluster::backup::{BackupState, BackupWork};
+use crate::cluster::backup::{BackupState, BackupWork, RestorePhase};
 use crate::cluster::restore::RestorePoint;
 use crate::ctl::backups::{self, ARCHIVE_TIMEOUT};
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::confirm::confirm_by_name;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::member_request::{MemberRequest, TimedRequest};
+use crate::ctl::pooler::{PoolerArgs, Poolers, during_restart};
 use crate::ctl::render::yaml;
 use crate::ctl::restore_target::TargetArgs;
 use crate::ctl::view::bytes;
@@ -41,8 +42,11 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "NAME")]
     pub confirm: Option<String>,
     /// Do not wait for the end
-    #[arg(long, conflicts_with = "extended_wait")]
+    #[arg(long, conflicts_with_all = ["extended_wait", "pooler"])]
     pub no_wait: bool,
+    /// PgBouncers whose clients wait while the data are replaced.
+    #[command(flatten)]
+    pub poolers: PoolerArgs,
 }
 
 /// Runs `restore`.
@@ -63,6 +67,13 @@ pub(super) async fn run(context: &Context<'_>, args: &RestoreArgs) -> Result<Exi
          replicas are cloned again.",
         plan.backup, plan.timeline,
     ))?;
+    let poolers = if args.no_wait { Vec::new() } else { args.poolers.addresses(&session, &view) };
+    if !poolers.is_empty() {
+        // Fails before anything has changed if a PgBouncer cannot be paused.
+        Poolers::find(context, &session, &view, &poolers).await?;
+        session.message("If this command ends before it has paused PgBouncer, the restore is given up.")?;
+        body.insert("hold".to_owned(), true.into());
+    }
     let request = TimedRequest { what: MemberRequest::Backup(body.clone()), limit: ARCHIVE_TIMEOUT };
     if session.dry_run(std::slice::from_ref(leader), &request)? {
         return Ok(Exit::Done);
@@ -76,7 +87,17 @@ pub(super) async fn run(context: &Context<'_>, args: &RestoreArgs) -> Result<Exi
         session.result("Started; `backup list` shows the result")?;
         return Ok(Exit::Done);
     }
-    let ended = backups::wait_for_end(&session, &view, &client, leader, (&answer, BackupWork::Restore)).await?;
+    let accepted = (answer.as_str(), BackupWork::Restore);
+    let mut ended = backups::wait_for(&session, &view, &client, leader, accepted, Some(RestorePhase::Ready)).await?;
+    if ended.ended.is_none() {
+        let replace = async {
+            let go = MemberRequest::Backup(Map::from_iter([("do".to_owned(), "go".into())]));
+            // After a refusal, the result says why the restore has ended.
+            let _ = backups::ask(&session, &view, &client, leader, go).await?;
+            backups::wait_for_end(&session, &view, &client, leader, accepted).await
+        };
+        ended = during_restart((context, &session, &client), &view, &poolers, replace).await?;
+    }
     report_outcome(&session, leader, &ended, cluster, &target)?;
     if session.has_wait_option() { session.wait_until_healthy(&view).await } else { Ok(Exit::Done) }
 }

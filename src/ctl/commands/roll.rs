@@ -8,7 +8,7 @@ use serde_json::Map;
 use tokio::process::Command;
 use tokio::time::{Instant, timeout};
 
-use crate::api::Client;
+use crate::api::{Client, NodeStatus};
 use crate::cluster::{ClusterView, Member, MemberName, Role};
 use crate::config::backup::CommandTemplate;
 use crate::ctl::advice::{after_failed_restart, next_step};
@@ -27,7 +27,7 @@ use crate::ctl::plan::{Prompt, PromptAnswer};
 use crate::ctl::pooler::{PoolerArgs, Poolers, during_restart};
 use crate::ctl::replay::wait_for_replay;
 use crate::ctl::time_span::time_limit;
-use crate::ctl::view::{ClusterTiming, Groups, Mode, RoleFilter, Survey, find, is_plain_host};
+use crate::ctl::view::{ClusterTiming, Groups, Mode, RoleFilter, ServerReport, Survey, find, is_plain_host};
 use crate::ctl::waiter::Look;
 use crate::ctl::{Context, CtlError, Exit};
 
@@ -38,8 +38,8 @@ const SILENCE: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, clap::Args)]
 #[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
 A member needs a restart when settings wait for it, or when a newer minor version
-of PostgreSQL is installed. The next restart begins when all members replicate
-again. To continue after an interruption, repeat the command.
+of PostgreSQL or a new program of pgherd is installed. The next restart begins
+when all members replicate again. After an interruption, repeat the command.
 
 Examples:
   pgherdctl roll demo
@@ -99,28 +99,14 @@ pub(super) async fn run(context: &Context<'_>, args: &RollArgs) -> Result<Exit, 
         expected: view.members.iter().map(|member| member.name.clone()).collect(),
         selected: selected.into_iter().collect(),
         restarted: BTreeMap::new(),
-        installed: installed(context, &session, &view).await?,
+        installed: BTreeMap::new(),
+        new_agents: BTreeMap::new(),
         in_progress: None,
         began: Instant::now(),
         session,
     };
+    roll.read_installed(&view).await?;
     if roll.confirm().await? { roll.run().await } else { Ok(Exit::Done) }
-}
-
-/// The installed version of PostgreSQL on each member. Patroni does not report it.
-async fn installed(
-    context: &Context<'_>,
-    session: &ClusterSession<'_>,
-    view: &ClusterView,
-) -> Result<BTreeMap<MemberName, u32>, CtlError> {
-    let mut installed = BTreeMap::new();
-    for (name, report) in server_health::ask(context, view).await? {
-        match report {
-            Ok(report) => installed.extend(report.health.installed_version.map(|version| (name, version))),
-            Err(why) => session.warn(&format!("it is not known whether {name} has a newer PostgreSQL: {why}"))?,
-        }
-    }
-    Ok(installed)
 }
 
 struct Roll<'a> {
@@ -134,6 +120,7 @@ struct Roll<'a> {
     selected: BTreeSet<MemberName>,
     restarted: BTreeMap<MemberName, RestartedMember>,
     installed: BTreeMap<MemberName, u32>,
+    new_agents: BTreeMap<MemberName, String>,
     /// The member that was restarted last, until all members work again.
     in_progress: Option<MemberName>,
     began: Instant,
@@ -148,9 +135,26 @@ impl Roll<'_> {
             is_for_all: self.before.is_some() || self.reboot.is_some(),
             restarted: &self.restarted,
             installed: &self.installed,
+            new_agents: &self.new_agents,
             candidate: self.args.candidate.as_deref(),
             elapsed: self.began.elapsed(),
         }
+    }
+
+    /// Asks the members which programs are installed. Patroni does not report that.
+    async fn read_installed(&mut self, view: &ClusterView) -> Result<(), CtlError> {
+        for (name, report) in server_health::ask(self.context, view).await? {
+            match report {
+                Ok(ServerReport { health, .. }) => {
+                    self.installed.extend(health.installed_version.map(|version| (name.clone(), version)));
+                    self.new_agents.extend(health.installed_agent.map(|version| (name, version)));
+                }
+                Err(why) => {
+                    self.session.warn(&format!("it is not known whether {name} has a newer PostgreSQL: {why}"))?
+                }
+            }
+        }
+        Ok(())
     }
 
     async fn survey(&self) -> Result<Survey, CtlError> {
@@ -207,6 +211,7 @@ impl Roll<'_> {
                     self.prepare(&survey, &name).await?;
                     self.begin(&survey, &name)?;
                     self.restart(&survey, &name, Role::Replica).await?;
+                    self.new_agents.remove(&name);
                 }
                 RollStep::RestartLeader(name) => self.restart_leader(&survey, &name).await?,
                 RollStep::SwitchOver(leader) => {
@@ -269,12 +274,12 @@ impl Roll<'_> {
     }
 
     /// Runs the command that the operator wants before each restart.
-    async fn prepare(&self, survey: &Survey, name: &MemberName) -> Result<(), CtlError> {
+    async fn prepare(&mut self, survey: &Survey, name: &MemberName) -> Result<(), CtlError> {
         let Some(command) = &self.before else { return Ok(()) };
         self.session.step(self.began.elapsed(), &format!("{name}: running the command of --before"))?;
         let output = command.run(&survey.view, name, self.args.timeout).await?;
         if output.status.success() {
-            return Ok(());
+            return self.read_installed(&survey.view).await;
         }
         let error = command.failure(name, &output);
         Err(error.next(format!("{name} was not restarted; correct the cause, and repeat the command")))
@@ -287,7 +292,7 @@ impl Roll<'_> {
         self.session.step(self.began.elapsed(), &format!("{name} restarts: {reasons}"))
     }
 
-    /// Restarts one member. It refuses if it has another role by now.
+    /// Restarts one member. It refuses if it has another role by now; an agent that restarts hands over instead.
     async fn restart(&self, survey: &Survey, name: &MemberName, role: Role) -> Result<(), CtlError> {
         if let Some(command) = &self.reboot {
             let output = command.run(&survey.view, name, self.args.timeout).await?;
@@ -297,17 +302,35 @@ impl Roll<'_> {
             }
             return Ok(());
         }
-        let body = Map::from_iter([("role".to_owned(), role.as_str().into())]);
+        let is_agent = self.new_agents.contains_key(name);
+        let (key, value) = if is_agent { ("agent", true.into()) } else { ("role", role.as_str().into()) };
+        let body = Map::from_iter([(key.to_owned(), value)]);
         let limit = response_limit(ClusterTiming::of(&survey.view), None);
         let request = TimedRequest { what: MemberRequest::Restart(body), limit };
         let answer = self.session.ask_member(&self.client, &survey.view, name, "restart", &request).await?;
-        if answer.status == 200 {
-            return Ok(());
+        match answer.status {
+            200 => return Ok(()),
+            202 if is_agent => return self.wait_for_start(survey, name).await,
+            _ => {}
         }
         let next = next_step(answer.status, &answer.text).map(str::to_owned);
         let next = next.unwrap_or_else(|| after_failed_restart(self.session.cluster, name));
         let error = CtlError::new(format!("{name} was not restarted; nothing is done on the others"));
         Err(error.because(answer.text).with_exit(Exit::of_status(answer.status)).next(next))
+    }
+
+    /// Waits until the server of a member runs with another start time. After the time limit, the next step says why
+    /// not.
+    async fn wait_for_start(&self, survey: &Survey, name: &MemberName) -> Result<(), CtlError> {
+        let api_url = find(&survey.view, name).and_then(Member::api_url).unwrap_or_default();
+        let before = survey.status(name).and_then(|status| start_time(&status.data));
+        let look = async || {
+            let status =
+                self.client.get(api_url, Some("/patroni")).await.ok().and_then(|it| NodeStatus::parse(&it.text));
+            let is_new = status.is_some_and(|it| it.state == "running" && start_time(&it.data) != before);
+            Ok(if is_new { Look::Done(()) } else { Look::NotYet(Ok(())) })
+        };
+        self.session.waiter().until(ClusterTiming::of(&survey.view).ttl.min(self.args.timeout), look).await
     }
 
     /// Restarts the leader in place, while the clients of PgBouncer wait.
@@ -319,6 +342,7 @@ impl Roll<'_> {
         let poolers = self.args.poolers.addresses(&self.session, view);
         let with = (self.context, &self.session, &self.client);
         during_restart(with, view, &poolers, self.restart(survey, name, role)).await?;
+        self.new_agents.remove(name);
         // A standby that is restarted before it knows the lowered settings keeps the old ones.
         let members: Vec<MemberName> = self.expected.iter().cloned().collect();
         wait_for_replay(&self.session, &self.client, view, name, &members).await;

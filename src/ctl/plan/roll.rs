@@ -48,6 +48,8 @@ pub(crate) struct RollState<'a> {
     pub restarted: &'a BTreeMap<MemberName, RestartedMember>,
     /// The installed version of PostgreSQL on each member, as far as it is known.
     pub installed: &'a BTreeMap<MemberName, u32>,
+    /// The members whose agent's program was replaced, with the version of the new one.
+    pub new_agents: &'a BTreeMap<MemberName, String>,
     /// The next leader. It is restarted last of all replicas, so that its cache is warm.
     pub candidate: Option<&'a str>,
     /// Time since the beginning of the command.
@@ -127,6 +129,7 @@ impl<'a> RollState<'a> {
             reasons.push("changed settings".to_owned());
         }
         reasons.extend(self.newer_program(name));
+        reasons.extend(self.new_agents.get(name).map(|version| format!("a new program of pgherd, {version}")));
         if reasons.is_empty() && self.is_requested(name) {
             reasons.push("as requested".to_owned());
         }
@@ -167,7 +170,7 @@ impl<'a> RollState<'a> {
     /// A switchover would leave lowered settings waiting on all members: the next leader has the old values.
     fn restarts_in_place(&self, leader: &MemberName) -> bool {
         let lowers = self.data(leader).is_some_and(|data| !lowered(data).is_empty());
-        self.expected.len() == 1 || (lowers && !self.is_requested(leader))
+        self.expected.len() == 1 || (lowers && !self.is_requested(leader) && !self.new_agents.contains_key(leader))
     }
 
     fn leader(&self) -> Option<&'a MemberName> {
@@ -343,6 +346,7 @@ mod tests {
                 is_for_all,
                 restarted: &restarted,
                 installed: &installed,
+                new_agents: &BTreeMap::new(),
                 candidate: Some("b"),
                 elapsed,
             };
@@ -424,6 +428,7 @@ mod tests {
                 is_for_all: false,
                 restarted,
                 installed: &BTreeMap::new(),
+                new_agents: &BTreeMap::new(),
                 candidate: None,
                 elapsed,
             };
