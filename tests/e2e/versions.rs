@@ -200,6 +200,8 @@ impl VersionFixture {
         let former = self.cluster.settled_leader(LONG).await;
         self.run(former, "SELECT pg_create_logical_replication_slot('theirs', 'pgoutput', false, false, true)").await;
         self.wait_synced(former).await;
+        let forecast = self.cluster.run_ctl(&["forecast", "e2e"]);
+        assert!(!forecast.contains("theirs") && !forecast.contains("not known whether"), "{forecast}");
         self.insert(former, 100).await;
         self.cluster.switch_to(1 - former, LONG).await;
         let leader = self.cluster.settled_leader(LONG).await;

@@ -98,6 +98,13 @@ impl<'a> Consumers<'a> {
         candidates.iter().flat_map(of_member).collect()
     }
 
+    /// What the consumers lose in a failover to one of these members, whether they are connected or not.
+    pub fn losses(&self, candidates: &[String]) -> Vec<String> {
+        let connected = candidates.iter().flat_map(|name| self.sentences(name, true));
+        let connected = connected.map(|sentence| format!("{sentence}: its consumer would miss changes"));
+        connected.chain(self.warnings(candidates)).collect()
+    }
+
     /// Adds a row to the table of requirements. Consumers prevent only a switchover: in a failover, the cluster comes
     /// first.
     pub fn add_to(&self, explanation: &mut Explanation, is_switchover: bool) {

@@ -29,6 +29,7 @@ pub fn forecast(survey: &Survey) -> Forecast {
         successors: successors.iter().map(|turn| names(turn)).collect(),
         excluded: excluded.collect(),
         faults: leader.into_iter().flat_map(|leader| faults.iter().map(move |fault| cost(fault, leader))).collect(),
+        consumers: Vec::new(),
     }
 }
 

@@ -1,7 +1,9 @@
 //! `forecast`: predicts the failover if the leader were lost now.
 
+use crate::ctl::answers::consumers::Consumers;
 use crate::ctl::answers::forecast::forecast;
 use crate::ctl::features::{Completion, Features};
+use crate::ctl::gather::server_health;
 use crate::ctl::gather::survey::survey;
 use crate::ctl::render::answers;
 use crate::ctl::{Context, CtlError, Exit, pager};
@@ -22,7 +24,12 @@ pub struct ForecastArgs {
 /// Runs `forecast`.
 pub(super) async fn run(context: &Context<'_>, args: &ForecastArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
-    let forecast = forecast(&survey(context, name, context.default_group(None)).await?);
+    let survey = survey(context, name, context.default_group(None)).await?;
+    let mut forecast = forecast(&survey);
+    let reports = server_health::ask_for_consumers(context, &survey.view).await?;
+    if let (Some(consumers), Some(next)) = (Consumers::of(&survey.view, &reports), forecast.successors.first()) {
+        forecast.consumers = consumers.losses(next);
+    }
     let format = context.extended.format.unwrap_or_default();
     pager::styled(context, &answers::forecast(&forecast, format, context.ui.stdout_style()))?;
     Ok(if forecast.successors.is_empty() { Exit::NoCandidate } else { Exit::Done })

@@ -270,6 +270,8 @@ pub struct Forecast {
     pub excluded: Vec<Excluded>,
     /// The consequences of each fault.
     pub faults: Vec<FaultCost>,
+    /// The slots of logical consumers that would not work on a next leader, as sentences.
+    pub consumers: Vec<String>,
 }
 
 impl Document for Forecast {

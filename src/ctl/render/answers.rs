@@ -358,6 +358,7 @@ pub fn forecast(forecast: &Forecast, format: Format, style: TermStyle) -> String
     lines.extend(remarks.map(|(fault, remark)| wrapped("", &format!("{fault}: {remark}."), 2, style)));
     let excluded = forecast.excluded.iter().map(|one| format!("{} would not take over: {}.", one.name, one.why));
     lines.extend(excluded.map(|line| wrapped("", &line, 2, style)));
+    lines.extend(forecast.consumers.iter().map(|line| wrapped("", &format!("Logical consumers: {line}."), 2, style)));
     let line = |it: &FaultCost| {
         let seconds = optional(it.pause_seconds);
         vec![
