@@ -223,6 +223,8 @@ pub fn layout(document: &Map<String, Value>) -> String {
         blocks.extend(bootstrap.get("initdb").map(|value| block("initdb", value, "  ")));
     }
     add(&mut blocks, &AFTER);
+    let placed = [&BEFORE[..], &DCS_SECTIONS, &["bootstrap"], &AFTER].concat();
+    add(&mut blocks, &document.keys().map(String::as_str).filter(|name| !placed.contains(name)).collect::<Vec<_>>());
     let mut reasons = REASONS.to_vec();
     if !secret_settings::has_secret(document) {
         reasons.retain(|(setting, _)| *setting != ABOUT_PASSWORDS);
