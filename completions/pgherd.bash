@@ -389,7 +389,7 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__init)
-            opts="-h --pg-version --locale --address --name --port --api-port --etcd-port --data-dir --dir --dry-run --help"
+            opts="-h --pg-version --locale --dcs --backup --address --name --port --api-port --etcd-port --data-dir --dir --dry-run --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -400,6 +400,14 @@ _pgherd() {
                     return 0
                     ;;
                 --locale)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --dcs)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --backup)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
@@ -439,7 +447,7 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__join)
-            opts="-h --token --token-file --address --name --port --api-port --etcd-port --data-dir --dir --dry-run --help"
+            opts="-h --token --token-file --witness --address --name --port --api-port --etcd-port --data-dir --dir --dry-run --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0

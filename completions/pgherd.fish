@@ -60,6 +60,8 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand demo" -l script -d 'Run a 
 complete -c pgherd -n "__fish_pgherd_using_subcommand demo" -s h -l help -d 'Print help (see more with \'--help\')'
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l pg-version -d 'Major version of PostgreSQL; by default the one on PATH, or the newest' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l locale -d 'Locale of the databases; C.UTF-8 by default, which sorts in the same way on every host' -r
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dcs -d 'Use this DCS instead of etcd servers on the members\' hosts: a URL such as etcd3://10.0.0.5:2379, or a YAML file with its section' -r
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l backup -d 'Make backups with pgBackRest in this directory, which all hosts must share' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l address -d 'Address of this host that the others reach; by default that of the way to other hosts' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l name -d 'Name of the member; by default the host name without its domain' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l port -d 'Port of PostgreSQL; 5432 by default' -r
@@ -78,6 +80,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l api-port -d 'Port
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l etcd-port -d 'Port of etcd for clients; 2379 by default. Its servers use the next one for each other' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l data-dir -d 'PostgreSQL\'s data directory, empty or missing; by default /var/lib/postgresql/VERSION/CLUSTER' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l dir -d 'Write all files below this directory, set up no services, and run the member until Ctrl-C. Ports that are taken are replaced by free ones' -r -F
+complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l witness -d 'Run only etcd on this host, and no PostgreSQL: the third host for two with data'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l dry-run -d 'Check everything and print what would be written'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -s h -l help -d 'Print help (see more with \'--help\')'
 complete -c pgherd -n "__fish_pgherd_using_subcommand etcd" -s h -l help -d 'Print help (see more with \'--help\')'

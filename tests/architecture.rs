@@ -30,6 +30,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "config",
             "io",
             "api",
+            "dcs",
             "etcd",
             "agent::cli",
             "agent::departure",

@@ -175,9 +175,8 @@ fn three_members() {
     first.wait_for(RUNS);
     let output = first.output();
     assert!(output.contains("node1 leads cluster demo"), "{output}");
-    let line = output.lines().find(|line| line.starts_with("pgherd join ")).unwrap();
-    let words: Vec<&str> = line.split(' ').collect();
-    let (address, token) = (words[2], words[words.len() - 1]);
+    let (address, token) = invitation(&output);
+    let (address, token) = (address.as_str(), token.as_str());
 
     // Another CA: the secret is not sent.
     let wrong = if token.starts_with('A') { token.replacen('A', "B", 1) } else { format!("A{}", &token[1..]) };
@@ -217,4 +216,53 @@ fn three_members() {
         .succeeds(1, &["query", "demo", "-U", "postgres", "-c", "SELECT count(*) FROM kept", "--format", "json"]);
     let rows: Value = serde_json::from_str(&rows).unwrap();
     assert!(rows.to_string().contains('2'), "{rows}");
+}
+
+/// The address and the token in the line that invites other hosts.
+fn invitation(output: &str) -> (String, String) {
+    let line = output.lines().find(|line| line.starts_with("pgherd join ")).unwrap();
+    let words: Vec<&str> = line.split(' ').collect();
+    (words[2].to_owned(), words[words.len() - 1].to_owned())
+}
+
+#[test]
+fn hosts_join_at_once_with_another_dcs_and_backups() {
+    unprivileged::run("hosts_join_at_once_with_another_dcs_and_backups", async { with_another_dcs() });
+}
+
+fn with_another_dcs() {
+    let mut machine = Machine::new();
+    let (listen, backups) = (format!("127.0.0.1:{}", prerequisites::free_port()), machine.dir(7));
+    let (url, other_dir) = (format!("etcd3://{listen}/ours"), machine.dir(9).display().to_string());
+    let refusal = |args: &[&str]| {
+        let output = command(args).args(["--dir", &other_dir]).output().unwrap();
+        assert!(!output.status.success() && !Path::new(&other_dir).exists(), "{output:?}");
+        text(&output)
+    };
+    let mut store = command(&["dcs", "--listen", &listen, "--data-dir"]);
+    let process = store.arg(machine.dir(8)).stderr(Stdio::null()).spawn().unwrap();
+    machine.members.push(Member { dir: machine.dir(8), process });
+    let init = ["init", "demo", "--name", "node1", "--dcs", &url, "--backup", backups.to_str().unwrap()];
+    assert!(refusal(&init).contains("it is no directory"));
+    fs::create_dir(&backups).unwrap();
+    let [port, api_port, _] = ports();
+    machine.start(1, &[&init[..], &[&port, &api_port]].concat()).wait_for(RUNS);
+    assert!(refusal(&init).contains("the DCS has a cluster demo already"));
+
+    let (address, revoked) = invitation(&machine.members[1].output());
+    machine.succeeds(1, &["invite", "--revoke"]);
+    assert!(refusal(&["join", &address, "--token", &revoked]).contains("was revoked"));
+    let (_, token) = invitation(&machine.succeeds(1, &["invite"]));
+    // The DCS has the port that etcd would get.
+    let taken = format!("--etcd-port={}", listen.rsplit(':').next().unwrap());
+    for (member, name) in [(2, "node2"), (3, "node3")] {
+        let [port, api_port, _] = ports();
+        machine.start(member, &["join", &address, "--token", &token, "--name", name, &port, &api_port, &taken]);
+    }
+    machine.members[2..].iter_mut().for_each(|member| member.wait_for(RUNS));
+    machine.succeeds(2, &["wait", "demo", "--for", "healthy"]);
+    assert!((1..=3).all(|member| !machine.dir(member).join("etcd.yml").exists()));
+    machine.succeeds(3, &["switchover", "demo", "--candidate", "node3", "--yes"]);
+    machine.succeeds(3, &["backup", "create", "demo"]);
+    assert!(backups.join("backup/demo/latest").exists());
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::api::RestBackend as _;
 use crate::api::invitation::{Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, JoinService, NoToken};
@@ -31,6 +31,9 @@ const REFUSAL_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of ports to try.
 const MAX_PORTS: usize = 8;
 
+/// The number of ports that a request names before those of etcd.
+const MEMBER_PORTS: usize = 2;
+
 fn refusal(status: u16, message: impl Into<String>) -> JoinRefusal {
     JoinRefusal { status, message: message.into() }
 }
@@ -40,19 +43,22 @@ impl AgentNode {
     pub(super) async fn admit(&self, request: JoinRequest) -> Result<JoinAnswer, JoinRefusal> {
         let me = self.facts().name;
         let cannot = |message: String| refusal(501, format!("{me} cannot invite hosts: {message}"));
+        let view = self.load().await.map_err(|error| refusal(503, chain(&error)))?;
+        let dynamic = view.config_document().cloned();
         let (files, scope, token) = (Arc::clone(&self.files), self.scope.clone(), request.token.clone());
-        if let Err(message) = blocking(move || check_token(&files, &scope, &token)).await.map_err(&cannot)? {
+        if let Err(message) =
+            blocking(move || check_token(&files, dynamic.as_ref(), &scope, &token)).await.map_err(&cannot)?
+        {
             // Anybody can send the name, so the log does not contain it.
             tracing::warn!(address = %request.address, "a host may not join: {message}");
             tokio::time::sleep(REFUSAL_DELAY).await;
             return Err(refusal(403, message));
         }
-        let view = self.load().await.map_err(|error| refusal(503, chain(&error)))?;
         self.check_name(&view, &request.name).await?;
-        check_ports(&me, &request).await?;
         let server_version = self.live(true).await.map(|live| live.server_version);
         let files = Arc::clone(&self.files);
         let (parts, list) = blocking(move || collect(&files)).await.map_err(cannot)?;
+        check_ports(&me, &request, if parts.etcd_servers.is_some() { MAX_PORTS } else { MEMBER_PORTS }).await?;
         check_host_name(&list, &request).await?;
         let services = reached(services(&view, parts.etcd_servers.as_deref().unwrap_or_default())).await;
         let now_ms = SystemClock.now_ms();
@@ -96,12 +102,17 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + 
 }
 
 /// The inner error is the reason why the token is refused, the outer one why this member cannot check any.
-fn check_token(config: &ConfigFiles, scope: &str, token: &str) -> Result<Result<(), String>, String> {
+fn check_token(
+    config: &ConfigFiles,
+    dynamic: Option<&Map<String, Value>>,
+    scope: &str,
+    token: &str,
+) -> Result<Result<(), String>, String> {
     let local = config.local();
     if local.restapi.certfile.is_none() {
         return Err("its REST API has no certificate".to_owned());
     }
-    let authority = Authority::read(local.ctl.cacert.as_deref()).map_err(|error| chain(&error))?;
+    let authority = Authority::read(local.ctl.cacert.as_deref(), dynamic).map_err(|error| chain(&error))?;
     let invitation = token.parse().map_err(|error: NoToken| error.to_string());
     let now = SystemClock.now_ms() / 1000;
     Ok(invitation.and_then(|invitation| authority.check(scope, &invitation, now).map_err(|error| error.to_string())))
@@ -145,11 +156,11 @@ async fn reached(services: Vec<JoinService>) -> Vec<JoinService> {
     join_all(attempts).await.into_iter().flatten().collect()
 }
 
-/// Connects to the ports of the new host, which listens on them during its request. So a firewall that blocks them is
-/// found before the host is set up.
-async fn check_ports(me: &str, request: &JoinRequest) -> Result<(), JoinRefusal> {
+/// Connects to the first ports of the new host, which listens on them during its request. So a firewall that blocks
+/// them is found before the host is set up.
+async fn check_ports(me: &str, request: &JoinRequest, count: usize) -> Result<(), JoinRefusal> {
     let address = &request.address.to_string();
-    let attempts = request.ports.iter().take(MAX_PORTS).map(|port| async move {
+    let attempts = request.ports.iter().take(count).map(|port| async move {
         let is_blocked = reach(address, *port).await.is_err();
         is_blocked.then(|| port.to_string())
     });

@@ -136,6 +136,13 @@ pub struct InitArgs {
     /// Locale of the databases; C.UTF-8 by default, which sorts in the same way on every host
     #[arg(long, value_name = "NAME")]
     pub locale: Option<String>,
+    /// Use this DCS instead of etcd servers on the members' hosts: a URL such as etcd3://10.0.0.5:2379, or a YAML file
+    /// with its section
+    #[arg(long, value_name = "URL|FILE", conflicts_with = "etcd_port")]
+    pub dcs: Option<String>,
+    /// Make backups with pgBackRest in this directory, which all hosts must share
+    #[arg(long, value_name = "DIR")]
+    pub backup: Option<PathBuf>,
     /// This host
     #[command(flatten)]
     pub host: HostArgs,

@@ -3,6 +3,7 @@
 //! A token contains the first half of the SHA-256 of the CA's certificate, by which the new host recognises the
 //! cluster before it sends anything; the time until which it is valid; and a proof that only the owner of the CA's key
 //! can make. Every member has this key, so each can check a token, and no list of them is stored anywhere.
+//! The proof also covers the setting [`SERIES`], so a new value of it revokes all tokens.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -21,6 +22,9 @@ use crate::io::tls::{self, TlsError};
 
 /// How long an invitation is valid unless the operator chooses another time, in seconds.
 pub const VALID_SECONDS: u32 = 3600;
+
+/// The key in the dynamic configuration that `invite --revoke` changes.
+pub const SERIES: &str = "invitation_series";
 
 /// Length of the CA's fingerprint and of the proof in a token, in bytes.
 const HALF: usize = 16;
@@ -41,8 +45,8 @@ pub struct NoToken;
 /// Why a member does not accept a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidInvitation {
-    /// It is for another cluster, or was changed.
-    #[error("this token does not belong to the cluster")]
+    /// It is for another cluster, or was changed or revoked.
+    #[error("this token does not belong to the cluster, or was revoked")]
     Unknown,
     /// Its time is over.
     #[error("this invitation is not valid any more")]
@@ -53,6 +57,8 @@ pub enum InvalidInvitation {
 pub struct Authority {
     ca: [u8; HALF],
     key: String,
+    /// The value of [`SERIES`].
+    series: String,
 }
 
 /// Why this host cannot invite others.
@@ -80,18 +86,19 @@ impl Authority {
         Path::new(cacert).with_extension("key")
     }
 
-    /// Reads the CA of this configuration (`ctl.cacert`) and its key.
+    /// Reads the CA of this configuration (`ctl.cacert`) and its key. `dynamic`: the dynamic configuration.
     ///
     /// # Errors
     ///
     /// Fails if there is no CA, or if its key is not on this host.
-    pub fn read(cacert: Option<&str>) -> Result<Self, NoAuthority> {
+    pub fn read(cacert: Option<&str>, dynamic: Option<&Map<String, Value>>) -> Result<Self, NoAuthority> {
         let cacert = cacert.ok_or(NoAuthority::NoCa)?;
         let certificates = tls::read_certificates(cacert)?;
         let path = Self::key_file(cacert);
         let key = std::fs::read_to_string(&path).map_err(|cause| NoAuthority::Key { path, cause })?;
         let ca = certificates.first().map(|ca| fingerprint(ca)).unwrap_or_default();
-        Ok(Self { ca, key: key.trim().to_owned() })
+        let series = dynamic.and_then(|settings| settings.get(SERIES)).map(Value::to_string).unwrap_or_default();
+        Ok(Self { ca, key: key.trim().to_owned(), series })
     }
 
     /// An invitation to this cluster until this time, in seconds since the epoch.
@@ -118,7 +125,7 @@ impl Authority {
         let Ok(mut mac) = Hmac::<Sha256>::new_from_slice(self.key.as_bytes()) else { return [0; HALF] };
         mac.update(b"pgherd invitation\0");
         mac.update(&until.to_be_bytes());
-        mac.update(scope.as_bytes());
+        mac.update(format!("{scope}\0{}", self.series).as_bytes());
         first_half(&mac.finalize().into_bytes())
     }
 }
@@ -240,7 +247,7 @@ mod tests {
     use super::*;
 
     fn authority(ca: &[u8], key: &str) -> Authority {
-        Authority { ca: fingerprint(ca), key: key.to_owned() }
+        Authority { ca: fingerprint(ca), key: key.to_owned(), series: String::new() }
     }
 
     #[test]
@@ -254,6 +261,8 @@ mod tests {
         assert_eq!(ours.check("demo", &invitation, 1_001), Err(InvalidInvitation::Expired));
         assert_eq!(ours.check("other", &invitation, 1_000), Err(InvalidInvitation::Unknown));
         assert_eq!(authority(b"ca", "stolen?").check("demo", &invitation, 0), Err(InvalidInvitation::Unknown));
+        let revoked = Authority { series: "2".to_owned(), ..authority(b"ca", "key") };
+        assert_eq!(revoked.check("demo", &invitation, 0), Err(InvalidInvitation::Unknown));
         let longer = Invitation { until: 5_000, ..invitation };
         assert_eq!(ours.check("demo", &longer, 1_000), Err(InvalidInvitation::Unknown));
     }

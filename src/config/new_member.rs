@@ -4,8 +4,8 @@
 use serde_json::{Map, Value, json};
 
 use super::address::join_host_port;
-use super::generate::dynamic_settings;
-use super::merge;
+use super::generate::{dynamic_settings, map_at};
+use super::{BackupPolicy, merge};
 
 /// The settings of `pgherd etcd`, beside the configuration of the member. No cluster may have this name.
 pub const ETCD_SETTINGS: &str = "etcd.yml";
@@ -129,6 +129,21 @@ pub fn new_member(
     document
 }
 
+/// Replaces the cluster's own etcd by the DCS of these settings, with the timing that suits it.
+pub fn replace_dcs(document: &mut Map<String, Value>, settings: Map<String, Value>) {
+    document.shift_remove("etcd3");
+    map_at(document, &["bootstrap", "dcs"]).extend(dynamic_settings(&settings));
+    document.extend(settings);
+}
+
+/// Adds backups in this directory, with the usual schedule and a test each month.
+pub fn add_backups(document: &mut Map<String, Value>, directory: &str) {
+    document.insert("backup".to_owned(), json!({"engine": "pgbackrest", "repository": directory}));
+    let usual = BackupPolicy::default().schedule.into_iter().map(|line| (line.cron, line.kind.as_str()));
+    let lines = usual.chain([("H 4 1 * *".to_owned(), "test")]).map(|(cron, kind)| json!({"cron": cron, "type": kind}));
+    map_at(document, &["bootstrap", "dcs", "backup"]).insert("schedule".to_owned(), lines.collect());
+}
+
 fn object(value: Value) -> Map<String, Value> {
     match value {
         Value::Object(map) => map,
@@ -183,6 +198,17 @@ mod tests {
             let settings = Dynamic::from_document(dynamic).0;
             assert_eq!(weaknesses(&local, &postgres, &settings), [], "{address}");
         }
+    }
+
+    #[test]
+    fn another_dcs_has_its_own_timing_and_backups_are_tested() {
+        let mut document = new_member("main", &host("10.0.0.1"), "/tls", "secrets", ("hosts", json!(["a:1"])));
+        replace_dcs(&mut document, object(json!({"consul": {"host": "a:8500"}})));
+        add_backups(&mut document, "/backups");
+        assert!(document.contains_key("consul") && !document.contains_key("etcd3"));
+        let (settings, findings) = Dynamic::from_document(document["bootstrap"]["dcs"].as_object().unwrap());
+        assert_eq!((settings.ttl.as_secs(), findings), (20, Vec::new()));
+        assert_eq!((settings.backup.schedule, settings.backup.tests.len()), (BackupPolicy::default().schedule, 1));
     }
 
     #[test]

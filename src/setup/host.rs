@@ -32,8 +32,18 @@ pub(super) struct Host {
     pub(super) api_port: u16,
     /// etcd's port for clients. Its servers reach each other at the next one.
     pub(super) etcd_port: u16,
-    /// It runs only etcd, so the first two ports are not used.
-    pub(super) is_witness: bool,
+    pub(super) kind: HostKind,
+}
+
+/// What runs on a host. The ports of the other programs are 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HostKind {
+    /// A member and an etcd server.
+    Both,
+    /// Only a member: somebody else runs the DCS.
+    Member,
+    /// Only an etcd server.
+    Witness,
 }
 
 /// PostgreSQL's programs.
@@ -46,7 +56,7 @@ pub(super) struct Programs {
 
 impl Host {
     /// Chooses what the options leave open. `address`: that of the connection to the cluster, if there is one.
-    pub(super) fn choose(args: &HostArgs, address: Option<IpAddr>, is_witness: bool) -> Result<Self, Failure> {
+    pub(super) fn choose(args: &HostArgs, address: Option<IpAddr>, kind: HostKind) -> Result<Self, Failure> {
         let found = this_host();
         let local: IpAddr = Ipv4Addr::LOCALHOST.into();
         let is_dir = args.dir.is_some();
@@ -84,20 +94,25 @@ impl Host {
                 })
             }
         };
+        let is_witness = kind == HostKind::Witness;
         Ok(Self {
             port: if is_witness { 0 } else { port(args.port, 5432, "--port", 1)? },
             api_port: if is_witness { 0 } else { port(args.api_port, 8008, "--api-port", 1)? },
-            etcd_port: port(args.etcd_port, 2379, "--etcd-port", 2)?,
+            etcd_port: if kind == HostKind::Member { 0 } else { port(args.etcd_port, 2379, "--etcd-port", 2)? },
             name,
             address,
-            is_witness,
+            kind,
         })
     }
 
     /// The ports in the order of the options.
     pub(super) fn ports(&self) -> Vec<u16> {
-        let member = [self.port, self.api_port].into_iter().filter(|_| !self.is_witness);
-        member.chain([self.etcd_port, self.etcd_port + 1]).collect()
+        let (member, etcd) = ([self.port, self.api_port], [self.etcd_port, self.etcd_port + 1]);
+        match self.kind {
+            HostKind::Both => [member, etcd].concat(),
+            HostKind::Member => member.into(),
+            HostKind::Witness => etcd.into(),
+        }
     }
 
     /// The settings of the member on this host.
@@ -239,9 +254,10 @@ mod tests {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
         let args = HostArgs { name: Some("a".to_owned()), dir: Some("/d".into()), ..HostArgs::default() };
-        let chosen = Host::choose(&args, None, false).unwrap();
+        let chosen = Host::choose(&args, None, HostKind::Both).unwrap();
         assert_eq!(chosen.address, IpAddr::from([127, 0, 0, 1]));
-        let error = Host::choose(&HostArgs { api_port: Some(port), ..args }, None, false).unwrap_err().to_string();
+        let error =
+            Host::choose(&HostArgs { api_port: Some(port), ..args }, None, HostKind::Both).unwrap_err().to_string();
         assert!(error.contains(&port.to_string()) && error.contains("--api-port"), "{error}");
         assert_ne!(free_port([127, 0, 0, 1].into(), port, 1).unwrap(), port);
     }

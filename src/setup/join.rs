@@ -31,7 +31,7 @@ use crate::io::terminal::read_password;
 use crate::io::tls::{self, Trust};
 
 use super::files::{Access, Writer, has_content};
-use super::host::{self, Host, Programs};
+use super::host::{self, Host, HostKind, Programs};
 use super::places::Places;
 use super::{client, existing, introduce, peers, say, say_ports, services, write_etcd, write_identity, write_member};
 
@@ -225,9 +225,17 @@ impl<'a> Joining<'a> {
 
     /// Checks this host, and then asks to join.
     async fn apply(&self) -> Result<(Host, JoinAnswer), Failure> {
-        let mut host = Host::choose(&self.args.host, Some(self.address), self.args.witness)?;
+        let choose = |kind| Host::choose(&self.args.host, Some(self.address), kind);
+        // A DCS that somebody else runs may have the ports of etcd.
+        let (mut host, no_etcd) = match choose(if self.args.witness { HostKind::Witness } else { HostKind::Both }) {
+            Err(error) if !self.args.witness => (choose(HostKind::Member)?, Some(error)),
+            chosen => (chosen?, None),
+        };
         let mut answer = self.check(&mut host).await?;
-        if host.is_witness && answer.etcd_servers.is_none() {
+        if let Some(error) = no_etcd.filter(|_| answer.etcd_servers.is_some()) {
+            return Err(error);
+        }
+        if self.args.witness && answer.etcd_servers.is_none() {
             return Err(Failure::new("the hosts of this cluster run no etcd, so it needs no witness"));
         }
         if !self.args.host.dry_run {

@@ -2,6 +2,7 @@
 //! and start its programs. Every step is recognised by the files that it leaves, so that the same command continues
 //! after a failure.
 
+mod external_dcs;
 mod files;
 mod host;
 mod identity;
@@ -122,9 +123,16 @@ fn say_ports(host: &Host, has_etcd: bool) {
 }
 
 /// The command with which other hosts join, valid from now on.
-fn invitation(ca: &Path, cluster: &str, api_url: &str, args: &HostArgs) -> Result<String, Failure> {
-    let authority = Authority::read(ca.to_str());
-    let authority = authority.map_err(|error| Failure::new("cannot invite other hosts").because(error))?;
+async fn invitation(
+    ca: &Path,
+    cluster: &str,
+    (client, api_url): (&Client, &str),
+    args: &HostArgs,
+) -> Result<String, Failure> {
+    let failed = || Failure::new("cannot invite other hosts; try `pgherdctl invite`");
+    let dynamic = client.get(api_url, Some("/config")).await.map_err(|error| failed().because(error))?.json();
+    let authority = Authority::read(ca.to_str(), dynamic.as_ref().and_then(Value::as_object));
+    let authority = authority.map_err(|error| failed().because(error))?;
     let token = authority.invite(cluster, SystemClock.now_ms() / 1000 + i64::from(VALID_SECONDS));
     let address = api_url.trim_start_matches("https://").trim_end_matches(":8008");
     let dir = if args.dir.is_some() { " --dir DIR" } else { "" };

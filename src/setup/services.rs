@@ -250,11 +250,11 @@ fn ended(child: &Child, how: &str) -> Failure {
     Failure::new(format!("{} {how}. The end of {}:\n{}", child.name, child.log.display(), child.tail(10)))
 }
 
-/// The role of a member that is ready: a primary accepts connections, and a standby receives WAL.
+/// The role of a member that is ready: a primary has the leader key, and a standby receives WAL.
 fn ready_role(status: &NodeStatus) -> Option<Role> {
     let streams = status.data.get("replication_state").is_some_and(|state| state == "streaming");
     match status.role.as_deref().filter(|_| status.state == "running")? {
-        "primary" => Some(Role::Primary),
+        "primary" if !status.data.contains_key("cluster_unlocked") => Some(Role::Primary),
         "replica" if streams => Some(Role::Replica),
         _ => None,
     }

@@ -1,0 +1,85 @@
+//! `pgherd init --dcs`: a DCS that somebody else runs.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+
+use crate::config::secret_files::FileSetting;
+use crate::config::{DcsConfig, OperatorConfig};
+use crate::dcs::{self, ClusterLocation, Timing};
+use crate::io::failure::Failure;
+use crate::io::{files, secret_file};
+
+/// The time limit for the look at the DCS.
+const LIMIT: Duration = Duration::from_secs(5);
+
+/// The settings with which members reach this DCS. `source` is a URL, or a file with its section.
+pub(super) async fn settings(source: &str, cluster: &str) -> Result<Map<String, Value>, Failure> {
+    let config = read(source)?;
+    let unreachable = |error| Failure::new("the DCS of --dcs cannot be used").because(error);
+    let location = ClusterLocation { namespace: &config.namespace, scope: cluster, citus_group: None };
+    let timing = Timing { ttl: LIMIT * 4, loop_wait: LIMIT, retry_timeout: LIMIT };
+    let dcs = dcs::connect_as_operator(&config.dcs, &location, timing).map_err(unreachable)?;
+    let view = dcs.load().await.map_err(unreachable)?;
+    // The new member would become a part of it, with other passwords.
+    if view.initialize.is_some() || !view.members.is_empty() {
+        return Err(Failure::new(format!(
+            "the DCS has a cluster {cluster} already; choose another name, or add this host with `pgherd join`. If \
+             Patroni runs it, see `pgherdctl migrate check`"
+        )));
+    }
+    let (section, mut document) = (config.dcs.section(), config.document);
+    document.retain(|key, _| key == section || key == "namespace");
+    Ok(document)
+}
+
+fn read(source: &str) -> Result<OperatorConfig, Failure> {
+    let failed = || Failure::new(format!("--dcs {source} cannot be used"));
+    let url = Some(source).filter(|text| text.contains("://"));
+    let mut texts = Vec::new();
+    if url.is_none() {
+        let hint = |error| failed().because(format!("{error}; name a file, or a URL such as etcd3://10.0.0.5:2379"));
+        let path = std::path::absolute(source).map_err(hint)?;
+        texts.push((path.display().to_string(), files::read_small(&path).map_err(hint)?));
+    }
+    let mut secret = |FileSetting { path, .. }: &FileSetting| {
+        secret_file::read(Path::new(path)).map(|secret| Some(secret.text)).map_err(|problem| problem.to_string())
+    };
+    let (config, _) =
+        OperatorConfig::build(&texts, &BTreeMap::new(), url, &mut secret).map_err(|error| failed().because(error))?;
+    if matches!(config.dcs, DcsConfig::Missing) {
+        return Err(failed().because("it has no section etcd3, etcd, consul or zookeeper"));
+    }
+    if matches!(config.dcs, DcsConfig::Kubernetes(_)) {
+        return Err(failed().because("in Kubernetes, the chart creates clusters"));
+    }
+    Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::io::failure::chain;
+
+    #[test]
+    fn a_url_or_a_file_names_the_dcs() {
+        let config = read("consul://10.0.0.5/ours").unwrap();
+        assert_eq!(Value::Object(config.document), json!({"consul": {"host": "10.0.0.5:8500"}, "namespace": "/ours"}));
+        let dir = tempfile::tempdir().unwrap();
+        let from_file = |text: &str| {
+            let path = dir.path().join("dcs.yml");
+            std::fs::write(&path, text).unwrap();
+            read(path.to_str().unwrap()).map(|config| config.document).map_err(|error| chain(&error))
+        };
+        std::fs::write(dir.path().join("secret"), "s3cret\n").unwrap();
+        let found = from_file("etcd3: {host: a, username: u, password_file: secret}").unwrap();
+        assert_eq!(found["etcd3"], json!({"host": "a", "username": "u", "password": "s3cret"}));
+        assert!(from_file("scope: demo").unwrap_err().contains("it has no section"));
+        assert!(from_file("kubernetes: {labels: {a: b}}").unwrap_err().contains("the chart"));
+        assert!(chain(&read("10.0.0.5:2379").unwrap_err()).contains("a URL such as etcd3://"));
+    }
+}
