@@ -1,4 +1,4 @@
-//! `pgherd init --dcs`: a DCS that somebody else runs.
+//! `pgherd init --dcs`: an existing DCS instead of the cluster's own etcd.
 
 use std::collections::BTreeMap;
 use std::path::Path;

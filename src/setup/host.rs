@@ -40,7 +40,7 @@ pub(super) struct Host {
 pub(super) enum HostKind {
     /// A member and an etcd server.
     Both,
-    /// Only a member: somebody else runs the DCS.
+    /// Only a member: the DCS is an external one.
     Member,
     /// Only an etcd server.
     Witness,

@@ -57,7 +57,7 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
     .await
 }
 
-/// Writes all files of the first member. `dcs`: the settings of a DCS that somebody else runs.
+/// Writes all files of the first member. `dcs`: the settings of an external DCS.
 fn write(args: &InitArgs, dcs: Option<Map<String, Value>>, places: &Places, writer: &Writer) -> Result<(), Failure> {
     let programs = Programs::find(args.pg_version)?;
     let host = Host::choose(&args.host, None, if dcs.is_some() { HostKind::Member } else { HostKind::Both })?;

@@ -226,7 +226,7 @@ impl<'a> Joining<'a> {
     /// Checks this host, and then asks to join.
     async fn apply(&self) -> Result<(Host, JoinAnswer), Failure> {
         let choose = |kind| Host::choose(&self.args.host, Some(self.address), kind);
-        // A DCS that somebody else runs may have the ports of etcd.
+        // An external DCS may have the ports of etcd.
         let (mut host, no_etcd) = match choose(if self.args.witness { HostKind::Witness } else { HostKind::Both }) {
             Err(error) if !self.args.witness => (choose(HostKind::Member)?, Some(error)),
             chosen => (chosen?, None),
