@@ -42,7 +42,10 @@ async fn roll(cluster: &Cluster, pooler: &PoolerChain) {
     let args = ["roll", "e2e", "--yes", "--pooler", &pooler.address()];
 
     let replica = usize::from(leader == 0);
-    cluster.sql(replica, "SELECT pg_wal_replay_pause()").await.unwrap();
+    // The agent would end `pg_wal_replay_pause()` in its next cycle.
+    let replay = value(cluster, replica, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'").await;
+    signal(replay.parse().unwrap(), "STOP");
+    cluster.sql(leader, "CREATE TABLE unreplayed AS SELECT generate_series(1, 100000)").await.unwrap();
     let is_named = async || {
         let said = stderr(&as_pooler_admin(cluster, &[&args[..], &["--dry-run"]].concat()));
         said.contains("nothing is restarted") && said.contains(&format!("n{replica}"))
@@ -50,7 +53,7 @@ async fn roll(cluster: &Cluster, pooler: &PoolerChain) {
     cluster.until("a refusal that names the replica", LONG, is_named).await;
     assert!(!as_pooler_admin(cluster, &args).status.success());
     assert_eq!(pending().await, 3);
-    cluster.sql(replica, "SELECT pg_wal_replay_resume()").await.unwrap();
+    signal(replay.parse().unwrap(), "CONT");
     let is_possible = async || as_pooler_admin(cluster, &[&args[..], &["--dry-run"]].concat()).status.success();
     cluster.until("a replica that has caught up", LONG, is_possible).await;
 
