@@ -266,6 +266,9 @@ mod tests {
             "tables",
             "schema",
             "into",
+            "into_database",
+            "database",
+            "lost",
         ];
         let root = Cli::clap(Personality::Pgherdctl);
         let all = std::iter::once((String::new(), &root)).chain(all_commands(&root));
