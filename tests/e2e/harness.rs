@@ -464,6 +464,11 @@ impl Cluster {
     }
 
     pub async fn sql(&self, i: usize, query: &str) -> Result<Vec<Vec<Option<String>>>, String> {
+        self.sql_within(Duration::from_secs(10), i, query).await
+    }
+
+    /// Like [`Self::sql`], for a statement that may take long.
+    pub async fn sql_within(&self, limit: Duration, i: usize, query: &str) -> Result<Vec<Vec<Option<String>>>, String> {
         let work = async {
             let (client, connection) =
                 tokio_postgres::connect(&self.dsn(i), tokio_postgres::NoTls).await.map_err(|e| e.to_string())?;
@@ -479,7 +484,7 @@ impl Cluster {
                 })
                 .collect())
         };
-        tokio::time::timeout(Duration::from_secs(10), work).await.unwrap_or_else(|_| Err("timed out".into()))
+        tokio::time::timeout(limit, work).await.unwrap_or_else(|_| Err("timed out".into()))
     }
 
     /// Whether a member's server is a standby. `None`: it does not answer.

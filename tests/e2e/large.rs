@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::harness::{Cluster, PASSWORD, signal, stderr, stdout};
 use crate::pgbench::Pgbench;
 use crate::pooler_chain::{PoolerChain, as_pooler_admin};
-use crate::upgrade_versions::{LARGE, create, moment_after_the_backups, upgrade, value};
+use crate::upgrade_versions::{LARGE, create, go_back, moment_after_the_backups, upgrade, value};
 
 const LONG: Duration = Duration::from_secs(120);
 
@@ -24,6 +24,7 @@ async fn a_large_cluster_is_maintained_without_a_failed_transaction() {
     roll(&cluster, &pooler).await;
     recover(&cluster, &pooler).await;
     upgrade(&cluster, &pooler, LARGE).await;
+    go_back(&cluster, LARGE).await;
 }
 
 /// One setting is raised and one is lowered. The first command is interrupted.
@@ -79,7 +80,7 @@ async fn recover(cluster: &Cluster, pooler: &PoolerChain) {
     let leader = cluster.settled_leader(LONG).await;
     let create = "CREATE TABLE orders AS SELECT i AS id, md5(i::text) AS note FROM generate_series(1, 1500000) i;
                   ALTER TABLE orders ADD PRIMARY KEY (id)";
-    cluster.sql(leader, create).await.unwrap();
+    cluster.sql_within(LONG, leader, create).await.unwrap();
     let pgbench = Pgbench::start(cluster, leader, pooler.port).await;
     let (checksum, before) = (value(cluster, leader, CHECKSUM).await, moment_after_the_backups(cluster).await);
     let mistake = "DROP TABLE orders CASCADE; CREATE TABLE later AS SELECT generate_series(1, 1000)";

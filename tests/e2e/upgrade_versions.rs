@@ -73,6 +73,10 @@ async fn each_version_is_upgraded_and_taken_back() {
             restore_behind_a_pooler(&cluster, &pooler).await;
         }
         go_back(&cluster, case).await;
+        if case.has_backups {
+            cluster.run_ctl(&["backup", "create", "e2e"]);
+            cluster.run_ctl(&["backup", "drill", "e2e"]);
+        }
     }
 }
 
@@ -107,7 +111,7 @@ async fn fill(cluster: &Cluster, Case { collation, tables, gigabytes, .. }: Case
     // 16 of these rows fit into a page of 8 kB.
     let rows = "SELECT i, repeat(md5(i::text), 14) FROM generate_series(1, 16 * 128 * 1024) i";
     for i in 0..gigabytes {
-        cluster.sql(0, &format!("CREATE TABLE part{i} AS {rows}")).await.unwrap();
+        cluster.sql_within(LONG, 0, &format!("CREATE TABLE part{i} AS {rows}")).await.unwrap();
     }
     for statement in [
         "CREATE EXTENSION pg_trgm; CREATE EXTENSION hstore; CREATE EXTENSION amcheck".to_owned(),
@@ -120,7 +124,7 @@ async fn fill(cluster: &Cluster, Case { collation, tables, gigabytes, .. }: Case
         ),
         "SELECT pg_create_logical_replication_slot('feed', 'test_decoding')".to_owned(),
     ] {
-        cluster.sql(0, &statement).await.unwrap();
+        cluster.sql_within(LONG, 0, &statement).await.unwrap();
     }
 }
 
@@ -187,17 +191,14 @@ async fn clone_the_old_version(cluster: &Cluster, case: Case, before: &str) {
     assert_eq!(value(&clone, 0, "SELECT count(*) FROM words").await, "10000");
 }
 
-async fn go_back(cluster: &Cluster, case: Case) {
+/// Takes the upgrade back, after rows were deleted with the new version.
+pub async fn go_back(cluster: &Cluster, case: Case) {
     cluster.sql(cluster.settled_leader(LONG).await, "DELETE FROM words").await.unwrap();
     let began = Instant::now();
     cluster.run_ctl(&["upgrade", "--back", "--confirm", "e2e"]);
     wait_for_version(cluster, case.from).await;
     let (back, leader) = (began.elapsed(), cluster.settled_leader(LONG).await);
     assert_eq!(value(cluster, leader, "SELECT count(*) FROM words").await, "10000");
-    if case.has_backups {
-        cluster.run_ctl(&["backup", "create", "e2e"]);
-        cluster.run_ctl(&["backup", "drill", "e2e"]);
-    }
     println!("all members are back after {back:.1?}");
 }
 
