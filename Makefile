@@ -107,7 +107,7 @@ test-container: setup-container $(if $(PROGRAMS),,build)
 
 test-hosts: export PGHERD_TEST_NO_SKIP := 1
 test-hosts: setup-test
-	$(CARGO) test --test hosts -- --ignored --nocapture all_steps
+	$(CARGO) test --test hosts -- --ignored --nocapture --test-threads 1
 
 test-upgrade: export PGHERD_TEST_NO_SKIP := 1
 test-upgrade: setup-test

@@ -4,6 +4,8 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests of real processes")]
 #![allow(clippy::print_stdout, unreachable_pub, reason = "the durations of the steps; other modules use the items")]
 
+#[path = "hosts/faults.rs"]
+mod faults;
 #[path = "hosts/lab.rs"]
 mod lab;
 #[path = "support/network.rs"]
@@ -12,6 +14,10 @@ mod network;
 mod prerequisites;
 #[path = "support/processes.rs"]
 mod processes;
+#[path = "hosts/services.rs"]
+mod services;
+#[path = "support/small_disk.rs"]
+mod small_disk;
 #[path = "hosts/writer.rs"]
 mod writer;
 
@@ -98,17 +104,21 @@ fn replace_lost_host(lab: &mut Lab, lost: usize, through: usize, new: usize) {
 
 /// A firewall blocks ports in one direction: the new host is refused before it has any file.
 fn refuse_blocked_ports(lab: &mut Lab, member: usize, new: usize) {
-    let invitation = lab.invitation(member);
+    let invitation = lab.invitation(member, &[]);
     let invitation: Vec<&str> = invitation.iter().map(String::as_str).collect();
     let join = |closed: usize, expected: &[String]| {
         let refused = lab.set_up(new, &invitation);
         network::restore(closed);
-        let refused = (refused.status.success(), text(&refused));
-        assert!(!refused.0 && expected.iter().all(|text| refused.1.contains(text)), "{expected:?}: {}", refused.1);
+        let refused = (refused.status.code(), text(&refused));
+        assert!(
+            refused.0 == Some(7) && expected.iter().all(|text| refused.1.contains(text)),
+            "{expected:?}: {}",
+            refused.1
+        );
         assert!(!lab.dir(new).exists(), "{expected:?}");
     };
-    network::close_port(new, 2380, member);
-    join(new, &[format!("{} does not reach port 2380 of {}", name(member), address(new))]);
+    [2380, 5432, 8008].into_iter().for_each(|port| network::close_port(new, port, member));
+    join(new, &[format!("{} does not reach ports 5432, 8008, 2380 of {}", name(member), address(new))]);
     network::close_port(member, 5432, new);
     network::close_port(member, 2380, new);
     let address = address(member);
@@ -126,6 +136,10 @@ fn a_lost_host_is_replaced() {
         replace_lost_host(lab, 0, 1, 3);
         writer.stop();
         lab.wait("3 etcd servers", |lab| lab.etcd_servers(1) == 3);
+        network::restore(0);
+        let booted = text(&lab.set_up(0, &["init", CLUSTER]));
+        assert!(booted.contains("this host was removed from the cluster"), "{booted}");
+        lab.succeeds(1, &["list", CLUSTER, "--check"]);
         leave_and_return(lab, 1, 2);
         lab.succeeds(1, &["dcs", "replace", CLUSTER, "--host", &name(3), "--yes"]);
         assert!(lab.dir(3).join("etcd/data.old").exists());
@@ -196,7 +210,7 @@ fn two_hosts_are_recovered_and_get_a_witness() {
         lab.join(2, 1, &["--witness"]);
         assert!(lab.output(2).contains("etcd has 3 servers"), "{}", lab.output(2));
         assert!(!lab.dir(2).join("secrets").exists() && !lab.dir(2).join("data").exists());
-        let invitation = lab.invitation(1);
+        let invitation = lab.invitation(1, &[]);
         let same_name: Vec<&str> = invitation.iter().map(String::as_str).chain(["--name", "host3"]).collect();
         let refused = text(&lab.set_up(3, &same_name));
         assert!(refused.contains("host3 is the name of a host whose etcd server runs"), "{refused}");
@@ -227,12 +241,14 @@ fn leave_and_return(lab: &mut Lab, host: usize, other: usize) {
 fn interrupted_commands_continue() {
     lab::run("interrupted_commands_continue", |lab| {
         lab.start_with_interruptions(0, &["init", CLUSTER, "--address", &address(0)]);
-        let invitation = lab.invitation(0);
+        let invitation = lab.invitation(0, &["--uses", "5"]);
         let invitation: Vec<&str> = invitation.iter().map(String::as_str).collect();
         lab.start_with_interruptions(1, &invitation);
         (2..6).for_each(|host| lab.begin(host, &invitation));
         (2..6).for_each(|host| lab.wait_for(host, &format!("{} follows the leader", name(host))));
         lab.wait("5 etcd servers", |lab| lab.etcd_servers(0) == 5);
+        let sixth = text(&lab.set_up(6, &invitation));
+        assert!(sixth.contains("this invitation is used up"), "{sixth}");
         lab.wait_healthy(0);
     });
 }

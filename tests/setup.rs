@@ -250,9 +250,13 @@ fn with_another_dcs() {
     assert!(refusal(&init).contains("the DCS has a cluster demo already"));
 
     let (address, revoked) = invitation(&machine.members[1].output());
+    let (_, expired) = invitation(&machine.succeeds(1, &["invite", "--for", "1s"]));
     machine.succeeds(1, &["invite", "--revoke"]);
     assert!(refusal(&["join", &address, "--token", &revoked]).contains("was revoked"));
-    let (_, token) = invitation(&machine.succeeds(1, &["invite"]));
+    // Each refusal takes a second.
+    assert!((0..5).any(|_| refusal(&["join", &address, "--token", &expired]).contains("not valid any more")));
+    let (_, token) = invitation(&machine.succeeds(1, &["invite", "--uses", "3"]));
+    assert!(refusal(&["join", &address, "--token", &token, "--name", "node1"]).contains("a member that runs"));
     // The DCS has the port that etcd would get.
     let taken = format!("--etcd-port={}", listen.rsplit(':').next().unwrap());
     for (member, name) in [(2, "node2"), (3, "node3")] {
@@ -261,8 +265,36 @@ fn with_another_dcs() {
     }
     machine.members[2..].iter_mut().for_each(|member| member.wait_for(RUNS));
     machine.succeeds(2, &["wait", "demo", "--for", "healthy"]);
+    let open = machine.succeeds(3, &["invite", "--list"]);
+    assert!(open.lines().count() == 2 && open.contains("2 of 3") && open.contains("node2 (127.0.0.1)"), "{open}");
     assert!((1..=3).all(|member| !machine.dir(member).join("etcd.yml").exists()));
     machine.succeeds(3, &["switchover", "demo", "--candidate", "node3", "--yes"]);
     machine.succeeds(3, &["backup", "create", "demo"]);
     assert!(backups.join("backup/demo/latest").exists());
+}
+
+#[test]
+fn a_server_that_was_started_by_hand_is_taken_over() {
+    unprivileged::run("a_server_that_was_started_by_hand_is_taken_over", async {
+        let mut machine = Machine::new();
+        let (data, bin) = (machine.dir(5), prerequisites::postgres_programs().unwrap());
+        let run = |program: &str, args: &[&str]| {
+            let output = Command::new(bin.join(program)).args(args).env("PGDATA", &data).output().unwrap();
+            assert!(output.status.success(), "{program}: {}", text(&output));
+            text(&output)
+        };
+        let (port, [_, api_port, etcd_port]) = (prerequisites::free_port().to_string(), ports());
+        let sql =
+            |sql: &str| run("psql", &["-XAt", "-h", "127.0.0.1", "-p", &port, "-U", "dba", "postgres", "-c", sql]);
+        run("initdb", &["--no-sync", "--username=dba", "--auth=trust"]);
+        let options = format!("-p {port} -k '' -c work_mem=9MB -c max_prepared_transactions=3");
+        run("pg_ctl", &["start", "-o", &options, "-l", data.join("log").to_str().unwrap()]);
+        sql("CREATE TABLE kept AS SELECT 7 AS id; BEGIN; CREATE TABLE prepared (); PREPARE TRANSACTION 'open'");
+
+        let init = ["init", "demo", "--yes", "--data-dir", data.to_str().unwrap(), &api_port, &etcd_port];
+        machine.start(1, &init).wait_for(RUNS);
+        sql("COMMIT PREPARED 'open'");
+        assert_eq!(sql("SELECT id, current_setting('work_mem') FROM kept"), "7|9MB\n");
+        assert!(fs::read_to_string(data.join("postgresql.conf.before-pgherd")).unwrap().contains("#work_mem"));
+    });
 }

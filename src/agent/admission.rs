@@ -7,15 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::api::RestBackend as _;
 use crate::api::invitation::{Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, JoinService, NoToken};
 use crate::cluster::member::parse_conn_url;
-use crate::cluster::{ClusterView, MemberName, Operation, OperationOutcome, OperationResult, PeerAnswer};
+use crate::cluster::{ClusterView, MemberName, Operation, OperationOutcome, OperationResult, Operations, PeerAnswer};
 use crate::config::etcd_servers::ServerList;
 use crate::config::new_member::ETCD_SETTINGS;
 use crate::config::secret_files::FileSetting;
+use crate::config::yaml;
+use crate::dcs::update_operations;
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::reach::reach;
 use crate::io::spawn;
@@ -43,36 +45,60 @@ impl AgentNode {
     pub(super) async fn admit(&self, request: JoinRequest) -> Result<JoinAnswer, JoinRefusal> {
         let me = self.facts().name;
         let cannot = |message: String| refusal(501, format!("{me} cannot invite hosts: {message}"));
-        let view = self.load().await.map_err(|error| refusal(503, chain(&error)))?;
-        let dynamic = view.config_document().cloned();
         let (files, scope, token) = (Arc::clone(&self.files), self.scope.clone(), request.token.clone());
-        if let Err(message) =
-            blocking(move || check_token(&files, dynamic.as_ref(), &scope, &token)).await.map_err(&cannot)?
-        {
-            // Anybody can send the name, so the log does not contain it.
-            tracing::warn!(address = %request.address, "a host may not join: {message}");
-            tokio::time::sleep(REFUSAL_DELAY).await;
-            return Err(refusal(403, message));
-        }
-        self.check_name(&view, &request.name).await?;
+        let until = match blocking(move || check_token(&files, &scope, &token)).await.map_err(&cannot)? {
+            Ok(until) => until,
+            Err(message) => return Err(turn_away(&request, message).await),
+        };
+        self.use_invitation(until, &request, true).await?;
+        let view = self.load().await.map_err(|error| refusal(503, chain(&error)))?;
+        self.check_name(&view, &request).await?;
         let server_version = self.live(true).await.map(|live| live.server_version);
         let files = Arc::clone(&self.files);
         let (parts, list) = blocking(move || collect(&files)).await.map_err(cannot)?;
         check_ports(&me, &request, if parts.etcd_servers.is_some() { MAX_PORTS } else { MEMBER_PORTS }).await?;
         check_host_name(&list, &request).await?;
         let services = reached(services(&view, parts.etcd_servers.as_deref().unwrap_or_default())).await;
+        let (data_bytes, locales) = self.server_health.databases().await.unzip();
         let now_ms = SystemClock.now_ms();
         if !request.is_dry_run {
+            self.use_invitation(until, &request, false).await?;
             tracing::info!(name = ?request.name, address = %request.address, "a host joins the cluster");
             self.record_operation(&operation(&request, now_ms)).await;
         }
-        let (name, scope, now_ms) = (me.to_string(), self.scope.clone(), Some(now_ms));
-        Ok(JoinAnswer { name, scope, server_version, services, now_ms, ..parts })
+        Ok(JoinAnswer {
+            name: me.to_string(),
+            scope: self.scope.clone(),
+            server_version,
+            services,
+            now_ms: Some(now_ms),
+            system_id: view.initialize.clone(),
+            data_bytes,
+            locales: locales.unwrap_or_default(),
+            ..parts
+        })
     }
 
-    /// A new member may only have the name of one that is gone.
-    async fn check_name(&self, view: &ClusterView, name: &str) -> Result<(), JoinRefusal> {
-        let name = MemberName::from(name);
+    /// Counts the host as a use of its invitation. `is_trial`: only finds out whether that is possible.
+    async fn use_invitation(&self, until: u32, request: &JoinRequest, is_trial: bool) -> Result<(), JoinRefusal> {
+        let host = format!("{:.63} ({})", request.name, request.address);
+        let count = |operations: &mut Operations| match is_trial {
+            true => operations.clone().use_invitation(until, &host),
+            false => operations.use_invitation(until, &host),
+        };
+        match update_operations(&*self.ports.dcs, count).await.map_err(|error| refusal(503, chain(&error)))? {
+            Ok(()) => Ok(()),
+            Err(invalid) => Err(turn_away(request, invalid.to_string()).await),
+        }
+    }
+
+    /// A new member may only have the name of one that is gone. A witness may have that of the member on its host.
+    async fn check_name(&self, view: &ClusterView, request: &JoinRequest) -> Result<(), JoinRefusal> {
+        let name = MemberName::from(request.name.as_str());
+        let host = view.member(&name).and_then(|member| member.address());
+        if request.is_witness && host.is_some_and(|(host, _)| host.parse() == Ok(request.address)) {
+            return Ok(());
+        }
         let in_use = || refusal(409, format!("{name} is the name of a member that runs"));
         if name == self.facts().name {
             return Err(in_use());
@@ -82,6 +108,14 @@ impl AgentNode {
         let is_silent = answers.get(&name).is_none_or(|answer| matches!(answer, PeerAnswer::Unreachable(_)));
         if is_silent && !view.has_lock(&name) { Ok(()) } else { Err(in_use()) }
     }
+}
+
+/// Logs and delays the refusal of a token.
+async fn turn_away(request: &JoinRequest, message: String) -> JoinRefusal {
+    // Anybody can send the name, so the log does not contain it.
+    tracing::warn!(address = %request.address, "a host may not join: {message}");
+    tokio::time::sleep(REFUSAL_DELAY).await;
+    refusal(403, message)
 }
 
 /// A new host may not have the name of another one whose etcd server runs, such as a witness.
@@ -102,17 +136,12 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + 
 }
 
 /// The inner error is the reason why the token is refused, the outer one why this member cannot check any.
-fn check_token(
-    config: &ConfigFiles,
-    dynamic: Option<&Map<String, Value>>,
-    scope: &str,
-    token: &str,
-) -> Result<Result<(), String>, String> {
+fn check_token(config: &ConfigFiles, scope: &str, token: &str) -> Result<Result<u32, String>, String> {
     let local = config.local();
     if local.restapi.certfile.is_none() {
         return Err("its REST API has no certificate".to_owned());
     }
-    let authority = Authority::read(local.ctl.cacert.as_deref(), dynamic).map_err(|error| chain(&error))?;
+    let authority = Authority::read(local.ctl.cacert.as_deref()).map_err(|error| chain(&error))?;
     let invitation = token.parse().map_err(|error: NoToken| error.to_string());
     let now = SystemClock.now_ms() / 1000;
     Ok(invitation.and_then(|invitation| authority.check(scope, &invitation, now).map_err(|error| error.to_string())))
@@ -193,25 +222,24 @@ fn collect(config: &ConfigFiles) -> Result<(JoinAnswer, ServerList), String> {
         let text = std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
         inside.push(JoinFile { path: relative.display().to_string(), text });
     }
-    let hosts_file = document.get("etcd3").and_then(|section| section.get("hosts_file")).and_then(Value::as_str);
-    let list = directory.join(ETCD_SETTINGS).exists().then(|| servers(hosts_file)).transpose()?;
+    let settings = Some(directory.join(ETCD_SETTINGS)).filter(|path| path.exists());
+    let list = settings.as_deref().map(servers).transpose()?;
     let answer = JoinAnswer {
-        name: String::new(),
-        scope: String::new(),
-        server_version: None,
         directory: directory.display().to_string(),
         document,
         files: inside,
         etcd_servers: list.as_ref().map(|list| list.servers.clone()),
         other_files,
-        services: Vec::new(),
-        now_ms: None,
+        ..JoinAnswer::default()
     };
     Ok((answer, list.unwrap_or_default()))
 }
 
-fn servers(hosts_file: Option<&str>) -> Result<ServerList, String> {
-    let path = hosts_file.ok_or("etcd3.hosts_file is not set")?;
-    let text = files::read_small(Path::new(path)).map_err(|error| format!("{path}: {error}"))?;
-    Ok(ServerList::read(&text))
+/// The list of servers that the service of etcd with these settings keeps.
+fn servers(settings: &Path) -> Result<ServerList, String> {
+    let read = |path: &Path| files::read_small(path).map_err(|error| format!("{}: {error}", path.display()));
+    let document = yaml::read(&read(settings)?).map_err(|error| format!("{}: {error}", settings.display()))?;
+    let file = document.get("servers_file").and_then(Value::as_str);
+    let file = file.ok_or_else(|| format!("{} has no setting servers_file", settings.display()))?;
+    Ok(ServerList::read(&read(Path::new(file))?))
 }

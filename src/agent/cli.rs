@@ -113,7 +113,8 @@ pub struct HostArgs {
     /// Port of etcd for clients; 2379 by default. Its servers use the next one for each other
     #[arg(long, value_name = "PORT")]
     pub etcd_port: Option<u16>,
-    /// PostgreSQL's data directory, empty or missing; by default /var/lib/postgresql/VERSION/CLUSTER
+    /// PostgreSQL's data directory; by default /var/lib/postgresql/VERSION/CLUSTER. `init` takes over a server that has
+    /// its data there
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// Write all files below this directory, set up no services, and run the member until Ctrl-C. Ports that are taken
@@ -143,6 +144,12 @@ pub struct InitArgs {
     /// Make backups with pgBackRest in this directory, which all hosts must share
     #[arg(long, value_name = "DIR")]
     pub backup: Option<PathBuf>,
+    /// Only start etcd on this host, for a cluster that runs here with another DCS and shall move to servers of its own
+    #[arg(long, conflicts_with_all = ["port", "api_port", "data_dir", "pg_version", "locale", "dcs", "backup"])]
+    pub witness: bool,
+    /// Restart an existing server without a question
+    #[arg(long, short)]
+    pub yes: bool,
     /// This host
     #[command(flatten)]
     pub host: HostArgs,
@@ -160,7 +167,7 @@ pub struct JoinArgs {
     /// A file with the token
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
-    /// Run only etcd on this host, and no PostgreSQL: the third host for two with data
+    /// Run only etcd on this host, and no PostgreSQL: the third host for two with data, or after `init --witness`
     #[arg(long, conflicts_with_all = ["port", "api_port", "data_dir"])]
     pub witness: bool,
     /// This host

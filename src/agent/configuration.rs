@@ -393,7 +393,8 @@ impl ConfigFiles {
     pub(super) fn departure(&self) -> Option<String> {
         let local = self.local();
         let member = membership(&local);
-        data_dir(&local).filter(|dir| departure::is_noted(dir, member)).map(|dir| departure::explain(dir, member))
+        let noted = data_dir(&local).filter(|dir| departure::is_noted(dir, member));
+        departure::removal_of_host(&local).or_else(|| noted.map(|dir| departure::explain(dir, member)))
     }
 
     /// Says how this member can return after it has left the cluster.

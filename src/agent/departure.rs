@@ -9,6 +9,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use crate::config::etcd_servers::ServerList;
+use crate::config::{DcsConfig, LocalConfig};
 use crate::io::files;
 
 /// File name in the data directory.
@@ -32,6 +34,24 @@ impl Membership<'_> {
 /// Whether there is such a note about this member.
 pub(super) fn is_noted(dir: &Path, member: Membership<'_>) -> bool {
     fs::read_to_string(dir.join(FILE)).is_ok_and(|text| text.starts_with(&member.left()))
+}
+
+/// Whether there is such a note about the member with this configuration.
+pub(crate) fn has_left(dir: &Path, local: &LocalConfig) -> bool {
+    is_noted(dir, Membership { name: &local.name, scope: &local.scope })
+}
+
+/// What to tell the operator if the service of the cluster's own etcd has found that this host was removed.
+pub(super) fn removal_of_host(local: &LocalConfig) -> Option<String> {
+    let DcsConfig::Etcd3(etcd) = &local.dcs else { return None };
+    let list = ServerList::read(&files::read_small(Path::new(etcd.hosts_file.as_ref()?)).ok()?);
+    let scope = &local.scope;
+    list.is_removed.then(|| {
+        format!(
+            "This host was removed from cluster {scope}. Its data are kept. To let it return, run the line that \
+             `pgherdctl invite {scope}` prints on a member"
+        )
+    })
 }
 
 /// Writes the note, also if the member has no data yet.

@@ -31,6 +31,7 @@ use crate::postgres::{Postgres, Server, data_dir, libpq};
 use super::backups::Backups;
 use super::configuration::ConfigFiles;
 use super::connection_check;
+use super::departure;
 use super::executor::ExitReason;
 use super::failover_forecast::LastForecast;
 use super::failsafe_term::FailsafeTerm;
@@ -177,7 +178,7 @@ async fn run_with_log(
     let deadline = watch_deadline(&runner, Arc::clone(&server))?;
     let guard = start_guard_keeper(&runner, &server, files, previous_guards)?;
     let _hooks = AbortOnDropHandle::new(spawn::task(serve_signals(signals, Arc::clone(&shared))));
-    let _file_watch = watch_named_files(files, Arc::clone(&shared), helpers);
+    let _file_watch = watch_named_files(files, Arc::clone(&shared), shutdown, helpers);
     notify.ready();
     let _keep_alive = keep_alive(Arc::clone(notify), node);
 
@@ -272,9 +273,24 @@ fn keep_alive(notify: Arc<Notify>, node: Arc<AgentNode>) -> AbortOnDropHandle<()
     AbortOnDropHandle::new(spawn::task(async move { notify.keep_alive(works).await }))
 }
 
-/// Reloads secrets and certificates when their files change.
-fn watch_named_files(files: &ConfigFiles, shared: Arc<SharedState>, helpers: &Handle) -> AbortOnDropHandle<()> {
-    let changed = move || shared.order_reload(ReloadScope::NamedFiles);
+/// Reloads secrets and certificates when their files change. Ends the agent if one says that this host was removed.
+fn watch_named_files(
+    files: &Arc<ConfigFiles>,
+    shared: Arc<SharedState>,
+    shutdown: CancellationToken,
+    helpers: &Handle,
+) -> AbortOnDropHandle<()> {
+    let config = Arc::clone(files);
+    let changed = move || {
+        shared.order_reload(ReloadScope::NamedFiles);
+        let (local, shutdown) = (config.local(), shutdown.clone());
+        drop(spawn::blocking(move || {
+            if let Some(text) = departure::removal_of_host(&local) {
+                warn!("{text}");
+                shutdown.cancel();
+            }
+        }));
+    };
     AbortOnDropHandle::new(spawn::task_on(helpers, file_watch::watch_files(files.watched_files(), changed)))
 }
 

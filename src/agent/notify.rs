@@ -13,7 +13,7 @@ use crate::config::overlay::EnvVars;
 
 /// The variable with the socket's name. Child processes must not inherit it: systemd expects messages from the agent
 /// only.
-const VARIABLE: &str = "NOTIFY_SOCKET";
+pub const VARIABLE: &str = "NOTIFY_SOCKET";
 
 /// Returns the socket's name; `None` if there is none.
 pub fn socket_name(environment: &EnvVars) -> Option<String> {

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use crate::api::server_health::{ServerHealth, WalSlot};
 use crate::io::clock::{Clock, SystemClock};
+use crate::io::files::free_bytes;
 use crate::io::spawn;
 use crate::postgres::connection::CONNECT_LIMIT;
 use crate::postgres::{Server, major_upgrade, query, version};
@@ -36,6 +37,12 @@ pub(super) struct ServerHealthReader {
 impl ServerHealthReader {
     pub(super) fn new(server: Arc<Server>) -> Self {
         Self { server, reading: Arc::new(Semaphore::new(1)) }
+    }
+
+    /// The size of all databases in bytes, and their locales; `None`: unknown.
+    pub(super) async fn databases(&self) -> Option<(u64, Vec<String>)> {
+        let session = self.server.installation().connect_local(None, "Patroni", CONNECT_LIMIT).await.ok()?;
+        timeout(CONNECT_LIMIT, query::databases(&session)).await.ok()?.ok()
     }
 
     /// The error says why the state is not known.
@@ -73,11 +80,6 @@ impl ServerHealthReader {
         health.now_ms = SystemClock.now_ms();
         Ok(health)
     }
-}
-
-fn free_bytes(wal_dir: &Path) -> Option<u64> {
-    let volume = rustix::fs::statvfs(wal_dir).ok()?;
-    Some(volume.f_bavail.saturating_mul(volume.f_frsize))
 }
 
 /// When the segment was last written. Before the last promotion, it had the number of an earlier timeline in its name.

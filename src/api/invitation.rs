@@ -2,8 +2,8 @@
 //!
 //! A token contains the first half of the SHA-256 of the CA's certificate, by which the new host recognises the
 //! cluster before it sends anything; the time until which it is valid; and a proof that only the owner of the CA's key
-//! can make. Every member has this key, so each can check a token, and no list of them is stored anywhere.
-//! The proof also covers the setting [`SERIES`], so a new value of it revokes all tokens.
+//! can make. Every member has this key, so each can check a token without a request to the DCS. There,
+//! [a record](crate::cluster::operations::invitations) counts its uses.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -18,13 +18,8 @@ use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
+use crate::cluster::operations::invitations::InvalidInvitation;
 use crate::io::tls::{self, TlsError};
-
-/// How long an invitation is valid unless the operator chooses another time, in seconds.
-pub const VALID_SECONDS: u32 = 3600;
-
-/// The key in the dynamic configuration that `invite --revoke` changes.
-pub const SERIES: &str = "invitation_series";
 
 /// Length of the CA's fingerprint and of the proof in a token, in bytes.
 const HALF: usize = 16;
@@ -42,23 +37,10 @@ pub struct Invitation {
 #[error("this is not a complete token: it has 48 letters, digits, `-` and `_`")]
 pub struct NoToken;
 
-/// Why a member does not accept a token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidInvitation {
-    /// It is for another cluster, or was changed or revoked.
-    #[error("this token does not belong to the cluster, or was revoked")]
-    Unknown,
-    /// Its time is over.
-    #[error("this invitation is not valid any more")]
-    Expired,
-}
-
 /// The certificate authority (CA) of a cluster. Its key signs the invitations.
 pub struct Authority {
     ca: [u8; HALF],
     key: String,
-    /// The value of [`SERIES`].
-    series: String,
 }
 
 /// Why this host cannot invite others.
@@ -86,38 +68,36 @@ impl Authority {
         Path::new(cacert).with_extension("key")
     }
 
-    /// Reads the CA of this configuration (`ctl.cacert`) and its key. `dynamic`: the dynamic configuration.
+    /// Reads the CA of this configuration (`ctl.cacert`) and its key.
     ///
     /// # Errors
     ///
     /// Fails if there is no CA, or if its key is not on this host.
-    pub fn read(cacert: Option<&str>, dynamic: Option<&Map<String, Value>>) -> Result<Self, NoAuthority> {
+    pub fn read(cacert: Option<&str>) -> Result<Self, NoAuthority> {
         let cacert = cacert.ok_or(NoAuthority::NoCa)?;
         let certificates = tls::read_certificates(cacert)?;
         let path = Self::key_file(cacert);
         let key = std::fs::read_to_string(&path).map_err(|cause| NoAuthority::Key { path, cause })?;
         let ca = certificates.first().map(|ca| fingerprint(ca)).unwrap_or_default();
-        let series = dynamic.and_then(|settings| settings.get(SERIES)).map(Value::to_string).unwrap_or_default();
-        Ok(Self { ca, key: key.trim().to_owned(), series })
+        Ok(Self { ca, key: key.trim().to_owned() })
     }
 
     /// An invitation to this cluster until this time, in seconds since the epoch.
-    pub fn invite(&self, scope: &str, until: i64) -> Invitation {
-        let until = u32::try_from(until).unwrap_or(u32::MAX);
+    pub fn invite(&self, scope: &str, until: u32) -> Invitation {
         Invitation { ca: self.ca, until, proof: self.proof(scope, until) }
     }
 
-    /// Checks a token at this time, in seconds since the epoch.
+    /// Checks a token at this time, in seconds since the epoch. Returns its end, by which its record is found.
     ///
     /// # Errors
     ///
     /// The token was not made for this cluster, or its time is over.
-    pub fn check(&self, scope: &str, invitation: &Invitation, now: i64) -> Result<(), InvalidInvitation> {
+    pub fn check(&self, scope: &str, invitation: &Invitation, now: i64) -> Result<u32, InvalidInvitation> {
         let proof = self.proof(scope, invitation.until);
         if invitation.ca != self.ca || !bool::from(proof.ct_eq(&invitation.proof)) {
-            return Err(InvalidInvitation::Unknown);
+            return Err(InvalidInvitation::Foreign);
         }
-        if now > i64::from(invitation.until) { Err(InvalidInvitation::Expired) } else { Ok(()) }
+        if now > i64::from(invitation.until) { Err(InvalidInvitation::Expired) } else { Ok(invitation.until) }
     }
 
     fn proof(&self, scope: &str, until: u32) -> [u8; HALF] {
@@ -125,7 +105,7 @@ impl Authority {
         let Ok(mut mac) = Hmac::<Sha256>::new_from_slice(self.key.as_bytes()) else { return [0; HALF] };
         mac.update(b"pgherd invitation\0");
         mac.update(&until.to_be_bytes());
-        mac.update(format!("{scope}\0{}", self.series).as_bytes());
+        mac.update(scope.as_bytes());
         first_half(&mac.finalize().into_bytes())
     }
 }
@@ -182,10 +162,13 @@ pub struct JoinRequest {
     /// The host only wants to know what it would get.
     #[serde(default)]
     pub is_dry_run: bool,
+    /// The host only wants an etcd server. It may have a member with its name already.
+    #[serde(default)]
+    pub is_witness: bool,
 }
 
 /// What a new member needs.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub struct JoinAnswer {
     /// The member that answers.
     pub name: String,
@@ -211,6 +194,15 @@ pub struct JoinAnswer {
     /// The time of the member's clock, in milliseconds since the epoch.
     #[serde(default)]
     pub now_ms: Option<i64>,
+    /// The system identifier of the cluster's data.
+    #[serde(default)]
+    pub system_id: Option<String>,
+    /// The size of all databases; `None`: unknown.
+    #[serde(default)]
+    pub data_bytes: Option<u64>,
+    /// The locales of the C library that the databases use.
+    #[serde(default)]
+    pub locales: Vec<String>,
 }
 
 /// A program of another host to which the new member connects.
@@ -247,7 +239,7 @@ mod tests {
     use super::*;
 
     fn authority(ca: &[u8], key: &str) -> Authority {
-        Authority { ca: fingerprint(ca), key: key.to_owned(), series: String::new() }
+        Authority { ca: fingerprint(ca), key: key.to_owned() }
     }
 
     #[test]
@@ -257,14 +249,12 @@ mod tests {
         assert_eq!(token.len(), 48);
         let invitation: Invitation = format!(" {token}\n").parse().unwrap();
         assert!(invitation.is_from(b"ca") && !invitation.is_from(b"other"));
-        assert_eq!(ours.check("demo", &invitation, 1_000), Ok(()));
+        assert_eq!(ours.check("demo", &invitation, 1_000), Ok(1_000));
         assert_eq!(ours.check("demo", &invitation, 1_001), Err(InvalidInvitation::Expired));
-        assert_eq!(ours.check("other", &invitation, 1_000), Err(InvalidInvitation::Unknown));
-        assert_eq!(authority(b"ca", "stolen?").check("demo", &invitation, 0), Err(InvalidInvitation::Unknown));
-        let revoked = Authority { series: "2".to_owned(), ..authority(b"ca", "key") };
-        assert_eq!(revoked.check("demo", &invitation, 0), Err(InvalidInvitation::Unknown));
+        assert_eq!(ours.check("other", &invitation, 1_000), Err(InvalidInvitation::Foreign));
+        assert_eq!(authority(b"ca", "stolen?").check("demo", &invitation, 0), Err(InvalidInvitation::Foreign));
         let longer = Invitation { until: 5_000, ..invitation };
-        assert_eq!(ours.check("demo", &longer, 1_000), Err(InvalidInvitation::Unknown));
+        assert_eq!(ours.check("demo", &longer, 1_000), Err(InvalidInvitation::Foreign));
     }
 
     #[test]

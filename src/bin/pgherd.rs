@@ -38,7 +38,7 @@ fn main() -> ExitCode {
             for cause in error.source().map(failure::causes).unwrap_or_default() {
                 eprintln!("  caused by: {}", printable::message(&cause));
             }
-            ExitCode::FAILURE
+            error.downcast_ref::<failure::Failure>().map_or(ExitCode::FAILURE, |failure| failure.code().into())
         }
     }
 }

@@ -11,6 +11,8 @@
 //! The texts come from any client that may write the DCS. So they are limited in length here, and must be escaped
 //! before they are printed.
 
+pub mod invitations;
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -19,8 +21,10 @@ use super::leader_change::{Cause, LeaderChange};
 use super::names::MemberName;
 use super::timeline::Timeline;
 
-/// Maximum number of operations with a change of the leader, and of those without one. Frequent commands must not
-/// displace the history of leaders.
+use invitations::InvitationRecord;
+
+/// Maximum number of operations with a change of the leader, of invitations, and of other commands. Frequent commands
+/// must not displace the others.
 const MAX_EACH: usize = 20;
 
 /// Maximum size of the whole document in bytes. Agents read it with the other keys of the cluster.
@@ -88,6 +92,9 @@ pub struct Operation {
     /// What it has changed in the dynamic configuration. Only the last change is kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config: Option<Vec<SettingChange>>,
+    /// The invitation that it has made.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub invitation: Option<InvitationRecord>,
 }
 
 /// The outcome that the command has reported.
@@ -261,8 +268,9 @@ impl Operations {
     }
 
     fn trim(&mut self) {
-        for has_change in [true, false] {
-            let is_kind = |operation: &Operation| operation.leader_change.is_some() == has_change;
+        let kind = |operation: &Operation| (operation.leader_change.is_some(), operation.invitation.is_some());
+        for wanted in [(true, false), (false, true), (false, false)] {
+            let is_kind = |operation: &Operation| kind(operation) == wanted;
             let mut excess = self.0.iter().filter(|it| is_kind(it)).count().saturating_sub(MAX_EACH);
             self.0.retain(|operation| {
                 let is_removed = excess > 0 && is_kind(operation);
@@ -271,10 +279,9 @@ impl Operations {
             });
         }
         while self.0.len() > 1 && self.to_bytes().len() > MAX_BYTES {
-            // Commands are removed before changes of the leader. The last operation stays, because it may be new.
-            let older = &self.0[..self.0.len() - 1];
-            let command = older.iter().position(|operation| operation.leader_change.is_none());
-            self.0.remove(command.unwrap_or(0));
+            // Commands go first, and changes of the leader last. The last operation stays, because it may be new.
+            let least = (0..self.0.len() - 1).min_by_key(|at| kind(&self.0[*at]));
+            self.0.remove(least.unwrap_or(0));
         }
     }
 }

@@ -18,6 +18,8 @@ pub struct ServerList {
     pub own_host: Option<String>,
     /// All hosts of the cluster, with the client URL that their server has or would have.
     pub hosts: BTreeMap<String, String>,
+    /// This host was removed from the cluster, so its agents must not run.
+    pub is_removed: bool,
 }
 
 impl ServerList {
@@ -29,6 +31,7 @@ impl ServerList {
                 ["#", "generation", number] => list.generation = number.parse().unwrap_or_default(),
                 ["#", "this-host", name] => list.own_host = Some(name.to_owned()),
                 ["#", "host", name, url] => drop(list.hosts.insert(name.to_owned(), url.to_owned())),
+                ["#", "removed"] => list.is_removed = true,
                 _ => {}
             }
         }
@@ -53,6 +56,9 @@ impl fmt::Display for ServerList {
         self.servers.iter().filter(is_word).try_for_each(|url| writeln!(f, "{url}"))?;
         writeln!(f, "# generation {}", self.generation)?;
         self.own_host.iter().filter(is_word).try_for_each(|name| writeln!(f, "# this-host {name}"))?;
+        if self.is_removed {
+            writeln!(f, "# removed")?;
+        }
         let mut hosts = self.hosts.iter().filter(|(name, url)| is_word(name) && is_word(url));
         hosts.try_for_each(|(name, url)| writeln!(f, "# host {name} {url}"))
     }
@@ -66,7 +72,8 @@ mod tests {
     fn the_file_is_read_back_and_names_only_servers_for_the_members() {
         let (a, b) = ("https://10.0.0.1:2379".to_owned(), "https://[fd00::2]:2379".to_owned());
         let hosts = BTreeMap::from([("a".to_owned(), a.clone()), ("b".to_owned(), b.clone())]);
-        let mut list = ServerList { servers: vec![a.clone()], generation: 7, own_host: Some("b".to_owned()), hosts };
+        let own_host = Some("b".to_owned());
+        let mut list = ServerList { servers: vec![a.clone()], generation: 7, own_host, hosts, is_removed: true };
         let text = list.to_string();
         assert_eq!(ServerList::read(&text), list);
         assert_eq!(ServerList::read(&format!("\u{feff}{}", text.replace('\n', " \r\n"))), list);

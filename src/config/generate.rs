@@ -220,7 +220,8 @@ pub fn layout(document: &Map<String, Value>) -> String {
                 dcs.iter().map(|(name, value)| (name.as_str(), value)).filter(|(name, _)| !first.contains(name));
             blocks.extend(timing.chain(others).map(|(name, value)| block(name, value, "    ")));
         }
-        blocks.extend(bootstrap.get("initdb").map(|value| block("initdb", value, "  ")));
+        let others = bootstrap.as_object().into_iter().flatten().filter(|(name, _)| *name != "dcs");
+        blocks.extend(others.map(|(name, value)| block(name, value, "  ")));
     }
     add(&mut blocks, &AFTER);
     let placed = [&BEFORE[..], &DCS_SECTIONS, &["bootstrap"], &AFTER].concat();
@@ -285,6 +286,13 @@ mod tests {
             assert!(line.is_some_and(|line| line.trim_start().starts_with(&format!("{key}:"))), "{setting}: {text}");
         }
         assert!(text.ends_with("nosync: false\n  sync_priority: 1"), "{text}");
+    }
+
+    #[test]
+    fn no_setting_is_left_out() {
+        let mut document = sample(150_000);
+        map_at(&mut document, &["bootstrap"]).insert("post_bootstrap".to_owned(), json!("/bin/setup"));
+        assert_eq!(yaml::read(&layout(&document)).unwrap(), Value::Object(document));
     }
 
     #[test]

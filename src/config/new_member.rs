@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::address::join_host_port;
 use super::generate::{dynamic_settings, map_at};
+use super::parameters::controlled;
 use super::{BackupPolicy, merge};
 
 /// The settings of `pgherd etcd`, beside the configuration of the member. No cluster may have this name.
@@ -12,6 +13,10 @@ pub const ETCD_SETTINGS: &str = "etcd.yml";
 
 /// The configuration of `pgherdctl` on a host that has only an etcd server. No cluster may have this name either.
 pub const WITNESS_SETTINGS: &str = "witness.yml";
+
+/// How the configuration of a member begins that `pgherd init` or `pgherd join` has written. The packages install
+/// another one beside it.
+pub const HEADING: &str = "# This member of the cluster";
 
 /// The files with the passwords, below the directory `secrets`.
 pub const PASSWORDS: [&str; 4] = ["superuser", "replication", "rewind", "restapi"];
@@ -82,13 +87,6 @@ pub fn new_member(
             "sslrootcert": file("ca.pem"),
         })
     };
-    let etcd3 = json!({
-        etcd.0: etcd.1,
-        "protocol": "https",
-        "cacert": file("ca.pem"),
-        "cert": file("node.pem"),
-        "key": file("node.key"),
-    });
     let mut dynamic = dynamic_settings(&object(json!({"etcd3": {}})));
     dynamic.insert("postgresql".to_owned(), json!({"use_pg_rewind": true}));
     let mut document = object(json!({
@@ -99,7 +97,7 @@ pub fn new_member(
             "authentication": {"username": "operator", "password_file": password("restapi")},
         },
         "ctl": {"cacert": file("ca.pem")},
-        "etcd3": etcd3,
+        "etcd3": etcd_section(tls, etcd),
         "bootstrap": {
             "dcs": dynamic,
             "initdb": ["data-checksums", {"encoding": "UTF8"}, {"locale": "C.UTF-8"}],
@@ -127,6 +125,56 @@ pub fn new_member(
     }));
     merge::patch(&mut document, &host.settings());
     document
+}
+
+/// The section `etcd3` for servers that accept the certificate in the directory `tls`.
+pub fn etcd_section(tls: &str, (setting, servers): (&str, Value)) -> Value {
+    let file = |name: &str| format!("{tls}/{name}");
+    json!({setting: servers, "protocol": "https", "cacert": file("ca.pem"), "cert": file("node.pem"), "key": file("node.key")})
+}
+
+/// The roles that the agents use in a server that existed before, by their passwords. Its own roles stay as they are.
+pub const OWN_ROLES: [(&str, &str); 3] =
+    [("superuser", "pgherd"), ("replication", "pgherd_replicator"), ("rewind", "pgherd_rewind")];
+
+/// What a server has that existed before its cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Inheritance {
+    /// The lines of `pg_hba.conf`.
+    pub access_rules: Vec<String>,
+    /// The lines of `pg_ident.conf`.
+    pub user_maps: Vec<String>,
+    /// The parameters that differ from their defaults, with their values.
+    pub parameters: Vec<(String, String)>,
+    /// The names of the replication slots.
+    pub slots: Vec<String>,
+}
+
+/// Lets the cluster continue such a server: its users log in as before, its limits and its slots stay.
+pub fn inherit(document: &mut Map<String, Value>, old: &Inheritance) {
+    for (password, role) in OWN_ROLES {
+        map_at(document, &["postgresql", "authentication", password]).insert("username".to_owned(), role.into());
+    }
+    let roles = OWN_ROLES.map(|(_, role)| role);
+    let ours = ["all", "replication"].into_iter().flat_map(|database| {
+        let roles = if database == "all" { roles.join(",") } else { roles[1].to_owned() };
+        [format!("local {database} {roles} scram-sha-256"), format!("hostssl {database} {roles} all scram-sha-256")]
+    });
+    let section = map_at(document, &["postgresql"]);
+    section.insert("pg_hba".to_owned(), ours.chain(old.access_rules.iter().cloned()).collect());
+    if !old.user_maps.is_empty() {
+        section.insert("pg_ident".to_owned(), old.user_maps.clone().into());
+    }
+    let dynamic = map_at(document, &["bootstrap", "dcs"]);
+    for (name, value) in &old.parameters {
+        // pg_rewind needs the hints.
+        if name != "wal_log_hints" && controlled(name).is_some_and(|it| it.accept(&value.as_str().into()).is_some()) {
+            map_at(dynamic, &["postgresql", "parameters"]).insert(name.clone(), value.as_str().into());
+        }
+    }
+    if !old.slots.is_empty() {
+        dynamic.insert("ignore_slots".to_owned(), old.slots.iter().map(|name| json!({"name": name})).collect());
+    }
 }
 
 /// Replaces the cluster's own etcd by the DCS of these settings, with the timing that suits it.
@@ -209,6 +257,26 @@ mod tests {
         let (settings, findings) = Dynamic::from_document(document["bootstrap"]["dcs"].as_object().unwrap());
         assert_eq!((settings.ttl.as_secs(), findings), (20, Vec::new()));
         assert_eq!((settings.backup.schedule, settings.backup.tests.len()), (BackupPolicy::default().schedule, 1));
+    }
+
+    #[test]
+    fn an_existing_server_keeps_its_rules_limits_and_slots() {
+        let mut document = new_member("main", &host("10.0.0.1"), "/tls", "secrets", ("hosts", json!(["a:1"])));
+        let parameters =
+            [("max_connections", "300"), ("wal_level", "minimal"), ("wal_log_hints", "off"), ("work_mem", "1MB")];
+        let old = Inheritance {
+            access_rules: vec!["host all all all reject".to_owned()],
+            parameters: parameters.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+            slots: vec!["feed".to_owned()],
+            ..Inheritance::default()
+        };
+        inherit(&mut document, &old);
+        let rules = document["postgresql"]["pg_hba"].as_array().unwrap();
+        let (theirs, ours) = rules.split_last().unwrap();
+        assert!(theirs == "host all all all reject" && ours.iter().all(|it| it.to_string().contains(" pgherd")));
+        assert_eq!(document["postgresql"]["authentication"]["superuser"]["username"], "pgherd");
+        assert_eq!(document["bootstrap"]["dcs"]["postgresql"]["parameters"], json!({"max_connections": "300"}));
+        assert_eq!(document["bootstrap"]["dcs"]["ignore_slots"], json!([{"name": "feed"}]));
     }
 
     #[test]

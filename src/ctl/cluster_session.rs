@@ -163,8 +163,17 @@ impl<'a> ClusterSession<'a> {
         let at_ms = self.now().timestamp().as_millisecond();
         let outcome = OperationOutcome { at_ms, result: OperationResult::Cancelled, message: None };
         let cancelled = Operation { outcome: Some(outcome), ..operation.clone() };
-        let write = update_operations(self.dcs.as_ref(), |operations| operations.put(cancelled.clone()));
-        self.context.write_dcs(format!("operation {} is cancelled, and not recorded so", operation.id), write).await
+        let failed = format!("operation {} is cancelled, and not recorded so", operation.id);
+        self.change_operations(&failed, |operations| operations.put(cancelled.clone())).await
+    }
+
+    /// Changes the recorded operations. `failed` begins the error.
+    pub(super) async fn change_operations<T: Send>(
+        &self,
+        failed: &str,
+        change: impl Fn(&mut Operations) -> T + Send + Sync,
+    ) -> Result<T, CtlError> {
+        self.context.write_dcs(failed.to_owned(), update_operations(self.dcs.as_ref(), change)).await
     }
 
     /// Adds the time without writes to the document of the command.

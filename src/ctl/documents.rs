@@ -529,6 +529,36 @@ impl Document for Invitation {
     const KIND: &'static str = "Invitation";
 }
 
+/// The invitations that a host could still use: `invite --list`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct InvitationList {
+    /// The cluster.
+    pub cluster: String,
+    /// The invitations, oldest first.
+    pub invitations: Vec<OpenInvitation>,
+}
+
+impl Document for InvitationList {
+    const KIND: &'static str = "InvitationList";
+}
+
+/// An invitation, without its token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct OpenInvitation {
+    /// The ID of its operation.
+    pub id: String,
+    /// Who has made it, as that client reported it.
+    pub actor: Option<String>,
+    /// Until when it is valid, in seconds since the epoch.
+    pub until: i64,
+    /// How many hosts may use it in all.
+    pub uses: u8,
+    /// The hosts that have used it, each with name and address.
+    pub hosts: Vec<String>,
+}
+
 /// Versions: `version`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -647,6 +677,7 @@ mod tests {
             schema::<Config>(),
             schema::<Dsn>(),
             schema::<Invitation>(),
+            schema::<InvitationList>(),
             schema::<GeneratedFile>(),
             schema::<Version>(),
             schema::<QueryResults>(),

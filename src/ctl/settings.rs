@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::config::new_member::ETCD_SETTINGS;
+use crate::config::new_member::{ETCD_SETTINGS, HEADING, WITNESS_SETTINGS};
 use crate::config::secret_files::FileSetting;
 use crate::config::{ConfigError, Finding, OperatorConfig};
 use crate::io::secret_file;
@@ -25,6 +25,9 @@ const PGHERDCTL_FILE: &str = "pgherd/pgherdctl.yaml";
 
 /// Where the packages and `pgherd init` put the configuration of members.
 const MEMBER_FILES: &str = "/etc/pgherd";
+
+/// The configuration that the packages install there.
+const EXAMPLE: &str = "main.yml";
 
 /// Reads the configuration and returns it with findings about settings that cannot be used. The default file may be
 /// missing; a file named by the operator must exist.
@@ -120,13 +123,20 @@ fn files(
     }
 }
 
-/// The configuration of the only member on this host. `None`: there are several, or this user may not read it.
+/// The configuration of the only member on this host. The example of the packages does not count beside one that
+/// `pgherd init` or `pgherd join` has written. `None`: there are several, or this user may not read it.
 fn member_file(directory: &Path) -> Option<PathBuf> {
     let files = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
     let is_member =
         |path: &PathBuf| path.extension().is_some_and(|extension| extension == "yml") && !path.ends_with(ETCD_SETTINGS);
-    let mut members = files.filter(is_member);
-    members.next().filter(|_| members.next().is_none()).filter(|path| fs::File::open(path).is_ok())
+    let mut members: Vec<PathBuf> = files.filter(is_member).collect();
+    let is_written = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text.starts_with(HEADING));
+    if members.iter().any(is_written) {
+        members.retain(|path| is_written(path) || !(path.ends_with(EXAMPLE) || path.ends_with(WITNESS_SETTINGS)));
+    } else if members.iter().any(|path| path.ends_with(WITNESS_SETTINGS)) {
+        members.retain(|path| !path.ends_with(EXAMPLE));
+    }
+    members.pop().filter(|path| members.is_empty() && fs::File::open(path).is_ok())
 }
 
 /// The text of one file, or of all `*.yml` and `*.yaml` files of a directory, sorted by name.
@@ -172,5 +182,10 @@ mod tests {
         assert_eq!(member_file(dir.path()), Some(dir.path().join("demo.yml")));
         create("main.yml");
         assert_eq!(member_file(dir.path()), None);
+        fs::write(dir.path().join("demo.yml"), HEADING).unwrap();
+        create("witness.yml");
+        assert_eq!(member_file(dir.path()), Some(dir.path().join("demo.yml")));
+        fs::remove_file(dir.path().join("demo.yml")).unwrap();
+        assert_eq!(member_file(dir.path()), Some(dir.path().join("witness.yml")));
     }
 }

@@ -16,6 +16,7 @@ use nix::unistd::User;
 use crate::agent::cli::DemoArgs;
 
 use super::workspace;
+use crate::io::child::as_user;
 use crate::io::failure::Failure;
 
 /// Shell script that writes stdin to the program `$2` in the directory `$1`. It replaces the file by a rename, because
@@ -70,12 +71,6 @@ fn prepare(args: &DemoArgs, dir: &Path) -> Result<Command, Failure> {
     // libpq looks for certificates in HOME, and the user cannot read root's home directory.
     command.env("HOME", &user.dir).env("USER", &user.name).env("LOGNAME", &user.name);
     Ok(command)
-}
-
-fn as_user(user: &User) -> Command {
-    let mut command = Command::new("setpriv");
-    command.args(["--reuid", &user.uid.to_string(), "--regid", &user.gid.to_string(), "--init-groups", "--"]);
-    command
 }
 
 /// Creates the directory for the user. An existing one must belong to the user, or to root and be empty; then its owner

@@ -215,6 +215,13 @@ impl Connections {
         self.ask(url, async |client| client.put(format!("{HOSTS}{}", host.name), value, None).await).await.map(drop)
     }
 
+    /// Whether any cluster in this etcd has a member with this name.
+    pub(super) async fn has_member(&self, url: &str, name: &str) -> Result<bool, String> {
+        let options = GetOptions::new().with_prefix().with_keys_only();
+        let found = self.ask(url, async |client| client.get("/", Some(options)).await).await?;
+        Ok(found.kvs().iter().any(|pair| pair.key().ends_with(format!("/members/{name}").as_bytes())))
+    }
+
     /// Removes a host from the list of hosts.
     pub(super) async fn forget(&self, url: &str, name: &str) -> Result<(), String> {
         self.ask(url, async |client| client.delete(format!("{HOSTS}{name}"), None).await).await.map(drop)

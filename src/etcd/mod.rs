@@ -25,4 +25,4 @@ pub mod settings;
 mod step;
 mod version;
 
-pub use operator::OwnEtcd;
+pub use operator::{OwnEtcd, check_program};

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::client::{ClientFiles, Connections, View};
 use super::settings::recovery_file;
+use super::version::InstalledVersion;
 use crate::config::DcsConfig;
 use crate::config::etcd_servers::ServerList;
 use crate::io::files;
@@ -54,9 +55,11 @@ impl OwnEtcd {
         hosts.zip(answers.iter().map(Result::is_ok)).collect()
     }
 
-    /// Deletes the key of a host: the services of the other hosts then remove its server.
+    /// Deletes the key of a host: the services of the other hosts then remove its server. A host stays while it runs a
+    /// member of another cluster.
     pub async fn remove_host(&self, name: &str) -> Result<(), String> {
-        self.connections.forget(&self.view().await?.source, name).await
+        let url = self.view().await?.source;
+        if self.connections.has_member(&url, name).await? { Ok(()) } else { self.connections.forget(&url, name).await }
     }
 
     /// Removes the server of a host. Its service then moves the data aside, and waits for a new one.
@@ -105,6 +108,18 @@ impl OwnEtcd {
         now.generation > self.list.generation
             && self.connections.view(&now.servers).await.is_ok_and(|view| view.generation >= now.generation)
     }
+}
+
+/// Checks whether the installed etcd can join these servers; without any, whether it is installed. `tls` is a directory
+/// with `ca.pem`, `node.pem` and `node.key`.
+pub async fn check_program(servers: &[String], tls: &Path) -> Result<(), String> {
+    let installed = InstalledVersion::default().read().await;
+    let installed = installed.ok_or("etcd is not installed; on Debian and Ubuntu: apt install etcd-server")?;
+    let files = ClientFiles { ca: tls.join("ca.pem"), cert: tls.join("node.pem"), key: tls.join("node.key") };
+    let connections = Connections::new(files);
+    let answers = join_all(servers.iter().map(|url| connections.status(url))).await;
+    let oldest = answers.into_iter().filter_map(|answer| answer.ok()?.version).min();
+    oldest.and_then(|oldest| installed.obstacle_to_join(oldest)).map_or(Ok(()), Err)
 }
 
 fn read(file: &Path) -> Result<ServerList, String> {

@@ -171,7 +171,10 @@ impl Service {
             if duty == Duty::Leave {
                 self.stop().await;
                 move_data_aside(&self.settings).map_err(at(&self.settings.directory))?;
+                self.write_server_list(&ServerList { is_removed: true, ..self.server_list() })?;
                 tracing::info!("this host was removed from the cluster; pgherd join adds it again");
+                // systemd starts a service again that ends before it is ready.
+                self.report_ready(true);
                 return Ok(());
             }
             if let Some(view) = &view {
@@ -255,6 +258,7 @@ impl Service {
             generation: view.generation.max(known.generation),
             own_host: Some(self.settings.name.clone()),
             hosts: view.hosts.values().map(|host| (host.name.clone(), host.client_url.clone())).collect(),
+            is_removed: known.is_removed && !is_listed(&self.settings, view),
         };
         if list.servers.is_empty() || list == known { Ok(()) } else { self.write_server_list(&list) }
     }

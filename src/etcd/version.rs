@@ -39,6 +39,14 @@ impl EtcdVersion {
         };
         Some(format!("etcd {self} cannot follow {before}; install {first} on all hosts first"))
     }
+
+    /// Why this version cannot join servers whose oldest one has the other version.
+    pub(super) fn obstacle_to_join(self, oldest: Self) -> Option<String> {
+        let Self(major, minor, _) = oldest;
+        let too_old =
+            || format!("the cluster's etcd is {major}.{minor}, which {self} cannot join; install a newer one");
+        ((self.0, self.1) < (major, minor)).then(too_old).or_else(|| self.obstacle(oldest))
+    }
 }
 
 impl fmt::Display for EtcdVersion {
@@ -83,5 +91,11 @@ mod tests {
         );
         assert!(obstacle("3.5.25", "3.6.1").unwrap().contains("install 3.5.26 or a later"));
         assert_eq!(EtcdVersion::parse("3.5"), None);
+    }
+
+    #[test]
+    fn only_the_same_and_the_next_minor_version_can_join() {
+        let joins = |own: &str| EtcdVersion::parse(own).unwrap().obstacle_to_join(EtcdVersion(3, 5, 30)).is_none();
+        assert_eq!(["3.4.23", "3.5.16", "3.6.1", "3.7.0"].map(joins), [false, true, true, false]);
     }
 }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, User};
 use tokio::process::{Child as Process, Command};
 
 use super::failure::Failure;
@@ -25,6 +25,8 @@ pub(crate) struct Child {
     pub name: String,
     /// Log file with its stdout and stderr.
     pub log: PathBuf,
+    /// Further environment variables.
+    pub variables: Vec<(&'static str, String)>,
     program: PathBuf,
     args: Vec<OsString>,
     process: Option<Process>,
@@ -32,7 +34,7 @@ pub(crate) struct Child {
 
 impl Child {
     pub(crate) fn new(name: &str, program: PathBuf, args: Vec<OsString>, log: PathBuf) -> Self {
-        Self { name: name.to_owned(), log, program, args, process: None }
+        Self { name: name.to_owned(), log, variables: Vec::new(), program, args, process: None }
     }
 
     /// Starts the program in its own process group, so that Ctrl-C reaches only this process, which stops the
@@ -53,7 +55,7 @@ impl Child {
                 command.env_remove(&name);
             }
         }
-        let process = command.spawn();
+        let process = command.envs(self.variables.iter().cloned()).spawn();
         let cannot_run = |error| Failure::new(format!("cannot run {}", self.program.display())).because(error);
         self.process = Some(process.map_err(cannot_run)?);
         Ok(())
@@ -109,6 +111,13 @@ impl Child {
         }
         String::from_utf8_lossy(&bytes).into_owned()
     }
+}
+
+/// The beginning of a command with which root runs a program as this user.
+pub(crate) fn as_user(user: &User) -> std::process::Command {
+    let mut command = std::process::Command::new("setpriv");
+    command.args(["--reuid", &user.uid.to_string(), "--regid", &user.gid.to_string(), "--init-groups", "--"]);
+    command
 }
 
 /// Sends a signal to a process. Returns whether that succeeded.

@@ -10,11 +10,34 @@ pub struct Failure {
     message: String,
     #[source]
     source: Option<Box<dyn Error + Send + Sync>>,
+    code: u8,
+}
+
+/// Exit codes that say more than 1. `pgherdctl` has the same.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum FailureKind {
+    /// The command needs other options, or an answer.
+    Usage = 2,
+    /// The cluster does not accept the token.
+    Denied = 4,
+    /// Another host does not answer, or does not reach this one.
+    Unreachable = 7,
+    /// What was begun has not finished in time.
+    Unfinished = 8,
 }
 
 impl Failure {
     pub(crate) fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), source: None }
+        Self { message: message.into(), source: None, code: 1 }
+    }
+
+    pub(crate) fn of_kind(self, kind: FailureKind) -> Self {
+        Self { code: kind as u8, ..self }
+    }
+
+    /// The exit code of the program.
+    pub fn code(&self) -> u8 {
+        self.code
     }
 
     pub(crate) fn because(self, error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {

@@ -115,6 +115,12 @@ pub fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+/// The free space of the file system with this path that a user other than root may use, in bytes; `None`: unknown.
+pub fn free_bytes(path: &Path) -> Option<u64> {
+    let volume = rustix::fs::statvfs(path).ok()?;
+    Some(volume.f_bavail.saturating_mul(volume.f_frsize))
+}
+
 /// Syncs the parent directory. Otherwise a power failure can undo the creation or removal of a file name.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(directory_of(path))?.sync_all()

@@ -32,7 +32,7 @@ const RESERVED: [&str; 6] =
     ["command", "no_params", "keep_existing_recovery_conf", "recovery_conf", "scope", "datadir"];
 
 /// Functions that `pg_rewind` needs on the source, if its user is not a superuser (PostgreSQL manual, `pg_rewind`).
-const REWIND_FUNCTIONS: [&str; 4] = [
+pub(super) const REWIND_FUNCTIONS: [&str; 4] = [
     "pg_ls_dir(text, boolean, boolean)",
     "pg_stat_file(text, boolean)",
     "pg_read_binary_file(text)",

@@ -4,6 +4,7 @@
 //! agent runs its long operations as a task beside the loop, one at a time. [`Postgres::probe`] has a time limit and
 //! never fails as a whole.
 
+pub mod adoption;
 mod archive;
 pub mod archive_gap;
 pub mod auth_methods;

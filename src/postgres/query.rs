@@ -403,6 +403,15 @@ pub async fn trusting_rules(client: &Client) -> Result<Vec<String>, Error> {
     client.query_typed(QUERY, &[]).await?.iter().map(|row| row.try_get(0)).collect()
 }
 
+/// Returns the size of all databases in bytes, and the locales of the C library that they use.
+pub async fn databases(client: &Client) -> Result<(u64, Vec<String>), Error> {
+    const QUERY: &str = "SELECT (SELECT pg_catalog.sum(pg_catalog.pg_database_size(d.oid))::int8 \
+         FROM pg_catalog.pg_database d), ARRAY(SELECT d.datcollate::text FROM pg_catalog.pg_database d \
+         UNION SELECT d.datctype::text FROM pg_catalog.pg_database d)";
+    let row = client.query_one(QUERY, &[]).await?;
+    Ok((row.try_get::<_, i64>(0)?.unsigned_abs(), row.try_get(1)?))
+}
+
 /// Resumes paused WAL replay.
 pub async fn resume_replay(client: &Client) -> Result<(), Error> {
     client.batch_execute("SELECT pg_catalog.pg_wal_replay_resume()").await

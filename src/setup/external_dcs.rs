@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
 
 use crate::config::secret_files::FileSetting;
 use crate::config::{DcsConfig, OperatorConfig};
-use crate::dcs::{self, ClusterLocation, Timing};
+use crate::dcs::{self, ClusterLocation, Dcs, DcsError, Timing};
 use crate::io::failure::Failure;
 use crate::io::{files, secret_file};
 
@@ -19,10 +20,7 @@ const LIMIT: Duration = Duration::from_secs(5);
 pub(super) async fn settings(source: &str, cluster: &str) -> Result<Map<String, Value>, Failure> {
     let config = read(source)?;
     let unreachable = |error| Failure::new("the DCS of --dcs cannot be used").because(error);
-    let location = ClusterLocation { namespace: &config.namespace, scope: cluster, citus_group: None };
-    let timing = Timing { ttl: LIMIT * 4, loop_wait: LIMIT, retry_timeout: LIMIT };
-    let dcs = dcs::connect_as_operator(&config.dcs, &location, timing).map_err(unreachable)?;
-    let view = dcs.load().await.map_err(unreachable)?;
+    let view = connect(&config, cluster).map_err(unreachable)?.load().await.map_err(unreachable)?;
     // The new member would become a part of it, with other passwords.
     if view.initialize.is_some() || !view.members.is_empty() {
         return Err(Failure::new(format!(
@@ -35,7 +33,14 @@ pub(super) async fn settings(source: &str, cluster: &str) -> Result<Map<String, 
     Ok(document)
 }
 
-fn read(source: &str) -> Result<OperatorConfig, Failure> {
+/// Opens the DCS of this configuration. No request is sent yet.
+pub(super) fn connect(config: &OperatorConfig, cluster: &str) -> Result<Arc<dyn Dcs>, DcsError> {
+    let location = ClusterLocation { namespace: &config.namespace, scope: cluster, citus_group: None };
+    dcs::connect_as_operator(&config.dcs, &location, Timing { ttl: LIMIT * 4, loop_wait: LIMIT, retry_timeout: LIMIT })
+}
+
+/// Reads the DCS from a URL or a file.
+pub(super) fn read(source: &str) -> Result<OperatorConfig, Failure> {
     let failed = || Failure::new(format!("--dcs {source} cannot be used"));
     let url = Some(source).filter(|text| text.contains("://"));
     let mut texts = Vec::new();

@@ -3,9 +3,11 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::Path;
+use std::process::Command;
 
 use nix::unistd::User;
 
+use crate::io::child::as_user;
 use crate::io::failure::Failure;
 use crate::io::{files, random};
 
@@ -98,6 +100,25 @@ impl Writer {
         }
         self.create(key, &made.key, Access::Owner)?;
         self.create(certificate, &made.certificate, Access::All)
+    }
+
+    /// A command that runs as the user of the services.
+    pub(super) fn command(&self, program: &Path) -> Command {
+        let mut command = self.user.as_ref().map_or_else(|| Command::new("env"), as_user);
+        command.arg(program).current_dir("/").envs(self.user.as_ref().map(|user| ("HOME", &user.dir)));
+        std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"PG")).for_each(|(name, _)| {
+            command.env_remove(name);
+        });
+        command
+    }
+
+    /// Replaces a file in a directory of the services' user, with this user's rights.
+    pub(super) fn replace_as_user(&self, path: &Path, text: &str, umask: &str) -> Result<(), Failure> {
+        const REPLACE: &str =
+            r#"umask "$2" && cat >"$1.new" && sync "$1.new" && mv -f "$1.new" "$1" && sync "${1%/*}""#;
+        let written =
+            super::output(self.command(Path::new("sh")).args(["-c", REPLACE, "sh"]).arg(path).arg(umask), text);
+        written.map(drop).map_err(|error| Failure::new(format!("cannot write {}", path.display())).because(error))
     }
 
     /// Creates a file with a new password.

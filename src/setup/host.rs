@@ -8,8 +8,11 @@ use nix::unistd::{User, geteuid};
 use crate::agent::cli::HostArgs;
 use crate::agent::generate::this_host;
 use crate::agent::host_probe::server_version;
+use crate::config::LocalConfig;
+use crate::config::address::split_host_port;
 use crate::config::new_member::HostSettings;
-use crate::io::failure::Failure;
+use crate::etcd::settings::EtcdSettings;
+use crate::io::failure::{Failure, FailureKind};
 use crate::postgres::installation;
 
 use super::places::Places;
@@ -19,6 +22,9 @@ pub(super) const SERVICE_USER: &str = "postgres";
 
 /// `server_version_num` of a major version: 150018 is 15.18.
 pub(super) const MAJOR: u32 = 10_000;
+
+/// The port of PostgreSQL unless an option names another.
+pub(super) const USUAL_PORT: u16 = 5432;
 
 /// How many ports after the default one are tried for a cluster below one directory.
 const PORTS: u16 = 100;
@@ -56,7 +62,13 @@ pub(super) struct Programs {
 
 impl Host {
     /// Chooses what the options leave open. `address`: that of the connection to the cluster, if there is one.
-    pub(super) fn choose(args: &HostArgs, address: Option<IpAddr>, kind: HostKind) -> Result<Self, Failure> {
+    /// `freed`: the port of a server that will be stopped.
+    pub(super) fn choose(
+        args: &HostArgs,
+        address: Option<IpAddr>,
+        kind: HostKind,
+        freed: Option<u16>,
+    ) -> Result<Self, Failure> {
         let found = this_host();
         let local: IpAddr = Ipv4Addr::LOCALHOST.into();
         let is_dir = args.dir.is_some();
@@ -65,6 +77,7 @@ impl Host {
             (None, None) if is_dir => local,
             (None, None) => found.address.parse().map_err(|_| {
                 Failure::new("the address of this host is unknown; name one that the others reach with --address")
+                    .of_kind(FailureKind::Usage)
             })?,
         };
         if address.is_loopback() && !is_dir {
@@ -81,28 +94,74 @@ impl Host {
             Some(_) => error,
             None => Failure::new("the name of this host cannot be used; choose one with --name").because(error),
         })?;
-        let port = |given: Option<u16>, default: u16, option: &str, count: u16| match given {
-            None if is_dir => free_port(address, default, count),
+        let port = |at: IpAddr, given: Option<u16>, default: u16, option: &str, count: u16| match given {
+            None if is_dir => free_port(at, default, count),
             given => {
                 let port = given.unwrap_or(default);
-                let taken = (port..port.saturating_add(count)).find(|port| !is_free(address, *port));
+                let taken = (port..port.saturating_add(count)).find(|it| Some(*it) != freed && !is_free(at, *it));
                 taken.map_or(Ok(port), |taken| {
-                    Err(Failure::new(format!(
-                        "another program uses port {taken} of this host; choose another one with {option}{}",
-                        unused_service(default)
-                    )))
+                    let text =
+                        format!("another program uses port {taken} of this host; choose another one with {option}");
+                    Err(Failure::new(text))
                 })
             }
         };
+        let all = listen_address(address);
         let is_witness = kind == HostKind::Witness;
         Ok(Self {
-            port: if is_witness { 0 } else { port(args.port, 5432, "--port", 1)? },
-            api_port: if is_witness { 0 } else { port(args.api_port, 8008, "--api-port", 1)? },
-            etcd_port: if kind == HostKind::Member { 0 } else { port(args.etcd_port, 2379, "--etcd-port", 2)? },
+            port: if is_witness { 0 } else { port(all, args.port, USUAL_PORT, "--port", 1)? },
+            api_port: if is_witness { 0 } else { port(all, args.api_port, 8008, "--api-port", 1)? },
+            etcd_port: if kind == HostKind::Member {
+                0
+            } else {
+                port(address, args.etcd_port, 2379, "--etcd-port", 2)?
+            },
             name,
             address,
             kind,
         })
+    }
+
+    /// The host as an earlier call has set it up. `None`: an operator has replaced its address by a name.
+    pub(super) fn configured(local: &LocalConfig, places: &Places) -> Option<Self> {
+        let (address, api_port) = split_host_port(&local.restapi.connect_address, 8008)?;
+        let (_, port) =
+            split_host_port(local.document.get("postgresql")?.get("connect_address")?.as_str()?, USUAL_PORT)?;
+        let etcd = EtcdSettings::read(&places.etcd()).ok();
+        Some(Self {
+            name: local.name.to_string(),
+            address: address.trim_matches(['[', ']']).parse().ok()?,
+            port,
+            api_port,
+            kind: if etcd.is_some() { HostKind::Both } else { HostKind::Member },
+            etcd_port: etcd.map_or(0, |etcd| etcd.client_port),
+        })
+    }
+
+    /// Chooses the ports of an etcd server for a host that has this member.
+    pub(super) fn beside(args: &HostArgs, local: &LocalConfig, places: &Places) -> Result<Self, Failure> {
+        Self::check_repeated(args, local, places)?;
+        let address = Self::configured(local, places).map(|host| host.address);
+        Self::choose(&HostArgs { name: Some(local.name.to_string()), ..args.clone() }, address, HostKind::Witness, None)
+    }
+
+    /// Refuses options that differ from the configuration of an earlier call, because they would have no effect.
+    pub(super) fn check_repeated(args: &HostArgs, local: &LocalConfig, places: &Places) -> Result<(), Failure> {
+        let Some(host) = Self::configured(local, places) else { return Ok(()) };
+        let is_other_dir = |dir: &PathBuf| std::path::absolute(dir).is_ok_and(|dir| dir != data_dir(local));
+        let options = [
+            ("--name", args.name.as_ref().is_some_and(|name| *name != host.name)),
+            ("--address", args.address.is_some_and(|address| address != host.address)),
+            ("--port", args.port.is_some_and(|port| port != host.port)),
+            ("--api-port", args.api_port.is_some_and(|port| port != host.api_port)),
+            ("--etcd-port", host.kind == HostKind::Both && args.etcd_port.is_some_and(|port| port != host.etcd_port)),
+            ("--data-dir", args.data_dir.as_ref().is_some_and(is_other_dir)),
+        ];
+        let Some((option, _)) = options.into_iter().find(|(_, differs)| *differs) else { return Ok(()) };
+        let file = if option == "--etcd-port" { places.etcd() } else { places.member(&local.scope) };
+        let text =
+            format!("this host is set up with another {option}; leave the option out, or edit {}", file.display());
+        Err(Failure::new(text).of_kind(FailureKind::Usage))
     }
 
     /// The ports in the order of the options.
@@ -117,16 +176,10 @@ impl Host {
 
     /// The settings of the member on this host.
     pub(super) fn member(&self, places: &Places, data_dir: &Path, programs: &Programs) -> HostSettings {
-        let listen: IpAddr = match self.address {
-            // A cluster on one machine is not open to others.
-            address if address.is_loopback() => address,
-            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
         HostSettings {
             name: self.name.clone(),
             address: self.address.to_string(),
-            listen: listen.to_string(),
+            listen: listen_address(self.address).to_string(),
             port: self.port,
             api_port: self.api_port,
             data_dir: data_dir.display().to_string(),
@@ -137,21 +190,18 @@ impl Host {
     }
 }
 
-/// How to stop the server that Debian's package starts by itself at this port.
-fn unused_service(port: u16) -> String {
-    let running = std::fs::read_dir("/run/postgresql").into_iter().flatten().flatten();
-    let names = running.filter_map(|file| file.file_name().into_string().ok());
-    let version = names.filter_map(|name| name.strip_suffix("-main.pid").map(str::to_owned)).next();
-    match (port, version) {
-        (5432, Some(version)) => format!(
-            ". If nobody uses the server that Debian's package has created: pg_ctlcluster {version} main stop, and write \
-             `manual` to /etc/postgresql/{version}/main/start.conf"
-        ),
-        (2379, _) if Path::new("/etc/default/etcd").exists() => {
-            ". If nobody uses the etcd that Debian's package has started: systemctl disable --now etcd".to_owned()
-        }
-        _ => String::new(),
+/// Where PostgreSQL and the REST API listen. A cluster on one machine is not open to others.
+fn listen_address(address: IpAddr) -> IpAddr {
+    match address {
+        address if address.is_loopback() => address,
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     }
+}
+
+/// The data directory in a member's configuration.
+pub(super) fn data_dir(local: &LocalConfig) -> &Path {
+    Path::new(local.document.get("postgresql").and_then(|it| it.get("data_dir")?.as_str()).unwrap_or_default())
 }
 
 /// The host name without its domain.
@@ -207,12 +257,18 @@ impl Programs {
             dir.ok_or_else(|| missing(format!("the cluster needs PostgreSQL {major}, and this host has {has}")))?;
         Ok(Self { major, bin_dir: Some(dir) })
     }
+
+    /// The path of one of them.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        let found = self.bin_dir.as_ref().map(|dir| dir.join(name)).or_else(|| installation::find_program(name));
+        found.unwrap_or_else(|| name.into())
+    }
 }
 
 /// Services need root, and a cluster below one directory an ordinary user, because PostgreSQL refuses to run as root.
 /// Returns the user of the services.
 pub(super) fn user(places: &Places) -> Result<Option<User>, Failure> {
-    match (&places.dir, geteuid().is_root()) {
+    let user = match (&places.dir, geteuid().is_root()) {
         (Some(_), false) => Ok(None),
         (Some(dir), true) => Err(Failure::new(format!(
             "PostgreSQL must not run as root; run the same command as another user, to whom {} belongs",
@@ -231,7 +287,8 @@ pub(super) fn user(places: &Places) -> Result<Option<User>, Failure> {
         (None, false) => {
             Err(Failure::new("only root can set up services; use sudo, or --dir DIR for a cluster of your own"))
         }
-    }
+    };
+    user.map_err(|failure| failure.of_kind(FailureKind::Usage))
 }
 
 #[cfg(test)]
@@ -254,11 +311,15 @@ mod tests {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
         let args = HostArgs { name: Some("a".to_owned()), dir: Some("/d".into()), ..HostArgs::default() };
-        let chosen = Host::choose(&args, None, HostKind::Both).unwrap();
+        let chosen = Host::choose(&args, None, HostKind::Both, None).unwrap();
         assert_eq!(chosen.address, IpAddr::from([127, 0, 0, 1]));
-        let error =
-            Host::choose(&HostArgs { api_port: Some(port), ..args }, None, HostKind::Both).unwrap_err().to_string();
+        let error = Host::choose(&HostArgs { api_port: Some(port), ..args }, None, HostKind::Both, None)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(&port.to_string()) && error.contains("--api-port"), "{error}");
+        let freed =
+            HostArgs { port: Some(port), name: Some("a".to_owned()), dir: Some("/d".into()), ..HostArgs::default() };
+        assert_eq!(Host::choose(&freed, None, HostKind::Both, Some(port)).unwrap().port, port);
         assert_ne!(free_port([127, 0, 0, 1].into(), port, 1).unwrap(), port);
     }
 }

@@ -1,45 +1,28 @@
 //! `pgherd join`: adds this host to a cluster.
 
-use std::io::IsTerminal as _;
-use std::net::{IpAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
-use rustls::pki_types::{CertificateDer, ServerName};
 use serde_json::{Map, Value};
-use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, timeout};
-use tokio_rustls::TlsConnector;
+use tokio::time::{Instant, sleep};
 
 use crate::agent::cli::JoinArgs;
 use crate::agent::departure;
-use crate::api::HttpResponse;
-use crate::api::invitation::{Invitation, JoinAnswer, JoinRequest};
-use crate::config::address::{join_host_port, split_host_port};
+use crate::api::invitation::JoinAnswer;
 use crate::config::etcd_servers::ServerList;
-use crate::config::generate::layout;
 use crate::config::{LocalConfig, merge};
 use crate::etcd::settings::{EtcdSettings, forget_removal};
-use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::failure::Failure;
-use crate::io::secret_file;
 use crate::io::stop_request::StopRequest;
-use crate::io::terminal::read_password;
-use crate::io::tls::{self, Trust};
 
+use super::debian::DebianServer;
 use super::files::{Access, Writer, has_content};
-use super::host::{self, Host, HostKind, Programs};
+use super::host::{self, Host, HostKind, Programs, USUAL_PORT};
+use super::inviter::Inviter;
 use super::places::Places;
-use super::{client, existing, introduce, peers, say, say_ports, services, write_etcd, write_identity, write_member};
-
-/// The port of the REST API, if the address names none.
-const API_PORT: u16 = 8008;
-
-/// How long to wait for a connection to the cluster.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+use super::{
+    introduce, peers, say, say_ports, services, write_etcd, write_identity, write_member, write_witness, written,
+};
 
 /// How long three etcd servers may take to work together.
 const ETCD_PATIENCE: Duration = Duration::from_secs(60);
@@ -47,258 +30,177 @@ const ETCD_PATIENCE: Duration = Duration::from_secs(60);
 /// The pause between two looks at the list of etcd servers, which its service writes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often the way to the other hosts is checked, and the pause between.
-const CHECKS: u32 = 3;
-const CHECK_PAUSE: Duration = Duration::from_secs(2);
-
-/// The status code for a name that another member has.
-const NAME_IN_USE: u16 = 409;
-
-/// How many numbers are tried after a host name that another member on the same host has.
-const NAMES: u32 = 9;
-
 /// Adds this host to the cluster, or starts the member that an earlier call has added.
 ///
 /// # Errors
 ///
 /// The error says what to change. The same command then continues.
 pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
-    let dir = args.host.dir.as_ref().map(std::path::absolute).transpose();
-    let places = Places::new(dir.map_err(|error| Failure::new("--dir is no usable path").because(error))?);
-    let user = host::user(&places)?;
-    let writer = Writer { user, is_dry_run: args.host.dry_run };
-    let stop = StopRequest::listen()?;
-    if args.witness || has_content(&places.witness()) {
-        return join_as_witness(args, &places, &writer, &stop).await;
-    }
-    let cluster = tokio::select! {
+    let places = Places::new(args.host.dir.as_deref())?;
+    let writer = Writer { user: host::user(&places)?, is_dry_run: args.host.dry_run };
+    let (stop, joining) = (StopRequest::listen()?, Joining { args, places: &places, writer: &writer });
+    let is_witness = args.witness || (has_content(&places.witness()) && places.members().is_empty());
+    let prepare = async { if is_witness { joining.witness().await.map(|()| None) } else { joining.member().await } };
+    let local = tokio::select! {
         () = stop.requested() => Err(services::interrupted()),
-        prepared = prepare(args, &places, &writer) => prepared,
+        prepared = prepare => prepared,
     }?;
     if writer.is_dry_run {
         return Ok(());
     }
-    let Some(local) = existing(&places, &cluster)? else {
-        return Err(Failure::new(format!("{} has disappeared", places.member(&cluster).display())));
-    };
-    if has_token(args) {
-        undo_departure(&places, &local)?;
-    }
-    services::run(&places, &cluster, &local, &stop, async |_, _| {
+    let report = async || {
         report_etcd(&places).await;
-        say(&format!("See: pgherdctl -c {} list", places.member(&cluster).display()));
+        let file = local.as_ref().map_or_else(|| places.witness(), |local| places.member(&local.scope));
+        say(&format!("See: pgherdctl -c {} list", file.display()));
         Ok(())
-    })
-    .await
-}
-
-/// Adds a host that runs only etcd, or starts it again.
-async fn join_as_witness(args: &JoinArgs, places: &Places, writer: &Writer, stop: &StopRequest) -> Result<(), Failure> {
-    if let Some(cluster) = places.members().first() {
-        return Err(Failure::new(format!("this host has a member of {cluster}, so it cannot be a witness")));
-    }
-    if has_token(args) && !args.witness {
-        let path = places.witness();
-        return Err(Failure::new(format!("this host is a witness; add --witness, or delete {} first", path.display())));
-    }
-    if !has_content(&places.witness()) {
-        tokio::select! {
-            () = stop.requested() => Err(services::interrupted()),
-            written = async { Joining::begin(args).await?.write_witness(places, writer).await } => written,
-        }?;
-    }
-    if writer.is_dry_run {
-        return Ok(());
-    }
-    if has_token(args) {
-        undo_removal(places)?;
-    }
-    services::run_witness(places, stop, async || {
-        report_etcd(places).await;
-        say(&format!("See: pgherdctl -c {} list", places.witness().display()));
-    })
-    .await
-}
-
-/// Writes the files of the member, unless they exist. Returns the name of the cluster.
-async fn prepare(args: &JoinArgs, places: &Places, writer: &Writer) -> Result<String, Failure> {
-    match (has_token(args), places.members().as_slice()) {
-        // An earlier call has done everything that needs the token.
-        (false, [cluster]) => Ok(cluster.clone()),
-        _ => Joining::begin(args).await?.write(places, writer).await,
+    };
+    match &local {
+        Some(local) => services::run(&places, local, &stop, report).await,
+        None => services::run_witness(&places, &stop, report).await,
     }
 }
 
-/// A new invitation also lets a member return that has left the cluster.
-fn undo_departure(places: &Places, local: &LocalConfig) -> Result<(), Failure> {
-    let failed = |error| Failure::new("this member has left the cluster, and cannot return").because(error);
-    let data_dir = local.document.get("postgresql").and_then(|section| section.get("data_dir")?.as_str());
-    let mark = Path::new(data_dir.unwrap_or_default()).join(departure::FILE);
-    match std::fs::remove_file(mark) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
-        Ok(()) | Err(_) => {}
-    }
-    undo_removal(places)
-}
-
-/// Lets the service of etcd add this host to the cluster again.
-fn undo_removal(places: &Places) -> Result<(), Failure> {
-    if !places.etcd().exists() {
-        return Ok(());
-    }
-    let settings = EtcdSettings::read(&places.etcd());
-    let settings = settings.map_err(|error| Failure::new("the settings of etcd cannot be used").because(error))?;
-    forget_removal(&settings).map_err(|error| Failure::new("this host cannot return to the cluster").because(error))
-}
-
-fn has_token(args: &JoinArgs) -> bool {
-    args.token.is_some() || args.token_file.is_some()
-}
-
-/// A cluster that is the one of the invitation.
+/// A call of `pgherd join`.
 struct Joining<'a> {
     args: &'a JoinArgs,
-    invitation: Invitation,
-    api_url: String,
-    /// The CA's certificate, as a file for the client.
-    ca: tempfile::NamedTempFile,
-    /// The address of this host on the way to the cluster.
-    address: IpAddr,
+    places: &'a Places,
+    writer: &'a Writer,
 }
 
-impl<'a> Joining<'a> {
-    /// Connects to the member, and compares its CA with the token. Nothing is sent to another server.
-    async fn begin(args: &'a JoinArgs) -> Result<Self, Failure> {
-        let text = read_token(args).await?;
-        let invitation: Invitation =
-            text.parse().map_err(|error| Failure::new("the token cannot be used").because(error))?;
-        let target = split_host_port(&args.member, API_PORT);
-        let (host, port) = target.ok_or_else(|| Failure::new(format!("{:?} is no address", args.member)))?;
-        let shown = join_host_port(&host, port);
-        let (chain, address) = presented(&host, port)
-            .await
-            .map_err(|error| Failure::new(format!("{shown} does not answer like a member")).because(error))?;
-        let ca = chain.iter().find(|certificate| invitation.is_from(certificate)).ok_or_else(|| {
-            Failure::new(format!(
-                "{shown} is not the cluster of this token, so nothing was sent. Check the address, or get a new line with \
-                 `pgherdctl invite`"
-            ))
-        })?;
-        let failed = |error: std::io::Error| Failure::new("cannot write a temporary file").because(error);
-        let file = tempfile::NamedTempFile::new().map_err(failed)?;
-        std::fs::write(file.path(), pem(ca)).map_err(failed)?;
-        Ok(Self { args, invitation, api_url: format!("https://{shown}"), ca: file, address })
+impl Joining<'_> {
+    fn has_token(&self) -> bool {
+        self.args.token.is_some() || self.args.token_file.is_some()
     }
 
-    /// Asks the member for everything that this host needs, and writes it. Returns the name of the cluster.
-    async fn write(&self, places: &Places, writer: &Writer) -> Result<String, Failure> {
-        if let Some(cluster) = self.known_cluster(places).await {
-            return Ok(cluster);
+    /// Writes the files of the member, unless they exist. Returns its configuration; `None`: this is a dry run.
+    async fn member(&self) -> Result<Option<LocalConfig>, Failure> {
+        let members = self.places.members();
+        let inviter = match (self.has_token(), members.as_slice()) {
+            // An earlier call has done everything that needs the token.
+            (false, [cluster]) => return self.continue_with(cluster, None).await,
+            (true, [cluster]) if self.places.dir.is_some() => {
+                return self.continue_with(cluster, Some(Inviter::begin(self.args).await)).await;
+            }
+            _ => Inviter::begin(self.args).await?,
+        };
+        if let Some(cluster) = inviter.cluster().await.filter(|cluster| members.contains(cluster)) {
+            return self.continue_with(&cluster, Some(Ok(inviter))).await;
         }
-        let (host, answer) = self.apply().await?;
-        let major = answer.server_version.map(|found| found / host::MAJOR);
-        let programs = Programs::find(major)?;
-        let data_dir = self.args.host.data_dir.clone();
+        let cluster = self.write_member(&inviter).await?;
+        (!self.writer.is_dry_run).then(|| written(self.places, &cluster)).transpose()
+    }
+
+    /// A member that is set up needs no valid invitation, unless it has left the cluster.
+    async fn continue_with(
+        &self,
+        cluster: &str,
+        inviter: Option<Result<Inviter<'_>, Failure>>,
+    ) -> Result<Option<LocalConfig>, Failure> {
+        let local = written(self.places, cluster)?;
+        Host::check_repeated(&self.args.host, &local, self.places)?;
+        let note = host::data_dir(&local).join(departure::FILE);
+        let has_left = departure::has_left(host::data_dir(&local), &local) || self.places.server_list().is_removed;
+        let answer = match (inviter, Host::configured(&local, self.places)) {
+            (Some(Ok(inviter)), Some(mut host)) => inviter.ask(&mut host, self.writer.is_dry_run).await,
+            (Some(Err(error)), _) => Err(error),
+            (Some(Ok(_)), None) => Err(Failure::new("the addresses in its configuration are no IP addresses")),
+            (None, _) => Err(Failure::new("it needs a new line from `pgherdctl invite`")),
+        };
+        match answer {
+            Err(error) if has_left => return Err(Failure::new(format!("this host has left {cluster}")).because(error)),
+            Ok(answer) if !self.writer.is_dry_run => {
+                if let Some(error) = std::fs::remove_file(&note).err().filter(|_| note.exists()) {
+                    return Err(Failure::new(format!("cannot delete {}", note.display())).because(error));
+                }
+                self.undo_removal(&answer)?;
+            }
+            Ok(_) | Err(_) => {}
+        }
+        Ok(Some(local))
+    }
+
+    /// Lets the service of etcd add this host to the cluster again, whose servers may be others by now.
+    fn undo_removal(&self, answer: &JoinAnswer) -> Result<(), Failure> {
+        let Some(servers) = answer.etcd_servers.clone().filter(|_| self.places.etcd().exists()) else { return Ok(()) };
+        let failed = || Failure::new("this host cannot return to the cluster");
+        let settings = EtcdSettings::read(&self.places.etcd()).map_err(|error| failed().because(error))?;
+        forget_removal(&settings).map_err(|error| failed().because(error))?;
+        let list = ServerList { servers, is_removed: false, ..self.places.server_list() };
+        self.writer.replace_as_user(&self.places.servers(), &list.to_string(), "022")
+    }
+
+    /// Checks this host, asks the member for everything that it needs, and writes it. Returns the name of the cluster.
+    async fn write_member(&self, inviter: &Inviter<'_>) -> Result<String, Failure> {
+        let Self { args, places, writer } = *self;
+        let unused = DebianServer::unused_at(args.host.port.unwrap_or(USUAL_PORT), writer)?;
+        let choose = |kind| Host::choose(&args.host, Some(inviter.address), kind, unused.as_ref().map(|it| it.port));
+        // An external DCS may have the ports of etcd, and so may the etcd of another cluster on this host.
+        let (mut host, no_etcd) = match choose(HostKind::Both) {
+            Err(error) => (choose(HostKind::Member)?, Some(error)),
+            Ok(host) => (host, None),
+        };
+        let mut answer = inviter.check(&mut host).await?;
+        if let Some(error) = no_etcd.filter(|_| answer.etcd_servers.is_some() && !places.etcd().exists()) {
+            return Err(error);
+        }
+        if has_content(&places.member(&answer.scope)) {
+            let file = places.member(&answer.scope);
+            return Err(Failure::new(format!("{} describes another member; rename that file", file.display())));
+        }
+        let programs = Programs::find(answer.server_version.map(|found| found / host::MAJOR))?;
+        let data_dir = args.host.data_dir.as_deref().and_then(|dir| std::path::absolute(dir).ok());
         let data_dir = data_dir.unwrap_or_else(|| places.data(&answer.scope, programs.major));
+        peers::check_data_dir(&answer, &data_dir)?;
+        peers::check_etcd(&answer, &host).await?;
+        if !writer.is_dry_run {
+            answer = inviter.ask(&mut host, false).await?;
+        }
         introduce(&host, answer.etcd_servers.is_some(), programs.major, &data_dir);
         for file in &answer.other_files {
             say(&format!("Copy {file} from {}: it is outside of {}", answer.name, answer.directory));
         }
+        unused.iter().try_for_each(|server| server.give_way(writer))?;
         write_files(&answer, |_| true, (writer, places, &host))?;
+        writer.directory(&places.config.join(Places::secrets(&answer.scope)), Access::All)?;
         let mut document = moved(&answer, places);
         merge::patch(&mut document, &host.member(places, &data_dir, &programs).settings());
         write_member(writer, places, &answer.scope, &document)?;
         Ok(answer.scope)
     }
 
-    /// Writes the certificates, the settings of etcd, and those of `pgherdctl`. A witness stores no passwords.
-    async fn write_witness(&self, places: &Places, writer: &Writer) -> Result<(), Failure> {
-        let (host, answer) = self.apply().await?;
-        say_ports(&host, true);
-        write_files(&answer, |path| path.starts_with(places.tls()), (writer, places, &host))?;
-        let mut document = moved(&answer, places);
-        document.retain(|key, _| ["scope", "namespace", "etcd3", "ctl"].contains(&key.as_str()));
-        let text =
-            format!("# For pgherdctl. This host has an etcd server, and no PostgreSQL.\n{}\n", layout(&document));
-        writer.create(&places.witness(), &text, Access::Service)
-    }
-
-    /// Checks this host, and then asks to join.
-    async fn apply(&self) -> Result<(Host, JoinAnswer), Failure> {
-        let choose = |kind| Host::choose(&self.args.host, Some(self.address), kind);
-        // An external DCS may have the ports of etcd.
-        let (mut host, no_etcd) = match choose(if self.args.witness { HostKind::Witness } else { HostKind::Both }) {
-            Err(error) if !self.args.witness => (choose(HostKind::Member)?, Some(error)),
-            chosen => (chosen?, None),
-        };
-        let mut answer = self.check(&mut host).await?;
-        if let Some(error) = no_etcd.filter(|_| answer.etcd_servers.is_some()) {
-            return Err(error);
+    /// Writes the certificates, the settings of etcd, and those of `pgherdctl`, unless they exist. A witness stores no
+    /// passwords.
+    async fn witness(&self) -> Result<(), Failure> {
+        let Self { args, places, writer } = *self;
+        let (is_set_up, is_removed) = (has_content(&places.witness()), places.server_list().is_removed);
+        let member = places.members().first().map(|cluster| written(places, cluster)).transpose()?;
+        if self.has_token() && !args.witness {
+            let path = places.witness();
+            return Err(Failure::new(format!("this host is a witness; add --witness, or delete {}", path.display())));
         }
-        if self.args.witness && answer.etcd_servers.is_none() {
+        if is_set_up && !is_removed {
+            return Ok(());
+        }
+        if !is_set_up && member.is_some() && places.server_list().is_registered() {
+            return Err(Failure::new("this host has a member with the service for etcd, so it cannot be a witness"));
+        }
+        let inviter = Inviter::begin(args).await?;
+        let mut host = match &member {
+            Some(local) => Host::beside(&args.host, local, places)?,
+            None => Host::choose(&args.host, Some(inviter.address), HostKind::Witness, None)?,
+        };
+        let mut answer = inviter.check(&mut host).await?;
+        if answer.etcd_servers.is_none() {
             return Err(Failure::new("the hosts of this cluster run no etcd, so it needs no witness"));
         }
-        if !self.args.host.dry_run {
-            answer = self.ask(&mut host, false).await?;
+        peers::check_etcd(&answer, &host).await?;
+        if !writer.is_dry_run {
+            answer = inviter.ask(&mut host, false).await?;
+            self.undo_removal(&answer)?;
         }
-        host::check_name("name of the cluster", &answer.scope)?;
-        Ok((host, answer))
-    }
-
-    /// The cluster of the member, if this host belongs to it already.
-    async fn known_cluster(&self, places: &Places) -> Option<String> {
-        let answer = client(self.ca.path()).ok()?.get(&self.api_url, Some("/patroni")).await.ok()?;
-        let scope = answer.json()?.get("patroni")?.get("scope")?.as_str()?.to_owned();
-        places.members().contains(&scope).then_some(scope)
-    }
-
-    /// Asks without effect, and checks the way to the other hosts. Their servers may just be starting again, or move to
-    /// another host.
-    async fn check(&self, host: &mut Host) -> Result<JoinAnswer, Failure> {
-        let mut attempt = 1;
-        loop {
-            let answer = self.ask(host, true).await?;
-            match peers::check(&answer, SystemClock.now_ms()).await {
-                Ok(()) => return Ok(answer),
-                Err(error) if attempt == CHECKS => return Err(error),
-                Err(_) => sleep(CHECK_PAUSE).await,
-            }
-            attempt += 1;
-        }
-    }
-
-    /// Sends the invitation. If another member on the same machine has the host's name, a number follows it.
-    async fn ask(&self, host: &mut Host, is_dry_run: bool) -> Result<JoinAnswer, Failure> {
-        let client = client(self.ca.path())?;
-        let first = host.name.clone();
-        let may_rename = self.args.host.dir.is_some() && self.args.host.name.is_none();
-        // The member connects to these ports, so that a firewall is found before anything exists.
-        let listen = |port: &u16| TcpListener::bind((host.address, *port)).ok();
-        let _listeners: Vec<Option<TcpListener>> = host.ports().iter().map(listen).collect();
-        for number in 2.. {
-            let request = JoinRequest {
-                token: self.invitation.to_string(),
-                name: host.name.clone(),
-                address: host.address,
-                ports: host.ports(),
-                is_dry_run,
-            };
-            let body = serde_json::to_value(&request).map_err(|error| Failure::new("no request").because(error))?;
-            let answer = client.post(&self.api_url, "/join", Some(&body)).await;
-            let answer = answer.map_err(|error| Failure::new("the cluster does not answer").because(error))?;
-            match answer {
-                HttpResponse { status: 200, text, .. } => {
-                    return serde_json::from_str(&text).map_err(|error| {
-                        Failure::new(format!("{} sent an answer that cannot be used", self.api_url)).because(error)
-                    });
-                }
-                HttpResponse { status: NAME_IN_USE, .. } if may_rename && number <= NAMES => {
-                    host.name = format!("{first}-{number}");
-                }
-                HttpResponse { status, text, .. } => return Err(refused(status, &text)),
-            }
-        }
-        unreachable!("the names are limited")
+        say_ports(&host, true);
+        write_files(&answer, |path| path.starts_with(places.tls()), (writer, places, &host))?;
+        write_witness(writer, places, &answer.document)
     }
 }
 
@@ -322,55 +224,6 @@ fn write_files(
     }
     write_identity(writer, places, host)?;
     answer.etcd_servers.as_ref().map_or(Ok(()), |servers| write_etcd(writer, places, host, Some(servers)))
-}
-
-/// Explains a refusal and the next step.
-fn refused(status: u16, text: &str) -> Failure {
-    let next = match status {
-        403 => "get a new line with `pgherdctl invite` on a member",
-        NAME_IN_USE => "choose another one with --name",
-        422 => "open the way in the firewall, or choose another address with --address",
-        501 => "the guide's page on installation describes how such a cluster gets a new member",
-        _ => "try another member",
-    };
-    let text = if text.is_empty() || text.starts_with('<') { "the member refuses" } else { text };
-    Failure::new(format!("{text} (code {status}); {next}"))
-}
-
-async fn read_token(args: &JoinArgs) -> Result<String, Failure> {
-    if let Some(token) = &args.token {
-        return Ok(token.clone());
-    }
-    if let Some(path) = &args.token_file {
-        let read = secret_file::read(path).map(|secret| secret.text);
-        return read.map_err(|problem| Failure::new(format!("{} {problem}", path.display())));
-    }
-    if !std::io::stdin().is_terminal() {
-        return Err(Failure::new("no token; use --token or --token-file, or set PGHERD_TOKEN"));
-    }
-    read_password("Token: ").await.map_err(|error| Failure::new("the token cannot be read").because(error))
-}
-
-/// The certificates that a server presents, and the own address of the connection.
-async fn presented(host: &str, port: u16) -> Result<(Vec<CertificateDer<'static>>, IpAddr), Failure> {
-    let failed = |error: std::io::Error| Failure::new("no connection with TLS").because(error);
-    let config = tls::client_config(Trust::Insecure, None).map_err(|error| Failure::new("no TLS").because(error))?;
-    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
-    let name = name.map_err(|error| Failure::new("no valid host name").because(error))?;
-    let connect = async {
-        let stream = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
-        let address = stream.local_addr()?.ip().to_canonical();
-        let session = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
-        let chain = session.get_ref().1.peer_certificates().unwrap_or_default();
-        Ok((chain.iter().map(|certificate| certificate.clone().into_owned()).collect(), address))
-    };
-    timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| Failure::new("no answer in time"))?.map_err(failed)
-}
-
-fn pem(certificate: &CertificateDer<'_>) -> String {
-    let text = BASE64.encode(certificate);
-    let lines: Vec<&str> = (0..text.len()).step_by(64).map(|at| &text[at..text.len().min(at + 64)]).collect();
-    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
 /// A path that another host sent, below the own directory.

@@ -2,27 +2,30 @@
 //! and start its programs. Every step is recognised by the files that it leaves, so that the same command continues
 //! after a failure.
 
+mod debian;
+mod existing_server;
 mod external_dcs;
 mod files;
 mod host;
 mod identity;
 mod init;
+mod inviter;
 mod join;
 mod peers;
 mod places;
 mod services;
 
+use std::io::Write as _;
 use std::path::Path;
+use std::process::{Command, Stdio};
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-use crate::agent::cli::HostArgs;
 use crate::api::Client;
-use crate::api::invitation::{Authority, VALID_SECONDS};
 use crate::config::generate::layout;
+use crate::config::new_member::{HEADING, etcd_section};
 use crate::config::{CtlConfig, LocalConfig, yaml};
 use crate::etcd::settings::EtcdSettings;
-use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::failure::Failure;
 use crate::io::terminal::print_line;
 
@@ -39,6 +42,26 @@ const API_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 fn say(text: &str) {
     print_line(text);
+}
+
+/// Runs a program with this input, which must fit into a pipe, and returns what it prints. The error contains its
+/// messages.
+fn output(command: &mut Command, input: &str) -> Result<String, Failure> {
+    let words = std::iter::once(command.get_program()).chain(command.get_args()).map(|word| word.to_string_lossy());
+    // `env` or `setpriv` may come first.
+    let is_program =
+        |word: &str| !["env", "setpriv"].contains(&word) && !word.starts_with('-') && word.parse::<u32>().is_err();
+    let name = words.into_iter().find(|word| is_program(word)).unwrap_or_default().into_owned();
+    let failed = |error| Failure::new(format!("cannot run {name}")).because(error);
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(failed)?;
+    // A program that does not read its input says why.
+    let _ = child.stdin.take().map(|mut pipe| pipe.write_all(input.as_bytes()));
+    let ended = child.wait_with_output().map_err(failed)?;
+    if !ended.status.success() {
+        return Err(Failure::new(format!("{name} failed: {}", String::from_utf8_lossy(&ended.stderr).trim())));
+    }
+    Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
 }
 
 /// The client for the REST APIs of a cluster with this CA.
@@ -65,7 +88,7 @@ fn write_identity(writer: &Writer, places: &Places, host: &Host) -> Result<(), F
 fn write_member(writer: &Writer, places: &Places, cluster: &str, document: &Map<String, Value>) -> Result<(), Failure> {
     let path = places.member(cluster);
     let text = format!(
-        "# This member of the cluster {cluster}. `pgherd --validate-config {}` checks changes.\n{}\n",
+        "{HEADING} {cluster}. `pgherd --validate-config {}` checks changes.\n{}\n",
         path.display(),
         layout(document)
     );
@@ -90,6 +113,23 @@ fn write_etcd(writer: &Writer, places: &Places, host: &Host, servers: Option<&[S
     writer.directory(&places.state, Access::Service)?;
     writer.create(&places.servers(), &format!("{servers}\n"), Access::All)?;
     writer.create(&places.etcd(), &settings.to_yaml(), Access::All)
+}
+
+/// Writes the configuration with which `pgherdctl` reaches the cluster in its own etcd. `member`: that of any member.
+fn write_witness(writer: &Writer, places: &Places, member: &Map<String, Value>) -> Result<(), Failure> {
+    let mut document = member.clone();
+    document.retain(|key, _| ["scope", "namespace"].contains(&key.as_str()));
+    let servers = ("hosts_file", places.servers().display().to_string().into());
+    document.insert("etcd3".to_owned(), etcd_section(&places.tls().display().to_string(), servers));
+    document.insert("ctl".to_owned(), json!({"cacert": places.ca().display().to_string()}));
+    let text = format!("# For pgherdctl: the cluster in its own etcd.\n{}\n", layout(&document));
+    writer.create(&places.witness(), &text, Access::Service)
+}
+
+/// The configuration that this call or an earlier one has written.
+fn written(places: &Places, cluster: &str) -> Result<LocalConfig, Failure> {
+    existing(places, cluster)?
+        .ok_or_else(|| Failure::new(format!("{} has disappeared", places.member(cluster).display())))
 }
 
 /// The configuration that an earlier call has written; `None`: there is none.
@@ -120,21 +160,4 @@ fn introduce(host: &Host, has_etcd: bool, major: u32, data_dir: &Path) {
 fn say_ports(host: &Host, has_etcd: bool) {
     let ports: Vec<String> = host.ports().iter().take(if has_etcd { 4 } else { 2 }).map(u16::to_string).collect();
     say(&format!("This host: {}, {}, ports {}", host.name, host.address, ports.join(", ")));
-}
-
-/// The command with which other hosts join, valid from now on.
-async fn invitation(
-    ca: &Path,
-    cluster: &str,
-    (client, api_url): (&Client, &str),
-    args: &HostArgs,
-) -> Result<String, Failure> {
-    let failed = || Failure::new("cannot invite other hosts; try `pgherdctl invite`");
-    let dynamic = client.get(api_url, Some("/config")).await.map_err(|error| failed().because(error))?.json();
-    let authority = Authority::read(ca.to_str(), dynamic.as_ref().and_then(Value::as_object));
-    let authority = authority.map_err(|error| failed().because(error))?;
-    let token = authority.invite(cluster, SystemClock.now_ms() / 1000 + i64::from(VALID_SECONDS));
-    let address = api_url.trim_start_matches("https://").trim_end_matches(":8008");
-    let dir = if args.dir.is_some() { " --dir DIR" } else { "" };
-    Ok(format!("pgherd join {address}{dir} --token {token}"))
 }

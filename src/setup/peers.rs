@@ -1,11 +1,22 @@
-//! Whether a new host fits the others: it must reach them, and have the same time.
+//! Whether a new host fits the others: it must reach them, have the same time, and be able to run their programs with
+//! their data.
+
+use std::io::Read as _;
+use std::path::Path;
+use std::process::Command;
 
 use futures::future::join_all;
 
 use crate::api::invitation::{JoinAnswer, JoinService};
 use crate::config::address::join_host_port;
-use crate::io::failure::Failure;
+use crate::ctl::view::bytes;
+use crate::etcd;
+use crate::io::failure::{Failure, FailureKind};
+use crate::io::files;
 use crate::io::reach::reach;
+
+use super::host::Host;
+use super::identity::{self, KeyedCertificate};
 
 /// By how much the clocks of two hosts may differ, in milliseconds.
 const CLOCK_TOLERANCE_MS: i64 = 60_000;
@@ -29,7 +40,63 @@ pub(super) async fn check(answer: &JoinAnswer, now_ms: i64) -> Result<(), Failur
         "this host does not reach what {} reaches; open the way in the firewall, or choose another address with \
          --address:{lines}",
         answer.name
-    )))
+    ))
+    .of_kind(FailureKind::Unreachable))
+}
+
+/// Checks whether this host's etcd can join the cluster's servers. They tell their version only to one of its hosts.
+pub(super) async fn check_etcd(answer: &JoinAnswer, host: &Host) -> Result<(), Failure> {
+    let Some(servers) = &answer.etcd_servers else { return Ok(()) };
+    let text =
+        |path: &str| answer.files.iter().find(|it| it.path == path).map(|it| it.text.clone()).unwrap_or_default();
+    let ca = KeyedCertificate { certificate: text("tls/ca.pem"), key: text("tls/ca.key") };
+    let own = identity::for_host(&ca, &host.name, host.address)?;
+    let failed = |error: std::io::Error| Failure::new("cannot write a temporary file").because(error);
+    let directory = tempfile::tempdir().map_err(failed)?;
+    for (name, text) in [("ca.pem", &ca.certificate), ("node.pem", &own.certificate), ("node.key", &own.key)] {
+        files::create_private(&directory.path().join(name), text.as_bytes()).map_err(failed)?;
+    }
+    etcd::check_program(servers, directory.path()).await.map_err(Failure::new)
+}
+
+/// Checks whether the cluster's data can be in this directory, or are there already.
+pub(super) fn check_data_dir(answer: &JoinAnswer, data_dir: &Path) -> Result<(), Failure> {
+    answer.locales.iter().try_for_each(|name| check_locale(name))?;
+    let refused = |why: String| {
+        Err(Failure::new(format!("{} {why}; choose another directory with --data-dir", data_dir.display())))
+    };
+    if std::fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
+        return match system_id(data_dir) {
+            None => refused("is neither empty nor a data directory".to_owned()),
+            Some(id) if answer.system_id.as_ref().is_some_and(|theirs| *theirs != id.to_string()) => {
+                refused(format!("belongs to another cluster (system {id})"))
+            }
+            Some(_) => Ok(()),
+        };
+    }
+    let needed = answer.data_bytes.map_or(0, |size| size.saturating_add(size / 10));
+    match data_dir.ancestors().find_map(files::free_bytes) {
+        Some(free) if free < needed => refused(format!("needs {}, and {} are free there", bytes(needed), bytes(free))),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// The system identifier of a data directory, with which its control file begins.
+fn system_id(data_dir: &Path) -> Option<u64> {
+    let mut start = [0; 8];
+    std::fs::File::open(data_dir.join("global/pg_control")).ok()?.read_exact(&mut start).ok()?;
+    Some(u64::from_ne_bytes(start))
+}
+
+/// Checks whether the C library of this host knows a locale. Without the program `locale`, that is not known.
+pub(super) fn check_locale(name: &str) -> Result<(), Failure> {
+    match Command::new("locale").env("LC_ALL", name).output() {
+        Ok(output) if !output.stderr.is_empty() => Err(Failure::new(format!(
+            "the databases need the locale {name:?}, which this host does not have; on Debian and Ubuntu: \
+             dpkg-reconfigure locales"
+        ))),
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 fn check_clock(answer: &JoinAnswer, now_ms: i64) -> Result<(), Failure> {
@@ -69,6 +136,24 @@ mod tests {
             assert!(error.contains(expected), "{error}");
         }
         assert!(check(&answer(7_140_000, &[]), 7_200_000).await.is_ok());
+    }
+
+    #[test]
+    fn the_data_directory_must_fit() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("15/demo");
+        let fitting =
+            || JoinAnswer { system_id: Some("7".to_owned()), locales: vec!["C".to_owned()], ..answer(0, &[]) };
+        let refusal = |answer: JoinAnswer| check_data_dir(&answer, &data).unwrap_err().to_string();
+        assert!(check_data_dir(&JoinAnswer { data_bytes: Some(1), ..fitting() }, &data).is_ok());
+        assert!(refusal(JoinAnswer { data_bytes: Some(1000 << 40), ..fitting() }).contains("needs 1100 TB, and"));
+        assert!(refusal(JoinAnswer { locales: vec!["xx_XX.UTF-8".to_owned()], ..fitting() }).contains("xx_XX"));
+        std::fs::create_dir_all(data.join("global")).unwrap();
+        assert!(refusal(fitting()).contains("neither empty"));
+        std::fs::write(data.join("global/pg_control"), 8_u64.to_ne_bytes()).unwrap();
+        assert!(refusal(fitting()).contains("belongs to another cluster (system 8)"));
+        std::fs::write(data.join("global/pg_control"), 7_u64.to_ne_bytes()).unwrap();
+        assert!(check_data_dir(&JoinAnswer { data_bytes: Some(u64::MAX), ..fitting() }, &data).is_ok());
     }
 
     #[tokio::test]

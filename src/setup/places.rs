@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::config::etcd_servers::ServerList;
 use crate::config::new_member::{ETCD_SETTINGS, WITNESS_SETTINGS};
+use crate::io::failure::Failure;
 
 use super::files::has_content;
 
@@ -19,11 +20,13 @@ pub(super) struct Places {
 }
 
 impl Places {
-    pub(super) fn new(dir: Option<PathBuf>) -> Self {
-        match dir {
+    /// `dir`: the option `--dir`.
+    pub(super) fn new(dir: Option<&Path>) -> Result<Self, Failure> {
+        let dir = dir.map(std::path::absolute).transpose();
+        Ok(match dir.map_err(|error| Failure::new("--dir is no usable path").because(error))? {
             Some(dir) => Self { config: dir.clone(), state: dir.clone(), dir: Some(dir) },
             None => Self { config: "/etc/pgherd".into(), state: "/var/lib/pgherd".into(), dir: None },
-        }
+        })
     }
 
     /// The configuration of the member.
@@ -31,12 +34,13 @@ impl Places {
         self.config.join(format!("{cluster}.yml"))
     }
 
-    /// The clusters with a member on this host.
+    /// The clusters for which `init` or `join` has set up a member on this host. The example of the packages has no
+    /// directory for its passwords.
     pub(super) fn members(&self) -> Vec<String> {
         let files = std::fs::read_dir(&self.config).into_iter().flatten().flatten();
         let complete = files.filter(|file| has_content(&file.path()));
         let names = complete.filter_map(|file| file.file_name().to_str()?.strip_suffix(".yml").map(str::to_owned));
-        names.filter(|name| ![ETCD_SETTINGS, WITNESS_SETTINGS].contains(&format!("{name}.yml").as_str())).collect()
+        names.filter(|name| self.config.join(Self::secrets(name)).is_dir()).collect()
     }
 
     /// The settings of this host's etcd server.

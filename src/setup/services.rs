@@ -1,23 +1,31 @@
 //! Runs the programs of a member: as services of systemd, or as child processes of this command.
 
 use std::ffi::OsString;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use futures::future::select_all;
+use indicatif::{ProgressBar, ProgressFinish};
 use nix::sys::signal::Signal;
 use serde_json::Value;
+use tokio::net::UnixDatagram;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::agent::notify;
 use crate::api::{Client, NodeStatus};
+use crate::cluster::{CopyProgress, printable};
 use crate::config::LocalConfig;
+use crate::ctl::view::copied;
 use crate::io::child::{Child, describe_exit};
-use crate::io::failure::Failure;
+use crate::io::failure::{Failure, FailureKind};
+use crate::io::random;
 use crate::io::stop_request::StopRequest;
 
 use super::places::Places;
-use super::{client, say};
+use super::{client, output, say};
 
 /// The unit of the etcd server.
 const ETCD_UNIT: &str = "pgherd-etcd.service";
@@ -38,12 +46,11 @@ const ETCD_STOP_LIMIT: Duration = Duration::from_secs(10);
 /// or until the member has left the cluster. If the start fails, they stop, too.
 pub(super) async fn run(
     places: &Places,
-    cluster: &str,
     local: &LocalConfig,
     stop: &StopRequest,
-    report: impl AsyncFnOnce(&Client, &str) -> Result<(), Failure>,
+    report: impl AsyncFnOnce() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let client = client(&places.ca())?;
+    let (client, cluster) = (client(&places.ca())?, local.scope.as_str());
     let api_url = format!("https://{}", local.restapi.connect_address);
     let began = Instant::now();
     let start = async |services: &mut Services| {
@@ -52,16 +59,16 @@ pub(super) async fn run(
             Role::Replica => "follows the leader of",
         };
         say(&format!("{} {does} cluster {cluster} ({} s)", local.name, began.elapsed().as_secs()));
-        report(&client, &api_url).await
+        report().await
     };
-    run_services(Services::start(places, Some(cluster))?, stop, start).await
+    run_services(places, Some(cluster), stop, start).await
 }
 
 /// Like [`run`], for a host that has only an etcd server. It is ready when the others know it.
 pub(super) async fn run_witness(
     places: &Places,
     stop: &StopRequest,
-    report: impl AsyncFnOnce(),
+    report: impl AsyncFnOnce() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let began = Instant::now();
     let start = async |services: &mut Services| {
@@ -72,20 +79,21 @@ pub(super) async fn run_witness(
             }
             sleep(POLL_INTERVAL).await;
         }
-        report().await;
-        Ok(())
+        report().await
     };
-    run_services(Services::start(places, None)?, stop, start).await
+    run_services(places, None, stop, start).await
 }
 
 async fn run_services(
-    mut services: Services,
+    places: &Places,
+    cluster: Option<&str>,
     stop: &StopRequest,
     start: impl AsyncFnOnce(&mut Services) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    let mut services = Services::new(places, cluster)?;
     let started = tokio::select! {
         () = stop.requested() => Err(interrupted()),
-        started = start(&mut services) => started,
+        started = async { services.start_children(places).await?; start(&mut services).await } => started,
     };
     match (started, services) {
         (started, Services::Units { .. }) => started,
@@ -120,13 +128,13 @@ enum Services {
 }
 
 impl Services {
-    /// Starts the programs. They continue with what an earlier call has begun. Without a cluster, only etcd starts.
-    fn start(places: &Places, cluster: Option<&str>) -> Result<Self, Failure> {
+    /// Starts the units, or prepares the child processes. Without a cluster, there is only etcd.
+    fn new(places: &Places, cluster: Option<&str>) -> Result<Self, Failure> {
         let has_etcd = places.etcd().exists();
         if places.dir.is_none() {
             let agent = cluster.map(|cluster| format!("pgherd@{cluster}.service"));
             let units = has_etcd.then_some(ETCD_UNIT).into_iter().chain(agent.as_deref());
-            systemctl(&[&["enable", "--now"], units.collect::<Vec<_>>().as_slice()].concat())?;
+            output(Command::new("systemctl").args(["enable", "--now"]).args(units), "")?;
             return Ok(Self::Units { last: agent.unwrap_or_else(|| ETCD_UNIT.to_owned()) });
         }
         let own =
@@ -134,13 +142,41 @@ impl Services {
         let etcd = has_etcd.then(|| ("etcd", vec!["etcd".into(), places.etcd().into()]));
         let agent = cluster.map(|cluster| ("pgherd", vec![places.member(cluster).into()]));
         let child = |(name, args): (&str, Vec<OsString>)| child(name, &own, args, places.log(name));
-        let mut children: Vec<Child> = etcd.into_iter().chain(agent).map(child).collect();
-        children.iter_mut().try_for_each(Child::start)?;
-        Ok(Self::Children(children))
+        Ok(Self::Children(etcd.into_iter().chain(agent).map(child).collect()))
+    }
+
+    /// Starts the child processes in the order of the units: the agent follows when the service of etcd is ready, which
+    /// by then has found out whether this host still belongs to the cluster.
+    async fn start_children(&mut self, places: &Places) -> Result<(), Failure> {
+        if let Self::Children(children) = self
+            && let [etcd, _] = children.as_mut_slice()
+        {
+            let (name, socket) =
+                notifications().map_err(|error| Failure::new("cannot open a socket").because(error))?;
+            etcd.variables.push((notify::VARIABLE, name));
+            etcd.start()?;
+            let mut message = [0; 64];
+            tokio::select! {
+                _ = socket.recv(&mut message) => {}
+                exit = etcd.wait() => if let Some(exit) = exit.filter(|exit| !exit.success()) {
+                    return Err(ended(etcd, &describe_exit(exit)));
+                }
+            }
+            etcd.variables.clear();
+        }
+        if places.server_list().is_removed {
+            return Err(Failure::new(
+                "this host was removed from the cluster; to let it return, run a new line from `pgherdctl invite`",
+            ));
+        }
+        let Self::Children(children) = self else { return Ok(()) };
+        children.iter_mut().filter(|child| child.pid().is_none()).try_for_each(Child::start)
     }
 
     async fn wait_until_ready(&mut self, client: &Client, api_url: &str) -> Result<Role, Failure> {
         let (mut progress, mut changed) = (String::new(), Instant::now());
+        // It is only drawn on a terminal.
+        let spinner = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
         loop {
             let answer = client.get(api_url, Some("/patroni")).await.ok();
             let status = answer.and_then(|answer| NodeStatus::parse(&answer.text)).unwrap_or_default();
@@ -148,7 +184,11 @@ impl Services {
                 return Ok(role);
             }
             // A copy may take hours, and shows its progress.
-            let now = format!("{} {:?}", status.state, status.data.get("copying"));
+            let copy = CopyProgress::of(&status.data);
+            let state = if status.state.is_empty() { "starting" } else { &status.state };
+            let shown = copy.as_ref().map(|copy| format!("copying the data: {}", copied(copy)));
+            spinner.set_message(shown.unwrap_or_else(|| printable::line(state).into_owned()));
+            let now = format!("{state} {:?}", copy.map(|copy| (copy.percent, copy.bytes)));
             if now != progress {
                 (progress, changed) = (now, Instant::now());
             }
@@ -156,7 +196,7 @@ impl Services {
             if changed.elapsed() > PATIENCE {
                 let advice = status.data.get("failure").or_else(|| status.data.get("advice")).and_then(Value::as_str);
                 let advice = advice.map(|advice| format!(" ({advice})")).unwrap_or_default();
-                return Err(self.stuck(&format!("the member is {}{advice}", status.state)));
+                return Err(self.stuck(&format!("the member is {state}{advice}")));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -172,14 +212,22 @@ impl Services {
 
     fn stuck(&self, state: &str) -> Failure {
         let state = format!("nothing has changed for {} s: {state}", PATIENCE.as_secs());
-        match self {
-            Self::Units { last } => Failure::new(format!("{state}. See: journalctl -u {last}")),
+        let logs = match self {
+            Self::Units { last } => format!("journalctl -u {last}"),
             Self::Children(children) => {
-                let logs: Vec<String> = children.iter().map(|child| child.log.display().to_string()).collect();
-                Failure::new(format!("{state}. See: {}", logs.join(" ")))
+                children.iter().map(|child| child.log.display().to_string()).collect::<Vec<_>>().join(" ")
             }
-        }
+        };
+        Failure::new(format!("{state}. See: {logs}")).of_kind(FailureKind::Unfinished)
     }
+}
+
+/// A socket like the one on which systemd learns that a service is ready, and its name.
+fn notifications() -> std::io::Result<(String, UnixDatagram)> {
+    let name = format!("pgherd-{}", random::password()?);
+    let socket = std::os::unix::net::UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
+    socket.set_nonblocking(true)?;
+    Ok((format!("@{name}"), UnixDatagram::from_std(socket)?))
 }
 
 /// Keeps the programs running until the command is told to stop, or until all have ended by themselves.
@@ -258,14 +306,4 @@ fn ready_role(status: &NodeStatus) -> Option<Role> {
         "replica" if streams => Some(Role::Replica),
         _ => None,
     }
-}
-
-fn systemctl(args: &[&str]) -> Result<(), Failure> {
-    let command = format!("systemctl {}", args.join(" "));
-    let output = Command::new("systemctl").args(args).output();
-    let output = output.map_err(|error| Failure::new(format!("cannot run {command}")).because(error))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    Err(Failure::new(format!("{command} failed: {}", String::from_utf8_lossy(&output.stderr).trim())))
 }

@@ -57,7 +57,10 @@ struct Step {
 
 pub struct Lab {
     dir: tempfile::TempDir,
-    programs: PathBuf,
+    /// The directory with `pgherd` and `pgherdctl`.
+    pub programs: PathBuf,
+    /// Other programs that run on the hosts.
+    others: Vec<Child>,
     /// The commands that run members, by host.
     commands: BTreeMap<usize, Child>,
     steps: Vec<Step>,
@@ -66,7 +69,7 @@ pub struct Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        for command in self.commands.values_mut() {
+        for command in self.commands.values_mut().chain(&mut self.others) {
             let _ = command.kill();
             let _ = command.wait();
         }
@@ -100,7 +103,7 @@ impl Lab {
             network::shell(&format!("mount --bind {program} {}", here.display()));
         }
         nix::unistd::chown(dir.path(), Some(user.uid), Some(user.gid)).unwrap();
-        Self { dir, programs, commands: BTreeMap::new(), steps: Vec::new(), began: Instant::now() }
+        Self { dir, programs, others: Vec::new(), commands: BTreeMap::new(), steps: Vec::new(), began: Instant::now() }
     }
 
     pub fn dir(&self, host: usize) -> PathBuf {
@@ -135,6 +138,21 @@ impl Lab {
         let mut command = self.on(host, "pgherd");
         command.args(args).arg("--dir").arg(self.dir(host)).stdout(output.try_clone().unwrap()).stderr(output);
         assert!(self.commands.insert(host, command.spawn().unwrap()).is_none(), "a member runs on {}", name(host));
+    }
+
+    /// Starts `pgherd` on a host, beside its member. Returns its output when that contains the text.
+    pub fn beside(&mut self, host: usize, args: &[&str], text: &str) -> String {
+        let path = self.dir.path().join(format!("other{}.output", self.others.len()));
+        let output = File::create(&path).unwrap();
+        let mut other =
+            self.on(host, "pgherd").args(args).stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap();
+        let read = || fs::read_to_string(&path).unwrap();
+        self.wait(text, |_| {
+            assert!(other.try_wait().unwrap().is_none(), "{args:?}: {}", read());
+            read().contains(text)
+        });
+        self.others.push(other);
+        read()
     }
 
     pub fn output(&self, host: usize) -> String {
@@ -178,10 +196,22 @@ impl Lab {
 
     /// `pgherdctl` on a host with a member.
     pub fn ctl(&self, host: usize, args: &[&str]) -> Output {
-        let dir = self.dir(host);
-        let mut command = self.on(host, "pgherdctl");
-        command.arg("-c").arg(dir.join(format!("{CLUSTER}.yml"))).args(args).env("PGPASSWORD", self.password(host));
-        command.output().unwrap()
+        self.ctl_command(host, args).output().unwrap()
+    }
+
+    fn ctl_command(&self, host: usize, args: &[&str]) -> Command {
+        let (file, mut command) = (self.dir(host).join(format!("{CLUSTER}.yml")), self.on(host, "pgherdctl"));
+        command.arg("-c").arg(file).args(args).env("PGPASSWORD", self.password(host));
+        command
+    }
+
+    /// Runs `pgherdctl`, and kills it after some time. Returns whether it has succeeded before.
+    pub fn succeeds_within(&mut self, host: usize, args: &[&str], limit: Duration) -> bool {
+        let (mut command, began) =
+            (self.ctl_command(host, args).stdout(Stdio::null()).spawn().unwrap(), Instant::now());
+        self.wait("end of a command", |_| began.elapsed() > limit || command.try_wait().unwrap().is_some());
+        let _ = command.kill();
+        command.wait().unwrap().success()
     }
 
     pub fn password(&self, host: usize) -> String {
@@ -196,14 +226,14 @@ impl Lab {
     }
 
     /// The arguments with which a new host joins.
-    pub fn invitation(&self, host: usize) -> Vec<String> {
-        let line = self.succeeds(host, &["invite", CLUSTER]);
+    pub fn invitation(&self, host: usize, options: &[&str]) -> Vec<String> {
+        let line = self.succeeds(host, &[&["invite", CLUSTER], options].concat());
         line.split_whitespace().skip(1).map(str::to_owned).collect()
     }
 
     /// Lets a host join with an invitation from another one.
     pub fn join(&mut self, host: usize, from: usize, options: &[&str]) {
-        let invitation = self.invitation(from);
+        let invitation = self.invitation(from, &[]);
         let args: Vec<&str> = invitation.iter().map(String::as_str).chain(options.iter().copied()).collect();
         self.start(host, &args);
     }

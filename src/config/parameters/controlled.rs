@@ -79,7 +79,7 @@ pub fn is_controlled(name: &str) -> bool {
 
 impl ControlledParameter {
     /// The configured value as passed to the server. `None`: it is invalid.
-    fn accept(&self, value: &Value) -> Option<String> {
+    pub(in crate::config) fn accept(&self, value: &Value) -> Option<String> {
         let text = parameter_text(value)?;
         match self.accepted {
             ValidValue::Never => None,

@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use crate::api::invitation::{Authority, SERIES, VALID_SECONDS};
+use crate::api::invitation::Authority;
+use crate::cluster::operations::invitations::{InvitationRecord, MAX_USES, USUAL_SECONDS, USUAL_USES};
+use crate::cluster::{Operation, OperationOutcome, OperationResult, Operations};
 use crate::ctl::cluster_session::ClusterSession;
-use crate::ctl::documents::Invitation;
+use crate::ctl::documents::{Invitation, InvitationList, OpenInvitation};
 use crate::ctl::features::{Completion, Features};
-use crate::ctl::render::{Format, pgherdctl};
+use crate::ctl::log::record;
+use crate::ctl::render::{Format, operations as render, pgherdctl};
 use crate::ctl::time_span::duration;
 use crate::ctl::{Context, CtlError, Exit};
-use crate::io::random;
 
 /// The port of the REST API that `pgherd join` assumes.
 const API_PORT: &str = ":8008";
@@ -22,7 +24,8 @@ an invitation gives access to all data.
 
 Examples:
   pgherdctl invite demo
-  pgherdctl invite demo --for 10min
+  pgherdctl invite demo --for 10min --uses 1
+  pgherdctl invite demo --list
   pgherdctl invite demo --revoke")]
 pub struct InviteArgs {
     /// Cluster; the configured scope by default
@@ -31,54 +34,82 @@ pub struct InviteArgs {
     /// How long the invitation is valid, such as 10min; an hour by default
     #[arg(long = "for", value_name = "TIME", value_parser = duration)]
     pub duration: Option<Duration>,
+    /// How many hosts may use the invitation; 4 by default
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_USES)))]
+    pub uses: Option<u8>,
+    /// Show the invitations that a host could still use, without their tokens
+    #[arg(long, conflicts_with_all = ["duration", "uses", "revoke"])]
+    pub list: bool,
     /// End all invitations that were printed so far
-    #[arg(long, conflicts_with = "duration")]
+    #[arg(long, conflicts_with_all = ["duration", "uses"])]
     pub revoke: bool,
 }
 
 /// Runs `invite`.
 pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
-    if args.revoke {
-        return revoke(&ClusterSession::new(context, name, context.default_group(None))?).await;
+    let session = ClusterSession::new(context, name, context.default_group(None))?;
+    let view = session.load_known().await?;
+    if args.list {
+        return list(context, &session).await;
     }
-    let view = context.load_known(name, context.groups(None)).await?;
-    let authority =
-        Authority::read(context.settings.ctl.cacert.as_deref(), view.config_document()).map_err(|error| {
-            CtlError::new("this host cannot invite others").because(error).next(format!(
-                "on a host that `pgherd init` or `pgherd join` has set up, as root: pgherdctl invite {name}"
-            ))
-        })?;
+    if args.revoke {
+        return revoke(context, &session).await;
+    }
+    let authority = Authority::read(context.settings.ctl.cacert.as_deref()).map_err(|error| {
+        CtlError::new("this host cannot invite others")
+            .because(error)
+            .next(format!("on a host that `pgherd init` or `pgherd join` has set up, as root: pgherdctl invite {name}"))
+    })?;
     let members = view.leader_member().into_iter().chain(&view.members);
     let address = members.filter_map(|member| member.api_url()?.strip_prefix("https://")?.split('/').next()).next();
     let address = address.ok_or_else(|| {
         CtlError::new(format!("no member of {name} has a REST API with TLS, which a new host needs"))
             .next("set restapi.certfile and restapi.keyfile on each member")
     })?;
-    let valid =
-        args.duration.map_or(i64::from(VALID_SECONDS), |time| i64::try_from(time.as_secs()).unwrap_or(i64::MAX));
-    let until = context.ui.timestamp().as_second().saturating_add(valid);
+    let seconds = args.duration.map_or(USUAL_SECONDS.into(), |time| time.as_secs());
+    let (operation, uses) = (record::operation(context), args.uses.unwrap_or(USUAL_USES));
+    let invite = |operations: &mut Operations| operations.invite(&operation, seconds, uses);
+    let until = session.change_operations("the invitation could not be recorded", invite).await?;
     let token = authority.invite(name, until).to_string();
     let address = address.strip_suffix(API_PORT).unwrap_or(address).to_owned();
     let command = format!("pgherd join {address} --token {token}");
     let text = match context.extended.format {
         None | Some(Format::Pretty) => pgherdctl::field(&command),
         Some(format) => {
-            pgherdctl::document(&Invitation { cluster: name.to_owned(), address, token, command, until }, format)
+            let (cluster, until) = (name.to_owned(), until.into());
+            pgherdctl::document(&Invitation { cluster, address, token, command, until }, format)
         }
     };
     context.ui.data(&text)?;
     Ok(Exit::Done)
 }
 
-async fn revoke(session: &ClusterSession<'_>) -> Result<Exit, CtlError> {
-    let config = session.load_known().await?.config.and_then(|key| Some((key.version, key.document?)));
-    let not_done = |why: &str| CtlError::new("no invitation was revoked").because(why).next("try again");
-    let (version, mut document) = config.ok_or_else(|| not_done("the cluster has no dynamic configuration"))?;
-    document.insert(SERIES.to_owned(), random::short_id().into());
-    if !session.write_config("end of the invitations", &document, version).await? {
-        return Err(not_done("the configuration was changed at the same time"));
-    }
-    session.result("All invitations are revoked; `pgherdctl op list` shows which hosts have joined")?;
+async fn list(context: &Context<'_>, session: &ClusterSession<'_>) -> Result<Exit, CtlError> {
+    let (operations, now) = (session.operations().await?, context.ui.now());
+    let entry = |(operation, record): (&Operation, &InvitationRecord)| OpenInvitation {
+        id: operation.id.clone(),
+        actor: operation.actor.clone(),
+        until: record.until.into(),
+        uses: record.uses,
+        hosts: record.hosts.clone(),
+    };
+    let open = operations.invitations().filter(|(_, record)| record.is_open(now.timestamp().as_second()));
+    let list = InvitationList { cluster: session.cluster.to_owned(), invitations: open.map(entry).collect() };
+    let format = context.extended.format.unwrap_or_default();
+    context.ui.data_styled(&render::invitations(&list, &now, format, context.ui.stdout_style()))?;
+    Ok(Exit::Done)
+}
+
+async fn revoke(context: &Context<'_>, session: &ClusterSession<'_>) -> Result<Exit, CtlError> {
+    let begun = record::operation(context);
+    let outcome = Some(OperationOutcome { at_ms: begun.at_ms, result: OperationResult::Done, message: None });
+    let operation = Operation { command: "invite --revoke".to_owned(), outcome, ..begun };
+    let revoke = |operations: &mut Operations| {
+        operations.put(operation.clone());
+        operations.revoke_invitations(operation.at_ms / 1000)
+    };
+    let count = session.change_operations("the invitations could not be revoked", revoke).await?;
+    session.result(&format!("Revoked invitations: {count}. `pgherdctl op list` shows which hosts have joined"))?;
     Ok(Exit::Done)
 }

@@ -63,7 +63,8 @@ pub struct LeaveArgs {
 #[command(allow_missing_positional = true)]
 #[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
 The leader drops the replication slot of the member and no longer waits for it.
-If the member starts again, it joins again. For a member that runs, use `leave`.
+If the member starts again, it joins again, unless the cluster has its own etcd.
+For a member that runs, use `leave`.
 
 Examples:
   pgherdctl forget demo node2")]

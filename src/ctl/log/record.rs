@@ -33,17 +33,23 @@ pub(in crate::ctl) async fn begin(
         context.log.add(CommandEvent::Affects(change.members));
         return Ok(());
     }
-    let operation = Operation {
+    let Operation { id, at_ms, command, actor, reason, .. } = operation(context);
+    let operation = Operation { id, at_ms, command, actor, reason, ..change };
+    write(context, dcs, &operation).await?;
+    context.log.add(CommandEvent::Recorded(Box::new(operation), Arc::clone(dcs)));
+    Ok(())
+}
+
+/// The running command as a new operation.
+pub(in crate::ctl) fn operation(context: &Context<'_>) -> Operation {
+    Operation {
         id: random::short_id(),
         at_ms: context.ui.timestamp().as_millisecond(),
         command: context.command.clone(),
         actor: Some(actor(context.environment)),
         reason: context.extended.reason.clone(),
-        ..change
-    };
-    write(context, dcs, &operation).await?;
-    context.log.add(CommandEvent::Recorded(Box::new(operation), Arc::clone(dcs)));
-    Ok(())
+        ..Operation::default()
+    }
 }
 
 /// Adds the outcome of the command. An unknown outcome is left open: it follows from the state of the cluster.

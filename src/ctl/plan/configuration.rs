@@ -49,12 +49,11 @@ fn set(mut document: Map<String, Value>, path: &[&str], value: Value) -> Map<Str
 }
 
 /// The top-level settings that Patroni or pgherd reads. Others are stored but have no effect.
-pub(crate) const KNOWN_SETTINGS: [&str; 30] = [
+pub(crate) const KNOWN_SETTINGS: [&str; 29] = [
     "backup",
     "check_timeline",
     "failsafe_mode",
     "ignore_slots",
-    "invitation_series",
     "loop_wait",
     "master_start_timeout",
     "master_stop_timeout",

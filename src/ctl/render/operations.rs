@@ -1,14 +1,14 @@
 //! Renders the last operations of a cluster.
 
-use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use jiff::{Timestamp, Zoned};
 
 use super::grid::Column;
 use super::pgherdctl::{self, Shade, StyledCell};
 use super::{Format, TermStyle};
 use crate::cluster::Operation;
-use crate::ctl::documents::{OperationEntry, OperationList, RecordedLeaderChange};
-use crate::ctl::view::{OperationState, OperationStatus, bytes, cause, pause};
+use crate::ctl::documents::{InvitationList, OpenInvitation, OperationEntry, OperationList, RecordedLeaderChange};
+use crate::ctl::view::{OperationState, OperationStatus, bytes, cause, pause, span};
 
 /// An operation with its state.
 pub type ShownOperation<'a> = (&'a Operation, OperationStatus);
@@ -87,6 +87,29 @@ pub fn one((operation, (state, message)): &ShownOperation<'_>, zone: &TimeZone, 
         line(if index == 0 { "steps" } else { "" }, step, Shade::Plain);
     }
     lines.join("\n")
+}
+
+/// Renders the open invitations, without the final newline.
+pub fn invitations(list: &InvitationList, now: &Zoned, format: Format, style: TermStyle) -> String {
+    let titles = ["ID", "Made by", "Ends in", "Used", "Hosts"];
+    let fields = |it: &OpenInvitation| {
+        let (left, used) = (span(it.until - now.timestamp().as_second()), format!("{} of {}", it.hosts.len(), it.uses));
+        [it.id.clone(), it.actor.clone().unwrap_or_default(), left, used, it.hosts.join(", ")]
+    };
+    let rows = list.invitations.iter().map(fields);
+    match format {
+        Format::Pretty if list.invitations.is_empty() => format!("Cluster {} has no open invitation.", list.cluster),
+        Format::Pretty => {
+            let rows: Vec<Vec<StyledCell>> = rows.map(|row| row.map(StyledCell::plain).into()).collect();
+            pgherdctl::table(&titles.map(Column::left), &rows, style)
+        }
+        Format::Tsv => {
+            let lines = rows.map(|row| row.map(|field| pgherdctl::field(&field)).join("\t"));
+            std::iter::once(titles.join("\t")).chain(lines).collect::<Vec<_>>().join("\n")
+        }
+        Format::Name => rows.map(|[id, ..]| pgherdctl::field(&id)).collect::<Vec<_>>().join("\n"),
+        format => pgherdctl::document(list, format),
+    }
 }
 
 /// The operation and what it changes: `restart n1, n2`, `switchover n1 -> n2`.

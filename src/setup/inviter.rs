@@ -1,0 +1,195 @@
+//! The member that answers `pgherd join`: it is recognised by the token, and then asked for what this host needs.
+
+use std::io::IsTerminal as _;
+use std::net::{IpAddr, TcpListener};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use rustls::pki_types::{CertificateDer, ServerName};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
+
+use crate::agent::cli::JoinArgs;
+use crate::api::HttpResponse;
+use crate::api::invitation::{Invitation, JoinAnswer, JoinRequest};
+use crate::config::address::{join_host_port, split_host_port};
+use crate::io::clock::{Clock as _, SystemClock};
+use crate::io::failure::{Failure, FailureKind};
+use crate::io::secret_file;
+use crate::io::terminal::read_password;
+use crate::io::tls::{self, Trust};
+
+use super::host::{self, Host};
+use super::{client, peers};
+
+/// The port of the REST API, if the address names none.
+const API_PORT: u16 = 8008;
+
+/// How long to wait for a connection to the cluster.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often the way to the other hosts is checked, and the pause between.
+const CHECKS: u32 = 3;
+const CHECK_PAUSE: Duration = Duration::from_secs(2);
+
+/// The status code for a name that another member has.
+const NAME_IN_USE: u16 = 409;
+
+/// How many numbers are tried after a host name that another member on the same host has.
+const NAMES: u32 = 9;
+
+/// A member of the cluster that has made the invitation.
+pub(super) struct Inviter<'a> {
+    args: &'a JoinArgs,
+    invitation: Invitation,
+    api_url: String,
+    /// The CA's certificate, as a file for the client.
+    ca: tempfile::NamedTempFile,
+    /// The address of this host on the way to the cluster.
+    pub(super) address: IpAddr,
+}
+
+impl<'a> Inviter<'a> {
+    /// Connects to the member, and compares its CA with the token. Nothing is sent to another server.
+    pub(super) async fn begin(args: &'a JoinArgs) -> Result<Self, Failure> {
+        let text = read_token(args).await?;
+        let invitation: Invitation =
+            text.parse().map_err(|error| Failure::new("the token cannot be used").because(error))?;
+        let target = split_host_port(&args.member, API_PORT);
+        let (host, port) = target.ok_or_else(|| Failure::new(format!("{:?} is no address", args.member)))?;
+        let shown = join_host_port(&host, port);
+        let (chain, address) = presented(&host, port).await.map_err(|error| {
+            Failure::new(format!("{shown} does not answer like a member"))
+                .because(error)
+                .of_kind(FailureKind::Unreachable)
+        })?;
+        let ca = chain.iter().find(|certificate| invitation.is_from(certificate)).ok_or_else(|| {
+            Failure::new(format!(
+                "{shown} is not the cluster of this token, so nothing was sent. Check the address, or get a new line with \
+                 `pgherdctl invite`"
+            )).of_kind(FailureKind::Denied)
+        })?;
+        let failed = |error: std::io::Error| Failure::new("cannot write a temporary file").because(error);
+        let file = tempfile::NamedTempFile::new().map_err(failed)?;
+        std::fs::write(file.path(), pem(ca)).map_err(failed)?;
+        Ok(Self { args, invitation, api_url: format!("https://{shown}"), ca: file, address })
+    }
+
+    /// The member's cluster; `None`: it does not say.
+    pub(super) async fn cluster(&self) -> Option<String> {
+        let answer = client(self.ca.path()).ok()?.get(&self.api_url, Some("/patroni")).await.ok()?;
+        Some(answer.json()?.get("patroni")?.get("scope")?.as_str()?.to_owned())
+    }
+
+    /// Asks without effect, and checks the way to the other hosts. Their servers may just be starting again, or move to
+    /// another host.
+    pub(super) async fn check(&self, host: &mut Host) -> Result<JoinAnswer, Failure> {
+        let mut attempt = 1;
+        loop {
+            let answer = self.ask(host, true).await?;
+            match peers::check(&answer, SystemClock.now_ms()).await {
+                Ok(()) => return Ok(answer),
+                Err(error) if attempt == CHECKS => return Err(error),
+                Err(_) => sleep(CHECK_PAUSE).await,
+            }
+            attempt += 1;
+        }
+    }
+
+    /// Sends the invitation. If another member on the same machine has the host's name, a number follows it.
+    pub(super) async fn ask(&self, host: &mut Host, is_dry_run: bool) -> Result<JoinAnswer, Failure> {
+        let client = client(self.ca.path())?;
+        let first = host.name.clone();
+        let may_rename = is_dry_run && self.args.host.dir.is_some() && self.args.host.name.is_none();
+        // The member connects to these ports, so that a firewall is found before anything exists.
+        let listen = |port: &u16| TcpListener::bind((host.address, *port)).ok();
+        let _listeners: Vec<Option<TcpListener>> = host.ports().iter().map(listen).collect();
+        for number in 2.. {
+            let request = JoinRequest {
+                token: self.invitation.to_string(),
+                name: host.name.clone(),
+                address: host.address,
+                ports: host.ports(),
+                is_dry_run,
+                is_witness: self.args.witness,
+            };
+            let body = serde_json::to_value(&request).map_err(|error| Failure::new("no request").because(error))?;
+            let answer = client.post(&self.api_url, "/join", Some(&body)).await;
+            let answer = answer.map_err(|error| {
+                Failure::new("the cluster does not answer").because(error).of_kind(FailureKind::Unreachable)
+            })?;
+            match answer {
+                HttpResponse { status: 200, text, .. } => {
+                    let answer: JoinAnswer = serde_json::from_str(&text).map_err(|error| {
+                        Failure::new(format!("{} sent an answer that cannot be used", self.api_url)).because(error)
+                    })?;
+                    return host::check_name("name of the cluster", &answer.scope).map(|()| answer);
+                }
+                HttpResponse { status: NAME_IN_USE, .. } if may_rename && number <= NAMES => {
+                    host.name = format!("{first}-{number}");
+                }
+                HttpResponse { status, text, .. } => return Err(refused(status, &text)),
+            }
+        }
+        unreachable!("the names are limited")
+    }
+}
+
+/// Explains a refusal and the next step.
+fn refused(status: u16, text: &str) -> Failure {
+    let next = match status {
+        403 => "get a new line with `pgherdctl invite` on a member",
+        NAME_IN_USE => "choose another one with --name",
+        422 => "open the way in the firewall, or choose another address with --address",
+        501 => "the guide's page on installation describes how such a cluster gets a new member",
+        _ => "try another member",
+    };
+    let text = if text.is_empty() || text.starts_with('<') { "the member refuses" } else { text };
+    let failure = Failure::new(format!("{text} (code {status}); {next}"));
+    match status {
+        403 => failure.of_kind(FailureKind::Denied),
+        422 => failure.of_kind(FailureKind::Unreachable),
+        _ => failure,
+    }
+}
+
+async fn read_token(args: &JoinArgs) -> Result<String, Failure> {
+    if let Some(token) = &args.token {
+        return Ok(token.clone());
+    }
+    if let Some(path) = &args.token_file {
+        let read = secret_file::read(path).map(|secret| secret.text);
+        return read.map_err(|problem| Failure::new(format!("{} {problem}", path.display())));
+    }
+    if !std::io::stdin().is_terminal() {
+        return Err(
+            Failure::new("no token; use --token or --token-file, or set PGHERD_TOKEN").of_kind(FailureKind::Usage)
+        );
+    }
+    read_password("Token: ").await.map_err(|error| Failure::new("the token cannot be read").because(error))
+}
+
+/// The certificates that a server presents, and the own address of the connection.
+async fn presented(host: &str, port: u16) -> Result<(Vec<CertificateDer<'static>>, IpAddr), Failure> {
+    let failed = |error: std::io::Error| Failure::new("no connection with TLS").because(error);
+    let config = tls::client_config(Trust::Insecure, None).map_err(|error| Failure::new("no TLS").because(error))?;
+    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+    let name = name.map_err(|error| Failure::new("no valid host name").because(error))?;
+    let connect = async {
+        let stream = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
+        let address = stream.local_addr()?.ip().to_canonical();
+        let session = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
+        let chain = session.get_ref().1.peer_certificates().unwrap_or_default();
+        Ok((chain.iter().map(|certificate| certificate.clone().into_owned()).collect(), address))
+    };
+    timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| Failure::new("no answer in time"))?.map_err(failed)
+}
+
+fn pem(certificate: &CertificateDer<'_>) -> String {
+    let text = BASE64.encode(certificate);
+    let lines: Vec<&str> = (0..text.len()).step_by(64).map(|at| &text[at..text.len().min(at + 64)]).collect();
+    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
+}
