@@ -222,7 +222,8 @@ impl Backups {
             let why = self.state.lock().published.problem.clone();
             return Err(refused(why.unwrap_or_else(|| "the repository could not be read yet; try again".to_owned())));
         };
-        let earlier = if purpose == Purpose::Clone { self.base_before_upgrade(order).await } else { None };
+        let earlier =
+            if purpose == Purpose::Clone { self.base_before_upgrade(order).await.map_err(refused)? } else { None };
         let unknown_wal = earlier.as_ref().map(|_| "the WAL from before an upgrade is not listed".to_owned());
         let (backup, timeline) = match earlier {
             Some(found) => found,
@@ -247,10 +248,12 @@ impl Backups {
     }
 
     /// The backup and the timeline for a target before an upgrade. The list that the agent keeps has no such backups.
-    async fn base_before_upgrade(&self, order: &RestoreOrder) -> Option<(Backup, Timeline)> {
-        let all = backup_engine::backups_of(self.server.installation(), None, &CancellationToken::new()).await.ok()?;
+    async fn base_before_upgrade(&self, order: &RestoreOrder) -> Result<Option<(Backup, Timeline)>, String> {
+        let all = backup_engine::backups_of(self.server.installation(), None, &CancellationToken::new()).await;
+        let all = all.map_err(|error| format!("the repository could not be read: {error}"))?;
         let own = self.shared.read(|state| state.instance.system_id.clone());
-        ha::backup::base_before_upgrade(&all, order, own.as_ref()).map(|(backup, timeline)| (backup.clone(), timeline))
+        let found = ha::backup::base_before_upgrade(&all, order, own.as_ref());
+        Ok(found.map(|(backup, timeline)| (backup.clone(), timeline)))
     }
 
     /// Removes the backups from before an upgrade to another major version: the present WAL does not continue them.
