@@ -26,7 +26,7 @@ pub mod server_health;
 mod snapshot;
 mod status;
 mod switchover;
-mod timestamp;
+pub(crate) mod timestamp;
 mod watch;
 mod wire;
 

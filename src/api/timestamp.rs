@@ -5,7 +5,7 @@ use jiff::tz::Offset;
 
 /// A timestamp with its offset from UTC.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Timestamp {
+pub(crate) struct Timestamp {
     /// Date and local time.
     pub civil: DateTime,
     /// Offset from UTC.
@@ -51,7 +51,7 @@ impl Timestamp {
     }
 
     /// Formats the timestamp as `2030-01-01T03:00:15.500000+01:00`; a zero fraction is left out.
-    pub(super) fn iso(&self) -> String {
+    pub(crate) fn iso(&self) -> String {
         let micros = self.civil.subsec_nanosecond() / 1000;
         let fraction = if micros == 0 { String::new() } else { format!(".{micros:06}") };
         let seconds = self.offset.seconds();

@@ -8,8 +8,10 @@
 use std::fmt;
 
 use jiff::Zoned;
-use jiff::civil::{Date, DateTime, Time};
+use jiff::civil::{Date, DateTime};
 use jiff::tz::Offset;
+
+use crate::api::timestamp::Timestamp;
 
 mod parser;
 
@@ -87,31 +89,12 @@ impl Schedule {
 
     /// Formats the time as `2030-01-01T03:00:15.500000+01:00`; without a fraction if it is zero.
     pub(crate) fn iso(&self) -> String {
-        self.format('T')
+        Timestamp { civil: self.civil, offset: self.offset }.iso()
     }
 
     /// Like [`Schedule::iso`], with a blank instead of the `T`, as patronictl prints it in the question for a restart.
     pub(crate) fn iso_with_blank(&self) -> String {
-        self.format(' ')
-    }
-
-    fn format(&self, separator: char) -> String {
-        let (date, time): (Date, Time) = (self.civil.date(), self.civil.time());
-        let micros = time.subsec_nanosecond() / 1000;
-        let fraction = if micros == 0 { String::new() } else { format!(".{micros:06}") };
-        let seconds = self.offset.seconds();
-        let (sign, seconds) = if seconds < 0 { ('-', -seconds) } else { ('+', seconds) };
-        format!(
-            "{:04}-{:02}-{:02}{separator}{:02}:{:02}:{:02}{fraction}{sign}{:02}:{:02}",
-            date.year(),
-            date.month(),
-            date.day(),
-            time.hour(),
-            time.minute(),
-            time.second(),
-            seconds / 3600,
-            seconds / 60 % 60,
-        )
+        self.iso().replace('T', " ")
     }
 }
 
