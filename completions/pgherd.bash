@@ -195,7 +195,7 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__guard)
-            opts="-h --data-dir --config --release --help"
+            opts="-h --data-dir --config --release --renumber --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -210,6 +210,10 @@ _pgherd() {
                     return 0
                     ;;
                 --release)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --renumber)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
@@ -389,7 +393,7 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__init)
-            opts="-h --pg-version --locale --dcs --backup --address --name --port --api-port --etcd-port --data-dir --dir --dry-run --help"
+            opts="-y -h --pg-version --locale --dcs --backup --witness --yes --address --name --port --api-port --etcd-port --data-dir --dir --dry-run --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0

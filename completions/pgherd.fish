@@ -67,8 +67,10 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l name -d 'Name of 
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l port -d 'Port of PostgreSQL; 5432 by default' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l api-port -d 'Port of the REST API; 8008 by default' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l etcd-port -d 'Port of etcd for clients; 2379 by default. Its servers use the next one for each other' -r
-complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l data-dir -d 'PostgreSQL\'s data directory, empty or missing; by default /var/lib/postgresql/VERSION/CLUSTER' -r -F
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l data-dir -d 'PostgreSQL\'s data directory; by default /var/lib/postgresql/VERSION/CLUSTER. `init` takes over a server that has its data there' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dir -d 'Write all files below this directory, set up no services, and run the member until Ctrl-C. Ports that are taken are replaced by free ones' -r -F
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l witness -d 'Only start etcd on this host, for a cluster that runs here with another DCS and shall move to servers of its own'
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -s y -l yes -d 'Restart an existing server without a question'
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dry-run -d 'Check everything and print what would be written'
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -s h -l help -d 'Print help (see more with \'--help\')'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l token -d 'The token of the invitation; without it, a terminal asks for it' -r
@@ -78,9 +80,9 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l name -d 'Name of 
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l port -d 'Port of PostgreSQL; 5432 by default' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l api-port -d 'Port of the REST API; 8008 by default' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l etcd-port -d 'Port of etcd for clients; 2379 by default. Its servers use the next one for each other' -r
-complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l data-dir -d 'PostgreSQL\'s data directory, empty or missing; by default /var/lib/postgresql/VERSION/CLUSTER' -r -F
+complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l data-dir -d 'PostgreSQL\'s data directory; by default /var/lib/postgresql/VERSION/CLUSTER. `init` takes over a server that has its data there' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l dir -d 'Write all files below this directory, set up no services, and run the member until Ctrl-C. Ports that are taken are replaced by free ones' -r -F
-complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l witness -d 'Run only etcd on this host, and no PostgreSQL: the third host for two with data'
+complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l witness -d 'Run only etcd on this host, and no PostgreSQL: the third host for two with data, or after `init --witness`'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l dry-run -d 'Check everything and print what would be written'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -s h -l help -d 'Print help (see more with \'--help\')'
 complete -c pgherd -n "__fish_pgherd_using_subcommand etcd" -s h -l help -d 'Print help (see more with \'--help\')'
@@ -90,6 +92,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand replay" -s h -l help -d 'P
 complete -c pgherd -n "__fish_pgherd_using_subcommand guard" -l data-dir -d 'The server\'s data directory' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand guard" -l config -d 'The agent\'s configuration' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand guard" -l release -d 'Delete the leader key and exit, unless it was written after this revision: agent and server are dead' -r
+complete -c pgherd -n "__fish_pgherd_using_subcommand guard" -l renumber -d 'Write the leader key unchanged if it has this revision, print the new one, and exit: the agent is silent' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand guard" -s h -l help -d 'Print help'
 complete -c pgherd -n "__fish_pgherd_using_subcommand supervise" -s h -l help -d 'Print help'
 complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join etcd rules replay guard supervise help" -f -a "container" -d 'Run the agent in a container that is configured by Spilo\'s environment variables'

@@ -82,7 +82,7 @@ impl DebianServer {
         Path::new("/etc/postgresql").join(self.title())
     }
 
-    /// Stops the server, and keeps it from starting at boot. `start`: `manual`, or `disabled` if no command may start it.
+    /// Stops the server, also after a boot. `start`: `manual`, or `disabled` if no command may start it.
     pub(super) fn retire(&self, start: &str, writer: &Writer) -> Result<(), Failure> {
         if self.is_running {
             output(Command::new("pg_ctlcluster").args([&self.version, &self.name, "stop"]), "")?;

@@ -10,7 +10,8 @@ use crate::config::new_member::{Inheritance, OWN_ROLES};
 use crate::io::failure::{Failure, FailureKind};
 use crate::io::secret_file;
 use crate::postgres::adoption::{self, OldSettings};
-use crate::postgres::{data_dir, version};
+use crate::postgres::data_dir::is_recovery_configured;
+use crate::postgres::version;
 
 use super::debian::DebianServer;
 use super::files::Writer;
@@ -48,7 +49,7 @@ impl<'a> ExistingServer<'a> {
         if data_dir.join("patroni.dynamic.json").exists() {
             return Err(refused("belongs to a member of Patroni or pgherd; see `pgherdctl migrate check`"));
         }
-        if data_dir::is_recovery_configured(&data_dir) {
+        if is_recovery_configured(&data_dir) {
             return Err(refused("belongs to a standby; run this command on its primary"));
         }
         let user = writer.user.as_ref().map_or_else(nix::unistd::geteuid, |user| user.uid);

@@ -18,7 +18,7 @@ fn etcd_log(lab: &Lab, host: usize) -> String {
 }
 
 /// The host whose etcd server has won the last election.
-fn raft_leader(lab: &Lab) -> usize {
+pub fn raft_leader(lab: &Lab) -> usize {
     let term = |host: &usize| {
         let log = etcd_log(lab, *host);
         log.rsplit_once(" became leader at term ").and_then(|(_, rest)| rest.split('"').next()?.parse::<u64>().ok())
@@ -27,13 +27,13 @@ fn raft_leader(lab: &Lab) -> usize {
 }
 
 /// Signals etcd, and not the service that runs it.
-fn signal_etcd(lab: &Lab, host: usize, signal: Signal) {
+pub fn signal_etcd(lab: &Lab, host: usize, signal: Signal) {
     let servers = processes_of(&lab.dir(host).join("etcd")).into_iter().filter(|(_, line)| line.starts_with("etcd "));
     let count = servers.filter(|(pid, _)| kill(Pid::from_raw(pid.cast_signed()), signal).is_ok()).count();
     assert_eq!(count, 1, "{}", name(host));
 }
 
-fn wait_for_servers(lab: &mut Lab, seen_by: usize) {
+pub fn wait_for_servers(lab: &mut Lab, seen_by: usize) {
     let check = |lab: &mut Lab| text(&lab.ctl(seen_by, &["dcs", "check", CLUSTER]));
     lab.wait("3 etcd servers", |lab| check(lab).contains("3 servers, of which 3 answer"));
 }
@@ -172,8 +172,8 @@ fn a_cluster_moves_to_its_own_etcd() {
         let dirs = [0, 1, 2].map(|host| lab.dir(host).display().to_string());
         let said = lab.beside(0, &["init", CLUSTER, "--witness", "--dir", &dirs[0]], "Ctrl-C");
         let line = said.lines().find(|line| line.starts_with("pgherd join")).unwrap();
-        for host in 1..3 {
-            lab.beside(host, &line.replace("DIR", &dirs[host]).split(' ').skip(1).collect::<Vec<_>>(), "Ctrl-C");
+        for (host, dir) in dirs.iter().enumerate().skip(1) {
+            lab.beside(host, &line.replace("DIR", dir).split(' ').skip(1).collect::<Vec<_>>(), "Ctrl-C");
         }
         lab.wait("3 etcd servers", |lab| lab.etcd_servers(0) == 3);
         lab.succeeds(0, &["pause", CLUSTER, "--wait"]);

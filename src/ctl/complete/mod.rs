@@ -216,6 +216,7 @@ mod tests {
     fn every_argument_has_a_source_of_values() {
         const FREE: &[&str] = &[
             "within",
+            "uses",
             "pooler",
             "at",
             "since",
