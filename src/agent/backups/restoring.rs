@@ -222,8 +222,9 @@ impl Backups {
             let why = self.state.lock().published.problem.clone();
             return Err(refused(why.unwrap_or_else(|| "the repository could not be read yet; try again".to_owned())));
         };
-        let earlier =
-            if purpose == Purpose::Clone { self.base_before_upgrade(order).await.map_err(refused)? } else { None };
+        let earlier = if purpose == Purpose::Clone { self.base_before_upgrade(order).await } else { Ok(None) };
+        // If no later backup suits, the cause may be that the earlier ones are unknown.
+        let (unread, earlier) = (earlier.as_ref().err().cloned(), earlier.unwrap_or_default());
         let unknown_wal = earlier.as_ref().map(|_| "the WAL from before an upgrade is not listed".to_owned());
         let (backup, timeline) = match earlier {
             Some(found) => found,
@@ -234,7 +235,8 @@ impl Backups {
                     backups.iter_mut().for_each(|backup| backup.drill = None);
                 }
                 let branch = Branch { timeline: Some(timeline), lines: self.history(timeline).await? };
-                (ha::backup::restore_base(&backups, order, &branch, now()).map_err(refused)?.clone(), timeline)
+                let base = ha::backup::restore_base(&backups, order, &branch, now());
+                (base.map_err(|why| refused(unread.unwrap_or(why)))?.clone(), timeline)
             }
         };
         let data_dir = self.server.installation().data_dir();
