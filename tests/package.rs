@@ -28,6 +28,9 @@ const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 /// Longest duration of a step.
 const LIMIT: Duration = Duration::from_secs(60);
 
+/// What an agent logs when it holds the leader key.
+const LEADS: &str = "the leader with the lock";
+
 /// Runs a command, which must succeed. Returns what it has printed.
 fn run(command: &mut Command) -> String {
     let output = command.stdin(Stdio::null()).output().unwrap();
@@ -338,20 +341,16 @@ fn a_member_runs_from_the_package_and_a_purge_leaves_its_data() {
         run(Command::new("strip").arg("-o").arg(programs.join(name)).arg(program));
     }
     let (package, _) = make_package(&programs, &root.path("packages"), "none");
-    root.dpkg("--install", &package);
+    root.dpkg("--install", std::env::var_os("PGHERD_TEST_OLD_PACKAGE").unwrap_or_else(|| package.clone().into()));
     let pgherd = root.path("usr/bin/pgherd");
     assert_eq!(run(Command::new(&pgherd).arg("--version")), format!("pgherd {}\n", env!("CARGO_PKG_VERSION")));
     assert_eq!(fs::read_link(root.path("etc/alternatives/patronictl")).unwrap(), Path::new("/usr/bin/pgherdctl"));
 
     let (config, store) = configure(&root);
-    let mut store_server = root.start(
-        "pgherd-dcs.service",
-        &[
-            ("%S", "/var/lib/postgresql"),
-            ("${CREDENTIALS_DIRECTORY}", "/etc/pgherd/secrets"),
-            ("$OPTIONS", &format!("--listen {store}")),
-        ],
-    );
+    let listen = format!("--listen {store}");
+    let values =
+        [("%S", "/var/lib/postgresql"), ("${CREDENTIALS_DIRECTORY}", "/etc/pgherd/secrets"), ("$OPTIONS", &listen)];
+    let mut store_server = root.start("pgherd-dcs.service", &values);
     root.until("the store listens", || TcpStream::connect(&store).is_ok());
     assert_eq!(run(Command::new(&pgherd).arg("--validate-config").arg(&config)), "");
     let mut agent = root.start("pgherd@.service", &[("%i", "main")]);
@@ -374,6 +373,19 @@ fn a_member_runs_from_the_package_and_a_purge_leaves_its_data() {
     root.dpkg("--install", &package);
     root.until("the member leads after the upgrade", leads);
     assert!(files() == before && agent.try_wait().unwrap().is_none());
+
+    // The new programs take over the running server and the data of the store.
+    let postmaster = || fs::read_to_string(root.path("var/lib/postgresql/main/postmaster.pid")).unwrap();
+    let (running, cycles) = (postmaster(), || fs::read_to_string(root.path("log")).unwrap().matches(LEADS).count());
+    for process in [&mut agent, &mut store_server] {
+        process.kill().unwrap();
+        process.wait().unwrap();
+    }
+    let earlier = cycles();
+    store_server = root.start("pgherd-dcs.service", &values);
+    agent = root.start("pgherd@.service", &[("%i", "main")]);
+    root.until("the new agent leads", || cycles() > earlier && leads());
+    assert!(files() == before && postmaster() == running);
 
     kill(Pid::from_raw(agent.id().cast_signed()), Signal::SIGTERM).unwrap();
     root.until("the agent ends", || agent.try_wait().unwrap().is_some());
