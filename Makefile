@@ -15,7 +15,7 @@ FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help build install package image demo test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-hosts test-install test-large test-upgrade setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help build install package image demo test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-witnesses test-hosts test-install test-large test-upgrade setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
@@ -27,6 +27,7 @@ help:
 	@echo 'make package           a Debian package and an archive, in target/package; with GLIBC=2.31 also for Debian 11 and Ubuntu 20.04'
 	@echo 'make image             a container image with podman, docker or buildah; IMAGE=name, PG_MAJORS="15 17"'
 	@echo
+	@echo 'make test-witnesses    faults of a leader with `fast_failover`, with times (needs root)'
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
 	@echo 'make test-upgrade      major upgrades of six pairs of versions under load, with times, and agents killed at each step'
 	@echo 'make test-large        roll, recover and upgrade with 8 GB under load, with times (needs 50 GB in /tmp)'
@@ -107,7 +108,13 @@ test-container: setup-container $(if $(PROGRAMS),,build)
 
 test-hosts: export PGHERD_TEST_NO_SKIP := 1
 test-hosts: setup-test
-	$(CARGO) test --test hosts -- --ignored --nocapture --test-threads 1
+	$(CARGO) test --test hosts -- --ignored --nocapture --test-threads 1 --skip fast_failover
+
+test-witnesses: export PGHERD_TEST_NO_SKIP := 1
+test-witnesses: setup-test
+	$(CARGO) test --test hosts -- --ignored --nocapture --test-threads 1 fast_failover
+	$(CARGO) test --test e2e -- --ignored --nocapture witnesses::
+	$(CARGO) test --test simulator -- --ignored model
 
 test-upgrade: export PGHERD_TEST_NO_SKIP := 1
 test-upgrade: setup-test

@@ -17,6 +17,7 @@ pages! {
     settings
     maintenance
     operation
+    fast_failover
     answers
     rest_api
     load_balancers

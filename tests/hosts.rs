@@ -4,6 +4,8 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests of real processes")]
 #![allow(clippy::print_stdout, unreachable_pub, reason = "the durations of the steps; other modules use the items")]
 
+#[path = "hosts/fast_failover.rs"]
+mod fast_failover;
 #[path = "hosts/faults.rs"]
 mod faults;
 #[path = "hosts/lab.rs"]
@@ -73,8 +75,8 @@ fn cut_off(lab: &mut Lab, writer: &Writer, host: usize) {
     let other = (host + 1) % 3;
     let role = if lab.leader(other) == Some(host) { "the leader" } else { "a replica" };
     let cut = Instant::now();
-    writer.lose(host);
     network::cut(host, Cut::Cable);
+    writer.lose(host);
     lab.wait("missing member", |lab| !lab.ctl(other, &["list", CLUSTER, "--check"]).status.success());
     let count = writer.rows().len();
     lab.wait("write", |_| writer.rows().len() > count + 1);

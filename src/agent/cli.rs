@@ -221,6 +221,9 @@ pub struct GuardArgs {
     /// Delete the leader key and exit, unless it was written after this revision: agent and server are dead
     #[arg(long, value_name = "REVISION")]
     pub release: Option<u64>,
+    /// Write the leader key unchanged if it has this revision, print the new one, and exit: the agent is silent
+    #[arg(long, value_name = "REVISION", conflicts_with = "release")]
+    pub renumber: Option<u64>,
 }
 
 /// Arguments of `dcs`.
@@ -301,7 +304,7 @@ impl Cli {
                     [option, config] if option == "--config" => Some(PathBuf::from(config)),
                     _ => return None,
                 };
-                let args = GuardArgs { data_dir: PathBuf::from(data_dir), config, release: None };
+                let args = GuardArgs { data_dir: PathBuf::from(data_dir), config, release: None, renumber: None };
                 (None, Some(Command::Guard(args)))
             }
             [supervise, agent, program @ ..] if supervise == SUBCOMMAND && !program.is_empty() => {

@@ -30,11 +30,13 @@ use super::settings::Settings;
 use super::shared_state::SharedState;
 use super::task::chain;
 use super::watchdog::Watchdog;
+use super::witnesses::Witnesses;
 use leader_probe::LeaderProbe;
 
 mod leader_probe;
 mod leadership;
 mod observe;
+mod witnessed;
 mod writes;
 
 /// Time limit for a step on the local server that runs within the cycle.
@@ -60,6 +62,7 @@ pub(super) struct Executor {
     pub(super) shared: Arc<SharedState>,
     pub(super) lease: Arc<LeaderLease>,
     pub(super) watchdog: Arc<Watchdog>,
+    pub(super) witnesses: Option<Arc<Witnesses>>,
     pub(super) settings: Settings,
     pub(super) jobs: Jobs,
     pub(super) requests: Requests,
@@ -104,6 +107,7 @@ impl Executor {
             shared,
             lease,
             watchdog: Arc::new(Watchdog::none()),
+            witnesses: None,
             settings,
             jobs,
             requests: Requests::new(requests),
@@ -184,10 +188,7 @@ impl Executor {
             }
             Step::CheckDivergence(leader) => seen.done.divergence = Some(self.check_divergence(leader).await),
             Step::ReadHistory(timeline) => seen.done.history = Some(self.read_history(*timeline).await),
-            Step::SetSyncNames(names) => {
-                let set = postgres.set_synchronous_standby_names(names.as_deref());
-                with_time_limit("synchronous_standby_names", set).await;
-            }
+            Step::SetSyncNames(names) => self.set_sync_names(names.as_deref()).await,
             Step::ResumeReplay => with_time_limit("resuming WAL replay", postgres.resume_replay()).await,
             Step::SyncSlots(sync) => with_time_limit("slots", postgres.sync_slots(sync)).await,
             Step::UpdateSlotCopies(update) => postgres.update_slot_copies(update),

@@ -22,21 +22,26 @@
 //! If agent and server are both dead, the guard also deletes the leader key, so that the other members need not wait
 //! until the lease expires. It does so when no process of the server is left. It names the revision of the key, so that
 //! the key of a new agent is never deleted.
+//!
+//! A leader with [witnesses](crate::ha::witness) has a second, earlier deadline, at which the server is only frozen.
 
+mod freezing;
 pub(super) mod keeper;
 pub mod previous;
 pub mod process;
 
 use std::fmt;
+use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
-use std::process::Command;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use crate::cluster::{Version, as_ms};
 use crate::config::GuardMode;
+use crate::io::clock::local_now;
 use crate::postgres::process::Postmaster;
 
 /// Maximum length of a line in either direction, in bytes.
@@ -54,6 +59,10 @@ pub struct GuardContext {
     pub leader_key: Box<dyn Fn() -> Option<Version> + Send>,
     /// Returns the current value of `watchdog.guard`.
     pub mode: Box<dyn Fn() -> GuardMode + Send>,
+    /// Kills the server, because the guard may not have frozen it.
+    pub kill_server: Box<dyn Fn() + Send>,
+    /// Lets the server continue, if an earlier guard may have frozen it.
+    pub thaw_server: Box<dyn Fn() + Send>,
     /// Called after each change of the state.
     pub changed: Box<dyn Fn(GuardState) + Send>,
 }
@@ -107,6 +116,8 @@ pub enum GuardCommand {
     Disarm,
     /// Only check that the guard answers.
     Greet,
+    /// Freeze the server at this deadline of an epoch, in milliseconds since boot; `None`: the leader has no witnesses.
+    Bind(Option<(Version, u64)>),
 }
 
 impl GuardCommand {
@@ -126,6 +137,8 @@ impl fmt::Display for GuardCommand {
             }
             Self::Disarm => f.write_str("disarm"),
             Self::Greet => f.write_str("greet"),
+            Self::Bind(Some((epoch, deadline_ms))) => write!(f, "bind {} {deadline_ms}", epoch.number()),
+            Self::Bind(None) => f.write_str("unbind"),
         }
     }
 }
@@ -143,6 +156,11 @@ impl FromStr for GuardCommand {
         match *fields.as_slice() {
             ["disarm"] => Ok(Self::Disarm),
             ["greet"] => Ok(Self::Greet),
+            ["unbind"] => Ok(Self::Bind(None)),
+            ["bind", epoch, deadline] => {
+                let number = |text: &str| text.parse::<u64>().map_err(|_| InvalidCommand);
+                Ok(Self::Bind(Some((Version::new(number(epoch)?), number(deadline)?))))
+            }
             ["arm", deadline, pid, ticks, revision] => {
                 let pid: i32 = pid.parse().map_err(|_| InvalidCommand)?;
                 let start_ticks = ticks.parse().map_err(|_| InvalidCommand)?;
@@ -166,6 +184,27 @@ fn own_program() -> Command {
     command
 }
 
+/// How long the guard waits for a change of the leader key.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Writes a line of the guard's process.
+fn log(data_dir: &Path, what: &str) {
+    let now = local_now().strftime("%Y-%m-%d %H:%M:%S").to_string();
+    // Ignore errors: the guard must go on even if stderr is closed.
+    let _ = writeln!(io::stderr(), "{now} ERROR: guard of {}: {what}", data_dir.display());
+}
+
+/// The command for a process that changes the leader key for the guard, which must not wait for the DCS itself.
+fn key_command(data_dir: &Path, config: Option<&Path>, option: &str, version: Version) -> Command {
+    let mut command = own_program();
+    command.arg("guard").arg("--data-dir").arg(data_dir).arg(option).arg(version.number().to_string());
+    if let Some(config) = config {
+        command.arg("--config").arg(config);
+    }
+    command.stdin(Stdio::null());
+    command
+}
+
 /// Removes the next complete line from the received bytes.
 fn take_line(received: &mut Vec<u8>) -> Option<String> {
     let end = received.iter().position(|byte| *byte == b'\n')?;
@@ -184,6 +223,8 @@ mod tests {
         assert_eq!(known.to_string(), "arm 1234 42 7 99");
         for command in
             [known, GuardCommand::arm(Duration::from_secs(5), None, None), GuardCommand::Disarm, GuardCommand::Greet]
+                .into_iter()
+                .chain([None, Some((Version::new(7), 1300))].map(GuardCommand::Bind))
         {
             assert_eq!(command.to_string().parse(), Ok(command));
         }

@@ -97,6 +97,7 @@ pub(super) mod tests {
             backup: None,
             leads_until_ms: None,
             last_renewal: None,
+            fenced: None,
             task: None,
             ended: None,
             requests: Vec::new(),

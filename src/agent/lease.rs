@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::cluster::Version;
 use crate::io::alarm::Alarm;
 use crate::io::clock::{since_boot, suspended};
 
@@ -47,6 +48,20 @@ struct LeaseState {
     /// The last task that may make the server a primary.
     new_primary: Option<CancellationToken>,
     is_closed: bool,
+    freeze: Option<FreezeDeadline>,
+    /// The epoch whose deadline the guard has confirmed.
+    guarded: Option<Version>,
+}
+
+/// When the server of a leader with witnesses must stand still.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FreezeDeadline {
+    /// The version of the leader key.
+    pub epoch: Version,
+    /// The time on the monotonic clock.
+    pub at: Instant,
+    /// The same as time since boot, suspension included.
+    pub since_boot: Duration,
 }
 
 /// The time just before a request is sent, on two clocks, because the machine may be suspended before the answer is
@@ -153,6 +168,33 @@ impl LeaderLease {
             state.deadline = is_armed.then(|| (sent.at + left, sent.since_boot + left));
             state.deadline_state = state.deadline.map_or(DeadlineState::Disarmed, |(_, at)| DeadlineState::Armed(at));
         });
+    }
+
+    /// Sets the deadline that the witnesses add to that of the lease; `None`: there are none.
+    pub(super) fn set_freeze_deadline(&self, deadline: Option<FreezeDeadline>) {
+        if std::mem::replace(&mut self.state.lock().freeze, deadline) != deadline {
+            self.wake_guard_thread();
+        }
+    }
+
+    /// The deadline that the witnesses add to that of the lease.
+    pub fn freeze_deadline(&self) -> Option<FreezeDeadline> {
+        self.state.lock().freeze
+    }
+
+    /// Whether that deadline has passed.
+    pub(super) fn is_frozen(&self) -> bool {
+        self.freeze_deadline().is_some_and(|deadline| since_boot() >= deadline.since_boot)
+    }
+
+    /// Notes of which epoch the guard has confirmed a deadline.
+    pub fn set_guarded(&self, epoch: Option<Version>) {
+        self.state.lock().guarded = epoch;
+    }
+
+    /// The epoch of which the guard has confirmed a deadline.
+    pub(super) fn guarded(&self) -> Option<Version> {
+        self.state.lock().guarded
     }
 
     /// Ends the lease, because another member holds the leader key or this one has released it. The deadline stays in

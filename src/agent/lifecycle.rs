@@ -13,20 +13,20 @@ use serde_json::{Map, Value};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{error, info, warn};
 
 use crate::api::{Client, ClientError, RestBackend as _, health};
 use crate::cluster::{ClusterView, DataDir, Version};
-use crate::config::{Dynamic, LocalConfig, Origins, PostgresConfig, Severity};
+use crate::config::{Dynamic, FastFailover, LocalConfig, Origins, PostgresConfig, Severity};
 use crate::dcs::{self, ClusterLocation, Dcs, DcsError, Leadership, Timing};
 use crate::io::clock::{SystemClock, since_boot};
 use crate::io::spawn;
 use crate::io::tls;
 use crate::postgres::installation::Installation;
 use crate::postgres::process::{stop_immediately, ticks};
-use crate::postgres::{Postgres, Server, data_dir, libpq};
+use crate::postgres::{Postgres, Server, data_dir, freeze, libpq};
 
 use super::backups::Backups;
 use super::configuration::ConfigFiles;
@@ -56,6 +56,7 @@ use super::task::chain;
 use super::upgrades::Upgrades;
 use super::volume;
 use super::watchdog::Watchdog;
+use super::witnesses::host::{self, OwnHost};
 
 /// Pause between two attempts to read the DCS at startup. After a power failure, the cluster waits for this.
 const DCS_RETRY: Duration = Duration::from_secs(1);
@@ -162,7 +163,8 @@ async fn run_with_log(
     let local_settings =
         LocalSettings { files: Arc::clone(files), log: log.clone(), notify: Arc::clone(notify), peers, dcs };
     let ports = create_ports(local_settings, &server, helpers);
-    let runner = create_runner(files, ports.clone(), &dynamic, first);
+    let mut runner = create_runner(files, ports.clone(), &dynamic, first);
+    let _witnesses = start_witnesses(&mut runner, files, &server);
     let shared = runner.shared_state();
     log.record_warnings(&shared.events);
     shared.events.store(&server.installation().data_dir(), &local.scope, &local.name);
@@ -221,6 +223,14 @@ fn create_runner(files: &Arc<ConfigFiles>, ports: Ports, dynamic: &Map<String, V
     runner
         .with_member_urls(files.stored_member_urls())
         .with_watchdog(Watchdog::new(move || watchdog_files.local().watchdog.clone()))
+}
+
+/// Lets the member have witnesses and be one, from the moment when `fast_failover` is set until the result is dropped.
+fn start_witnesses(runner: &mut Runner, files: &Arc<ConfigFiles>, server: &Arc<Server>) -> DropGuard {
+    let ((host, process, fence), stop) = (OwnHost::open(files, server), CancellationToken::new());
+    let witnesses = runner.add_witnesses(Arc::clone(&host) as _, process, fence);
+    spawn::task(host.serve(witnesses, stop.clone()));
+    stop.drop_guard()
 }
 
 fn create_server(
@@ -330,6 +340,17 @@ pub async fn release_leader_key(path: Option<&Path>, revision: u64) -> Result<Ex
     let dcs = connect(&files.local(), &files)?;
     dcs.release_dead_leader(Version::new(revision)).await.map_err(|error| StartError(chain(&error)))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Writes the leader key unchanged if it has this revision, and returns the new one. Only the guard calls this, when
+/// the agent of a leader with witnesses is silent.
+pub async fn renumber_leader_key(path: Option<&Path>, revision: u64) -> Result<u64, StartError> {
+    tls::install_provider();
+    let files = ConfigFiles::read(path, std::env::vars().collect(), SecretScope::Dcs).map_err(StartError)?;
+    let dcs = connect(&files.local(), &files)?;
+    let epochs = dcs.epochs().ok_or_else(|| StartError("this kind of DCS has no fast failover".to_owned()))?;
+    let renumbered = epochs.renumber_leader(Version::new(revision)).await.map_err(|error| StartError(chain(&error)))?;
+    renumbered.map(Version::number).ok_or_else(|| StartError("the leader key has another revision".to_owned()))
 }
 
 /// PostgreSQL refuses to run as root, so the agent does too.
@@ -504,13 +525,20 @@ fn start_guard_keeper(
 ) -> Result<std::thread::JoinHandle<()>, StartError> {
     let (server_state, local, shared, lease) =
         (Arc::clone(server), Arc::clone(files), runner.shared_state(), runner.lease());
-    let notified = Arc::clone(&shared);
+    let (notified, settings, killed, thawed) =
+        (Arc::clone(&shared), Arc::clone(&shared), Arc::clone(server), Arc::clone(server));
     let context = guard::GuardContext {
         data_dir: server.installation().data_dir(),
         config: files.path().map(Path::to_owned),
         postmaster: Box::new(move || server_state.postmaster()),
         leader_key: Box::new(move || shared.own_leader_key()),
         mode: Box::new(move || local.local().watchdog.guard),
+        kill_server: Box::new(move || host::kill(&killed)),
+        thaw_server: Box::new(move || {
+            if settings.read(|state| state.settings.fast_failover != FastFailover::Off) {
+                freeze::thaw(&thawed.installation().data_dir(), thawed.known_server());
+            }
+        }),
         changed: Box::new(move |state| {
             lease.guard().set(state);
             // Publish the new state at once. Where the guard is required, the decision depends on it.

@@ -53,12 +53,14 @@ mod shared_load;
 mod task;
 mod upgrades;
 mod volume;
+mod witnesses;
 
 pub use executor::ExitReason;
 pub use failsafe_term::FailsafeTerm;
-pub use lease::{DeadlineState, LeaderLease};
+pub use lease::{DeadlineState, FreezeDeadline, LeaderLease};
 pub use member_urls::MemberUrls;
 pub use ports::{ConfigSource, EffectiveConfig, Peers, Ports, ReloadScope};
 pub use promise::LastLeader;
 pub use run::{Rules, Runner};
 pub use shared_state::SharedState;
+pub use witnesses::{WitnessHost, Witnesses};

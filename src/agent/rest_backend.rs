@@ -85,7 +85,7 @@ pub(super) struct AgentNode {
 #[apply(dyn_async!)]
 impl api::RestBackend for AgentNode {
     fn facts(&self) -> NodeFacts {
-        let (holds_lock, log_queue) = (self.shared.leads(), self.log.waiting());
+        let (holds_lock, log_queue) = (self.shared.leads() && !self.shared.lease.is_frozen(), self.log.waiting());
         self.shared.read(|state| NodeFacts {
             name: state.node.name.clone(),
             scope: self.scope.clone(),
@@ -105,6 +105,7 @@ impl api::RestBackend for AgentNode {
             report: MemberReport {
                 is_guard_missing: self.shared.lease.guard().get() == guard::GuardState::Missing,
                 is_api_open: state.node.is_api_open,
+                fast_failover: state.fast_failover.clone(),
                 connecting_since: state.connecting_since,
                 copying: self.backups.copy_progress(),
                 backup: state.backup.clone().filter(|_| holds_lock),

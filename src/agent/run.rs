@@ -11,6 +11,7 @@ use tracing::error;
 
 use crate::cluster::{ClusterView, Monitor, Role, as_ms};
 use crate::config::Dynamic;
+use crate::ha::witness::Epoch;
 use crate::ha::{
     self, Decision, FailsafePeer, LargestTtl, LastRenewal, Memory, Observation, PastPromises, RunningTask, Snapshot,
     StepOutcomes,
@@ -24,6 +25,7 @@ use super::member_urls::MemberUrls;
 use super::ports::Ports;
 use super::shared_state::SharedState;
 use super::watchdog::Watchdog;
+use super::witnesses::{WitnessHost, Witnesses};
 
 /// How often one cycle may decide.
 const MAX_DECISIONS: usize = 12;
@@ -121,6 +123,14 @@ impl Runner {
         self
     }
 
+    /// Lets this member have witnesses and be one. The caller runs the result. `process`: a random number for this
+    /// agent. `fence`: what the previous agent has stored.
+    pub fn add_witnesses(&mut self, host: Arc<dyn WitnessHost>, process: u64, fence: Option<Epoch>) -> Arc<Witnesses> {
+        let (dcs, helpers) = (Arc::clone(&self.executor.ports.dcs), self.executor.ports.helpers.clone());
+        let witnesses = Arc::new(Witnesses::new((host, process, fence), dcs, helpers, self.shared_state()));
+        Arc::clone(self.executor.witnesses.insert(witnesses))
+    }
+
     /// Returns the state that the loop shares with the REST API.
     pub fn shared_state(&self) -> Arc<SharedState> {
         Arc::clone(&self.executor.shared)
@@ -203,7 +213,7 @@ impl Runner {
         if let Snapshot::Read(view) = &view {
             executor.settings.apply_changes(view, &executor.ports, &mut executor.jobs);
         }
-        let settings = executor.settings.dynamic.clone();
+        let (settings, fence) = (executor.settings.dynamic.clone(), executor.fence());
         let mut seen = Observation {
             now_ms: 0,
             wall_ms: executor.ports.clock.now_ms(),
@@ -213,6 +223,7 @@ impl Runner {
             backup: executor.shared.read(|state| state.backup.clone()),
             leads_until_ms: None,
             last_renewal: None,
+            fenced: fence.as_ref().map(|epoch| epoch.leader.clone()),
             task: None,
             ended,
             requests: executor.requests.pending(),
@@ -223,10 +234,20 @@ impl Runner {
             is_leaving,
             done: StepOutcomes::default(),
         };
-        let mut decision = self.decide(&mut seen);
+        executor.witnesses.iter().for_each(|witnesses| witnesses.observe(&seen));
+        let decision = self.decide_and_execute(&mut seen).await;
+        self.publish_state(&seen, &decision).await;
+        self.executor.requests.report_successes();
+        let recheck = self.executor.report_detachment(&seen, fence).await;
+        recheck.or(decision.wake_after_ms.map(Duration::from_millis))
+    }
+
+    /// Decides again as long as the rules ask for the outcome of their steps. Returns the last decision.
+    async fn decide_and_execute(&mut self, seen: &mut Observation) -> Decision {
+        let mut decision = self.decide(seen);
         let mut rounds = 1;
         loop {
-            let has_failed = self.executor.execute(&mut seen, &decision.steps).await;
+            let has_failed = self.executor.execute(seen, &decision.steps).await;
             seen.ended = None;
             self.executor.requests.forget_answered(self.memory.restart.reply);
             seen.requests = self.executor.requests.pending();
@@ -234,14 +255,12 @@ impl Runner {
                 break;
             }
             rounds += 1;
-            decision = self.decide(&mut seen);
+            decision = self.decide(seen);
         }
         if rounds >= MAX_DECISIONS {
             error!(rule = decision.rule, "a cycle did not end; please report it as a BUG");
         }
-        self.publish_state(&seen, &decision).await;
-        self.executor.requests.report_successes();
-        decision.wake_after_ms.map(Duration::from_millis)
+        decision
     }
 
     /// Updates the parts of the observation that change within a cycle, and makes one decision.
@@ -306,7 +325,7 @@ impl Runner {
         let start_timeout_ms = as_ms(settings.primary_start_timeout);
         let unable_from = self.memory.leader_health.unavailable_from_ms(start_timeout_ms);
         let unable_from = unable_from.and_then(|ms| self.began.checked_add(Duration::from_millis(ms)));
-        let absent = self.absent(seen);
+        let (absent, fast_failover) = (self.absent(seen), executor.witnesses.as_ref().and_then(|it| it.report()));
         let watchdog_works = executor.watchdog.works(settings, executor.lease.leads() && !settings.pause);
         let awaits_stream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_stream);
         executor.shared.update(|state| {
@@ -321,6 +340,7 @@ impl Runner {
             state.last_decision = (decision.rule, self.log.status().to_owned());
             state.advice = decision.reason.advice();
             state.absent = absent;
+            state.fast_failover = fast_failover;
             state.wal_on_disk = ha::wal_on_disk(seen, &self.memory);
             state.connecting_since = self.memory.stream.connecting_since.filter(|_| awaits_stream);
             state.is_watchdog_unusable = seen.watchdog == ha::Watchdog::Unusable;

@@ -90,6 +90,8 @@ pub struct AgentState {
     pub is_watchdog_unusable: bool,
     /// The watchdog device is armed, or could be when this member leads. `None`: there is none.
     pub watchdog_works: Option<bool>,
+    /// See [`crate::cluster::MemberReport::fast_failover`].
+    pub fast_failover: Option<String>,
     /// When this leader's server starts to count as unable to take writes (after `primary_start_timeout`).
     pub unable_from: Option<Instant>,
     /// The last decision: the number of its rule, and the status line.
@@ -162,6 +164,7 @@ impl SharedState {
             reload: None,
             is_watchdog_unusable: false,
             watchdog_works: None,
+            fast_failover: None,
             unable_from: None,
             last_decision: (0, String::new()),
             advice: None,

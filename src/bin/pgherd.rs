@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use pgherd::agent::cli::{Cli, Command};
+use pgherd::agent::cli::{Cli, Command, GuardArgs};
 use pgherd::agent::validate::{self, ValidationReport};
 use pgherd::agent::{container, generate, guard, init, lifecycle, replay, store};
 use pgherd::cluster::printable;
@@ -45,7 +45,7 @@ fn main() -> ExitCode {
 
 fn run(cli: Cli) -> Result<ExitCode, Box<dyn Error>> {
     if let Some(Command::Guard(args)) = &cli.command
-        && args.release.is_none()
+        && args.release.or(args.renumber).is_none()
     {
         return Ok(guard::process::run(&args.data_dir, args.config.as_deref())?);
     }
@@ -107,12 +107,19 @@ fn run(cli: Cli) -> Result<ExitCode, Box<dyn Error>> {
         Some(Command::Demo(args)) => Ok(runtime()?.block_on(demo::run(&args))?),
         Some(Command::Init(args)) => Ok(runtime()?.block_on(setup::init(&args)).map(|()| ExitCode::SUCCESS)?),
         Some(Command::Join(args)) => Ok(runtime()?.block_on(setup::join(&args)).map(|()| ExitCode::SUCCESS)?),
-        Some(Command::Guard(args)) => {
-            let revision = args.release.unwrap_or_default();
-            Ok(runtime()?.block_on(lifecycle::release_leader_key(args.config.as_deref(), revision))?)
-        }
+        Some(Command::Guard(args)) => runtime()?.block_on(write_for_guard(&args)),
         Some(Command::Supervise(_)) | None => agent(cli.config.as_deref()),
     }
+}
+
+/// The guard has no client for the DCS. It runs the program again to renumber or to release the leader key.
+async fn write_for_guard(args: &GuardArgs) -> Result<ExitCode, Box<dyn Error>> {
+    let config = args.config.as_deref();
+    if let Some(revision) = args.renumber {
+        println!("{}", lifecycle::renumber_leader_key(config, revision).await?);
+        return Ok(ExitCode::SUCCESS);
+    }
+    Ok(lifecycle::release_leader_key(config, args.release.unwrap_or_default()).await?)
 }
 
 /// The log of a service that is not an agent.

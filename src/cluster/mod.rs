@@ -53,7 +53,7 @@ pub use member::Member;
 pub use names::{MemberName, SystemId};
 pub use operations::{Operation, OperationOutcome, OperationResult, Operations};
 pub use peer::PeerAnswer;
-pub use report::MemberReport;
+pub use report::{MemberReport, WITNESSED};
 pub use requests::{FailoverKey, ReinitRequest, RestartRequest, ScheduledRestart};
 pub use role::{PostgresState, Role};
 pub use server::{

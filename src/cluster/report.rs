@@ -10,6 +10,9 @@ use super::backup::BackupSummary;
 use super::copying::CopyProgress;
 use super::instance::InstanceState;
 
+/// The value of [`MemberReport::fast_failover`] while the leader has witnesses.
+pub const WITNESSED: &str = "on";
+
 /// The fields of one member. Those that are `None` or `false` are not written.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -38,6 +41,8 @@ pub struct MemberReport {
     /// No guard would stop its server if the agent died, although one is configured.
     #[serde(rename = "guard_missing")]
     pub is_guard_missing: bool,
+    /// Only of a leader with the setting `fast_failover`: [`WITNESSED`], or why it has no witnesses.
+    pub fast_failover: Option<String>,
 }
 
 impl MemberReport {

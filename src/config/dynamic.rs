@@ -62,6 +62,9 @@ pub struct Dynamic {
     pub synchronous_node_count: usize,
     /// Failsafe mode: the primary continues without the DCS as long as all members accept it.
     pub failsafe_mode: bool,
+    /// When the other members are witnesses of the leader.
+    #[serde(default)]
+    pub fast_failover: FastFailover,
     /// Maintenance mode.
     pub pause: bool,
     /// When maintenance mode ends by itself (`pause_until`), in milliseconds since the epoch. `None`: it does not.
@@ -126,6 +129,7 @@ impl Default for Dynamic {
             synchronous_mode_strict: false,
             synchronous_node_count: 1,
             failsafe_mode: false,
+            fast_failover: FastFailover::Off,
             pause: false,
             pause_until_ms: None,
             member_slots_ttl: Duration::from_secs(1800),
@@ -201,6 +205,7 @@ impl Dynamic {
                 .unwrap_or(1)
                 .max(1),
             failsafe_mode: top.flag("failsafe_mode", false),
+            fast_failover: FastFailover::read(top),
             pause: top.flag("pause", false),
             pause_until_ms: pause_until_ms(top),
             member_slots_ttl: seconds(top, "member_slots_ttl", 1800),
@@ -365,6 +370,34 @@ pub enum SynchronousMode {
     Priority,
     /// Commits wait for any of several standbys.
     Quorum,
+}
+
+/// The setting `fast_failover`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FastFailover {
+    /// After the loss of the leader's host, the members wait until its lease ends.
+    #[default]
+    Off,
+    /// They depose the leader earlier while commits wait for a standby.
+    Auto,
+    /// They also do so with asynchronous replication.
+    Always,
+}
+
+impl FastFailover {
+    fn read(top: &Section<'_>) -> Self {
+        // YAML reads `off` as `false`.
+        match top.value("fast_failover").map(|value| super::merge::text(value).to_lowercase()).as_deref() {
+            None | Some("off" | "false") => Self::Off,
+            Some("auto") => Self::Auto,
+            Some("always") => Self::Always,
+            Some(_) => {
+                top.reject_value("fast_failover", "is not auto, always or off; it counts as off");
+                Self::Off
+            }
+        }
+    }
 }
 
 /// The section `standby_cluster`: the remote server from which the whole cluster replicates.

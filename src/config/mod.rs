@@ -37,7 +37,7 @@ pub use backup::{BackupConfig, BackupPolicy};
 pub use dcs::{
     Consistency, ConsulConfig, DcsConfig, Etcd3Config, ExhibitorConfig, KubernetesConfig, ServicePort, ZooKeeperConfig,
 };
-pub use dynamic::{Dynamic, PAUSE_UNTIL, StandbyCluster, SynchronousMode, TimingLimits};
+pub use dynamic::{Dynamic, FastFailover, PAUSE_UNTIL, StandbyCluster, SynchronousMode, TimingLimits};
 pub use finding::{ConfigError, Finding, MissingSetting, Severity};
 pub use keepalive::Keepalive;
 pub use local::{

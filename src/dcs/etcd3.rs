@@ -7,6 +7,7 @@
 //! ```text
 //! etcd3.rs      implements the traits: documents to requests, responses to documents; the lease
 //! renewal       the proof that the lease was renewed
+//! epochs        the versions of the leader key, for fast failover
 //! access        connection settings
 //! pool          failover, deadlines, detection of outdated servers
 //!   endpoints   finds, selects and connects the servers
@@ -20,6 +21,7 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -33,7 +35,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::layout::{KeyValue, Layout, session_of_lease, write};
-use super::{Catalog, ChangedSetting, Dcs, DcsError, Leadership, SessionLifetime, Timing};
+use super::{Catalog, ChangedSetting, Dcs, DcsError, Epochs, Leadership, SessionLifetime, Timing};
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::{DcsConfig, Etcd3Config};
 use crate::dyn_async;
@@ -48,6 +50,7 @@ use watcher::Etcd3Watcher;
 mod access;
 mod cache;
 mod connection;
+mod epochs;
 mod health_check;
 mod login;
 mod pool;
@@ -76,6 +79,8 @@ pub(super) struct Etcd3 {
     /// Starts with the first call of [`Dcs::changes`]: a command that reads once needs no watch.
     watcher: OnceLock<AbortOnDropHandle<()>>,
     cache: Arc<ViewCache>,
+    /// See [`Epochs::leave_key_absent`].
+    leaves_key_absent: AtomicBool,
 }
 
 #[derive(Default)]
@@ -110,6 +115,7 @@ impl Etcd3 {
             changes: watch::Sender::new(0),
             watcher: OnceLock::new(),
             cache: Arc::new(ViewCache::new()),
+            leaves_key_absent: AtomicBool::new(false),
         }
     }
 
@@ -417,6 +423,10 @@ impl Leadership for Etcd3 {
     fn reconfigure(&self, config: &DcsConfig) -> Result<Vec<ChangedSetting>, DcsError> {
         let DcsConfig::Etcd3(config) = config else { return Ok(Vec::new()) };
         Ok(self.pool.replace(Etcd3Access::new(config)?))
+    }
+
+    fn epochs(&self) -> Option<&dyn Epochs> {
+        Some(self)
     }
 
     fn lease_duration(&self) -> Duration {

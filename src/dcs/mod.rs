@@ -39,7 +39,9 @@ use macro_rules_attribute::apply;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
-use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
+use crate::cluster::{
+    ClusterView, FailoverKey, LeaderKey, MemberName, Operations, Session, Status, SyncState, Version,
+};
 use crate::config::DcsConfig;
 use crate::dyn_async;
 
@@ -206,6 +208,11 @@ pub trait Leadership: Dcs {
         None
     }
 
+    /// What a leader with witnesses needs. `None`: this kind of DCS does not offer it.
+    fn epochs(&self) -> Option<&dyn Epochs> {
+        None
+    }
+
     /// Applies changed connection settings to all following requests; sessions and watches continue. Returns the
     /// changed settings.
     ///
@@ -250,6 +257,22 @@ pub trait Leadership: Dcs {
     /// Deletes the leader key of a dead member if it still has this version. A key that was written since may belong to
     /// the member's next agent. `false`: the key has another version, or is absent.
     async fn release_dead_leader(&self, seen: Version) -> Result<bool, DcsError>;
+}
+
+/// The versions of the leader key, for [fast failover](crate::guide::fast_failover). Later ones are higher.
+#[apply(dyn_async!)]
+pub trait Epochs: Send + Sync {
+    /// Reads the leader key as the majority has it, from all servers at once: the usual one may be on a lost host. The
+    /// first that answers is used from then on, also for requests that are waiting.
+    async fn read_leader(&self) -> Result<Option<LeaderKey>, DcsError>;
+
+    /// Writes the leader key unchanged, if it has this version, this member's name, and this connection's session if
+    /// there is one. Returns the new version; `None`: nothing was written, or that is not known.
+    async fn renumber_leader(&self, seen: Version) -> Result<Option<Version>, DcsError>;
+
+    /// Sets whether [`Leadership::renew_leader`] returns `false` for an absent key, instead of creating it: witnesses
+    /// may have deleted it.
+    fn leave_key_absent(&self, leaves: bool);
 }
 
 /// All clusters of a namespace.

@@ -390,9 +390,9 @@ impl<'a> Context<'a> {
         view.leader_member().or_else(|| self.memory.cluster.members.get(view.leader_name()?))
     }
 
-    /// A member as an upstream, with the archive settings of a standby cluster.
+    /// A member as an upstream, with the archive settings of a standby cluster. `None`: it must not be followed.
     pub(super) fn member_upstream(&self, member: &Member) -> Option<Upstream> {
-        let (host, port) = member.address()?;
+        let (host, port) = member.address().filter(|_| self.seen.fenced.as_ref() != Some(&member.name))?;
         let mut upstream = Upstream {
             member: Some(member.name.clone()),
             host: Some(host),

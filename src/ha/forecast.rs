@@ -175,6 +175,7 @@ impl ForecastInput<'_> {
             backup: None,
             leads_until_ms: None,
             last_renewal: None,
+            fenced: None,
             task: None,
             ended: None,
             requests: Vec::new(),

@@ -10,6 +10,7 @@ use crate::cluster::{
 use super::context::Context;
 use super::decision::Step;
 use super::memory::{DemoteMode, LeaderChangeMemory, Takeover};
+use super::witness::PROMISE_MS;
 
 /// Maximum time between the request to release the leader key and the moment when the new leader finds it free. Neither
 /// member measures this time: the DCS writes the release and reports it, and the new leader reads the keys.
@@ -161,6 +162,7 @@ pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
         own_end: own_end.filter(|_| is_own),
         is_requested: view.failover_request().is_some(),
         is_host_alive,
+        is_deposed: from.is_some() && cx.seen.fenced == from,
         unlocked_ms: cx.memory.cluster.unlocked_since_ms.unwrap_or(cx.now()),
         last_commit_ms: last_commit.and_then(|at| Some(at.parse::<jiff::Timestamp>().ok()?.as_millisecond())),
         last_lsn: view.last_lsn().max(published.unwrap_or_default()),
@@ -186,6 +188,7 @@ pub(super) fn promoted_again(cx: &mut Context<'_>, view: &ClusterView) {
         own_end,
         is_requested: false,
         is_host_alive: true,
+        is_deposed: false,
         unlocked_ms: cx.now(),
         last_commit_ms: last_commit.and_then(|at| Some(at.parse::<jiff::Timestamp>().ok()?.as_millisecond())),
         last_lsn: view.last_lsn(),
@@ -224,12 +227,14 @@ pub(super) fn record(cx: &mut Context<'_>, view: &ClusterView) {
     let free_ms = writable_ms.saturating_sub(takeover.unlocked_ms);
     let is_own = takeover.from.as_ref() == Some(&cx.seen.node.name);
     let recorded = takeover.recorded.as_ref();
-    let cause = match &end {
+    // A deposed leader finds its key lost long after its server was frozen. That is neither the cause nor the time.
+    let own_stop = end.as_ref().filter(|end| !(takeover.is_deposed && matches!(end.cause, Cause::Lease | Cause::Dcs)));
+    let cause = match own_stop {
         _ if takeover.is_requested => Cause::Operator,
         Some(end) if end.cause != Cause::Unknown => end.cause,
         _ => recorded.map_or_else(|| takeover.likely_cause(old), |recorded| recorded.cause),
     };
-    let measured = end.as_ref().and_then(|end| measured_pause(end, at_ms, free_ms));
+    let measured = own_stop.and_then(|end| measured_pause(end, at_ms, free_ms));
     let estimated = || match recorded {
         Some(recorded) => recorded.pause_ms,
         // The agent does not know when the previous one ended.
@@ -280,6 +285,7 @@ impl Takeover {
     /// The cause if the old leader has not reported one. `old`: its member key, if that still exists.
     fn likely_cause(&self, old: Option<&Member>) -> Cause {
         match old {
+            _ if self.is_deposed => Cause::Host,
             Some(old) if !old.runs_pgherd() => Cause::Unknown,
             // The guard has released the leader key before the session ended: agent and server had ended.
             Some(old) if old.session.is_some() => Cause::Agent,
@@ -296,6 +302,7 @@ impl Takeover {
         let has_expired = old.is_none_or(|old| old.session.is_none());
         let stopped = match self.last_commit_ms {
             Some(commit) if (renewed..=at_ms).contains(&commit) => commit.min(free_since),
+            _ if self.is_deposed => free_since.saturating_sub_unsigned(PROMISE_MS),
             _ if has_expired => renewed,
             _ => free_since,
         };

@@ -196,6 +196,9 @@ pub struct Takeover {
     pub is_requested: bool,
     /// The old leader's host responded during the election, even if only by refusing the connection.
     pub is_host_alive: bool,
+    /// The old leader's witnesses did not hear it, and have given it up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_deposed: bool,
     /// When this member found the leader key free, monotonic.
     pub unlocked_ms: u64,
     /// The last commit that this member has replayed, in milliseconds since the epoch by the old leader's clock.

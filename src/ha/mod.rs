@@ -32,6 +32,7 @@ mod reason;
 pub mod replay;
 pub mod rules;
 mod sync;
+pub mod witness;
 
 mod apply_write;
 mod backoff;

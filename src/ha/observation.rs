@@ -40,6 +40,9 @@ pub struct Observation {
     /// last leader has released the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_renewal: Option<LastRenewal>,
+    /// The leader that this member has given up as its witness, and must not follow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fenced: Option<MemberName>,
     /// The long task, if one runs.
     pub task: Option<RunningTask>,
     /// The task that has ended since the last decision.

@@ -66,6 +66,7 @@ pub(super) fn scenario(me: &str, view: ClusterView) -> Scenario {
         backup: None,
         leads_until_ms: None,
         last_renewal: None,
+        fenced: None,
         task: None,
         ended: None,
         requests: Vec::new(),

@@ -24,6 +24,7 @@ pub mod crash_recovery;
 pub mod data_dir;
 pub mod data_dir_removal;
 pub mod dsn;
+pub mod freeze;
 pub mod installation;
 mod isolated_server;
 mod leftovers;

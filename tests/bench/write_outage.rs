@@ -92,6 +92,11 @@ fn main() {
             json!({"ttl": 20, "loop_wait": 5, "retry_timeout": 5, "synchronous_mode": true,
                    "postgresql": {"use_pg_rewind": true}}),
         ),
+        (
+            "quorum mode with fast_failover, ttl 20, loop_wait 5",
+            json!({"ttl": 20, "loop_wait": 5, "retry_timeout": 5, "synchronous_mode": "quorum", "fast_failover": "auto",
+                   "postgresql": {"use_pg_rewind": true}}),
+        ),
         ("ttl 30, loop_wait 10 (defaults)", json!({"postgresql": {"use_pg_rewind": true}})),
         (
             "ttl 10, loop_wait 2 (generated configurations)",
@@ -146,8 +151,11 @@ async fn measure(kind: AgentKind, rounds: usize, dynamic: &serde_json::Value) ->
         for (i, outage) in OUTAGES.into_iter().enumerate() {
             // Start at different times within a cycle.
             cluster.wait_healthy(LONG).await;
-            if dynamic["synchronous_mode"] == true {
+            if !dynamic["synchronous_mode"].is_null() {
                 cluster.until("a synchronous standby", LONG, async || cluster.has_synchronous().await).await;
+            }
+            if kind == AgentKind::Pgherd && !dynamic["fast_failover"].is_null() {
+                cluster.wait_fast_failover(cluster.settled_leader(LONG).await, "on", LONG).await;
             }
             tokio::time::sleep(Duration::from_secs(2 + round as u64)).await;
             let gaps = cause(&mut cluster, [&writer, &behind_haproxy, &behind_pgbouncer], outage).await;

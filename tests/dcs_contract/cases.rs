@@ -306,6 +306,24 @@ pub(crate) async fn a_dead_members_key_is_released_by_version(cluster: &TestClus
     assert!(b.load().await.unwrap().leader.is_none());
 }
 
+pub(crate) async fn of_a_renumbering_and_a_deletion_only_the_first_succeeds(cluster: &TestCluster) {
+    let (a, guard, b) = (cluster.agent("a").await, cluster.agent("a").await, cluster.agent("b").await);
+    let (Some(own), Some(guard), Some(other)) = (a.epochs(), guard.epochs(), b.epochs()) else { return };
+    assert!(a.acquire_leader(None).await.unwrap());
+    let first = other.read_leader().await.unwrap().unwrap();
+    assert_eq!(other.renumber_leader(first.version).await.unwrap(), None, "another member");
+    let second = own.renumber_leader(first.version).await.unwrap().unwrap();
+    assert_eq!(guard.renumber_leader(first.version).await.unwrap(), None);
+    let third = guard.renumber_leader(second).await.unwrap().unwrap();
+    let now = other.read_leader().await.unwrap().unwrap();
+    assert_eq!((now.version, now.name, now.session), (third, first.name, first.session));
+    assert!(third.number() > second.number() && !b.release_dead_leader(second).await.unwrap());
+    assert!(b.release_dead_leader(third).await.unwrap());
+    own.leave_key_absent(true);
+    assert!(own.renumber_leader(third).await.unwrap().is_none() && !a.renew_leader(None).await.unwrap());
+    assert_eq!(own.read_leader().await.unwrap(), None);
+}
+
 pub(crate) async fn releasing_deletes_only_the_own_key(cluster: &TestCluster) {
     let (a, b) = (cluster.agent("a").await, cluster.agent("b").await);
     assert!(!a.release_leader(None).await.unwrap());

@@ -114,6 +114,7 @@ async fn run_all(backend: Arc<dyn Backend>) {
         cases::an_expired_lease_deletes_its_keys,
         cases::only_calls_renew_a_lease,
         cases::the_lifetime_of_a_session_counts_from_its_renewal,
+        cases::of_a_renumbering_and_a_deletion_only_the_first_succeeds,
         cases::renewing_does_not_write_the_leader_key,
         cases::renewing_after_expiry_creates_the_key_with_a_new_lease,
         cases::renewing_publishes_the_status_only_for_the_leader,

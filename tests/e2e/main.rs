@@ -98,6 +98,7 @@ mod upgrade;
 mod upgrade_versions;
 mod versions;
 mod watchdog;
+mod witnesses;
 #[allow(dead_code, reason = "shared with the benchmark")]
 mod writer;
 mod wrong_setting;

@@ -53,11 +53,17 @@ async fn leaders_change_in_both_directions_in_every_mode() {
     for (mode, standby) in
         [(json!(false), "replica"), (json!(true), "sync_standby"), (json!("quorum"), "quorum_standby")]
     {
-        cluster.patch_config(0, &json!({"synchronous_mode": mode})).await;
+        let fast_failover = if mode == "quorum" { "auto" } else { "off" };
+        cluster.patch_config(0, &json!({"synchronous_mode": mode, "fast_failover": fast_failover})).await;
         for _ in 0..2 {
             cluster.until(standby, LONG, async || is_listed(&cluster, standby).await).await;
             writer.wait_acknowledged_after(Instant::now(), LONG).await;
             let leader = cluster.wait_leader(LONG, |_| true).await;
+            if leader == 0 && fast_failover == "auto" {
+                cluster
+                    .wait_fast_failover(0, &format!("{} does not answer on UDP", cluster.members[1].name), LONG)
+                    .await;
+            }
             // In asynchronous mode the last rows may be lost with a leader that was killed.
             let unconfirmed = kill_leader(&mut cluster, leader, &writer).await;
             if mode == json!(false) {

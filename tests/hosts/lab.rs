@@ -321,12 +321,13 @@ impl Lab {
     }
 
     pub fn record(&mut self, name: &str, limit_seconds: u64, took: Duration) {
-        println!(
-            "{:6.1} s of {limit_seconds:2}  {name} (after {:.1} s)",
-            took.as_secs_f64(),
-            self.began.elapsed().as_secs_f64()
-        );
-        self.steps.push(Step { name: name.to_owned(), took, limit: Duration::from_secs(limit_seconds) });
+        self.record_ms(name, limit_seconds * 1000, took);
+    }
+
+    pub fn record_ms(&mut self, name: &str, limit_ms: u64, took: Duration) {
+        let (limit, after) = (Duration::from_millis(limit_ms), self.began.elapsed().as_secs_f64());
+        println!("{:6.2} s of {:4.1}  {name} (after {after:.1} s)", took.as_secs_f64(), limit.as_secs_f64());
+        self.steps.push(Step { name: name.to_owned(), took, limit });
     }
 
     /// Fails if a step took longer than its limit, which only holds on a machine that does nothing else.

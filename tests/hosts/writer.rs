@@ -1,5 +1,6 @@
 //! Clients that write all the time, one for each host.
 
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -10,8 +11,9 @@ use parking_lot::Mutex;
 
 use crate::network::address;
 
-/// The pause of a client between two rows.
-const PAUSE: Duration = Duration::from_millis(200);
+/// The pause of a client between two rows, and before it connects again.
+const PAUSE: Duration = Duration::from_millis(20);
+const CONNECT_PAUSE: Duration = Duration::from_millis(200);
 
 /// A row that a server has acknowledged.
 #[derive(Clone, Copy, Debug)]
@@ -37,22 +39,41 @@ pub struct Writer {
     clients: Vec<JoinHandle<()>>,
 }
 
-/// Runs a statement on a host, if it has the primary. Each one has a connection of its own.
-fn psql(host: usize, password: &str, sql: &str) -> bool {
+fn psql(host: usize, password: &str) -> Command {
     let target = format!(
-        "host={} user=postgres dbname=postgres sslmode=require target_session_attrs=read-write connect_timeout=2 \
-         tcp_user_timeout=2000",
+        "host={} user=postgres dbname=postgres sslmode=require connect_timeout=2 tcp_user_timeout=3000 \
+         keepalives_idle=1 keepalives_interval=1",
         address(host)
     );
     let mut psql = Command::new("psql");
-    psql.args(["-X", "-q", "-d", &target, "-c", sql]).env("PGPASSWORD", password);
-    psql.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap().success()
+    psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-d", &target]).env("PGPASSWORD", password).stderr(Stdio::null());
+    psql
+}
+
+/// Writes rows whenever the host has the primary, until the connection or a statement fails.
+fn write(host: usize, password: &str, log: &Log) {
+    let mut client = psql(host, password).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let (mut input, mut lines) = (client.stdin.take().unwrap(), BufReader::new(client.stdout.take().unwrap()).lines());
+    while !log.is_over.load(Ordering::Relaxed) {
+        let number = log.numbers.fetch_add(1, Ordering::Relaxed);
+        let script = format!(
+            "SELECT NOT pg_is_in_recovery() AS leads \\gset\n\\if :leads\nINSERT INTO written VALUES ({number});\n\\endif\n\
+             \\echo :leads\n"
+        );
+        let Some(Ok(leads)) = input.write_all(script.as_bytes()).ok().and_then(|()| lines.next()) else { break };
+        if leads == "t" {
+            log.acknowledged.lock().push(Row { number, host, at: Instant::now() });
+        }
+        std::thread::sleep(PAUSE);
+    }
+    drop(input);
+    client.wait().unwrap();
 }
 
 impl Writer {
     /// Creates the table `written` on host 0 and begins to write.
     pub fn start(hosts: usize, password: &str) -> Self {
-        assert!(psql(0, password, "CREATE TABLE written (number int)"), "the first write fails");
+        assert!(psql(0, password).args(["-c", "CREATE TABLE written (number int)"]).status().unwrap().success());
         let log = Arc::new(Log {
             is_over: AtomicBool::new(false),
             losses: Mutex::default(),
@@ -63,11 +84,8 @@ impl Writer {
             let (log, password) = (Arc::clone(&log), password.to_owned());
             std::thread::spawn(move || {
                 while !log.is_over.load(Ordering::Relaxed) {
-                    let number = log.numbers.fetch_add(1, Ordering::Relaxed);
-                    if psql(host, &password, &format!("INSERT INTO written VALUES ({number})")) {
-                        log.acknowledged.lock().push(Row { number, host, at: Instant::now() });
-                    }
-                    std::thread::sleep(PAUSE);
+                    write(host, &password, &log);
+                    std::thread::sleep(CONNECT_PAUSE);
                 }
             })
         };

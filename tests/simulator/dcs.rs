@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macro_rules_attribute::apply;
-use pgherd::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
+use pgherd::cluster::{
+    ClusterView, FailoverKey, LeaderKey, MemberName, Operations, Session, Status, SyncState, Version,
+};
 use pgherd::config::DcsConfig;
 use pgherd::dcs::memory::{MemoryHandle, MemoryStore};
-use pgherd::dcs::{ChangedSetting, Dcs, DcsError, LastRenewal, Leadership, SessionLifetime, Timing};
+use pgherd::dcs::{ChangedSetting, Dcs, DcsError, Epochs, LastRenewal, Leadership, SessionLifetime, Timing};
 use pgherd::dyn_async;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
@@ -16,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::sabotage::{Sabotage, TOO_SLOW};
 use crate::servers::Servers;
+use crate::witnesses::WitnessFault;
 
 /// The DCS server that is on a member's host. The member usually reads from it.
 #[derive(Clone, Debug, Default)]
@@ -291,6 +294,10 @@ impl Leadership for SimDcs {
         self.timing.lock().ttl
     }
 
+    fn epochs(&self) -> Option<&dyn Epochs> {
+        Some(self)
+    }
+
     fn last_renewal(&self) -> Option<LastRenewal> {
         self.handle.last_renewal()
     }
@@ -344,5 +351,27 @@ impl Leadership for SimDcs {
     async fn release_dead_leader(&self, seen: Version) -> Result<bool, DcsError> {
         let handle = self.handle();
         self.send(async move { handle.release_dead_leader(seen).await }).await
+    }
+}
+
+#[apply(dyn_async!)]
+impl Epochs for SimDcs {
+    async fn read_leader(&self) -> Result<Option<LeaderKey>, DcsError> {
+        if self.servers.state().witness_fault == Some(WitnessFault::AssumedRenumbering) {
+            return self.handle.read_leader().await;
+        }
+        forward!(self, read_leader())
+    }
+
+    async fn renumber_leader(&self, seen: Version) -> Result<Option<Version>, DcsError> {
+        if self.servers.state().witness_fault == Some(WitnessFault::AssumedRenumbering) {
+            return Ok(Some(seen));
+        }
+        let handle = self.handle();
+        self.send(async move { handle.renumber_leader(seen).await }).await
+    }
+
+    fn leave_key_absent(&self, leaves: bool) {
+        self.handle.leave_key_absent(leaves);
     }
 }

@@ -16,6 +16,7 @@ use crate::simulation::{ClusterSetup, SimResult, Simulation};
 mod common;
 mod special;
 pub(crate) mod standby;
+pub(crate) mod witnessed;
 
 /// Generates the next events for the current state of a simulation.
 type Generator = fn(&mut SeededRng, &Simulation) -> Vec<Step>;

@@ -11,6 +11,7 @@ mod events;
 mod forecasts;
 mod generator;
 mod member;
+mod model;
 mod postgres;
 mod probe;
 mod process;
@@ -29,6 +30,7 @@ mod servers;
 mod shorten;
 mod simulation;
 mod wiped;
+mod witnesses;
 
 use std::time::Duration;
 

@@ -29,6 +29,7 @@ use crate::process::AgentProcess;
 use crate::promises::SavedPromises;
 use crate::sabotage::Sabotage;
 use crate::servers::Servers;
+use crate::witnesses::{Freezing, SavedFence, SimHost};
 
 /// The simulated wall clock, which may be wrong.
 struct SimClock {
@@ -242,6 +243,7 @@ struct Guard {
     deadline: Option<Instant>,
     fired: Option<Instant>,
     frozen_until: Option<Instant>,
+    freezing: Freezing,
 }
 
 pub(crate) struct Member {
@@ -256,9 +258,12 @@ pub(crate) struct Member {
     saved_config: SavedConfig,
     saved_urls: SavedUrls,
     saved_promises: SavedPromises,
+    saved_fence: SavedFence,
     /// When an agent that has exited starts again.
     restart_at: Option<Instant>,
     is_machine_frozen: bool,
+    /// How many agents were started.
+    starts: u64,
 }
 
 impl Member {
@@ -280,8 +285,10 @@ impl Member {
             saved_config: Arc::default(),
             saved_urls: Arc::default(),
             saved_promises: SavedPromises::new(sabotage),
+            saved_fence: Arc::default(),
             restart_at: None,
             is_machine_frozen: false,
+            starts: 0,
         }
     }
 
@@ -335,13 +342,27 @@ impl Member {
             servers.log(format!("{}: the new agent continues the failsafe term", servers.names[self.index]));
             runner = runner.without_dcs("the new agent has not reached it yet".into(), Some(term));
         }
+        self.spawn(runner, process);
+    }
+
+    /// Runs the loop and the witnesses as this process.
+    fn spawn(&mut self, mut runner: Runner, process: Arc<AgentProcess>) {
         let (lease, shared) = (runner.lease(), runner.shared_state());
         assert!(process.shared.set(Arc::clone(&shared)).is_ok(), "a process has one agent");
+        let (host, fence) =
+            (SimHost::new(&self.servers, self.index, &self.saved_fence), self.saved_fence.lock().clone());
+        self.starts += 1;
+        let witnesses = runner.add_witnesses(host, self.starts, fence);
         let shutdown = CancellationToken::new();
-        let task = {
-            let (process, shutdown) = (Arc::clone(&process), shutdown.clone());
-            tokio::spawn(async move { process.run(runner.run(shutdown)).await })
+        let (running, stop) = (Arc::clone(&process), shutdown.clone());
+        let agent = async move {
+            tokio::select! {
+                biased;
+                ended = runner.run(stop) => ended,
+                () = async { witnesses.needed().await; witnesses.run().await } => unreachable!("it never returns"),
+            }
         };
+        let task = tokio::spawn(async move { running.run(agent).await });
         self.processes.lock()[self.index] = process;
         self.restart_at = None;
         self.agent = Some(Agent { task, shutdown, lease, shared, fired: None });
@@ -400,7 +421,7 @@ impl Member {
         self.freeze_agent(frozen);
         let mut state = self.servers.state();
         if state.servers[self.index].is_alive() {
-            state.servers[self.index].is_frozen = frozen;
+            state.servers[self.index].is_frozen = frozen || state.servers[self.index].is_held;
         }
         if self.is_machine_frozen && !frozen {
             state.resumed_at[self.index] = Some(Instant::now());
@@ -514,6 +535,10 @@ impl Member {
                 }
             }
         }
+        // Until a new agent has sent a deadline, the guard of the previous one is in force.
+        let agent = self.agent.as_ref().filter(|agent| agent.lease.deadline_state() != DeadlineState::Unknown);
+        let lease = agent.filter(|_| !is_frozen).map(|agent| &*agent.lease);
+        self.guard.freezing.tick(&self.servers, self.index, lease, agent.is_some_and(|it| !it.task.is_finished()));
         if matches!(self.sabotage, Some(Sabotage::NoDeadline | Sabotage::NoGuard)) {
             return;
         }

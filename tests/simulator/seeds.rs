@@ -1,20 +1,21 @@
 //! Simulations with random fault schedules.
 //!
 //! `SEED=123 cargo test --test simulator seeds` runs one seed and prints its log; `SEEDS=0..2000` runs a range.
-//! `STANDBY` and `STANDBYS` do the same for standby clusters. The schedule of a seed that fails is written to a file
-//! (see `replays`).
+//! `STANDBY` and `STANDBYS` do the same for standby clusters, `WITNESS` and `WITNESSES` for fast failover. The
+//! schedule of a seed that fails is written to a file (see `replays`).
 
 use std::ops::Range;
 
-use crate::generator::{self, standby};
+use crate::generator::{self, standby, witnessed};
 use crate::sabotage::Sabotage;
 use crate::simulation::{SimFailure, SimResult};
 
-/// The two kinds of simulated clusters. Each has its own generator.
+/// The kinds of simulated clusters. Each has its own generator.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClusterKind {
     Normal,
     Standby,
+    Witnessed,
 }
 
 impl ClusterKind {
@@ -23,6 +24,7 @@ impl ClusterKind {
         match self {
             Self::Normal => ("SEED", "SEEDS", 0..200),
             Self::Standby => ("STANDBY", "STANDBYS", 0..70),
+            Self::Witnessed => ("WITNESS", "WITNESSES", 0..40),
         }
     }
 
@@ -43,6 +45,7 @@ impl ClusterKind {
             let sim = match self {
                 Self::Normal => generator::play(seed, sabotage).await,
                 Self::Standby => standby::play(seed, sabotage).await,
+                Self::Witnessed => witnessed::play(seed).await,
             };
             sim.map(|sim| sim.log_text())
         })
@@ -96,3 +99,4 @@ macro_rules! parts {
 
 parts!(Normal of 8: part_0 0, part_1 1, part_2 2, part_3 3, part_4 4, part_5 5, part_6 6, part_7 7);
 parts!(Standby of 2: standby_part_0 0, standby_part_1 1);
+parts!(Witnessed of 2: witnessed_part_0 0, witnessed_part_1 1);

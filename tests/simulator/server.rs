@@ -89,6 +89,8 @@ pub(crate) struct Server {
     pub(crate) phase: Phase,
     /// The processes of this server are suspended.
     pub(crate) is_frozen: bool,
+    /// The guard has frozen it.
+    pub(crate) is_held: bool,
     pub(crate) in_recovery: bool,
     pub(crate) is_clean: bool,
     pub(crate) was_in_recovery: bool,
@@ -267,7 +269,7 @@ impl Server {
         self.checkpoint_until = None;
         self.receiver = None;
         self.promotes_at = None;
-        self.is_frozen = false;
+        (self.is_frozen, self.is_held) = (false, false);
         self.incarnation += 1;
     }
 

@@ -6,9 +6,11 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use pgherd::cluster::{MemberName, Tags};
 use pgherd::dcs::memory::MemoryStore;
+use pgherd::ha::witness::Message;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::Notify;
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 
 use crate::children::Children;
@@ -16,6 +18,7 @@ use crate::dcs::DcsServer;
 use crate::rng::SeededRng;
 use crate::server::{HalfOpen, Phase, Server};
 use crate::simulation::ClusterSetup;
+use crate::witnesses::WitnessFault;
 
 mod replication;
 
@@ -179,6 +182,9 @@ pub(crate) struct SimState {
     /// The servers share a WAL archive, so a promotion chooses a timeline number that no server has used. Without an
     /// archive, two members that cannot reach each other may choose the same number.
     pub(crate) has_archive: bool,
+    /// Where the messages of witnesses for each member arrive.
+    pub(crate) inboxes: Vec<Option<UnboundedSender<(MemberName, Message)>>>,
+    pub(crate) witness_fault: Option<WitnessFault>,
     /// See [`ClusterSetup::may_forget`].
     may_forget: bool,
     record_count: u64,
@@ -245,6 +251,8 @@ impl Servers {
                 pending_commits: Vec::new(),
                 acknowledged_count: 0,
                 has_archive: !setup.lacks_archive,
+                inboxes: vec![None; n],
+                witness_fault: None,
                 may_forget: setup.may_forget,
                 record_count: 0,
                 next_pid: 100,

@@ -376,6 +376,12 @@ impl Simulation {
         Ok(began.elapsed())
     }
 
+    /// Whether the leader has witnesses.
+    pub(crate) fn is_witnessed(&self) -> bool {
+        let state = self.leader().and_then(|leader| self.shared_state(leader));
+        state.is_some_and(|shared| shared.state().fast_failover.as_deref() == Some(pgherd::cluster::WITNESSED))
+    }
+
     /// The member that has not started yet.
     pub(crate) fn late_member(&self) -> Option<usize> {
         self.has_not_joined.iter().position(|has_not_joined| *has_not_joined)

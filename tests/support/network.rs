@@ -30,6 +30,8 @@ pub enum Cut {
     Postgres,
     /// The agents of the other hosts.
     Rest,
+    /// The datagrams of witnesses, in both directions.
+    Udp,
     /// Three packets of ten are lost in each direction.
     Loss,
 }
@@ -91,6 +93,7 @@ pub fn cut(i: usize, how: Cut) {
         Cut::NoOutgoing => (String::new(), "drop".to_owned()),
         Cut::Peers => (format!("ip saddr {peers} drop"), format!("ip daddr {peers} drop")),
         Cut::Loss => ("numgen random mod 10 < 3 drop".to_owned(), "numgen random mod 10 < 3 drop".to_owned()),
+        Cut::Udp => ("udp dport 8008 drop".to_owned(), "udp dport 8008 drop".to_owned()),
         Cut::Etcd => between_hosts(&peers, ETCD),
         Cut::Postgres => between_hosts(&peers, POSTGRES),
         Cut::Rest => between_hosts(&peers, REST),
@@ -119,6 +122,11 @@ pub fn close_port(i: usize, port: u16, from: usize) {
     let rule = format!("ip saddr {} tcp dport {port} drop", address(from));
     let table = format!("table inet cut {{\nchain incoming {{\ntype filter hook input priority 0\n{rule}\n}}\n}}");
     shell(&format!("nsenter --net={} nft -f - <<'RULES'\n{table}\nRULES", namespace(i)));
+}
+
+/// Ends [`Cut::Cable`], faster than [`restore`].
+pub fn reconnect(i: usize) {
+    shell(&format!("ip link set v{i} master {BRIDGE}"));
 }
 
 /// Connects the host to the bridge and removes all rules.

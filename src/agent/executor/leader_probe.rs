@@ -56,8 +56,10 @@ impl Executor {
         let is_election = seen.view().is_some_and(ClusterView::is_unlocked);
         let silent = self.leader_probe.silent.lock().clone().filter(|(_, at)| is_election && at.elapsed() < MEMORY);
         let mut others = members.clone();
-        let answers = match silent.and_then(|(name, _)| others.remove_entry(&name)) {
-            None => peers.ask(members, own).await,
+        let deposed = self.witnesses.as_ref().and_then(|witnesses| witnesses.deposed()).filter(|_| is_election);
+        let deposed = deposed.and_then(|name| others.remove_entry(&name));
+        let mut answers = match silent.and_then(|(name, _)| others.remove_entry(&name)) {
+            None => peers.ask(&others, own).await,
             Some((name, api_url)) => {
                 let asked = BTreeMap::from([(name.clone(), api_url)]);
                 let (mut answers, late) =
@@ -67,6 +69,7 @@ impl Executor {
                 answers
             }
         };
+        answers.extend(deposed.map(|(name, _)| (name, PeerAnswer::Unreachable("no witness hears it".to_owned()))));
         seen.done.peers = Some(answers);
     }
 }

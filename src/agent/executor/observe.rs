@@ -59,8 +59,8 @@ impl Executor {
                 }
             }
         };
-        let probe = async { (self.ports.postgres.probe(&probe).await, Instant::now()) };
-        let (loaded, (instance, probed_at)) = tokio::join!(load, probe);
+        let probing = async { (self.ports.postgres.probe(&probe).await, Instant::now()) };
+        let (loaded, (instance, probed_at)) = tokio::join!(load, probing);
         // The DCS may have responded much later than the probe.
         let instance = instance.later_by(as_ms(probed_at.elapsed()));
         self.is_dcs_unreachable = loaded.is_err();
@@ -86,6 +86,10 @@ impl Executor {
                 Snapshot::Unreachable(chain(&error))
             }
         };
+        let is_key_lost = matches!(&view, Snapshot::Read(view) if !view.has_lock(&self.settings.node.name));
+        if self.kill_deposed(is_key_lost).await {
+            return (view, self.ports.postgres.probe(&probe).await);
+        }
         (view, instance)
     }
 

@@ -84,6 +84,7 @@ impl Executor {
         let sent = RequestInstant::now();
         let dcs = Arc::clone(&self.ports.dcs);
         let has_led = self.lease.leads();
+        self.witnesses.iter().for_each(|witnesses| witnesses.prepare_renewal(has_led));
         let renewing = async { Ok((has_led || dcs.holds_leader_key().await?) && dcs.renew_leader(status).await?) };
         let answer = timeout(self.dcs_timeout(), renewing).await;
         let outcome = self.lock_outcome(sent, answer);
@@ -99,6 +100,11 @@ impl Executor {
     /// Tries to acquire the leader key. The DCS grants it only if `/sync` has not changed since this agent read it: the
     /// agent may have been suspended in between.
     pub(super) async fn acquire_leader(&mut self, seen: &Observation) -> LockOutcome {
+        if self.kill_deposed(true).await {
+            // The rules have decided for a server that ran.
+            self.retry.failed();
+            return LockOutcome::Lost;
+        }
         let sent = RequestInstant::now();
         let dcs = Arc::clone(&self.ports.dcs);
         let attempt = dcs.acquire_leader(seen.view().map(|view| &view.sync));
@@ -137,6 +143,7 @@ impl Executor {
     /// Releases the leader key. The lease ends at once, even if the DCS does not answer.
     pub(super) async fn release_leader(&self, seen: &mut Observation, step: &Step, status: Option<&Status>) {
         self.lease.lost();
+        self.witnesses.iter().for_each(|witnesses| witnesses.end_bond());
         match self.ports.dcs.release_leader(status).await {
             Ok(true) => info!("Leader key released"),
             Ok(false) => info!("this member did not hold the leader key any more"),
@@ -253,7 +260,8 @@ impl Executor {
     pub(super) async fn publish(&mut self, value: &Map<String, Value>) {
         let mut value = value.clone();
         let is_guard_missing = self.lease.guard().get() == guard::GuardState::Missing;
-        value.extend(MemberReport { is_guard_missing, ..MemberReport::default() }.fields());
+        let fast_failover = self.witnesses.as_ref().and_then(|witnesses| witnesses.report());
+        value.extend(MemberReport { is_guard_missing, fast_failover, ..MemberReport::default() }.fields());
         let dcs = Arc::clone(&self.ports.dcs);
         if self.attempt_unless_unresponsive(dcs.touch_member(&value)).await.is_some() {
             self.shared.update(|state| state.published = value);

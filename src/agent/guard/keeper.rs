@@ -14,8 +14,9 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::agent::lease::{DeadlineState, LeaderLease};
-use crate::cluster::Version;
+use crate::cluster::{Version, as_ms};
 use crate::config::GuardMode;
+use crate::io::clock::since_boot;
 
 use super::previous::PreviousGuards;
 use super::{GuardCommand, GuardContext, GuardState, MAX_LINE, own_program, take_line};
@@ -29,6 +30,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the guard may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The same while the leader has witnesses. If the guard is silent at their deadline, the server must be dead before
+/// they can promise.
+const BOUND_ANSWER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long a new guard may take for its first answer: usually milliseconds, on an overloaded machine seconds.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,6 +55,7 @@ pub(in crate::agent) fn keep(
         leader_key: None,
         state: GuardState::Starting,
         is_missing_logged: false,
+        may_be_frozen: true,
         ended: Vec::new(),
     };
     std::thread::Builder::new().name("guard-keeper".into()).spawn(move || keeper.run(&lease))
@@ -63,6 +69,8 @@ struct GuardKeeper {
     leader_key: Option<Version>,
     state: GuardState,
     is_missing_logged: bool,
+    /// An earlier guard may have left the server frozen.
+    may_be_frozen: bool,
     /// Guards that were ended and must be reaped.
     ended: Vec<Child>,
 }
@@ -72,24 +80,40 @@ impl GuardKeeper {
         let (mut deadline_state, mut is_closed) = lease.wait_for_change(DeadlineState::Unknown, Duration::ZERO, None);
         loop {
             let is_on = (self.context.mode)() != GuardMode::Off;
+            let freeze = lease.freeze_deadline();
+            // The guard is only switched off when the witnesses are gone.
+            let is_on = is_on || freeze.is_some();
             if is_on {
                 let command = self.command(deadline_state);
-                self.deliver(command, is_closed);
+                self.deliver(command, freeze.map(|it| (it.epoch, as_ms(it.since_boot))), is_closed);
             } else {
                 self.switch_off();
             }
             if is_closed {
                 return;
             }
+            self.check_freezing(lease);
             self.ended.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
             // A guard that dies closes its connection, which ends the wait.
             let is_settled = self.connection.as_ref().map_or(!is_on, |connection| connection.misses == 0);
             let limit = if is_settled { CHECK_INTERVAL } else { RETRY_INTERVAL };
+            let until_freeze = freeze.map(|it| it.since_boot.checked_sub(since_boot()).unwrap_or(BOUND_ANSWER_TIMEOUT));
+            let limit = until_freeze.map_or(limit, |time| time.min(limit));
             (deadline_state, is_closed) = lease.wait_for_change(
                 deadline_state,
                 limit,
                 self.connection.as_ref().map(|connection| connection.stream.as_fd()),
             );
+        }
+    }
+
+    /// Tells the witnesses' side what the guard has confirmed, and replaces a guard that is silent at their deadline.
+    fn check_freezing(&self, lease: &LeaderLease) {
+        let answering = self.connection.as_ref().filter(|connection| connection.misses == 0);
+        let guarded = answering.and_then(|connection| connection.epoch);
+        lease.set_guarded(guarded);
+        if guarded.is_none() && lease.is_frozen() {
+            (self.context.kill_server)();
         }
     }
 
@@ -109,13 +133,16 @@ impl GuardKeeper {
     }
 
     /// Makes sure that a guard is running, and sends it the command.
-    fn deliver(&mut self, command: GuardCommand, is_last: bool) {
+    fn deliver(&mut self, command: GuardCommand, bond: Option<(Version, u64)>, is_last: bool) {
         if let Some(connection) = &mut self.connection
             && let Err(error) = connection.receive(Duration::ZERO)
         {
             self.lost(&error);
         }
         if is_last {
+            if let Some(connection) = self.connection.as_mut().filter(|it| it.epoch.is_some() && bond.is_none()) {
+                let _ = connection.send(GuardCommand::Bind(None));
+            }
             return self.send_last(command);
         }
         if self.connection.is_none() {
@@ -125,10 +152,18 @@ impl GuardKeeper {
             }
         }
         let Some(connection) = &mut self.connection else { return };
-        match connection.send_and_wait(command) {
+        let limit = if bond.is_some() { BOUND_ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
+        match connection.bind(bond, limit).and_then(|()| connection.send_and_wait(command, limit)) {
             Ok(()) => {
                 if command != GuardCommand::Greet {
                     self.end_previous_guards();
+                }
+                // A renewal has shown that the leader was not deposed.
+                if matches!(command, GuardCommand::Arm { .. })
+                    && std::mem::take(&mut self.may_be_frozen)
+                    && bond.is_none()
+                {
+                    (self.context.thaw_server)();
                 }
                 self.set_state(GuardState::Watching);
             }
@@ -157,6 +192,7 @@ impl GuardKeeper {
     fn lost(&mut self, error: &io::Error) {
         let Some(mut connection) = self.connection.take() else { return };
         let _ = connection.guard.kill();
+        self.may_be_frozen |= connection.epoch.is_some();
         self.ended.push(connection.guard);
         if connection.acknowledged.is_none() {
             return self.report_missing(error);
@@ -219,6 +255,8 @@ struct GuardConnection {
     received: Vec<u8>,
     /// The last command that the guard has acknowledged.
     acknowledged: Option<GuardCommand>,
+    /// The epoch of the last deadline for witnesses that it has acknowledged, or may have got.
+    epoch: Option<Version>,
     /// Number of consecutive commands without an answer.
     misses: u32,
 }
@@ -238,7 +276,15 @@ impl GuardConnection {
         command.env_remove("NOTIFY_SOCKET");
         command.stdin(OwnedFd::from(guard_end)).stdout(Stdio::null()).stderr(Stdio::inherit());
         let guard = command.spawn()?;
-        Ok(Self { guard, started: Instant::now(), stream, received: Vec::new(), acknowledged: None, misses: 0 })
+        Ok(Self {
+            guard,
+            started: Instant::now(),
+            stream,
+            received: Vec::new(),
+            acknowledged: None,
+            epoch: None,
+            misses: 0,
+        })
     }
 
     /// Whether the guard has not answered yet and still has time to.
@@ -252,19 +298,36 @@ impl GuardConnection {
 
     /// Sends a command and waits for the answer; does nothing if the guard has acknowledged this command already, and
     /// was sent no other one since. If this fails and `misses` is 0, the connection is broken: the guard has exited.
-    fn send_and_wait(&mut self, command: GuardCommand) -> io::Result<()> {
-        if self.acknowledged == Some(command) && self.misses == 0 {
-            return Ok(());
+    fn send_and_wait(&mut self, command: GuardCommand, limit: Duration) -> io::Result<()> {
+        if self.acknowledged != Some(command) || self.misses > 0 {
+            self.exchange(command, limit)?;
+            self.acknowledged = Some(command);
         }
+        Ok(())
+    }
+
+    /// Sends the deadline for the witnesses and waits for the answer, unless there is none and was none.
+    fn bind(&mut self, bond: Option<(Version, u64)>, limit: Duration) -> io::Result<()> {
+        self.epoch = bond.map(|(epoch, _)| epoch).or(self.epoch);
+        if self.epoch.is_some() {
+            // The last command may be unanswered, too.
+            self.acknowledged = self.acknowledged.map(|last| if self.misses > 0 { GuardCommand::Greet } else { last });
+            self.exchange(GuardCommand::Bind(bond), limit)?;
+            self.epoch = bond.map(|(epoch, _)| epoch);
+        }
+        Ok(())
+    }
+
+    fn exchange(&mut self, command: GuardCommand, limit: Duration) -> io::Result<()> {
         if let Err(error) = self.send(command) {
             self.misses = 0;
             return Err(error);
         }
-        let (wanted, deadline) = (format!("ok {command}"), Instant::now() + ANSWER_TIMEOUT);
+        let (wanted, deadline) = (format!("ok {command}"), Instant::now() + limit);
         loop {
             while let Some(line) = take_line(&mut self.received) {
                 if line == wanted {
-                    (self.acknowledged, self.misses) = (Some(command), 0);
+                    self.misses = 0;
                     return Ok(());
                 }
             }
@@ -316,6 +379,7 @@ mod tests {
             received: Vec::new(),
             acknowledged: Some(GuardCommand::Disarm),
             misses: 0,
+            epoch: None,
         };
         let context = GuardContext {
             data_dir: "/none".into(),
@@ -323,6 +387,8 @@ mod tests {
             postmaster: Box::new(|| None),
             leader_key: Box::new(|| None),
             mode: Box::new(|| GuardMode::Required),
+            kill_server: Box::new(|| {}),
+            thaw_server: Box::new(|| {}),
             changed: Box::new(|_| {}),
         };
         let mut keeper = GuardKeeper {
@@ -332,13 +398,14 @@ mod tests {
             leader_key: None,
             state: GuardState::Watching,
             is_missing_logged: false,
+            may_be_frozen: false,
             ended: Vec::new(),
         };
         let arm = GuardCommand::arm(Duration::from_secs(9), None, None);
-        keeper.deliver(arm, false);
+        keeper.deliver(arm, None, false);
         assert_eq!(keeper.state, GuardState::Watching);
         guard_end.write_all(format!("ok {arm}\nok disarm\n").as_bytes()).unwrap();
-        keeper.deliver(GuardCommand::Disarm, false);
+        keeper.deliver(GuardCommand::Disarm, None, false);
         keeper.lost(&io::Error::other("the test ends"));
         keeper.ended.remove(0).wait().unwrap();
         let mut commands = String::new();

@@ -24,8 +24,7 @@ use tracing::{debug, info, warn};
 use crate::postgres::process_tree;
 use crate::postgres::server_processes::FileId;
 
-use super::process::RELEASE_TIMEOUT;
-use super::{MAX_LINE, take_line};
+use super::{MAX_LINE, RELEASE_TIMEOUT, take_line};
 
 /// How long to retry if the queue of the guard's address is full.
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);

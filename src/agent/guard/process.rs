@@ -12,11 +12,12 @@ use nix::sys::socket::{getsockopt, sockopt};
 
 use crate::cluster::Version;
 use crate::io::alarm::Alarm;
-use crate::io::clock::{local_now, since_boot};
+use crate::io::clock::since_boot;
 use crate::postgres::orphans::kill_orphans;
 use crate::postgres::process::{KnownServer, Postmaster, is_fully_stopped, stop_immediately, ticks};
 
-use super::{GuardCommand, MAX_LINE, own_program, take_line};
+use super::freezing::Freezing;
+use super::{GuardCommand, MAX_LINE, RELEASE_TIMEOUT, key_command, log, take_line};
 
 /// How often to check the server after the agent has disconnected or the deadline has passed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,9 +32,6 @@ const CLEANUP_TIME: Duration = Duration::from_secs(5);
 /// Number of consecutive checks that must find no server process before the leader key is deleted: a server that was
 /// starting when its agent died may appear later.
 const REQUIRED_CHECKS: u32 = 3;
-
-/// Timeout for deleting the leader key.
-pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the guard of a data directory until the agent has disconnected and no server is left to stop.
 ///
@@ -92,30 +90,46 @@ struct GuardSetup {
 
 fn serve(mut agent: AgentConnection, alarm: &Alarm, setup: &GuardSetup) {
     let mut logic = GuardLogic::default();
-    let mut known = KnownServer::default();
+    let (mut known, mut freezing) = (KnownServer::default(), Freezing::default());
     loop {
         // The alarm's clock includes suspensions of the machine, so there is no need to wake up before the deadline.
         let agent_fd: Vec<BorrowedFd<'_>> = agent.is_connected.then(|| agent.stream.as_fd()).into_iter().collect();
-        alarm.wait_or(logic.next_check(since_boot(), agent.is_connected), &agent_fd);
+        let checks =
+            [logic.next_check(since_boot(), agent.is_connected), freezing.next_check(since_boot(), agent.is_connected)];
+        alarm.wait_or(checks.into_iter().flatten().min(), &agent_fd);
         // Read the clock before the agent's commands. If the guard was suspended and the agent was not, the commands
         // that have arrived since must take effect before the deadline is checked. A suspension after this line is
         // noticed in the next iteration, which reads the commands again.
         let now = since_boot();
         if agent.is_connected {
-            agent.receive_commands(&mut logic);
+            agent.receive_commands(&mut logic, &mut freezing);
             known = logic.leader_server.map_or(known, |server| known.seen(server.postmaster));
             if !agent.is_connected {
                 logic.agent_ended(since_boot());
             }
         }
+        if let Some(version) = freezing.act(now, agent.is_connected, (&setup.data_dir, setup.config.as_deref(), known))
+        {
+            logic.leader_server.iter_mut().for_each(|server| server.key = Some(version));
+        }
         if let Some(stop) = logic.due(now) {
             stop_server(&setup.data_dir, &stop, known);
         }
         let is_gone = |postmaster| is_gone(&setup.data_dir, KnownServer { postmaster, ..known });
-        if let Some(server) = logic.orphaned(now, agent.is_connected, is_gone) {
+        if !freezing.is_renumbering()
+            && let Some(server) = logic.orphaned(now, agent.is_connected, is_gone)
+        {
             release_leader_key(setup, server.key);
         }
-        if logic.is_over(agent.is_connected) {
+        // Without an agent and a lease, nothing else would end a frozen server.
+        let frozen_for = freezing.frozen_for(now).filter(|_| !agent.is_connected && logic.armed.is_none());
+        if let Some(time) = frozen_for.filter(|time| *time >= RELEASE_TIMEOUT) {
+            let stop =
+                StopOrder { deadline: now.saturating_sub(time), postmaster: known.postmaster, is_repeated: true };
+            stop_server(&setup.data_dir, &stop, known);
+            return;
+        }
+        if logic.is_over(agent.is_connected) && freezing.is_idle() {
             return;
         }
     }
@@ -134,7 +148,7 @@ impl AgentConnection {
     }
 
     /// Reads the commands that have arrived, applies and answers them.
-    fn receive_commands(&mut self, logic: &mut GuardLogic) {
+    fn receive_commands(&mut self, logic: &mut GuardLogic, freezing: &mut Freezing) {
         let mut chunk = [0; MAX_LINE];
         loop {
             match self.stream.read(&mut chunk) {
@@ -147,7 +161,12 @@ impl AgentConnection {
             while let Some(line) = take_line(&mut self.received) {
                 let answer = match line.parse() {
                     Ok(command) => {
-                        logic.apply(command);
+                        match command {
+                            GuardCommand::Bind(bond) => freezing.bind(bond),
+                            GuardCommand::Arm { .. } | GuardCommand::Disarm | GuardCommand::Greet => {
+                                logic.apply(command)
+                            }
+                        }
                         format!("ok {line}\n")
                     }
                     Err(error) => format!("error {error}\n"),
@@ -205,7 +224,7 @@ impl GuardLogic {
                 self.leader_server = Some(LeaderServer { postmaster, key: leader_key });
             }
             GuardCommand::Disarm => (self.armed, self.expired, self.leader_server) = (None, None, None),
-            GuardCommand::Greet => {}
+            GuardCommand::Greet | GuardCommand::Bind(_) => {}
         }
     }
 
@@ -292,12 +311,6 @@ fn stop_server(data_dir: &Path, stop: &StopOrder, known: KnownServer) {
     log(data_dir, &format!("the agent did not renew the leader lease in time: {what}"));
 }
 
-fn log(data_dir: &Path, what: &str) {
-    let now = local_now().strftime("%Y-%m-%d %H:%M:%S").to_string();
-    // Ignore errors: the guard must go on even if stderr is closed.
-    let _ = writeln!(io::stderr(), "{now} ERROR: guard of {}: {what}", data_dir.display());
-}
-
 /// Deletes the leader key. A separate process connects to the DCS, so that the guard cannot block. If that fails, the
 /// lease expires.
 fn release_leader_key(setup: &GuardSetup, key: Option<Version>) {
@@ -305,12 +318,8 @@ fn release_leader_key(setup: &GuardSetup, key: Option<Version>) {
         return log(&setup.data_dir, "agent and PostgreSQL are dead: the leader key will expire");
     };
     log(&setup.data_dir, "agent and PostgreSQL are dead: the leader key is released");
-    let mut command = own_program();
-    command.arg("guard").arg("--data-dir").arg(&setup.data_dir).arg("--release").arg(version.number().to_string());
-    if let Some(config) = &setup.config {
-        command.arg("--config").arg(config);
-    }
-    let Ok(mut child) = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn() else {
+    let mut command = key_command(&setup.data_dir, setup.config.as_deref(), "--release", version);
+    let Ok(mut child) = command.stdout(Stdio::null()).spawn() else {
         return log(&setup.data_dir, "the leader key stays until its lease expires: no process could be started");
     };
     if let Some(score) = setup.oom_score {

@@ -6,12 +6,14 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::api::rest_backend::{CERTIFICATES, UNUSABLE_SECRETS};
-use crate::cluster::Member;
 use crate::cluster::addresses::address_problems;
 use crate::cluster::tags::is_truthy;
+use crate::cluster::{Member, WITNESSED};
+use crate::config::FastFailover;
 use crate::ctl::documents::{HealthFinding, Severity};
 use crate::ctl::view::{
-    ClusterTiming, MembersView, ShownRole, Survey, agent, counted, is_replication_unknown, server_version,
+    ClusterTiming, MembersView, ShownRole, Survey, agent, counted, fast_failover, is_replication_unknown,
+    server_version,
 };
 use crate::dcs::StoreHealth;
 
@@ -45,6 +47,7 @@ pub fn findings(survey: &Survey, view: &MembersView, latency: Latency, now: i64)
     findings.extend(secrets(survey));
     findings.extend(candidates(survey));
     findings.extend(watchdog(survey));
+    findings.extend(witnesses(survey));
     findings.push(api(view));
     if !findings.iter().any(|finding| finding.topic == "backup") {
         let text = "no member makes backups; whether something else does is not known";
@@ -162,6 +165,18 @@ fn failsafe(survey: &Survey) -> HealthFinding {
         )
         .next(next),
     }
+}
+
+/// Only if `fast_failover` is set.
+fn witnesses(survey: &Survey) -> Option<HealthFinding> {
+    survey.view.leader_member().filter(|_| survey.settings.fast_failover != FastFailover::Off)?;
+    let state = survey.fast_failover().unwrap_or_else(|| "the leader's agent does not report it".to_owned());
+    let finding =
+        |severity| HealthFinding::new("fast_failover", severity, format!("fast failover is {}", fast_failover(&state)));
+    Some(match state.as_str() {
+        WITNESSED => finding(Severity::Ok),
+        _ => finding(Severity::Warning).next("see the guide's page on fast failover"),
+    })
 }
 
 fn slots(survey: &Survey) -> HealthFinding {
@@ -426,6 +441,16 @@ mod tests {
         let healthy = healthy.member_field("a", "backup", json!({"last": 999_000}));
         let found = diagnose(healthy, FAST);
         assert!(!found.is_empty() && found.iter().all(|finding| finding.severity == Severity::Ok), "{found:?}");
+    }
+
+    #[test]
+    fn fast_failover_is_reported_if_it_is_set() {
+        let cluster = || set(streaming(pgherd_cluster()), &[("fast_failover", json!("auto"))]);
+        let severity =
+            |cluster| diagnose(cluster, FAST).iter().find(|it| it.topic == "fast_failover").map(|it| it.severity);
+        assert_eq!(severity(streaming(pgherd_cluster())), None);
+        assert_eq!(severity(cluster().member_field("a", "fast_failover", json!("on"))), Some(Severity::Ok));
+        assert_eq!(severity(cluster()), Some(Severity::Warning));
     }
 
     #[test]

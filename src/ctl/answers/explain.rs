@@ -9,8 +9,8 @@ use crate::cluster::{ClusterView, Event, EventKind, Member, MemberName, Operatio
 use crate::config::Dynamic;
 use crate::ctl::documents::{ChanceWord, Explanation, MemberChance, RequirementWord};
 use crate::ctl::view::{
-    Groups, MembersView, Mode, NO_ANSWER, Part, Row, ShownRole, Survey, bytes, cause, copied, in_state, members, pause,
-    shown_role, span,
+    Groups, MembersView, Mode, NO_ANSWER, Part, Row, ShownRole, Survey, bytes, cause, copied, fast_failover, in_state,
+    members, pause, shown_role, span,
 };
 use crate::ha::forecast::{ForecastInput, MemberForecast};
 
@@ -323,6 +323,9 @@ impl Facts<'_> {
             None => return self.no_leader(explanation),
         };
         explanation.reasons = self.obstacles();
+        explanation
+            .reasons
+            .extend(self.survey.fast_failover().map(|it| format!("fast failover is {}", fast_failover(&it))));
         explanation.next.push(format!("pgherdctl forecast {}", self.survey.cluster));
     }
 

@@ -49,10 +49,11 @@ fn set(mut document: Map<String, Value>, path: &[&str], value: Value) -> Map<Str
 }
 
 /// The top-level settings that Patroni or pgherd reads. Others are stored but have no effect.
-pub(crate) const KNOWN_SETTINGS: [&str; 29] = [
+pub(crate) const KNOWN_SETTINGS: [&str; 30] = [
     "backup",
     "check_timeline",
     "failsafe_mode",
+    "fast_failover",
     "ignore_slots",
     "loop_wait",
     "master_start_timeout",

@@ -32,4 +32,4 @@ pub use progress::ClusterProgress;
 pub use role::{RoleFilter, ShownRole, shown_role};
 pub use source::{NO_ANSWER, ViewSource};
 pub use survey::{ServerReport, ServerReports, Survey};
-pub use text::{Cell, bytes, cell_text, copied, counted, in_state, pause, server_version, span};
+pub use text::{Cell, bytes, cell_text, copied, counted, fast_failover, in_state, pause, server_version, span};

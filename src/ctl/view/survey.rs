@@ -21,6 +21,11 @@ pub struct Survey {
 }
 
 impl Survey {
+    /// What the leader reports of its witnesses; `None`: `fast_failover` is off, or unknown to its agent.
+    pub fn fast_failover(&self) -> Option<String> {
+        crate::cluster::MemberReport::of(&self.view.leader_member()?.data).fast_failover
+    }
+
     /// Combines the cluster and the statuses.
     pub fn new(cluster: &str, view: ClusterView, statuses: BTreeMap<MemberName, Result<NodeStatus, String>>) -> Self {
         // If a member runs Patroni, Patroni's higher minimum values apply.

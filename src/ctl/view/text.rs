@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use serde_json::Value;
 
-use crate::cluster::CopyProgress;
+use crate::cluster::{CopyProgress, WITNESSED};
 
 use super::NO_ANSWER;
 
@@ -69,6 +69,11 @@ pub fn span(seconds: i64) -> String {
         7_200..172_800 => format!("{} h", seconds / 3_600),
         _ => format!("{} days", seconds / 86_400),
     }
+}
+
+/// Formats what a leader reports of its witnesses: `on`, or `off: there is no other member`.
+pub fn fast_failover(state: &str) -> String {
+    if state == WITNESSED { state.to_owned() } else { format!("off: {state}") }
 }
 
 /// Formats the progress of a copy: `42 % of 10 GB, 120 MB/s, 50 s left`. Unknown values are left out.

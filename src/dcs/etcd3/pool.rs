@@ -22,6 +22,7 @@ use crate::dcs::etcd_identity::{ClusterIdentity, ForeignCluster};
 use crate::dcs::{ChangedSetting, DcsError, start_offset};
 
 mod endpoints;
+mod first_answer;
 
 /// After all responses have had an earlier raft term for this time, the pool checks whether the store was reset. Before
 /// that it treats these servers as isolated.
@@ -93,6 +94,8 @@ pub(super) struct Pool {
     is_member: bool,
     /// Counts changes of the current endpoint and of its connection. Watches must then be restarted.
     endpoint_changes: watch::Sender<u64>,
+    /// Counts the successes of [`Self::send_to_all`].
+    first_answers: watch::Sender<u64>,
 }
 
 #[derive(Default)]
@@ -197,6 +200,7 @@ impl Pool {
             identity_request: PbRangeRequest { count_only: true, ..read_prefix(prefix, true) },
             is_member: me.is_some(),
             endpoint_changes: watch::Sender::new(0),
+            first_answers: watch::Sender::new(0),
         }
     }
 
@@ -249,7 +253,19 @@ impl Pool {
         let (mut is_ambiguous, mut reported) = (false, None);
         self.resolve_srv(operation).await.map_err(PoolError::Dcs)?;
         for round in 1.. {
-            let (url, failure) = match self.round(request, operation, &mut is_ambiguous).await {
+            let outcome = tokio::select! {
+                biased;
+                outcome = self.round(request, operation, &mut is_ambiguous) => Some(outcome),
+                () = self.overtaken(), if round == 1 => None,
+            };
+            let Some(outcome) = outcome else {
+                is_ambiguous |= R::IS_WRITE;
+                if R::IS_WRITE && !operation.is_repeatable {
+                    return Err(PoolError::Dcs(DcsError::unavailable(format!("{}: no answer", operation.what))));
+                }
+                continue;
+            };
+            let (url, failure) = match outcome {
                 RoundOutcome::Response(response) => return Ok(PoolResponse { response, is_ambiguous }),
                 RoundOutcome::Stop(url, failure) => return Err(self.to_error(operation, &url, failure)),
                 RoundOutcome::Retry(url, failure) => more_telling(reported.take(), (url, failure)),

@@ -24,6 +24,7 @@
 //! The request that needs a majority is the one that publishes `/status` if there is a new one. So the proof costs no
 //! more requests than trusting the keep-alive response.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use etcd_client::proto::{PbPutRequest, PbResponseHeader};
@@ -145,7 +146,13 @@ impl Etcd3 {
             KeyOwnership::Held => (renewal, confirmed_in),
             KeyOwnership::Foreign => return Ok(Some(false)),
             KeyOwnership::Detached => {
-                let attach = |lease| request::reattach(&key, me, lease, status.clone());
+                let attach = |lease| {
+                    let mut request = request::reattach(&key, me, lease, status.clone());
+                    if self.leaves_key_absent.load(Ordering::Acquire) {
+                        request.failure.clear();
+                    }
+                    request
+                };
                 let (reply, renewal) = self.call_with_lease(operation, attach).await?;
                 if !request::is_reattached(&reply.response) {
                     return Ok(Some(false));

@@ -138,6 +138,15 @@ pub(super) fn compare_and_put(key: &str, value: &[u8], expected: Version) -> PbT
     txn(is_version(key, expected), put_op(key, value, 0), None)
 }
 
+/// Writes a key unchanged if it has this value and version, and this lease if one is given.
+pub(super) fn renumber(key: &str, value: &[u8], lease: Option<i64>, expected: Version) -> PbTxnRequest {
+    let unchanged = op(PbTxnOpRequest::RequestPut(PbPutRequest { ignore_lease: true, ..put(key, value, 0) }));
+    let mut request = txn(is_version(key, expected), unchanged, None);
+    request.compare.push(is_value(key, value));
+    request.compare.extend(lease.map(|lease| compare(key, 4, PbTargetUnion::Lease(lease))));
+    request
+}
+
 /// Deletes a key if its version is still this one.
 pub(super) fn compare_and_delete(key: &str, expected: Version) -> PbTxnRequest {
     txn(is_version(key, expected), op(PbTxnOpRequest::RequestDeleteRange(delete(key))), None)

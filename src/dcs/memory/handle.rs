@@ -12,8 +12,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Inner, MemoryState, MemoryWatcher};
+use crate::cluster::LeaderKey;
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::DcsConfig;
+use crate::dcs::Epochs;
 use crate::dcs::layout::{Layout, session_of_lease, write};
 use crate::dcs::renewals::{RenewalObserver, renewal_key};
 use crate::dcs::{
@@ -47,6 +49,8 @@ pub struct MemoryHandle {
 struct HandleState {
     timing: Timing,
     lease: Option<i64>,
+    /// See [`Epochs::leave_key_absent`].
+    leaves_key_absent: bool,
     /// This member's key as last read or written: its session and value.
     member: Option<(Option<Session>, Map<String, Value>)>,
 }
@@ -271,6 +275,10 @@ impl Leadership for MemoryHandle {
         own.timing = timing;
     }
 
+    fn epochs(&self) -> Option<&dyn Epochs> {
+        Some(self)
+    }
+
     fn lease_duration(&self) -> Duration {
         self.own.lock().timing.ttl
     }
@@ -336,7 +344,7 @@ impl Leadership for MemoryHandle {
             let lease = self.refresh(state, own);
             let last = renewal_key(&key).and_then(|key| state.keys.get(&key));
             let (is_mine, is_attached) = match state.keys.get(&key) {
-                None => (last.is_none_or(|last| last.value == me.as_bytes()), false),
+                None => (!own.leaves_key_absent && last.is_none_or(|last| last.value == me.as_bytes()), false),
                 Some(kv) => (kv.value == me.as_bytes(), kv.session == session_of_lease(lease)),
             };
             if is_mine && !is_attached {
@@ -382,6 +390,32 @@ impl Leadership for MemoryHandle {
             is_version(state, &key, Some(seen)) && state.release(&key)
         })
         .await
+    }
+}
+
+#[apply(dyn_async!)]
+impl Epochs for MemoryHandle {
+    async fn read_leader(&self) -> Result<Option<LeaderKey>, DcsError> {
+        let key = self.layout().key("leader");
+        let found = self.call("reading the leader key", |state, _| state.keys.get(&key).cloned()).await?;
+        Ok(self.layout().view(found.as_slice()).leader)
+    }
+
+    async fn renumber_leader(&self, seen: Version) -> Result<Option<Version>, DcsError> {
+        let what = "renumbering the leader key";
+        let (me, key) = (self.me(what)?, self.layout().key("leader"));
+        self.call(what, |state, own| {
+            let found = state.keys.get_mut(&key).filter(|kv| kv.version == seen && kv.value == me.as_bytes());
+            let found = found.filter(|kv| own.lease.is_none_or(|lease| kv.session == session_of_lease(lease)))?;
+            state.revision += 1;
+            found.version = Version::new(state.revision);
+            Some(found.version)
+        })
+        .await
+    }
+
+    fn leave_key_absent(&self, leaves: bool) {
+        self.own.lock().leaves_key_absent = leaves;
     }
 }
 

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::{ClusterView, InstanceState, Lsn, Member, MemberName, MemberReport};
+use crate::cluster::{ClusterView, InstanceState, Lsn, Member, MemberName, MemberReport, WITNESSED};
 use crate::config::Dynamic;
 use crate::ha::context::Context;
 use crate::ha::election::failover_possible;
 use crate::ha::observation::NodeConfig;
+use crate::ha::witness::PROMISE_MS;
 
 use super::{ForecastInput, lacking};
 
@@ -136,7 +137,16 @@ impl ForecastInput<'_> {
         // In maintenance mode nothing stops a server whose agent has ended.
         let has_guard = member.and_then(is_guarded) == Some(true) && !self.settings.pause;
         let fencing = if has_guard { Fencing::Guard } else { Fencing::None };
-        let outage = Outage::after(fault, self.settings, member.is_some_and(Member::runs_pgherd), fencing);
+        let is_witnessed =
+            member.is_some_and(|it| MemberReport::of(&it.data).fast_failover.as_deref() == Some(WITNESSED));
+        let outage = match fault {
+            Fault::Host if is_witnessed => {
+                Outage { min: Duration::ZERO, max: 2 * ELECTION }.plus(Duration::from_millis(PROMISE_MS))
+            }
+            Fault::Server | Fault::Agent | Fault::Host => {
+                Outage::after(fault, self.settings, member.is_some_and(Member::runs_pgherd), fencing)
+            }
+        };
         let stays = match fault {
             Fault::Server => !self.settings.pause && (next.is_empty() || !self.fails_over_after_crash(leader)),
             Fault::Agent => !has_guard && next.is_empty(),

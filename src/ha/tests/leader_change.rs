@@ -326,3 +326,21 @@ fn the_cause_depends_on_what_is_left_of_the_old_leader() {
     let lost = takeover_after(silent, cluster(), gone).play(&[kept, history_read]);
     assert_eq!(recorded(&lost).unwrap().cause, Cause::Host);
 }
+
+#[test]
+fn a_leader_that_its_witnesses_have_deposed_did_not_answer() {
+    let late = json!({"timeline": 1, "cause": "lease", "at_ms": 1, "wal_end": 1500});
+    for (report, left_bytes) in [(json!(null), None), (late, Some(500))] {
+        let mut witness = scenario("b", cluster().unlocked().build()).running(false).remembering(|memory| {
+            memory.cluster.former_leader = Some("a".into());
+        });
+        witness.seen.fenced = Some("a".into());
+        let decision = witness.play(&[dead_leader, acquired]);
+        let mut leads = promoted(witness, decision, end(report)(cluster().leader("b")).build());
+        let change = recorded(&leads.play(&[kept, history_read])).unwrap().clone();
+        assert_eq!(
+            (change.cause, change.pause_ms, change.left_bytes),
+            (Cause::Host, Some(1_800 + 14 + 300), left_bytes)
+        );
+    }
+}

@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use crate::network::{self, address, namespace};
-use crate::plan::AgentKind;
+use crate::plan::{AgentKind, Mode};
 use crate::{etcd, prerequisites};
 
 const COUNT: usize = 3;
@@ -283,8 +283,8 @@ impl Hosts {
         (0..COUNT).filter(|i| members.iter().any(|member| is_it(&self.hosts[*i].name, member))).collect()
     }
 
-    /// Whether one member leads, all others stream on its timeline and, if required, one of them is synchronous.
-    pub async fn are_whole(&self, wants_synchronous: bool) -> bool {
+    /// Whether one member leads, all others stream on its timeline, and it has the standbys and witnesses of the mode.
+    pub async fn are_whole(&self, mode: Mode) -> bool {
         let statuses = self.statuses().await;
         let Some(leader) = leader_of(&statuses) else { return false };
         let streams = |i: usize| {
@@ -296,7 +296,10 @@ impl Hosts {
         if !(0..COUNT).all(|i| i == leader || streams(i)) {
             return false;
         }
-        !wants_synchronous || !self.synchronous(leader).await.is_empty()
+        if mode == Mode::Witnessed && statuses[leader]["fast_failover"] != "on" {
+            return false;
+        }
+        mode == Mode::Off || !self.synchronous(leader).await.is_empty()
     }
 
     /// The current size of each log.

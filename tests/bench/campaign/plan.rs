@@ -29,6 +29,8 @@ pub enum Mode {
     Off,
     On,
     Quorum,
+    /// `quorum` with `fast_failover`.
+    Witnessed,
 }
 
 /// The settings of a row of the table.
@@ -52,11 +54,12 @@ impl Setup {
         let mode = match self.mode {
             Mode::Off => json!(false),
             Mode::On => json!(true),
-            Mode::Quorum => json!("quorum"),
+            Mode::Quorum | Mode::Witnessed => json!("quorum"),
         };
         json!({
             "ttl": self.ttl, "loop_wait": loop_wait, "retry_timeout": loop_wait, "synchronous_mode": mode,
             "maximum_lag_on_failover": 1_048_576,
+            "fast_failover": if self.mode == Mode::Witnessed { "auto" } else { "off" },
             "postgresql": {"use_pg_rewind": true, "parameters": {
                 "wal_keep_size": "64MB", "max_wal_size": "96MB", "min_wal_size": "32MB",
             }},
@@ -126,7 +129,8 @@ impl Plan {
         let mut setups = Vec::new();
         for ttl in setting("TTLS", "20,5").split(',').map(|ttl| parse("TTLS", ttl)) {
             for mode in &modes {
-                let agents = agents.iter().filter(|agent| **agent == AgentKind::Pgherd || ttl >= LEAST_TTL_OF_PATRONI);
+                let suits_patroni = ttl >= LEAST_TTL_OF_PATRONI && *mode != Mode::Witnessed;
+                let agents = agents.iter().filter(|agent| **agent == AgentKind::Pgherd || suits_patroni);
                 setups.extend(agents.map(|agent| Setup { agent: *agent, mode: *mode, ttl }));
             }
         }

@@ -313,6 +313,7 @@ impl Row {
             Mode::Off => "asynchronous",
             Mode::On => "synchronous",
             Mode::Quorum => "quorum",
+            Mode::Witnessed => "quorum, with witnesses",
         };
         format!(
             "| {agent} | {mode} | {ttl} s | {} | {} | {} | {} | {} | {:.1} / {:.1} / {:.1} s | {:.1} s |",

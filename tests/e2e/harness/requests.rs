@@ -95,6 +95,12 @@ impl Cluster {
         view.is_some_and(|(_, view)| view.contains("sync_standby") || view.contains("quorum_standby"))
     }
 
+    /// Waits until a leader reports this: `on`, or why it has no witnesses.
+    pub async fn wait_fast_failover(&self, leader: usize, state: &str, limit: Duration) {
+        let is_so = async || self.status(leader).await.is_some_and(|status| status["fast_failover"] == state);
+        self.until(&format!("fast failover: {state}"), limit, is_so).await;
+    }
+
     pub async fn wait_healthy(&self, limit: Duration) {
         self.until("a healthy cluster", limit, async || self.is_healthy().await).await;
     }

@@ -99,7 +99,7 @@ impl Simulation {
         }
         {
             let mut state = self.servers.state();
-            state.servers.iter_mut().for_each(|server| server.is_frozen = false);
+            state.servers.iter_mut().for_each(|server| server.is_frozen = server.is_held);
             state.disk_hangs.fill(false);
             state.defects.fill(ServerDefects::default());
         }

@@ -15,8 +15,8 @@ use crate::ctl::render::pgherdctl::{self, Shade};
 use crate::ctl::render::tree::tree;
 use crate::ctl::render::{Format, TermStyle};
 use crate::ctl::view::{
-    Groups, KnownFrom, MembersView, MissingMember, Part, Position, Row, ShownRole, bytes, cell_text, copied, in_state,
-    span,
+    Groups, KnownFrom, MembersView, MissingMember, Part, Position, Row, ShownRole, bytes, cell_text, copied,
+    fast_failover, in_state, span,
 };
 
 /// Renders one table per cluster, or one document for all clusters, without the final newline.
@@ -355,6 +355,8 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
         let names: Vec<&str> = part.rows.iter().filter(has_problem).map(|row| row.name.as_str()).collect();
         (!names.is_empty()).then(|| names.join(", "))
     };
+    let witnesses = part.rows.iter().find_map(|row| row.report.fast_failover.as_deref());
+    remarks.extend(witnesses.map(|state| format!("Fast failover is {}.", fast_failover(state))));
     if let Some(names) = names_of(|row| row.report.is_guard_missing) {
         remarks.push(format!(
             "Without a guard, so that a primary continues to run when its agent dies (see the agent's log): {names}."

@@ -1,0 +1,372 @@
+//! Runs the [rules for witnesses](crate::ha::witness) beside the loop, which may be waiting for the DCS.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use macro_rules_attribute::apply;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::{info, warn};
+
+use crate::cluster::{MemberName, Version, WITNESSED, as_ms};
+use crate::config::FastFailover;
+use crate::dcs::Leadership;
+use crate::dyn_async;
+use crate::ha::Observation;
+use crate::ha::witness::{Action, Bond, Epoch, FREEZE_MS, Leader, Message, Situation, Witness};
+use crate::io::spawn;
+
+use super::lease::{FreezeDeadline, LeaderLease, RequestInstant};
+use super::shared_state::SharedState;
+
+pub(super) mod host;
+mod udp;
+
+/// Time limit for the requests to the DCS. They are repeated.
+const DCS_LIMIT: Duration = Duration::from_secs(2);
+
+/// How long a new synchronous standby waits for the end of an epoch in which it is no witness.
+const COVER_LIMIT: Duration = Duration::from_secs(1);
+const COVER_POLL: Duration = Duration::from_millis(10);
+
+/// What the witnesses need from the host. The simulator has its own implementation.
+#[apply(dyn_async!)]
+pub trait WitnessHost: Send + Sync {
+    /// What the host lacks for a leader with witnesses.
+    fn missing(&self) -> Option<&'static str>;
+
+    /// Sends a message to the member with this REST API, without waiting.
+    fn send(&self, to: &MemberName, api_url: &str, message: &Message);
+
+    /// Waits for an authentic message, and returns it with its sender. Nothing is lost if the future is dropped.
+    async fn receive(&self) -> (MemberName, Message);
+
+    /// Stores the epoch whose leader this member must not follow, or deletes it. `true`: that is on disk.
+    async fn store_fence(&self, fence: Option<Epoch>) -> bool;
+
+    /// Whether the server stands still.
+    async fn is_server_frozen(&self) -> bool;
+
+    /// Kills all processes of the server, without letting one continue.
+    async fn kill_server(&self);
+}
+
+/// The outcome of work beside the rules.
+enum Outcome {
+    Renumbered(Option<Version>),
+    /// The version of the leader key, and when it was requested.
+    Read(u64, Option<Version>),
+    /// A fence, and whether it is on disk.
+    Stored(Option<Epoch>, bool),
+    Nothing,
+}
+
+struct State {
+    leader: Leader,
+    witness: Witness,
+    situation: Situation,
+    /// `fast_failover` has not always been off, so the host receives messages.
+    is_used: bool,
+    /// The last known address of each member's REST API.
+    urls: BTreeMap<MemberName, String>,
+    /// The times of the last seconds at which messages may have been sent.
+    instants: VecDeque<(u64, RequestInstant)>,
+    /// The fence on disk, and whether it is being changed.
+    stored: (Option<Epoch>, bool),
+    /// The epoch whose leader the server does not follow any more.
+    detached: Option<Epoch>,
+    /// What [`Witnesses::report`] returns.
+    report: Option<String>,
+}
+
+/// This member as a leader with witnesses, and as a witness.
+pub struct Witnesses {
+    me: MemberName,
+    host: Arc<dyn WitnessHost>,
+    dcs: Arc<dyn Leadership>,
+    /// The runtime for requests to the DCS.
+    helpers: Handle,
+    shared: Arc<SharedState>,
+    began: Instant,
+    changed: Notify,
+    state: Mutex<State>,
+}
+
+impl Witnesses {
+    /// `process`: a random number for this agent. `fence`: what the previous agent has stored.
+    pub(super) fn new(
+        (host, process, fence): (Arc<dyn WitnessHost>, u64, Option<Epoch>),
+        dcs: Arc<dyn Leadership>,
+        helpers: Handle,
+        shared: Arc<SharedState>,
+    ) -> Self {
+        let me = shared.read(|state| state.node.name.clone());
+        let state = State {
+            leader: Leader::new(me.clone(), process),
+            witness: Witness::new(me.clone(), process, fence.clone()),
+            situation: Situation::default(),
+            is_used: false,
+            urls: BTreeMap::new(),
+            instants: VecDeque::new(),
+            stored: (fence, false),
+            detached: None,
+            report: None,
+        };
+        Self { me, host, dcs, helpers, shared, began: Instant::now(), changed: Notify::new(), state: Mutex::new(state) }
+    }
+
+    fn now_ms(&self) -> u64 {
+        as_ms(self.began.elapsed())
+    }
+
+    fn lease(&self) -> &LeaderLease {
+        &self.shared.lease
+    }
+
+    /// Returns when there is work: until then, [`Self::run`] need not be started.
+    pub async fn needed(&self) {
+        while !(self.state.lock().is_used || self.fence().is_some()) {
+            self.changed.notified().await;
+        }
+    }
+
+    /// Sends and answers messages, and does what the rules demand. Never returns.
+    pub async fn run(&self) {
+        let mut work: FuturesUnordered<BoxFuture<'static, Outcome>> = FuturesUnordered::new();
+        loop {
+            let due = self.step(&mut work).map(|ms| self.began + Duration::from_millis(ms));
+            tokio::select! {
+                biased;
+                Some(outcome) = work.next() => self.take(outcome),
+                () = self.changed.notified() => {}
+                (from, message) = self.host.receive() => self.receive(&from, &message),
+                () = sleep_until(due.unwrap_or(self.began)), if due.is_some() => {}
+            }
+        }
+    }
+
+    /// Notes the time before anything is sent, and what the lease knows.
+    fn begin(&self, state: &mut State) -> u64 {
+        let (instant, now) = (RequestInstant::now(), self.now_ms());
+        state.instants.retain(|(ms, _)| ms + FREEZE_MS >= now);
+        if state.instants.back().is_none_or(|(ms, _)| *ms < now) {
+            state.instants.push_back((now, instant));
+        }
+        (state.situation.leads, state.situation.guarded) = (self.lease().leads(), self.lease().guarded());
+        now
+    }
+
+    /// Does what is due, and returns when the next step is.
+    fn step(&self, work: &mut FuturesUnordered<BoxFuture<'static, Outcome>>) -> Option<u64> {
+        let state = &mut *self.state.lock();
+        let now = self.begin(state);
+        if let Some(epoch) = state.detached.as_ref().filter(|epoch| state.stored.0.as_ref() == Some(epoch)) {
+            state.witness.detached(now, epoch);
+        }
+        let was_fenced = state.witness.fence().cloned();
+        for action in [state.leader.tick(now, &state.situation), state.witness.tick(now, &state.situation)].concat() {
+            match action {
+                Action::Send(to, message) => self.send(state, &to, &message),
+                Action::Renumber | Action::ReadKey | Action::Delete(_) => work.push(self.ask_dcs(action, now)),
+            }
+        }
+        let fence = state.witness.fence().cloned();
+        if let Some(epoch) = fence.as_ref().filter(|_| fence != was_fenced) {
+            warn!("no witness hears the leader {}: this member gives it up", epoch.leader);
+            self.shared.wake_loop();
+        }
+        if fence != state.stored.0 && !std::mem::replace(&mut state.stored.1, true) {
+            work.push(store(Arc::clone(&self.host), fence).boxed());
+        }
+        self.publish(state, now);
+        state.leader.due_ms(&state.situation).into_iter().chain(state.witness.due_ms()).min()
+    }
+
+    fn send(&self, state: &State, to: &MemberName, message: &Message) {
+        state.urls.get(to).into_iter().for_each(|url| self.host.send(to, url, message));
+    }
+
+    fn receive(&self, from: &MemberName, message: &Message) {
+        let (state, now) = (&mut *self.state.lock(), self.now_ms());
+        state.leader.receive(now, from, message);
+        state.witness.receive(now, from, message).into_iter().for_each(|reply| self.send(state, from, &reply));
+    }
+
+    fn ask_dcs(&self, action: Action, now: u64) -> BoxFuture<'static, Outcome> {
+        let (dcs, me) = (Arc::clone(&self.dcs), self.me.clone());
+        let failed = if action == Action::Renumber { Outcome::Renumbered(None) } else { Outcome::Nothing };
+        let request = async move {
+            let epochs = dcs.epochs()?;
+            if let Action::Delete(version) = action {
+                let _ = dcs.release_dead_leader(version).await;
+            }
+            let key = epochs.read_leader().await.ok()?;
+            if action != Action::Renumber {
+                return Some(Outcome::Read(now, key.map(|key| key.version)));
+            }
+            let seen = key.filter(|key| key.name == me)?.version;
+            Some(Outcome::Renumbered(epochs.renumber_leader(seen).await.ok()?))
+        };
+        let task = spawn::task_on(&self.helpers, async move { timeout(DCS_LIMIT, request).await.ok().flatten() });
+        async move { task.await.ok().flatten().unwrap_or(failed) }.boxed()
+    }
+
+    fn take(&self, outcome: Outcome) {
+        let state = &mut *self.state.lock();
+        let now = self.begin(state);
+        match outcome {
+            Outcome::Renumbered(version) => {
+                state.leader.renumbered(now, &state.situation, version);
+                self.publish(state, now);
+            }
+            Outcome::Read(sent_ms, key) => {
+                let was_fenced = state.witness.fence().is_some();
+                state.witness.read(now, sent_ms, key);
+                // The watch of the loop may be on the lost host.
+                if key != state.situation.key || was_fenced != state.witness.fence().is_some() {
+                    self.shared.wake_loop();
+                }
+            }
+            Outcome::Stored(fence, true) => state.stored = (fence, false),
+            Outcome::Stored(_, false) => state.stored.1 = false,
+            Outcome::Nothing => {}
+        }
+    }
+
+    /// Passes the bond on to the guard and the DCS, and a change of it to the log and the loop.
+    fn publish(&self, state: &mut State, now: u64) {
+        let before = self.lease().freeze_deadline();
+        let deadline = state.leader.bond().map(|Bond { version, proof_ms }| {
+            let sent = state.instants.iter().find(|(ms, _)| Some(*ms) == proof_ms).map(|(_, sent)| *sent);
+            let left = Duration::from_millis(FREEZE_MS);
+            let past = FreezeDeadline { epoch: version, at: self.began, since_boot: Duration::ZERO };
+            // An answer to an older heartbeat than those that are remembered changes nothing.
+            let unchanged = before.filter(|it| it.epoch == version && proof_ms.is_some()).unwrap_or(past);
+            sent.map_or(unchanged, |sent| FreezeDeadline {
+                at: sent.at() + left,
+                since_boot: sent.since_boot() + left,
+                ..past
+            })
+        });
+        if let Some(epochs) = self.dcs.epochs().filter(|_| deadline.is_some()) {
+            epochs.leave_key_absent(true);
+        }
+        self.lease().set_freeze_deadline(deadline);
+        let is_on = state.situation.leads && self.shared.read(|it| it.settings.fast_failover != FastFailover::Off);
+        let report =
+            is_on.then(|| state.leader.obstacle(now, &state.situation).unwrap_or_else(|| WITNESSED.to_owned()));
+        if report != state.report {
+            if deadline.is_some() != before.is_some() {
+                info!("fast failover is {}", if deadline.is_some() { "on" } else { "off" });
+            }
+            state.report = report;
+            self.shared.wake_loop();
+        }
+    }
+}
+
+/// What the loop does with the witnesses.
+impl Witnesses {
+    /// Takes over what a cycle has observed.
+    pub(super) fn observe(&self, seen: &Observation) {
+        let mut state = self.state.lock();
+        state.is_used |= seen.settings.fast_failover != FastFailover::Off;
+        if !state.is_used {
+            return;
+        }
+        let missing = self.dcs.epochs().map_or(Some("this kind of DCS does not support it"), |_| self.host.missing());
+        state.situation.observe(seen, missing);
+        if let Some(view) = seen.view() {
+            let State { urls, situation, .. } = &mut *state;
+            urls.retain(|name, _| situation.others.contains(name) || view.has_lock(name));
+            urls.extend(view.members.iter().filter_map(|it| Some((it.name.clone(), it.api_url()?.to_owned()))));
+        }
+        self.changed.notify_one();
+    }
+
+    /// See [`crate::cluster::MemberReport::fast_failover`].
+    pub(super) fn report(&self) -> Option<String> {
+        self.state.lock().report.clone()
+    }
+
+    /// The epoch whose leader this member must not follow.
+    pub(super) fn fence(&self) -> Option<Epoch> {
+        self.state.lock().witness.fence().cloned()
+    }
+
+    /// Whether a promise waits until the server has no upstream.
+    pub(super) fn is_detaching(&self) -> bool {
+        self.state.lock().witness.is_detaching()
+    }
+
+    /// The server receives nothing from the leader of this epoch any more.
+    pub(super) fn detached(&self, epoch: Epoch) {
+        self.state.lock().detached = Some(epoch);
+        self.changed.notify_one();
+    }
+
+    /// The leader that this member has just given up.
+    pub(super) fn deposed(&self) -> Option<MemberName> {
+        self.state.lock().witness.deposed(self.now_ms()).cloned()
+    }
+
+    /// Waits until commits may wait for every member. `false`: one of them is no witness of a bound leader.
+    pub(super) async fn cover_all(&self) -> bool {
+        let covers = || {
+            let state = self.state.lock();
+            state.leader.covers(&state.situation.others)
+        };
+        let covered = async {
+            while !covers() {
+                sleep(COVER_POLL).await;
+            }
+        };
+        timeout(COVER_LIMIT, covered).await.is_ok()
+    }
+
+    /// Keeps a renewal from creating a key that the witnesses of this agent or of the previous one may have deleted.
+    pub(super) fn prepare_renewal(&self, has_led: bool) {
+        let state = self.state.lock();
+        let may_be_deposed = state.leader.bond().is_some() || (state.is_used && !has_led);
+        self.dcs.epochs().into_iter().for_each(|epochs| epochs.leave_key_absent(may_be_deposed));
+    }
+
+    /// Kills the server of a leader that has lost its key while it was bound. `is_key_lost`: the DCS has just shown
+    /// that; then a frozen server was bound by the previous agent. Returns whether the server was killed.
+    pub(super) async fn kill_deposed(&self, is_key_lost: bool) -> bool {
+        let is_bound = self.state.lock().leader.bond().is_some();
+        let may_be_frozen = is_key_lost
+            && self.shared.read(|state| {
+                state.settings.fast_failover != FastFailover::Off && !state.instance.is_recovery_configured
+            });
+        if self.lease().leads() || !(is_bound || (may_be_frozen && self.host.is_server_frozen().await)) {
+            return false;
+        }
+        warn!("this member has lost the leader key while it had witnesses: PostgreSQL is killed");
+        self.host.kill_server().await;
+        self.end_bond();
+        true
+    }
+
+    /// Ends the bond of a leader whose server accepts no writes any more.
+    pub(super) fn end_bond(&self) {
+        let mut state = self.state.lock();
+        state.leader.end();
+        self.lease().set_freeze_deadline(None);
+    }
+}
+
+/// Stores a fence. After a failure, the next attempt waits.
+async fn store(host: Arc<dyn WitnessHost>, fence: Option<Epoch>) -> Outcome {
+    let is_stored = host.store_fence(fence.clone()).await;
+    if !is_stored {
+        sleep(DCS_LIMIT).await;
+    }
+    Outcome::Stored(fence, is_stored)
+}

@@ -1,0 +1,51 @@
+//! Finds a server that answers when the host of another one may be lost, faster than by time limits.
+
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::select_ok;
+use tokio::time::{Instant, sleep};
+
+use super::Pool;
+use crate::dcs::etcd3::connection::EtcdError;
+use crate::dcs::etcd3::request::GrpcRequest;
+
+/// The current server gets a request this much earlier than the others, so that it stays in use if it works.
+const HEAD_START: Duration = Duration::from_millis(50);
+
+/// A request that has waited for this time is overtaken by a later one that is answered.
+const STUCK: Duration = Duration::from_millis(300);
+
+impl Pool {
+    /// Sends a request without effects to all servers. The first that answers becomes the current one.
+    pub(in crate::dcs::etcd3) async fn send_to_all<R: GrpcRequest>(
+        &self,
+        request: &R,
+        until: Instant,
+    ) -> Result<R::Response, EtcdError> {
+        let mut tries = Vec::new();
+        for (index, url) in self.candidate_urls().into_iter().enumerate() {
+            let one = async move {
+                if index > 0 {
+                    sleep(HEAD_START).await;
+                }
+                self.send_to(&url, request, until).await.map(|response| (url, response))
+            };
+            tries.push(one.boxed());
+        }
+        if tries.is_empty() {
+            return Err(EtcdError::NotConnected("no server is known".to_owned()));
+        }
+        let ((url, response), _) = select_ok(tries).await?;
+        self.set_current(&url);
+        self.first_answers.send_modify(|count| *count += 1);
+        Ok(response)
+    }
+
+    /// Returns when a request that is sent now should be given up and repeated: its server is lost, or has passed it to
+    /// a raft leader that is.
+    pub(super) async fn overtaken(&self) {
+        let (began, mut answers) = (Instant::now(), self.first_answers.subscribe());
+        while answers.changed().await.is_ok() && began.elapsed() < STUCK {}
+    }
+}

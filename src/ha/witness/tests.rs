@@ -1,0 +1,139 @@
+//! One test for each rule that the proof needs.
+
+use super::*;
+
+const EPOCH: Version = Version::new(7);
+
+fn situation() -> Situation {
+    let others = ["b", "c"].map(MemberName::from).into();
+    Situation { leads: true, others, has_dcs: true, guarded: Some(EPOCH), ..Situation::default() }
+}
+
+fn epoch() -> Epoch {
+    Epoch { version: EPOCH, leader: "a".into(), process: 1 }
+}
+
+fn heartbeat(sent_ms: u64, asks_veto: bool) -> Message {
+    Message::Heartbeat { epoch: epoch(), sent_ms, witnesses: [("b".into(), 2), ("c".into(), 3)].into(), asks_veto }
+}
+
+/// The leader `a`, which has chosen its witnesses at the time 0.
+fn bound() -> Leader {
+    let mut leader = Leader::new("a".into(), 1);
+    leader.receive(0, &"b".into(), &Message::Pong { sent_ms: 0, process: 2 });
+    assert_eq!(leader.obstacle(0, &situation()).as_deref(), Some("c does not answer on UDP"));
+    assert!(!leader.tick(0, &situation()).contains(&Action::Renumber));
+    leader.receive(0, &"c".into(), &Message::Pong { sent_ms: 0, process: 3 });
+    assert_eq!((leader.tick(0, &situation()), leader.bond()), (vec![Action::Renumber], None));
+    leader.renumbered(0, &situation(), Some(EPOCH));
+    leader
+}
+
+/// The witness `b`, which has answered at the time 100, and knows at `now` that neither the DCS nor `c` knows better.
+fn in_silence(now: u64) -> Witness {
+    let mut witness = Witness::new("b".into(), 2, None);
+    let answer = witness.receive(100, &"a".into(), &heartbeat(5, false));
+    assert_eq!(answer, Some(Message::Answer { epoch: epoch(), sent_ms: 5 }));
+    witness.receive(now, &"c".into(), &Message::Silence { epoch: epoch(), has_promised: false });
+    witness.read(now, now, Some(EPOCH));
+    witness
+}
+
+#[test]
+fn no_heartbeat_is_sent_before_the_guard_has_the_deadline() {
+    assert_eq!(bound().tick(100, &Situation { guarded: None, ..situation() }), []);
+    assert_eq!(bound().tick(100, &situation())[0], Action::Send("b".into(), heartbeat(100, false)));
+}
+
+#[test]
+fn an_answer_counts_from_its_heartbeat_and_only_in_its_epoch() {
+    let mut leader = bound();
+    for (from, epoch, sent_ms) in
+        [("b", epoch(), 300), ("b", epoch(), 200), ("d", epoch(), 400), ("c", Epoch { process: 9, ..epoch() }, 400)]
+    {
+        leader.receive(1_000, &from.into(), &Message::Answer { epoch, sent_ms });
+    }
+    assert_eq!(leader.bond(), Some(Bond { version: EPOCH, proof_ms: Some(300) }));
+}
+
+#[test]
+fn only_a_confirmed_renumbering_or_a_veto_frees_the_leader() {
+    let mut leader = bound();
+    assert!(!leader.tick(499, &situation()).contains(&Action::Renumber));
+    assert!(leader.tick(500, &situation()).contains(&Action::Renumber) && leader.bond().is_some());
+    leader.renumbered(600, &situation(), None);
+    assert!(leader.tick(3_500, &situation()).contains(&Action::Send("b".into(), heartbeat(3_500, true))));
+    let mut vetoed = leader.clone();
+    assert!(leader.bond().is_some());
+    leader.renumbered(3_600, &situation(), Some(Version::new(8)));
+    vetoed.receive(3_600, &"c".into(), &Message::Veto { epoch: epoch() });
+    assert_eq!((leader.bond(), vetoed.bond()), (None, None));
+}
+
+#[test]
+fn a_new_member_is_no_witness_in_the_present_epoch() {
+    let more = Situation { others: ["b", "c", "d"].map(MemberName::from).into(), ..situation() };
+    assert!(bound().covers(&situation().others) && !bound().covers(&more.others));
+    assert!(bound().tick(100, &more).contains(&Action::Renumber));
+}
+
+#[test]
+fn a_leader_that_all_give_up_is_frozen_at_once() {
+    let mut leader = bound();
+    for (from, expected) in [("b", Some(0)), ("c", None)] {
+        leader.receive(1, &from.into(), &Message::Refusal { epoch: epoch(), is_deposing: true });
+        assert_eq!(leader.bond().unwrap().proof_ms, expected);
+    }
+}
+
+#[test]
+fn the_key_is_deleted_with_all_promises_and_without_an_upstream() {
+    let mut witness = in_silence(1_899);
+    let deletes = |witness: &mut Witness, now| witness.tick(now, &situation()).contains(&Action::Delete(EPOCH));
+    assert!(!deletes(&mut witness, 1_899) && witness.fence().is_none());
+    assert!(!deletes(&mut witness, 1_900) && witness.fence() == Some(&epoch()));
+    let (mut alone, mut attached) = (witness.clone(), witness.clone());
+    for it in [&mut witness, &mut attached] {
+        it.receive(1_910, &"c".into(), &Message::Silence { epoch: epoch(), has_promised: true });
+    }
+    witness.detached(1_910, &epoch());
+    alone.detached(1_910, &epoch());
+    assert_eq!([&mut witness, &mut alone, &mut attached].map(|it| deletes(it, 1_910)), [true, false, false]);
+    let refusal = Some(Message::Refusal { epoch: epoch(), is_deposing: true });
+    assert_eq!(witness.receive(1_920, &"a".into(), &heartbeat(1_920, true)), refusal);
+}
+
+#[test]
+fn nothing_is_promised_after_a_veto_a_renumbering_or_in_maintenance_mode() {
+    let (mut vetoed, mut renumbered, mut paused) = (in_silence(5_000), in_silence(5_000), in_silence(5_000));
+    assert_eq!(vetoed.receive(100, &"a".into(), &heartbeat(6, true)), Some(Message::Veto { epoch: epoch() }));
+    renumbered.read(5_000, 5_000, Some(Version::new(8)));
+    vetoed.tick(5_000, &situation());
+    renumbered.tick(5_000, &situation());
+    paused.tick(5_000, &Situation { is_paused: true, ..situation() });
+    assert_eq!([vetoed, renumbered, paused].map(|it| it.fence().is_some()), [false; 3]);
+}
+
+#[test]
+fn a_restarted_witness_does_not_answer_and_keeps_its_fence() {
+    let mut witness = Witness::new("b".into(), 20, Some(epoch()));
+    assert!(matches!(witness.receive(0, &"a".into(), &heartbeat(1, false)), Some(Message::Refusal { .. })));
+    for (key, stays) in [(Some(EPOCH), true), (None, true), (Some(Version::new(8)), false)] {
+        witness.read(10, 5, key);
+        assert_eq!(witness.fence().is_some(), stays, "{key:?}");
+    }
+}
+
+#[test]
+fn the_guard_ends_an_epoch_without_its_agent() {
+    let mut freezer = Freezer::default();
+    freezer.bind(Some((EPOCH, 1_300)));
+    assert_eq!([1_299, 1_300].map(|now| freezer.must_freeze(now)), [false, true]);
+    assert_eq!(freezer.clone().begin_renumbering(1, false), Some(EPOCH));
+    assert_eq!([699, 700, 701].map(|now| freezer.begin_renumbering(now, true)), [None, Some(EPOCH), None]);
+    freezer.renumbered(EPOCH);
+    freezer.bind(Some((EPOCH, 1_400)));
+    assert!(!freezer.must_freeze(9_000));
+    freezer.bind(Some((Version::new(9), 1_400)));
+    assert!(freezer.must_freeze(9_000));
+}

@@ -1,0 +1,125 @@
+//! A leader with witnesses: what its loss costs, what costs nothing, and which rules keep that safe.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::simulation::{ClusterSetup, SimResult, Simulation};
+use crate::witnesses::WitnessFault;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+/// A cluster whose leader has witnesses, and that leader.
+async fn witnessed(count: usize, seed: u64, mode: &str) -> (Simulation, usize) {
+    let fast = if mode == "off" { "always" } else { "auto" };
+    let config = json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 5, "failsafe_mode": true,
+                        "synchronous_mode": mode, "fast_failover": fast});
+    let mut sim = Simulation::healthy(ClusterSetup { config, ..ClusterSetup::plain(count, seed) }).await.unwrap();
+    sim.servers.state().slow_promotions_percent = 0;
+    sim.run_until("witnesses", ms(10_000), Simulation::is_witnessed).await.unwrap();
+    sim.run_for(ms(1_000 + seed * 20)).await.unwrap();
+    let leader = sim.leader().unwrap();
+    (sim, leader)
+}
+
+/// Runs for some time, in which this server must accept writes.
+async fn keeps_writing(sim: &mut Simulation, leader: usize, time: Duration) {
+    let stopped = sim.run_until("the end", time, |sim| sim.writable() != Some(leader)).await;
+    assert!(stopped.is_err_and(|failure| failure.message.starts_with("the end")), "{}", sim.log_text());
+}
+
+async fn other_writes(sim: &mut Simulation, leader: usize) -> SimResult<Duration> {
+    sim.run_until("failover", MINUTE, |sim| sim.writable().is_some_and(|now| now != leader)).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_or_isolated_leader_is_replaced_within_two_and_a_half_seconds() {
+    for (seed, (count, mode)) in (0..).zip([(2, "on"), (3, "quorum"), (3, "on"), (3, "off"), (5, "quorum"), (4, "off")])
+    {
+        let (mut sim, leader) = witnessed(count, seed, mode).await;
+        sim.isolate(leader, true);
+        if seed % 2 == 0 {
+            sim.members[leader].power_off();
+        }
+        let took = other_writes(&mut sim, leader).await.unwrap();
+        assert!(took <= ms(2_500), "{count} members, {mode}: {took:?}\n{}", sim.log_text());
+        sim.isolate(leader, false);
+        sim.ensure_agent(leader);
+        sim.run_until("return", MINUTE, |sim| sim.is_healthy() && sim.is_witnessed()).await.unwrap();
+        sim.check_no_lost_rows().unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_faults_and_faults_of_the_dcs_or_the_links_alone_cost_nothing() {
+    type Switch<'a> = &'a dyn Fn(&mut Simulation, bool);
+    let (mut sim, leader) = witnessed(3, 1, "quorum").await;
+    let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let faults: [(u64, Switch); 6] = [
+        (1_000, &|sim, is_on| sim.isolate(leader, is_on)),
+        (6_000, &|sim, is_on| (0..3).for_each(|member| sim.set_dcs_reachable(member, !is_on))),
+        (60_000, &|sim, is_on| [other, third].into_iter().for_each(|member| sim.cut(leader, member, is_on))),
+        (30_000, &|sim, is_on| sim.isolate(other, is_on)),
+        (5_000, &|sim, is_on| sim.members[leader].freeze_agent(is_on)),
+        (5_000, &|sim, is_on| if is_on { sim.kill_agent(leader) } else { sim.start_agent(leader) }),
+    ];
+    for (time, fault) in faults {
+        fault(&mut sim, true);
+        keeps_writing(&mut sim, leader, ms(time)).await;
+        fault(&mut sim, false);
+        keeps_writing(&mut sim, leader, ms(20_000)).await;
+        assert!(sim.is_witnessed(), "{}", sim.log_text());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_longer_fault_only_freezes_the_server() {
+    let (mut sim, leader) = witnessed(3, 1, "quorum").await;
+    let incarnation = sim.servers.state().servers[leader].incarnation;
+    sim.isolate(leader, true);
+    sim.run_for(ms(1_600)).await.unwrap();
+    sim.isolate(leader, false);
+    sim.run_for(ms(5_000)).await.unwrap();
+    assert_eq!((sim.writable(), sim.servers.state().servers[leader].incarnation), (Some(leader), incarnation));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_agents_of_all_witnesses_restart_in_failsafe_mode() {
+    let (mut sim, leader) = witnessed(3, 1, "quorum").await;
+    (0..3).for_each(|member| sim.set_dcs_reachable(member, false));
+    for member in [leader + 1, leader + 2] {
+        keeps_writing(&mut sim, leader, ms(10_000)).await;
+        sim.kill_agent(member % 3);
+        sim.start_agent(member % 3);
+    }
+    keeps_writing(&mut sim, leader, ms(3_000)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_any_one_rule_a_server_accepts_writes_without_the_key() {
+    use WitnessFault::{AssumedRenumbering, ForgedSilence, LateFreeze, NoFreeze, RefusalAsVeto};
+    for fault in [NoFreeze, LateFreeze, AssumedRenumbering, ForgedSilence, RefusalAsVeto] {
+        for is_left_out in [false, true] {
+            let (mut sim, leader) = witnessed(3, 1, "off").await;
+            sim.servers.state().witness_fault = is_left_out.then_some(fault);
+            sim.isolate(leader, true);
+            let heal =
+                |sim: &Simulation, other: usize| [(leader, other), (other, leader)].map(|(a, b)| sim.cut(a, b, false));
+            if fault == ForgedSilence {
+                heal(&sim, (leader + 1) % 3);
+            } else if fault == RefusalAsVeto {
+                sim.run_until("deletion", MINUTE, |sim| sim.leader() != Some(leader)).await.unwrap();
+                heal(&sim, (leader + 1) % 3);
+            }
+            let is_unsafe =
+                |sim: &Simulation| sim.leader() != Some(leader) && sim.servers.state().servers[leader].is_writable();
+            let outcome = sim.run_until("the end", ms(8_000), is_unsafe).await;
+            let is_safe = outcome.is_err_and(|failure| failure.message.starts_with("the end"));
+            assert_eq!(is_safe, !is_left_out, "{fault:?}\n{}", sim.log_text());
+        }
+    }
+}
