@@ -80,7 +80,8 @@ async fn a_clone_is_planned_although_the_last_wal_cannot_be_archived() {
 /// A restore has left timeline 3 and has printed how to return to it. This member was cloned since.
 #[tokio::test]
 async fn the_archive_has_the_history_of_a_timeline_that_a_restore_has_left() {
-    const ENGINE: &str = "#!/bin/sh\nfor file; do :; done\nprintf '1\\t0/3000000\\tx\\n' >\"$file\"\n";
+    const ENGINE: &str =
+        "#!/bin/sh\nfor file; do :; done\n[ $file = info ] || printf '1\\t0/3000000\\tx\\n' >\"$file\"\n";
     let root = tempfile::tempdir().unwrap();
     let backups = worker(&root.path().join("data"));
     let engine = root.path().join("engine");
