@@ -8,7 +8,7 @@ use crate::io::failure::{Failure, FailureKind};
 use super::files::Writer;
 use super::{output, say};
 
-/// Counts what somebody has created in a server. PostgreSQL's own objects have lower OIDs.
+/// Counts the objects that users have created in a server. PostgreSQL's own objects have lower OIDs.
 const OBJECTS: &str = "SELECT (SELECT count(*) FROM pg_database WHERE datname !~ '^(postgres|template[01])$') \
     + (SELECT count(*) FROM pg_roles WHERE oid >= 16384) + (SELECT count(*) FROM pg_class WHERE oid >= 16384) \
     + (SELECT count(*) FROM pg_proc WHERE oid >= 16384) + (SELECT count(*) FROM pg_largeobject_metadata)";
@@ -48,7 +48,7 @@ impl DebianServer {
         Self::all().into_iter().find(|server| server.data_dir.canonicalize().is_ok_and(|found| found == data_dir))
     }
 
-    /// The server that runs at this port, which may be stopped because nobody has used it.
+    /// The server that runs at this port, which may be stopped because it is empty.
     ///
     /// # Errors
     ///
@@ -90,7 +90,7 @@ impl DebianServer {
         writer.replace_as_user(&self.config_dir().join("start.conf"), &format!("{start}\n"), "022")
     }
 
-    /// Retires a server that nobody has used. Its data stay.
+    /// Retires an empty server. Its data stay.
     pub(super) fn give_way(&self, writer: &Writer) -> Result<(), Failure> {
         let which = format!("Debian's empty server {} at port {}", self.title(), self.port);
         if writer.is_dry_run {

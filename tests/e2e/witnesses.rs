@@ -1,6 +1,8 @@
 //! A leader with witnesses on every major version of PostgreSQL, with hundreds of clients: its server is frozen and
 //! continues, and then its host is lost. `tests/hosts` has the faults of the network.
 
+#![allow(clippy::print_stdout, reason = "the measured times")]
+
 use std::time::{Duration, Instant};
 
 use serde_json::json;

@@ -172,7 +172,7 @@ fn witnesses(survey: &Survey) -> Option<HealthFinding> {
     survey.view.leader_member().filter(|_| survey.settings.fast_failover != FastFailover::Off)?;
     let state = survey.fast_failover().unwrap_or_else(|| "the leader's agent does not report it".to_owned());
     let finding =
-        |severity| HealthFinding::new("fast_failover", severity, format!("fast failover is {}", fast_failover(&state)));
+        |severity| HealthFinding::new("host_loss", severity, format!("fast failover is {}", fast_failover(&state)));
     Some(match state.as_str() {
         WITNESSED => finding(Severity::Ok),
         _ => finding(Severity::Warning).next("see the guide's page on fast failover"),
@@ -447,7 +447,7 @@ mod tests {
     fn fast_failover_is_reported_if_it_is_set() {
         let cluster = || set(streaming(pgherd_cluster()), &[("fast_failover", json!("auto"))]);
         let severity =
-            |cluster| diagnose(cluster, FAST).iter().find(|it| it.topic == "fast_failover").map(|it| it.severity);
+            |cluster| diagnose(cluster, FAST).iter().find(|it| it.topic == "host_loss").map(|it| it.severity);
         assert_eq!(severity(streaming(pgherd_cluster())), None);
         assert_eq!(severity(cluster().member_field("a", "fast_failover", json!("on"))), Some(Severity::Ok));
         assert_eq!(severity(cluster()), Some(Severity::Warning));
