@@ -1,4 +1,4 @@
-//! Fast failover: the other members are witnesses of the leader, so that nobody has to wait for its lease after the
+//! Fast failover: the other members are witnesses of the leader, so that they need not wait for its lease after the
 //! loss of its host. These are the rules, without I/O and clocks. All times are milliseconds of the member's own clock.
 //!
 //! The leader sends heartbeats. **An answer of any witness keeps it alive; to depose it, all must agree.**

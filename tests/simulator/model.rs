@@ -2,7 +2,7 @@
 //! The simulator runs the code with some schedules; this model has all schedules, but no WAL and no election.
 //!
 //! Neither time nor the number of epochs, crashes, restarts and lost messages is limited: counters stop at their
-//! largest meaningful value, and an epoch to which nobody refers is forgotten. The bounds are the number of members,
+//! largest meaningful value, and an epoch without references is forgotten. The bounds are the number of members,
 //! the timers in ticks, and one message at a time between a leader and a witness. A message takes any time, and a newer
 //! one may replace it.
 //!

@@ -48,7 +48,7 @@ struct Bound {
 }
 
 impl Bound {
-    /// Nobody can have promised before the first heartbeat, so the beginning counts like an answer.
+    /// No witness can promise before the first heartbeat, so the start of the bond counts as an answer.
     fn proof_ms(&self) -> u64 {
         self.answered_ms.values().copied().max().unwrap_or(self.began_ms)
     }

@@ -19,7 +19,7 @@ pub(crate) async fn play(seed: u64) -> SimResult<Simulation> {
     let setup = ClusterSetup { members: members(&mut rng, count), config, ..ClusterSetup::plain(count, rng.seed()) };
     let mut sim = Simulation::healthy(setup).await?;
     for _ in 0..2 + rng.below(3) {
-        // Later faults meet whatever the earlier ones have left.
+        // Each fault begins in the state that the earlier ones have left.
         for _ in 0..=rng.below(3) {
             let events = if rng.percent(25) { common::event(&mut rng, &sim) } else { fault(&mut rng, &sim) };
             sim.apply_all(events).await?;

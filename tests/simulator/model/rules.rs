@@ -78,7 +78,7 @@ impl Setup {
         (me.leads, me.reply, me.is_free, me.proof) = (me.reply, NONE, false, 0);
     }
 
-    /// Nobody can have promised yet, so choosing witnesses counts like an answer.
+    /// No witness has promised yet, so the choice of the witnesses counts as an answer.
     pub(super) fn choose(&self, s: &mut State, m: usize, chosen: u8) {
         s.epochs[s.members[m].leads as usize].chosen = chosen;
         s.members[m].proof = 0;
