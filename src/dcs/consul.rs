@@ -41,6 +41,7 @@
 //! above only holds as long as the node exists. The transaction of step 1 therefore also writes the key `renewal`, by
 //! which the other members know until when the leader may accept writes: see [`super::renewals`].
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use macro_rules_attribute::apply;
@@ -94,6 +95,7 @@ pub(super) struct Consul {
     /// The leader key as it was last read, while this member holds it.
     held: Mutex<Option<KeyValue>>,
     renewals: Mutex<RenewalObserver>,
+    leaves_key_absent: AtomicBool,
 }
 
 #[derive(Default)]
@@ -150,6 +152,7 @@ impl Consul {
             recent_keys: Mutex::default(),
             held: Mutex::default(),
             renewals: Mutex::default(),
+            leaves_key_absent: AtomicBool::default(),
         })
     }
 
@@ -276,6 +279,10 @@ impl KeyStore for Consul {
         Some(&self.renewals)
     }
 
+    fn leaves_key_absent(&self) -> Option<&AtomicBool> {
+        Some(&self.leaves_key_absent)
+    }
+
     fn reconfigure(&self, config: &DcsConfig) -> Result<Vec<ChangedSetting>, DcsError> {
         let DcsConfig::Consul(config) = config else { return Ok(Vec::new()) };
         self.client.replace(config)
@@ -289,6 +296,13 @@ impl KeyStore for Consul {
 
     async fn read_key(&self, key: &str) -> Result<Option<KeyValue>, KeyStoreError> {
         self.client.read_key(key, Some(Consistency::Consistent)).await
+    }
+
+    /// The Consul agent chooses the server.
+    async fn read_key_anywhere(&self, key: &str) -> Result<Option<KeyValue>, KeyStoreError> {
+        let found = self.read_key(key).await?;
+        self.recent_keys.lock().watch_failed();
+        Ok(found)
     }
 
     async fn names(&self, prefix: &str) -> Result<Vec<String>, KeyStoreError> {
@@ -384,7 +398,9 @@ impl KeyStore for Consul {
                 }
                 None => None,
             };
-            if found.as_ref().or(last.as_ref()).is_some_and(|kv| kv.value != value) {
+            // Witnesses delete both keys, the end of a session only the leader key.
+            let holder = found.as_ref().or(last.as_ref());
+            if holder.map_or_else(|| self.leaves_key_absent.load(Ordering::Acquire), |kv| kv.value != value) {
                 return Ok(false);
             }
             let session = self.guaranteed_session().await?;

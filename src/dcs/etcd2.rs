@@ -222,6 +222,10 @@ impl KeyStore for Etcd2 {
     }
 
     /// Empty directories remain in the store, so the names are taken from the keys.
+    async fn read_key_anywhere(&self, key: &str) -> Result<Option<KeyValue>, KeyStoreError> {
+        self.read_key(key).await
+    }
+
     async fn names(&self, prefix: &str) -> Result<Vec<String>, KeyStoreError> {
         let keys = self.read(prefix, true).await?;
         let first = |kv: &KeyValue| kv.key.strip_prefix(prefix)?.split_once('/').map(|(first, _)| first.to_owned());

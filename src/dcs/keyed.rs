@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::future::Future;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::error::root_cause;
 use super::health::is_granted;
 use super::layout::{KeyValue, Layout, write};
+use super::overtaking::Overtaking;
 use super::renewals::RenewalObserver;
 use super::{
     Catalog, ChangedSetting, Dcs, DcsError, HealthCheck, Leadership, RequiredPermission, SessionLifetime, StoreHealth,
@@ -31,6 +33,7 @@ use crate::config::DcsConfig;
 use crate::dyn_async;
 use crate::io::spawn;
 
+mod epochs;
 mod leadership;
 #[cfg(test)]
 mod tests;
@@ -107,6 +110,12 @@ pub(super) trait KeyStore: Send + Sync + 'static {
         None
     }
 
+    /// The flag of [`super::Epochs::leave_key_absent`], which [`Self::renew_session_key`] reads *after* it has found
+    /// the key absent. `None`: the store has no epochs, because each renewal changes the version of the key.
+    fn leaves_key_absent(&self) -> Option<&AtomicBool> {
+        None
+    }
+
     /// See [`Leadership::reconfigure`].
     fn reconfigure(&self, config: &DcsConfig) -> Result<Vec<ChangedSetting>, DcsError>;
 
@@ -116,6 +125,9 @@ pub(super) trait KeyStore: Send + Sync + 'static {
 
     /// Reads one key as the majority of the servers has it now.
     async fn read_key(&self, key: &str) -> Result<Option<KeyValue>, KeyStoreError>;
+
+    /// As [`Self::read_key`], if the server in use or the watch may be on a lost host.
+    async fn read_key_anywhere(&self, key: &str) -> Result<Option<KeyValue>, KeyStoreError>;
 
     /// Returns the first path components below the prefix that have further keys below them, sorted.
     async fn names(&self, prefix: &str) -> Result<Vec<String>, KeyStoreError>;
@@ -182,7 +194,7 @@ pub(super) trait KeyStore: Send + Sync + 'static {
 /// This member's key as last read or written: its session and value.
 type PublishedMember = Option<(Option<Session>, Map<String, Value>)>;
 
-/// Implements [`Dcs`], [`Leadership`], [`Catalog`] and [`HealthCheck`] with any [`KeyStore`].
+/// Implements [`Dcs`], [`Leadership`], [`super::Epochs`], [`Catalog`] and [`HealthCheck`] with any [`KeyStore`].
 pub(super) struct KeyValueDcs<S> {
     store: Arc<S>,
     layout: Layout,
@@ -191,6 +203,7 @@ pub(super) struct KeyValueDcs<S> {
     member: Mutex<PublishedMember>,
     /// The time of the last renewal, and the renewed session.
     last_renewal: Mutex<Option<(Instant, Session)>>,
+    overtaking: Overtaking,
     changes: watch::Sender<u64>,
     /// When the watch has last received a new status, which only a living leader writes.
     status_changed_at: Arc<Mutex<Option<Instant>>>,
@@ -209,6 +222,7 @@ impl<S: KeyStore> KeyValueDcs<S> {
             timing: watch::Sender::new(timing),
             member: Mutex::default(),
             last_renewal: Mutex::default(),
+            overtaking: Overtaking::default(),
             changes: watch::Sender::new(0),
             status_changed_at: Arc::default(),
             watcher: OnceLock::new(),
@@ -261,8 +275,12 @@ impl<S: KeyStore> KeyValueDcs<S> {
         let deadline = Instant::now() + time_limit;
         let mut tries = 0;
         loop {
-            let answer = timeout_at(deadline, self.send_once(request())).await;
-            let failure = match answer.unwrap_or_else(|_| Err(KeyStoreError::NoResponse("no answer in time".into()))) {
+            let answer = tokio::select! {
+                biased;
+                answer = timeout_at(deadline, self.send_once(request())) => answer.ok(),
+                () = self.overtaking.overtaken(), if tries == 0 => None,
+            };
+            let failure = match answer.unwrap_or_else(|| Err(KeyStoreError::NoResponse("no answer in time".into()))) {
                 Ok(answer) => return Ok((answer, tries > 0)),
                 Err(failure) => failure,
             };

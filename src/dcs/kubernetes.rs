@@ -33,6 +33,7 @@
 //! ```text
 //! kubernetes.rs  implements the traits: documents to objects and back
 //! leadership     the methods for members; writes the leader's record
+//! epochs         the versions of the leader key, for witnesses
 //! observer       the leader's record, and when this process first saw it
 //! objects        names, labels and annotations
 //! pod            the pod's labels, and the address in the Endpoints
@@ -47,7 +48,7 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -74,6 +75,7 @@ use watcher::{KubernetesWatcher, ObjectCache};
 mod access;
 mod api;
 mod client;
+mod epochs;
 mod health_check;
 mod kubeconfig;
 mod leadership;
@@ -107,6 +109,8 @@ pub(super) struct Kubernetes {
     restarts: watch::Sender<u64>,
     /// Starts with the first call of [`Dcs::changes`]: a command that reads once needs no watch.
     watcher: OnceLock<AbortOnDropHandle<()>>,
+    /// See [`super::Epochs::leave_key_absent`].
+    leaves_key_absent: AtomicBool,
 }
 
 #[derive(Default)]
@@ -125,6 +129,13 @@ struct OwnObjects {
     mislabelled: Vec<Object>,
     /// The `subsets` of the Endpoints while this member leads.
     subsets: Option<Value>,
+}
+
+impl OwnObjects {
+    /// Whether an incomplete call has taken the key. Which version of `sync` it saw is unknown.
+    fn is_unconfirmed(&self, record: &LeaderRecord) -> bool {
+        record.leader().is_some() && self.unconfirmed.is_some() && record.acquired == self.unconfirmed
+    }
 }
 
 /// The condition for writing an object.
@@ -162,6 +173,7 @@ impl Kubernetes {
             changes: watch::Sender::new(0),
             restarts: watch::Sender::new(0),
             watcher: OnceLock::new(),
+            leaves_key_absent: AtomicBool::default(),
         })
     }
 

@@ -62,6 +62,7 @@ mod kubernetes;
 pub mod layout;
 pub mod memory;
 mod operations;
+mod overtaking;
 mod renewals;
 mod wakeup;
 mod zookeeper;
@@ -262,8 +263,8 @@ pub trait Leadership: Dcs {
 /// The versions of the leader key, for [fast failover](crate::guide::fast_failover). Later ones are higher.
 #[apply(dyn_async!)]
 pub trait Epochs: Send + Sync {
-    /// Reads the leader key as the majority has it, from all servers at once: the usual one may be on a lost host. The
-    /// first that answers is used from then on, also for requests that are waiting.
+    /// Reads the leader key as the majority has it. With etcd and ZooKeeper, it asks all servers, because the usual one
+    /// may be on a lost host. The first that answers is used from then on, also for requests that are waiting.
     async fn read_leader(&self) -> Result<Option<LeaderKey>, DcsError>;
 
     /// Writes the leader key unchanged, if it has this version, this member's name, and this connection's session if
@@ -271,7 +272,7 @@ pub trait Epochs: Send + Sync {
     async fn renumber_leader(&self, seen: Version) -> Result<Option<Version>, DcsError>;
 
     /// Sets whether [`Leadership::renew_leader`] returns `false` for an absent key, instead of creating it: witnesses
-    /// may have deleted it.
+    /// may have deleted it. They have not if the [last renewal](Leadership::last_renewal) is still recorded.
     fn leave_key_absent(&self, leaves: bool);
 }
 

@@ -27,13 +27,15 @@
 //! ```
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::FutureExt as _;
+use futures::future::{join_all, select_ok};
 use macro_rules_attribute::apply;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use zookeeper_client::SessionInfo;
 
 use super::keyed::{KeyStore, KeyStoreError, Precondition};
@@ -55,6 +57,9 @@ mod exhibitor;
 mod identity;
 mod nodes;
 
+/// If its host may be lost, the server in use gets a request this much earlier than the others.
+const HEAD_START: Duration = Duration::from_millis(200);
+
 /// Implements [`KeyStore`] on ZooKeeper.
 pub(super) struct ZooKeeper {
     access: Mutex<Arc<ZooKeeperAccess>>,
@@ -71,6 +76,7 @@ pub(super) struct ZooKeeper {
     idle: Mutex<Vec<IdleConnection>>,
     /// The cached keys, once the agent watches the cluster.
     cache: Mutex<Option<Arc<KeyCache>>>,
+    leaves_key_absent: Arc<AtomicBool>,
 }
 
 /// The session of the leader and member keys.
@@ -109,6 +115,7 @@ impl ZooKeeper {
             last_session_connection: Mutex::default(),
             idle: Mutex::default(),
             cache: Mutex::default(),
+            leaves_key_absent: Arc::default(),
         })
     }
 
@@ -149,6 +156,21 @@ impl ZooKeeper {
         let (client_runtime, (answer, nodes)) = self.run(client_runtime, limit, requests).await?;
         self.idle.lock().push(IdleConnection { nodes, client_runtime, since: Instant::now() });
         Ok(answer)
+    }
+
+    /// Reads a key on a new connection, which begins with this server, and replaces the other connections.
+    async fn read_key_elsewhere(&self, first: usize, key: String) -> Result<Option<KeyValue>, KeyStoreError> {
+        sleep(HEAD_START).await;
+        let (access, (ttl, limit)) = (self.access(), self.timeouts());
+        let servers = access.servers().await?;
+        let requests = async move || {
+            let nodes = Znodes::new(access.connect_from(first, &servers, None, ttl, limit).await?, access);
+            Ok((nodes.read(&key).await?, nodes))
+        };
+        let (client_runtime, (found, nodes)) = client::run(ClientRuntime::new()?, limit, requests).await?;
+        *self.idle.lock() = vec![IdleConnection { nodes, client_runtime, since: Instant::now() }];
+        self.cache.lock().take().into_iter().for_each(|cache| cache.stop());
+        Ok(found)
     }
 
     /// Resumes the session, or begins a new one if it has ended, and runs requests on it.
@@ -238,6 +260,10 @@ impl KeyStore for ZooKeeper {
         self.own.lock().as_ref().filter(|own| own.ttl == ttl).map_or(ttl, |own| own.session_timeout)
     }
 
+    fn leaves_key_absent(&self) -> Option<&AtomicBool> {
+        Some(&self.leaves_key_absent)
+    }
+
     fn reconfigure(&self, config: &DcsConfig) -> Result<Vec<ChangedSetting>, DcsError> {
         let DcsConfig::ZooKeeper(config) = config else { return Ok(Vec::new()) };
         let changed = self.access().changes(config);
@@ -263,6 +289,12 @@ impl KeyStore for ZooKeeper {
     async fn read_key(&self, key: &str) -> Result<Option<KeyValue>, KeyStoreError> {
         let key = key.to_owned();
         self.with_connection(async move |nodes| nodes.read(&key).await).await
+    }
+
+    async fn read_key_anywhere(&self, key: &str) -> Result<Option<KeyValue>, KeyStoreError> {
+        let count = self.access().servers().await?.len();
+        let others = (0..count).map(|first| self.read_key_elsewhere(first, key.to_owned()).boxed());
+        Ok(select_ok(others.chain([self.read_key(key)])).await?.0)
     }
 
     async fn names(&self, prefix: &str) -> Result<Vec<String>, KeyStoreError> {
@@ -310,8 +342,8 @@ impl KeyStore for ZooKeeper {
     }
 
     async fn renew_session_key(&self, key: &str, value: &[u8]) -> Result<bool, KeyStoreError> {
-        let (key, value) = (key.to_owned(), value.to_vec());
-        self.with_session(async move |nodes| nodes.renew_session_key(&key, &value).await).await
+        let (key, value, leaves) = (key.to_owned(), value.to_vec(), Arc::clone(&self.leaves_key_absent));
+        self.with_session(async move |nodes| nodes.renew_session_key(&key, &value, &leaves).await).await
     }
 
     async fn put_session_key(&self, key: &str, value: &[u8]) -> Result<Session, KeyStoreError> {

@@ -318,9 +318,12 @@ pub(crate) async fn of_a_renumbering_and_a_deletion_only_the_first_succeeds(clus
     let now = other.read_leader().await.unwrap().unwrap();
     assert_eq!((now.version, now.name, now.session), (third, first.name, first.session));
     assert!(third.number() > second.number() && !b.release_dead_leader(second).await.unwrap());
-    assert!(b.release_dead_leader(third).await.unwrap());
     own.leave_key_absent(true);
-    assert!(own.renumber_leader(third).await.unwrap().is_none() && !a.renew_leader(None).await.unwrap());
+    let fourth = own.renumber_leader(third).await.unwrap().unwrap();
+    assert!(a.renew_leader(None).await.unwrap());
+    assert_eq!(leader(&*a).await.version, fourth, "a renewal keeps the epoch");
+    assert!(b.release_dead_leader(fourth).await.unwrap());
+    assert!(own.renumber_leader(fourth).await.unwrap().is_none() && !a.renew_leader(None).await.unwrap());
     assert_eq!(own.read_leader().await.unwrap(), None);
 }
 

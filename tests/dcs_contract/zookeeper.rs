@@ -221,6 +221,32 @@ async fn a_suspended_zookeeper_server_is_replaced_within_the_deadline() {
     until_written(&*isolated, "after the suspension").await;
 }
 
+/// With these time limits, a request for the suspended server would wait for 18 seconds or more.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_witness_finds_the_zookeeper_server_that_answers() {
+    if !is_zookeeper_installed() {
+        return;
+    }
+    let mut servers = ensemble();
+    let (leader, others) = leading(&mut servers).await;
+    // By its name, this member begins with the second server.
+    let a = agent(&config(&[leader, &*others[0]]), "a", Timing { retry_timeout: Duration::from_secs(180), ..LASTING });
+    until_written(&*a, "x").await;
+    assert!(a.acquire_leader(None).await.unwrap());
+    others[0].freeze();
+    let witness = async {
+        loop {
+            assert_eq!(a.epochs().unwrap().read_leader().await.unwrap().unwrap().name, "a");
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        renewed = timeout(Duration::from_secs(15), a.renew_leader(None)) => assert!(renewed.unwrap().unwrap()),
+        () = witness => {}
+    }
+}
+
 /// Otherwise, the failure of one server would affect all members at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_begin_with_different_zookeeper_servers() {

@@ -43,7 +43,7 @@ impl RecentKeys {
         self.response = Some(Response { keys: keys.to_vec(), read_at: now, is_complete });
     }
 
-    /// The watch has failed.
+    /// The watch has failed, or may wait for a lost host.
     pub(super) fn watch_failed(&mut self) {
         (self.watched, self.response) = (None, None);
     }

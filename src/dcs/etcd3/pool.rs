@@ -19,6 +19,7 @@ use super::request::{GrpcRequest, permission_check, read_prefix, revision};
 use crate::cluster::MemberName;
 use crate::dcs::budget;
 use crate::dcs::etcd_identity::{ClusterIdentity, ForeignCluster};
+use crate::dcs::overtaking::Overtaking;
 use crate::dcs::{ChangedSetting, DcsError, start_offset};
 
 mod endpoints;
@@ -94,8 +95,7 @@ pub(super) struct Pool {
     is_member: bool,
     /// Counts changes of the current endpoint and of its connection. Watches must then be restarted.
     endpoint_changes: watch::Sender<u64>,
-    /// Counts the successes of [`Self::send_to_all`].
-    first_answers: watch::Sender<u64>,
+    overtaking: Overtaking,
 }
 
 #[derive(Default)]
@@ -200,7 +200,7 @@ impl Pool {
             identity_request: PbRangeRequest { count_only: true, ..read_prefix(prefix, true) },
             is_member: me.is_some(),
             endpoint_changes: watch::Sender::new(0),
-            first_answers: watch::Sender::new(0),
+            overtaking: Overtaking::default(),
         }
     }
 
@@ -256,7 +256,7 @@ impl Pool {
             let outcome = tokio::select! {
                 biased;
                 outcome = self.round(request, operation, &mut is_ambiguous) => Some(outcome),
-                () = self.overtaken(), if round == 1 => None,
+                () = self.overtaking.overtaken(), if round == 1 => None,
             };
             let Some(outcome) = outcome else {
                 is_ambiguous |= R::IS_WRITE;

@@ -10,7 +10,7 @@ use super::{KeyStore, KeyValueDcs};
 use crate::cluster::{Status, SyncState, Version};
 use crate::config::DcsConfig;
 use crate::dcs::layout::write;
-use crate::dcs::{ChangedSetting, Dcs as _, DcsError, LastRenewal, Leadership, Timing};
+use crate::dcs::{ChangedSetting, Dcs as _, DcsError, Epochs, LastRenewal, Leadership, Timing};
 use crate::dyn_async;
 
 /// The pause before the leader key is renewed again after the store refused.
@@ -36,6 +36,10 @@ impl<S: KeyStore> Leadership for KeyValueDcs<S> {
 
     fn last_renewal(&self) -> Option<LastRenewal> {
         self.store.renewals()?.lock().last()
+    }
+
+    fn epochs(&self) -> Option<&dyn Epochs> {
+        self.store.leaves_key_absent().map(|_| self as _)
     }
 
     fn reconfigure(&self, config: &DcsConfig) -> Result<Vec<ChangedSetting>, DcsError> {

@@ -31,6 +31,10 @@ impl KeyStore for HangingStore {
         pending().await
     }
 
+    async fn read_key_anywhere(&self, _: &str) -> Result<Option<KeyValue>, KeyStoreError> {
+        pending().await
+    }
+
     async fn names(&self, _: &str) -> Result<Vec<String>, KeyStoreError> {
         pending().await
     }

@@ -17,7 +17,7 @@ use crate::cluster::{MemberName, Status, SyncState, Version};
 use crate::config::{DcsConfig, KubernetesConfig};
 use crate::dcs::changed::{ChangedSetting, changed_settings};
 use crate::dcs::layout::{read, write};
-use crate::dcs::{DcsError, Leadership, Timing};
+use crate::dcs::{DcsError, Epochs, Leadership, Timing};
 use crate::dyn_async;
 use crate::io::clock;
 
@@ -35,7 +35,7 @@ impl Kubernetes {
         let subsets = self.subsets(operation, me).await;
         let before = seen.map(LeaderRecord::of).unwrap_or_default();
         let is_mine = before.leader() == Some(me);
-        let now = clock::local_now().timestamp().strftime("%Y-%m-%dT%H:%M:%S.%6f+00:00").to_string();
+        let now = objects::time(clock::local_now().timestamp());
         let begin = Instant::now();
         let (ttl, acquired) = {
             let mut own = self.own.lock();
@@ -143,6 +143,10 @@ impl Leadership for Kubernetes {
 
     fn lease_duration(&self) -> Duration {
         self.own.lock().renewed.map_or_else(|| self.ttl(), |(_, ttl)| ttl)
+    }
+
+    fn epochs(&self) -> Option<&dyn Epochs> {
+        Some(self)
     }
 
     fn reconfigure(&self, config: &DcsConfig) -> Result<Vec<ChangedSetting>, DcsError> {
@@ -262,13 +266,14 @@ impl Leadership for Kubernetes {
                 seen = self.read(&operation, StateDocument::Leader).await?;
             }
             let record = seen.as_ref().map(LeaderRecord::of).unwrap_or_default();
-            if record.leader().is_some_and(|name| name != me.as_str()) {
+            if record
+                .leader()
+                .map_or_else(|| self.leaves_key_absent.load(Ordering::Acquire), |name| name != me.as_str())
+            {
                 return Ok(false);
             }
-            let unconfirmed = self.own.lock().unconfirmed.clone();
-            if record.leader().is_some() && unconfirmed.is_some() && record.acquired == unconfirmed {
-                // An incomplete call has taken the key. Which version of `sync` it saw is unknown.
-                self.clear_leader(&operation, None, |record| record.acquired == unconfirmed).await?;
+            if self.own.lock().is_unconfirmed(&record) {
+                self.clear_leader(&operation, None, |found| found.acquired == record.acquired).await?;
                 return Ok(false);
             }
             if self.write_leader_record(&operation, seen.as_ref(), status, true).await?.is_some() {

@@ -6,6 +6,7 @@ use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
+use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, de};
 use serde_json::{Map, Value, json};
 
@@ -117,13 +118,20 @@ impl LeaderRecord {
         before.saturating_add(u64::from(is_change))
     }
 
+    /// The time in [`Self::acquired`].
+    pub(super) fn acquired_at(&self) -> Option<Timestamp> {
+        self.acquired.as_deref()?.parse().ok()
+    }
+
     /// The version of the leader key. It does not change with renewals, but with each member or process that takes the
-    /// key, so it is not the version of the object. Another build of this program may calculate other versions, which
-    /// then match nothing.
+    /// key, so it is not the version of the object. It grows with `acquireTime`; the lowest bits are a hash of the
+    /// record. Another build of this program may calculate other versions, which then match nothing.
     pub(super) fn version(&self) -> Version {
+        const HASH_BITS: u32 = 12;
         let mut hasher = DefaultHasher::new();
         (&self.leader, &self.acquired, &self.transitions).hash(&mut hasher);
-        Version::new(hasher.finish())
+        let (hash, micros) = (hasher.finish(), self.acquired_at().map(|at| at.as_microsecond().cast_unsigned()));
+        Version::new(micros.map_or(hash, |micros| (micros << HASH_BITS) | (hash % (1 << HASH_BITS))))
     }
 
     /// The lifetime of the leadership. `own` is used if the record contains none. Patroni writes its `ttl` without an
@@ -132,6 +140,11 @@ impl LeaderRecord {
         let seconds = self.ttl.as_deref().and_then(|text| text.parse::<u64>().ok()).filter(|seconds| *seconds > 0);
         seconds.map_or(own, |seconds| Duration::from_secs(seconds).min(MAX_DURATION))
     }
+}
+
+/// A time in the leader's record, as Patroni writes it.
+pub(super) fn time(at: Timestamp) -> String {
+    at.strftime("%Y-%m-%dT%H:%M:%S.%6f+00:00").to_string()
 }
 
 /// The objects of a cluster other than its pods.

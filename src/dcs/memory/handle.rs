@@ -344,7 +344,7 @@ impl Leadership for MemoryHandle {
             let lease = self.refresh(state, own);
             let last = renewal_key(&key).and_then(|key| state.keys.get(&key));
             let (is_mine, is_attached) = match state.keys.get(&key) {
-                None => (!own.leaves_key_absent && last.is_none_or(|last| last.value == me.as_bytes()), false),
+                None => (last.map_or(!own.leaves_key_absent, |last| last.value == me.as_bytes()), false),
                 Some(kv) => (kv.value == me.as_bytes(), kv.session == session_of_lease(lease)),
             };
             if is_mine && !is_attached {

@@ -133,8 +133,19 @@ impl ZooKeeperAccess {
         ttl: Duration,
         limit: Duration,
     ) -> Result<Client, KeyStoreError> {
+        self.connect_from(self.current.load(Ordering::Relaxed), servers, session, ttl, limit).await
+    }
+
+    /// As [`Self::connect`], but begins with the server of this index.
+    pub(super) async fn connect_from(
+        &self,
+        first: usize,
+        servers: &[String],
+        session: Option<SessionInfo>,
+        ttl: Duration,
+        limit: Duration,
+    ) -> Result<Client, KeyStoreError> {
         let deadline = Instant::now() + limit;
-        let first = self.current.load(Ordering::Relaxed);
         let (mut resumed, mut tried, mut foreign) = (session.clone(), 0, None);
         while tried < servers.len() {
             let at = (first + tried) % servers.len();

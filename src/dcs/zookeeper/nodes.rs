@@ -9,6 +9,7 @@
 //! expected that the directory is then filled in the same way during a single request.)
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use zookeeper_client::{
@@ -378,7 +379,12 @@ impl Znodes {
     }
 
     /// See [`crate::dcs::keyed::KeyStore::renew_session_key`].
-    pub(super) async fn renew_session_key(&self, path: &str, value: &[u8]) -> Result<bool, KeyStoreError> {
+    pub(super) async fn renew_session_key(
+        &self,
+        path: &str,
+        value: &[u8],
+        leaves_absent: &AtomicBool,
+    ) -> Result<bool, KeyStoreError> {
         // Two requests are sufficient in the usual case.
         let (confirmed, node) = (self.confirm(), self.client.get_data(path));
         confirmed.await?;
@@ -388,7 +394,7 @@ impl Znodes {
         }
         for _ in 0..TRIES {
             let (seen, node) = self.snapshot_one(path).await?;
-            if node.as_ref().is_some_and(|node| node.value != value) {
+            if node.as_ref().map_or_else(|| leaves_absent.load(Ordering::Acquire), |node| node.value != value) {
                 return Ok(false);
             }
             let is_held = node.as_ref().is_some_and(|node| node.stat.ephemeral_owner == self.session());

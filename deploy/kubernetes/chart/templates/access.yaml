@@ -70,6 +70,9 @@ spec:
     - port: 5432
   - ports:
     - port: 8008
+    # The heartbeats of fast failover.
+    - port: 8008
+      protocol: UDP
     from:
     - podSelector:
         matchLabels:

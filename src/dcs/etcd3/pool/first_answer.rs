@@ -13,9 +13,6 @@ use crate::dcs::etcd3::request::GrpcRequest;
 /// The current server gets a request this much earlier than the others, so that it stays in use if it works.
 const HEAD_START: Duration = Duration::from_millis(50);
 
-/// A request that has waited for this time is overtaken by a later one that is answered.
-const STUCK: Duration = Duration::from_millis(300);
-
 impl Pool {
     /// Sends a request without effects to all servers. The first that answers becomes the current one.
     pub(in crate::dcs::etcd3) async fn send_to_all<R: GrpcRequest>(
@@ -38,14 +35,7 @@ impl Pool {
         }
         let ((url, response), _) = select_ok(tries).await?;
         self.set_current(&url);
-        self.first_answers.send_modify(|count| *count += 1);
+        self.overtaking.answered();
         Ok(response)
-    }
-
-    /// Returns when a request that is sent now should be given up and repeated: its server is lost, or has passed it to
-    /// a raft leader that is.
-    pub(super) async fn overtaken(&self) {
-        let (began, mut answers) = (Instant::now(), self.first_answers.subscribe());
-        while answers.changed().await.is_ok() && began.elapsed() < STUCK {}
     }
 }
