@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::{MemberName, Version};
 
-use super::{Action, Epoch, HEARTBEAT_MS, Message, Situation};
+use super::{Action, Epoch, HEARTBEAT_MS, Message, PROMISE_MS, Situation};
 
 /// Without any answer for this time, the leader renumbers its key. That leaves 0.8 s until the server is frozen.
 const RENUMBER_MS: u64 = 500;
@@ -150,14 +150,20 @@ impl Leader {
             return asked.map(|name| Action::Send(name.clone(), Message::Ping { sent_ms: now })).collect();
         };
         self.next_message_ms = now + HEARTBEAT_MS;
-        let heartbeat = Message::Heartbeat {
-            epoch: bound.epoch.clone(),
-            sent_ms: now,
-            witnesses: bound.witnesses.clone(),
-            asks_veto: !situation.has_dcs || bound.leaving_ms.is_some_and(|since| now >= since + VETO_MS),
+        // A frozen leader that can send but not receive must not keep its witnesses from deposing it.
+        let heard_ms = self.pongs.values().map(|(_, sent_ms)| *sent_ms).fold(bound.proof_ms(), u64::max);
+        let message = if now >= heard_ms + PROMISE_MS {
+            Message::Ping { sent_ms: now }
+        } else {
+            Message::Heartbeat {
+                epoch: bound.epoch.clone(),
+                sent_ms: now,
+                witnesses: bound.witnesses.clone(),
+                asks_veto: !situation.has_dcs || bound.leaving_ms.is_some_and(|since| now >= since + VETO_MS),
+            }
         };
         let witnesses = bound.witnesses.keys().filter(|_| situation.guarded == Some(bound.epoch.version));
-        witnesses.map(|name| Action::Send(name.clone(), heartbeat.clone())).collect()
+        witnesses.map(|name| Action::Send(name.clone(), message.clone())).collect()
     }
 
     /// Takes a message that is meant for the leader.

@@ -62,12 +62,20 @@ fn only_a_confirmed_renumbering_or_a_veto_frees_the_leader() {
     assert!(!leader.tick(499, &situation()).contains(&Action::Renumber));
     assert!(leader.tick(500, &situation()).contains(&Action::Renumber) && leader.bond().is_some());
     leader.renumbered(600, &situation(), None);
+    leader.receive(3_400, &"b".into(), &Message::Pong { sent_ms: 3_400, process: 2 });
     assert!(leader.tick(3_500, &situation()).contains(&Action::Send("b".into(), heartbeat(3_500, true))));
     let mut vetoed = leader.clone();
     assert!(leader.bond().is_some());
     leader.renumbered(3_600, &situation(), Some(Version::new(8)));
     vetoed.receive(3_600, &"c".into(), &Message::Veto { epoch: epoch() });
     assert_eq!((leader.bond(), vetoed.bond()), (None, None));
+}
+
+#[test]
+fn a_leader_that_hears_nothing_ends_its_heartbeats() {
+    let first = |now| bound().tick(now, &situation()).remove(0);
+    assert_eq!(first(1_799), Action::Send("b".into(), heartbeat(1_799, false)));
+    assert_eq!(first(1_800), Action::Send("b".into(), Message::Ping { sent_ms: 1_800 }));
 }
 
 #[test]

@@ -17,7 +17,7 @@ pub(crate) async fn play(seed: u64) -> SimResult<Simulation> {
     config["failsafe_mode"] = json!(rng.percent(50));
     config["fast_failover"] = json!(if config["synchronous_mode"] == false { "always" } else { "auto" });
     let setup = ClusterSetup { members: members(&mut rng, count), config, ..ClusterSetup::plain(count, rng.seed()) };
-    let mut sim = Simulation::healthy(setup).await?;
+    let mut sim = Simulation::healthy(ClusterSetup { may_forget: seed % 4 == 3, ..setup }).await?;
     for _ in 0..2 + rng.below(3) {
         // Each fault begins in the state that the earlier ones have left.
         for _ in 0..=rng.below(3) {
@@ -37,7 +37,7 @@ pub(crate) async fn play(seed: u64) -> SimResult<Simulation> {
 
 fn fault(rng: &mut SeededRng, sim: &Simulation) -> Vec<Step> {
     let (member, other) = (pick_target(rng, sim, 70), MemberIndex(rng.index(sim.len())));
-    match rng.below(12) {
+    match rng.below(14) {
         0..3 => vec![Network::Isolate(member).into()],
         3 => vec![Process::PowerOff(member).into()],
         4 => vec![Process::SuspendMachine(member).into()],
@@ -48,6 +48,8 @@ fn fault(rng: &mut SeededRng, sim: &Simulation) -> Vec<Step> {
         8 => vec![Network::CutFromDcs(member).into()],
         9 => vec![Network::Cut { from: member, to: other }.into()],
         10 => vec![Network::Cut { from: other, to: member }.into()],
+        11 => (0..sim.len()).map(|from| Network::Cut { from: MemberIndex(from), to: member }.into()).collect(),
+        12 => vec![Network::ForgottenSession(member).into()],
         _ => (0..sim.len()).map(|to| Network::Cut { from: member, to: MemberIndex(to) }.into()).collect(),
     }
 }

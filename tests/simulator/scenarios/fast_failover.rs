@@ -55,6 +55,15 @@ async fn a_lost_or_isolated_leader_is_replaced_within_two_and_a_half_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_that_can_only_send_is_replaced_before_its_lease_ends() {
+    let (mut sim, leader) = witnessed(3, 1, "quorum").await;
+    sim.set_dcs_reachable(leader, false);
+    [1, 2].into_iter().for_each(|next| sim.cut((leader + next) % 3, leader, true));
+    let took = other_writes(&mut sim, leader).await.unwrap();
+    assert!(took <= ms(4_500), "{took:?}\n{}", sim.log_text());
+}
+
+#[tokio::test(start_paused = true)]
 async fn short_faults_and_faults_of_the_dcs_or_the_links_alone_cost_nothing() {
     type Switch<'a> = &'a dyn Fn(&mut Simulation, bool);
     let (mut sim, leader) = witnessed(3, 1, "quorum").await;
