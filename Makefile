@@ -27,7 +27,7 @@ help:
 	@echo 'make package           a Debian package and an archive, in target/package; with GLIBC=2.31 also for Debian 11 and Ubuntu 20.04'
 	@echo 'make image             a container image with podman, docker or buildah; IMAGE=name, PG_MAJORS="15 17"'
 	@echo
-	@echo 'make test-witnesses    faults of a leader with `fast_failover`, with times (needs root)'
+	@echo 'make test-witnesses    faults of a leader with `fast_failover`, with times (needs root; takes hours, ROUNDS=5 is quick)'
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
 	@echo 'make test-upgrade      major upgrades of six pairs of versions under load, with times, and agents killed at each step'
 	@echo 'make test-large        roll, recover and upgrade with 8 GB under load, with times (needs 50 GB in /tmp)'
@@ -36,7 +36,7 @@ help:
 	@echo 'make test-statefulset  runs a StatefulSet with the controllers and the scheduler of Kubernetes (needs root)'
 	@echo
 	@echo 'make bench             write outages of pgherd and Patroni; with DCS=consul (zookeeper, kubernetes, etcd, etcd3) on that DCS,'
-	@echo '                       with BACKUP=1 those of pgherd with and without a running backup'
+	@echo '                       with BACKUP=1 those of pgherd with and without a running backup; COMMITS=1: the cost of quorum mode'
 	@echo 'make bench-pooler      transactions of pgbench that fail during 20 switchovers with --pooler'
 	@echo 'make bench-at-rest     memory, processor time, DCS and REST requests of pgherd and Patroni'
 	@echo 'make bench-ctl         time, memory and DCS reads of pgherdctl and patronictl'
@@ -112,7 +112,7 @@ test-hosts: setup-test
 
 test-witnesses: export PGHERD_TEST_NO_SKIP := 1
 test-witnesses: setup-test
-	$(CARGO) test --test hosts -- --ignored --nocapture --test-threads 1 fast_failover
+	$(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS)) $(CARGO) test --test hosts -- --ignored --nocapture --test-threads 1 fast_failover
 	$(CARGO) test --test e2e -- --ignored --nocapture witnesses::
 	$(CARGO) test --test simulator -- --ignored model
 
@@ -136,7 +136,8 @@ generated:
 	UPDATE=1 $(CARGO) nextest run $(NEXTEST) --test generated
 
 bench: setup-test
-	$(if $(DCS),PGHERD_BENCH_DCS=$(DCS)) $(if $(BACKUP),PGHERD_BENCH_BACKUP=1) $(CARGO) bench --bench write_outage
+	$(if $(DCS),PGHERD_BENCH_DCS=$(DCS)) $(if $(BACKUP),PGHERD_BENCH_BACKUP=1) $(if $(COMMITS),PGHERD_BENCH_COMMITS=1) \
+	  $(CARGO) bench --bench write_outage
 
 bench-pooler: setup-test
 	PGHERD_TEST_NO_SKIP=1 PGHERD_POOLER_SWITCHOVERS=20 $(CARGO) test --test e2e through_haproxy_and_pgbouncer -- --nocapture

@@ -1,5 +1,6 @@
 //! `make test-container`: builds the container image and runs three members of it, without root, capabilities and a
-//! writable root file system. A dead container is replaced by an empty one, and a stopped leader hands over.
+//! writable root file system. A dead container is replaced by an empty one, a stopped leader hands over, and witnesses
+//! depose a killed one.
 //!
 //! `make test-statefulset` runs the manifests for Kubernetes, with its API server, controllers and scheduler.
 //!
@@ -238,6 +239,17 @@ fn story() {
     assert_eq!(podman(&["inspect", "--format={{.State.ExitCode}}", &second]), "0", "{}", end_of_log(&second));
     let third = cluster.leader().unwrap();
     cluster.wait_for_rows(&third, "1 2 3");
+
+    podman(&["start", &second]);
+    cluster.wait_until_all_stream();
+    podman(&["exec", &third, "pgherdctl", "edit-config", "--yes", "--set=synchronous_mode=quorum"]);
+    let has_witnesses = || podman(&["exec", &third, "pgherdctl", "list"]).contains("Fast failover is on").then_some(());
+    cluster.until("witnesses", has_witnesses);
+    let began = Instant::now();
+    podman(&["kill", &third]);
+    cluster.insert_on_other_leader(&third, "4");
+    print_time("with witnesses, after SIGKILL of the leader's container, another member accepts writes", began);
+    assert!(began.elapsed() < HANDOVER_LIMIT, "{}", end_of_log(&second));
 }
 
 #[test]

@@ -19,7 +19,7 @@ use tracing::{error, info, warn};
 
 use crate::api::{Client, ClientError, RestBackend as _, health};
 use crate::cluster::{ClusterView, DataDir, Version};
-use crate::config::{Dynamic, FastFailover, LocalConfig, Origins, PostgresConfig, Severity};
+use crate::config::{Dynamic, LocalConfig, Origins, PostgresConfig, Severity};
 use crate::dcs::{self, ClusterLocation, Dcs, DcsError, Leadership, Timing};
 use crate::io::clock::{SystemClock, since_boot};
 use crate::io::spawn;
@@ -225,7 +225,7 @@ fn create_runner(files: &Arc<ConfigFiles>, ports: Ports, dynamic: &Map<String, V
         .with_watchdog(Watchdog::new(move || watchdog_files.local().watchdog.clone()))
 }
 
-/// Lets the member have witnesses and be one, from the moment when `fast_failover` is set until the result is dropped.
+/// Lets the member have witnesses and be one, from when the settings ask for that until the result is dropped.
 fn start_witnesses(runner: &mut Runner, files: &Arc<ConfigFiles>, server: &Arc<Server>) -> DropGuard {
     let ((host, process, fence), stop) = (OwnHost::open(files, server), CancellationToken::new());
     let witnesses = runner.add_witnesses(Arc::clone(&host) as _, process, fence);
@@ -535,7 +535,7 @@ fn start_guard_keeper(
         mode: Box::new(move || local.local().watchdog.guard),
         kill_server: Box::new(move || host::kill(&killed)),
         thaw_server: Box::new(move || {
-            if settings.read(|state| state.settings.fast_failover != FastFailover::Off) {
+            if settings.read(|state| state.settings.wants_witnesses()) {
                 freeze::thaw(&thawed.installation().data_dir(), thawed.known_server());
             }
         }),

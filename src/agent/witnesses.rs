@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
 use crate::cluster::{MemberName, Version, WITNESSED, as_ms};
-use crate::config::FastFailover;
 use crate::dcs::Leadership;
 use crate::dyn_async;
 use crate::ha::Observation;
@@ -71,7 +70,7 @@ struct State {
     leader: Leader,
     witness: Witness,
     situation: Situation,
-    /// `fast_failover` has not always been off, so the host receives messages.
+    /// The settings have asked for witnesses at some time, so the host receives messages.
     is_used: bool,
     /// The last known address of each member's REST API.
     urls: BTreeMap<MemberName, String>,
@@ -258,7 +257,7 @@ impl Witnesses {
             epochs.leave_key_absent(true);
         }
         self.lease().set_freeze_deadline(deadline);
-        let is_on = state.situation.leads && self.shared.read(|it| it.settings.fast_failover != FastFailover::Off);
+        let is_on = state.situation.leads && self.shared.read(|it| it.settings.wants_witnesses());
         let report =
             is_on.then(|| state.leader.obstacle(now, &state.situation).unwrap_or_else(|| WITNESSED.to_owned()));
         if report != state.report {
@@ -276,7 +275,7 @@ impl Witnesses {
     /// Takes over what a cycle has observed.
     pub(super) fn observe(&self, seen: &Observation) {
         let mut state = self.state.lock();
-        state.is_used |= seen.settings.fast_failover != FastFailover::Off;
+        state.is_used |= seen.settings.wants_witnesses();
         if !state.is_used {
             return;
         }
@@ -342,9 +341,7 @@ impl Witnesses {
     pub(super) async fn kill_deposed(&self, is_key_lost: bool) -> bool {
         let is_bound = self.state.lock().leader.bond().is_some();
         let may_be_frozen = is_key_lost
-            && self.shared.read(|state| {
-                state.settings.fast_failover != FastFailover::Off && !state.instance.is_recovery_configured
-            });
+            && self.shared.read(|state| state.settings.wants_witnesses() && !state.instance.is_recovery_configured);
         if self.lease().leads() || !(is_bound || (may_be_frozen && self.host.is_server_frozen().await)) {
             return false;
         }

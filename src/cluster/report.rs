@@ -41,7 +41,7 @@ pub struct MemberReport {
     /// No guard would stop its server if the agent died, although one is configured.
     #[serde(rename = "guard_missing")]
     pub is_guard_missing: bool,
-    /// Only of a leader with the setting `fast_failover`: [`WITNESSED`], or why it has no witnesses.
+    /// Only of a leader whose settings ask for witnesses: [`WITNESSED`], or why it has no witnesses.
     pub fast_failover: Option<String>,
 }
 

@@ -62,7 +62,7 @@ pub struct Dynamic {
     pub synchronous_node_count: usize,
     /// Failsafe mode: the primary continues without the DCS as long as all members accept it.
     pub failsafe_mode: bool,
-    /// When the other members are witnesses of the leader.
+    /// When the other members are witnesses of the leader. Journals of versions without the setting read as `Off`.
     #[serde(default)]
     pub fast_failover: FastFailover,
     /// Maintenance mode.
@@ -129,7 +129,7 @@ impl Default for Dynamic {
             synchronous_mode_strict: false,
             synchronous_node_count: 1,
             failsafe_mode: false,
-            fast_failover: FastFailover::Off,
+            fast_failover: FastFailover::Auto,
             pause: false,
             pause_until_ms: None,
             member_slots_ttl: Duration::from_secs(1800),
@@ -245,6 +245,15 @@ impl Dynamic {
     /// Whether commits wait for standbys, in priority or in quorum mode.
     pub fn is_synchronous(&self) -> bool {
         self.synchronous_mode != SynchronousMode::Off
+    }
+
+    /// Whether the leader is to have witnesses, by `fast_failover` and the kind of replication.
+    pub fn wants_witnesses(&self) -> bool {
+        match self.fast_failover {
+            FastFailover::Off => false,
+            FastFailover::Auto => self.is_synchronous(),
+            FastFailover::Always => true,
+        }
     }
 
     /// Whether any of several standbys may confirm a commit.
@@ -389,8 +398,8 @@ impl FastFailover {
     fn read(top: &Section<'_>) -> Self {
         // YAML reads `off` as `false`.
         match top.value("fast_failover").map(|value| super::merge::text(value).to_lowercase()).as_deref() {
-            None | Some("off" | "false") => Self::Off,
-            Some("auto") => Self::Auto,
+            Some("off" | "false") => Self::Off,
+            None | Some("auto") => Self::Auto,
             Some("always") => Self::Always,
             Some(_) => {
                 top.reject_value("fast_failover", "is not auto, always or off; it counts as off");

@@ -3,12 +3,14 @@
 //! `make bench` prints a table of medians. `PGHERD_BENCH_ROUNDS` sets the number of rounds (default 5).
 //! `PGHERD_BENCH_ONLY` selects the tables whose title contains this text. `make bench DCS=consul` (or `etcd`, `etcd3`,
 //! `kubernetes`, `zookeeper`) prints one row for that kind of DCS instead. `make bench BACKUP=1` prints the outages of
-//! pgherd with and without a running backup.
+//! pgherd with and without a running backup, `make bench COMMITS=1` what a commit costs in quorum mode.
 
 #![allow(clippy::unwrap_used, unreachable_pub, reason = "a failed step is a failed run; the harness is shared")]
 #![allow(clippy::disallowed_methods, reason = "processes use the real clock")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the table and the progress")]
 
+#[path = "write_outage/commits.rs"]
+mod commits;
 #[path = "../support/consul.rs"]
 mod consul;
 #[path = "../support/etcd.rs"]
@@ -79,6 +81,9 @@ fn main() {
     }
     if std::env::var_os("PGHERD_BENCH_BACKUP").is_some() {
         return runtime.block_on(with_backup::print_table(rounds.unwrap_or(3)));
+    }
+    if std::env::var_os("PGHERD_BENCH_COMMITS").is_some() {
+        return runtime.block_on(commits::print_table());
     }
     let rounds: usize = rounds.unwrap_or(5);
     let only = std::env::var("PGHERD_BENCH_ONLY").unwrap_or_default();

@@ -1,14 +1,15 @@
-//! A leader with witnesses on every major version of PostgreSQL, with hundreds of clients: its server is frozen and
-//! continues, and then its host is lost. `tests/hosts` has the faults of the network.
+//! A leader with witnesses on every major version of PostgreSQL and every kind of DCS: its server is frozen and
+//! continues with hundreds of clients, and its host is lost. `tests/hosts` has the faults of the network.
 
 #![allow(clippy::print_stdout, reason = "the measured times")]
 
 use std::time::{Duration, Instant};
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio_postgres::{Client, NoTls};
 
 use crate::harness::{AgentKind, Cluster, Store, signal};
+use crate::stores::DcsServer;
 use crate::versions::programs;
 use crate::writer::{Writer, assert_nothing_lost};
 
@@ -48,17 +49,41 @@ async fn the_server_is_frozen_and_keeps_its_clients(cluster: &Cluster, leader: u
     assert_eq!(cluster.sql(leader, walsender).await.unwrap(), before);
 }
 
+fn settings() -> Value {
+    json!({
+        "ttl": 20, "loop_wait": 2, "retry_timeout": 5, "synchronous_mode": "quorum", "fast_failover": "auto",
+        "postgresql": {"use_pg_rewind": true, "parameters": {"max_connections": CLIENTS + 50}}
+    })
+}
+
+/// Kills all processes of the leader, and starts it again after the failover. Returns the time without writes.
+async fn lose_host(cluster: &mut Cluster, leader: usize, writer: &Writer) -> Duration {
+    let began = Instant::now();
+    signal(cluster.guard(leader).unwrap(), "KILL");
+    cluster.kill_agent(leader);
+    cluster.kill_postmaster(leader);
+    cluster.wait_leader(LONG, |now| now != leader).await;
+    writer.wait_acknowledged_after(Instant::now(), LONG).await;
+    let gap = writer.longest_gap_since(began);
+    println!("  no writes for {gap:.2?} after the loss of the host");
+    cluster.start(leader);
+    cluster.wait_healthy(LONG).await;
+    gap
+}
+
+async fn lose_witnessed_host(cluster: &mut Cluster, writer: &Writer) {
+    let leader = cluster.settled_leader(LONG).await;
+    cluster.wait_fast_failover(leader, "on", LONG).await;
+    assert!(lose_host(cluster, leader, writer).await < Duration::from_secs(10), "the lease takes more than 15 s");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "`make test-witnesses` runs it"]
 async fn on_every_version() {
     for major in 13..=18 {
         let Some(programs) = programs(major) else { continue };
-        let settings = json!({
-            "ttl": 20, "loop_wait": 2, "retry_timeout": 5, "synchronous_mode": "quorum", "fast_failover": "auto",
-            "postgresql": {"use_pg_rewind": true, "parameters": {"max_connections": CLIENTS + 50}}
-        });
         let store = if major % 2 == 0 { Store::Etcd } else { Store::Embedded };
-        let mut cluster = Cluster::new(store, &[AgentKind::Pgherd; 2], settings);
+        let mut cluster = Cluster::new(store, &[AgentKind::Pgherd; 2], settings());
         for i in 0..2 {
             cluster.reconfigure(i, |document| document["postgresql"]["bin_dir"] = json!(programs));
             cluster.start(i);
@@ -69,19 +94,48 @@ async fn on_every_version() {
         cluster.wait_fast_failover(leader, "on", LONG).await;
         the_server_is_frozen_and_keeps_its_clients(&cluster, leader).await;
         cluster.wait_dcs_read(&[0, 1], LONG).await;
-        cluster.wait_fast_failover(leader, "on", LONG).await;
-
-        let began = Instant::now();
-        signal(cluster.guard(leader).unwrap(), "KILL");
-        cluster.kill_agent(leader);
-        cluster.kill_postmaster(leader);
-        cluster.wait_leader(LONG, |now| now != leader).await;
-        writer.wait_acknowledged_after(Instant::now(), LONG).await;
-        let gap = writer.longest_gap_since(began);
-        println!("  no writes for {gap:.2?} after the loss of the host");
-        assert!(gap < Duration::from_secs(10), "the lease would take more than 15 s");
-        cluster.start(leader);
-        cluster.wait_healthy(LONG).await;
+        lose_witnessed_host(&mut cluster, &writer).await;
         assert_nothing_lost(&cluster, writer.finish().await).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "`make test-witnesses` runs it"]
+async fn on_every_dcs() {
+    for section in ["consul", "zookeeper", "kubernetes"] {
+        let Some(store) = DcsServer::start(section).await else { continue };
+        let mut cluster = store.cluster(&[AgentKind::Pgherd; 3], settings()).await;
+        (0..3).for_each(|member| cluster.start(member));
+        cluster.wait_healthy(LONG).await;
+        let (leader, writer) = (cluster.settled_leader(LONG).await, Writer::start(&cluster).await);
+        println!("{section}");
+        cluster.wait_fast_failover(leader, "on", LONG).await;
+        // The guard renumbers the key in time, or the witnesses would depose the leader.
+        cluster.signal_agent(leader, "STOP");
+        writer.wait_acknowledged_after(Instant::now() + Duration::from_secs(3), LONG).await;
+        cluster.signal_agent(leader, "CONT");
+        // The agent reports its old witnesses until it has noticed that.
+        writer.wait_acknowledged_after(Instant::now() + Duration::from_secs(3), LONG).await;
+        assert_eq!((cluster.settled_leader(LONG).await, writer.interruptions()), (leader, 0), "{}", cluster.dump());
+        for _ in 0..5 {
+            lose_witnessed_host(&mut cluster, &writer).await;
+        }
+        assert_nothing_lost(&cluster, writer.finish().await).await;
+    }
+}
+
+/// The second member runs Patroni, or the program in `PGHERD_TEST_OTHER_VERSION`.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "`make test-witnesses` runs it"]
+async fn beside_a_member_that_is_no_witness() {
+    let other = std::env::var_os("PGHERD_TEST_OTHER_VERSION").map_or(AgentKind::Patroni, |_| AgentKind::Pgherd);
+    let mut cluster = Cluster::healthy(Store::Etcd, &[AgentKind::Pgherd, other, AgentKind::Pgherd], settings()).await;
+    cluster.until("a synchronous standby", LONG, async || cluster.has_synchronous().await).await;
+    cluster.switch_to(0, LONG).await;
+    let says_why = async || cluster.run_ctl_with_stderr(&["list"]).0.contains("is off: n1 does not answer on UDP.");
+    cluster.until("the reason", LONG, says_why).await;
+    let writer = Writer::start(&cluster).await;
+    writer.wait_acknowledged_after(Instant::now(), LONG).await;
+    assert!(lose_host(&mut cluster, 0, &writer).await > Duration::from_secs(15), "the lease decides");
+    assert_nothing_lost(&cluster, writer.finish().await).await;
 }

@@ -1,6 +1,7 @@
 //! A leader with witnesses, on three hosts in quorum mode. `make test-witnesses` repeats each fault, and compares
-//! the pauses of writes with limits.
+//! the pauses of writes with limits. `PGHERD_ROUNDS` replaces the numbers of repetitions.
 
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
@@ -8,7 +9,7 @@ use nix::unistd::Pid;
 
 use crate::faults::{raft_leader, signal_etcd, wait_for_servers};
 use crate::lab::{self, CLUSTER, Lab, text};
-use crate::network::{self, Cut};
+use crate::network::{self, Cut, address};
 use crate::processes::processes_of;
 use crate::writer::Writer;
 use crate::{assert_nothing_lost, create};
@@ -35,22 +36,22 @@ impl<'a> Witnessed<'a> {
     /// Waits until the cluster is whole and has witnesses. Returns the host of the leader.
     fn settle(&mut self) -> usize {
         self.lab.wait("witnesses", |lab| {
-            let list = text(&lab.ctl(0, &["list", CLUSTER]));
-            list.contains("Fast failover is on") && list.matches("Quorum Standby").count() == 2
+            let answer = lab.ctl(0, &["list", CLUSTER, "--check"]);
+            let list = text(&answer);
+            let is_whole = answer.status.success() && list.matches("Quorum Standby").count() == 2;
+            let is_settled = is_whole && list.contains("Fast failover is on");
+            // Commands without a pause would keep a core busy.
+            sleep(if is_settled { Duration::ZERO } else { ms(300) });
+            is_settled
         });
-        self.lab.wait_healthy(0);
-        let count = self.writer.rows().len();
-        self.lab.wait("write", |_| self.writer.rows().len() > count);
-        self.lab.leader(0).unwrap()
+        let now = Instant::now();
+        self.lab.wait("write", |_| !self.writer.rows_since(now).is_empty());
+        self.writer.rows_since(now)[0].host
     }
 
-    fn pause(&mut self, time: Duration) {
-        let until = Instant::now() + time;
-        self.lab.wait("end of a fault", |_| Instant::now() >= until);
-    }
-
-    /// Signals the processes of a host whose command line contains this text.
+    /// Signals the processes of a host whose command line contains this text. `DIR` is the host's directory.
     fn signal(&self, host: usize, text: &str, signal: Signal) {
+        let text = &text.replace("DIR", &self.lab.dir(host).display().to_string());
         let found = processes_of(&self.lab.dir(host)).into_iter().filter(|(_, line)| line.contains(text));
         assert_ne!(found.filter(|(pid, _)| kill(Pid::from_raw(pid.cast_signed()), signal).is_ok()).count(), 0);
     }
@@ -60,22 +61,22 @@ impl<'a> Witnessed<'a> {
         let leader = self.settle();
         let began = Instant::now();
         begin(self, leader);
-        let first = |writer: &Writer| writer.rows().into_iter().find(|row| row.at > began && row.host != leader);
+        let first = |writer: &Writer| writer.rows_since(began).into_iter().find(|row| row.host != leader);
         self.lab.wait("other leader", |_| first(&self.writer).is_some());
         end(self, leader);
-        let (first, other) = (first(&self.writer).unwrap(), self.settle());
-        assert!(self.writer.rows().iter().all(|row| row.host != leader || row.at < first.at), "two primaries");
-        assert_nothing_lost(self.lab, &self.writer, other, "a fast failover");
+        let first = first(&self.writer).unwrap();
+        self.settle();
+        assert!(self.writer.rows_since(first.at).iter().all(|row| row.host != leader), "two primaries");
         first.at - began
     }
 
-    /// Causes a fault that the leader and its server must survive. Returns the longest pause of writes.
+    /// Causes a fault that the leader, its server and its clients must survive. Returns the longest pause of writes.
     fn survive(&mut self, fault: impl FnOnce(&mut Self, usize)) -> Duration {
         let leader = self.settle();
-        let pid_file = self.lab.dir(leader).join("data/postmaster.pid");
-        let (server, began) = (std::fs::read_to_string(&pid_file).unwrap(), Instant::now());
+        let (interruptions, began) = (self.writer.interruptions(), Instant::now());
         fault(self, leader);
-        assert_eq!((self.settle(), std::fs::read_to_string(&pid_file).unwrap()), (leader, server));
+        let after = (self.settle(), self.writer.interruptions());
+        assert_eq!(after, (leader, interruptions), "{}", self.lab.logs());
         self.writer.longest_pause_since(began)
     }
 
@@ -99,30 +100,73 @@ impl<'a> Witnessed<'a> {
     /// Sends SIGSTOP or SIGKILL to the agent or the guard of the leader.
     fn disturb(&mut self, program: &str, signal: Signal) -> Duration {
         self.survive(|it, host| {
-            let text = program.replace("DIR", &it.lab.dir(host).display().to_string());
-            it.signal(host, &text, signal);
-            it.pause(ms(3_000));
-            it.signal(host, &text, Signal::SIGCONT);
+            it.signal(host, program, signal);
+            sleep(ms(3_000));
+            it.signal(host, program, Signal::SIGCONT);
         })
     }
 
-    fn block_datagrams(&mut self) -> Duration {
+    fn block_datagrams(&mut self, time: Duration) -> Duration {
         self.survive(|it, host| {
             network::cut(host, Cut::Udp);
+            sleep(time);
             it.lab.wait("reason", |lab| text(&lab.ctl(0, &["list", CLUSTER])).contains("does not answer on UDP."));
-            it.pause(ms(2_000));
             network::restore(host);
         })
     }
 
+    /// Returns by how much the pause of writes is longer than the fault.
     fn cut_off_for(&mut self, time: Duration) -> Duration {
-        self.survive(|it, host| {
-            let began = Instant::now();
-            network::cut(host, Cut::Cable);
-            it.pause(time.saturating_sub(began.elapsed()));
-            network::reconnect(host);
-            it.pause(ms(1_500));
+        let pause = self.survive(|_, host| {
+            network::cut(host, Cut::Peers);
+            sleep(time);
+            network::restore(host);
+            // The witnesses and TCP may still react to the fault.
+            sleep(ms(1_000));
+        });
+        pause.saturating_sub(time)
+    }
+
+    fn move_etcd_leader(&mut self) -> Duration {
+        self.survive(|it, _| {
+            let (from, tls) = (raft_leader(it.lab), it.lab.dir(0).join("tls").display().to_string());
+            let (url, to) = (format!("https://{}:2379", address(from)), address((from + 1) % 3));
+            network::shell(&format!(
+                "ctl() {{ etcdctl --endpoints {url} --cacert {tls}/ca.pem --cert {tls}/node.pem --key {tls}/node.key $@; }}
+                 ctl move-leader $(ctl member list | grep -F {to}: | cut -d, -f1)"
+            ));
+            it.lab.wait("other leader of etcd", |lab| raft_leader(lab) != from);
+            sleep(ms(500));
         })
+    }
+
+    fn suspend_etcd_leader(&mut self) -> Duration {
+        self.survive(|it, _| {
+            let host = raft_leader(it.lab);
+            signal_etcd(it.lab, host, Signal::SIGSTOP);
+            sleep(ms(3_000));
+            signal_etcd(it.lab, host, Signal::SIGCONT);
+            wait_for_servers(it.lab, 0);
+        })
+    }
+
+    /// `init` has switched failsafe mode on.
+    fn restart_witnesses_without_etcd(&mut self) -> Duration {
+        self.survive(|it, leader| {
+            (0..3).for_each(|host| signal_etcd(it.lab, host, Signal::SIGSTOP));
+            for host in [leader + 1, leader + 2].map(|host| host % 3) {
+                sleep(ms(15_000));
+                it.signal(host, AGENT, Signal::SIGKILL);
+            }
+            sleep(ms(15_000));
+            (0..3).for_each(|host| signal_etcd(it.lab, host, Signal::SIGCONT));
+        })
+    }
+
+    /// No process of this host can write to its disk for two seconds.
+    fn stall_disk(&mut self, host: usize) -> Duration {
+        let dir = self.lab.dir(host).display().to_string();
+        self.survive(|_, _| network::shell(&format!("fsfreeze --freeze {dir}; sleep 2; fsfreeze --unfreeze {dir}")))
     }
 
     /// All hosts share the processors, so all are overloaded at once.
@@ -135,13 +179,17 @@ impl<'a> Witnessed<'a> {
         })
     }
 
-    /// Repeats a fault, and prints its times. The median must keep the limit.
-    fn measure(&mut self, what: &str, limit_ms: u64, fault: impl Fn(&mut Self) -> Duration) {
-        let rounds = std::env::var("PGHERD_ROUNDS").map_or(5, |text| text.parse().unwrap());
-        let mut times: Vec<Duration> = (0..rounds).map(|_| fault(self)).collect();
+    /// Repeats a fault, which gets the number of the round, and prints its times. The median must keep the limit.
+    fn measure(&mut self, what: &str, rounds: u64, limit_ms: u64, fault: impl Fn(&mut Self, u64) -> Duration) {
+        let rounds = std::env::var("PGHERD_ROUNDS").map_or(rounds, |text| text.parse().unwrap());
+        let mut times: Vec<Duration> = (0..rounds).map(|round| fault(self, round)).collect();
         times.sort();
-        println!("{what}: {times:.2?}");
-        self.lab.record_ms(&format!("median: {what}"), limit_ms, times[rounds / 2]);
+        let (median, late) = (times[times.len() / 2], times.partition_point(|time| *time <= ms(limit_ms)));
+        let (worst, late) = (times[times.len() - 1], &times[late..]);
+        println!("{what}: {rounds} times, median {median:.2?}, worst {worst:.2?}, above the limit: {late:.2?}");
+        self.lab.record_ms(&format!("median: {what}"), limit_ms, median);
+        let leader = self.settle();
+        assert_nothing_lost(self.lab, &self.writer, leader, what);
     }
 }
 
@@ -153,52 +201,105 @@ const GUARD: &str = "pgherd guard";
 fn witnesses_depose_an_isolated_leader_but_not_one_that_reaches_the_dcs() {
     lab::run("fast_failover::witnesses_depose_an_isolated_leader_but_not_one_that_reaches_the_dcs", |lab| {
         let mut cluster = Witnessed::new(lab);
-        cluster.block_datagrams();
+        cluster.block_datagrams(ms(2_000));
         let took = cluster.isolate();
         assert!(took < ms(12_000), "{took:?}");
+        assert_nothing_lost(cluster.lab, &cluster.writer, 0, "a fast failover");
+    });
+}
+
+/// Runs a test with measurements.
+fn run(name: &str, test: impl FnOnce(&mut Witnessed)) {
+    lab::run(&format!("fast_failover::{name}"), |lab| {
+        test(&mut Witnessed::new(lab));
+        lab.check_limits();
     });
 }
 
 #[test]
 #[ignore = "`make test-witnesses` runs it"]
-fn faults_with_a_failover() {
-    lab::run("fast_failover::faults_with_a_failover", |lab| {
-        let mut cluster = Witnessed::new(lab);
-        cluster.measure("the leader's host is lost", 2_500, Witnessed::lose_host);
-        cluster.measure("only clients reach the leader's host", 2_500, Witnessed::isolate);
-        cluster.measure("the leader's host is suspended", 2_500, |it| {
+fn lost_hosts() {
+    run("lost_hosts", |cluster| {
+        cluster.measure("the leader's host is lost", 100, 2_500, |it, _| {
+            let leads_etcd = it.settle() == raft_leader(it.lab);
+            let took = it.lose_host();
+            if !leads_etcd && took > ms(2_500) {
+                it.lab.record_ms("the leader's host is lost without etcd's leader", 2_500, took);
+            }
+            took
+        });
+    });
+}
+
+#[test]
+#[ignore = "`make test-witnesses` runs it"]
+fn suspended_hosts() {
+    run("suspended_hosts", |cluster| {
+        cluster.measure("the leader's host is suspended", 200, 2_500, |it, _| {
+            let until = Instant::now() + ms(3_000);
             it.failover(
                 |it, host| it.signal(host, "", Signal::SIGSTOP),
-                |it, host| it.signal(host, "", Signal::SIGCONT),
+                |it, host| {
+                    sleep(until.saturating_duration_since(Instant::now()));
+                    it.signal(host, "", Signal::SIGCONT);
+                },
             )
         });
-        cluster.lab.check_limits();
     });
 }
 
 #[test]
 #[ignore = "`make test-witnesses` runs it"]
-fn faults_without_a_failover() {
-    lab::run("fast_failover::faults_without_a_failover", |lab| {
-        let mut cluster = Witnessed::new(lab);
-        cluster.measure("etcd's leader is suspended for 3 s", 200, |it| {
-            it.survive(|it, _| {
-                let host = raft_leader(it.lab);
-                signal_etcd(it.lab, host, Signal::SIGSTOP);
-                it.pause(ms(3_000));
-                signal_etcd(it.lab, host, Signal::SIGCONT);
-                wait_for_servers(it.lab, 0);
-            })
+fn elections_of_etcd() {
+    run("elections_of_etcd", |cluster| {
+        cluster.measure("etcd's leadership is moved", 500, 200, |it, _| it.move_etcd_leader());
+        cluster.measure("etcd's leader is suspended for 3 s", 500, 200, |it, _| it.suspend_etcd_leader());
+    });
+}
+
+/// The limits allow for TCP, which repeats the packets of replication later and later: after 0.2, 0.6, 1.4 and 3 s.
+#[test]
+#[ignore = "`make test-witnesses` runs it"]
+fn short_cuts() {
+    run("short_cuts", |cluster| {
+        cluster.measure("after a cut of 0.2 to 1.0 s", 200, 900, |it, n| it.cut_off_for(ms(200 + n % 9 * 100)));
+        cluster.measure("after a cut of 1.2 to 1.6 s", 200, 1_900, |it, n| it.cut_off_for(ms(1_200 + n % 5 * 100)));
+    });
+}
+
+#[test]
+#[ignore = "`make test-witnesses` runs it"]
+fn faults_of_links_and_agents() {
+    run("faults_of_links_and_agents", |cluster| {
+        cluster.measure("only clients reach the leader's host", 5, 2_500, |it, _| it.isolate());
+        cluster.measure("the leader's host receives nothing", 5, 4_500, |it, _| {
+            it.failover(|_, host| network::cut(host, Cut::NoIncoming), |_, host| network::restore(host))
         });
-        // The pauses of clients include that TCP repeats packets later and later.
-        cluster.measure("the leader's cable is pulled for 1.0 s", 2_500, |it| it.cut_off_for(ms(1_000)));
-        cluster.measure("the leader's cable is pulled for 1.5 s", 4_000, |it| it.cut_off_for(ms(1_500)));
-        cluster.measure("20 busy threads per core for 5 s", 1_300, Witnessed::overload);
-        cluster.measure("UDP is blocked", 200, Witnessed::block_datagrams);
-        cluster.measure("the leader's agent is suspended for 3 s", 200, |it| it.disturb(AGENT, Signal::SIGSTOP));
-        cluster.measure("the leader's agent is killed", 200, |it| it.disturb(AGENT, Signal::SIGKILL));
-        cluster.measure("the leader's guard is suspended for 3 s", 200, |it| it.disturb(GUARD, Signal::SIGSTOP));
-        cluster.measure("the leader's guard is killed", 200, |it| it.disturb(GUARD, Signal::SIGKILL));
+        cluster.measure("UDP is blocked for a minute", 1, 200, |it, _| it.block_datagrams(ms(60_000)));
+        for program in [AGENT, GUARD] {
+            for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
+                cluster.measure(&format!("{signal} for `{program}`"), 5, 200, |it, _| it.disturb(program, signal));
+            }
+        }
+        cluster.measure("the witnesses restart without etcd", 1, 200, |it, _| it.restart_witnesses_without_etcd());
+    });
+}
+
+#[test]
+#[ignore = "`make test-witnesses` runs it"]
+fn slow_machines() {
+    lab::run("fast_failover::slow_machines", |lab| {
+        let dirs = [0, 1, 2].map(|host| lab.dir(host).display().to_string());
+        for dir in &dirs {
+            network::shell(&format!(
+                "truncate -s 2G {dir}.disk; mkfs.ext4 -q {dir}.disk; mkdir {dir}; mount -o loop {dir}.disk {dir}
+                 rmdir {dir}/lost+found; chown postgres {dir}"
+            ));
+        }
+        let mut cluster = Witnessed::new(lab);
+        cluster.measure("a disk stalls for 2 s", 9, 2_500, |it, round| it.stall_disk(round as usize % 3));
+        cluster.measure("20 busy threads per core for 5 s", 5, 1_300, |it, _| it.overload());
+        dirs.iter().for_each(|dir| network::shell(&format!("umount --lazy {dir}")));
         cluster.lab.check_limits();
     });
 }

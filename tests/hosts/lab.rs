@@ -179,7 +179,7 @@ impl Lab {
     }
 
     /// The end of each log, for failures.
-    fn logs(&self) -> String {
+    pub fn logs(&self) -> String {
         let mut text = String::new();
         for host in 0..COUNT {
             for log in ["pgherd.log", "etcd.log"] {

@@ -31,6 +31,7 @@ struct Log {
     is_over: AtomicBool,
     losses: Mutex<Vec<(usize, Instant)>>,
     numbers: AtomicU32,
+    interruptions: AtomicU32,
     acknowledged: Mutex<Vec<Row>>,
 }
 
@@ -54,6 +55,7 @@ fn psql(host: usize, password: &str) -> Command {
 fn write(host: usize, password: &str, log: &Log) {
     let mut client = psql(host, password).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let (mut input, mut lines) = (client.stdin.take().unwrap(), BufReader::new(client.stdout.take().unwrap()).lines());
+    let mut has_written = false;
     while !log.is_over.load(Ordering::Relaxed) {
         let number = log.numbers.fetch_add(1, Ordering::Relaxed);
         let script = format!(
@@ -62,10 +64,12 @@ fn write(host: usize, password: &str, log: &Log) {
         );
         let Some(Ok(leads)) = input.write_all(script.as_bytes()).ok().and_then(|()| lines.next()) else { break };
         if leads == "t" {
+            has_written = true;
             log.acknowledged.lock().push(Row { number, host, at: Instant::now() });
         }
         std::thread::sleep(PAUSE);
     }
+    log.interruptions.fetch_add(u32::from(has_written), Ordering::Relaxed);
     drop(input);
     client.wait().unwrap();
 }
@@ -78,6 +82,7 @@ impl Writer {
             is_over: AtomicBool::new(false),
             losses: Mutex::default(),
             numbers: AtomicU32::new(0),
+            interruptions: AtomicU32::new(0),
             acknowledged: Mutex::default(),
         });
         let client = |host: usize| {
@@ -98,6 +103,17 @@ impl Writer {
         self.log.acknowledged.lock().clone()
     }
 
+    /// The rows that were acknowledged after this time.
+    pub fn rows_since(&self, since: Instant) -> Vec<Row> {
+        let rows = self.log.acknowledged.lock();
+        rows[rows.partition_point(|row| row.at <= since)..].to_vec()
+    }
+
+    /// The number of connections to a primary that have ended.
+    pub fn interruptions(&self) -> u32 {
+        self.log.interruptions.load(Ordering::Relaxed)
+    }
+
     /// Remembers that a host is lost from now on.
     pub fn lose(&self, host: usize) {
         self.log.losses.lock().push((host, Instant::now()));
@@ -111,7 +127,7 @@ impl Writer {
 
     /// The longest time after `since` in which no row was acknowledged.
     pub fn longest_pause_since(&self, since: Instant) -> Duration {
-        let later = self.rows().into_iter().map(|row| row.at).filter(|at| *at > since);
+        let later = self.rows_since(since).into_iter().map(|row| row.at);
         let times: Vec<Instant> = [since].into_iter().chain(later).chain([Instant::now()]).collect();
         times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     }

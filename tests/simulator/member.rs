@@ -13,7 +13,7 @@ use pgherd::agent::{
 };
 use pgherd::api::FailsafeRequest;
 use pgherd::cluster::{Lsn, MemberName, PeerAnswer, PostgresState, Role, SystemId};
-use pgherd::config::Dynamic;
+use pgherd::config::{Dynamic, FastFailover};
 use pgherd::dyn_async;
 use pgherd::ha::{Decision, DemoteMode, Importance, Memory, NodeConfig, Observation, Step};
 use pgherd::io::clock::Clock;
@@ -184,7 +184,10 @@ impl ConfigSource for SimConfigSource {
             remove_on_rewind_failure: setup.remove_on_rewind_failure,
             ..NodeConfig::default()
         };
-        EffectiveConfig { settings, postgres: None, node, warnings: Vec::new() }
+        // Most schedules test the lease, and were recorded without the datagrams of witnesses.
+        let fast_failover =
+            if dynamic.contains_key("fast_failover") { settings.fast_failover } else { FastFailover::Off };
+        EffectiveConfig { settings: Dynamic { fast_failover, ..settings }, postgres: None, node, warnings: Vec::new() }
     }
 
     fn reload(&self, _scope: ReloadScope) -> Option<Result<bool, String>> {

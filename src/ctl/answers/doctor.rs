@@ -167,15 +167,21 @@ fn failsafe(survey: &Survey) -> HealthFinding {
     }
 }
 
-/// Only if `fast_failover` is set.
+/// A cluster without witnesses gets a warning only if an operator has set `fast_failover`.
 fn witnesses(survey: &Survey) -> Option<HealthFinding> {
-    survey.view.leader_member().filter(|_| survey.settings.fast_failover != FastFailover::Off)?;
-    let state = survey.fast_failover().unwrap_or_else(|| "the leader's agent does not report it".to_owned());
+    let document = survey.view.config.as_ref().and_then(|key| key.document.as_ref());
+    let is_set = document.is_some_and(|it| it.contains_key("fast_failover"));
+    let is_asked_for = is_set && survey.settings.fast_failover != FastFailover::Off;
+    survey.view.leader_member().filter(|_| is_asked_for || survey.settings.wants_witnesses())?;
+    let state = survey.fast_failover().unwrap_or_else(|| match survey.settings.wants_witnesses() {
+        true => "the leader's agent does not report it".to_owned(),
+        false => "commits wait for no standby".to_owned(),
+    });
     let finding =
         |severity| HealthFinding::new("host_loss", severity, format!("fast failover is {}", fast_failover(&state)));
-    Some(match state.as_str() {
-        WITNESSED => finding(Severity::Ok),
-        _ => finding(Severity::Warning).next("see the guide's page on fast failover"),
+    Some(match state != WITNESSED && is_asked_for {
+        true => finding(Severity::Warning).next("see the guide's page on fast failover"),
+        false => finding(Severity::Ok),
     })
 }
 
@@ -451,6 +457,8 @@ mod tests {
         assert_eq!(severity(streaming(pgherd_cluster())), None);
         assert_eq!(severity(cluster().member_field("a", "fast_failover", json!("on"))), Some(Severity::Ok));
         assert_eq!(severity(cluster()), Some(Severity::Warning));
+        let by_default = set(streaming(pgherd_cluster()), &[("synchronous_mode", json!(true))]);
+        assert_eq!(severity(by_default), Some(Severity::Ok));
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// What the leader reports of its witnesses; `None`: `fast_failover` is off, or unknown to its agent.
+    /// What the leader reports of its witnesses; `None`: the settings ask for none, or its agent knows none.
     pub fn fast_failover(&self) -> Option<String> {
         crate::cluster::MemberReport::of(&self.view.leader_member()?.data).fast_failover
     }

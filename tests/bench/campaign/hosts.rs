@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use crate::network::{self, address, namespace};
-use crate::plan::{AgentKind, Mode};
+use crate::plan::{AgentKind, Mode, Setup};
 use crate::{etcd, prerequisites};
 
 const COUNT: usize = 3;
@@ -284,7 +284,7 @@ impl Hosts {
     }
 
     /// Whether one member leads, all others stream on its timeline, and it has the standbys and witnesses of the mode.
-    pub async fn are_whole(&self, mode: Mode) -> bool {
+    pub async fn are_whole(&self, Setup { mode, has_witnesses, .. }: Setup) -> bool {
         let statuses = self.statuses().await;
         let Some(leader) = leader_of(&statuses) else { return false };
         let streams = |i: usize| {
@@ -296,7 +296,7 @@ impl Hosts {
         if !(0..COUNT).all(|i| i == leader || streams(i)) {
             return false;
         }
-        if mode == Mode::Witnessed && statuses[leader]["fast_failover"] != "on" {
+        if has_witnesses && statuses[leader]["fast_failover"] != "on" {
             return false;
         }
         mode == Mode::Off || !self.synchronous(leader).await.is_empty()

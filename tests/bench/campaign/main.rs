@@ -9,7 +9,8 @@
 //! | variable | meaning | default |
 //! |---|---|---|
 //! | `AGENTS` | `pgherd`, `patroni` or `both` | `both` |
-//! | `MODES` | list of values for `synchronous_mode`, and `witnessed` for `fast_failover` | `on,quorum,off` |
+//! | `MODES` | list of values for `synchronous_mode` | `on,quorum,off` |
+//! | `WITNESSES` | 1: with `fast_failover`, and without Patroni | 0 |
 //! | `TTLS` | list of values for `ttl`, in seconds; Patroni has no runs below 20 | `20,5` |
 //! | `FAULTS` | number of faults for each row of the table | 300 |
 //! | `CLUSTERS` | number of clusters that run at the same time; each needs about 1 GB of memory | 8 |
@@ -210,7 +211,7 @@ async fn wait_whole(hosts: &Hosts, clients: Option<&Clients>, shard: &Shard) -> 
             None => true,
         };
         let now = Instant::now();
-        if hosts.are_whole(shard.setup.mode).await && accepts_writes().await {
+        if hosts.are_whole(shard.setup).await && accepts_writes().await {
             let since = *whole_since.get_or_insert(now);
             if since.elapsed() >= STABLE {
                 return (since, repairs);

@@ -29,8 +29,6 @@ pub enum Mode {
     Off,
     On,
     Quorum,
-    /// `quorum` with `fast_failover`.
-    Witnessed,
 }
 
 /// The settings of a row of the table.
@@ -40,6 +38,8 @@ pub struct Setup {
     pub mode: Mode,
     /// In seconds.
     pub ttl: u64,
+    /// Whether `fast_failover` is on.
+    pub has_witnesses: bool,
 }
 
 impl Setup {
@@ -54,12 +54,12 @@ impl Setup {
         let mode = match self.mode {
             Mode::Off => json!(false),
             Mode::On => json!(true),
-            Mode::Quorum | Mode::Witnessed => json!("quorum"),
+            Mode::Quorum => json!("quorum"),
         };
         json!({
             "ttl": self.ttl, "loop_wait": loop_wait, "retry_timeout": loop_wait, "synchronous_mode": mode,
             "maximum_lag_on_failover": 1_048_576,
-            "fast_failover": if self.mode == Mode::Witnessed { "auto" } else { "off" },
+            "fast_failover": if self.has_witnesses { "always" } else { "off" },
             "postgresql": {"use_pg_rewind": true, "parameters": {
                 "wal_keep_size": "64MB", "max_wal_size": "96MB", "min_wal_size": "32MB",
             }},
@@ -90,12 +90,13 @@ impl Shard {
 
     /// The command that repeats a fault in a new cluster.
     pub fn replay(&self, round: u64) -> String {
-        let Setup { agent, mode, ttl } = self.setup;
+        let Setup { agent, mode, ttl, has_witnesses } = self.setup;
         let kinds: Vec<String> = self.kinds.iter().map(|kind| format!("{kind:?}")).collect();
         let mut settings = vec![
             ("AGENTS", lower(agent)),
             ("MODES", lower(mode)),
             ("TTLS", ttl.to_string()),
+            ("WITNESSES", u8::from(has_witnesses).to_string()),
             ("SEED", self.seed.to_string()),
             ("FIRST", round.to_string()),
             ("FAULTS", "1".to_owned()),
@@ -126,12 +127,12 @@ impl Plan {
     pub fn read() -> Self {
         let agents: Vec<AgentKind> = list("AGENTS", &setting("AGENTS", "both").replace("both", "pgherd,patroni"));
         let modes: Vec<Mode> = list("MODES", &setting("MODES", "on,quorum,off"));
-        let mut setups = Vec::new();
+        let (mut setups, has_witnesses) = (Vec::new(), number("WITNESSES", 0) > 0);
         for ttl in setting("TTLS", "20,5").split(',').map(|ttl| parse("TTLS", ttl)) {
             for mode in &modes {
-                let suits_patroni = ttl >= LEAST_TTL_OF_PATRONI && *mode != Mode::Witnessed;
+                let suits_patroni = ttl >= LEAST_TTL_OF_PATRONI && !has_witnesses;
                 let agents = agents.iter().filter(|agent| **agent == AgentKind::Pgherd || suits_patroni);
-                setups.extend(agents.map(|agent| Setup { agent: *agent, mode: *mode, ttl }));
+                setups.extend(agents.map(|agent| Setup { agent: *agent, mode: *mode, ttl, has_witnesses }));
             }
         }
         let only: Vec<Fault> = list("ONLY", &setting("ONLY", ""));

@@ -304,7 +304,7 @@ impl Row {
     }
 
     fn markdown(&self) -> String {
-        let Setup { agent, mode, ttl } = self.setup;
+        let Setup { agent, mode, ttl, has_witnesses } = self.setup;
         let agent = match agent {
             AgentKind::Pgherd => "pgherd",
             AgentKind::Patroni => "Patroni 4.1.5",
@@ -313,10 +313,10 @@ impl Row {
             Mode::Off => "asynchronous",
             Mode::On => "synchronous",
             Mode::Quorum => "quorum",
-            Mode::Witnessed => "quorum, with witnesses",
         };
+        let witnesses = if has_witnesses { ", with witnesses" } else { "" };
         format!(
-            "| {agent} | {mode} | {ttl} s | {} | {} | {} | {} | {} | {:.1} / {:.1} / {:.1} s | {:.1} s |",
+            "| {agent} | {mode}{witnesses} | {ttl} s | {} | {} | {} | {} | {} | {:.1} / {:.1} / {:.1} s | {:.1} s |",
             self.faults.len(),
             self.acknowledged,
             self.lost,
