@@ -72,7 +72,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// except the commands.
 const CTL: &[(&str, &[&str])] = &[
     ("view", &["view"]),
-    ("plan", &["view", "plan", "error", "exit"]),
+    ("plan", &["view", "plan", "error", "exit", "features::Completion"]),
     ("answers", &["view", "answers", "documents"]),
     ("render", &["view", "render", "documents"]),
     ("gather", &["view", "gather", "Context", "CtlError", "ErrorKind", "Exit"]),

@@ -12,17 +12,13 @@ use crate::cluster::{ClusterView, MemberName};
 
 use super::cluster_session::ClusterSession;
 use super::gather::backups::state;
-use super::member_request::{LivenessCheck, MemberRequest, RequestOutcome, TimedRequest, send};
+use super::member_request::{LivenessCheck, MemberRequest, RequestOutcome, send};
 use super::view::{copied, find};
 use super::waiter::{Look, Waiter};
 use super::{CtlError, Exit};
 
 /// The program gives up when the member has reported no running work for this time.
 const STATE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Time limit of a request that the member answers only after it has archived the last WAL, or has read the repository
-/// and the size of the tablespaces.
-pub(super) const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The leader, which makes the backups.
 pub(super) fn leader(view: &ClusterView) -> Result<&MemberName, CtlError> {
@@ -37,9 +33,8 @@ pub(super) async fn ask(
     view: &ClusterView,
     client: &Client,
     leader: &MemberName,
-    what: MemberRequest,
+    request: MemberRequest,
 ) -> Result<ControlFlow<Exit, String>, CtlError> {
-    let request = TimedRequest { what, limit: ARCHIVE_TIMEOUT };
     if session.dry_run(std::slice::from_ref(leader), &request)? {
         return Ok(ControlFlow::Break(Exit::Done));
     }
@@ -128,9 +123,9 @@ pub(super) async fn plan(
     let api_url = api_url.ok_or_else(|| CtlError::new(format!("{leader} publishes no address of its REST API")))?;
     let mut body = body.clone();
     body.insert("dry_run".to_owned(), true.into());
-    let request = TimedRequest { what: MemberRequest::Backup(body), limit: ARCHIVE_TIMEOUT };
+    let request = MemberRequest::Backup(body);
     let progress = session.progress(&format!("{leader} checks whether that is possible"));
-    let outcome = send(client, LivenessCheck::default(), Some(api_url), &request).await;
+    let outcome = send(client, LivenessCheck::default(), Some(api_url), &request, request.limit(view)).await;
     drop(progress);
     let cannot = |why: String| CtlError::new(format!("cluster {} cannot be restored so", session.cluster)).because(why);
     let answer = match outcome {

@@ -18,7 +18,7 @@ use crate::dcs::{Dcs, update_operations};
 use super::advice::{after_failed_restart, next_step};
 use super::error::ErrorSubject;
 use super::log::{CommandEvent, Told, record};
-use super::member_request::{self, LivenessCheck, RequestOutcome, TimedRequest};
+use super::member_request::{self, LivenessCheck, MemberRequest, RequestOutcome};
 use super::plan::targets::{self, MemberSelector, listed};
 use super::plan::{NotReady, PlanInput, Prompt, PromptAnswer, PromptAnswers, Refusal};
 use super::render::{Format, members};
@@ -311,20 +311,21 @@ impl<'a> ClusterSession<'a> {
         client: &Client,
         view: &ClusterView,
         member: &str,
-        request: &TimedRequest,
+        request: &MemberRequest,
     ) -> RequestOutcome {
         let api_url = view::find(view, member).and_then(|member| member.api_url());
         let _progress = self.context.ui.progress(&format!("waiting for {member}"));
         let change = Operation {
             leader: view.leader_name().cloned(),
-            members: request.what.changed_members(member),
-            scheduled_at: request.what.schedule().map(str::to_owned),
+            members: request.changed_members(member),
+            scheduled_at: request.schedule(),
             ..Operation::default()
         };
         // A warning that cannot be printed must not stop the request.
         let _ = record::begin(self.context, &self.dcs, change).await;
-        self.begin(&request.what.describe(member, self.cluster));
-        let outcome = member_request::send(client, LivenessCheck::default(), api_url, request).await;
+        self.begin(&request.describe(member, self.cluster));
+        let outcome =
+            member_request::send(client, LivenessCheck::default(), api_url, request, request.limit(view)).await;
         match &outcome {
             RequestOutcome::Answered(answer) => {
                 self.context.log.add(CommandEvent::Ended { is_success: answer.is_success() })
@@ -343,7 +344,7 @@ impl<'a> ClusterSession<'a> {
         view: &ClusterView,
         name: &MemberName,
         action: &str,
-        request: &TimedRequest,
+        request: &MemberRequest,
     ) -> Result<HttpResponse, CtlError> {
         match self.send(client, view, name, request).await {
             RequestOutcome::Answered(answer) => Ok(answer),
@@ -417,7 +418,7 @@ impl<'a> ClusterSession<'a> {
 
     /// With `--dry-run`, prints the request to each member and returns `true`. Otherwise does nothing and returns
     /// `false`.
-    pub(super) fn dry_run(&self, members: &[MemberName], request: &TimedRequest) -> Result<bool, CtlError> {
+    pub(super) fn dry_run(&self, members: &[MemberName], request: &MemberRequest) -> Result<bool, CtlError> {
         if !self.context.extended.dry_run {
             return Ok(false);
         }

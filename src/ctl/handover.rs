@@ -8,7 +8,7 @@ use super::advice::next_step;
 use super::cluster_session::ClusterSession;
 use super::documents::{ChanceWord, MemberChance};
 use super::follow::Follower;
-use super::member_request::{MemberRequest, RequestOutcome, TimedRequest};
+use super::member_request::{MemberRequest, RequestOutcome};
 use super::plan::switchover::{self as plans, HandoverKind, HandoverOptions, HandoverPlan};
 use super::plan::{Prompt, PromptAnswer};
 use super::pooler::{PoolerArgs, Poolers};
@@ -25,9 +25,9 @@ pub(super) async fn hand_over(
     context: &Context<'_>,
     mut session: ClusterSession<'_>,
     kind: HandoverKind,
-    options: HandoverOptions,
+    options: &HandoverOptions,
     is_forced: bool,
-    poolers: &PoolerArgs,
+    (poolers, consumers): (&PoolerArgs, &ConsumerArgs),
 ) -> Result<Exit, CtlError> {
     let mut view = session.load_known().await?;
     session.show_before_handover(&view, is_forced)?;
@@ -41,7 +41,7 @@ pub(super) async fn hand_over(
     }
     let now = session.now();
     let input = session.plan_input(&view, &now, is_forced);
-    let mut plan = session.ask_until_planned(|answers| plans::plan(&input, kind, &options, answers)).await?;
+    let mut plan = session.ask_until_planned(|answers| plans::plan(&input, kind, options, answers)).await?;
     if let Some(warning) = &plan.warning {
         session.warn(warning)?;
     }
@@ -52,7 +52,7 @@ pub(super) async fn hand_over(
         return Err(error.next(format!("pgherdctl explain {} switchover", session.cluster)));
     }
     let is_now = kind == HandoverKind::Switchover && plan.scheduled.is_none();
-    if is_now && !options.ignores_consumers && session.personality().is_strict() {
+    if is_now && !consumers.ignore_consumers && session.personality().is_strict() {
         consumers::protect(context, &session, &view, &mut plan).await?;
     }
     let mut addresses = poolers.addresses(&session, &view);
@@ -65,7 +65,7 @@ pub(super) async fn hand_over(
     }
     let has_poolers = !addresses.is_empty();
     let poolers = Poolers::find(context, &session, &view, &addresses).await?;
-    if session.dry_run(std::slice::from_ref(&plan.recipient), &build_request(&view, &plan))? {
+    if session.dry_run(std::slice::from_ref(&plan.recipient), &MemberRequest::Handover(kind, plan.clone().into()))? {
         return Ok(Exit::Done);
     }
     let client = session.client()?;
@@ -226,29 +226,22 @@ async fn settle(
     if end == Exit::Done && session.has_wait_option() { session.wait_until_healthy(before).await } else { Ok(end) }
 }
 
-fn build_request(view: &ClusterView, plan: &HandoverPlan) -> TimedRequest {
-    let what = match plan.kind {
-        HandoverKind::Switchover => MemberRequest::Switchover(plan.body()),
-        HandoverKind::Failover => MemberRequest::Failover(plan.body()),
-    };
-    TimedRequest { what, limit: plans::response_limit(ClusterTiming::of(view)) }
-}
-
 async fn request(
     session: &ClusterSession<'_>,
     client: &Client,
     view: &ClusterView,
     plan: &HandoverPlan,
 ) -> RequestOutcome {
-    let timed_request = build_request(view, plan);
-    let outcome = session.send(client, view, &plan.recipient, &timed_request).await;
+    let ask = async |kind| {
+        session.send(client, view, &plan.recipient, &MemberRequest::Handover(kind, plan.clone().into())).await
+    };
+    let outcome = ask(plan.kind).await;
     match &outcome {
         // Very old versions of Patroni have only the path `/failover`.
         RequestOutcome::Answered(answer)
             if answer.status == 501 && answer.text.contains("Server does not support this operation") =>
         {
-            let timed_request = TimedRequest { what: MemberRequest::Failover(plan.body()), ..timed_request };
-            session.send(client, view, &plan.recipient, &timed_request).await
+            ask(HandoverKind::Failover).await
         }
         _ => outcome,
     }

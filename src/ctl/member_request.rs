@@ -16,7 +16,13 @@ use serde_json::{Map, Value};
 use crate::api::{Client, ClientError, HttpResponse};
 use crate::cluster::{ClusterView, MemberName};
 
+use super::plan::restart;
+use super::plan::switchover::{self, HandoverKind, HandoverPlan};
 use super::view::ClusterTiming;
+
+/// Time limit of a request that the member answers only after it has archived the last WAL, or has read the repository
+/// or the size of its data.
+const DATA_LIMIT: Duration = Duration::from_secs(150);
 
 /// Timeouts of the liveness checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,12 +44,10 @@ impl Default for LivenessCheck {
 /// A request to the REST API of a member.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum MemberRequest {
-    /// `POST /switchover`.
-    Switchover(Map<String, Value>),
+    /// `POST /switchover` or `POST /failover`.
+    Handover(HandoverKind, Box<HandoverPlan>),
     /// `DELETE /switchover`.
     CancelSwitchover,
-    /// `POST /failover`.
-    Failover(Map<String, Value>),
     /// `POST /restart`.
     Restart(Map<String, Value>),
     /// `DELETE /restart`.
@@ -77,11 +81,10 @@ enum Method {
 
 impl MemberRequest {
     /// HTTP method, path and body.
-    fn parts(&self) -> (Method, Cow<'static, str>, Option<&Map<String, Value>>) {
+    fn parts(&self) -> (Method, Cow<'static, str>, Option<Map<String, Value>>) {
         let (method, path, body) = match self {
-            Self::Switchover(body) => (Method::Post, "/switchover", Some(body)),
+            Self::Handover(kind, plan) => return (Method::Post, format!("/{}", kind.word()).into(), Some(plan.body())),
             Self::CancelSwitchover => (Method::Delete, "/switchover", None),
-            Self::Failover(body) => (Method::Post, "/failover", Some(body)),
             Self::Restart(body) => (Method::Post, "/restart", Some(body)),
             Self::CancelRestart => (Method::Delete, "/restart", None),
             Self::Reload => (Method::Post, "/reload", None),
@@ -94,16 +97,33 @@ impl MemberRequest {
             Self::Leave => (Method::Post, "/leave", None),
             Self::Forget(name) => return (Method::Delete, format!("/members/{}", escape(name)).into(), None),
         };
-        (method, path.into(), body)
+        (method, path.into(), body.cloned())
+    }
+
+    /// How long the response may take while the member is alive.
+    pub(super) fn limit(&self, view: &ClusterView) -> Duration {
+        let timing = ClusterTiming::of(view);
+        match self {
+            Self::Handover(..) | Self::Forget(_) => switchover::response_limit(timing),
+            Self::Restart(body) if self.schedule().is_none() => {
+                restart::response_limit(timing, body.get("timeout").and_then(Value::as_str))
+            }
+            Self::Backup(_) | Self::CancelBackup | Self::Upgrade(_) | Self::CancelUpgrade => DATA_LIMIT,
+            // The member does not wait for PostgreSQL, but it may have to read the DCS.
+            Self::CancelSwitchover
+            | Self::Restart(_)
+            | Self::CancelRestart
+            | Self::Reload
+            | Self::Reinitialize(_)
+            | Self::PatchConfig(_)
+            | Self::Leave => timing.retry_timeout + Duration::from_secs(5),
+        }
     }
 
     /// The members that the request changes: the recipient or the candidate; none if it is about the cluster.
     pub(super) fn changed_members(&self, recipient: &str) -> Vec<MemberName> {
         match self {
-            Self::Switchover(body) | Self::Failover(body) => {
-                let candidate = body.get("candidate").and_then(Value::as_str).filter(|name| !name.is_empty());
-                candidate.map(MemberName::from).into_iter().collect()
-            }
+            Self::Handover(_, plan) => plan.key().candidate.into_iter().collect(),
             Self::Restart(_) | Self::CancelRestart | Self::Reload | Self::Reinitialize(_) | Self::Leave => {
                 vec![recipient.into()]
             }
@@ -118,10 +138,10 @@ impl MemberRequest {
     }
 
     /// The time for which the request is scheduled; `None`: at once.
-    pub(super) fn schedule(&self) -> Option<&str> {
+    pub(super) fn schedule(&self) -> Option<String> {
         match self {
-            Self::Switchover(body) | Self::Failover(body) => body.get("scheduled_at")?.as_str(),
-            Self::Restart(body) => body.get("schedule")?.as_str(),
+            Self::Handover(_, plan) => plan.key().scheduled_at,
+            Self::Restart(body) => body.get("schedule")?.as_str().map(str::to_owned),
             Self::CancelSwitchover
             | Self::CancelRestart
             | Self::Reload
@@ -139,9 +159,8 @@ impl MemberRequest {
     /// The operation that the request starts, as text for messages.
     pub(super) fn describe(&self, member: &str, cluster: &str) -> String {
         match self {
-            Self::Switchover(_) => format!("switchover of cluster {cluster}"),
+            Self::Handover(kind, _) => format!("{} of cluster {cluster}", kind.word()),
             Self::CancelSwitchover => format!("removal of the scheduled switchover of cluster {cluster}"),
-            Self::Failover(_) => format!("failover of cluster {cluster}"),
             Self::Restart(_) => format!("restart of {member}"),
             Self::CancelRestart => format!("removal of the scheduled restart of {member}"),
             Self::Reload => format!("reload of {member}"),
@@ -156,6 +175,16 @@ impl MemberRequest {
             Self::Forget(name) => format!("removal of {name} from the state of cluster {cluster}"),
         }
     }
+
+    async fn send(&self, client: &Client, api_url: &str) -> Result<HttpResponse, ClientError> {
+        let (method, path, body) = self.parts();
+        let body = body.map(Value::Object);
+        match method {
+            Method::Post => client.post(api_url, &path, body.as_ref()).await,
+            Method::Patch => client.patch(api_url, &path, body.as_ref()).await,
+            Method::Delete => client.delete(api_url, &path).await,
+        }
+    }
 }
 
 /// A member's name as a part of a path.
@@ -164,44 +193,16 @@ fn escape(name: &MemberName) -> String {
     name.bytes().map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") }).collect()
 }
 
-/// A request with its time limit.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct TimedRequest {
-    /// The request.
-    pub what: MemberRequest,
-    /// How long the response may take while the member is alive.
-    pub limit: Duration,
-}
-
-impl std::fmt::Display for TimedRequest {
+impl std::fmt::Display for MemberRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (method, path, body) = self.what.parts();
+        let (method, path, body) = self.parts();
         let method = match method {
             Method::Post => "POST",
             Method::Patch => "PATCH",
             Method::Delete => "DELETE",
         };
         write!(f, "{method} {path}")?;
-        body.map_or(Ok(()), |body| write!(f, " {}", Value::Object(body.clone())))
-    }
-}
-
-impl TimedRequest {
-    /// A request that a member answers without waiting for PostgreSQL. The member may have to read the DCS, so the
-    /// limit is `retry_timeout` plus 5 seconds.
-    pub(super) fn quick(what: MemberRequest, view: &ClusterView) -> Self {
-        Self { what, limit: ClusterTiming::of(view).retry_timeout + Duration::from_secs(5) }
-    }
-
-    async fn send(&self, client: &Client, api_url: &str) -> Result<HttpResponse, ClientError> {
-        let client = client.with_timeout(self.limit);
-        let (method, path, body) = self.what.parts();
-        let body = body.cloned().map(Value::Object);
-        match method {
-            Method::Post => client.post(api_url, &path, body.as_ref()).await,
-            Method::Patch => client.patch(api_url, &path, body.as_ref()).await,
-            Method::Delete => client.delete(api_url, &path).await,
-        }
+        body.map_or(Ok(()), |body| write!(f, " {}", Value::Object(body)))
     }
 }
 
@@ -216,23 +217,25 @@ pub(super) enum RequestOutcome {
     Unknown(String),
 }
 
-/// Sends a request. `api_url` is the URL that the member publishes in the DCS.
+/// Sends a request. `api_url` is the URL that the member publishes in the DCS, `limit` that of
+/// [`MemberRequest::limit`].
 pub(super) async fn send(
     client: &Client,
     liveness: LivenessCheck,
     api_url: Option<&str>,
-    request: &TimedRequest,
+    request: &MemberRequest,
+    limit: Duration,
 ) -> RequestOutcome {
     let Some(api_url) = api_url else {
         return RequestOutcome::NotSent("it publishes no address of its REST API".to_owned());
     };
-    let probe = client.with_timeout(liveness.timeout);
+    let (probe, client) = (client.with_timeout(liveness.timeout), client.with_timeout(limit));
     if let Err(error) = probe.get(api_url, Some("/liveness")).await {
         return RequestOutcome::NotSent(error.to_string());
     }
     tokio::select! {
         biased;
-        answer = request.send(client, api_url) => match answer {
+        answer = request.send(&client, api_url) => match answer {
             Ok(answer) => RequestOutcome::Answered(answer),
             Err(error) => RequestOutcome::Unknown(error.to_string()),
         },
@@ -291,8 +294,7 @@ mod tests {
 
     async fn outcome(api_url: Option<&str>, limit: Duration) -> RequestOutcome {
         let client = Client::new(&CtlConfig::default(), LIVENESS.timeout).unwrap();
-        let request = TimedRequest { what: MemberRequest::Restart(Map::new()), limit };
-        send(&client, LIVENESS, api_url, &request).await
+        send(&client, LIVENESS, api_url, &MemberRequest::Restart(Map::new()), limit).await
     }
 
     #[tokio::test]

@@ -243,6 +243,11 @@ pub struct PoolerArgs {
 }
 
 impl PoolerArgs {
+    /// The options of a command that pauses no PgBouncer.
+    pub(super) fn none() -> Self {
+        Self { no_pooler: true, ..Self::default() }
+    }
+
     /// Their addresses.
     pub(super) fn addresses(&self, session: &ClusterSession<'_>, view: &ClusterView) -> Vec<String> {
         let has_default = self.pooler.is_empty() && !self.no_pooler && session.personality().follows_changes();

@@ -8,7 +8,7 @@ use crate::cluster::{ClusterView, MemberName, Role};
 use crate::ctl::advice::next_step;
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
-use crate::ctl::member_request::{MemberRequest, RequestOutcome, TimedRequest};
+use crate::ctl::member_request::{MemberRequest, RequestOutcome};
 use crate::ctl::plan::Refusal;
 use crate::ctl::view::ClusterTiming;
 use crate::ctl::waiter::{Look, Waiter};
@@ -162,7 +162,7 @@ async fn change(
     if !session.is_confirmed(is_forced) {
         confirm(&session, direction).await?;
     }
-    let patch = build_request(&view, section);
+    let patch = MemberRequest::PatchConfig(Map::from_iter([("standby_cluster".to_owned(), section)]));
     if session.dry_run(std::slice::from_ref(&leader), &patch)? {
         return Ok(Exit::Done);
     }
@@ -174,11 +174,6 @@ async fn change(
     Ok(Exit::Done)
 }
 
-fn build_request(view: &ClusterView, section: Value) -> TimedRequest {
-    let patch = Map::from_iter([("standby_cluster".to_owned(), section)]);
-    TimedRequest::quick(MemberRequest::PatchConfig(patch), view)
-}
-
 /// Sends the change of the configuration to the leader. There is no fallback to other members: without a reachable
 /// leader, the change could not be completed.
 async fn request(
@@ -186,7 +181,7 @@ async fn request(
     view: &ClusterView,
     leader: &MemberName,
     direction: &Direction,
-    request: &TimedRequest,
+    request: &MemberRequest,
 ) -> Result<(), CtlError> {
     let what = format!("Failed to {} {} cluster", direction.verb, session.cluster);
     let answer = match session.send(&session.client()?, view, leader, request).await {

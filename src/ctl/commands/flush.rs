@@ -6,7 +6,7 @@ use crate::cluster::{ClusterView, Member, MemberName};
 use crate::ctl::advice::next_step;
 use crate::ctl::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::features::{Completion, Features};
-use crate::ctl::member_request::{MemberRequest, RequestOutcome, TimedRequest};
+use crate::ctl::member_request::{MemberRequest, RequestOutcome};
 use crate::ctl::plan::targets::{MemberAction, MemberSelector};
 use crate::ctl::view::{RoleFilter, find};
 use crate::ctl::{Context, CtlError, Exit};
@@ -96,7 +96,7 @@ async fn flush_restarts(
     let wanted = MemberSelector::of(session.cluster, MemberAction::Flush, members, args.role.unwrap_or_default());
     let members = session.choose(view, wanted, args.force).await?;
     let client = session.client()?;
-    let request = TimedRequest::quick(MemberRequest::CancelRestart, view);
+    let request = MemberRequest::CancelRestart;
     let is_set = |name: &&MemberName| {
         let member = find(view, name);
         member.and_then(|member| member.data.get("scheduled_restart")).is_some_and(is_truthy)
@@ -128,7 +128,7 @@ async fn flush_switchover(session: &ClusterSession<'_>, view: &ClusterView) -> R
         session.result("No pending scheduled switchover")?;
         return Ok(Exit::Done);
     };
-    let request = TimedRequest::quick(MemberRequest::CancelSwitchover, view);
+    let request = MemberRequest::CancelSwitchover;
     let client = session.client()?;
     let has_api = |member: &&Member| member.api_url().is_some();
     let (first, others): (Vec<_>, Vec<_>) =

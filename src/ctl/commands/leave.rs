@@ -13,8 +13,8 @@ use crate::ctl::gather::last_contact::last_contact;
 use crate::ctl::gather::member_cache::{CachedMember, MemberCache};
 use crate::ctl::handover::{ConsumerArgs, hand_over};
 use crate::ctl::log::CommandEvent;
-use crate::ctl::member_request::{MemberRequest, TimedRequest};
-use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions, candidates, response_limit};
+use crate::ctl::member_request::MemberRequest;
+use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions, candidates};
 use crate::ctl::plan::targets;
 use crate::ctl::plan::{Prompt, PromptAnswer};
 use crate::ctl::pooler::PoolerArgs;
@@ -226,18 +226,24 @@ impl<'a> Removal<'a> {
         )
         .await?;
         if hands_over {
-            let ignores_consumers = args.consumers.ignore_consumers;
-            let options =
-                HandoverOptions { leader: Some(name.to_string()), ignores_consumers, ..HandoverOptions::default() };
+            let options = HandoverOptions { leader: Some(name.to_string()), ..HandoverOptions::default() };
             let session = ClusterSession::new(self.context, cluster, session.groups())?;
-            let end = hand_over(self.context, session, HandoverKind::Switchover, options, true, &args.poolers).await?;
+            let end = hand_over(
+                self.context,
+                session,
+                HandoverKind::Switchover,
+                &options,
+                true,
+                (&args.poolers, &args.consumers),
+            )
+            .await?;
             if end != Exit::Done {
                 return Ok(end);
             }
         }
-        let request = TimedRequest::quick(MemberRequest::Leave, view);
+        let request = MemberRequest::Leave;
         if session.dry_run(std::slice::from_ref(name), &request)? {
-            session.result(&format!("Would ask the leader: {}", self.forget_request(view)))?;
+            session.result(&format!("Would ask the leader: {}", MemberRequest::Forget(self.name.clone())))?;
             return Ok(Exit::Done);
         }
         let answer = session.ask_member(&self.client, view, name, "departure", &request).await?;
@@ -303,7 +309,7 @@ impl<'a> Removal<'a> {
         let question = format!("{name} is not running, and {since}. Remove it from cluster {cluster}?");
         self.confirm(view, question).await?;
         if self.context.extended.dry_run {
-            session.result(&format!("Would ask the leader: {}", self.forget_request(view)))?;
+            session.result(&format!("Would ask the leader: {}", MemberRequest::Forget(self.name.clone())))?;
             return Ok(Exit::Done);
         }
         self.forget_at_leader(view).await
@@ -347,11 +353,6 @@ impl<'a> Removal<'a> {
         error.with_exit(Exit::NotFound).next(targets::members_are(&[name], &known))
     }
 
-    fn forget_request(&self, view: &ClusterView) -> TimedRequest {
-        let limit = response_limit(ClusterTiming::of(view));
-        TimedRequest { what: MemberRequest::Forget(self.name.clone()), limit }
-    }
-
     /// Lets the leader forget the member, if it has not done so already. `before`: the cluster at the beginning.
     async fn forget_at_leader(&self, before: &ClusterView) -> Result<Exit, CtlError> {
         let (name, session) = (&self.name, &self.session);
@@ -362,7 +363,7 @@ impl<'a> Removal<'a> {
                 let error = CtlError::new(format!("there is no leader that could forget {name}"));
                 return Err(error.next("repeat this command when there is one"));
             };
-            let request = self.forget_request(&view);
+            let request = MemberRequest::Forget(self.name.clone());
             let ask = async || {
                 let answer = session.ask_member(&self.client, &view, &leader.name, "removal", &request).await?;
                 // The leader may have read the DCS just before the member deleted its key.

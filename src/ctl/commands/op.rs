@@ -8,7 +8,7 @@ use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::follow::Follower;
 use crate::ctl::gather::operations;
-use crate::ctl::member_request::{MemberRequest, TimedRequest};
+use crate::ctl::member_request::MemberRequest;
 use crate::ctl::render::{Format, operations as render};
 use crate::ctl::view::{OperationState, is_backup_work, operation_status, pending_request};
 use crate::ctl::waiter::Look;
@@ -203,7 +203,6 @@ async fn cancel_at(
     member: &MemberName,
     request: MemberRequest,
 ) -> Result<(), CtlError> {
-    let request = TimedRequest::quick(request, view);
     let answer = session.ask_member(&session.client()?, view, member, "cancelling", &request).await?;
     if answer.is_success() {
         return Ok(());

@@ -13,7 +13,7 @@ use crate::config::PAUSE_UNTIL;
 use crate::ctl::advice::next_step;
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features, PgherdctlOnly};
-use crate::ctl::member_request::{MemberRequest, RequestOutcome, TimedRequest};
+use crate::ctl::member_request::{MemberRequest, RequestOutcome};
 use crate::ctl::time_span::duration;
 use crate::ctl::view::{ClusterTiming, Mode, bytes, in_state, pause_origin};
 use crate::ctl::{Context, CtlError, Exit, Personality};
@@ -156,7 +156,7 @@ async fn report_unchanged(session: &ClusterSession<'_>, mode: Mode) -> Result<Ex
     }
 }
 
-fn build_request(session: &ClusterSession<'_>, view: &ClusterView, change: PauseChange) -> TimedRequest {
+fn build_request(session: &ClusterSession<'_>, view: &ClusterView, change: PauseChange) -> MemberRequest {
     let flag = if change.is_pause { Value::Bool(true) } else { Value::Null };
     let mut patch = Map::from_iter([("pause".to_owned(), flag)]);
     // An old time would end the new maintenance mode. As patronictl, the request must be that of patronictl.
@@ -167,7 +167,7 @@ fn build_request(session: &ClusterSession<'_>, view: &ClusterView, change: Pause
         None if has_old_end => drop(patch.insert(PAUSE_UNTIL.to_owned(), Value::Null)),
         None => {}
     }
-    TimedRequest::quick(MemberRequest::PatchConfig(patch), view)
+    MemberRequest::PatchConfig(patch)
 }
 
 /// Sends the request to the members one after the other, until one answers. Any member can change the configuration.
@@ -175,7 +175,7 @@ async fn ask_any_member(
     session: &ClusterSession<'_>,
     view: &ClusterView,
     members: &[MemberName],
-    request: &TimedRequest,
+    request: &MemberRequest,
 ) -> Result<HttpResponse, CtlError> {
     let client = session.client()?;
     for name in members {

@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use crate::cluster::ClusterView;
 use crate::cluster::backup::BackupWork;
 use crate::cluster::recovery::{RecoveredDatabase, RecoveredTables, TableSelection};
-use crate::ctl::backups::{self, ARCHIVE_TIMEOUT};
+use crate::ctl::backups;
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::server_health;
-use crate::ctl::member_request::{MemberRequest, TimedRequest};
+use crate::ctl::member_request::MemberRequest;
 use crate::ctl::restore_target::TargetArgs;
 use crate::ctl::view::{bytes, counted};
 use crate::ctl::{Context, CtlError, Exit};
@@ -110,7 +110,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RecoverArgs) -> Result<Exi
         bytes(plan.free_bytes),
         purpose(&selection)
     ))?;
-    let request = TimedRequest { what: MemberRequest::Backup(body.clone()), limit: ARCHIVE_TIMEOUT };
+    let request = MemberRequest::Backup(body.clone());
     if session.dry_run(std::slice::from_ref(leader), &request)? {
         return Ok(Exit::Done);
     }

@@ -10,7 +10,7 @@ use crate::api::{Client, NodeStatus};
 use crate::cluster::{ClusterView, CopyProgress, MemberName};
 use crate::ctl::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::features::{Completion, Features};
-use crate::ctl::member_request::{MemberRequest, TimedRequest};
+use crate::ctl::member_request::MemberRequest;
 use crate::ctl::plan::targets::{MemberAction, MemberSelector, listed};
 use crate::ctl::plan::{Prompt, PromptAnswer};
 use crate::ctl::view::{ClusterTiming, RoleFilter, copied, in_state};
@@ -58,7 +58,7 @@ pub(super) async fn run(context: &Context<'_>, args: &ReinitArgs) -> Result<Exit
     let view = session.load_known().await?;
     let replicas = MemberSelector::of(session.cluster, MemberAction::Reinitialize, &args.members, RoleFilter::Replica);
     let members = session.choose(&view, MemberSelector { must_name: true, ..replicas }, args.force).await?;
-    if session.dry_run(&members, &build_request(args, args.force, &view))? {
+    if session.dry_run(&members, &build_request(args, args.force))? {
         return Ok(Exit::Done);
     }
     let client = session.client()?;
@@ -82,11 +82,11 @@ pub(super) async fn run(context: &Context<'_>, args: &ReinitArgs) -> Result<Exit
     Ok(Exit::of_all(ends))
 }
 
-fn build_request(args: &ReinitArgs, is_forced: bool, view: &ClusterView) -> TimedRequest {
+fn build_request(args: &ReinitArgs, is_forced: bool) -> MemberRequest {
     let mut body = Map::new();
     body.insert("force".to_owned(), is_forced.into());
     body.insert("from_leader".to_owned(), args.from_leader.into());
-    TimedRequest::quick(MemberRequest::Reinitialize(body), view)
+    MemberRequest::Reinitialize(body)
 }
 
 /// Sends the request to a member and reports the result. If another task is running there, asks the user whether to
@@ -100,7 +100,7 @@ async fn start(
 ) -> Result<Exit, CtlError> {
     let mut is_forced = args.force;
     loop {
-        let request = build_request(args, is_forced, view);
+        let request = build_request(args, is_forced);
         let answer = session.ask_member(client, view, name, "reinitialize", &request).await?;
         if answer.is_success() {
             session.member_result(name, &begun(session, name, args.wait))?;

@@ -2,7 +2,7 @@
 
 use crate::ctl::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::features::{Completion, Features};
-use crate::ctl::member_request::{MemberRequest, TimedRequest};
+use crate::ctl::member_request::MemberRequest;
 use crate::ctl::plan::targets::{MemberAction, MemberSelector};
 use crate::ctl::view::{ClusterTiming, RoleFilter};
 use crate::ctl::{Context, CtlError, Exit};
@@ -39,7 +39,7 @@ pub(super) async fn run(context: &Context<'_>, args: &ReloadArgs) -> Result<Exit
         MemberSelector::of(session.cluster, MemberAction::Reload, &args.members, args.role.unwrap_or_default());
     let members = session.choose(&view, wanted, args.force).await?;
     let client = session.client()?;
-    let request = TimedRequest::quick(MemberRequest::Reload, &view);
+    let request = MemberRequest::Reload;
     if session.dry_run(&members, &request)? {
         return Ok(Exit::Done);
     }

@@ -7,12 +7,12 @@ use crate::ctl::advice::next_step;
 use crate::ctl::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::follow::Follower;
-use crate::ctl::member_request::{MemberRequest, TimedRequest};
+use crate::ctl::member_request::MemberRequest;
 use crate::ctl::plan::restart::{self as plans, RestartOptions, RestartOrder, RestartPlan};
 use crate::ctl::plan::targets::{self, MemberAction, MemberSelector};
 use crate::ctl::pooler::{PoolerArgs, during_restart};
 use crate::ctl::replay::wait_for_replay;
-use crate::ctl::view::{ClusterTiming, RoleFilter, find};
+use crate::ctl::view::{RoleFilter, find};
 use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `restart`.
@@ -88,11 +88,7 @@ async fn execute(
 ) -> Result<Exit, CtlError> {
     let client = session.client()?;
     plan.order.explanation().map_or(Ok(()), |order| session.message(&order))?;
-    let what = MemberRequest::Restart(plan.body.clone());
-    let request = match plan.scheduled {
-        Some(_) => TimedRequest::quick(what, view),
-        None => TimedRequest { what, limit: plans::response_limit(ClusterTiming::of(view), args.timeout.as_deref()) },
-    };
+    let request = MemberRequest::Restart(plan.body.clone());
     if session.dry_run(&plan.members, &request)? {
         return Ok(Exit::Done);
     }
@@ -152,7 +148,7 @@ async fn cancel_scheduled_restart(
     view: &ClusterView,
     name: &MemberName,
 ) -> Result<Exit, CtlError> {
-    let request = TimedRequest::quick(MemberRequest::CancelRestart, view);
+    let request = MemberRequest::CancelRestart;
     let action = "flush scheduled restart";
     let answer = session.ask_member(client, view, name, action, &request).await?;
     if answer.is_success() { Ok(Exit::Done) } else { session.report_refusal(action, name, &answer) }

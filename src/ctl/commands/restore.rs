@@ -8,11 +8,11 @@ use serde_json::{Map, Value, json};
 use crate::cluster::MemberName;
 use crate::cluster::backup::{BackupState, BackupWork, RestorePhase};
 use crate::cluster::restore::RestorePoint;
-use crate::ctl::backups::{self, ARCHIVE_TIMEOUT};
+use crate::ctl::backups;
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::confirm::confirm_by_name;
 use crate::ctl::features::{Completion, Features};
-use crate::ctl::member_request::{MemberRequest, TimedRequest};
+use crate::ctl::member_request::MemberRequest;
 use crate::ctl::pooler::{PoolerArgs, Poolers, during_restart};
 use crate::ctl::render::yaml;
 use crate::ctl::restore_target::TargetArgs;
@@ -74,7 +74,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RestoreArgs) -> Result<Exi
         session.message("If this command ends before it has paused PgBouncer, the restore is given up.")?;
         body.insert("hold".to_owned(), true.into());
     }
-    let request = TimedRequest { what: MemberRequest::Backup(body.clone()), limit: ARCHIVE_TIMEOUT };
+    let request = MemberRequest::Backup(body.clone());
     if session.dry_run(std::slice::from_ref(leader), &request)? {
         return Ok(Exit::Done);
     }
@@ -207,7 +207,7 @@ pub(super) async fn restore_point(context: &Context<'_>, args: &RestorePointArgs
     let view = session.load_known().await?;
     let leader = backups::leader(&view)?;
     let body = json!({"do": "point", "name": name}).as_object().cloned().unwrap_or_default();
-    let request = TimedRequest { what: MemberRequest::Backup(body), limit: ARCHIVE_TIMEOUT };
+    let request = MemberRequest::Backup(body);
     if session.dry_run(std::slice::from_ref(leader), &request)? {
         return Ok(Exit::Done);
     }

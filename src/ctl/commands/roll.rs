@@ -18,8 +18,7 @@ use crate::ctl::gather::server_health;
 use crate::ctl::gather::survey::survey;
 use crate::ctl::handover::{ConsumerArgs, hand_over};
 use crate::ctl::log::CommandEvent;
-use crate::ctl::member_request::{MemberRequest, TimedRequest};
-use crate::ctl::plan::restart::response_limit;
+use crate::ctl::member_request::MemberRequest;
 use crate::ctl::plan::roll::{RestartedMember, RollState, RollStep, start_time};
 use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions};
 use crate::ctl::plan::targets::{self, MemberAction, MemberSelector, Selection};
@@ -305,8 +304,7 @@ impl Roll<'_> {
         let is_agent = self.new_agents.contains_key(name);
         let (key, value) = if is_agent { ("agent", true.into()) } else { ("role", role.as_str().into()) };
         let body = Map::from_iter([(key.to_owned(), value)]);
-        let limit = response_limit(ClusterTiming::of(&survey.view), None);
-        let request = TimedRequest { what: MemberRequest::Restart(body), limit };
+        let request = MemberRequest::Restart(body);
         let answer = self.session.ask_member(&self.client, &survey.view, name, "restart", &request).await?;
         match answer.status {
             200 => return Ok(()),
@@ -355,11 +353,18 @@ impl Roll<'_> {
         let options = HandoverOptions {
             leader: Some(leader.to_string()),
             candidate: self.args.candidate.clone(),
-            ignores_consumers: self.args.consumers.ignore_consumers,
-            ..HandoverOptions::default()
+            scheduled: None,
         };
         let session = ClusterSession::new(self.context, self.session.cluster, self.session.groups())?;
-        hand_over(self.context, session, HandoverKind::Switchover, options, true, &self.args.poolers).await
+        hand_over(
+            self.context,
+            session,
+            HandoverKind::Switchover,
+            &options,
+            true,
+            (&self.args.poolers, &self.args.consumers),
+        )
+        .await
     }
 }
 

@@ -22,15 +22,8 @@ pub struct SwitchoverArgs {
     /// Citus group
     #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
     pub group: Option<i64>,
-    /// The present leader; if another member leads, the command fails
-    #[arg(long, visible_alias = "primary", value_name = "NAME", add = Completion::Leader)]
-    pub leader: Option<String>,
-    /// The new leader; by default, the members choose one
-    #[arg(long, value_name = "NAME", add = Completion::Candidates)]
-    pub candidate: Option<String>,
-    /// Switch over at this time, for example 2030-01-31T04:00Z; without an offset, it is local time
-    #[arg(long, value_name = "TIME")]
-    pub scheduled: Option<String>,
+    #[command(flatten)]
+    pub options: HandoverOptions,
     /// Do not ask for confirmation at any point
     #[arg(long)]
     pub force: bool,
@@ -62,35 +55,17 @@ pub struct FailoverArgs {
 
 /// Runs `switchover`.
 pub(super) async fn run(context: &Context<'_>, args: &SwitchoverArgs) -> Result<Exit, CtlError> {
-    let options = HandoverOptions {
-        leader: args.leader.clone(),
-        candidate: args.candidate.clone(),
-        scheduled: args.scheduled.clone(),
-        ignores_consumers: args.consumers.ignore_consumers,
-    };
     let cluster = context.cluster_name(args.cluster.as_deref())?;
-    hand_over(
-        context,
-        ClusterSession::new(context, cluster, context.groups(args.group))?,
-        HandoverKind::Switchover,
-        options,
-        args.force,
-        &args.poolers,
-    )
-    .await
+    let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
+    hand_over(context, session, HandoverKind::Switchover, &args.options, args.force, (&args.poolers, &args.consumers))
+        .await
 }
 
 /// Runs `failover`.
 pub(super) async fn failover(context: &Context<'_>, args: &FailoverArgs) -> Result<Exit, CtlError> {
     let options = HandoverOptions { candidate: args.candidate.clone(), ..HandoverOptions::default() };
     let cluster = context.cluster_name(args.cluster.as_deref())?;
-    hand_over(
-        context,
-        ClusterSession::new(context, cluster, context.groups(args.group))?,
-        HandoverKind::Failover,
-        options,
-        args.force,
-        &PoolerArgs { no_pooler: true, ..PoolerArgs::default() },
-    )
-    .await
+    let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
+    let (poolers, consumers) = (PoolerArgs::none(), ConsumerArgs::default());
+    hand_over(context, session, HandoverKind::Failover, &options, args.force, (&poolers, &consumers)).await
 }

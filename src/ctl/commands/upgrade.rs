@@ -8,13 +8,12 @@ use crate::api::Client;
 use crate::cluster::backup::BackupSummary;
 use crate::cluster::upgrade::{AcceptedUpgrade, Rehearsal, UpgradeOrder, UpgradeOutcome, UpgradeState};
 use crate::cluster::{ClusterView, MemberName};
-use crate::ctl::backups::ARCHIVE_TIMEOUT;
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::confirm::confirm_by_name;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::follow::Follower;
 use crate::ctl::gather::server_health;
-use crate::ctl::member_request::{MemberRequest, TimedRequest};
+use crate::ctl::member_request::MemberRequest;
 use crate::ctl::plan::upgrade::{UpgradeInput, refusals};
 use crate::ctl::pooler::{PoolerArgs, Poolers, during_pause};
 use crate::ctl::view::{bytes, copied, find, pause, server_version};
@@ -28,9 +27,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The program gives up when the member has not answered for this time.
 const SILENCE_LIMIT: Duration = Duration::from_secs(30);
-
-/// Time limit of the request. The member first measures the size of its data.
-const REQUEST_LIMIT: Duration = Duration::from_secs(150);
 
 /// The clients of PgBouncer wait for twice the rehearsed pause and this time at most.
 const HOLD_MARGIN: Duration = Duration::from_secs(30);
@@ -113,9 +109,9 @@ impl UpgradeArgs {
 }
 
 /// The request with this body.
-fn request(order: &UpgradeOrder) -> TimedRequest {
+fn request(order: &UpgradeOrder) -> MemberRequest {
     let body: Map<String, Value> = json!(order).as_object().cloned().unwrap_or_default();
-    TimedRequest { what: MemberRequest::Upgrade(body), limit: REQUEST_LIMIT }
+    MemberRequest::Upgrade(body)
 }
 
 /// Runs `upgrade`.
@@ -134,7 +130,7 @@ pub(super) async fn run(context: &Context<'_>, args: &UpgradeArgs) -> Result<Exi
     })?;
     let upgrade = Upgrade { context, args, session: &session, view: &view, client: session.client()?, leader };
     if args.cancel {
-        let request = TimedRequest { what: MemberRequest::CancelUpgrade, limit: REQUEST_LIMIT };
+        let request = MemberRequest::CancelUpgrade;
         return match upgrade.ask(&request).await? {
             Answer::Accepted(_) => session.result("Cancelled").map(|()| Exit::Done),
             Answer::Ended(end) => Ok(end),
@@ -171,7 +167,7 @@ struct Upgrade<'a> {
 }
 
 impl Upgrade<'_> {
-    async fn ask(&self, request: &TimedRequest) -> Result<Answer, CtlError> {
+    async fn ask(&self, request: &MemberRequest) -> Result<Answer, CtlError> {
         if self.session.dry_run(std::slice::from_ref(self.leader), request)? {
             return Ok(Answer::Ended(Exit::Done));
         }
@@ -282,7 +278,7 @@ impl Upgrade<'_> {
         let time = self.context.ui.timestamp().strftime("%Y%m%dT%H%M%SZ").to_string();
         let name = format!("before-upgrade-{to}-{time}");
         let body = json!({"do": "point", "name": name}).as_object().cloned().unwrap_or_default();
-        let request = TimedRequest { what: MemberRequest::Backup(body), limit: ARCHIVE_TIMEOUT };
+        let request = MemberRequest::Backup(body);
         match self.ask(&request).await? {
             Answer::Accepted(_) => self.session.message(&format!("Restore point {name} is created")),
             Answer::Ended(_) => Err(CtlError::new("no restore point could be created, so nothing was changed")),

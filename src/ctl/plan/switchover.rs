@@ -1,4 +1,4 @@
-//! The plan of `switchover` and `failover`. Pure. The commands in `ctl/commands/switchover.rs` execute it.
+//! The plan of `switchover` and `failover`. Pure. `ctl/handover.rs` executes it.
 //!
 //! A switchover names the current leader and may leave the choice of the candidate to the cluster. A failover names
 //! only the candidate, and works without a leader.
@@ -11,22 +11,24 @@ pub(crate) use crate::api::requests::HandoverKind;
 use crate::cluster::{ClusterView, FailoverKey, Member, MemberName, Version};
 use crate::config::difflib;
 use crate::ctl::exit::Exit;
+use crate::ctl::features::Completion;
 use crate::ctl::view::ClusterTiming;
 
 use super::schedule::Schedule;
 use super::{NotReady, PlanInput, PromptAnswers, Refusal};
 
 /// The options of the command line.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct HandoverOptions {
-    /// `--leader` or `--primary`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+pub struct HandoverOptions {
+    /// The present leader; if another member leads, the command fails
+    #[arg(long, visible_alias = "primary", value_name = "NAME", add = Completion::Leader)]
     pub leader: Option<String>,
-    /// `--candidate`.
+    /// The new leader; by default, the members choose one
+    #[arg(long, value_name = "NAME", add = Completion::Candidates)]
     pub candidate: Option<String>,
-    /// `--scheduled`.
+    /// Switch over at this time, for example 2030-01-31T04:00Z; without an offset, it is local time
+    #[arg(long, value_name = "TIME")]
     pub scheduled: Option<String>,
-    /// `--ignore-consumers`.
-    pub ignores_consumers: bool,
 }
 
 /// The request for a switchover or failover, and the member that gets it.
