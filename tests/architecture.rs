@@ -69,7 +69,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 ];
 
 /// Directories of the CLI, with the paths of the CLI that each may import. Other files of the CLI may import everything
-/// except the commands.
+/// except the commands, which only `patronictl` uses.
 const CTL: &[(&str, &[&str])] = &[
     ("view", &["view"]),
     ("plan", &["view", "plan", "error", "exit", "features::Completion"]),
@@ -287,16 +287,21 @@ fn module_uses() -> BTreeMap<String, BTreeSet<String>> {
     uses
 }
 
-/// `ctl/personality.rs` names what the CLI does differently as patronictl. Other files ask for these differences, and
-/// not for the program, except where they have one function for each.
+/// What differs as patronictl is in `ctl/patronictl`. No command of pgherdctl asks which program it is, and only the
+/// entry of the CLI uses that directory.
 #[test]
-fn few_places_ask_for_the_program() {
-    let question = Regex::new(r"match [^{\n]*personality(?:\(\))?(?: \{|,)|[!=]= (?:\w+::)*Personality::").unwrap();
-    let mut counts: BTreeMap<String, usize> =
-        sources().into_iter().map(|(file, text)| (file, question.find_iter(&text).count())).collect();
-    assert_eq!(counts["ctl/commands/query.rs"], 1, "the questions were not found");
-    counts.retain(|_, count| *count > 2);
-    assert!(counts.is_empty(), "files that ask too often which program this is: {counts:#?}");
+fn patronictl_has_its_own_directory() {
+    let asking: Vec<String> = sources()
+        .into_iter()
+        .filter(|(file, text)| !is_test(file) && text.to_lowercase().contains("personality"))
+        .filter_map(|(file, _)| Some(file.strip_prefix("ctl/")?.split(['/', '.']).next()?.to_owned()))
+        .collect();
+    let allowed = "cluster_session complete context log mod patronictl personality report settings ui usage watch";
+    assert_eq!(Vec::from_iter(BTreeSet::from_iter(asking)).join(" "), allowed);
+    let is_inside = |module: &str| contains("ctl::patronictl", module);
+    let mut users = module_uses();
+    users.retain(|module, used| !is_inside(module) && used.iter().any(|other| is_inside(other)));
+    assert!(users.is_empty(), "{:?}", users.keys());
 }
 
 /// At most three pairs of files may use each other, and no larger groups.
@@ -360,7 +365,7 @@ fn directories_of_the_cli_import_only_what_they_may() {
             let is_allowed = match (rule, command, path.strip_prefix("commands")) {
                 (Some((_, allowed)), _, _) => allowed.iter().any(|allowed| path.starts_with(allowed)),
                 (None, Some(command), Some(other)) => other.starts_with(&format!("::{command}")),
-                (None, None, Some(_)) => path_in_ctl == "mod.rs",
+                (None, None, Some(_)) => path_in_ctl == "mod.rs" || path_in_ctl.starts_with("patronictl/"),
                 (None, _, None) => true,
             };
             if !is_allowed {

@@ -47,14 +47,12 @@ pub(super) fn show_members(
     cluster: &ClusterView,
 ) -> Result<(), CtlError> {
     let view = view::members(name, groups, cluster, false);
-    let shape = members::MembersLayout { format: Format::Pretty, is_tree: false };
-    match context.personality() {
-        Personality::Patronictl => context.ui.data(&members::as_patronictl(&view, shape)),
-        // The table goes to stderr, because it is not the result of the command.
-        Personality::Pgherdctl => {
-            context.ui.message_styled(&members::as_pgherdctl(&[view], shape, context.ui.stderr_style()))
-        }
+    if let Some(table) = context.members_table {
+        return context.ui.data(&table(&view));
     }
+    // The table goes to stderr, because it is not the result of the command.
+    let shape = members::MembersLayout { format: Format::Pretty, is_tree: false };
+    context.ui.message_styled(&members::as_pgherdctl(&[view], shape, context.ui.stderr_style()))
 }
 
 /// Whether to continue with the next member after one that does not answer.
@@ -93,7 +91,7 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Whether the program behaves as pgherdctl or as patronictl.
-    pub(super) fn personality(&self) -> Personality {
+    fn personality(&self) -> Personality {
         self.context.personality()
     }
 
@@ -220,9 +218,9 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Prints the members before a question about them. Without a question, prints nothing: the table of members, if
-    /// any, comes after the result. patronictl always prints its table first.
+    /// any, comes after the result.
     pub(super) fn show_before_question(&self, view: &ClusterView, is_forced: bool) -> Result<(), CtlError> {
-        if self.personality().always_shows_members() {
+        if self.context.members_table.is_some() {
             return self.show_members(view);
         }
         if self.is_confirmed(is_forced) || view.members.is_empty() {
@@ -230,14 +228,6 @@ impl<'a> ClusterSession<'a> {
         }
         let summary = members::summary(&view::members(self.cluster, self.groups, view, false));
         self.context.ui.message_styled(&format!("Cluster {}:\n{summary}", printable::line(self.cluster)))
-    }
-
-    /// Like [`Self::show_before_question`], before a change of the leader or its role. patronictl adds a heading.
-    pub(super) fn show_before_handover(&self, view: &ClusterView, is_forced: bool) -> Result<(), CtlError> {
-        if self.personality().always_shows_members() {
-            self.message("Current cluster topology")?;
-        }
-        self.show_before_question(view, is_forced)
     }
 
     /// The input for a plan.
@@ -461,17 +451,6 @@ impl<'a> ClusterSession<'a> {
     /// The current time in the local time zone.
     pub(super) fn now(&self) -> Zoned {
         self.context.ui.now()
-    }
-
-    /// The outcome of a switchover. patronictl begins it with the time: `2026-01-31 12:00:00.12345`.
-    pub(super) fn dated(&self, outcome: &str) -> String {
-        match self.personality() {
-            Personality::Patronictl => {
-                let now = self.now();
-                format!("{}.{:05} {outcome}", now.strftime("%Y-%m-%d %H:%M:%S"), now.subsec_nanosecond() / 10_000)
-            }
-            Personality::Pgherdctl => outcome.to_owned(),
-        }
     }
 
     /// Tells a result of the command.

@@ -22,7 +22,7 @@ use super::log::{CommandEvent, CommandLog, Told, terminal};
 use super::render::Format;
 use super::settings;
 use super::ui::Ui;
-use super::view::Groups;
+use super::view::{Groups, MembersView};
 use super::{GlobalArgs, Personality};
 
 /// `retry_timeout` of the DCS client: how long it retries one operation.
@@ -129,6 +129,8 @@ pub struct Context<'a> {
     pub command: String,
     /// What the command has done.
     pub(super) log: Arc<CommandLog>,
+    /// Another table of members for the commands that change a cluster. It goes to stdout, before each change.
+    pub(super) members_table: Option<fn(&MembersView) -> String>,
     dcs_factory: DcsFactory,
 }
 
@@ -153,6 +155,7 @@ impl<'a> Context<'a> {
             extended: global.extended.clone(),
             command: String::new(),
             log: Arc::default(),
+            members_table: None,
             dcs_factory,
         })
     }

@@ -21,30 +21,17 @@ mod chances;
 mod consumers;
 
 /// Asks the user, sends the request, and reports the result.
-pub(super) async fn hand_over(
-    context: &Context<'_>,
-    mut session: ClusterSession<'_>,
+pub(super) async fn hand_over<'a>(
+    context: &'a Context<'a>,
+    mut session: ClusterSession<'a>,
     kind: HandoverKind,
     options: &HandoverOptions,
     is_forced: bool,
     (poolers, consumers): (&PoolerArgs, &ConsumerArgs),
 ) -> Result<Exit, CtlError> {
     let mut view = session.load_known().await?;
-    session.show_before_handover(&view, is_forced)?;
-    if session.groups() == Groups::All {
-        if context.is_confirmed(is_forced) {
-            return Err(CtlError::usage("For Citus clusters the --group must me specified"));
-        }
-        let group = context.ui.prompt_integer("Citus group", "--group").await?;
-        session = ClusterSession::new(context, session.cluster, Groups::One(group))?;
-        view = session.load().await?;
-    }
-    let now = session.now();
-    let input = session.plan_input(&view, &now, is_forced);
-    let mut plan = session.ask_until_planned(|answers| plans::plan(&input, kind, options, answers)).await?;
-    if let Some(warning) = &plan.warning {
-        session.warn(warning)?;
-    }
+    session.show_before_question(&view, is_forced)?;
+    let mut plan = plan(context, &mut session, &mut view, kind, options, is_forced).await?;
     if context.extended.dry_run
         && let Some(why) = refusal(context, &session, &view, &plan).await?
     {
@@ -52,10 +39,10 @@ pub(super) async fn hand_over(
         return Err(error.next(format!("pgherdctl explain {} switchover", session.cluster)));
     }
     let is_now = kind == HandoverKind::Switchover && plan.scheduled.is_none();
-    if is_now && !consumers.ignore_consumers && session.personality().is_strict() {
+    if is_now && !consumers.ignore_consumers {
         consumers::protect(context, &session, &view, &mut plan).await?;
     }
-    let mut addresses = poolers.addresses(&session, &view);
+    let mut addresses = poolers.addresses(&view);
     if plan.scheduled.is_some() && !addresses.is_empty() {
         if !poolers.pooler.is_empty() {
             return Err(CtlError::usage("--pooler is only possible for a switchover at once, not for a scheduled one"));
@@ -69,10 +56,6 @@ pub(super) async fn hand_over(
         return Ok(Exit::Done);
     }
     let client = session.client()?;
-    if !session.personality().follows_changes() {
-        let outcome = request(&session, &client, &view, &plan).await;
-        return report_as_patronictl(&session, &view, &plan, outcome).await;
-    }
     let mut follower = Follower::new(&session, &view);
     let paused = poolers.pause(&session).await?;
     let sent = async {
@@ -86,6 +69,30 @@ pub(super) async fn hand_over(
     }
     let end = report_outcome(&session, &view, &plan, follower, outcome, is_forced).await?;
     Ok(if is_resumed { end } else { end.and(Exit::Partly) })
+}
+
+/// Asks what the options leave open. In a Citus cluster, session and view become those of one group.
+pub(super) async fn plan<'a>(
+    context: &'a Context<'a>,
+    session: &mut ClusterSession<'a>,
+    view: &mut ClusterView,
+    kind: HandoverKind,
+    options: &HandoverOptions,
+    is_forced: bool,
+) -> Result<HandoverPlan, CtlError> {
+    if session.groups() == Groups::All {
+        if context.is_confirmed(is_forced) {
+            return Err(CtlError::usage("For Citus clusters the --group must me specified"));
+        }
+        let group = context.ui.prompt_integer("Citus group", "--group").await?;
+        *session = ClusterSession::new(context, session.cluster, Groups::One(group))?;
+        *view = session.load().await?;
+    }
+    let now = session.now();
+    let input = session.plan_input(view, &now, is_forced);
+    let plan = session.ask_until_planned(|answers| plans::plan(&input, kind, options, answers)).await?;
+    plan.warning.iter().try_for_each(|warning| session.warn(warning))?;
+    Ok(plan)
 }
 
 /// Fails if no member has taken the request. Without a PgBouncer, it would then be written to the DCS. But PgBouncer
@@ -105,44 +112,6 @@ async fn refuse_fallback(
     Err(error.because(why.as_str()).with_exit(Exit::Unreachable).next(next))
 }
 
-/// Reports the outcome of the request as patronictl does, which does not follow it. If the member cannot be asked,
-/// writes the request to the DCS.
-async fn report_as_patronictl(
-    session: &ClusterSession<'_>,
-    view: &ClusterView,
-    plan: &HandoverPlan,
-    outcome: RequestOutcome,
-) -> Result<Exit, CtlError> {
-    let why = match outcome {
-        RequestOutcome::Answered(answer) if matches!(answer.status, 200 | 202) => {
-            return report_accepted(session, plan, &answer, true).await;
-        }
-        RequestOutcome::Answered(HttpResponse { status, text, .. }) => {
-            // Patroni's members do not return a reason, so patronictl does not print one.
-            let failed = format!("{} failed", plan.kind.title());
-            let text = if text.starts_with(&format!("{failed}: ")) { &failed } else { &text };
-            session.result(&format!("{failed}, details: {status}, {text}"))?;
-            return Ok(Exit::Failed);
-        }
-        RequestOutcome::NotSent(why) => why,
-        RequestOutcome::Unknown(why) => {
-            let current = session.load().await?;
-            if plan.is_accepted_in(&current) {
-                return report_lost_answer(session, plan, &current, &why);
-            }
-            why
-        }
-    };
-    session.warn(&format!("Member {} is not accessible: {why}", plan.recipient))?;
-    session.warn("Failing over to DCS")?;
-    let could_not = format!("Could not {} using Patroni api, falling back to DCS", plan.kind.word());
-    session.result(&session.dated(&could_not))?;
-    // patronictl ignores whether the write has succeeded.
-    let _ = session.write_failover(&plan.key()).await?;
-    session.show_members(view)?;
-    Ok(Exit::Done)
-}
-
 /// Reports the outcome of the request, or follows it if it is still open. If no member was reached, writes the request
 /// to the DCS.
 async fn report_outcome(
@@ -155,7 +124,7 @@ async fn report_outcome(
 ) -> Result<Exit, CtlError> {
     match outcome {
         RequestOutcome::Answered(answer) if matches!(answer.status, 200 | 202) => {
-            let end = report_accepted(session, plan, &answer, plan.scheduled.is_some()).await?;
+            let end = report_accepted(session, plan, &answer.text, plan.scheduled.is_some()).await?;
             settle(session, view, plan, follower, end).await
         }
         RequestOutcome::Answered(answer) => {
@@ -175,7 +144,7 @@ async fn report_outcome(
         RequestOutcome::Unknown(why) => {
             let current = session.load_after_request(&unknown_outcome(plan)).await?;
             if plan.is_accepted_in(&current) {
-                return report_lost_answer(session, plan, &current, &why);
+                return report_lost_answer(session, plan, &current, &why, "");
             }
             let end = fall_back_to_dcs(session, view, plan, &why, is_forced).await?;
             settle(session, view, plan, follower, end).await
@@ -226,7 +195,8 @@ async fn settle(
     if end == Exit::Done && session.has_wait_option() { session.wait_until_healthy(before).await } else { Ok(end) }
 }
 
-async fn request(
+/// Sends the request to its recipient.
+pub(super) async fn request(
     session: &ClusterSession<'_>,
     client: &Client,
     view: &ClusterView,
@@ -249,21 +219,20 @@ async fn request(
 
 /// Reports an accepted request, and shows the members if they are not shown later, when the cluster is whole again.
 /// Errors from here on must not cause a second request.
-async fn report_accepted(
+pub(super) async fn report_accepted(
     session: &ClusterSession<'_>,
     plan: &HandoverPlan,
-    answer: &HttpResponse,
+    text: &str,
     shows_members: bool,
 ) -> Result<Exit, CtlError> {
     let after = session.load().await;
-    session.result(&session.dated(&answer.text))?;
+    session.result(text)?;
     match after {
         Ok(view) if shows_members => session.show_members(&view)?,
         Ok(_) => {}
         Err(error) => session.warn(&format!("{error}; the new state cannot be shown"))?,
     }
-    let is_expected_leader =
-        plan.candidate.as_deref().is_none_or(str::is_empty) || !answer.text.contains("\" instead of \"");
+    let is_expected_leader = plan.candidate.as_deref().is_none_or(str::is_empty) || !text.contains("\" instead of \"");
     Ok(if is_expected_leader { Exit::Done } else { Exit::Failed })
 }
 
@@ -285,19 +254,20 @@ fn request_error(kind: HandoverKind, answer: &HttpResponse) -> CtlError {
     }
 }
 
-/// Reports a request whose answer was lost, but which is in the DCS or already executed.
-fn report_lost_answer(
+/// Reports a request whose answer was lost, but which is in the DCS or already executed. `prefix` begins the result.
+pub(super) fn report_lost_answer(
     session: &ClusterSession<'_>,
     plan: &HandoverPlan,
     current: &ClusterView,
     why: &str,
+    prefix: &str,
 ) -> Result<Exit, CtlError> {
     session.warn(&format!("{} took the request, but its answer did not arrive: {why}", plan.recipient))?;
     let has_moved = current.leader_name().map(|name| name.as_str()) != plan.leader.as_deref();
     if let (true, Some(leader)) = (has_moved, current.leader_name()) {
-        session.result(&session.dated(&format!("The leader is now \"{leader}\"")))?;
+        session.result(&format!("{prefix}The leader is now \"{leader}\""))?;
     } else {
-        session.result(&session.dated("The request is in the DCS"))?;
+        session.result(&format!("{prefix}The request is in the DCS"))?;
     }
     session.show_members(current)?;
     Ok(if has_moved || plan.scheduled.is_some() { Exit::Done } else { Exit::Unknown })
@@ -319,13 +289,13 @@ async fn fall_back_to_dcs(
     {
         return Err(CtlError::new("not confirmed: the request was not written into the DCS"));
     }
-    session.message(&session.dated(&format!("Could not {word} using Patroni api, falling back to DCS")))?;
+    session.message(&format!("Could not {word} using Patroni api, falling back to DCS"))?;
     if !session.write_failover(&plan.key()).await? {
         let error = CtlError::new(format!("the request for the {word} could not be written into the DCS"));
         return Err(error.next("look at `list` and try again"));
     }
     if plan.scheduled.is_some() {
-        session.result(&session.dated("The request is in the DCS"))?;
+        session.result("The request is in the DCS")?;
         session.show_members(&session.load_after_request(&unknown_outcome(plan)).await?)?;
         return Ok(Exit::Done);
     }
@@ -348,7 +318,7 @@ async fn watch_request(
     let has_ended = |view: &ClusterView| new_leader(view).is_some() || view.failover_request().is_none();
     let current = session.until(limit, &unknown_outcome(plan), has_ended).await?;
     if let Some(leader) = new_leader(&current) {
-        session.result(&session.dated(&format!("The leader is now \"{leader}\"")))?;
+        session.result(&format!("The leader is now \"{leader}\""))?;
         let is_expected_leader = plan.candidate.as_deref().is_none_or(|name| name.is_empty() || leader == name);
         return Ok(if is_expected_leader { Exit::Done } else { Exit::Failed });
     }

@@ -2,7 +2,7 @@
 //!
 //! The program has two personalities ([`Personality`]). Called as `patronictl`, it has patronictl's output and exit
 //! codes. Called by any other name, it has an exit code for each kind of result, errors that name the next step, and
-//! one JSON document per call. Commands and options have the same names in both. [`personality`] names the differences.
+//! one JSON document per call. Commands and options have the same names in both. [`patronictl`] has those that differ.
 //!
 //! Each command is one file in [`commands`]. It reads the cluster, passes the snapshot to one pure function that
 //! returns what to show or to do, and renders the result. Only [`ui`] and [`top`] use the terminal, only [`report`]
@@ -47,6 +47,7 @@ mod member_events;
 mod member_request;
 mod omitted_cluster;
 mod pager;
+mod patronictl;
 mod personality;
 mod plan;
 mod pooler;
@@ -223,7 +224,11 @@ pub fn main(args: Vec<OsString>, environment: BTreeMap<String, String>) -> ExitC
 pub async fn run(invocation: &Invocation, ui: &Ui, dcs_factory: DcsFactory) -> u8 {
     let personality = ui.personality();
     ui.choose_color(extended_args::scan_color(&invocation.args).unwrap_or_default(), &invocation.environment);
-    let mut cli = match usage::read(&invocation.args, personality) {
+    let read = match personality {
+        Personality::Patronictl => patronictl::usage::read,
+        Personality::Pgherdctl => usage::read,
+    };
+    let mut cli = match read(&invocation.args) {
         Ok(cli) => cli,
         Err(output) => return usage::print(ui, &invocation.args, output),
     };
@@ -251,7 +256,7 @@ pub async fn run(invocation: &Invocation, ui: &Ui, dcs_factory: DcsFactory) -> u
 
 async fn run_command(mut context: Context<'_>, cli: &mut Cli) -> Result<Exit, CtlError> {
     match context.personality() {
-        Personality::Patronictl => commands::run(&context, &cli.command).await,
+        Personality::Patronictl => patronictl::run(context, &cli.command).await,
         Personality::Pgherdctl => {
             let result = run_as_pgherdctl(&mut context, cli).await;
             document::write(context.ui, cli, context.settings.scope.as_deref(), &context.log, &result)?;

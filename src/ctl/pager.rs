@@ -17,7 +17,7 @@ const LESS_OPTIONS: &str = "FRX";
 
 /// The program that shows a text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Pager {
+pub(super) enum Pager {
     /// No pager: the text is printed.
     None,
     /// A program with its arguments.
@@ -50,24 +50,11 @@ fn at_end(pager: Pager) -> Pager {
 
 fn paged(context: &Context<'_>, text: &str, pager: &Pager) -> Result<(), CtlError> {
     let ui = context.ui;
-    let is_wanted = context.personality().has_terminal_features() && !context.extended.no_pager && ui.terminals().input;
+    let is_wanted = !context.extended.no_pager && ui.terminals().input;
     match ui.screen().filter(|screen| is_wanted && !fits(text, *screen)) {
         Some(_) => through(context, pager, &format!("{text}\n")),
         None => ui.data_styled(text),
     }
-}
-
-/// Shows a diff as patronictl does on a terminal: always through a pager.
-pub(super) fn as_patronictl(context: &Context<'_>, text: &str) -> Result<(), CtlError> {
-    let on_path = |name: &&str| context.program(name).is_some();
-    let named = context.environment.get("PAGER").filter(|pager| on_path(&pager.as_str())).cloned();
-    let pager = named.or_else(|| ["less", "more"].into_iter().find(on_path).map(str::to_owned)).ok_or_else(|| {
-        CtlError::new(
-            "No pager could be found. Either set PAGER environment variable with your pager or install either \
-             \"less\" or \"more\" in the host.",
-        )
-    })?;
-    through(context, &Pager::Program(vec![pager]), text)
 }
 
 /// The pager that the environment names, else `less`.
@@ -97,7 +84,8 @@ fn fits(text: &str, (rows, columns): (u16, u16)) -> bool {
     text.lines().map(height).sum::<usize>() < usize::from(rows).max(1)
 }
 
-fn through(context: &Context<'_>, pager: &Pager, text: &str) -> Result<(), CtlError> {
+/// Shows a text, which ends with a newline.
+pub(super) fn through(context: &Context<'_>, pager: &Pager, text: &str) -> Result<(), CtlError> {
     let as_data = || context.ui.data_styled(text.strip_suffix('\n').unwrap_or(text));
     let Pager::Program(words) = pager else { return as_data() };
     // While the pager runs, Ctrl-C must not end this process. A registered handler replaces the default action.

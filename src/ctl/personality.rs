@@ -1,7 +1,7 @@
 //! The two programs that this one behaves as, and what they do differently.
 //!
-//! A command that differs as a whole has one function for each program, and selects it with
-//! `match context.personality()`. Everywhere else, the code asks for one of the differences that have a name here.
+//! The commands that differ are in [`super::patronictl`]. What they share with those of pgherdctl, such as the parser,
+//! the terminal and the session with a cluster, asks for one of the differences that have a name here.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -49,11 +49,6 @@ impl Personality {
     pub fn asks_without_terminal(self) -> bool {
         self == Self::Patronictl
     }
-
-    /// The table of members comes before each change, also if there is no question.
-    pub fn always_shows_members(self) -> bool {
-        self == Self::Patronictl
-    }
 }
 
 /// What only pgherdctl does.
@@ -70,8 +65,7 @@ impl Personality {
         self == Self::Pgherdctl
     }
 
-    /// On a terminal, there are coloured messages, spinners, a pager for long output, and a second screen for repeated
-    /// output. patronictl has colours and a pager for the diff of `edit-config` alone.
+    /// On a terminal, there are coloured messages, spinners, and a second screen for repeated output.
     pub fn has_terminal_features(self) -> bool {
         self == Self::Pgherdctl
     }
@@ -82,18 +76,12 @@ impl Personality {
         self == Self::Pgherdctl
     }
 
-    /// Follows a change until the cluster is whole again, and reports the outcome. patronictl reports the answer to its
-    /// request, and waits for the members only with `--wait`.
-    pub fn follows_changes(self) -> bool {
-        self == Self::Pgherdctl
-    }
-
-    /// Continues after a failure: with the next member, the next repetition, or another edit of the text.
+    /// Continues after a failure: with the next member, or the next repetition.
     pub fn continues_after_failure(self) -> bool {
         self == Self::Pgherdctl
     }
 
-    /// Records its operations in the DCS, and saves an edited text that cannot be stored.
+    /// Records its operations in the DCS.
     pub fn keeps_records(self) -> bool {
         self == Self::Pgherdctl
     }

@@ -249,8 +249,8 @@ impl PoolerArgs {
     }
 
     /// Their addresses.
-    pub(super) fn addresses(&self, session: &ClusterSession<'_>, view: &ClusterView) -> Vec<String> {
-        let has_default = self.pooler.is_empty() && !self.no_pooler && session.personality().follows_changes();
+    pub(super) fn addresses(&self, view: &ClusterView) -> Vec<String> {
+        let has_default = self.pooler.is_empty() && !self.no_pooler;
         let configured = view.config_document().filter(|_| has_default).map(configured_poolers);
         configured.unwrap_or_else(|| self.pooler.clone())
     }

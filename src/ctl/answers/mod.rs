@@ -47,7 +47,7 @@ mod tests {
     use std::ffi::OsString;
 
     use super::*;
-    use crate::ctl::{Personality, usage};
+    use crate::ctl::usage;
 
     /// Asserts that the finding says what to do, and that its commands have valid arguments. A command in the text ends
     /// with a semicolon or a backquote.
@@ -59,7 +59,7 @@ mod tests {
             let (plain, quoted) = command.split_once('"').unwrap_or((command, ""));
             let sql = Some(quoted.trim_end_matches('"')).filter(|sql| !sql.is_empty());
             let words: Vec<OsString> = plain.split_whitespace().chain(sql).map(OsString::from).collect();
-            let read = usage::read(&words, Personality::Pgherdctl);
+            let read = usage::read(&words);
             assert!(read.is_ok(), "{command}: {:?}", read.err());
         }
     }

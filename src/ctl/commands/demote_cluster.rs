@@ -1,7 +1,5 @@
 //! `demote-cluster` turns a cluster into a standby cluster, `promote-cluster` turns it back into a standalone one.
 
-use std::time::Duration;
-
 use serde_json::{Map, Value};
 
 use crate::cluster::{ClusterView, MemberName, Role};
@@ -11,11 +9,8 @@ use crate::ctl::features::{Completion, Features};
 use crate::ctl::member_request::{MemberRequest, RequestOutcome};
 use crate::ctl::plan::Refusal;
 use crate::ctl::view::ClusterTiming;
-use crate::ctl::waiter::{Look, Waiter};
-use crate::ctl::{Context, CtlError, Exit, Personality};
-
-/// Interval between two checks of the cluster.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+use crate::ctl::waiter::Look;
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `demote-cluster`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -69,7 +64,7 @@ pub(super) async fn promote(context: &Context<'_>, args: &PromoteClusterArgs) ->
 }
 
 /// The `standby_cluster` section that the options describe.
-fn section(args: &DemoteClusterArgs) -> Result<Value, CtlError> {
+pub(in crate::ctl) fn section(args: &DemoteClusterArgs) -> Result<Value, CtlError> {
     let text = |text: &Option<String>| text.clone().filter(|text| !text.is_empty()).map(Value::from);
     let port = args.port.filter(|port| *port != 0).map(Value::from);
     let given = [
@@ -87,9 +82,9 @@ fn section(args: &DemoteClusterArgs) -> Result<Value, CtlError> {
 }
 
 /// Demotion or promotion: its texts, and when it is complete.
-struct Direction {
-    verb: &'static str,
-    done: &'static str,
+pub(in crate::ctl) struct Direction {
+    pub verb: &'static str,
+    pub done: &'static str,
     noun: &'static str,
     /// What the cluster becomes, for the question.
     result: &'static str,
@@ -99,7 +94,14 @@ struct Direction {
     waits_for_previous_leader: bool,
 }
 
-const DEMOTE: Direction = Direction {
+impl Direction {
+    /// The message if the cluster cannot be read after the request.
+    pub(in crate::ctl) fn unknown(&self) -> String {
+        format!("the {} was requested, its outcome is unknown", self.noun)
+    }
+}
+
+pub(in crate::ctl) const DEMOTE: Direction = Direction {
     verb: "demote",
     done: "demoted",
     noun: "demotion",
@@ -108,7 +110,7 @@ const DEMOTE: Direction = Direction {
     waits_for_previous_leader: true,
 };
 
-const PROMOTE: Direction = Direction {
+pub(in crate::ctl) const PROMOTE: Direction = Direction {
     verb: "promote",
     done: "promoted",
     noun: "promotion",
@@ -118,7 +120,7 @@ const PROMOTE: Direction = Direction {
 };
 
 /// The leader, which gets the request. Returns a refusal if there is none, or if the cluster already has the role.
-fn find_leader(view: &ClusterView, direction: &Direction) -> Result<MemberName, Refusal> {
+pub(in crate::ctl) fn find_leader(view: &ClusterView, direction: &Direction) -> Result<MemberName, Refusal> {
     let Some(leader) = view.leader_name() else {
         let refusal = Refusal::new(format!("Cluster has no leader, {} is not possible", direction.noun));
         return Err(refusal.advise("look at `list`, and at the logs of its members"));
@@ -134,14 +136,14 @@ fn find_leader(view: &ClusterView, direction: &Direction) -> Result<MemberName, 
     Ok(leader.clone())
 }
 
-async fn confirm(session: &ClusterSession<'_>, direction: &Direction) -> Result<(), CtlError> {
-    let cluster = session.cluster;
-    let question = match session.personality() {
-        Personality::Patronictl => format!("Are you sure you want to {} {cluster} cluster?", direction.verb),
-        Personality::Pgherdctl => format!("Turn cluster {cluster} into {}?", direction.result),
-    };
+/// Asks the operator this question.
+pub(in crate::ctl) async fn confirm(
+    session: &ClusterSession<'_>,
+    direction: &Direction,
+    question: &str,
+) -> Result<(), CtlError> {
     let aborted = format!("Aborted cluster {}", direction.noun);
-    session.ask_until_planned(|answers| answers.confirm(question.as_str(), &aborted)).await
+    session.ask_until_planned(|answers| answers.confirm(question, &aborted)).await
 }
 
 async fn change(
@@ -152,31 +154,32 @@ async fn change(
     section: Value,
 ) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(cluster)?;
-    // patronictl always changes the group of the coordinator.
-    let has_extensions = context.personality().has_extensions();
-    let groups = if has_extensions { context.default_group(None) } else { context.groups(None) };
-    let session = ClusterSession::new(context, cluster, groups)?;
+    let session = ClusterSession::new(context, cluster, context.default_group(None))?;
     let view = session.load_known().await?;
     let leader = find_leader(&view, direction)?;
-    session.show_before_handover(&view, is_forced)?;
+    session.show_before_question(&view, is_forced)?;
     if !session.is_confirmed(is_forced) {
-        confirm(&session, direction).await?;
+        confirm(&session, direction, &format!("Turn cluster {cluster} into {}?", direction.result)).await?;
     }
-    let patch = MemberRequest::PatchConfig(Map::from_iter([("standby_cluster".to_owned(), section)]));
+    let patch = patch(section);
     if session.dry_run(std::slice::from_ref(&leader), &patch)? {
         return Ok(Exit::Done);
     }
     request(&session, &view, &leader, direction, &patch).await?;
-    session.begin(&format!("{} of cluster {cluster}", direction.noun));
     let after = wait(&session, &view, &leader, direction).await?;
     session.result(&with_timestamp(&session, &format!("cluster is successfully {}", direction.done)))?;
     session.show_members(&after)?;
     Ok(Exit::Done)
 }
 
+/// The request that sets the section `standby_cluster`.
+pub(in crate::ctl) fn patch(section: Value) -> MemberRequest {
+    MemberRequest::PatchConfig(Map::from_iter([("standby_cluster".to_owned(), section)]))
+}
+
 /// Sends the change of the configuration to the leader. There is no fallback to other members: without a reachable
 /// leader, the change could not be completed.
-async fn request(
+pub(in crate::ctl) async fn request(
     session: &ClusterSession<'_>,
     view: &ClusterView,
     leader: &MemberName,
@@ -185,7 +188,10 @@ async fn request(
 ) -> Result<(), CtlError> {
     let what = format!("Failed to {} {} cluster", direction.verb, session.cluster);
     let answer = match session.send(&session.client()?, view, leader, request).await {
-        RequestOutcome::Answered(answer) if answer.status == 200 => return Ok(()),
+        RequestOutcome::Answered(answer) if answer.status == 200 => {
+            session.begin(&format!("{} of cluster {}", direction.noun, session.cluster));
+            return Ok(());
+        }
         RequestOutcome::Answered(answer) => answer,
         RequestOutcome::NotSent(why) => {
             let error = CtlError::new(format!("{what}: {why}")).with_exit(Exit::Unreachable);
@@ -206,7 +212,7 @@ async fn request(
     })
 }
 
-/// Waits until the change is complete. patronictl has no time limit, and repeats a line that has not changed.
+/// Waits until the change is complete.
 async fn wait(
     session: &ClusterSession<'_>,
     before: &ClusterView,
@@ -214,22 +220,17 @@ async fn wait(
     direction: &Direction,
 ) -> Result<ClusterView, CtlError> {
     let timing = ClusterTiming::of(before);
-    let (waiter, limit, is_patronictl) = match session.personality() {
-        Personality::Patronictl => (Waiter::every(POLL_INTERVAL), Duration::MAX, true),
-        Personality::Pgherdctl => (session.waiter(), timing.start_timeout + 2 * timing.ttl, false),
-    };
     let mut last_line = String::new();
     let spinner = session.progress(&format!("waiting for the {}", direction.noun));
-    let unknown = format!("the {} was requested, its outcome is unknown", direction.noun);
     let look = async || {
-        let view = match session.load_after_request(&unknown).await {
+        let view = match session.load_after_request(&direction.unknown()).await {
             Ok(view) if is_done(&view, previous, direction) => return Ok(Look::Done(view)),
-            Err(error) if !is_patronictl => return Ok(Look::NotYet(Err(error))),
-            read => read?,
+            Ok(view) => view,
+            Err(error) => return Ok(Look::NotYet(Err(error))),
         };
         let line = progress(&view, previous, direction);
         spinner.set(&line);
-        if is_patronictl || line != last_line {
+        if line != last_line {
             session.message(&with_timestamp(session, &line))?;
         }
         last_line = line;
@@ -237,16 +238,16 @@ async fn wait(
         let next = "it continues in the background; see `list` and the leader's log";
         Ok(Look::NotYet(Err(error.with_exit(Exit::Unknown).next(next))))
     };
-    waiter.until(limit, look).await
+    session.waiter().until(timing.start_timeout + 2 * timing.ttl, look).await
 }
 
-fn is_done(view: &ClusterView, previous: &MemberName, direction: &Direction) -> bool {
+pub(in crate::ctl) fn is_done(view: &ClusterView, previous: &MemberName, direction: &Direction) -> bool {
     let is_running = |name: &MemberName| view.member(name).is_some_and(|member| member.is_running());
     let leads = view.leader_member().is_some_and(|leader| leader.role() == Some(direction.role) && leader.is_running());
     leads && (!direction.waits_for_previous_leader || is_running(previous))
 }
 
-fn progress(view: &ClusterView, previous: &MemberName, direction: &Direction) -> String {
+pub(in crate::ctl) fn progress(view: &ClusterView, previous: &MemberName, direction: &Direction) -> String {
     let leader = view.leader_member();
     let text = |key: &str| leader.as_ref().and_then(|member| member.data.get(key)?.as_str()).unwrap_or("None");
     let unlocked = if view.is_unlocked() { "True" } else { "False" };
@@ -260,7 +261,7 @@ fn progress(view: &ClusterView, previous: &MemberName, direction: &Direction) ->
     line
 }
 
-fn with_timestamp(session: &ClusterSession<'_>, text: &str) -> String {
+pub(in crate::ctl) fn with_timestamp(session: &ClusterSession<'_>, text: &str) -> String {
     format!("{} {text}", session.now().strftime("%Y-%m-%d %H:%M:%S"))
 }
 

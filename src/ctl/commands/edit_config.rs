@@ -14,9 +14,9 @@ use crate::ctl::render::{diff, yaml};
 use crate::ctl::report::report;
 use crate::ctl::ui::questions::EditedAnswer;
 use crate::ctl::view::Groups;
-use crate::ctl::{Context, CtlError, Exit, Personality, pager};
+use crate::ctl::{Context, CtlError, Exit, pager};
 
-mod editor;
+pub(in crate::ctl) mod editor;
 mod lockout;
 mod undo;
 
@@ -64,13 +64,13 @@ pub struct EditConfigArgs {
 }
 
 impl EditConfigArgs {
-    fn uses_editor(&self) -> bool {
+    pub(in crate::ctl) fn uses_editor(&self) -> bool {
         let has_changes = !self.set.is_empty() || !self.pg.is_empty() || self.apply.is_some() || self.replace.is_some();
         !has_changes && !self.undo
     }
 
     /// Whether stdin contains a configuration, so that it cannot answer questions.
-    fn reads_stdin(&self) -> bool {
+    pub(in crate::ctl) fn reads_stdin(&self) -> bool {
         [&self.apply, &self.replace].into_iter().any(|file| file.as_deref() == Some("-"))
     }
 
@@ -101,7 +101,10 @@ pub(super) async fn run(context: &Context<'_>, args: &EditConfigArgs) -> Result<
     let limits =
         if cluster.members.iter().all(Member::runs_pgherd) { TimingLimits::Pgherd } else { TimingLimits::Patroni };
     let editing = Editing { context, name, view: &cluster, args, limits, is_confirmed };
-    let mut change = change(&editing, &key).await?;
+    let mut change = ConfigChange::by_options(context, name, args, &key, true).await?;
+    if args.uses_editor() {
+        change = editing.edit(change).await?;
+    }
     loop {
         change = match editing.review(&change).await? {
             Verdict::Store => return store(context, name, groups, &key, &change).await,
@@ -144,17 +147,15 @@ impl Editing<'_> {
         if !args.quiet || args.dry_run {
             show(context, change)?;
         }
-        if context.personality().is_strict() {
-            self.check(&change.before, &change.after).map_err(|error| change.keep_edited(context, error))?;
-            let lockout = lockout::warnings(context, name, view, change).await;
-            let has_warnings = warn_about_settings(context, change, limits, lockout)?;
-            if has_warnings && is_confirmed && !args.force && !args.dry_run {
-                let error = CtlError::new("nothing was changed, because of the warnings");
-                let error = error.next("correct the settings, or store them with --force");
-                return Err(change.keep_edited(context, error));
-            }
-            show_effects(context, name, args, change)?;
+        self.check(&change.before, &change.after).map_err(|error| change.keep_edited(error))?;
+        let lockout = lockout::warnings(context, name, view, change).await;
+        let has_warnings = warn_about_settings(context, change, limits, lockout)?;
+        if has_warnings && is_confirmed && !args.force && !args.dry_run {
+            let error = CtlError::new("nothing was changed, because of the warnings");
+            let error = error.next("correct the settings, or store them with --force");
+            return Err(change.keep_edited(error));
         }
+        show_effects(context, name, args, change)?;
         if args.dry_run {
             return Ok(Verdict::End(Exit::Done));
         }
@@ -179,15 +180,15 @@ impl Editing<'_> {
 
     /// Lets the user edit the new configuration. If it cannot be stored, asks whether to edit it again.
     async fn edit(&self, change: ConfigChange) -> Result<ConfigChange, CtlError> {
-        let (context, personality) = (self.context, self.context.personality());
-        let may_ask = personality.continues_after_failure() && !self.is_confirmed && !self.args.dry_run;
-        let can_ask = may_ask && context.ui.can_ask();
+        let context = self.context;
+        let can_ask = !self.is_confirmed && !self.args.dry_run && context.ui.can_ask();
         let ConfigChange { before, before_text, mut after_text, mut edited, .. } = change;
         let mut problem: Option<String> = None;
         loop {
-            let result = editor::edit(context, self.name, &after_text, problem.as_deref()).await;
+            let result =
+                editor::edit(context, editor::words(context), self.name, &after_text, problem.as_deref()).await;
             let text = result.map_err(|error| match &edited {
-                Some(edited) => edited.keep(context, error),
+                Some(edited) => edited.keep(error),
                 None => error,
             })?;
             after_text = text.text().to_owned();
@@ -195,23 +196,19 @@ impl Editing<'_> {
             // The comment in the editor moves the text down.
             let moved = |error: &YamlError| YamlError { line: error.line + editor::COMMENT_LINES, ..error.clone() };
             let syntax_error = read.as_ref().err().map(|error| moved(error).to_string());
-            let read = read.map_err(|error| CtlError::new("the edited text is not valid YAML").because(error));
-            let checked = read.and_then(|after| match personality.is_strict() {
-                true => self.check(&before, &after).map(|()| after),
-                false => Ok(after),
-            });
+            let checked = read.map_err(invalid_text).and_then(|after| self.check(&before, &after).map(|()| after));
             let error = match checked {
                 Ok(after) => return Ok(ConfigChange { before, before_text, after, after_text, edited: Some(text) }),
                 Err(error) if can_ask => error,
-                Err(error) => return Err(text.keep(context, error)),
+                Err(error) => return Err(text.keep(error)),
             };
             report(context.ui, &error);
             match context.ui.ask_about_edited("Edit the text again?", false).await {
                 Ok(EditedAnswer::Edit) => {}
                 Ok(EditedAnswer::Apply | EditedAnswer::Discard) => {
-                    return Err(text.keep(context, CtlError::new("nothing was changed")));
+                    return Err(text.keep(CtlError::new("nothing was changed")));
                 }
-                Err(error) => return Err(text.keep(context, error)),
+                Err(error) => return Err(text.keep(error)),
             }
             let causes = || [vec![error.to_string()], error.causes()].concat().join(": ");
             problem = Some(syntax_error.unwrap_or_else(causes));
@@ -220,17 +217,15 @@ impl Editing<'_> {
     }
 }
 
-/// Asks what to do with a change. patronictl offers no further edit.
+/// The error for a text from the editor that cannot be read.
+pub(in crate::ctl) fn invalid_text(error: YamlError) -> CtlError {
+    CtlError::new("the edited text is not valid YAML").because(error)
+}
+
+/// Asks what to do with a change.
 async fn ask(context: &Context<'_>, change: &ConfigChange) -> Result<Verdict, CtlError> {
-    let question = "Apply these changes?";
-    let answer = match context.personality() {
-        Personality::Patronictl => {
-            let is_agreed = context.ui.confirm(question).await?;
-            return Ok(if is_agreed { Verdict::Store } else { Verdict::End(Exit::Failed) });
-        }
-        Personality::Pgherdctl => context.ui.ask_about_edited(question, true).await,
-    };
-    match answer.map_err(|error| change.keep_edited(context, error))? {
+    let answer = context.ui.ask_about_edited("Apply these changes?", true).await;
+    match answer.map_err(|error| change.keep_edited(error))? {
         EditedAnswer::Apply => Ok(Verdict::Store),
         EditedAnswer::Edit => Ok(Verdict::Edit),
         EditedAnswer::Discard => {
@@ -240,70 +235,73 @@ async fn ask(context: &Context<'_>, change: &ConfigChange) -> Result<Verdict, Ct
     }
 }
 
-fn no_config(name: &str) -> CtlError {
+pub(in crate::ctl) fn no_config(name: &str) -> CtlError {
     CtlError::new(format!("The config key does not exist in the cluster {name}"))
         .for_pgherdctl(format!("cluster {name} has no configuration"))
 }
 
 /// The configuration before and after the change.
-struct ConfigChange {
-    before: Value,
-    before_text: String,
-    after: Value,
-    after_text: String,
+pub(in crate::ctl) struct ConfigChange {
+    pub before: Value,
+    pub before_text: String,
+    pub after: Value,
+    pub after_text: String,
     /// The text from the editor, to be saved if storing the configuration fails.
     edited: Option<EditedText>,
 }
 
 impl ConfigChange {
+    /// The change that the options describe; without them, none. `is_strict`: probable mistakes are reported.
+    pub(in crate::ctl) async fn by_options(
+        context: &Context<'_>,
+        name: &str,
+        args: &EditConfigArgs,
+        key: &ConfigKey,
+        is_strict: bool,
+    ) -> Result<Self, CtlError> {
+        let mut after = key.document.clone().unwrap_or_default();
+        if args.undo {
+            let groups = context.default_group(args.group);
+            let (previous, undone) = undo::without_last_change(context, name, groups, &after).await?;
+            if !args.quiet {
+                context.ui.message(&undone)?;
+            }
+            after = previous;
+        }
+        if let Some(file) = &args.replace {
+            after = Map::new();
+            merge::patch(&mut after, &document_in(context, file).await?);
+        }
+        if let Some(file) = &args.apply {
+            merge::patch(&mut after, &document_in(context, file).await?);
+        }
+        for pair in args.settings() {
+            after = setting(context, after, &pair, is_strict)?;
+        }
+        let (before, after) = (Value::Object(key.document.clone().unwrap_or_default()), Value::Object(after));
+        Ok(Self { before_text: yaml::block(&before), after_text: yaml::block(&after), before, after, edited: None })
+    }
+
     /// Saves the text from the editor, if there is one, and adds its path to `error`.
-    fn keep_edited(&self, context: &Context<'_>, error: CtlError) -> CtlError {
+    fn keep_edited(&self, error: CtlError) -> CtlError {
         match &self.edited {
-            Some(edited) => edited.keep(context, error),
+            Some(edited) => edited.keep(error),
             None => error,
         }
     }
 }
 
-async fn change(editing: &Editing<'_>, key: &ConfigKey) -> Result<ConfigChange, CtlError> {
-    let Editing { context, name, args, .. } = *editing;
-    let before = Value::Object(key.document.clone().unwrap_or_default());
-    let before_text = yaml::block(&before);
-    if args.uses_editor() {
-        let (after, after_text) = (before.clone(), before_text.clone());
-        return editing.edit(ConfigChange { before, before_text, after, after_text, edited: None }).await;
-    }
-    let mut after = key.document.clone().unwrap_or_default();
-    if args.undo {
-        let groups = context.default_group(args.group);
-        let (previous, undone) = undo::without_last_change(context, name, groups, &after).await?;
-        if !args.quiet {
-            context.ui.message(&undone)?;
-        }
-        after = previous;
-    }
-    if let Some(file) = &args.replace {
-        after = Map::new();
-        merge::patch(&mut after, &document_in(context, file).await?);
-    }
-    if let Some(file) = &args.apply {
-        merge::patch(&mut after, &document_in(context, file).await?);
-    }
-    for pair in args.settings() {
-        after = setting(context, after, &pair)?;
-    }
-    let after = Value::Object(after);
-    let after_text = yaml::block(&after);
-    Ok(ConfigChange { before, before_text, after, after_text, edited: None })
-}
-
-fn setting(context: &Context<'_>, document: Map<String, Value>, pair: &str) -> Result<Map<String, Value>, CtlError> {
+fn setting(
+    context: &Context<'_>,
+    document: Map<String, Value>,
+    pair: &str,
+    is_strict: bool,
+) -> Result<Map<String, Value>, CtlError> {
     let Some((path, text)) = pair.split_once('=') else {
         return Err(CtlError::new(format!("Invalid parameter setting {pair}"))
             .for_pgherdctl(format!("`{pair}` sets nothing"))
             .next("write KEY=VALUE; an empty VALUE removes the key"));
     };
-    let is_strict = context.personality().is_strict();
     if is_strict && path.split('.').any(|part| part.trim().is_empty()) {
         return Err(CtlError::usage(format!("`{pair}` has an empty name in its key")).next("write KEY.PATH=VALUE"));
     }
@@ -329,13 +327,10 @@ async fn document_in(context: &Context<'_>, file: &str) -> Result<Map<String, Va
     }
 }
 
-fn show(context: &Context<'_>, change: &ConfigChange) -> Result<(), CtlError> {
+pub(in crate::ctl) fn show(context: &Context<'_>, change: &ConfigChange) -> Result<(), CtlError> {
     let lines = diff::unified(&change.before_text, &change.after_text);
     if context.is_recording() {
         return context.ui.message_styled(&lines.join("\n"));
-    }
-    if context.ui.terminals().output && !context.personality().has_terminal_features() {
-        return pager::as_patronictl(context, &(diff::coloured(&lines).join("\n") + "\n"));
     }
     let lines = if context.ui.stdout_style().styled { diff::coloured(&lines) } else { lines };
     pager::styled(context, &lines.join("\n"))
@@ -380,7 +375,7 @@ fn document(after: &Value) -> Result<&Map<String, Value>, CtlError> {
         .ok_or_else(|| CtlError::new("the new configuration is not a YAML mapping").next("write lines like `ttl: 30`"))
 }
 
-async fn store(
+pub(in crate::ctl) async fn store(
     context: &Context<'_>,
     name: &str,
     groups: Groups,
@@ -394,12 +389,12 @@ async fn store(
     record::begin(context, &dcs, Operation { config: Some(changes), ..Operation::default() }).await?;
     context.log.add(CommandEvent::Requested(format!("change of the configuration of cluster {name}")));
     let written = context.write_dcs(what, dcs.write_config(after, Some(key.version))).await;
-    if written.map_err(|error| change.keep_edited(context, error))? {
+    if written.map_err(|error| change.keep_edited(error))? {
         context.report("Configuration changed")?;
         return Ok(Exit::Done);
     }
     let error = CtlError::new("Config modification aborted due to concurrent changes")
         .for_pgherdctl(format!("the configuration of cluster {name} was changed at the same time"))
         .next("look at it with `show-config`, and try again");
-    Err(change.keep_edited(context, error))
+    Err(change.keep_edited(error))
 }

@@ -2,12 +2,12 @@
 
 use crate::api::HttpResponse;
 use crate::cluster::tags::is_truthy;
-use crate::cluster::{ClusterView, Member, MemberName};
+use crate::cluster::{ClusterView, MemberName, Version};
 use crate::ctl::advice::next_step;
 use crate::ctl::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::member_request::{MemberRequest, RequestOutcome};
-use crate::ctl::plan::targets::{MemberAction, MemberSelector};
+use crate::ctl::plan::targets::{MemberAction, MemberSelector, recipients};
 use crate::ctl::view::{RoleFilter, find};
 use crate::ctl::{Context, CtlError, Exit};
 
@@ -77,13 +77,22 @@ impl FlushArgs {
 
 /// Runs `flush`.
 pub(super) async fn run(context: &Context<'_>, args: &FlushArgs) -> Result<Exit, CtlError> {
+    run_with(context, args, remove_from_dcs).await
+}
+
+/// `fall_back` gets the last result and the version of the scheduled switchover if no member has cancelled it.
+pub(in crate::ctl) async fn run_with(
+    context: &Context<'_>,
+    args: &FlushArgs,
+    fall_back: impl AsyncFnOnce(&ClusterSession<'_>, Exit, Version) -> Result<Exit, CtlError>,
+) -> Result<Exit, CtlError> {
     let (members, event) = args.split().map_err(CtlError::usage)?;
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
     let view = session.load_known().await?;
     match event {
         ScheduledEvent::Restart => flush_restarts(&session, &view, members, args).await,
-        ScheduledEvent::Switchover => flush_switchover(&session, &view).await,
+        ScheduledEvent::Switchover => flush_switchover(&session, &view, fall_back).await,
     }
 }
 
@@ -122,7 +131,11 @@ async fn flush_restarts(
 }
 
 /// Cancels a scheduled switchover. Any member can do that; the leader gets the first request.
-async fn flush_switchover(session: &ClusterSession<'_>, view: &ClusterView) -> Result<Exit, CtlError> {
+async fn flush_switchover(
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+    fall_back: impl AsyncFnOnce(&ClusterSession<'_>, Exit, Version) -> Result<Exit, CtlError>,
+) -> Result<Exit, CtlError> {
     let scheduled = view.failover_request().filter(|key| key.scheduled_at.as_ref().is_some_and(|at| !at.is_empty()));
     let Some(key) = scheduled else {
         session.result("No pending scheduled switchover")?;
@@ -130,10 +143,7 @@ async fn flush_switchover(session: &ClusterSession<'_>, view: &ClusterView) -> R
     };
     let request = MemberRequest::CancelSwitchover;
     let client = session.client()?;
-    let has_api = |member: &&Member| member.api_url().is_some();
-    let (first, others): (Vec<_>, Vec<_>) =
-        view.members.iter().filter(has_api).map(|member| &member.name).partition(|name| view.has_lock(name));
-    let targets: Vec<MemberName> = first.into_iter().chain(others).cloned().collect();
+    let targets = recipients(view);
     if session.dry_run(&targets[..targets.len().min(1)], &request)? {
         return Ok(Exit::Done);
     }
@@ -159,19 +169,17 @@ async fn flush_switchover(session: &ClusterSession<'_>, view: &ClusterView) -> R
             }
         }
     }
-    if end == Exit::Denied && session.personality().is_strict() {
+    fall_back(session, end, key.version).await
+}
+
+async fn remove_from_dcs(session: &ClusterSession<'_>, end: Exit, version: Version) -> Result<Exit, CtlError> {
+    if end == Exit::Denied {
         // Without permission at the members' REST API, the request must not be removed directly in the DCS either.
         return Ok(end);
     }
     session.warn("Failing over to DCS")?;
-    let line = format!("Could not find any accessible member of cluster {}", session.cluster);
-    session.problem(&session.dated(&line), None)?;
-    let is_written = session.clear_failover(key.version).await?;
-    if !session.personality().follows_changes() {
-        // patronictl ignores whether the write has succeeded.
-        return Ok(Exit::Done);
-    }
-    if !is_written {
+    session.problem(&format!("Could not find any accessible member of cluster {}", session.cluster), None)?;
+    if !session.clear_failover(version).await? {
         let error = CtlError::new("the request in the DCS was changed at the same time");
         return Err(error.next("look at `list` and try again"));
     }

@@ -4,7 +4,7 @@ use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::operations;
 use crate::ctl::render::{Format, history};
 use crate::ctl::view;
-use crate::ctl::{Context, CtlError, Exit, Personality, pager};
+use crate::ctl::{Context, CtlError, Exit, pager};
 
 /// Arguments of `history`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -27,18 +27,9 @@ pub struct HistoryArgs {
 pub(super) async fn run(context: &Context<'_>, args: &HistoryArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let groups = context.default_group(args.group);
-    match context.personality() {
-        Personality::Patronictl => {
-            let shown = view::history(name, &context.load(name, groups).await?);
-            context.ui.data(&history::as_patronictl(&shown, args.format))?;
-        }
-        Personality::Pgherdctl => {
-            let (cluster, operations) = operations::read(context, name, groups).await?;
-            let shown = view::history(name, &cluster);
-            let (now, style) = (context.ui.now(), context.ui.stdout_style());
-            let text = history::as_pgherdctl(&shown, &operations, args.format, now.time_zone(), style);
-            pager::from_end(context, &text)?;
-        }
-    }
+    let (cluster, operations) = operations::read(context, name, groups).await?;
+    let shown = view::history(name, &cluster);
+    let (now, style) = (context.ui.now(), context.ui.stdout_style());
+    pager::from_end(context, &history::as_pgherdctl(&shown, &operations, args.format, now.time_zone(), style))?;
     Ok(Exit::Done)
 }

@@ -8,7 +8,7 @@ use crate::ctl::render::members::{self, GraphFormat, TopologyFormat};
 use crate::ctl::ui::Tone;
 use crate::ctl::view::MembersView;
 use crate::ctl::watch::WatchArgs;
-use crate::ctl::{Context, CtlError, Exit, Personality, gather, pager};
+use crate::ctl::{Context, CtlError, Exit, gather, pager};
 
 /// Arguments of `list`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -121,45 +121,15 @@ struct ListOptions<'a> {
     catch_up: CatchUpTimes,
 }
 
-/// Shows the clusters, repeatedly with `--watch`.
+/// Shows the clusters, repeatedly with `--watch`. Without names and a scope, these are all of the namespace.
 async fn show(context: &Context<'_>, options: &ListOptions<'_>) -> Result<Exit, CtlError> {
     let scope = context.settings.scope.clone();
     let clusters: Vec<String> =
         if options.clusters.is_empty() { scope.into_iter().collect() } else { options.clusters.to_vec() };
-    match context.personality() {
-        // pgherdctl shows all clusters of the namespace instead.
-        Personality::Patronictl if clusters.is_empty() => {
-            context.ui.warn("Listing members: No cluster names were provided")?;
-            Ok(Exit::Done)
-        }
-        Personality::Patronictl => {
-            options.watch.repeat(context, async || as_patronictl(context, options, &clusters).await).await
-        }
-        Personality::Pgherdctl => {
-            options.watch.repeat(context, async || as_pgherdctl(context, options, &clusters).await).await
-        }
-    }
+    options.watch.repeat(context, async || show_once(context, options, &clusters).await).await
 }
 
-async fn as_patronictl(
-    context: &Context<'_>,
-    options: &ListOptions<'_>,
-    clusters: &[String],
-) -> Result<Exit, CtlError> {
-    if options.watch.period().is_some() {
-        context.ui.clear_screen()?;
-    }
-    if options.has_timestamp {
-        context.ui.data(&context.ui.now_text())?;
-    }
-    for name in clusters {
-        let view = gather::from_dcs(context, name, context.groups(options.group), options.is_extended).await?;
-        context.ui.data(&members::as_patronictl(&view, options.layout))?;
-    }
-    Ok(Exit::Done)
-}
-
-async fn as_pgherdctl(context: &Context<'_>, options: &ListOptions<'_>, clusters: &[String]) -> Result<Exit, CtlError> {
+async fn show_once(context: &Context<'_>, options: &ListOptions<'_>, clusters: &[String]) -> Result<Exit, CtlError> {
     let ui = context.ui;
     let (groups, is_extended) = (context.groups(options.group), options.is_extended);
     let with_ages = is_extended || context.extended.check || options.watch.period().is_some();

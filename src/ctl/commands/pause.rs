@@ -1,6 +1,7 @@
 //! `pause` and `resume`: begin and end maintenance mode, in which the agents leave PostgreSQL alone.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
@@ -14,9 +15,10 @@ use crate::ctl::advice::next_step;
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features, PgherdctlOnly};
 use crate::ctl::member_request::{MemberRequest, RequestOutcome};
+use crate::ctl::plan::targets::recipients;
 use crate::ctl::time_span::duration;
 use crate::ctl::view::{ClusterTiming, Mode, bytes, in_state, pause_origin};
-use crate::ctl::{Context, CtlError, Exit, Personality};
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `pause`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -73,17 +75,8 @@ fn end_after(now: Timestamp, time: Duration) -> Option<Timestamp> {
 }
 
 /// The verb of the action and its participle, for messages.
-fn verb_forms(is_pause: bool) -> (&'static str, &'static str) {
+pub(in crate::ctl) fn verb_forms(is_pause: bool) -> (&'static str, &'static str) {
     if is_pause { ("pause", "paused") } else { ("resume", "resumed") }
-}
-
-/// The members that can receive the request, the leader first.
-fn recipients(view: &ClusterView) -> Vec<MemberName> {
-    let has_api = |member: &&Member| member.api_url().is_some();
-    let (mut first, others): (Vec<_>, Vec<_>) =
-        view.members.iter().filter(has_api).map(|member| member.name.clone()).partition(|name| view.has_lock(name));
-    first.extend(others);
-    first
 }
 
 async fn set_paused(context: &Context<'_>, args: &ResumeArgs, change: PauseChange) -> Result<Exit, CtlError> {
@@ -100,32 +93,24 @@ async fn set_paused(context: &Context<'_>, args: &ResumeArgs, change: PauseChang
     if before.is_paused == is_pause && change.end.is_none() {
         return report_unchanged(&session, before).await;
     }
-    let members = recipients(&view);
-    let request = build_request(&session, &view, change);
-    if session.dry_run(&members[..members.len().min(1)], &request)? {
-        return Ok(Exit::Done);
+    if let ControlFlow::Break(end) = request(&session, &view, is_pause, end_setting(&view, change.end)).await? {
+        return Ok(end);
     }
-    let answer = ask_any_member(&session, &view, &members, &request).await?;
-    let (word, done) = verb_forms(is_pause);
-    if answer.status != 200 {
-        let HttpResponse { status, text, .. } = &answer;
-        let line = format!("Failed: {word} cluster management status code={status}, ({text})");
-        session.problem(&line, next_step(*status, text))?;
-        return Ok(Exit::of_status(*status));
-    }
+    let (_, done) = verb_forms(is_pause);
     if args.wait {
-        session.begin(&format!("{word} of cluster {}", session.cluster));
-        session.message(&format!("'{word}' request sent, waiting until it is recognized by all nodes"))?;
-        let problem = match session.personality() {
-            Personality::Patronictl => wait_as_patronictl(&session, &view, is_pause).await?,
-            Personality::Pgherdctl => wait_as_pgherdctl(&session, &view, is_pause).await?,
-        };
-        if let Some(line) = problem {
+        // A member that misses the event reads the configuration in its next cycle. Reading it and confirming it may
+        // take up to `retry_timeout` each.
+        let timing = ClusterTiming::of(&view);
+        let limit = timing.loop_wait + 2 * timing.retry_timeout + Duration::from_secs(1);
+        let late = wait(&session, &view, is_pause, limit).await?;
+        if !late.is_empty() {
+            let line =
+                format!("The cluster is {done}, but {} did not confirm it within {} s", names(&late), limit.as_secs());
             session.problem(&line, Some("they will when they next reach the DCS; see `list` and their logs"))?;
             return Ok(Exit::Partly);
         }
     }
-    if !is_pause && session.personality().has_extensions() {
+    if !is_pause {
         for member in &view.members {
             let Some(more) = surplus(&view, member) else { continue };
             session.message(&format!(
@@ -140,34 +125,47 @@ async fn set_paused(context: &Context<'_>, args: &ResumeArgs, change: PauseChang
     Ok(Exit::Done)
 }
 
-/// Reports that the cluster is in the requested mode already. That is only an error of patronictl, because scripts may
-/// repeat the command.
-async fn report_unchanged(session: &ClusterSession<'_>, mode: Mode) -> Result<Exit, CtlError> {
-    let line = if mode.is_paused { "Cluster is already paused" } else { "Cluster is not paused" };
-    match session.personality() {
-        Personality::Patronictl => Err(CtlError::new(line)),
-        Personality::Pgherdctl => {
-            let operations = if mode.is_paused { session.operations().await.ok() } else { None };
-            let origin = operations.and_then(|operations| pause_origin(&operations, session.now().time_zone()));
-            let origin = origin.map(|origin| format!(", requested {origin}")).unwrap_or_default();
-            session.result(&format!("{line}{}{origin}", mode.pause_end()))?;
-            Ok(Exit::Done)
-        }
-    }
+/// Says that the cluster is in the requested mode already.
+pub(in crate::ctl) fn unchanged(is_pause: bool) -> &'static str {
+    if is_pause { "Cluster is already paused" } else { "Cluster is not paused" }
 }
 
-fn build_request(session: &ClusterSession<'_>, view: &ClusterView, change: PauseChange) -> MemberRequest {
-    let flag = if change.is_pause { Value::Bool(true) } else { Value::Null };
-    let mut patch = Map::from_iter([("pause".to_owned(), flag)]);
-    // An old time would end the new maintenance mode. As patronictl, the request must be that of patronictl.
-    let has_old_end = session.personality().has_extensions()
-        && view.config_document().is_some_and(|document| document.contains_key(PAUSE_UNTIL));
-    match change.end {
-        Some(end) => drop(patch.insert(PAUSE_UNTIL.to_owned(), end.to_string().into())),
-        None if has_old_end => drop(patch.insert(PAUSE_UNTIL.to_owned(), Value::Null)),
-        None => {}
+/// That is no error, because scripts may repeat the command.
+async fn report_unchanged(session: &ClusterSession<'_>, mode: Mode) -> Result<Exit, CtlError> {
+    let operations = if mode.is_paused { session.operations().await.ok() } else { None };
+    let origin = operations.and_then(|operations| pause_origin(&operations, session.now().time_zone()));
+    let origin = origin.map(|origin| format!(", requested {origin}")).unwrap_or_default();
+    session.result(&format!("{}{}{origin}", unchanged(mode.is_paused), mode.pause_end()))?;
+    Ok(Exit::Done)
+}
+
+/// The change of `pause_until`, if there is one.
+fn end_setting(view: &ClusterView, end: Option<Timestamp>) -> Option<Value> {
+    // An old time would end the new maintenance mode.
+    let has_old_end = view.config_document().is_some_and(|document| document.contains_key(PAUSE_UNTIL));
+    end.map(|end| end.to_string().into()).or(has_old_end.then_some(Value::Null))
+}
+
+/// Requests the change. If it is not made, the command is over, with this result.
+pub(in crate::ctl) async fn request(
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+    is_pause: bool,
+    until: Option<Value>,
+) -> Result<ControlFlow<Exit>, CtlError> {
+    let mut patch = Map::from_iter([("pause".to_owned(), if is_pause { Value::Bool(true) } else { Value::Null })]);
+    patch.extend(until.map(|until| (PAUSE_UNTIL.to_owned(), until)));
+    let (members, request) = (recipients(view), MemberRequest::PatchConfig(patch));
+    if session.dry_run(&members[..members.len().min(1)], &request)? {
+        return Ok(ControlFlow::Break(Exit::Done));
     }
-    MemberRequest::PatchConfig(patch)
+    let HttpResponse { status, text, .. } = ask_any_member(session, view, &members, &request).await?;
+    if status == 200 {
+        return Ok(ControlFlow::Continue(()));
+    }
+    let line = format!("Failed: {} cluster management status code={status}, ({text})", verb_forms(is_pause).0);
+    session.problem(&line, next_step(status, &text))?;
+    Ok(ControlFlow::Break(Exit::of_status(status)))
 }
 
 /// Sends the request to the members one after the other, until one answers. Any member can change the configuration.
@@ -194,44 +192,12 @@ async fn ask_any_member(
     Err(error.next("see whether the agents run and their REST addresses can be reached from here"))
 }
 
-/// Waits until all members have confirmed the change. Returns what to print if some have not. A member that misses the
-/// event reads the configuration in its next cycle. Reading it and confirming it may take up to `retry_timeout` each.
-async fn wait_as_pgherdctl(
-    session: &ClusterSession<'_>,
-    before: &ClusterView,
-    is_pause: bool,
-) -> Result<Option<String>, CtlError> {
-    let timing = ClusterTiming::of(before);
-    let limit = timing.loop_wait + 2 * timing.retry_timeout + Duration::from_secs(1);
-    let late = wait(session, before, is_pause, limit).await?;
-    let (_, done) = verb_forms(is_pause);
-    let (names, seconds) = (names(&late), limit.as_secs());
-    let line = || format!("The cluster is {done}, but {names} did not confirm it within {seconds} s");
-    Ok((!late.is_empty()).then(line))
-}
-
-/// Like [`wait_as_pgherdctl`], for one cycle, and one second more than the line says. Ignores members that have not
-/// updated their key since the request.
-async fn wait_as_patronictl(
-    session: &ClusterSession<'_>,
-    before: &ClusterView,
-    is_pause: bool,
-) -> Result<Option<String>, CtlError> {
-    let cycle = ClusterTiming::of(before).loop_wait;
-    let mut late = wait(session, before, is_pause, cycle + Duration::from_secs(1)).await?;
-    late.retain(|member| before.member(&member.name).is_some_and(|known| known.version != member.version));
-    let (names, seconds) = (names(&late), cycle.as_secs());
-    // `pause` also after `resume`.
-    let line = || format!("{names} members didn't recognized pause state after {seconds} seconds");
-    Ok((!late.is_empty()).then(line))
-}
-
-fn names(members: &[Member]) -> String {
+pub(in crate::ctl) fn names(members: &[Member]) -> String {
     members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
 /// Waits until all members have seen the change. Returns those that have not done so within the limit.
-async fn wait(
+pub(in crate::ctl) async fn wait(
     session: &ClusterSession<'_>,
     before: &ClusterView,
     is_pause: bool,
@@ -239,8 +205,10 @@ async fn wait(
 ) -> Result<Vec<Member>, CtlError> {
     let has_api = |member: &&Member| member.api_url().is_some();
     let known: BTreeSet<&MemberName> = before.members.iter().filter(has_api).map(|member| &member.name).collect();
+    let (word, done) = verb_forms(is_pause);
+    session.begin(&format!("{word} of cluster {}", session.cluster));
+    session.message(&format!("'{word}' request sent, waiting until it is recognized by all nodes"))?;
     let _progress = session.progress("waiting for the members");
-    let (_, done) = verb_forms(is_pause);
     let unknown = format!("the cluster is {done}, but it is unknown whether all members have confirmed it");
     let is_late = |member: &Member| known.contains(&member.name) && member.is_paused() != is_pause;
     let view = session.until(limit, &unknown, |view| !view.members.iter().any(is_late)).await?;

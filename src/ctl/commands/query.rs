@@ -11,7 +11,7 @@ use crate::ctl::render::{Format, pgherdctl, rows};
 use crate::ctl::sql::{QueryConnection, SqlError, SqlOutput};
 use crate::ctl::view::RoleFilter;
 use crate::ctl::watch::WatchArgs;
-use crate::ctl::{Context, CtlError, Exit, Personality, pager};
+use crate::ctl::{Context, CtlError, Exit, pager};
 
 /// Arguments of `query`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -76,9 +76,9 @@ impl QueryArgs {
 }
 
 /// The arguments of one execution. `--watch` repeats it.
-struct QueryJob<'a> {
-    context: &'a Context<'a>,
-    args: &'a QueryArgs,
+pub(in crate::ctl) struct QueryJob<'a> {
+    pub context: &'a Context<'a>,
+    pub args: &'a QueryArgs,
     cluster: &'a str,
     view: ClusterView,
     sql: String,
@@ -86,7 +86,7 @@ struct QueryJob<'a> {
 }
 
 /// The reason why a query has no result.
-enum QueryFailure {
+pub(in crate::ctl) enum QueryFailure {
     /// No member fits the options.
     NoMember(String),
     /// PostgreSQL cannot be reached or reports an error. Contains the member's name.
@@ -99,6 +99,15 @@ enum QueryFailure {
 
 /// Runs `query`.
 pub(super) async fn run(context: &Context<'_>, args: &QueryArgs) -> Result<Exit, CtlError> {
+    run_with(context, args, report).await
+}
+
+/// Runs the query, and lets `report` print each result.
+pub(in crate::ctl) async fn run_with(
+    context: &Context<'_>,
+    args: &QueryArgs,
+    report: fn(&QueryJob<'_>, Result<QueryReply, QueryFailure>) -> Result<Exit, CtlError>,
+) -> Result<Exit, CtlError> {
     let sql = statement(context, args).await?;
     let password = if args.password {
         Some(context.ui.prompt_hidden("Password", "PGPASSWORD or a password file").await?)
@@ -109,7 +118,7 @@ pub(super) async fn run(context: &Context<'_>, args: &QueryArgs) -> Result<Exit,
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let view = context.load_known(cluster, context.groups(args.group)).await?;
     let job = QueryJob { context, args, cluster, view, sql, given };
-    args.watch.repeat(context, async || execute(&job).await).await
+    args.watch.repeat(context, async || report(&job, ask(&job).await)).await
 }
 
 async fn statement(context: &Context<'_>, args: &QueryArgs) -> Result<String, CtlError> {
@@ -125,18 +134,10 @@ async fn statement(context: &Context<'_>, args: &QueryArgs) -> Result<String, Ct
     }
 }
 
-async fn execute(job: &QueryJob<'_>) -> Result<Exit, CtlError> {
-    let result = ask(job).await;
-    match job.context.personality() {
-        Personality::Patronictl => as_patronictl(job, result),
-        Personality::Pgherdctl => as_pgherdctl(job, result),
-    }
-}
-
 /// The results of the statements, and the member that ran them.
-struct QueryReply {
+pub(in crate::ctl) struct QueryReply {
     member: String,
-    answers: Vec<SqlOutput>,
+    pub answers: Vec<SqlOutput>,
 }
 
 async fn ask(job: &QueryJob<'_>) -> Result<QueryReply, QueryFailure> {
@@ -176,49 +177,7 @@ async fn ask(job: &QueryJob<'_>) -> Result<QueryReply, QueryFailure> {
     Ok(QueryReply { member: found.name.to_string(), answers })
 }
 
-/// Prints the result as patronictl does: errors are rows without a header, and the exit code is 0.
-fn as_patronictl(job: &QueryJob<'_>, result: Result<QueryReply, QueryFailure>) -> Result<Exit, CtlError> {
-    let failed = |what: &str| format!("ERROR, SQLSTATE: {what}");
-    let no_records = |tag: &str| {
-        let status =
-            if tag.is_empty() { "result status: EMPTY_QUERY".to_owned() } else { format!("command status: {tag}") };
-        failed(&format!("the last operation didn't produce records ({status})"))
-    };
-    let text = match result {
-        Err(QueryFailure::Error(error)) => return Err(error),
-        Err(QueryFailure::Login(error)) => failed(&format!("connection is bad: {}", innermost_cause(&error))),
-        Err(QueryFailure::NoMember(text)) => text,
-        Err(QueryFailure::SqlError(_, sql_error)) => failed(&sql_error.as_patronictl()),
-        Ok(reply) => match reply.answers.first() {
-            None => no_records(""),
-            Some(SqlOutput::Command(tag)) => no_records(tag),
-            Some(SqlOutput::Copy) => failed("COPY cannot be used with this method; use copy() instead"),
-            Some(SqlOutput::Rows { columns, rows }) => {
-                match rows.iter().flatten().find_map(|value| value.error_message()) {
-                    Some(why) => failed(&why.replace('\n', " ")),
-                    None => return print(job, columns, rows),
-                }
-            }
-        },
-    };
-    let row = vec![rows::Value::Text(job.context.ui.now_text()), rows::Value::Text(text)];
-    print(job, &[], &[row])
-}
-
-/// The innermost cause of an error, on one line.
-fn innermost_cause(error: &CtlError) -> String {
-    error.causes().last().cloned().unwrap_or_else(|| error.to_string()).replace('\n', " ")
-}
-
-fn print(job: &QueryJob<'_>, columns: &[String], values: &[Vec<rows::Value>]) -> Result<Exit, CtlError> {
-    let delimiter = job.args.delimiter.as_deref().unwrap_or("\t");
-    if let Some(text) = rows::as_patronictl(columns, values, &job.args.format, delimiter).map_err(CtlError::new)? {
-        job.context.ui.data(&text)?;
-    }
-    Ok(Exit::Done)
-}
-
-fn as_pgherdctl(job: &QueryJob<'_>, result: Result<QueryReply, QueryFailure>) -> Result<Exit, CtlError> {
+fn report(job: &QueryJob<'_>, result: Result<QueryReply, QueryFailure>) -> Result<Exit, CtlError> {
     let QueryReply { member, answers } = match result {
         Ok(reply) => reply,
         Err(QueryFailure::Error(error) | QueryFailure::Login(error)) => return Err(error),

@@ -14,7 +14,7 @@ use crate::ctl::member_request::MemberRequest;
 use crate::ctl::plan::targets::{MemberAction, MemberSelector, listed};
 use crate::ctl::plan::{Prompt, PromptAnswer};
 use crate::ctl::view::{ClusterTiming, RoleFilter, copied, in_state};
-use crate::ctl::{Context, CtlError, Exit, Personality};
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Interval between two status requests during `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,6 +53,22 @@ pub struct ReinitArgs {
 
 /// Runs `reinit`.
 pub(super) async fn run(context: &Context<'_>, args: &ReinitArgs) -> Result<Exit, CtlError> {
+    let begun = |cluster: &str, name: &MemberName| {
+        let advice =
+            if args.wait { String::new() } else { format!("; `pgherdctl list {cluster}` shows how far it is") };
+        format!("{name} begins to delete its data and clone it again{advice}")
+    };
+    run_with(context, args, args.wait, begun).await
+}
+
+/// `waits_for_server`: otherwise, `--wait` ends with the copy. `begun` says that a member of a cluster has accepted the
+/// request, which it does before it copies anything.
+pub(in crate::ctl) async fn run_with(
+    context: &Context<'_>,
+    args: &ReinitArgs,
+    waits_for_server: bool,
+    begun: impl Fn(&str, &MemberName) -> String,
+) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
     let view = session.load_known().await?;
@@ -62,13 +78,12 @@ pub(super) async fn run(context: &Context<'_>, args: &ReinitArgs) -> Result<Exit
         return Ok(Exit::Done);
     }
     let client = session.client()?;
-    // patronictl only waits for the end of the copy.
-    let waits_for_server = args.wait && session.personality().follows_changes();
     let mut started = BTreeMap::new();
     let ends = session.for_each_member(&members, OnNoAnswer::Stop, async |name| {
         let before = if waits_for_server { member_status(&client, &view, name).await.ok() } else { None };
         let end = start(&session, &client, &view, name, args).await?;
         if end == Exit::Done {
+            session.member_result(name, &begun(cluster, name))?;
             let new_server = waits_for_server.then(|| NewServer::new(before.as_ref()));
             started.insert(name.clone(), PendingClone { idle_since: Instant::now(), failures: 0, new_server });
         }
@@ -89,7 +104,7 @@ fn build_request(args: &ReinitArgs, is_forced: bool) -> MemberRequest {
     MemberRequest::Reinitialize(body)
 }
 
-/// Sends the request to a member and reports the result. If another task is running there, asks the user whether to
+/// Sends the request to a member and reports a refusal. If another task is running there, asks the user whether to
 /// cancel it.
 async fn start(
     session: &ClusterSession<'_>,
@@ -103,7 +118,6 @@ async fn start(
         let request = build_request(args, is_forced);
         let answer = session.ask_member(client, view, name, "reinitialize", &request).await?;
         if answer.is_success() {
-            session.member_result(name, &begun(session, name, args.wait))?;
             return Ok(Exit::Done);
         }
         let end = session.report_refusal("reinitialize", name, &answer)?;
@@ -115,18 +129,6 @@ async fn start(
             return Ok(end);
         }
         is_forced = true;
-    }
-}
-
-/// Says that the member has accepted the request. It answers before it copies anything.
-fn begun(session: &ClusterSession<'_>, name: &MemberName, is_waiting: bool) -> String {
-    match session.personality() {
-        Personality::Patronictl => format!("Success: reinitialize for member {name}"),
-        Personality::Pgherdctl if is_waiting => format!("{name} begins to delete its data and clone it again"),
-        Personality::Pgherdctl => format!(
-            "{name} begins to delete its data and clone it again; `pgherdctl list {}` shows how far it is",
-            session.cluster
-        ),
     }
 }
 

@@ -5,9 +5,9 @@ use crate::ctl::cluster_session::show_members;
 use crate::ctl::features::{Completion, Features, PgherdctlOnly};
 use crate::ctl::gather::member_cache::MemberCache;
 use crate::ctl::log::{CommandEvent, Told};
-use crate::ctl::render::{Format, members};
-use crate::ctl::view::{self, Groups};
-use crate::ctl::{Context, CtlError, Exit, Personality};
+use crate::ctl::render::Format;
+use crate::ctl::view::Groups;
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `remove`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -33,8 +33,6 @@ pub struct RemoveArgs {
     pub force: bool,
 }
 
-const CONFIRMATION: &str = "Yes I am aware";
-
 /// Runs `remove`.
 pub(super) async fn run(context: &Context<'_>, args: &RemoveArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
@@ -43,21 +41,15 @@ pub(super) async fn run(context: &Context<'_>, args: &RemoveArgs) -> Result<Exit
         return Err(CtlError::usage("--force alone removes nothing").next(format!("add --confirm={name}")));
     }
     let groups = context.groups(args.group);
-    let dcs = context.dcs(name, groups)?;
-    let view = context.load(name, groups).await?;
-    if groups == Groups::All {
-        let error = CtlError::new("For Citus clusters the --group must me specified").with_exit(Exit::Usage);
-        return Err(error.for_pgherdctl(format!("{name} is a Citus cluster")).next("name the group with --group"));
+    let view = load_one_group(context, name, groups).await?;
+    if confirmed.is_none() && context.ui.terminals().input {
+        show_members(context, name, groups, &view)?;
     }
-    show(context, (name, groups, &view), args.format, confirmed.is_some())?;
     context.check_known(name, &view)?;
     match confirmed {
         Some(confirm) => check(confirm, name, args.force, &view)?,
         None if context.extended.dry_run => {}
-        None if context.ui.can_ask() => match context.personality() {
-            Personality::Patronictl => ask_as_patronictl(context, name, &view).await?,
-            Personality::Pgherdctl => ask_as_pgherdctl(context, name, &view).await?,
-        },
+        None if context.ui.can_ask() => ask(context, name, &view).await?,
         None => {
             let error = CtlError::new(format!("removing cluster {name} has not been confirmed"));
             return Err(error.with_exit(Exit::Usage).next(format!("add --confirm={name}")));
@@ -66,33 +58,31 @@ pub(super) async fn run(context: &Context<'_>, args: &RemoveArgs) -> Result<Exit
     if context.extended.dry_run {
         return would_remove(context, name, &view);
     }
-    context.log.add(CommandEvent::Requested(format!("removal of cluster {name}")));
-    context.write_dcs(format!("could not remove cluster {name}"), dcs.delete_cluster()).await?;
-    if context.personality().follows_changes() {
-        MemberCache::new(context.environment, &context.settings, name).delete();
-        context.report(&format!("Removed everything about cluster {name} from the DCS"))?;
-    }
+    delete(context, name, groups).await?;
+    MemberCache::new(context.environment, &context.settings, name).delete();
+    context.report(&format!("Removed everything about cluster {name} from the DCS"))?;
     Ok(Exit::Done)
 }
 
-/// Shows the cluster before the questions about its removal. patronictl always does, and shows a single Citus group
-/// like a list of all groups.
-fn show(
+/// Reads the cluster. Of a Citus cluster, one group must be named.
+pub(in crate::ctl) async fn load_one_group(
     context: &Context<'_>,
-    (name, groups, view): (&str, Groups, &ClusterView),
-    format: Format,
-    is_confirmed: bool,
-) -> Result<(), CtlError> {
-    let layout = members::MembersLayout { format, is_tree: false };
-    match context.personality() {
-        Personality::Patronictl => {
-            let groups = if groups == Groups::Plain { groups } else { Groups::All };
-            let view = view::members(name, groups, view, false);
-            context.ui.data(&members::as_patronictl(&view, layout))
-        }
-        Personality::Pgherdctl if is_confirmed || !context.ui.terminals().input => Ok(()),
-        Personality::Pgherdctl => show_members(context, name, groups, view),
+    name: &str,
+    groups: Groups,
+) -> Result<ClusterView, CtlError> {
+    let view = context.load(name, groups).await?;
+    if groups == Groups::All {
+        let error = CtlError::new("For Citus clusters the --group must me specified").with_exit(Exit::Usage);
+        return Err(error.for_pgherdctl(format!("{name} is a Citus cluster")).next("name the group with --group"));
     }
+    Ok(view)
+}
+
+/// Deletes the keys.
+pub(in crate::ctl) async fn delete(context: &Context<'_>, name: &str, groups: Groups) -> Result<(), CtlError> {
+    let dcs = context.dcs(name, groups)?;
+    context.log.add(CommandEvent::Requested(format!("removal of cluster {name}")));
+    context.write_dcs(format!("could not remove cluster {name}"), dcs.delete_cluster()).await
 }
 
 /// Says what the command would delete, and what would bring it back.
@@ -106,10 +96,10 @@ fn would_remove(context: &Context<'_>, name: &str, view: &ClusterView) -> Result
 }
 
 /// The option that answers all questions.
-const CONFIRM_OPTION: &str = "--confirm";
+pub(in crate::ctl) const CONFIRM_OPTION: &str = "--confirm";
 
 /// Asks for the name of the cluster, and for that of its leader, if it has one.
-async fn ask_as_pgherdctl(context: &Context<'_>, name: &str, view: &ClusterView) -> Result<(), CtlError> {
+async fn ask(context: &Context<'_>, name: &str, view: &ClusterView) -> Result<(), CtlError> {
     let first = format!(
         "This deletes the keys of cluster {name} from the DCS, but no data of PostgreSQL. Type its name to go on"
     );
@@ -120,23 +110,6 @@ async fn ask_as_pgherdctl(context: &Context<'_>, name: &str, view: &ClusterView)
         if typed != expected {
             return Err(CtlError::new(format!("`{typed}` is not {expected}: nothing was removed")));
         }
-    }
-    Ok(())
-}
-
-async fn ask_as_patronictl(context: &Context<'_>, name: &str, view: &ClusterView) -> Result<(), CtlError> {
-    if context.ui.prompt("Please confirm the cluster name to remove", None, CONFIRM_OPTION).await? != name {
-        return Err(CtlError::new("Cluster names specified do not match"));
-    }
-    let question =
-        format!("You are about to remove all information in DCS for {name}, please type: \"{CONFIRMATION}\"");
-    if context.ui.prompt(&question, None, CONFIRM_OPTION).await? != CONFIRMATION {
-        return Err(CtlError::new(format!("You did not exactly type \"{CONFIRMATION}\"")));
-    }
-    let Some(leader) = view.leader_name().filter(|leader| !leader.is_empty()) else { return Ok(()) };
-    let question = "This cluster currently is healthy. Please specify the leader name to continue";
-    if context.ui.prompt(question, None, CONFIRM_OPTION).await? != leader.as_str() {
-        return Err(CtlError::new("You did not specify the current leader of the cluster"));
     }
     Ok(())
 }

@@ -61,6 +61,27 @@ pub(super) async fn run(context: &Context<'_>, args: &RestartArgs) -> Result<Exi
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
     let view = session.load_known().await?;
+    let plan = plan(&session, &view, args).await?;
+    let follower = Follower::new(&session, &view);
+    let end = execute(context, &session, &view, &plan, &args.poolers).await?;
+    if end != Exit::Done || plan.scheduled.is_some() || context.extended.dry_run {
+        return Ok(end);
+    }
+    if plan.members.is_empty() {
+        session.result("No restart is needed")?;
+        return Ok(end);
+    }
+    follower.until_whole(&session).await?;
+    report_pending(&session, &plan.members).await?;
+    if session.has_wait_option() { session.wait_until_healthy(&view).await } else { Ok(end) }
+}
+
+/// Selects the members, and asks the operator.
+pub(in crate::ctl) async fn plan(
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+    args: &RestartArgs,
+) -> Result<RestartPlan, CtlError> {
     let options = RestartOptions {
         names: args.members.clone(),
         role: args.role.unwrap_or_default(),
@@ -71,20 +92,20 @@ pub(super) async fn run(context: &Context<'_>, args: &RestartArgs) -> Result<Exi
         timeout: args.timeout.clone(),
     };
     let wanted = MemberSelector::of(session.cluster, MemberAction::Restart, &options.names, options.role);
-    targets::check_has_candidates(&view, &wanted).map_err(|no| no.refusal(&view))?;
-    session.show_before_question(&view, args.force)?;
+    targets::check_has_candidates(view, &wanted).map_err(|no| no.refusal(view))?;
+    session.show_before_question(view, args.force)?;
     let now = session.now();
-    let input = session.plan_input(&view, &now, args.force);
-    let plan = session.ask_until_planned(|answers| plans::plan(&input, &options, answers)).await?;
-    execute(context, &session, &view, &plan, args).await
+    let input = session.plan_input(view, &now, args.force);
+    session.ask_until_planned(|answers| plans::plan(&input, &options, answers)).await
 }
 
-async fn execute(
+/// Sends the requests, and reports the answers.
+pub(in crate::ctl) async fn execute(
     context: &Context<'_>,
     session: &ClusterSession<'_>,
     view: &ClusterView,
     plan: &RestartPlan,
-    args: &RestartArgs,
+    poolers: &PoolerArgs,
 ) -> Result<Exit, CtlError> {
     let client = session.client()?;
     plan.order.explanation().map_or(Ok(()), |order| session.message(&order))?;
@@ -92,7 +113,6 @@ async fn execute(
     if session.dry_run(&plan.members, &request)? {
         return Ok(Exit::Done);
     }
-    let follower = Follower::new(session, view);
     let ends = session
         .for_each_member(&plan.members, OnNoAnswer::Stop, async |name| {
             let earlier = match plan.replaced.contains(name) {
@@ -101,7 +121,7 @@ async fn execute(
             };
             let restart = session.ask_member(&client, view, name, "restart", &request);
             let poolers = match plan.scheduled.is_none() && view.has_lock(name) {
-                true => args.poolers.addresses(session, view),
+                true => poolers.addresses(view),
                 false => Vec::new(),
             };
             let answer = during_restart((context, session, &client), view, &poolers, restart).await?;
@@ -112,17 +132,7 @@ async fn execute(
             Ok(if earlier == Exit::Done { end } else { earlier.and(end) })
         })
         .await?;
-    let end = Exit::of_all(ends);
-    if end != Exit::Done || plan.scheduled.is_some() || !session.personality().follows_changes() {
-        return Ok(end);
-    }
-    if plan.members.is_empty() {
-        session.result("No restart is needed")?;
-        return Ok(end);
-    }
-    follower.until_whole(session).await?;
-    report_pending(session, &plan.members).await?;
-    if session.has_wait_option() { session.wait_until_healthy(view).await } else { Ok(end) }
+    Ok(Exit::of_all(ends))
 }
 
 /// Names the restarted members that still need a restart. Hot standby requires that some settings are not lower than on

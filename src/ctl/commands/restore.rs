@@ -67,7 +67,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RestoreArgs) -> Result<Exi
          replicas are cloned again.",
         plan.backup, plan.timeline,
     ))?;
-    let poolers = if args.no_wait { Vec::new() } else { args.poolers.addresses(&session, &view) };
+    let poolers = if args.no_wait { Vec::new() } else { args.poolers.addresses(&view) };
     if !poolers.is_empty() {
         // Fails before anything has changed if a PgBouncer cannot be paused.
         Poolers::find(context, &session, &view, &poolers).await?;

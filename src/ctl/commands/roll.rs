@@ -177,7 +177,7 @@ impl Roll<'_> {
         }
         state.summary().iter().try_for_each(|line| session.message(line))?;
         // Fails before anything has changed if a PgBouncer cannot be paused.
-        let poolers = self.args.poolers.addresses(session, &survey.view);
+        let poolers = self.args.poolers.addresses(&survey.view);
         Poolers::find(self.context, session, &survey.view, &poolers).await?;
         let order = state.outline().join(", ");
         if self.context.extended.dry_run {
@@ -337,7 +337,7 @@ impl Roll<'_> {
         self.prepare(survey, name).await?;
         self.begin(survey, name)?;
         let role = find(view, name).and_then(Member::role).unwrap_or(Role::Primary);
-        let poolers = self.args.poolers.addresses(&self.session, view);
+        let poolers = self.args.poolers.addresses(view);
         let with = (self.context, &self.session, &self.client);
         during_restart(with, view, &poolers, self.restart(survey, name, role)).await?;
         self.new_agents.remove(name);

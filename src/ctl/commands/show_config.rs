@@ -2,12 +2,11 @@
 
 use serde_json::{Map, Value};
 
-use crate::cluster::ClusterView;
 use crate::ctl::documents::Config;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::render::{Format, pgherdctl, yaml};
 use crate::ctl::view::cell_text;
-use crate::ctl::{Context, CtlError, Exit, Personality, pager};
+use crate::ctl::{Context, CtlError, Exit, pager};
 
 /// Arguments of `show-config`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -26,20 +25,9 @@ pub struct ShowConfigArgs {
 /// Runs `show-config`.
 pub(super) async fn run(context: &Context<'_>, args: &ShowConfigArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
-    let cluster = context.load(name, context.default_group(args.group)).await?;
-    match (context.personality(), view(&cluster)) {
-        (Personality::Patronictl, Some(config)) => context.ui.data(&yaml::block(&Value::Object(config)))?,
-        (Personality::Patronictl, None) => {}
-        (Personality::Pgherdctl, config) => {
-            context.check_known(name, &cluster)?;
-            as_pgherdctl(context, name, config)?;
-        }
-    }
-    Ok(Exit::Done)
-}
-
-fn as_pgherdctl(context: &Context<'_>, name: &str, config: Option<Map<String, Value>>) -> Result<(), CtlError> {
-    let config = config.ok_or_else(|| {
+    let cluster = context.load_known(name, context.default_group(args.group)).await?;
+    // It is empty if the key contains something else than a document.
+    let config = cluster.config.map(|key| key.document.unwrap_or_default()).ok_or_else(|| {
         CtlError::new(format!("cluster {name} has no configuration yet"))
             .next("it is written when the first member has finished its bootstrap")
     })?;
@@ -56,7 +44,7 @@ fn as_pgherdctl(context: &Context<'_>, name: &str, config: Option<Map<String, Va
         }
         Some(format) => context.ui.data(&pgherdctl::document(&Config { cluster: name.to_owned(), config }, format))?,
     }
-    Ok(())
+    Ok(Exit::Done)
 }
 
 /// Adds one TSV line per setting: its path as in `edit-config -s`, and its value as JSON, with strings unquoted.
@@ -67,10 +55,4 @@ fn settings(prefix: &str, section: &Map<String, Value>, lines: &mut Vec<String>)
             value => lines.push(format!("{prefix}{key}\t{}", pgherdctl::field(&cell_text(&Some(value.clone()))))),
         }
     }
-}
-
-/// The document in the key `config`. It is empty if the key contains something else, and `None` if there is no key.
-fn view(cluster: &ClusterView) -> Option<Map<String, Value>> {
-    let key = cluster.config.as_ref()?;
-    Some(key.document.clone().unwrap_or_default())
 }

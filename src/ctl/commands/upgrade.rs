@@ -232,7 +232,7 @@ impl Upgrade<'_> {
             Some(UpgradeOutcome::Upgraded | UpgradeOutcome::Failed(_)) | None => None,
         });
         session.message(&announcement(name, order.to, expected, keepers.first()))?;
-        let poolers = self.args.poolers.addresses(session, view);
+        let poolers = self.args.poolers.addresses(view);
         // Fails before anything has changed if a PgBouncer cannot be paused.
         Poolers::find(context, session, view, &poolers).await?;
         if session.dry_run(std::slice::from_ref(self.leader), &request(&order))? {

@@ -12,7 +12,7 @@ use crate::ctl::gather::survey::{StatusReply, ask};
 use crate::ctl::plan::targets::members_are;
 use crate::ctl::render::{Format, pgherdctl};
 use crate::ctl::view::{agent, parts, server_version, span};
-use crate::ctl::{Context, CtlError, Exit, Personality};
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `version`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -37,34 +37,6 @@ pub struct VersionArgs {
 
 /// Runs `version`.
 pub(super) async fn run(context: &Context<'_>, args: &VersionArgs) -> Result<Exit, CtlError> {
-    match context.personality() {
-        Personality::Patronictl => as_patronictl(context, args).await,
-        Personality::Pgherdctl => as_pgherdctl(context, args).await,
-    }
-}
-
-async fn as_patronictl(context: &Context<'_>, args: &VersionArgs) -> Result<Exit, CtlError> {
-    context.ui.data(&format!("patronictl version {}", crate::COMPATIBLE_VERSION))?;
-    let Some(name) = args.cluster.as_ref().filter(|name| !name.is_empty()) else { return Ok(Exit::Done) };
-    context.ui.data("")?;
-    let cluster = context.load(name, context.groups(args.group)).await?;
-    let answers = ask(context, targets(&cluster, &args.members)).await?;
-    answers.iter().try_for_each(|answer| context.ui.data(&patronictl_line(answer)))?;
-    Ok(Exit::Done)
-}
-
-fn patronictl_line(answer: &StatusReply) -> String {
-    match &answer.status {
-        Ok(status) => {
-            let postgres = status.server_version.map(|n| format!(" PostgreSQL {}", server_version(n)));
-            let agent = status.agent_version.as_deref().unwrap_or("None");
-            format!("{}: Patroni {agent}{}", answer.member, postgres.unwrap_or_default())
-        }
-        Err(error) => format!("{}: failed to get version: {error}", answer.member),
-    }
-}
-
-async fn as_pgherdctl(context: &Context<'_>, args: &VersionArgs) -> Result<Exit, CtlError> {
     let mut answers = Vec::new();
     let mut unknown = Vec::new();
     let mut known = Vec::new();
@@ -92,7 +64,7 @@ async fn as_pgherdctl(context: &Context<'_>, args: &VersionArgs) -> Result<Exit,
 type Programs = BTreeMap<String, String>;
 
 /// Names and REST API addresses of the members in `names`, or of all if it is empty, in the order of the DCS.
-fn targets(cluster: &ClusterView, names: &[String]) -> Vec<(String, String)> {
+pub(in crate::ctl) fn targets(cluster: &ClusterView, names: &[String]) -> Vec<(String, String)> {
     let all = std::iter::once(cluster).chain(cluster.workers.values()).flat_map(|group| &group.members);
     all.filter(|member| names.is_empty() || names.iter().any(|name| member.name == name.as_str()))
         .filter_map(|member| Some((member.name.to_string(), member.api_url()?.to_owned())))

@@ -339,6 +339,15 @@ pub(crate) fn listed(members: &[MemberName]) -> String {
     members.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
+/// The members that can receive a request about the cluster, the leader first.
+pub(crate) fn recipients(view: &ClusterView) -> Vec<MemberName> {
+    let has_api = |member: &&Member| member.api_url().is_some();
+    let (mut first, others): (Vec<_>, Vec<_>) =
+        view.members.iter().filter(has_api).map(|member| member.name.clone()).partition(|name| view.has_lock(name));
+    first.extend(others);
+    first
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

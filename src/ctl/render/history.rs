@@ -4,42 +4,12 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use super::grid::{Column, grid};
+use super::grid::Column;
 use super::pgherdctl::{self, StyledCell};
-use super::{Format, TermStyle, python, yaml};
-use crate::cluster::{LeaderChange, Lsn, Operation, Operations, PROMOTED, printable};
+use super::{Format, TermStyle};
+use crate::cluster::{LeaderChange, Lsn, Operation, Operations, PROMOTED};
 use crate::ctl::documents::{History, HistoryEntry};
 use crate::ctl::view::{HistoryView, bytes, cause, cell_text, pause};
-
-const COLUMNS: [Column<'static>; 5] = [
-    Column::right("TL"),
-    Column::right("LSN"),
-    Column::left("Reason"),
-    Column::left("Timestamp"),
-    Column::left("New Leader"),
-];
-
-/// Renders as `patronictl` does, without the final newline. Fields that older agents did not write are empty.
-pub fn as_patronictl(view: &HistoryView, format: Format) -> String {
-    let text = |value: &Value| printable::line(&cell_text(&Some(value.clone()))).into_owned();
-    let rows: Vec<Vec<String>> = view.lines.iter().map(|line| line.iter().map(text).collect()).collect();
-    let objects = || -> Value {
-        let object = |line: &[Value; 5]| -> Value {
-            COLUMNS.iter().zip(line).map(|(column, value)| (column.title.to_owned(), value.clone())).collect()
-        };
-        view.lines.iter().map(object).collect()
-    };
-    match format {
-        Format::Pretty => grid("", &COLUMNS, &rows),
-        Format::Tsv => {
-            let head = COLUMNS.map(|column| column.title).join("\t");
-            let lines = rows.into_iter().map(|row| row.join("\t"));
-            std::iter::once(head).chain(lines).collect::<Vec<_>>().join("\n")
-        }
-        Format::Json => python::json(&objects()),
-        Format::Yaml | Format::Yml | Format::Name => yaml::block(&objects()),
-    }
-}
 
 /// How long the cluster was on each timeline: from the end of the previous timeline to its own end.
 fn durations(view: &HistoryView) -> Vec<Option<SignedDuration>> {

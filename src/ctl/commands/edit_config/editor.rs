@@ -7,21 +7,17 @@ use crate::cluster::printable;
 use crate::ctl::{Context, CtlError};
 
 /// The text after editing.
-pub(super) struct EditedText {
+pub(in crate::ctl) struct EditedText {
     text: String,
 }
 
 impl EditedText {
-    pub(super) fn text(&self) -> &str {
+    pub(in crate::ctl) fn text(&self) -> &str {
         &self.text
     }
 
-    /// Saves the text to a file and adds its path to `error`, so that the user's work is not lost. patronictl does not
-    /// save it.
-    pub(super) fn keep(&self, context: &Context<'_>, error: CtlError) -> CtlError {
-        if !context.personality().keeps_records() {
-            return error;
-        }
+    /// Saves the text to a file and adds its path to `error`, so that the user's work is not lost.
+    pub(super) fn keep(&self, error: CtlError) -> CtlError {
         let mut kept = tempfile::Builder::new();
         match kept
             .prefix("pgherdctl-edited-")
@@ -45,9 +41,11 @@ const COMMENT: &str = "#! ";
 /// The number of these lines.
 pub(super) const COMMENT_LINES: usize = 2;
 
-/// Runs the editor with `text` and returns the edited text. `problem`: why the text cannot be stored as it is.
-pub(super) async fn edit(
+/// Runs the editor with `text` and returns the edited text. `command`: the editor and its arguments, if the user has
+/// named one. `problem`: why the text cannot be stored as it is.
+pub(in crate::ctl) async fn edit(
     context: &Context<'_>,
+    command: Vec<&str>,
     cluster: &str,
     text: &str,
     problem: Option<&str>,
@@ -56,7 +54,10 @@ pub(super) async fn edit(
         let lines = [printable::line(problem).into_owned(), "Lines that begin with `#!` are removed.".to_owned()];
         lines.map(|line| format!("{COMMENT}{line}\n")).concat()
     });
-    let (program, arguments) = editor(context)?;
+    let (program, arguments) = match command.split_first() {
+        Some((program, arguments)) => (PathBuf::from(program), arguments),
+        None => (default_editor(context)?, &[][..]),
+    };
     let failed = |what: &str, error: std::io::Error| CtlError::new(what.to_owned()).because(error);
     let mut builder = tempfile::Builder::new();
     let prefix = format!("{}-config-", cluster.replace('/', "_"));
@@ -69,7 +70,7 @@ pub(super) async fn edit(
     written.map_err(|error| failed("cannot write the temporary file", error))?;
     // Ctrl-C is a key of the editor.
     context.ui.lend_terminal(true);
-    let status = tokio::process::Command::new(&program).args(&arguments).arg(file.path()).status().await;
+    let status = tokio::process::Command::new(&program).args(arguments).arg(file.path()).status().await;
     context.ui.lend_terminal(false);
     let status = status.map_err(|error| failed(&format!("cannot run the editor {}", program.display()), error))?;
     if !status.success() {
@@ -85,19 +86,13 @@ fn without_comment(text: &str) -> String {
     text.split_inclusive('\n').filter(|line| !line.starts_with(COMMENT.trim_end())).collect()
 }
 
-/// The editor and its arguments: `$EDITOR`, `editor` or `vi`. patronictl uses the whole of `$EDITOR` as path; for
-/// pgherdctl, it can contain arguments.
-fn editor(context: &Context<'_>) -> Result<(PathBuf, Vec<String>), CtlError> {
-    let environment = |name: &str| context.environment.get(name).filter(|text| !text.trim().is_empty());
-    if let Some(editor) = environment("EDITOR") {
-        if !context.personality().has_extensions() {
-            return Ok((PathBuf::from(editor), Vec::new()));
-        }
-        let mut words = editor.split_whitespace().map(str::to_owned);
-        return Ok((PathBuf::from(words.next().unwrap_or_default()), words.collect()));
-    }
-    let found = ["editor", "vi"].into_iter().find_map(|name| context.program(name));
-    found.map(|program| (program, Vec::new())).ok_or_else(|| {
+/// The words of `$EDITOR`.
+pub(super) fn words<'a>(context: &Context<'a>) -> Vec<&'a str> {
+    context.environment.get("EDITOR").into_iter().flat_map(|editor| editor.split_whitespace()).collect()
+}
+
+fn default_editor(context: &Context<'_>) -> Result<PathBuf, CtlError> {
+    ["editor", "vi"].into_iter().find_map(|name| context.program(name)).ok_or_else(|| {
         CtlError::new("EDITOR environment variable is not set. editor or vi are not available")
             .for_pgherdctl("no editor was found")
             .next("set EDITOR, or change single values with -s and -p")

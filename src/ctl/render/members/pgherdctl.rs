@@ -175,7 +175,7 @@ fn tsv(views: &[MembersView], is_tree: bool) -> String {
                 position.and_then(|position| position.lsn).map(|lsn| lsn.to_string()).unwrap_or_default()
             };
             let (receive, replay) = (row.positions.map(|p| p.0), row.positions.map(|p| p.1));
-            let pending = reasons(row, false).replace('\n', "; ");
+            let pending = reasons(row);
             let fields = [
                 view.cluster.clone(),
                 if view.groups == Groups::Plain { String::new() } else { tree_row.part.group.to_string() },

@@ -206,7 +206,7 @@ pub(super) fn sentences(view: &MembersView, part: &Part, style: TermStyle) -> Ve
         lines.push(next(&format!("explain {cluster} {first}")));
     }
     let pending = by_text(part, |row| {
-        let reasons = reasons(row, false).replace('\n', "; ");
+        let reasons = reasons(row);
         row.is_pending_restart.then(|| if reasons.is_empty() { "for an unknown reason".to_owned() } else { reasons })
     });
     for (reasons, names) in &pending {
@@ -275,8 +275,9 @@ mod tests {
     use super::*;
     use crate::cluster::ClusterView;
     use crate::cluster::builder::ClusterBuilder;
+    use crate::ctl::patronictl::members::render as as_patronictl;
     use crate::ctl::render::Format;
-    use crate::ctl::render::members::{MembersLayout, as_patronictl, as_pgherdctl};
+    use crate::ctl::render::members::{MembersLayout, as_pgherdctl};
     use crate::ctl::view;
 
     fn cluster() -> ClusterBuilder {

@@ -1,0 +1,227 @@
+//! patronictl's table of members, and its other formats.
+
+use serde_json::{Value, json};
+
+use super::python;
+use crate::cluster::{Lag, printable};
+use crate::ctl::render::grid::{Column, grid};
+use crate::ctl::render::members::{MembersLayout, TreeRow, host, in_order, rows, scheduled, shows_port};
+use crate::ctl::render::tree::indented;
+use crate::ctl::render::{Format, yaml};
+use crate::ctl::view::{Cell, Groups, MembersView, Position, Row, cell_text};
+
+/// The table hides longer reasons for a pending restart. In characters.
+const LONGEST_REASON: usize = 50;
+
+/// The table of the commands that change a cluster.
+pub(super) fn table(view: &MembersView) -> String {
+    render(view, MembersLayout { format: Format::Pretty, is_tree: false })
+}
+
+/// Renders without the final newline.
+pub(in crate::ctl) fn render(view: &MembersView, layout: MembersLayout) -> String {
+    let columns = columns(view);
+    // patronictl shows the upstreams that the tags name.
+    let rows: Vec<TreeRow<'_>> =
+        view.parts.iter().flat_map(|part| in_order(part, layout.is_tree, Row::upstream)).collect();
+    let is_grid = layout.format == Format::Pretty;
+    let with_port = shows_port(view);
+    let cells = |tree_row: &TreeRow<'_>| -> Vec<Cell> {
+        columns.iter().map(|column| column.cell(view, tree_row, CellOptions { with_port, is_grid })).collect()
+    };
+    let sheet: Vec<Vec<Cell>> = rows.iter().map(cells).collect();
+    match layout.format {
+        Format::Pretty => {
+            let hidden = 1 + usize::from(matches!(view.groups, Groups::One(_)));
+            let heads: Vec<Column<'_>> = columns.iter().skip(hidden).map(|column| column.head()).collect();
+            let text = |(column, cell): (&Field, &Cell)| column.text(cell, !layout.is_tree);
+            let rows: Vec<Vec<String>> =
+                sheet.iter().map(|row| columns.iter().zip(row).skip(hidden).map(text).collect()).collect();
+            let mut lines = vec![grid(&title(view), &heads, &rows)];
+            lines.extend(footer(view));
+            lines.join("\n")
+        }
+        Format::Tsv => {
+            let header: Vec<&str> = columns.iter().map(|column| column.name()).collect();
+            let line = |row: &Vec<Cell>| {
+                columns.iter().zip(row).map(|(column, cell)| column.text(cell, false)).collect::<Vec<_>>().join("\t")
+            };
+            let mut lines = vec![header.join("\t")];
+            lines.extend(sheet.iter().map(line));
+            lines.join("\n")
+        }
+        Format::Json => python::json(&objects(&columns, &sheet)),
+        Format::Yaml | Format::Yml | Format::Name => yaml::block(&objects(&columns, &sheet)),
+    }
+}
+
+/// One object per row, without the cells whose text is empty.
+fn objects(columns: &[Field], sheet: &[Vec<Cell>]) -> Value {
+    let object = |row: &Vec<Cell>| {
+        let pairs = columns.iter().zip(row).filter(|(_, cell)| !cell_text(cell).is_empty());
+        Value::Object(pairs.filter_map(|(column, cell)| Some((column.name().to_owned(), cell.clone()?))).collect())
+    };
+    Value::Array(sheet.iter().map(object).collect())
+}
+
+fn title(view: &MembersView) -> String {
+    let system = match view.parts.first().and_then(|part| part.initialize.as_deref()) {
+        None => "uninitialized",
+        Some("") => "initializing",
+        Some(id) => id,
+    };
+    match view.groups {
+        Groups::Plain => format!(" Cluster: {} ({system}) ", view.cluster),
+        Groups::One(group) => format!(" Citus cluster: {} (group: {group}, {system}) ", view.cluster),
+        Groups::All => format!(" Citus cluster: {} ", view.cluster),
+    }
+}
+
+fn footer(view: &MembersView) -> Vec<String> {
+    let mut lines = Vec::new();
+    for part in &view.parts {
+        let mut part_lines = Vec::new();
+        if part.mode.is_paused {
+            part_lines.push(" Maintenance mode: on".to_owned());
+        }
+        if let Some(switchover) = &part.switchover {
+            part_lines.push(format!(" Switchover scheduled at: {}", switchover.at));
+            part_lines
+                .extend(switchover.from.as_ref().map(|from| format!("{:>24}: {}", "from", printable::line(from))));
+            part_lines.extend(switchover.to.as_ref().map(|to| format!("{:>24}: {}", "to", printable::line(to))));
+        }
+        if view.groups == Groups::All && !part_lines.is_empty() {
+            lines.push(format!("Citus group: {}", part.group));
+        }
+        lines.append(&mut part_lines);
+    }
+    lines
+}
+
+/// Options for the text of cells.
+#[derive(Clone, Copy)]
+struct CellOptions {
+    with_port: bool,
+    is_grid: bool,
+}
+
+/// A column of `patronictl`'s table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Field {
+    Cluster,
+    Group,
+    Member,
+    Host,
+    Role,
+    State,
+    Timeline,
+    ReceiveLsn,
+    ReceiveLag,
+    ReplayLsn,
+    ReplayLag,
+    Pending,
+    PendingReason,
+    Scheduled,
+    Tags,
+}
+
+fn columns(view: &MembersView) -> Vec<Field> {
+    use Field::*;
+    let mut columns = vec![Cluster];
+    if view.groups != Groups::Plain {
+        columns.push(Group);
+    }
+    columns.extend([Member, Host, Role, State, Timeline, ReceiveLsn, ReceiveLag, ReplayLsn, ReplayLag]);
+    type Predicate = fn(&Row) -> bool;
+    let any = |has: Predicate| view.is_extended || rows(view).any(|row| row.address.is_some() && has(row));
+    let optional: [(Field, Predicate); 4] = [
+        (Pending, |row| row.is_pending_restart),
+        (PendingReason, |row| !row.pending_reasons.is_empty()),
+        (Scheduled, |row| row.scheduled_restart.is_some()),
+        (Tags, |row| row.tags.as_ref().is_some_and(|tags| !tags.is_empty())),
+    ];
+    columns.extend(optional.into_iter().filter(|(_, has)| any(*has)).map(|(field, _)| field));
+    columns
+}
+
+impl Field {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Cluster => "Cluster",
+            Self::Group => "Group",
+            Self::Member => "Member",
+            Self::Host => "Host",
+            Self::Role => "Role",
+            Self::State => "State",
+            Self::Timeline => "TL",
+            Self::ReceiveLsn => "Receive LSN",
+            Self::ReceiveLag => "Receive Lag",
+            Self::ReplayLsn => "Replay LSN",
+            Self::ReplayLag => "Replay Lag",
+            Self::Pending => "Pending restart",
+            Self::PendingReason => "Pending restart reason",
+            Self::Scheduled => "Scheduled restart",
+            Self::Tags => "Tags",
+        }
+    }
+
+    fn head(self) -> Column<'static> {
+        match self {
+            Self::ReceiveLag | Self::ReplayLag => Column::right("Lag"),
+            Self::Group | Self::Timeline | Self::ReceiveLsn | Self::ReplayLsn => Column::right(self.name()),
+            _ => Column::left(self.name()),
+        }
+    }
+
+    fn cell(self, view: &MembersView, tree_row: &TreeRow<'_>, options: CellOptions) -> Cell {
+        let row = tree_row.row;
+        let text = |text: String| (!text.is_empty()).then_some(Value::String(text));
+        match self {
+            Self::Cluster => text(view.cluster.clone()),
+            Self::Group => Some(json!(tree_row.part.group)),
+            Self::Member => text(indented(&row.name, tree_row.depth)),
+            Self::Host => row.address.as_ref().and_then(|address| text(host(address, options.with_port))),
+            Self::Role => text(row.role.title().to_owned()),
+            Self::State => text(row.state.clone()),
+            Self::Timeline => row.timeline.clone(),
+            Self::ReceiveLsn => row.positions.and_then(|(receive, _)| text(lsn(receive))),
+            Self::ReceiveLag => row.positions.and_then(|(receive, _)| lag_mb(receive)),
+            Self::ReplayLsn => row.positions.and_then(|(_, replay)| text(lsn(replay))),
+            Self::ReplayLag => row.positions.and_then(|(_, replay)| lag_mb(replay)),
+            Self::Pending => row.is_pending_restart.then(|| json!("*")),
+            Self::PendingReason => text(reasons(row, options.is_grid)),
+            Self::Scheduled => text(scheduled(row)),
+            Self::Tags => row.tags.clone().map(Value::Object),
+        }
+    }
+
+    /// Text of a cell. `is_block` selects the YAML style of tags. Control characters are escaped, except for the
+    /// newlines between tags and between reasons.
+    fn text(self, cell: &Cell, is_block: bool) -> String {
+        match cell {
+            Some(tags @ Value::Object(_)) if is_block => yaml::block(tags).trim().to_owned(),
+            Some(tags @ Value::Object(_)) => yaml::flow(tags).trim().to_owned(),
+            other if self == Self::PendingReason => cell_text(other),
+            other => printable::line(&cell_text(other)).into_owned(),
+        }
+    }
+}
+
+fn lsn(position: Position) -> String {
+    position.lsn.map_or_else(|| "unknown".to_owned(), |lsn| lsn.to_string())
+}
+
+fn lag_mb(position: Position) -> Cell {
+    match position.lag {
+        Lag::Bytes(bytes) => Some(json!(python::megabytes(bytes))),
+        Lag::Unknown => None,
+    }
+}
+
+fn reasons(row: &Row, may_hide: bool) -> String {
+    let line = |(name, old, new): &(String, String, String)| {
+        let line = printable::line(&format!("{name}: {old}->{new}")).into_owned();
+        if may_hide && line.chars().count() > LONGEST_REASON { format!("{name}: [hidden - too long]") } else { line }
+    };
+    row.pending_reasons.iter().map(line).collect::<Vec<_>>().join("\n")
+}
