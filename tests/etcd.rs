@@ -304,7 +304,7 @@ async fn three_hosts_get_three_servers_which_repair_themselves() {
 /// All hosts get etcd 3.5 at once. Then one gets a 3.6, which must not follow that version.
 async fn servers_are_updated_one_after_the_other(cluster: &mut Cluster) {
     let newer = Some(cache().join("etcd")).filter(|file| file.is_file());
-    let Some(newer) = found_or_skip(newer, "etcd 3.5", "nothing; run .ci/etcd") else { return };
+    let Some(newer) = found_or_skip(newer, "etcd 3.5", "nothing; run .ci/setup test") else { return };
     let version = |host: &Host| fs::read_to_string(host.settings.directory.join("version")).unwrap_or_default();
     let all_work =
         async || cluster.hosts.iter().all(|host| host.is_listening() && !version(host).is_empty()).then_some(());

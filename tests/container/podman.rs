@@ -89,7 +89,7 @@ pub(crate) fn build_image() {
     let base = text.lines().find_map(|line| line.strip_prefix("ARG BASE=")).unwrap();
     let archive = format!("/var/cache/pgherd/{}.tar", base.replace(':', "-"));
     assert!(Path::new(&archive).exists(), "{archive} is missing: run `.ci/setup container`");
-    podman(&["import", "--quiet", &archive, &format!("docker.io/library/{base}")]);
+    podman(&["import", "--quiet", &archive, base]);
 
     // By default, podman raises these limits, which not every root may do. -1 means unlimited.
     let limit = |name: &str, resource: Resource| {

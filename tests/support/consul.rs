@@ -16,14 +16,14 @@ pub fn is_installed() -> bool {
     program().is_some()
 }
 
-/// The program that `.ci/consul` has installed, else the one on `PATH`.
+/// The program that `.ci/setup` has installed, else the one on `PATH`.
 fn program() -> Option<PathBuf> {
     let home = std::env::var_os("HOME").map(PathBuf::from).unwrap_or_default();
     let cache = std::env::var_os("XDG_CACHE_HOME").map_or_else(|| home.join(".cache"), PathBuf::from);
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut places = vec![PathBuf::from("/var/cache/pgherd/consul"), cache.join("pgherd/consul")];
     places.extend(std::env::split_paths(&path).map(|dir| dir.join("consul")));
-    found_or_skip(places.into_iter().find(|file| file.is_file()), "consul", "consul, or run .ci/consul")
+    found_or_skip(places.into_iter().find(|file| file.is_file()), "consul", "consul, or run .ci/setup test")
 }
 
 /// A Consul server.

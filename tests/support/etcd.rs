@@ -25,9 +25,9 @@ fn find_etcd() -> Option<PathBuf> {
     program("etcd", "etcd-server")
 }
 
-/// The etcd 3.5 that `.ci/etcd` has installed. If it is missing, prints that the test is skipped.
+/// The etcd 3.5 that `.ci/setup` has installed. If it is missing, prints that the test is skipped.
 pub fn newer_etcd() -> Option<PathBuf> {
-    found_or_skip(Some(cache().join("etcd")).filter(|file| file.is_file()), "etcd 3.5", "nothing; run .ci/etcd")
+    found_or_skip(Some(cache().join("etcd")).filter(|file| file.is_file()), "etcd 3.5", "nothing; run .ci/setup test")
 }
 
 /// A DCS server process.
