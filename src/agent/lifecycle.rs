@@ -349,6 +349,8 @@ pub async fn renumber_leader_key(path: Option<&Path>, revision: u64) -> Result<u
     let files = ConfigFiles::read(path, std::env::vars().collect(), SecretScope::Dcs).map_err(StartError)?;
     let dcs = connect(&files.local(), &files)?;
     let epochs = dcs.epochs().ok_or_else(|| StartError("this kind of DCS has no fast failover".to_owned()))?;
+    // A host that can only send must not end the epoch: its server would stay frozen, and the witnesses would give up.
+    epochs.read_leader().await.map_err(|error| StartError(chain(&error)))?;
     let renumbered = epochs.renumber_leader(Version::new(revision)).await.map_err(|error| StartError(chain(&error)))?;
     renumbered.map(Version::number).ok_or_else(|| StartError("the leader key has another revision".to_owned()))
 }

@@ -146,7 +146,7 @@ impl Freezing {
             tokio::spawn(async move {
                 // A process has to be started.
                 sleep(Duration::from_millis(50)).await;
-                if let Ok(Some(_)) = dcs.renumber_leader(epoch).await {
+                if dcs.read_leader().await.is_ok() && matches!(dcs.renumber_leader(epoch).await, Ok(Some(_))) {
                     *renumbered.lock() = Some(epoch);
                 }
             });
