@@ -32,7 +32,12 @@ const DCS_LIMIT: Duration = Duration::from_secs(2);
 
 /// How long a new synchronous standby waits for the end of an epoch in which it is no witness.
 const COVER_LIMIT: Duration = Duration::from_secs(1);
-const COVER_POLL: Duration = Duration::from_millis(10);
+
+/// How long a leader that has not found its key waits for a veto before its server is killed.
+const VETO_LIMIT: Duration = Duration::from_millis(200);
+
+/// How often the loop looks whether such a wait is over.
+const POLL: Duration = Duration::from_millis(10);
 
 /// What the witnesses need from the host. The simulator has its own implementation.
 #[apply(dyn_async!)]
@@ -317,16 +322,24 @@ impl Witnesses {
 
     /// Waits until commits may wait for every member. `false`: one of them is no witness of a bound leader.
     pub(super) async fn cover_all(&self) -> bool {
-        let covers = || {
-            let state = self.state.lock();
-            state.leader.covers(&state.situation.others)
-        };
-        let covered = async {
-            while !covers() {
-                sleep(COVER_POLL).await;
+        self.until(COVER_LIMIT, |state| state.leader.covers(&state.situation.others)).await
+    }
+
+    /// The key of this leader is absent, perhaps not because of its witnesses: etcd may end all leases when a server
+    /// resumes after more than `ttl`. A veto proves that, and the leader then races for the key with a running server.
+    pub(super) async fn ask_for_veto(&self) {
+        self.state.lock().leader.key_lost(self.now_ms());
+        self.changed.notify_one();
+        self.until(VETO_LIMIT, |state| state.leader.bond().is_none()).await;
+    }
+
+    async fn until(&self, limit: Duration, condition: impl Fn(&State) -> bool) -> bool {
+        let met = async {
+            while !condition(&self.state.lock()) {
+                sleep(POLL).await;
             }
         };
-        timeout(COVER_LIMIT, covered).await.is_ok()
+        timeout(limit, met).await.is_ok()
     }
 
     /// Keeps a renewal from creating a key that the witnesses of this agent or of the previous one may have deleted.

@@ -25,7 +25,8 @@
 //! 3. The server stands still from `s` + [`FREEZE_MS`] on: with (B) and (C), before `d`.
 //! 4. The leader gets free in two ways. After a confirmed renumbering, the deletion fails. After a *veto*, that witness
 //!    never promises.
-//! 5. A bound leader that has lost its key kills its server, and does not create the key again by a renewal.
+//! 5. A bound leader that has lost its key kills its server, and does not create the key again by a renewal. If it
+//!    still gets a veto, the witnesses have not deleted the key, and it does what a leader without witnesses does.
 //! 6. A commit that waits for a standby needs only (A): all standbys are witnesses, and each removes its upstream
 //!    before it promises. It follows this leader again only when the key has another version, even after a restart.
 

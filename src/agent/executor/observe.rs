@@ -67,6 +67,9 @@ impl Executor {
         let view = match loaded {
             Ok(view) => {
                 let has_lock = view.has_lock(&self.settings.node.name);
+                if let Some(witnesses) = self.witnesses.as_ref().filter(|_| view.is_unlocked() && self.lease.leads()) {
+                    witnesses.ask_for_veto().await;
+                }
                 if !has_lock {
                     self.lease.lost();
                 }

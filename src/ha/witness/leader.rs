@@ -45,6 +45,8 @@ struct Bound {
     began_ms: u64,
     /// Since when the leader has tried to renumber its key.
     leaving_ms: Option<u64>,
+    /// The key was found absent.
+    is_key_lost: bool,
 }
 
 impl Bound {
@@ -159,7 +161,9 @@ impl Leader {
                 epoch: bound.epoch.clone(),
                 sent_ms: now,
                 witnesses: bound.witnesses.clone(),
-                asks_veto: !situation.has_dcs || bound.leaving_ms.is_some_and(|since| now >= since + VETO_MS),
+                asks_veto: bound.is_key_lost
+                    || !situation.has_dcs
+                    || bound.leaving_ms.is_some_and(|since| now >= since + VETO_MS),
             }
         };
         let witnesses = bound.witnesses.keys().filter(|_| situation.guarded == Some(bound.epoch.version));
@@ -213,9 +217,24 @@ impl Leader {
         } else if let (Ok(witnesses), true) = (self.candidates(now, situation), situation.leads) {
             let epoch = Epoch { version, leader: self.me.clone(), process: self.process };
             let (answered_ms, refusals) = Default::default();
-            self.bound = Some(Bound { epoch, witnesses, answered_ms, refusals, began_ms: now, leaving_ms: None });
+            self.bound = Some(Bound {
+                epoch,
+                witnesses,
+                answered_ms,
+                refusals,
+                began_ms: now,
+                leaving_ms: None,
+                is_key_lost: false,
+            });
             // The guard needs some milliseconds to confirm its deadline.
             self.next_message_ms = now + HEARTBEAT_MS / 5;
+        }
+    }
+
+    /// The key is absent. The leader asks for a veto, which proves that its witnesses have not deleted it.
+    pub fn key_lost(&mut self, now: u64) {
+        if let Some(bound) = &mut self.bound {
+            (bound.is_key_lost, self.next_message_ms) = (true, now);
         }
     }
 

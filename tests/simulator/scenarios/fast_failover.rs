@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::simulation::{ClusterSetup, SimResult, Simulation};
+use crate::simulation::{ClusterSetup, LEADER, SimResult, Simulation};
 use crate::witnesses::WitnessFault;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -57,8 +57,8 @@ async fn a_lost_or_isolated_leader_is_replaced_within_two_and_a_half_seconds() {
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_can_only_send_is_replaced_before_its_lease_ends() {
     let (mut sim, leader) = witnessed(3, 1, "quorum").await;
-    sim.set_dcs_reachable(leader, false);
-    [1, 2].into_iter().for_each(|next| sim.cut((leader + next) % 3, leader, true));
+    // The last one is the DCS, which still executes the requests of the leader.
+    (0..=3).filter(|from| *from != leader).for_each(|from| sim.cut(from, leader, true));
     let took = other_writes(&mut sim, leader).await.unwrap();
     assert!(took <= ms(4_500), "{took:?}\n{}", sim.log_text());
 }
@@ -83,6 +83,15 @@ async fn short_faults_and_faults_of_the_dcs_or_the_links_alone_cost_nothing() {
         keeps_writing(&mut sim, leader, ms(20_000)).await;
         assert!(sim.is_witnessed(), "{}", sim.log_text());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_key_the_witnesses_have_not_deleted_creates_it_again() {
+    let (mut sim, leader) = witnessed(3, 1, "quorum").await;
+    let key = sim.store.keys().into_iter().find(|kv| kv.key == LEADER).unwrap();
+    sim.store.revoke(&key.session.unwrap());
+    keeps_writing(&mut sim, leader, ms(10_000)).await;
+    assert!(sim.leader() == Some(leader) && sim.is_witnessed(), "{}", sim.log_text());
 }
 
 #[tokio::test(start_paused = true)]
