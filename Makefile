@@ -27,7 +27,7 @@ help:
 	@echo 'make package           a Debian package and an archive, in target/package; with GLIBC=2.31 also for Debian 11 and Ubuntu 20.04'
 	@echo 'make image             a container image with podman, docker or buildah; IMAGE=name, PG_MAJORS="15 17"'
 	@echo
-	@echo 'make test-witnesses    faults of a leader with `fast_failover`, with times (needs root; takes hours, ROUNDS=5 is quick)'
+	@echo 'make test-witnesses    faults of a leader with `fast_failover`, with times (needs root; takes hours, or give ROUNDS=5)'
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
 	@echo 'make test-upgrade      major upgrades of six pairs of versions under load, with times, and agents killed at each step'
 	@echo 'make test-large        roll, recover and upgrade with 8 GB under load, with times (needs 50 GB in /tmp)'

@@ -100,10 +100,11 @@ pub fn pg_bin() -> PathBuf {
 impl Cluster {
     /// A running store and configured members. No agent runs yet. If the leader must not change, `dynamic` needs a
     /// `retry_timeout` of at least five seconds: the disk may stand still that long, and a primary stops when the store
-    /// does not answer in this time. For the same reason, there are witnesses only if `dynamic` asks for them.
+    /// does not answer in this time. For the same reason, there are witnesses only if `dynamic` asks for them, or
+    /// `PGHERD_TEST_FAST_FAILOVER`.
     pub fn new(store: Store, kinds: &[AgentKind], mut dynamic: Value) -> Self {
         if !dynamic["synchronous_mode"].is_null() && dynamic["fast_failover"].is_null() {
-            dynamic["fast_failover"] = json!("off");
+            dynamic["fast_failover"] = json!(std::env::var("PGHERD_TEST_FAST_FAILOVER").as_deref().unwrap_or("off"));
         }
         safety::assert_first_attempt_was_safe();
         let dir = tempfile::Builder::new().prefix("pgherd-test-").tempdir_in("/tmp").unwrap();

@@ -27,8 +27,10 @@ fn ms(count: u64) -> Duration {
 impl<'a> Witnessed<'a> {
     fn new(lab: &'a mut Lab) -> Self {
         create(lab);
-        let settings = ["synchronous_mode=quorum", "fast_failover=auto", "ttl=20"].map(|it| format!("--set={it}"));
-        lab.succeeds(0, &["edit-config", CLUSTER, "--yes", &settings[0], &settings[1], &settings[2]]);
+        // With little WAL, hundreds of rewinds stay short.
+        let settings = "--set=synchronous_mode=quorum --set=ttl=20 --pg=max_wal_size=64MB --pg=min_wal_size=32MB \
+                        --pg=wal_keep_size=64MB --set=postgresql.keep_failed_copies=1";
+        lab.succeeds(0, &Vec::from_iter(["edit-config", CLUSTER, "--yes"].into_iter().chain(settings.split(' '))));
         let writer = Writer::start(3, &lab.password(0));
         Self { lab, writer }
     }
@@ -67,6 +69,9 @@ impl<'a> Witnessed<'a> {
         let first = first(&self.writer).unwrap();
         self.settle();
         assert!(self.writer.rows_since(first.at).iter().all(|row| row.host != leader), "two primaries");
+        if first.at - began > ms(10_000) {
+            println!("the lease has decided{}", self.lab.logs());
+        }
         first.at - began
     }
 
