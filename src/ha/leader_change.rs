@@ -228,7 +228,11 @@ pub(super) fn record(cx: &mut Context<'_>, view: &ClusterView) {
     let is_own = takeover.from.as_ref() == Some(&cx.seen.node.name);
     let recorded = takeover.recorded.as_ref();
     // A deposed leader finds its key lost long after its server was frozen. That is neither the cause nor the time.
-    let own_stop = end.as_ref().filter(|end| !(takeover.is_deposed && matches!(end.cause, Cause::Lease | Cause::Dcs)));
+    // But one that was cut off from the DCS may have stopped its server, and only then its heartbeats.
+    let silent_since = at_ms.saturating_sub_unsigned(free_ms + PROMISE_MS);
+    let stopped_before = |end: &LeadershipEnd| end.cause == Cause::Dcs && end.at_ms.is_some_and(|at| at < silent_since);
+    let is_late = |end: &LeadershipEnd| matches!(end.cause, Cause::Lease | Cause::Dcs) && !stopped_before(end);
+    let own_stop = end.as_ref().filter(|end| !(takeover.is_deposed && is_late(end)));
     let cause = match own_stop {
         _ if takeover.is_requested => Cause::Operator,
         Some(end) if end.cause != Cause::Unknown => end.cause,

@@ -327,17 +327,28 @@ fn the_cause_depends_on_what_is_left_of_the_old_leader() {
     assert_eq!(recorded(&lost).unwrap().cause, Cause::Host);
 }
 
+/// What the successor of a deposed leader records, if that leader reports this.
+fn recorded_after_deposal(report: serde_json::Value) -> LeaderChange {
+    let mut witness = scenario("b", cluster().unlocked().build()).running(false).remembering(|memory| {
+        memory.cluster.former_leader = Some("a".into());
+    });
+    witness.seen.fenced = Some("a".into());
+    let decision = witness.play(&[dead_leader, acquired]);
+    let mut leads = promoted(witness, decision, end(report)(cluster().leader("b")).build());
+    recorded(&leads.play(&[kept, history_read])).unwrap().clone()
+}
+
+#[test]
+fn a_leader_that_stopped_without_the_dcs_before_it_was_deposed_names_the_cause() {
+    let cause = |at_ms: i64| recorded_after_deposal(json!({"timeline": 1, "cause": "dcs", "at_ms": at_ms})).cause;
+    assert_eq!([1, i64::MAX].map(cause), [Cause::Dcs, Cause::Host]);
+}
+
 #[test]
 fn a_leader_that_its_witnesses_have_deposed_did_not_answer() {
     let late = json!({"timeline": 1, "cause": "lease", "at_ms": 1, "wal_end": 1500});
     for (report, left_bytes) in [(json!(null), None), (late, Some(500))] {
-        let mut witness = scenario("b", cluster().unlocked().build()).running(false).remembering(|memory| {
-            memory.cluster.former_leader = Some("a".into());
-        });
-        witness.seen.fenced = Some("a".into());
-        let decision = witness.play(&[dead_leader, acquired]);
-        let mut leads = promoted(witness, decision, end(report)(cluster().leader("b")).build());
-        let change = recorded(&leads.play(&[kept, history_read])).unwrap().clone();
+        let change = recorded_after_deposal(report);
         assert_eq!(
             (change.cause, change.pause_ms, change.left_bytes),
             (Cause::Host, Some(1_800 + 14 + 300), left_bytes)
