@@ -40,6 +40,9 @@ async fn the_server_is_frozen_and_keeps_its_clients(cluster: &Cluster, leader: u
     let began = Instant::now();
     cluster.until("a frozen server", LONG, async || processes.iter().all(|pid| is_stopped(*pid))).await;
     println!("  frozen after {:.2?}", began.elapsed());
+    let backend = *processes.iter().find(|pid| Some(**pid) != cluster.postmaster(leader)).unwrap();
+    signal(backend, "CONT");
+    cluster.until("a process that is frozen again", Duration::from_secs(2), async || is_stopped(backend)).await;
     assert_eq!(cluster.get(leader, "/primary").await.unwrap().0, 503);
     cluster.freeze_store(false);
     for client in &clients {

@@ -120,7 +120,7 @@ impl<'a> Witnessed<'a> {
         })
     }
 
-    /// Returns by how much the pause of writes is longer than the fault.
+    /// Returns by how much the pause of writes is longer than the fault. On a busy machine, the fault lasts longer.
     fn cut_off_for(&mut self, time: Duration) -> Duration {
         let pause = self.survive(|_, host| {
             network::cut(host, Cut::Peers);

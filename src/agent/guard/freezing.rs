@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::cluster::{Version, as_ms};
 use crate::ha::witness::Freezer;
 use crate::io::clock::since_boot;
-use crate::postgres::freeze::{freeze, is_frozen, thaw};
+use crate::postgres::freeze::{freeze, keep_frozen, thaw};
 use crate::postgres::process::{KnownServer, Postmaster};
 
 use super::{RELEASE_TIMEOUT, key_command, log};
@@ -73,7 +73,7 @@ impl Freezing {
         // Without the agent, a server that was started since belongs to the next one.
         let is_ours = has_agent || known.postmaster.is_some_and(Postmaster::is_alive);
         match (must_freeze, self.is_frozen) {
-            (true, Some(true)) if is_ours && is_frozen(data_dir, known) == Some(false) => freeze(data_dir, known),
+            (true, Some(true)) if is_ours => keep_frozen(data_dir, known),
             (true, None | Some(false)) => {
                 freeze(data_dir, known);
                 log(data_dir, "no witness of the leader answers: PostgreSQL is frozen");
