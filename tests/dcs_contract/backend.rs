@@ -29,6 +29,10 @@ pub(crate) trait Backend: Send + Sync {
     fn has_sessions(&self) -> bool {
         true
     }
+    /// Whether the backend supports fast failover.
+    fn has_epochs(&self) -> bool {
+        true
+    }
     /// Whether the store may end a session before its time, which the leader's renewals take into account.
     fn may_end_early(&self) -> bool {
         false

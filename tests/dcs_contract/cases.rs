@@ -308,6 +308,7 @@ pub(crate) async fn a_dead_members_key_is_released_by_version(cluster: &TestClus
 
 pub(crate) async fn of_a_renumbering_and_a_deletion_only_the_first_succeeds(cluster: &TestCluster) {
     let (a, guard, b) = (cluster.agent("a").await, cluster.agent("a").await, cluster.agent("b").await);
+    assert_eq!(a.epochs().is_some(), cluster.backend.has_epochs());
     let (Some(own), Some(guard), Some(other)) = (a.epochs(), guard.epochs(), b.epochs()) else { return };
     assert!(a.acquire_leader(None).await.unwrap());
     let first = other.read_leader().await.unwrap().unwrap();

@@ -79,6 +79,10 @@ impl Etcd2Backend {
 
 #[apply(dyn_async!)]
 impl backend::Backend for Etcd2Backend {
+    fn has_epochs(&self) -> bool {
+        false
+    }
+
     fn timing(&self) -> Timing {
         TIMING
     }

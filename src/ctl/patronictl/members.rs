@@ -169,7 +169,15 @@ impl Field {
         match self {
             Self::ReceiveLag | Self::ReplayLag => Column::right("Lag"),
             Self::Group | Self::Timeline | Self::ReceiveLsn | Self::ReplayLsn => Column::right(self.name()),
-            _ => Column::left(self.name()),
+            Self::Cluster
+            | Self::Member
+            | Self::Host
+            | Self::Role
+            | Self::State
+            | Self::Pending
+            | Self::PendingReason
+            | Self::Scheduled
+            | Self::Tags => Column::left(self.name()),
         }
     }
 
