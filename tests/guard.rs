@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::signal::Signal;
 use pgherd::agent::guard::GuardCommand;
 use pgherd::io::clock::since_boot;
@@ -20,6 +21,9 @@ const LONG: Duration = Duration::from_secs(60);
 
 /// The guard acts on a deadline within this time.
 const REACTION_TIME: Duration = Duration::from_millis(100);
+
+/// The bit of this capability in `/proc`.
+const CAP_IPC_LOCK: u64 = 1 << 14;
 
 /// A child process. Dropping this kills it and its descendants.
 struct ChildProcess(Child);
@@ -186,6 +190,21 @@ fn a_server_that_started_after_the_deadline_is_not_stopped() {
     assert_eq!(send(&stream, &command.to_string()), format!("ok {command}"));
     std::thread::sleep(Duration::from_millis(300));
     assert!(server.postmaster().is_alive());
+}
+
+/// Whether it may lock its memory depends on the user and the limits. It must work either way.
+#[test]
+fn a_guard_locks_its_memory_if_it_may() {
+    let dir = tempfile::tempdir().unwrap();
+    let (guard, stream) = ChildProcess::guard(dir.path());
+    assert_eq!(send(&stream, "greet"), "ok greet");
+    let status = std::fs::read_to_string(format!("/proc/{}/status", guard.0.id())).unwrap();
+    let field =
+        |name: &str| status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()).unwrap();
+    let kilobytes = |name: &str| field(name).parse::<u64>().unwrap();
+    let has_capability = u64::from_str_radix(field("CapEff:"), 16).unwrap() & CAP_IPC_LOCK != 0;
+    let (limit, _) = getrlimit(Resource::RLIMIT_MEMLOCK).unwrap();
+    assert_eq!(kilobytes("VmLck:") > 0, has_capability || kilobytes("VmSize:") * 1024 <= limit, "{status}");
 }
 
 #[test]

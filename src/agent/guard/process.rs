@@ -9,6 +9,7 @@ use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
 use nix::sys::socket::{getsockopt, sockopt};
+use rustix::mm::{MlockAllFlags, mlockall};
 
 use crate::cluster::Version;
 use crate::io::alarm::Alarm;
@@ -44,6 +45,7 @@ pub fn run(data_dir: &Path, config: Option<&Path>) -> io::Result<ExitCode> {
     // leads a process group already.
     let _ = nix::unistd::setsid();
     raise_priority();
+    lock_memory();
     let setup =
         GuardSetup { data_dir: data_dir.to_owned(), config: config.map(Path::to_owned), oom_score: lower_oom_score() };
     serve(agent, &Alarm::new()?, &setup);
@@ -66,6 +68,13 @@ fn connection() -> io::Result<UnixStream> {
 /// anyway.
 fn raise_priority() {
     let _ = rustix::process::setpriority_process(None, -20);
+}
+
+/// Keeps the pages that the guard uses in memory, so that it does not wait for the disk of a host that swaps. This needs
+/// `CAP_IPC_LOCK`, or a limit above the size of the program (`LimitMEMLOCK=` in the agent's systemd unit). Later
+/// mappings are not locked, because at the limit their allocation would fail.
+fn lock_memory() {
+    let _ = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT);
 }
 
 /// Lowers the OOM score, so that the kernel kills other processes first when memory runs out. Without
