@@ -22,6 +22,7 @@ use super::libpq::{self, LoginArgs};
 use super::member_request::RequestOutcome;
 use super::render::psycopg::Value;
 use super::sql::{QueryConnection, SqlError, SqlOutput};
+use super::waiter::Waiter;
 use super::{Context, CtlError, Exit};
 
 pub(super) mod resumer;
@@ -110,7 +111,7 @@ impl Pooler {
                 set_wait_timeout(&mut console, during).await?;
             }
             for database in &self.databases {
-                wait_for_logins(&mut console, database).await.map_err(SqlError::into_message)?;
+                wait_for_logins(&mut console, database).await;
                 console.run(&command("PAUSE", database)).await.map_err(SqlError::into_message)?;
             }
             Ok::<_, String>(console)
@@ -135,10 +136,8 @@ impl Pooler {
         }
         let Some([_, after]) = &self.wait_timeouts else { return Ok(()) };
         // The old limit would end the clients that still wait for their turn. A failed look leaves no way to know.
-        let deadline = Instant::now() + DRAIN_LIMIT;
-        while Instant::now() < deadline && console.run("SHOW POOLS").await.is_ok_and(|pools| has_waiting(&pools)) {
-            sleep(POLL_INTERVAL).await;
-        }
+        let is_drained = async || !console.run("SHOW POOLS").await.is_ok_and(|pools| has_waiting(&pools));
+        Waiter::every(POLL_INTERVAL).until_true(DRAIN_LIMIT, is_drained).await;
         set_wait_timeout(console, after).await
     }
 }
@@ -174,12 +173,10 @@ fn setting(answers: &[SqlOutput], name: &str) -> Option<String> {
 
 /// Waits until PgBouncer is not logging in to the server. A pause would abort the login, and PgBouncer would take that
 /// for a failure of the server: after the pause, it would refuse new transactions until the next login has succeeded.
-async fn wait_for_logins(console: &mut QueryConnection, database: &str) -> Result<(), SqlError> {
-    let deadline = Instant::now() + LOGIN_LIMIT;
-    while Instant::now() < deadline && has_login(&console.run("SHOW POOLS").await?, database) {
-        sleep(LOGIN_INTERVAL).await;
-    }
-    Ok(())
+/// A broken connection fails the next command, too.
+async fn wait_for_logins(console: &mut QueryConnection, database: &str) {
+    let is_idle = async || !console.run("SHOW POOLS").await.is_ok_and(|pools| has_login(&pools, database));
+    Waiter::every(LOGIN_INTERVAL).until_true(LOGIN_LIMIT, is_idle).await;
 }
 
 /// Whether PgBouncer is logging in to the server of this database, according to `SHOW POOLS`.
@@ -543,9 +540,8 @@ impl PausedPoolers<'_> {
                 RequestOutcome::NotSent(_) => return,
                 RequestOutcome::Answered(answer) if answer.status == 200 => {}
                 RequestOutcome::Answered(_) | RequestOutcome::Unknown(_) => {
-                    while session.load().await.is_ok_and(|view| is_open(&view)) {
-                        sleep(POLL_INTERVAL).await;
-                    }
+                    let is_over = async || !session.load().await.is_ok_and(|view| is_open(&view));
+                    Waiter::every(POLL_INTERVAL).until_true(Duration::MAX, is_over).await;
                 }
             }
             self.poolers.wait_for_leader(session, client).await;
@@ -573,17 +569,17 @@ impl PausedPoolers<'_> {
 impl Poolers<'_> {
     /// Returns when the leader accepts writes where PgBouncer connects to.
     async fn wait_for_leader(&self, session: &ClusterSession<'_>, client: &Client) {
-        let mut in_row = 0;
-        while in_row < PROBES {
-            let is_writable = are_writable(&self.routes, self.environment).await
-                && (!self.has_hidden_route || is_leader_writable(session, client).await);
-            if is_writable {
-                in_row += 1;
-            } else {
-                in_row = 0;
-                sleep(POLL_INTERVAL).await;
+        let is_reached = async || {
+            for _ in 0..PROBES {
+                if !are_writable(&self.routes, self.environment).await
+                    || (self.has_hidden_route && !is_leader_writable(session, client).await)
+                {
+                    return false;
+                }
             }
-        }
+            true
+        };
+        Waiter::every(POLL_INTERVAL).until_true(Duration::MAX, is_reached).await;
         if self.has_hidden_route {
             sleep(SETTLE_TIME).await;
         }

@@ -62,6 +62,12 @@ impl Waiter {
         }
     }
 
+    /// Waits for a condition that cannot fail. Returns whether it was met within the time limit.
+    pub(super) async fn until_true(self, limit: Duration, mut condition: impl AsyncFnMut() -> bool) -> bool {
+        let look = async || Ok(if condition().await { Look::Done(true) } else { Look::NotYet(Ok(false)) });
+        self.until(limit, look).await.unwrap_or(false)
+    }
+
     /// Returns when the next look is due.
     pub(super) async fn pause(&mut self) {
         self.pause_at_most(Duration::MAX).await;

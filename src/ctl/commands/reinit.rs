@@ -14,6 +14,7 @@ use crate::ctl::member_request::MemberRequest;
 use crate::ctl::plan::targets::{MemberAction, MemberSelector, listed};
 use crate::ctl::plan::{Prompt, PromptAnswer};
 use crate::ctl::view::{ClusterTiming, RoleFilter, copied, in_state};
+use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 
 /// Interval between two status requests during `--wait`.
@@ -224,19 +225,17 @@ async fn wait(
     mut waiting: BTreeMap<MemberName, PendingClone>,
 ) -> Result<Vec<Exit>, CtlError> {
     let mut ends = Vec::new();
-    let mut reported = Vec::new();
     let time_limit = ClusterTiming::of(view).start_timeout + Duration::from_secs(60);
     let progress = session.progress("waiting");
-    while !waiting.is_empty() {
-        let names: Vec<MemberName> = waiting.keys().cloned().collect();
-        if names != reported {
-            session.message(&format!("Waiting for reinitialize to complete on: {}", listed(&names)))?;
-            session.begin(&format!("reinitialization of {}", listed(&names)));
-            progress.set(&format!("waiting for {}", listed(&names)));
-            reported.clone_from(&names);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-        for name in names {
+    let announce = |names: Vec<MemberName>| {
+        session.begin(&format!("reinitialization of {}", listed(&names)));
+        progress.set(&format!("waiting for {}", listed(&names)));
+        session.message(&format!("Waiting for reinitialize to complete on: {}", listed(&names)))
+    };
+    let mut announced = 0;
+    let look = async || {
+        // A member accepts the request before it begins, so the first look only names the members.
+        for name in Vec::from_iter(waiting.keys().filter(|_| announced > 0).cloned()) {
             let Some(member) = waiting.get_mut(&name) else { continue };
             let status = member_status(client, view, &name).await;
             if let (Ok(status), Some(server)) = (&status, &mut member.new_server)
@@ -270,6 +269,14 @@ async fn wait(
                 session.member_problem(&name, Exit::Unknown, &line, Some("see `list`, and the log of its agent"))?;
             }
         }
-    }
+        if waiting.is_empty() {
+            return Ok(Look::Done(()));
+        }
+        if std::mem::replace(&mut announced, waiting.len()) != waiting.len() {
+            announce(waiting.keys().cloned().collect())?;
+        }
+        Ok(Look::Progress)
+    };
+    Waiter::every(POLL_INTERVAL).until(time_limit, look).await?;
     Ok(ends)
 }

@@ -8,7 +8,7 @@ use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::log::CommandEvent;
 use crate::ctl::view::ClusterTiming;
-use crate::ctl::waiter::{Look, Waiter};
+use crate::ctl::waiter::Waiter;
 use crate::ctl::{Context, CtlError, Exit};
 use crate::etcd::OwnEtcd;
 
@@ -105,12 +105,10 @@ pub(super) async fn replace(context: &Context<'_>, args: &ReplaceArgs) -> Result
         error.with_exit(Exit::Unknown).next(format!("pgherdctl dcs check {cluster}"))
     })?;
     let _progress = context.ui.progress("waiting for the new server");
-    let look = async || {
+    if !Waiter::default().until_true(REPLACE_LIMIT, async || etcd.count_voters().await == Ok(voters.len())).await {
         let error = CtlError::new(format!("the server of {host} is removed, and no host has got a new one"));
-        let error = error.with_exit(Exit::Partly).next(format!("on {host}: journalctl -u pgherd-etcd"));
-        Ok(if etcd.count_voters().await == Ok(voters.len()) { Look::Done(()) } else { Look::NotYet(Err(error)) })
-    };
-    Waiter::default().until(REPLACE_LIMIT, look).await?;
+        return Err(error.with_exit(Exit::Partly).next(format!("on {host}: journalctl -u pgherd-etcd")));
+    }
     context.report(&format!("The etcd server of {host} is replaced: there are {} again", voters.len()))?;
     Ok(Exit::Done)
 }
@@ -186,8 +184,7 @@ async fn begin_generation(context: &Context<'_>, etcd: &OwnEtcd) -> Result<(), C
     etcd.order_recovery().map_err(failed)?;
     context.log.add(CommandEvent::Requested("recovery of etcd".to_owned()));
     let _progress = context.ui.progress("waiting for the service pgherd-etcd");
-    let look = async || Ok(if etcd.is_recovered().await { Look::Done(true) } else { Look::NotYet(Ok(false)) });
-    if Waiter::default().until(RECOVER_LIMIT, look).await? {
+    if Waiter::default().until_true(RECOVER_LIMIT, async || etcd.is_recovered().await).await {
         return Ok(());
     }
     Err(match etcd.withdraw_recovery() {
