@@ -110,6 +110,29 @@ async fn list_reads_the_members_while_the_dcs_hangs() {
     assert!(output.exit == Some(0) && output.stderr.is_empty(), "{output:?}");
 }
 
+#[tokio::test]
+async fn wait_accepts_only_what_the_members_confirm() {
+    let fixture = DcsOutageFixture::new().await;
+    fixture.run(&["list", "demo"]).await;
+    fixture.store.freeze();
+    let wait = async |options: &str| {
+        fixture.set_member_responses();
+        fixture.run(&Vec::from_iter("wait demo --timeout 1".split(' ').chain(options.split(' ')))).await
+    };
+    for options in ["--for leader", "--for role=replica --for no-pending-restart --member pg2"] {
+        let output = wait(options).await;
+        assert!(output.exit == Some(0) && output.stderr.contains("warning: the DCS does not answer"), "{output:?}");
+    }
+    for (options, why) in [
+        ("--for healthy --member pg1", "the DCS does not answer\n"),
+        ("--for no-pending-restart", "the DCS does not answer, nor does pg3"),
+        ("--for role=replica --member pg3", "the DCS does not answer, nor does pg3"),
+    ] {
+        let output = wait(options).await;
+        assert!(output.exit == Some(7) && output.stderr.contains(why), "{options}: {output:?}");
+    }
+}
+
 /// The cache still contains the old name of the member.
 #[tokio::test]
 async fn a_renamed_member_is_asked_once_for_its_events() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use crate::cluster::Lsn;
-use crate::ctl::view::{MembersView, Row, ShownRole, in_state};
+use crate::ctl::view::{MembersView, NO_ANSWER, Row, ShownRole, in_state};
 
 /// A condition for a cluster or one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,6 +79,9 @@ impl Condition {
         if let (Some(name), []) = (member, selected.as_slice()) {
             return Some(format!("there is no member {name}"));
         }
+        if let Some(why) = self.doubt(view, &selected) {
+            return Some(format!("the DCS does not answer{why}"));
+        }
         let replicas = || selected.iter().filter(|row| !row.role.is_leader());
         let listed = |rows: Vec<&str>, what: &str| (!rows.is_empty()).then(|| format!("{what}: {}", rows.join(", ")));
         match self {
@@ -121,6 +124,23 @@ impl Condition {
                 listed(pending.collect(), "a restart is pending")
             }
             Self::Operation(id) => more.open_operations.get(id).map(|state| format!("operation {id} is {state}")),
+        }
+    }
+
+    /// Why the members alone cannot confirm the condition, as the end of a sentence. `None`: they can, or the DCS has
+    /// answered.
+    fn doubt(&self, view: &MembersView, selected: &[&Row]) -> Option<String> {
+        let silent =
+            || selected.iter().find(|row| row.state == NO_ANSWER).map(|row| format!(", nor does {}", row.name));
+        match self {
+            _ if view.source.is_dcs() => None,
+            _ if view.rows().filter(|row| row.role.is_leader()).count() > 1 => {
+                Some(", and several members say that they lead".to_owned())
+            }
+            Self::Leader => None,
+            Self::Role(role) if role.is_leader() => None,
+            Self::Role(ShownRole::Replica) | Self::Streaming | Self::Replayed(_) | Self::NoPendingRestart => silent(),
+            Self::Role(_) | Self::Healthy | Self::Operation(_) => Some(String::new()),
         }
     }
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use crate::cluster::Lsn;
 use crate::ctl::answers::condition::{Condition, MoreFacts};
 use crate::ctl::features::{Completion, Features};
-use crate::ctl::gather::{old_replicas, operations, survey};
+use crate::ctl::gather::{self, old_replicas, operations, survey};
 use crate::ctl::time_span::time_limit;
-use crate::ctl::view::{OperationState, members};
+use crate::ctl::view::{OperationState, ViewSource};
 use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 
@@ -48,11 +48,12 @@ pub(super) async fn run(context: &Context<'_>, args: &WaitArgs) -> Result<Exit, 
     let name = context.cluster_name(args.cluster.as_deref())?;
     let progress = context.ui.progress(&format!("waiting for cluster {name}"));
     let look = async || match missing(context, name, args).await {
-        Ok(missing) if missing.is_empty() => Ok(Look::Done(())),
-        Ok(missing) => {
+        Ok((missing, source)) if missing.is_empty() => Ok(Look::Done(source)),
+        Ok((missing, source)) => {
             progress.set(&missing);
             let text = format!("gave up waiting for cluster {name} after {} s", args.timeout.as_secs_f64());
-            Ok(Look::NotYet(Err(CtlError::new(text).because(missing).next(format!("pgherdctl explain {name}")))))
+            let error = CtlError::new(text).because(missing).next(format!("pgherdctl explain {name}"));
+            Ok(Look::NotYet(Err(if source.is_dcs() { error } else { error.with_exit(Exit::Unreachable) })))
         }
         // The DCS may be reachable again soon.
         Err(error) if error.exit() == Exit::Unreachable => {
@@ -61,28 +62,27 @@ pub(super) async fn run(context: &Context<'_>, args: &WaitArgs) -> Result<Exit, 
         }
         Err(error) => Err(error),
     };
-    Waiter::default().until(args.timeout, look).await?;
+    let source = Waiter::default().until(args.timeout, look).await?;
+    source.remark(name).iter().try_for_each(|remark| context.ui.warn(remark))?;
     context.report(&format!("Cluster {name} is ready"))?;
     Ok(Exit::Done)
 }
 
-/// The conditions that are not met yet, as text. Empty if all are met.
-async fn missing(context: &Context<'_>, name: &str, args: &WaitArgs) -> Result<String, CtlError> {
-    let groups = context.default_group(None);
-    let cluster = context.load(name, groups).await?;
+/// The conditions that are not met yet, as text, and who says so. The text is empty if all are met.
+async fn missing(context: &Context<'_>, name: &str, args: &WaitArgs) -> Result<(String, ViewSource), CtlError> {
+    let mut view = gather::from_dcs_or_members(context, name, context.default_group(None)).await?;
     let mut more = MoreFacts { open_operations: open_operations(context, name, args).await?, ..MoreFacts::default() };
     if args.conditions.iter().any(|condition| matches!(condition, Condition::Replayed(_))) {
-        let address = |member: &crate::cluster::Member| Some((member.name.to_string(), member.api_url()?.to_owned()));
-        for reply in survey::ask(context, cluster.members.iter().filter_map(address).collect()).await? {
+        let addresses = view.rows().filter_map(|row| Some((row.name.clone(), row.api_url.clone()?)));
+        for reply in survey::ask(context, addresses.collect()).await? {
             let status = reply.status.ok();
             let lsn = status.and_then(|status| status.data.get("xlog")?.get("replayed_location")?.as_u64());
             more.replayed.extend(lsn.map(|lsn| (reply.member, Lsn(lsn))));
         }
     }
-    let mut view = members(name, groups, &cluster, false);
     old_replicas::add(context, std::slice::from_mut(&mut view)).await;
     let each = args.conditions.iter().filter_map(|one| one.unmet(&view, args.member.as_deref(), &more));
-    Ok(each.collect::<Vec<_>>().join("; "))
+    Ok((each.collect::<Vec<_>>().join("; "), view.source))
 }
 
 /// The operations that the command waits for and that are not done yet, with their state. Fails if one of them cannot

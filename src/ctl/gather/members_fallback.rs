@@ -106,7 +106,7 @@ fn suggest_member_url(error: CtlError, cluster: &str) -> CtlError {
         return error;
     }
     let hint = error.hint.clone().unwrap_or_default();
-    error.next(format!("{hint}; no address of a member of {cluster} is cached, give one with --member-url"))
+    error.next(format!("{hint}; no address of a member of {cluster} is cached, give one with `list --member-url`"))
 }
 
 fn add_member_errors(error: CtlError, answers: &[MemberResponse]) -> CtlError {

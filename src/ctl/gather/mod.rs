@@ -35,6 +35,17 @@ pub(super) async fn from_dcs(
     Ok(view::members(name, groups, &context.load(name, groups).await?, is_extended))
 }
 
+/// Reads one cluster, from its members if the DCS does not answer. Unlike [`clusters`], it asks for nothing else.
+pub(super) async fn from_dcs_or_members(
+    context: &Context<'_>,
+    name: &str,
+    groups: Groups,
+) -> Result<MembersView, CtlError> {
+    let cache = MemberCache::new(context.environment, &context.settings, name);
+    let read = from_dcs(context, name, groups, false);
+    members_fallback::read_with_fallback(context, &cache, (name, groups, false), read).await
+}
+
 /// Reads the clusters with these names, or all clusters of the namespace if there are no names. If the DCS does not
 /// answer, asks the members.
 pub(super) async fn clusters(
