@@ -1,8 +1,79 @@
-//! The document of `backup info`.
+//! The documents of `backup list` and `backup info`.
 
 use serde::Serialize;
 
-use super::{BackupEntry, Document, RestorePointEntry};
+use super::Document;
+
+/// The backups of a cluster: `backup list`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct BackupList {
+    /// The cluster.
+    pub cluster: String,
+    /// The member that was asked.
+    pub member: String,
+    /// The oldest first; null if the repository cannot be read.
+    pub backups: Option<Vec<BackupEntry>>,
+    /// The cluster can be restored to any time after this one, in seconds since the epoch; null without an intact
+    /// backup.
+    pub restorable_since_epoch_seconds: Option<i64>,
+    /// The restore points that `restore-point` and `restore` have created.
+    pub restore_points: Vec<RestorePointEntry>,
+    /// The running work: `full`, `differential` or `incremental` for a backup, else `verify`, `expire`, `restore` or
+    /// `drill`; null if there is none.
+    pub running: Option<String>,
+    /// Why the last attempt failed, or why the repository cannot be used.
+    pub problem: Option<String>,
+}
+
+impl Document for BackupList {
+    const KIND: &'static str = "BackupList";
+}
+
+/// One backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct BackupEntry {
+    /// Its name in the repository.
+    pub name: String,
+    /// Its type: `full`, `differential` or `incremental`.
+    pub r#type: String,
+    /// When it was started, in seconds since the epoch.
+    pub started_epoch_seconds: i64,
+    /// When it was completed, in seconds since the epoch. The cluster can be restored to any later time whose WAL is
+    /// archived.
+    pub ended_epoch_seconds: i64,
+    /// Size of the cluster at that time; null if the engine does not report it.
+    pub size_bytes: Option<u64>,
+    /// How much this backup has added to the repository, in bytes; null if the engine does not report it.
+    pub stored_bytes: Option<u64>,
+    /// The first WAL segment that it needs.
+    pub first_wal: String,
+    /// The last WAL segment that it needs.
+    pub last_wal: String,
+    /// Whether page checksums were wrong.
+    pub damaged: bool,
+    /// When `backup drill` last tested it, in seconds since the epoch; null if never.
+    pub tested_epoch_seconds: Option<i64>,
+    /// Why that test failed; null if it did not fail.
+    pub test_problem: Option<String>,
+    /// The replica whose files were read; null for the leader, and if it is not known.
+    pub read_from: Option<String>,
+}
+
+/// A restore point: a named position in the WAL.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RestorePointEntry {
+    /// Its name.
+    pub name: String,
+    /// When it was created, in seconds since the epoch.
+    pub at_epoch_seconds: i64,
+    /// Its timeline.
+    pub timeline: u32,
+    /// Its LSN.
+    pub lsn: String,
+}
 
 /// One backup of a cluster in detail: `backup info`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
