@@ -70,8 +70,8 @@ fn raise_priority() {
     let _ = rustix::process::setpriority_process(None, -20);
 }
 
-/// Keeps the pages that the guard uses in memory, so that it does not wait for the disk of a host that swaps. This needs
-/// `CAP_IPC_LOCK`, or a limit above the size of the program (`LimitMEMLOCK=` in the agent's systemd unit). Later
+/// Keeps the pages that the guard uses in memory, so that it does not wait for the disk of a host that swaps. This
+/// needs `CAP_IPC_LOCK`, or a limit above the size of the program (`LimitMEMLOCK=` in the agent's systemd unit). Later
 /// mappings are not locked, because at the limit their allocation would fail.
 fn lock_memory() {
     let _ = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT);
