@@ -20,7 +20,7 @@ impl Pool {
         request: &R,
         until: Instant,
     ) -> Result<R::Response, EtcdError> {
-        let mut tries = Vec::new();
+        let (mut tries, before) = (Vec::new(), self.state.lock().current.clone());
         for (index, url) in self.candidate_urls().into_iter().enumerate() {
             let one = async move {
                 if index > 0 {
@@ -34,7 +34,11 @@ impl Pool {
             return Err(EtcdError::NotConnected("no server is known".to_owned()));
         }
         let ((url, response), _) = select_ok(tries).await?;
-        self.set_current(&url);
+        // After an election, all requests that have waited for it are answered at once, each by any server. Every
+        // change would restart the watch.
+        if self.state.lock().current == before {
+            self.set_current(&url);
+        }
         self.overtaking.answered();
         Ok(response)
     }
