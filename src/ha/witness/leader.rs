@@ -9,6 +9,9 @@ use super::{Action, Epoch, HEARTBEAT_MS, Message, PROMISE_MS, Situation};
 /// Without any answer for this time, the leader renumbers its key. That leaves 0.8 s until the server is frozen.
 const RENUMBER_MS: u64 = 500;
 
+/// The time between two heartbeats from then on. One right after the end of a fault may still prevent a promise.
+const HURRIED_MS: u64 = 20;
+
 /// A single silent witness is given up after this time. It may only be restarting.
 const REPLACE_MS: u64 = 5_000;
 
@@ -151,7 +154,8 @@ impl Leader {
             let asked = situation.others.iter().filter(|_| situation.obstacle.is_none());
             return asked.map(|name| Action::Send(name.clone(), Message::Ping { sent_ms: now })).collect();
         };
-        self.next_message_ms = now + HEARTBEAT_MS;
+        let is_urgent = (RENUMBER_MS..PROMISE_MS).contains(&now.saturating_sub(bound.proof_ms()));
+        self.next_message_ms = now + if is_urgent { HURRIED_MS } else { HEARTBEAT_MS };
         // A frozen leader that can send but not receive must not keep its witnesses from deposing it.
         let heard_ms = self.pongs.values().map(|(_, sent_ms)| *sent_ms).fold(bound.proof_ms(), u64::max);
         let message = if now >= heard_ms + PROMISE_MS {

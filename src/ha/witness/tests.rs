@@ -79,6 +79,16 @@ fn a_leader_that_hears_nothing_ends_its_heartbeats() {
 }
 
 #[test]
+fn heartbeats_are_more_frequent_while_they_can_prevent_a_promise() {
+    let pause = |now| {
+        let mut leader = bound();
+        leader.tick(now, &situation());
+        leader.due_ms(&situation()).unwrap() - now
+    };
+    assert_eq!([499, 500, 1_799, 1_800].map(pause), [100, 20, 20, 100]);
+}
+
+#[test]
 fn a_new_member_is_no_witness_in_the_present_epoch() {
     let more = Situation { others: ["b", "c", "d"].map(MemberName::from).into(), ..situation() };
     assert!(bound().covers(&situation().others) && !bound().covers(&more.others));
