@@ -31,13 +31,15 @@ etcd3:
 # Read only when this member creates the cluster. Later changes are made with `pgherdctl edit-config`.
 bootstrap:
   dcs:
-    # If a host is lost, another member leads after about this time, in seconds. With a lower value, the primary could
+    # Without fast failover, a lost host is replaced after this time, in seconds. With a lower value, the primary could
     # stop while etcd elects a new leader, which takes up to 3 seconds.
     ttl: 10
     loop_wait: 2
     retry_timeout: 4
     # If etcd fails, the primary continues as long as all other members agree.
     failsafe_mode: true
+    # Commits wait for a standby: a failover loses no row, and a lost host is replaced in 2 seconds.
+    synchronous_mode: quorum
     postgresql:
       # A former primary follows the new one without a new copy of all data.
       use_pg_rewind: true

@@ -52,7 +52,7 @@ fn create(lab: &mut Lab) {
     assert!(dcs.contains("3 servers, of which 3 answer"), "{dcs}");
 }
 
-/// Every acknowledged row is there, except for one at the moment in which the leader's host was lost.
+/// Every acknowledged row is there: `init` has chosen quorum mode.
 fn assert_nothing_lost(lab: &mut Lab, writer: &Writer, seen_by: usize, after: &str) {
     let rows = writer.rows();
     let sql = "SELECT number FROM written";
@@ -64,7 +64,7 @@ fn assert_nothing_lost(lab: &mut Lab, writer: &Writer, seen_by: usize, after: &s
     });
     let lost: Vec<String> = rows
         .into_iter()
-        .filter(|row| !kept.contains(&row.number) && !writer.was_in_flight(row))
+        .filter(|row| !kept.contains(&row.number))
         .map(|row| format!("{} by {}, {:?} ago", row.number, name(row.host), row.at.elapsed()))
         .collect();
     assert!(lost.is_empty(), "lost rows after {after}: {lost:#?}");
@@ -76,7 +76,6 @@ fn cut_off(lab: &mut Lab, writer: &Writer, host: usize) {
     let role = if lab.leader(other) == Some(host) { "the leader" } else { "a replica" };
     let cut = Instant::now();
     network::cut(host, Cut::Cable);
-    writer.lose(host);
     lab.wait("missing member", |lab| !lab.ctl(other, &["list", CLUSTER, "--check"]).status.success());
     let count = writer.rows().len();
     lab.wait("write", |_| writer.rows().len() > count + 1);

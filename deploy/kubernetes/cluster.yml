@@ -63,13 +63,15 @@ data:
     # Read only when a member creates the cluster. Later changes are made with `pgherdctl edit-config`.
     bootstrap:
       dcs:
-        # If a node is lost, another member leads after about this time.
+        # Without fast failover, a lost node is replaced after this time.
         # Kubernetes uses the same time for its own controllers. A lower value causes more writes to the API server.
         ttl: 15
         loop_wait: 3
         retry_timeout: 6
         # If the API server fails, the primary continues as long as all other members agree.
         failsafe_mode: true
+        # Commits wait for a standby: a failover loses no row, and a lost host is replaced in 2 seconds.
+        synchronous_mode: quorum
         postgresql:
           # The primary keeps the WAL that an absent standby needs.
           use_slots: true

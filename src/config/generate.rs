@@ -28,16 +28,20 @@ const ABOUT_DCS: &str =
 const ABOUT_PASSWORDS: &str = "postgresql.authentication";
 
 /// Comments above settings that an operator should know before changing them.
-pub(super) const REASONS: [(&str, &str); 7] = [
+pub(super) const REASONS: [(&str, &str); 8] = [
     (
         "restapi.authentication",
         "Commands need this login. Without it, everyone who reaches the port can stop the server.",
     ),
     (
         "bootstrap.dcs.ttl",
-        "After the loss of a host, writes continue in about this time. If lower, a short DCS outage could stop them.",
+        "Without fast failover, a lost host is replaced after this time. If lower, a short DCS outage could stop writes.",
     ),
     ("bootstrap.dcs.failsafe_mode", "If the DCS fails, the primary continues as long as all other members agree."),
+    (
+        "bootstrap.dcs.synchronous_mode",
+        "With `quorum`, commits wait for a standby: a failover loses no row, and a lost host is replaced in 2 seconds.",
+    ),
     ("bootstrap.dcs.postgresql.use_slots", "The primary keeps the WAL that an absent standby needs."),
     ("bootstrap.dcs.postgresql.use_pg_rewind", "A former primary follows the new one without a new copy of all data."),
     ("bootstrap.initdb", "With checksums, PostgreSQL reports damaged pages instead of returning them."),
@@ -82,6 +86,12 @@ pub(super) fn dynamic_settings(document: &Map<String, Value>) -> Map<String, Val
     let settings = [("ttl", ttl), ("loop_wait", loop_wait), ("retry_timeout", retry_timeout)];
     let settings = settings.into_iter().chain([("failsafe_mode", true.into())]);
     settings.map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// Lets a new cluster begin in quorum mode, and so with fast failover, unless the document names a mode. A translation
+/// of existing settings, of a running server or of Spilo, keeps its kind of replication.
+pub(super) fn wait_for_a_standby(document: &mut Map<String, Value>) {
+    map_at(document, &["bootstrap", "dcs"]).entry("synchronous_mode").or_insert_with(|| "quorum".into());
 }
 
 /// The base of every generated configuration, merged with the settings from environment variables.
@@ -156,6 +166,7 @@ pub fn complete_sample(document: &mut Map<String, Value>, version: u32) {
 
     map_at(document, &["bootstrap"]).insert("initdb".to_owned(), json!(["data-checksums", {"encoding": "UTF8"}]));
     allow_usual_locks(document, version);
+    wait_for_a_standby(document);
 
     let section = map_at(document, &["postgresql"]);
     let user = section.get("authentication").and_then(|users| users.get("replication")?.get("username"));
@@ -279,7 +290,7 @@ mod tests {
         assert_eq!(yaml::read(&text).unwrap(), Value::Object(document));
         assert!(text.starts_with("scope: demo\nname: db1\n\nlog:\n  format: "), "{text}");
         assert!(text.contains("\n\netcd3:\n  host: e:2379\n\n# Read only when"), "{text}");
-        assert!(text.contains("  dcs:\n    loop_wait: 2\n    retry_timeout: 4\n    # After"), "{text}");
+        assert!(text.contains("  dcs:\n    loop_wait: 2\n    retry_timeout: 4\n    # Without"), "{text}");
         for (setting, reason) in REASONS {
             let line = text.lines().skip_while(|line| line.trim_start() != format!("# {reason}")).nth(1);
             let key = setting.rsplit('.').next().unwrap();
@@ -307,6 +318,7 @@ mod tests {
         assert_eq!(findings, []);
         let (settings, findings) = Dynamic::from_document(dynamic);
         assert_eq!((findings, weaknesses(&local, &postgres, &settings)), (vec![], vec![]));
+        assert!(settings.is_synchronous() && settings.wants_witnesses());
     }
 
     /// After a failed renewal, failsafe mode has a sixth of `ttl` until the deadline stops the server. That is another

@@ -4,7 +4,7 @@
 use serde_json::{Map, Value, json};
 
 use super::address::join_host_port;
-use super::generate::{dynamic_settings, map_at};
+use super::generate::{dynamic_settings, map_at, wait_for_a_standby};
 use super::parameters::controlled;
 use super::{BackupPolicy, merge};
 
@@ -123,6 +123,7 @@ pub fn new_member(
             },
         },
     }));
+    wait_for_a_standby(&mut document);
     merge::patch(&mut document, &host.settings());
     document
 }

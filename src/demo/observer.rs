@@ -9,7 +9,7 @@ use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::{ClusterView, Role};
-use crate::config::{DcsConfig, Etcd3Config, Secret};
+use crate::config::{DcsConfig, Dynamic, Etcd3Config, Secret};
 use crate::ctl::render::{Format, TermStyle, members};
 use crate::ctl::view::{self, Groups};
 use crate::dcs::{self, ClusterLocation, Dcs, Timing};
@@ -149,6 +149,8 @@ impl SqlSession {
 /// Otherwise the error describes what is missing.
 fn check_members<'a>(view: &'a ClusterView, names: &[&str]) -> Result<&'a str, String> {
     let leader = view.leader_name().ok_or("no member leads")?.as_str();
+    let settings = view.config.as_ref().and_then(|config| config.document.as_ref());
+    let has_quorum = settings.is_some_and(|document| Dynamic::from_document(document).0.is_quorum());
     for name in names {
         let Some(member) = view.member(name) else { return Err(format!("{name} has not joined")) };
         let state = member.state_text();
@@ -163,6 +165,10 @@ fn check_members<'a>(view: &'a ClusterView, names: &[&str]) -> Result<&'a str, S
         let leader_timeline = view.leader_member().and_then(|leader| leader.timeline());
         if member.timeline() != leader_timeline {
             return Err(format!("{name} is on another timeline than {leader}"));
+        }
+        // Until then it could not take over. The cluster of an earlier demo may replicate asynchronously.
+        if has_quorum && *name != leader && !(view.sync.is_leader(leader) && view.sync.is_voter(name)) {
+            return Err(format!("{name} is not in the quorum of {leader} yet"));
         }
     }
     if names.contains(&leader) { Ok(leader) } else { Err(format!("{leader} holds the leader key still")) }

@@ -25,7 +25,7 @@ use crate::io::terminal::print_line;
 const ROWS: u64 = 1000;
 
 /// Text of the row that only the killed leader has.
-const LOST_NOTE: &str = "reached no standby";
+const LOST_NOTE: &str = "waited for no standby";
 
 /// Interval between two checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -253,7 +253,9 @@ impl ScriptRun<'_> {
         while senders.iter().any(|pid| scan::state(*pid).is_some_and(|state| state != 'T')) {
             sleep(POLL_INTERVAL).await;
         }
-        observer.sql(old_leader, &format!("INSERT INTO tour (note) VALUES ('{LOST_NOTE}')")).await?;
+        // An ordinary commit would wait for a standby.
+        let insert = format!("SET synchronous_commit = local; INSERT INTO tour (note) VALUES ('{LOST_NOTE}')");
+        observer.sql(old_leader, &insert).await?;
         let killed_at = Instant::now();
         self.cluster.kill_member(old_leader).await;
         for pid in senders {
@@ -290,7 +292,7 @@ impl ScriptRun<'_> {
         if lost != 0 {
             return Err(StepFailure::Message(format!("{name} still has the row that no other member has")));
         }
-        Ok(format!("{name} had a row that reached no standby; pg_rewind, and it streams from {}", self.name(leader)))
+        Ok(format!("{name} had a row that waited for no standby; pg_rewind, and it streams from {}", self.name(leader)))
     }
 
     async fn backup(&mut self) -> Result<String, StepFailure> {

@@ -37,6 +37,7 @@ fn patroni(fixture: &ConfigFixture, args: &[&str], environment: &BTreeMap<String
     }
     document["bootstrap"]["dcs"]["failsafe_mode"] = true.into();
     if args == ["--generate-sample-config"] {
+        document["bootstrap"]["dcs"]["synchronous_mode"] = "quorum".into();
         document["bootstrap"]["initdb"] = serde_json::json!(["data-checksums", {"encoding": "UTF8"}]);
     }
     // The name of this host may have an address that only this host reaches. Then our file contains another one.

@@ -193,7 +193,7 @@ fn the_description_has_comments_but_no_secrets() {
     assert!(["hidden", "s1", "s2"].iter().all(|secret| !text.contains(secret)), "{text}");
     assert!(text.starts_with("# Variables without effect, and what to do instead:\n#   DEBUG: set "), "{text}");
     assert!(
-        text.contains("  # Only members may send commands. ") && text.contains("    # After the loss of a host, "),
+        text.contains("  # Only members may send commands. ") && text.contains("    # Without fast failover, "),
         "{text}"
     );
     let mut expected = Value::Object(config.document);

@@ -77,6 +77,8 @@ bootstrap:
     maximum_lag_on_failover: 1048576
     # If the store fails, the primary continues as long as all other members agree.
     failsafe_mode: true
+    # Commits wait for a standby: a failover loses no row, and a lost host is replaced in 2 seconds.
+    synchronous_mode: quorum
     postgresql:
       # A former primary follows the new one without a new copy of all data.
       use_pg_rewind: true

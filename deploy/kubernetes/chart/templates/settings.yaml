@@ -61,7 +61,7 @@ data:
     # Read only when a member creates the cluster. Later changes are made with `pgherdctl edit-config`.
     bootstrap:
       dcs:
-        # If a node is lost, another member leads after about this time.
+        # Without fast failover, a lost node is replaced after this time.
         {{- if .Values.etcd3.hosts }}
         # With a lower value, the primary could stop while etcd elects a new leader, which takes up to 3 seconds.
         ttl: 10
@@ -75,6 +75,8 @@ data:
         {{- end }}
         # If the API server fails, the primary continues as long as all other members agree.
         failsafe_mode: true
+        # Commits wait for a standby: a failover loses no row, and a lost host is replaced in 2 seconds.
+        synchronous_mode: quorum
         postgresql:
           # The primary keeps the WAL that an absent standby needs.
           use_slots: true
