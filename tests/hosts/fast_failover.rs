@@ -1,5 +1,5 @@
-//! A leader with witnesses, on three hosts in quorum mode. `make test-witnesses` repeats each fault, and compares
-//! the pauses of writes with limits. `PGHERD_ROUNDS` replaces the numbers of repetitions.
+//! A leader with witnesses, on three hosts as `init` sets them up. `make test-witnesses` repeats each fault, and
+//! compares the pauses of writes with limits. `PGHERD_ROUNDS` replaces the numbers of repetitions.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 
 use crate::faults::{raft_leader, signal_etcd, wait_for_servers};
 use crate::lab::{self, CLUSTER, Lab, text};
-use crate::network::{self, Cut, address};
+use crate::network::{self, Cut, address, namespace};
 use crate::processes::processes_of;
 use crate::writer::Writer;
 use crate::{assert_nothing_lost, create};
@@ -28,8 +28,8 @@ impl<'a> Witnessed<'a> {
     fn new(lab: &'a mut Lab) -> Self {
         create(lab);
         // With little WAL, hundreds of rewinds stay short.
-        let settings = "--set=synchronous_mode=quorum --set=ttl=20 --pg=max_wal_size=64MB --pg=min_wal_size=32MB \
-                        --pg=wal_keep_size=64MB --set=postgresql.keep_failed_copies=1";
+        let settings = "--set=ttl=20 --pg=max_wal_size=64MB --pg=min_wal_size=32MB --pg=wal_keep_size=64MB \
+                        --set=postgresql.keep_failed_copies=1";
         lab.succeeds(0, &Vec::from_iter(["edit-config", CLUSTER, "--yes"].into_iter().chain(settings.split(' '))));
         let writer = Writer::start(3, &lab.password(0));
         Self { lab, writer }
@@ -63,12 +63,18 @@ impl<'a> Witnessed<'a> {
         let leader = self.settle();
         let began = Instant::now();
         begin(self, leader);
+        let caused = Instant::now();
         let first = |writer: &Writer| writer.rows_since(began).into_iter().find(|row| row.host != leader);
         self.lab.wait("other leader", |_| first(&self.writer).is_some());
         end(self, leader);
         let first = first(&self.writer).unwrap();
-        self.settle();
-        assert!(self.writer.rows_since(first.at).iter().all(|row| row.host != leader), "two primaries");
+        let successor = self.settle();
+        // The answer for a row that a standby had confirmed before a suspension arrives after it.
+        for row in self.writer.rows_since(first.at).into_iter().filter(|row| row.host == leader) {
+            assert!(row.sent < caused, "two primaries: {row:?} after {first:?}{}", self.lab.logs());
+            assert_nothing_lost(self.lab, &self.writer, successor, "a late answer");
+            println!("the answer for a row from before the fault was late, and the new leader has the row");
+        }
         if first.at - began > ms(10_000) {
             println!("the lease has decided{}", self.lab.logs());
         }
@@ -120,16 +126,16 @@ impl<'a> Witnessed<'a> {
         })
     }
 
-    /// Returns by how much the pause of writes is longer than the fault. On a busy machine, the fault lasts longer.
+    /// Returns the longest pause of writes after the end of the fault.
     fn cut_off_for(&mut self, time: Duration) -> Duration {
-        let pause = self.survive(|_, host| {
-            network::cut(host, Cut::Peers);
-            sleep(time);
-            network::restore(host);
+        let mut ended = Instant::now();
+        self.survive(|_, host| {
+            network::cut_at_bridge(host, time);
+            ended = Instant::now();
             // The witnesses and TCP may still react to the fault.
             sleep(ms(1_000));
         });
-        pause.saturating_sub(time)
+        self.writer.longest_pause_since(ended)
     }
 
     fn move_etcd_leader(&mut self) -> Duration {
@@ -187,7 +193,12 @@ impl<'a> Witnessed<'a> {
     /// Repeats a fault, which gets the number of the round, and prints its times. The median must keep the limit.
     fn measure(&mut self, what: &str, rounds: u64, limit_ms: u64, fault: impl Fn(&mut Self, u64) -> Duration) {
         let rounds = std::env::var("PGHERD_ROUNDS").map_or(rounds, |text| text.parse().unwrap());
-        let mut times: Vec<Duration> = (0..rounds).map(|round| fault(self, round)).collect();
+        let once = |round| {
+            let time = fault(self, round);
+            println!("{what}, round {round}: {time:.3?}");
+            time
+        };
+        let mut times: Vec<Duration> = (0..rounds).map(once).collect();
         times.sort();
         let (median, late) = (times[times.len() / 2], times.partition_point(|time| *time <= ms(limit_ms)));
         let (worst, late) = (times[times.len() - 1], &times[late..]);
@@ -240,12 +251,17 @@ fn lost_hosts() {
 #[ignore = "`make test-witnesses` runs it"]
 fn suspended_hosts() {
     run("suspended_hosts", |cluster| {
-        cluster.measure("the leader's host is suspended", 200, 2_500, |it, _| {
+        cluster.measure("the leader's host is suspended", 200, 2_500, |it, round| {
             let until = Instant::now() + ms(3_000);
             it.failover(
                 |it, host| it.signal(host, "", Signal::SIGSTOP),
                 |it, host| {
                     sleep(until.saturating_duration_since(Instant::now()));
+                    // Commits that wait for a standby are safe even if the guard is late.
+                    if round % 2 == 1 {
+                        it.signal(host, "postgres: ", Signal::SIGCONT);
+                        sleep(ms(300));
+                    }
                     it.signal(host, "", Signal::SIGCONT);
                 },
             )
@@ -262,13 +278,27 @@ fn elections_of_etcd() {
     });
 }
 
-/// The limits allow for TCP, which repeats the packets of replication later and later: after 0.2, 0.6, 1.4 and 3 s.
+/// By default, TCP repeats the packets of replication later and later: after 0.2, 0.4, 0.8 and 1.6 s. With the setting
+/// that the guide recommends, it does so every 0.2 s at first. With BBR, that has no effect.
 #[test]
 #[ignore = "`make test-witnesses` runs it"]
 fn short_cuts() {
-    run("short_cuts", |cluster| {
-        cluster.measure("after a cut of 0.2 to 1.0 s", 200, 900, |it, n| it.cut_off_for(ms(200 + n % 9 * 100)));
-        cluster.measure("after a cut of 1.2 to 1.6 s", 200, 1_900, |it, n| it.cut_off_for(ms(1_200 + n % 5 * 100)));
+    lab::run("fast_failover::short_cuts", |lab| {
+        let route = format!("ip route replace {} dev eth0 congctl cubic", network::network());
+        let settings = format!("{route}; echo 1 >/proc/sys/net/ipv4/tcp_thin_linear_timeouts");
+        (0..3).for_each(|host| network::shell(&format!("nsenter --net={} sh -ec '{settings}'", namespace(host))));
+        let mut cluster = Witnessed::new(lab);
+        cluster.measure("after a cut of 0.2 to 1.0 s", 200, 200, |it, n| it.cut_off_for(ms(200 + n % 9 * 100)));
+        cluster.lab.check_limits();
+    });
+}
+
+/// The server is frozen, and continues. TCP has its default settings.
+#[test]
+#[ignore = "`make test-witnesses` runs it"]
+fn longer_cuts() {
+    run("longer_cuts", |cluster| {
+        cluster.measure("after a cut of 1.2 to 1.6 s", 200, 600, |it, n| it.cut_off_for(ms(1_200 + n % 5 * 100)));
     });
 }
 

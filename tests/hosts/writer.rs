@@ -20,16 +20,14 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(200);
 pub struct Row {
     pub number: u32,
     pub host: usize,
+    /// When the client has sent it.
+    pub sent: Instant,
     pub at: Instant,
 }
-
-/// A row may be lost if it was acknowledged so shortly before its server's host was lost: replication is asynchronous.
-const IN_FLIGHT: Duration = Duration::from_millis(100);
 
 /// What the clients have written.
 struct Log {
     is_over: AtomicBool,
-    losses: Mutex<Vec<(usize, Instant)>>,
     numbers: AtomicU32,
     interruptions: AtomicU32,
     acknowledged: Mutex<Vec<Row>>,
@@ -57,7 +55,7 @@ fn write(host: usize, password: &str, log: &Log) {
     let (mut input, mut lines) = (client.stdin.take().unwrap(), BufReader::new(client.stdout.take().unwrap()).lines());
     let mut has_written = false;
     while !log.is_over.load(Ordering::Relaxed) {
-        let number = log.numbers.fetch_add(1, Ordering::Relaxed);
+        let (number, sent) = (log.numbers.fetch_add(1, Ordering::Relaxed), Instant::now());
         let script = format!(
             "SELECT NOT pg_is_in_recovery() AS leads \\gset\n\\if :leads\nINSERT INTO written VALUES ({number});\n\\endif\n\
              \\echo :leads\n"
@@ -65,7 +63,7 @@ fn write(host: usize, password: &str, log: &Log) {
         let Some(Ok(leads)) = input.write_all(script.as_bytes()).ok().and_then(|()| lines.next()) else { break };
         if leads == "t" {
             has_written = true;
-            log.acknowledged.lock().push(Row { number, host, at: Instant::now() });
+            log.acknowledged.lock().push(Row { number, host, sent, at: Instant::now() });
         }
         std::thread::sleep(PAUSE);
     }
@@ -80,7 +78,6 @@ impl Writer {
         assert!(psql(0, password).args(["-c", "CREATE TABLE written (number int)"]).status().unwrap().success());
         let log = Arc::new(Log {
             is_over: AtomicBool::new(false),
-            losses: Mutex::default(),
             numbers: AtomicU32::new(0),
             interruptions: AtomicU32::new(0),
             acknowledged: Mutex::default(),
@@ -112,17 +109,6 @@ impl Writer {
     /// The number of connections to a primary that have ended.
     pub fn interruptions(&self) -> u32 {
         self.log.interruptions.load(Ordering::Relaxed)
-    }
-
-    /// Remembers that a host is lost from now on.
-    pub fn lose(&self, host: usize) {
-        self.log.losses.lock().push((host, Instant::now()));
-    }
-
-    /// Whether the row was on its way to the standbys when its host was lost.
-    pub fn was_in_flight(&self, row: &Row) -> bool {
-        let is_close = |at: Instant| at.saturating_duration_since(row.at).max(row.at.saturating_duration_since(at));
-        self.log.losses.lock().iter().any(|(host, at)| *host == row.host && is_close(*at) < IN_FLIGHT)
     }
 
     /// The longest time after `since` in which no row was acknowledged.

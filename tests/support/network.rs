@@ -4,6 +4,7 @@
 
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 /// The first three bytes of every address. The network exists only in this program's network namespace.
 const SUBNET: &str = "10.213.9";
@@ -106,6 +107,18 @@ pub fn cut(i: usize, how: Cut) {
          }}"
     );
     shell(&format!("nsenter --net={} nft -f - <<'RULES'\n{rules}\nRULES", namespace(i)));
+}
+
+/// Cuts host `i` off from the other hosts for some time. Unlike with [`Cut::Peers`], its kernel does not notice that
+/// packets are dropped, so TCP behaves as in a real network.
+pub fn cut_at_bridge(i: usize, time: Duration) {
+    let chain =
+        format!("chain forward {{ type filter hook forward priority 0; iifname v{i} drop; oifname v{i} drop; }}");
+    let seconds = time.as_secs_f64();
+    // With its priority, the fault is hardly longer on a busy machine.
+    shell(&format!(
+        "renice -n -15 $$; nft 'table bridge cut {{ {chain}; }}'; sleep {seconds}; nft delete table bridge cut"
+    ));
 }
 
 /// Rules for both directions that drop packets to and from these ports of the other hosts.
