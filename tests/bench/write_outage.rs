@@ -98,6 +98,11 @@ fn main() {
                    "postgresql": {"use_pg_rewind": true}}),
         ),
         (
+            "quorum mode without witnesses, ttl 20, loop_wait 5",
+            json!({"ttl": 20, "loop_wait": 5, "retry_timeout": 5, "synchronous_mode": "quorum",
+                   "postgresql": {"use_pg_rewind": true}}),
+        ),
+        (
             "quorum mode with fast_failover, ttl 20, loop_wait 5",
             json!({"ttl": 20, "loop_wait": 5, "retry_timeout": 5, "synchronous_mode": "quorum", "fast_failover": "auto",
                    "postgresql": {"use_pg_rewind": true}}),
@@ -105,8 +110,8 @@ fn main() {
         ("ttl 30, loop_wait 10 (defaults)", json!({"postgresql": {"use_pg_rewind": true}})),
         (
             "ttl 10, loop_wait 2 (generated configurations)",
-            json!({"ttl": 10, "loop_wait": 2, "retry_timeout": 4, "failsafe_mode": true,
-                   "postgresql": {"use_pg_rewind": true}}),
+            json!({"ttl": 10, "loop_wait": 2, "retry_timeout": 4, "failsafe_mode": true, "synchronous_mode": "quorum",
+                   "fast_failover": "auto", "postgresql": {"use_pg_rewind": true}}),
         ),
         (
             "ttl 5, loop_wait 1",
