@@ -65,7 +65,8 @@ impl Waiter {
     /// Waits for a condition that cannot fail. Returns whether it was met within the time limit.
     pub(super) async fn until_true(self, limit: Duration, mut condition: impl AsyncFnMut() -> bool) -> bool {
         let look = async || Ok(if condition().await { Look::Done(true) } else { Look::NotYet(Ok(false)) });
-        self.until(limit, look).await.unwrap_or(false)
+        // The compiler limits how deeply futures may contain each other.
+        Box::pin(self.until(limit, look)).await.unwrap_or(false)
     }
 
     /// Returns when the next look is due.
