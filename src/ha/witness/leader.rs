@@ -78,6 +78,8 @@ pub struct Leader {
     bound: Option<Bound>,
     /// The process number of each member that has answered a ping, and when that ping was sent.
     pongs: BTreeMap<MemberName, (u64, u64)>,
+    /// Since when the members have been pinged without a break.
+    pinged_ms: Option<u64>,
     /// A veto has ended the epoch. Witnesses that have promised in it follow only after a renumbering.
     is_vetoed: bool,
     is_renumbering: bool,
@@ -107,8 +109,10 @@ impl Leader {
 
     /// Why the leader has no witnesses; `None`: it has.
     pub fn obstacle(&self, now: u64, situation: &Situation) -> Option<String> {
-        let why = self.candidates(now, situation).err().unwrap_or_else(|| "the witnesses are being chosen".to_owned());
-        self.bound.is_none().then_some(why)
+        // A member is not called silent before it has had the time to answer.
+        let is_known = situation.obstacle.is_some() || self.pinged_ms.is_some_and(|since| now >= since + PONG_MS);
+        let why = self.candidates(now, situation).err().filter(|_| is_known);
+        self.bound.is_none().then(|| why.unwrap_or_else(|| "the witnesses are being chosen".to_owned()))
     }
 
     /// All other members with their process numbers, or why they cannot be witnesses.
@@ -129,6 +133,8 @@ impl Leader {
 
     /// Returns what is due now.
     pub fn tick(&mut self, now: u64, situation: &Situation) -> Vec<Action> {
+        let pings = situation.leads && situation.obstacle.is_none() && self.bound.is_none();
+        self.pinged_ms = pings.then(|| self.pinged_ms.unwrap_or(now));
         if !situation.leads {
             return Vec::new();
         }

@@ -21,7 +21,6 @@ fn heartbeat(sent_ms: u64, asks_veto: bool) -> Message {
 fn bound() -> Leader {
     let mut leader = Leader::new("a".into(), 1);
     leader.receive(0, &"b".into(), &Message::Pong { sent_ms: 0, process: 2 });
-    assert_eq!(leader.obstacle(0, &situation()).as_deref(), Some("c does not answer on UDP"));
     assert!(!leader.tick(0, &situation()).contains(&Action::Renumber));
     leader.receive(0, &"c".into(), &Message::Pong { sent_ms: 0, process: 3 });
     assert_eq!((leader.tick(0, &situation()), leader.bond()), (vec![Action::Renumber], None));
@@ -37,6 +36,19 @@ fn in_silence(now: u64) -> Witness {
     witness.receive(now, &"c".into(), &Message::Silence { epoch: epoch(), has_promised: false });
     witness.read(now, now, Some(EPOCH));
     witness
+}
+
+#[test]
+fn a_member_is_called_silent_only_after_unanswered_pings() {
+    let mut leader = Leader::new("a".into(), 1);
+    leader.tick(0, &Situation { obstacle: Some("there is no primary"), ..situation() });
+    let why = [5_000, 6_199, 6_200].map(|now| {
+        leader.tick(now, &situation());
+        leader.receive(now, &"b".into(), &Message::Pong { sent_ms: now, process: 2 });
+        leader.obstacle(now, &situation()).unwrap()
+    });
+    let early = "the witnesses are being chosen";
+    assert_eq!(why, [early, early, "c does not answer on UDP"]);
 }
 
 #[test]
