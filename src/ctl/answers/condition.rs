@@ -137,10 +137,11 @@ impl Condition {
             _ if view.rows().filter(|row| row.role.is_leader()).count() > 1 => {
                 Some(", and several members say that they lead".to_owned())
             }
-            Self::Leader => None,
-            Self::Role(role) if role.is_leader() => None,
+            Self::Leader | Self::Role(ShownRole::Leader | ShownRole::StandbyLeader) => None,
             Self::Role(ShownRole::Replica) | Self::Streaming | Self::Replayed(_) | Self::NoPendingRestart => silent(),
-            Self::Role(_) | Self::Healthy | Self::Operation(_) => Some(String::new()),
+            Self::Role(ShownRole::SyncStandby | ShownRole::QuorumStandby) | Self::Healthy | Self::Operation(_) => {
+                Some(String::new())
+            }
         }
     }
 }
