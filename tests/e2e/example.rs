@@ -128,6 +128,9 @@ async fn three_members_run_from_the_example_with_tls() {
         cluster.until("a write through HAProxy", LONG, done).await;
     };
     writes("CREATE TABLE IF NOT EXISTS kept AS SELECT 1 AS n").await;
+    // The example has quorum mode, in which only a member of the quorum can take over.
+    let has_quorum = async || stdout(&cluster.ctl(&["list"])).matches("Quorum Standby").count() == 2;
+    cluster.until("both replicas in the quorum", LONG, has_quorum).await;
     cluster.switch_to((leader + 1) % 3, LONG).await;
     writes("UPDATE kept SET n = 2").await;
 
