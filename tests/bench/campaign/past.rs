@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use pgherd::ha::witness::FREEZE_MS;
 use serde_json::Value;
 
 use crate::clients::Acknowledged;
 use crate::faults::Fault;
-use crate::plan::Setup;
 
 /// How far a reported time without writes may be from that of the clients, in addition to what they do not know.
 const TOLERANCE: Duration = Duration::from_millis(250);
@@ -35,9 +33,7 @@ fn outages(rows: &[Acknowledged]) -> Vec<Outage> {
 }
 
 /// The differences between the recorded changes of the leader and the rows of the clients.
-pub fn differences(setup: Setup, fault: Fault, rows: &[Acknowledged], lost: usize, changes: &[Value]) -> Vec<String> {
-    // The outage counts from the last commit that is kept. A cut-off leader acknowledges more until it is frozen.
-    let in_vain = Duration::from_millis(if setup.has_witnesses && lost > 0 { FREEZE_MS } else { 0 });
+pub fn differences(fault: Fault, rows: &[Acknowledged], lost: usize, changes: &[Value]) -> Vec<String> {
     let mut differences = Vec::new();
     for outage in outages(rows) {
         let Outage { timeline, least, most } = outage;
@@ -47,9 +43,7 @@ pub fn differences(setup: Setup, fault: Fault, rows: &[Acknowledged], lost: usiz
         };
         let text = format!("timeline {timeline}, {}", change["cause"].as_str().unwrap_or_default());
         match change["write_pause_seconds"].as_f64().map(Duration::from_secs_f64) {
-            Some(pause)
-                if pause > most + in_vain + TOLERANCE || (pause + TOLERANCE < least && !fault.hides_server()) =>
-            {
+            Some(pause) if pause > most + TOLERANCE || (pause + TOLERANCE < least && !fault.hides_server()) => {
                 differences.push(format!("{text}: reported {pause:.2?} without writes, not {least:.2?} to {most:.2?}"));
             }
             Some(_) => {}

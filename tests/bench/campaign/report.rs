@@ -149,8 +149,7 @@ impl<'a> ShardReport<'a> {
             let changes = hosts.leader_changes().unwrap_or_default();
             // The last row before the fault belongs to the outage.
             let rows = clients.since(outcome.began - Duration::from_secs(1));
-            outcome.false_reports =
-                past::differences(self.shard.setup, outcome.injection.fault, &rows, outcome.lost.len(), &changes);
+            outcome.false_reports = past::differences(outcome.injection.fault, &rows, outcome.lost.len(), &changes);
         }
     }
 
