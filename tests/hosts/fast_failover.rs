@@ -69,11 +69,10 @@ impl<'a> Witnessed<'a> {
         end(self, leader);
         let first = first(&self.writer).unwrap();
         let successor = self.settle();
-        // The answer for a row that a standby had confirmed before a suspension arrives after it.
-        for row in self.writer.rows_since(first.at).into_iter().filter(|row| row.host == leader) {
-            assert!(row.sent < caused, "two primaries: {row:?} after {first:?}{}", self.lab.logs());
+        if let Some(row) = self.writer.rows_since(first.at).into_iter().find(|row| row.host == leader) {
             assert_nothing_lost(self.lab, &self.writer, successor, "a late answer");
-            println!("the answer for a row from before the fault was late, and the new leader has the row");
+            let when = if row.sent < caused { "before" } else { "after" };
+            panic!("the old leader acknowledged {row:?}, sent {when} the fault, after {first:?}{}", self.lab.logs());
         }
         if first.at - began > ms(10_000) {
             println!("the lease has decided{}", self.lab.logs());
@@ -293,11 +292,12 @@ fn short_cuts() {
     });
 }
 
-/// The server is frozen, and continues. TCP has its default settings.
+/// TCP has its default settings. During the longer cuts, the server is frozen.
 #[test]
 #[ignore = "`make test-witnesses` runs it"]
-fn longer_cuts() {
-    run("longer_cuts", |cluster| {
+fn cuts_with_default_tcp() {
+    run("cuts_with_default_tcp", |cluster| {
+        cluster.measure("after a cut of 0.2 to 1.0 s", 200, 900, |it, n| it.cut_off_for(ms(200 + n % 9 * 100)));
         cluster.measure("after a cut of 1.2 to 1.6 s", 200, 600, |it, n| it.cut_off_for(ms(1_200 + n % 5 * 100)));
     });
 }
