@@ -98,6 +98,7 @@ pub(super) mod tests {
             leads_until_ms: None,
             last_renewal: None,
             fenced: None,
+            served_ago_ms: None,
             task: None,
             ended: None,
             requests: Vec::new(),

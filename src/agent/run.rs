@@ -224,6 +224,7 @@ impl Runner {
             leads_until_ms: None,
             last_renewal: None,
             fenced: fence.as_ref().map(|epoch| epoch.leader.clone()),
+            served_ago_ms: executor.witnesses.as_ref().and_then(|witnesses| witnesses.served_ago_ms()),
             task: None,
             ended,
             requests: executor.requests.pending(),

@@ -87,6 +87,8 @@ struct State {
     detached: Option<Epoch>,
     /// What [`Witnesses::report`] returns.
     report: Option<String>,
+    /// The last step of a bound leader before its server was frozen. A suspended host takes none.
+    served_ms: Option<u64>,
 }
 
 /// This member as a leader with witnesses, and as a witness.
@@ -121,6 +123,7 @@ impl Witnesses {
             stored: (fence, false),
             detached: None,
             report: None,
+            served_ms: None,
         };
         Self { me, host, dcs, helpers, shared, began: Instant::now(), changed: Notify::new(), state: Mutex::new(state) }
     }
@@ -262,6 +265,9 @@ impl Witnesses {
             epochs.leave_key_absent(true);
         }
         self.lease().set_freeze_deadline(deadline);
+        if state.situation.leads && !self.lease().is_frozen() {
+            state.served_ms = deadline.map(|_| now);
+        }
         let is_on = state.situation.leads && self.shared.read(|it| it.settings.wants_witnesses());
         let report =
             is_on.then(|| state.leader.obstacle(now, &state.situation).unwrap_or_else(|| WITNESSED.to_owned()));
@@ -297,6 +303,12 @@ impl Witnesses {
     /// See [`crate::cluster::MemberReport::fast_failover`].
     pub(super) fn report(&self) -> Option<String> {
         self.state.lock().report.clone()
+    }
+
+    /// See [`Observation::served_ago_ms`]; `None` while the server still serves.
+    pub(super) fn served_ago_ms(&self) -> Option<u64> {
+        let served_ms = self.state.lock().served_ms.filter(|_| !self.lease().leads() || self.lease().is_frozen())?;
+        Some(self.now_ms().saturating_sub(served_ms))
     }
 
     /// The epoch whose leader this member must not follow.

@@ -99,7 +99,10 @@ pub struct LeadershipEnd {
     /// When its server stopped accepting writes, in milliseconds since the epoch by its own clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_ms: Option<i64>,
-    /// How long after that it released the leader key; `None`: it did not release it.
+    /// If it had witnesses: when its server was last seen running and not frozen, by the same clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub served_until_ms: Option<i64>,
+    /// How long after `at_ms` it released the leader key; `None`: it did not release it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub released_after_ms: Option<u64>,
     /// The end of its WAL on that timeline.
@@ -120,6 +123,7 @@ impl LeadershipEnd {
             timeline,
             cause,
             at_ms: None,
+            served_until_ms: None,
             released_after_ms: None,
             wal_end: None,
             lost_commits: None,

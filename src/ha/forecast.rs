@@ -176,6 +176,7 @@ impl ForecastInput<'_> {
             leads_until_ms: None,
             last_renewal: None,
             fenced: None,
+            served_ago_ms: None,
             task: None,
             ended: None,
             requests: Vec::new(),

@@ -2,6 +2,8 @@
 //! [`cluster::leader_change`](crate::cluster::leader_change) explains who knows what. Only one rule uses these
 //! data: after a promotion, they decide whether the primary starts a new WAL segment.
 
+use std::ops::Range;
+
 use crate::cluster::{
     Cause, ClusterView, LeaderChange, LeadershipEnd, Lsn, Member, PeerAnswer, PostgresState, Role, StopProgress,
     Timeline,
@@ -60,10 +62,13 @@ pub(super) fn update(cx: &mut Context<'_>) {
     let writable_ms = cx.instance().writable_ms.unwrap_or(0);
     let running = cx.seen.task.as_ref().and_then(|running| running.progress);
     let progress = running.or_else(|| cx.seen.ended.as_ref()?.progress);
-    let lost_commits = cx.instance().lost_commits;
+    let (lost_commits, served_ago_ms) = (cx.instance().lost_commits, cx.seen.served_ago_ms);
     let memory = &mut cx.memory.leader_change;
     if let (Some(end), Some(StopProgress::ShutDown { .. })) = (&mut memory.end, progress) {
         end.is_clean = true;
+    }
+    if let (Some(end), Some(ago_ms)) = (&mut memory.end, served_ago_ms) {
+        end.served_until_ms.get_or_insert(wall_ms.saturating_sub_unsigned(ago_ms));
     }
     if let Some(takeover) = memory.takeover.as_mut().filter(|_| is_primary) {
         let since = (now.saturating_sub(writable_ms), wall_ms.saturating_sub_unsigned(writable_ms));
@@ -210,7 +215,7 @@ pub(super) fn was_clean(cx: &Context<'_>, view: &ClusterView) -> bool {
 pub(super) fn record(cx: &mut Context<'_>, view: &ClusterView) {
     (cx.memory.leader_change.end, cx.memory.leader_change.stopped_ms) = (None, None);
     let ttl_ms = i64::try_from(cx.settings().ttl.as_millis()).unwrap_or(i64::MAX);
-    let timeline = cx.timeline();
+    let (timeline, is_synchronous) = (cx.timeline(), cx.settings().is_synchronous());
     // The history that was just read may not be in the snapshot yet.
     let known = || view.history.as_ref().and_then(|history| history.lines().last().cloned());
     let branch = cx.done().history.as_ref().and_then(|(lines, _)| lines.last().cloned()).or_else(known);
@@ -245,6 +250,9 @@ pub(super) fn record(cx: &mut Context<'_>, view: &ClusterView) {
         None if is_own => None,
         None => Some(takeover.estimated_pause(old, at_ms, free_ms, ttl_ms)),
     };
+    // Unless its commits waited for a standby, a deposed leader has accepted writes that this member does not have.
+    let frozen = end.as_ref().filter(|_| takeover.is_deposed && !is_synchronous);
+    let estimated = || estimated().map(|ms| frozen.and_then(|end| frozen_pause(end, at_ms, free_ms..ms)).unwrap_or(ms));
     let left = |end: Lsn| end.bytes_since(branch.switch);
     let published = || match recorded {
         Some(recorded) => recorded.left_bytes,
@@ -278,6 +286,12 @@ fn measured_pause(end: &LeadershipEnd, at_ms: i64, free_ms: u64) -> Option<u64> 
     let at_least = after_ms.saturating_add(free_ms);
     let possible = at_least..=at_least.saturating_add(RELEASE_MS);
     Some(by_clocks.filter(|ms| possible.contains(ms)).unwrap_or(at_least))
+}
+
+/// How long there were no writes after the server of a deposed leader was frozen, in milliseconds. `None`: that is not
+/// reported, or not `possible`, so the clocks differ.
+fn frozen_pause(end: &LeadershipEnd, at_ms: i64, possible: Range<u64>) -> Option<u64> {
+    u64::try_from(at_ms.saturating_sub(end.served_until_ms?)).ok().filter(|ms| possible.contains(ms))
 }
 
 impl Takeover {

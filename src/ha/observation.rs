@@ -43,6 +43,9 @@ pub struct Observation {
     /// The leader that this member has given up as its witness, and must not follow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fenced: Option<MemberName>,
+    /// If this member had witnesses when it last led: how long ago its server was last seen running and not frozen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub served_ago_ms: Option<u64>,
     /// The long task, if one runs.
     pub task: Option<RunningTask>,
     /// The task that has ended since the last decision.

@@ -67,6 +67,7 @@ pub(super) fn scenario(me: &str, view: ClusterView) -> Scenario {
         leads_until_ms: None,
         last_renewal: None,
         fenced: None,
+        served_ago_ms: None,
         task: None,
         ended: None,
         requests: Vec::new(),

@@ -327,15 +327,41 @@ fn the_cause_depends_on_what_is_left_of_the_old_leader() {
     assert_eq!(recorded(&lost).unwrap().cause, Cause::Host);
 }
 
-/// What the successor of a deposed leader records, if that leader reports this.
-fn recorded_after_deposal(report: serde_json::Value) -> LeaderChange {
+/// The successor of a deposed leader that reports this.
+fn after_deposal(report: serde_json::Value) -> Scenario {
     let mut witness = scenario("b", cluster().unlocked().build()).running(false).remembering(|memory| {
         memory.cluster.former_leader = Some("a".into());
     });
     witness.seen.fenced = Some("a".into());
     let decision = witness.play(&[dead_leader, acquired]);
-    let mut leads = promoted(witness, decision, end(report)(cluster().leader("b")).build());
-    recorded(&leads.play(&[kept, history_read])).unwrap().clone()
+    promoted(witness, decision, end(report)(cluster().leader("b")).build())
+}
+
+fn recorded_after_deposal(report: serde_json::Value) -> LeaderChange {
+    recorded(&after_deposal(report).play(&[kept, history_read])).unwrap().clone()
+}
+
+#[test]
+fn a_deposed_leader_publishes_when_its_server_was_frozen() {
+    let mut deposed = scenario("a", cluster().leader("b").build()).running(true);
+    deposed.seen.served_ago_ms = Some(900);
+    deposed.memory = deposed.decide().memory;
+    let served_until_ms = deposed.decide().memory.leader_change.end.unwrap().served_until_ms;
+    assert_eq!(served_until_ms, Some(deposed.seen.wall_ms - 900));
+}
+
+#[test]
+fn asynchronous_writes_end_when_the_deposed_server_is_frozen() {
+    let wall_ms = after_deposal(json!(null)).seen.wall_ms;
+    let report = |ago_ms: i64| json!({"timeline": 1, "cause": "lease", "served_until_ms": wall_ms - ago_ms});
+    let by_silence = Some(1_800 + 14 + 300);
+    assert_eq!(recorded_after_deposal(report(800)).pause_ms, Some(800));
+    for impossible in [-5_000, 200, 5_000] {
+        assert_eq!(recorded_after_deposal(report(impossible)).pause_ms, by_silence, "the clocks differ");
+    }
+    let mut waits = after_deposal(report(800));
+    waits.seen.settings.synchronous_mode = crate::config::SynchronousMode::Quorum;
+    assert_eq!(recorded(&waits.play(&[kept, history_read])).unwrap().pause_ms, by_silence);
 }
 
 #[test]
