@@ -156,7 +156,8 @@ pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
         return;
     }
     let peers = cx.done().peers.as_ref();
-    let is_host_alive = match from.as_ref().and_then(|from| peers?.get(from)) {
+    let answer = from.as_ref().and_then(|from| peers?.get(from));
+    let is_host_alive = match answer {
         Some(PeerAnswer::Answered { .. } | PeerAnswer::Returning { .. } | PeerAnswer::Unverified(_)) => true,
         Some(PeerAnswer::Unreachable(why)) => why.contains("refused"),
         None => false,
@@ -167,6 +168,7 @@ pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
         own_end: own_end.filter(|_| is_own),
         is_requested: view.failover_request().is_some(),
         is_host_alive,
+        runs_standby: matches!(answer, Some(PeerAnswer::Answered { in_recovery: true, .. })),
         is_deposed: from.is_some() && cx.seen.fenced == from,
         unlocked_ms: cx.memory.cluster.unlocked_since_ms.unwrap_or(cx.now()),
         last_commit_ms: last_commit.and_then(|at| Some(at.parse::<jiff::Timestamp>().ok()?.as_millisecond())),
@@ -193,6 +195,7 @@ pub(super) fn promoted_again(cx: &mut Context<'_>, view: &ClusterView) {
         own_end,
         is_requested: false,
         is_host_alive: true,
+        runs_standby: false,
         is_deposed: false,
         unlocked_ms: cx.now(),
         last_commit_ms: last_commit.and_then(|at| Some(at.parse::<jiff::Timestamp>().ok()?.as_millisecond())),
@@ -307,6 +310,8 @@ impl Takeover {
             Some(old) if !old.runs_pgherd() => Cause::Unknown,
             // The guard has released the leader key before the session ended: agent and server had ended.
             Some(old) if old.session.is_some() => Cause::Agent,
+            // Its agent has demoted the server, and has not renewed its keys.
+            _ if self.runs_standby => Cause::Dcs,
             _ if self.is_host_alive => Cause::Agent,
             _ => Cause::Host,
         }

@@ -196,6 +196,9 @@ pub struct Takeover {
     pub is_requested: bool,
     /// The old leader's host responded during the election, even if only by refusing the connection.
     pub is_host_alive: bool,
+    /// The old leader's agent responded during the election, and its server was a running standby.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runs_standby: bool,
     /// The old leader's witnesses did not hear it, and have given it up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_deposed: bool,

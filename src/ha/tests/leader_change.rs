@@ -325,6 +325,13 @@ fn the_cause_depends_on_what_is_left_of_the_old_leader() {
     let gone = |cluster: ClusterBuilder| cluster.with(|view| view.members.retain(|member| member.name != "a"));
     let lost = takeover_after(silent, cluster(), gone).play(&[kept, history_read]);
     assert_eq!(recorded(&lost).unwrap().cause, Cause::Host);
+    // Its keys have expired although its agent works.
+    let demoted = |done: &mut StepOutcomes| {
+        dead_leader(done);
+        done.peers.as_mut().unwrap().insert("a".into(), answer(1000));
+    };
+    let cut_off = takeover_after(demoted, cluster(), gone).play(&[kept, history_read]);
+    assert_eq!(recorded(&cut_off).unwrap().cause, Cause::Dcs);
 }
 
 /// The successor of a deposed leader that reports this.
