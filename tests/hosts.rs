@@ -190,10 +190,12 @@ fn recover_and_let_return(lab: &mut Lab, hosts: [usize; 3]) {
     let leader = lab.leader(hosts[0]).unwrap();
     let left = hosts.into_iter().find(|host| *host != leader).unwrap();
     let lost: Vec<usize> = hosts.into_iter().filter(|host| *host != left).collect();
-    // Without a majority, a host knows only the servers that it has noted before.
-    lab.wait("3 etcd servers", |lab| lab.etcd_servers(left) == 3);
     lost.iter().for_each(|host| network::cut(*host, Cut::Cable));
     lost.iter().for_each(|host| lab.power_off(*host));
+    // As just after a replacement, the file lacks a server.
+    let (file, line) = (lab.dir(left).join("servers"), format!("https://{}:2379", address(lost[0])));
+    let servers = fs::read_to_string(&file).unwrap();
+    fs::write(&file, String::from_iter(servers.split_inclusive('\n').filter(|it| it.trim_end() != line))).unwrap();
     recover(lab, left, &lost, left);
     let_return(lab, left, &lost);
     lab.wait("3 etcd servers", |lab| lab.etcd_servers(left) == 3);

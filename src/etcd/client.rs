@@ -53,6 +53,26 @@ pub(super) struct EtcdMember {
     pub(super) is_learner: bool,
 }
 
+impl From<&etcd_client::Member> for EtcdMember {
+    fn from(member: &etcd_client::Member) -> Self {
+        Self {
+            id: member.id(),
+            name: member.name().to_owned(),
+            peer_urls: member.peer_urls().to_vec(),
+            client_urls: member.client_urls().to_vec(),
+            is_learner: member.is_learner(),
+        }
+    }
+}
+
+/// The client URLs of the servers that vote, sorted.
+pub(super) fn voter_urls(members: &[EtcdMember]) -> Vec<String> {
+    let voters = members.iter().filter(|member| !member.is_learner);
+    let mut urls: Vec<String> = voters.flat_map(|member| member.client_urls.clone()).collect();
+    urls.sort();
+    urls
+}
+
 /// The state that a majority of the voters has.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct View {
@@ -190,15 +210,14 @@ impl Connections {
                 view.hosts.insert(name.to_owned(), host);
             }
         }
-        let member = |member: &etcd_client::Member| EtcdMember {
-            id: member.id(),
-            name: member.name().to_owned(),
-            peer_urls: member.peer_urls().to_vec(),
-            client_urls: member.client_urls().to_vec(),
-            is_learner: member.is_learner(),
-        };
-        view.members = listed.members().iter().map(member).collect();
+        view.members = listed.members().iter().map(EtcdMember::from).collect();
         Ok(view)
+    }
+
+    /// The client URLs of the voters as one server knows them, also without a majority. A learner does not answer.
+    pub(super) async fn known_voters(&self, url: &str) -> Result<Vec<String>, String> {
+        let listed = self.ask(url, async |client| client.member_list().await).await?;
+        Ok(voter_urls(&Vec::from_iter(listed.members().iter().map(EtcdMember::from))))
     }
 
     /// Asks one server for its own state. A learner answers, too.

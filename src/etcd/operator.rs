@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use tokio::time::{Instant, sleep};
 
 use super::client::{ClientFiles, Connections, View};
@@ -47,11 +47,14 @@ impl OwnEtcd {
         self.view().await.is_ok()
     }
 
-    /// Asks each listed server for its own state, which needs no majority. Returns their hosts, and whether each
-    /// one has answered.
+    /// Asks each voter for its own state, which needs no majority. Returns their hosts, and whether each one has
+    /// answered. The file lags behind a change of the voters, so the list of this host's server is preferred.
     pub async fn voters(&self) -> Vec<(String, bool)> {
-        let answers = join_all(self.list.servers.iter().map(|url| self.connections.status(url))).await;
-        let hosts = self.list.servers.iter().map(|url| self.list.host_of(url).to_owned());
+        let own = self.list.own_host.as_ref().and_then(|name| self.list.hosts.get(name));
+        let known = OptionFuture::from(own.map(|url| self.connections.known_voters(url))).await;
+        let urls = known.and_then(Result::ok).unwrap_or_else(|| self.list.servers.clone());
+        let answers = join_all(urls.iter().map(|url| self.connections.status(url))).await;
+        let hosts = urls.iter().map(|url| self.list.host_of(url).to_owned());
         hosts.zip(answers.iter().map(Result::is_ok)).collect()
     }
 

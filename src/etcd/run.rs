@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
-use super::client::{ClientFiles, Connections, EtcdMember, HostKey, View};
+use super::client::{ClientFiles, Connections, EtcdMember, HostKey, View, voter_urls};
 use super::duty::{Duty, OwnState, duty, is_listed, is_removed};
 use super::process::{EtcdProcess, StartAs, has_data, move_data_aside};
 use super::settings::{EtcdSettings, SettingsError};
@@ -249,12 +249,9 @@ impl Service {
     }
 
     fn write_servers(&self, view: &View) -> Result<(), EtcdError> {
-        let voters = view.members.iter().filter(|member| !member.is_learner);
-        let mut servers: Vec<String> = voters.flat_map(|member| member.client_urls.clone()).collect();
-        servers.sort();
         let known = self.server_list();
         let list = ServerList {
-            servers,
+            servers: voter_urls(&view.members),
             generation: view.generation.max(known.generation),
             own_host: Some(self.settings.name.clone()),
             hosts: view.hosts.values().map(|host| (host.name.clone(), host.client_url.clone())).collect(),
