@@ -164,6 +164,8 @@ fn recover(lab: &mut Lab, left: usize, lost: &[usize], candidate: usize) {
         println!("{recovered}");
         if recovered.contains("pgherdctl failover") {
             lab.succeeds(left, &["failover", CLUSTER, "--candidate", &name(candidate), "--yes"]);
+        } else {
+            assert!(recovered.contains(&format!("{} leads", name(left))), "{recovered}");
         }
         lab.wait("write", |lab| query(lab, left, "CREATE TABLE IF NOT EXISTS recovered ()").status.success());
     });
@@ -199,6 +201,21 @@ fn recover_and_let_return(lab: &mut Lab, hosts: [usize; 3]) {
     recover(lab, left, &lost, left);
     let_return(lab, left, &lost);
     lab.wait("3 etcd servers", |lab| lab.etcd_servers(left) == 3);
+}
+
+/// The key of a lost leader is in the recovered data, although its host is not among those with a server.
+#[test]
+#[ignore = "`make test-hosts` runs it"]
+fn a_lost_leader_without_an_etcd_server_is_not_taken_for_alive() {
+    lab::run("a_lost_leader_without_an_etcd_server_is_not_taken_for_alive", |lab| {
+        create(lab);
+        lab.join(3, 0, &[]);
+        let switchover = ["switchover", CLUSTER, "--candidate", &name(3), "--yes"];
+        lab.wait("switchover", |lab| lab.ctl(0, &switchover).status.success());
+        (1..4).for_each(|host| network::cut(host, Cut::Cable));
+        (1..4).for_each(|host| lab.power_off(host));
+        recover(lab, 0, &[1, 2], 0);
+    });
 }
 
 /// Of two hosts, the one with the leader and the only etcd server is lost. Then a witness makes that harmless.

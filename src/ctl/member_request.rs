@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::api::{Client, ClientError, HttpResponse};
-use crate::cluster::{ClusterView, MemberName};
+use crate::cluster::{ClusterView, Member, MemberName};
 
 use super::plan::restart;
 use super::plan::switchover::{self, HandoverKind, HandoverPlan};
@@ -39,6 +39,12 @@ impl Default for LivenessCheck {
     fn default() -> Self {
         Self { timeout: Duration::from_secs(3), interval: Duration::from_secs(4), max_failures: 3 }
     }
+}
+
+/// Whether the holder of the leader key answers this health check with 200. The key alone outlives its host.
+pub(super) async fn does_leader_pass(client: &Client, view: &ClusterView, check: &str) -> bool {
+    let Some(api_url) = view.leader_member().and_then(Member::api_url) else { return false };
+    client.get(api_url, Some(check)).await.is_ok_and(|answer| answer.status == 200)
 }
 
 /// A request to the REST API of a member.

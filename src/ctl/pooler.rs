@@ -10,6 +10,7 @@ use futures::future::join_all;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::member_request::does_leader_pass;
 use crate::api::Client;
 use crate::cluster::{ClusterView, Member};
 use crate::config::pooler::{InvalidPooler, Pooler, configured_poolers};
@@ -589,8 +590,7 @@ impl Poolers<'_> {
 /// Whether the leader's agent reports a server that accepts writes.
 async fn is_leader_writable(session: &ClusterSession<'_>, client: &Client) -> bool {
     let Ok(view) = session.load().await else { return false };
-    let Some(api_url) = view.leader_member().and_then(Member::api_url) else { return false };
-    client.get(api_url, Some("/primary")).await.is_ok_and(|answer| answer.status == 200)
+    does_leader_pass(client, &view, "/primary").await
 }
 
 #[cfg(test)]

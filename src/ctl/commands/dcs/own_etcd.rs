@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::cluster::{ClusterView, printable};
+use crate::cluster::printable;
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::log::CommandEvent;
+use crate::ctl::member_request::does_leader_pass;
 use crate::ctl::view::ClusterTiming;
-use crate::ctl::waiter::Waiter;
+use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 use crate::etcd::OwnEtcd;
 
@@ -144,7 +145,7 @@ pub(super) async fn recover(context: &Context<'_>, args: &RecoverStoreArgs) -> R
     begin_generation(context, &etcd).await?;
     context.report(&format!("etcd answers again, with one server on {own}"))?;
     let session = ClusterSession::new(context, cluster, context.default_group(None))?;
-    let end = wait_for_leader(&session, &lost).await?;
+    let end = wait_for_leader(&session).await?;
     for name in &lost {
         session.message(&format!("If {name} does not return: pgherdctl forget {cluster} {name}"))?;
     }
@@ -198,14 +199,19 @@ async fn begin_generation(context: &Context<'_>, etcd: &OwnEtcd) -> Result<(), C
 }
 
 /// Reports who leads. A replica does not take over by itself if it may lack commits: that is the operator's decision.
-async fn wait_for_leader(session: &ClusterSession<'_>, lost: &BTreeSet<&str>) -> Result<Exit, CtlError> {
+async fn wait_for_leader(session: &ClusterSession<'_>) -> Result<Exit, CtlError> {
     let (cluster, unknown) = (session.cluster, "etcd is recovered, but the state of the cluster is unknown");
-    let _progress = session.progress("waiting for a leader");
-    let leader = |view: &ClusterView| view.leader_name().filter(|name| !lost.contains(name.as_str())).cloned();
+    let (client, _progress) = (session.client()?, session.progress("waiting for a leader"));
     let first = session.load_after_request(unknown).await?;
     let ttl = if first.leader_name().is_some() { ClusterTiming::of(&first).ttl } else { Duration::ZERO };
-    let view = session.until(ttl + ELECTION_MARGIN, unknown, |view| leader(view).is_some()).await?;
-    if let Some(name) = leader(&view) {
+    // The recovered data may contain the key of a lost leader, also of one whose host had no etcd server.
+    let look = async || {
+        Ok(match session.load_after_request(unknown).await {
+            Ok(view) if does_leader_pass(&client, &view, "/leader").await => Look::Done(view.leader_name().cloned()),
+            loaded => Look::NotYet(loaded.map(|_| None)),
+        })
+    };
+    if let Some(name) = session.waiter().until(ttl + ELECTION_MARGIN, look).await? {
         session.result(&format!("{name} leads cluster {cluster}"))?;
         return Ok(Exit::Done);
     }
