@@ -368,7 +368,8 @@ fn asynchronous_writes_end_when_the_deposed_server_is_frozen() {
     }
     let mut waits = after_deposal(report(800));
     waits.seen.settings.synchronous_mode = crate::config::SynchronousMode::Quorum;
-    assert_eq!(recorded(&waits.play(&[kept, history_read])).unwrap().pause_ms, by_silence);
+    history_read(&mut waits.seen.done);
+    assert_eq!(recorded(&waits.play_holder()).unwrap().pause_ms, by_silence);
 }
 
 #[test]
