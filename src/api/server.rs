@@ -179,10 +179,13 @@ impl RestServer {
                     };
                     let server = self.clone();
                     connections.spawn(async move {
+                        // After a burst, many tasks exist whose connections are replaced already. So the large state
+                        // of a connection is allocated only when its task runs.
+                        let connection = Box::pin(server.connection(stream, address, &permit));
                         tokio::select! {
                             biased;
                             () = permit.revoked() => tracing::debug!(%address, "replaced by another REST connection"),
-                            () = server.connection(stream, address, &permit) => {}
+                            () = connection => {}
                         }
                     });
                 }
