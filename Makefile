@@ -51,6 +51,8 @@ demo: setup-demo
 	CARGO_INCREMENTAL=0 $(CARGO) build --bins
 	./target/debug/pgherd demo $(DEMO)
 
+# For the same reason as above.
+test: export CARGO_INCREMENTAL ?= 0
 test: setup-test fmt lint doc run-tests
 
 build: setup-demo
