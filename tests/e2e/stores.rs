@@ -50,13 +50,7 @@ impl DcsServer {
             }
             Self::ZooKeeper(server) => ("zookeeper", json!({"hosts": [server.address()]})),
         };
-        for member in 0..cluster.members.len() {
-            cluster.reconfigure(member, |document| {
-                document.as_object_mut().unwrap().remove("etcd3");
-                document[section] = settings.clone();
-            });
-        }
-        cluster.write("ctl.yml", &json!({"scope": cluster.scope, section: settings}).to_string());
+        use_dcs(&cluster, section, |_| settings.clone());
         cluster
     }
 
@@ -81,6 +75,17 @@ impl DcsServer {
             Self::ZooKeeper(server) => zookeeper::requests(server).await,
         }
     }
+}
+
+/// Configures each member with its settings for this section, and `pgherdctl` with those of the first one.
+pub fn use_dcs(cluster: &Cluster, section: &str, settings: impl Fn(usize) -> Value) {
+    for member in 0..cluster.members.len() {
+        cluster.reconfigure(member, |document| {
+            document.as_object_mut().unwrap().remove("etcd3");
+            document[section] = settings(member);
+        });
+    }
+    cluster.write("ctl.yml", &json!({"scope": cluster.scope, section: settings(0)}).to_string());
 }
 
 /// Creates the pods of the members, and a kubeconfig file for their agents.

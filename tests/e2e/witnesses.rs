@@ -5,13 +5,16 @@
 
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 use tokio_postgres::{Client, NoTls};
 
 use crate::harness::{AgentKind, Cluster, Store, signal};
-use crate::stores::DcsServer;
+use crate::stores::{DcsServer, use_dcs};
 use crate::versions::programs;
 use crate::writer::{Writer, assert_nothing_lost};
+use crate::{consul, etcd, zookeeper};
 
 const LONG: Duration = Duration::from_secs(60);
 const CLIENTS: usize = 300;
@@ -59,9 +62,11 @@ fn settings() -> Value {
     })
 }
 
-/// Kills all processes of the leader, and starts it again after the failover. Returns the time without writes.
-async fn lose_host(cluster: &mut Cluster, leader: usize, writer: &Writer) -> Duration {
+/// Kills all processes of the leader, and starts it again after the failover. A server of the DCS on its host answers
+/// nothing until then. Returns the time without writes.
+async fn lose_host(cluster: &mut Cluster, leader: usize, dcs: Option<&etcd::Server>, writer: &Writer) -> Duration {
     let began = Instant::now();
+    dcs.into_iter().for_each(etcd::Server::freeze);
     signal(cluster.guard(leader).unwrap(), "KILL");
     cluster.kill_agent(leader);
     cluster.kill_postmaster(leader);
@@ -69,6 +74,7 @@ async fn lose_host(cluster: &mut Cluster, leader: usize, writer: &Writer) -> Dur
     writer.wait_acknowledged_after(Instant::now(), LONG).await;
     let gap = writer.longest_gap_since(began);
     println!("  no writes for {gap:.2?} after the loss of the host");
+    dcs.into_iter().for_each(etcd::Server::thaw);
     cluster.start(leader);
     cluster.wait_healthy(LONG).await;
     gap
@@ -77,7 +83,7 @@ async fn lose_host(cluster: &mut Cluster, leader: usize, writer: &Writer) -> Dur
 async fn lose_witnessed_host(cluster: &mut Cluster, writer: &Writer) {
     let leader = cluster.settled_leader(LONG).await;
     cluster.wait_fast_failover(leader, "on", LONG).await;
-    assert!(lose_host(cluster, leader, writer).await < Duration::from_secs(10), "the lease takes more than 15 s");
+    assert!(lose_host(cluster, leader, None, writer).await < Duration::from_secs(10), "the lease takes more than 15 s");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -127,6 +133,92 @@ async fn on_every_dcs() {
     }
 }
 
+/// Each host has a member and a server of the DCS. In turn, the lost host has the leader of the DCS, and a follower.
+async fn lose_hosts_with(mut cluster: Cluster, servers: [&etcd::Server; 3], dcs_leader: impl AsyncFn() -> usize) {
+    (0..3).for_each(|member| cluster.start(member));
+    cluster.wait_healthy(LONG).await;
+    let writer = Writer::start(&cluster).await;
+    for (role, offset) in [("leader", 0), ("follower", 1)].repeat(5) {
+        let host = (dcs_leader().await + offset) % 3;
+        cluster.until("a synchronous standby", LONG, async || cluster.has_synchronous().await).await;
+        cluster.switch_to(host, LONG).await;
+        cluster.wait_healthy(LONG).await;
+        cluster.wait_fast_failover(host, "on", LONG).await;
+        writer.wait_acknowledged_after(Instant::now(), LONG).await;
+        println!("with the {role} of the DCS");
+        let gap = lose_host(&mut cluster, host, Some(servers[host]), &writer).await;
+        assert!(gap < Duration::from_secs(10), "the lease takes more than 15 s{}", cluster.dump());
+    }
+    assert_nothing_lost(&cluster, writer.finish().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "`make test-witnesses` runs it"]
+async fn with_a_lost_server_of_consul() {
+    let Some(servers) = consul::is_installed().then(consul::Consul::cluster) else { return };
+    let cluster = Cluster::new(Store::External, &[AgentKind::Pgherd; 3], settings());
+    use_dcs(&cluster, "consul", |member| json!({"url": servers[member].url()}));
+    let leader = async || {
+        let url = consul::Consul::leading(&servers).url();
+        servers.iter().position(|server| server.url() == url).unwrap()
+    };
+    lose_hosts_with(cluster, servers.each_ref().map(consul::Consul::process), leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "`make test-witnesses` runs it"]
+async fn with_a_lost_server_of_zookeeper() {
+    let Some(servers) = zookeeper::is_zookeeper_installed().then(zookeeper::ensemble) else { return };
+    let cluster = Cluster::new(Store::External, &[AgentKind::Pgherd; 3], settings());
+    use_dcs(&cluster, "zookeeper", |_| json!({"hosts": servers.each_ref().map(etcd::Server::address)}));
+    let leader = async || {
+        let modes = join_all(servers.iter().map(zookeeper::mode)).await;
+        modes.iter().position(|mode| mode.as_deref() == Some("leader")).expect("the members use ZooKeeper")
+    };
+    lose_hosts_with(cluster, servers.each_ref(), leader).await;
+}
+
+/// The standbys confirm a commit while the leader's host is suspended. When it resumes, the server can answer before
+/// its guard or agent runs, and the new leader already accepts writes. That answer is late, but true.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "`make test-witnesses` runs it"]
+async fn a_resumed_server_acknowledges_only_what_the_new_leader_has() {
+    let cluster = Cluster::healthy(Store::Etcd, &[AgentKind::Pgherd; 3], settings()).await;
+    let old = cluster.settled_leader(LONG).await;
+    cluster.wait_fast_failover(old, "on", LONG).await;
+    cluster.sql(old, "CREATE TABLE written (id int)").await.unwrap();
+    let value = async |member, sql| cluster.sql(member, sql).await.unwrap().concat().swap_remove(0).unwrap();
+    let insert = |client: Client, id: u32| {
+        tokio::spawn(async move { client.batch_execute(&format!("INSERT INTO written VALUES ({id})")).await })
+    };
+    let is_waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    let is_sent = "SELECT bool_and(sent_lsn = pg_current_wal_flush_lsn()) FROM pg_stat_replication";
+    let receivers = [1, 2].map(|next| value((old + next) % 3, "SELECT pid FROM pg_stat_wal_receiver"));
+    let receivers: Vec<u32> = join_all(receivers).await.iter().map(|pid| pid.parse().unwrap()).collect();
+    let signal_all = |pids: &[u32], name| pids.iter().for_each(|pid| signal(*pid, name));
+
+    signal_all(&receivers, "STOP");
+    let (before, late_client) = (insert(connect(&cluster, old).await, 1), connect(&cluster, old).await);
+    let is_on_its_way = async || value(old, is_waiting).await == "1" && value(old, is_sent).await == "t";
+    cluster.until("a commit on its way", LONG, is_on_its_way).await;
+    let (server, agent) = (cluster.server_processes(old), [cluster.agent(old), cluster.guard(old).unwrap()]);
+    signal_all(&[&server[..], &agent].concat(), "STOP");
+    cluster.until("a suspended server", LONG, async || server.iter().all(|pid| is_stopped(*pid))).await;
+    signal_all(&receivers, "CONT");
+    let during = insert(late_client, 2);
+    let new = cluster.wait_leader(LONG, |now| now != old).await;
+    cluster.sql(new, "INSERT INTO written VALUES (3)").await.unwrap();
+    assert!(!before.is_finished());
+
+    signal_all(&server, "CONT");
+    timeout(LONG, before).await.unwrap().unwrap().unwrap();
+    cluster.until("a commit that waits", LONG, async || value(old, is_waiting).await == "1").await;
+    signal_all(&agent, "CONT");
+    cluster.assert_safe(timeout(LONG, during).await.unwrap().unwrap().is_err(), "the old leader has committed");
+    let rows = value(new, "SELECT string_agg(id::text, ' ' ORDER BY id) FROM written").await;
+    cluster.assert_safe(rows == "1 3", &format!("the new leader has the rows {rows}"));
+}
+
 /// The second member runs Patroni, or the program in `PGHERD_TEST_OTHER_VERSION`.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "`make test-witnesses` runs it"]
@@ -139,6 +231,6 @@ async fn beside_a_member_that_is_no_witness() {
     cluster.until("the reason", LONG, says_why).await;
     let writer = Writer::start(&cluster).await;
     writer.wait_acknowledged_after(Instant::now(), LONG).await;
-    assert!(lose_host(&mut cluster, 0, &writer).await > Duration::from_secs(15), "the lease decides");
+    assert!(lose_host(&mut cluster, 0, None, &writer).await > Duration::from_secs(15), "the lease decides");
     assert_nothing_lost(&cluster, writer.finish().await).await;
 }
