@@ -206,7 +206,21 @@ impl<'a> Witnessed<'a> {
         let leader = self.settle();
         assert_nothing_lost(self.lab, &self.writer, leader, what);
     }
+
+    /// Like [`Self::measure`], for a fault that clients must not notice: each round must keep the limit.
+    fn measure_pauses(&mut self, what: &str, rounds: u64, fault: impl Fn(&mut Self, u64) -> Duration) {
+        self.measure(what, rounds, PAUSE_LIMIT_MS, |it, round| {
+            let pause = fault(it, round);
+            if pause > ms(PAUSE_LIMIT_MS) {
+                it.lab.record_ms(what, PAUSE_LIMIT_MS, pause);
+            }
+            pause
+        });
+    }
 }
+
+/// The longest time between two rows that does not count as a pause. It includes the client's own 20 ms.
+const PAUSE_LIMIT_MS: u64 = 200;
 
 const AGENT: &str = "pgherd DIR/demo.yml";
 const GUARD: &str = "pgherd guard";
@@ -272,8 +286,8 @@ fn suspended_hosts() {
 #[ignore = "`make test-witnesses` runs it"]
 fn elections_of_etcd() {
     run("elections_of_etcd", |cluster| {
-        cluster.measure("etcd's leadership is moved", 500, 200, |it, _| it.move_etcd_leader());
-        cluster.measure("etcd's leader is suspended for 3 s", 500, 200, |it, _| it.suspend_etcd_leader());
+        cluster.measure_pauses("etcd's leadership is moved", 500, |it, _| it.move_etcd_leader());
+        cluster.measure_pauses("etcd's leader is suspended for 3 s", 500, |it, _| it.suspend_etcd_leader());
     });
 }
 
@@ -287,7 +301,7 @@ fn short_cuts() {
         let settings = format!("{route}; echo 1 >/proc/sys/net/ipv4/tcp_thin_linear_timeouts");
         (0..3).for_each(|host| network::shell(&format!("nsenter --net={} sh -ec '{settings}'", namespace(host))));
         let mut cluster = Witnessed::new(lab);
-        cluster.measure("after a cut of 0.2 to 1.0 s", 200, 200, |it, n| it.cut_off_for(ms(200 + n % 9 * 100)));
+        cluster.measure_pauses("after a cut of 0.2 to 1.0 s", 200, |it, n| it.cut_off_for(ms(200 + n % 9 * 100)));
         cluster.lab.check_limits();
     });
 }
@@ -310,7 +324,7 @@ fn faults_of_links_and_agents() {
         cluster.measure("the leader's host receives nothing", 5, 4_500, |it, _| {
             it.failover(|_, host| network::cut(host, Cut::NoIncoming), |_, host| network::restore(host))
         });
-        cluster.measure("UDP is blocked for a minute", 1, 200, |it, _| it.block_datagrams(ms(60_000)));
+        cluster.measure_pauses("UDP is blocked for a minute", 1, |it, _| it.block_datagrams(ms(60_000)));
         for program in [AGENT, GUARD] {
             for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
                 cluster.measure(&format!("{signal} for `{program}`"), 5, 200, |it, _| it.disturb(program, signal));
