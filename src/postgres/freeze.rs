@@ -6,7 +6,7 @@ use std::path::Path;
 use nix::sys::signal::Signal;
 
 use super::process::{KnownServer, PidFileOwner, Postmaster, pid_file_owner};
-use super::process_tree::signal;
+use super::process_tree::{is_stopped, signal};
 use super::server_processes::servers_in;
 
 /// Stops all processes of the server. None runs another instruction of its own after the call, also if it is waiting
@@ -55,6 +55,5 @@ pub fn is_frozen(data_dir: &Path, known: KnownServer) -> Option<bool> {
         PidFileOwner::NoProcess | PidFileOwner::SingleUser(_) | PidFileOwner::OtherProcess(_) => None,
     };
     let postmaster = known.postmaster.filter(|postmaster| postmaster.is_alive()).or_else(in_file)?;
-    let status = fs::read_to_string(format!("/proc/{}/status", postmaster.pid)).ok()?;
-    Some(status.contains("\nState:\tT"))
+    is_stopped(postmaster.pid)
 }

@@ -97,6 +97,11 @@ pub fn signal(pid: i32, signal: Signal) -> bool {
     pid > 1 && kill(Pid::from_raw(pid), signal).is_ok()
 }
 
+/// Whether a signal has stopped the process; `None`: it does not exist.
+pub fn is_stopped(pid: i32) -> Option<bool> {
+    Some(field(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?, "State:")?.starts_with('T'))
+}
+
 /// Whether a process has been killed but still exists. It does not run any more; the kernel holds it, usually because a
 /// disk does not answer.
 pub fn is_killed(pid: i32) -> bool {

@@ -62,6 +62,27 @@ fn settings() -> Value {
     })
 }
 
+/// A leader that is cut off for longer than `retry_timeout` shuts its frozen server down. By then another member may
+/// lead, so no backend may run again.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_shutdown_of_a_frozen_server_executes_no_statement() {
+    let settings = json!({"ttl": 40, "loop_wait": 1, "retry_timeout": 3, "fast_failover": "always"});
+    let cluster = Cluster::healthy(Store::Embedded, &[AgentKind::Pgherd; 2], settings).await;
+    let leader = cluster.settled_leader(LONG).await;
+    cluster.wait_fast_failover(leader, "on", LONG).await;
+    cluster.sql(leader, "CREATE TABLE written (id int)").await.unwrap();
+    let (client, processes) = (connect(&cluster, leader).await, cluster.server_processes(leader));
+    // With warm caches, the statement is faster than the guard, which would stop its backend again.
+    let insert = "SET synchronous_commit = off; INSERT INTO written VALUES (1)";
+    client.batch_execute(insert).await.unwrap();
+    cluster.signal_agent(1 - leader, "STOP");
+    cluster.freeze_store(true);
+    cluster.until("a frozen server", LONG, async || processes.iter().all(|pid| is_stopped(*pid))).await;
+    let answer = timeout(LONG, client.batch_execute(insert)).await.unwrap();
+    cluster.assert_safe(answer.is_err(), "the frozen server has acknowledged a commit");
+    cluster.wait_log(leader, "The fast shutdown makes no progress", LONG).await;
+}
+
 /// Kills all processes of the leader, and starts it again after the failover. A server of the DCS on its host answers
 /// nothing until then. Returns the time without writes.
 async fn lose_host(cluster: &mut Cluster, leader: usize, dcs: Option<&etcd::Server>, writer: &Writer) -> Duration {

@@ -110,7 +110,10 @@ impl ShutdownWatch {
         }
         let limit = if self.last.is_slow() { self.limit.max(SLOW) } else { self.limit };
         let still = now.duration_since(self.moved);
-        if still >= limit / 2 && !std::mem::replace(&mut self.is_woken, true) {
+        // A postmaster that stands still has not told its backends to exit, so they would execute statements. The guard
+        // may have frozen the server because another member leads.
+        let may_wake = still >= limit / 2 && process_tree::is_stopped(self.postmaster.pid) != Some(true);
+        if may_wake && !std::mem::replace(&mut self.is_woken, true) {
             // Suspended processes can then exit in an orderly way.
             for (pid, _) in &self.last.processes {
                 process_tree::signal(*pid, Signal::SIGCONT);
