@@ -35,7 +35,10 @@ pub(super) fn demoted(cx: &mut Context<'_>, mode: DemoteMode) {
     };
     let owned = cx.memory.cluster.timeline_owner.as_ref().map(|(timeline, _)| *timeline);
     let Some(timeline) = cx.timeline().or(owned) else { return };
-    let at_ms = earlier_stop(cx, timeline);
+    // A server that hangs has accepted no writes since long before the signal to stop.
+    let hung_ms = cx.memory.leader_health.stall.map(|stall| stall.wal.unchanged_ms).filter(|ms| *ms > 0);
+    cx.memory.leader_change.stopped_ms = hung_ms.map(|ms| cx.now().saturating_sub(ms));
+    let at_ms = hung_ms.map(|ms| cx.seen.wall_ms.saturating_sub_unsigned(ms)).or_else(|| earlier_stop(cx, timeline));
     cx.memory.leader_change.end = Some(LeadershipEnd { at_ms, ..LeadershipEnd::new(timeline, cause) });
 }
 

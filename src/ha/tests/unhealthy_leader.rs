@@ -203,6 +203,13 @@ fn a_suspended_server_is_distinguished_from_a_busy_one() {
 }
 
 #[test]
+fn the_outage_of_a_suspended_server_begins_before_its_stop() {
+    let mut suspended = silent(30_000, 30_000, Some(7));
+    let end = suspended.play(&[kept, level_peers]).memory.leader_change.end.unwrap();
+    assert!((30_000..31_000).contains(&(suspended.seen.wall_ms - end.at_ms.unwrap())), "{end:?}");
+}
+
+#[test]
 fn a_leader_that_no_member_can_replace_is_not_logged_every_second() {
     let notes = |ms| silent(ms, ms, Some(7)).play(&[kept, unreachable_peers]).notes;
     let first = notes(41_000);
