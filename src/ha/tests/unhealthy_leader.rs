@@ -205,6 +205,7 @@ fn a_suspended_server_is_distinguished_from_a_busy_one() {
 #[test]
 fn the_outage_of_a_suspended_server_begins_before_its_stop() {
     let mut suspended = silent(30_000, 30_000, Some(7));
+    suspended.memory.cluster.timeline_owner = Some((Timeline(1), "a".into()));
     let end = suspended.play(&[kept, level_peers]).memory.leader_change.end.unwrap();
     assert!((30_000..31_000).contains(&(suspended.seen.wall_ms - end.at_ms.unwrap())), "{end:?}");
 }
