@@ -171,7 +171,7 @@ pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
         own_end: own_end.filter(|_| is_own),
         is_requested: view.failover_request().is_some(),
         is_host_alive,
-        runs_standby: matches!(answer, Some(PeerAnswer::Answered { in_recovery: true, .. })),
+        cause_by_answer: answer.and_then(cause_by_answer),
         is_deposed: from.is_some() && cx.seen.fenced == from,
         unlocked_ms: cx.memory.cluster.unlocked_since_ms.unwrap_or(cx.now()),
         last_commit_ms: last_commit.and_then(|at| Some(at.parse::<jiff::Timestamp>().ok()?.as_millisecond())),
@@ -180,6 +180,17 @@ pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
         writable: None,
         recorded: None,
     });
+}
+
+/// Why the keys of the old leader have expired although its agent answers.
+fn cause_by_answer(answer: &PeerAnswer) -> Option<Cause> {
+    match answer {
+        // The agent has demoted its server.
+        PeerAnswer::Answered { in_recovery: true, .. } => Some(Cause::Dcs),
+        // It may be doing so, or it has just been started again.
+        PeerAnswer::Returning { .. } => Some(Cause::Unknown),
+        PeerAnswer::Answered { .. } | PeerAnswer::Unverified(_) | PeerAnswer::Unreachable(_) => None,
+    }
 }
 
 /// This member still has the leader key and is promoted again: its server has stopped in between, without the DCS or
@@ -198,7 +209,7 @@ pub(super) fn promoted_again(cx: &mut Context<'_>, view: &ClusterView) {
         own_end,
         is_requested: false,
         is_host_alive: true,
-        runs_standby: false,
+        cause_by_answer: None,
         is_deposed: false,
         unlocked_ms: cx.now(),
         last_commit_ms: last_commit.and_then(|at| Some(at.parse::<jiff::Timestamp>().ok()?.as_millisecond())),
@@ -313,10 +324,7 @@ impl Takeover {
             Some(old) if !old.runs_pgherd() => Cause::Unknown,
             // The guard has released the leader key before the session ended: agent and server had ended.
             Some(old) if old.session.is_some() => Cause::Agent,
-            // Its agent has demoted the server, and has not renewed its keys.
-            _ if self.runs_standby => Cause::Dcs,
-            _ if self.is_host_alive => Cause::Agent,
-            _ => Cause::Host,
+            _ => self.cause_by_answer.unwrap_or(if self.is_host_alive { Cause::Agent } else { Cause::Host }),
         }
     }
 

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{
-    Callback, LeaderChange, LeadershipEnd, Lsn, Member, MemberName, RestartRequest, Role, ScheduledRestart, Session,
-    SyncState, Timeline, Version,
+    Callback, Cause, LeaderChange, LeadershipEnd, Lsn, Member, MemberName, RestartRequest, Role, ScheduledRestart,
+    Session, SyncState, Timeline, Version,
 };
 
 use super::leader_health::LeaderHealth;
@@ -196,9 +196,9 @@ pub struct Takeover {
     pub is_requested: bool,
     /// The old leader's host responded during the election, even if only by refusing the connection.
     pub is_host_alive: bool,
-    /// The old leader's agent responded during the election, and its server was a running standby.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub runs_standby: bool,
+    /// The cause that follows from the response of the old leader's agent during the election, if its keys had expired.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause_by_answer: Option<Cause>,
     /// The old leader's witnesses did not hear it, and have given it up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_deposed: bool,

@@ -332,6 +332,13 @@ fn the_cause_depends_on_what_is_left_of_the_old_leader() {
     };
     let cut_off = takeover_after(demoted, cluster(), gone).play(&[kept, history_read]);
     assert_eq!(recorded(&cut_off).unwrap().cause, Cause::Dcs);
+    let starting = |done: &mut StepOutcomes| {
+        dead_leader(done);
+        let wal = serde_json::from_value(json!({"end": 1000, "timeline": 1, "returns": true})).unwrap();
+        done.peers.as_mut().unwrap().insert("a".into(), PeerAnswer::Returning { wal, tags: Tags::new() });
+    };
+    let undecided = takeover_after(starting, cluster(), gone).play(&[kept, history_read]);
+    assert_eq!(recorded(&undecided).unwrap().cause, Cause::Unknown);
 }
 
 /// The successor of a deposed leader that reports this.
