@@ -8,6 +8,7 @@ pub mod archiving;
 pub mod backup;
 #[doc(hidden)]
 pub mod builder;
+mod commit_wait;
 pub mod config_change;
 pub mod copying;
 pub mod event;
@@ -40,6 +41,7 @@ mod view;
 pub mod wal_on_disk;
 
 pub use archiving::Archiving;
+pub use commit_wait::{CommitWait, WaitCause};
 pub use config_change::SettingChange;
 pub use copying::CopyProgress;
 pub use event::{Event, EventKind};

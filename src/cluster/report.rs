@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::archiving::Archiving;
 use super::backup::BackupSummary;
+use super::commit_wait::CommitWait;
 use super::copying::CopyProgress;
 use super::instance::InstanceState;
 
@@ -43,6 +44,10 @@ pub struct MemberReport {
     pub is_guard_missing: bool,
     /// Only of a leader whose settings ask for witnesses: [`WITNESSED`], or why it has no witnesses.
     pub fast_failover: Option<String>,
+    /// Only of a primary: its commits wait for standbys that do not confirm them.
+    pub commit_wait: Option<CommitWait>,
+    /// The standby's `recovery_min_apply_delay`, in milliseconds, if it has one.
+    pub apply_delay_ms: Option<u64>,
 }
 
 impl MemberReport {

@@ -1,16 +1,21 @@
 //! Everything that is remembered from one decision to the next. Each decision returns it, and the next one receives it;
 //! there is no other state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{
     Callback, Cause, LeaderChange, LeadershipEnd, Lsn, Member, MemberName, RestartRequest, Role, ScheduledRestart,
-    Session, SyncState, Timeline, Version,
+    Session, Timeline, Version,
 };
 
 use super::leader_health::LeaderHealth;
+use slots::SlotMemory;
+use sync::SyncMemory;
+
+mod slots;
+mod sync;
 
 /// The memory of an agent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -214,41 +219,6 @@ pub struct Takeover {
     pub recorded: Option<LeaderChange>,
 }
 
-/// Synchronous replication.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct SyncMemory {
-    /// When the managed `synchronous_standby_names` was first and last removed after synchronous mode was switched off,
-    /// monotonic.
-    pub removed_ms: Option<(u64, u64)>,
-    /// `/sync` as it was before this member was elected; kept until its server has become a primary.
-    pub before_election: Option<SyncState>,
-    /// The last value of `synchronous_standby_names`.
-    pub names_seen: Option<String>,
-    /// When this value was first seen, monotonic.
-    pub names_since_ms: u64,
-    /// Commits waited for no standby before, as far as this agent knows.
-    pub was_off: bool,
-    /// All processes of the server use this value.
-    pub is_settled: bool,
-    /// The local WAL position at that time: a standby that has received it is confirmed.
-    pub confirmed_from: Lsn,
-    /// Confirmed standbys that commits wait for, in lower case.
-    pub ready: BTreeSet<String>,
-    /// `synchronous_standby_names` is set on this standby, in case it is elected.
-    pub is_prepared: bool,
-    /// Since when `synchronous_standby_names` has not been empty, monotonic.
-    pub names_set_ms: Option<u64>,
-    /// The checkpointer has read since then that commits must wait for standbys.
-    pub is_in_force: bool,
-    /// Since when a standby that commits wait for has not been streaming, monotonic.
-    pub missing_since_ms: Option<u64>,
-    /// The warning that commits block because there are no standbys was logged.
-    pub is_strict_warned: bool,
-    /// Since when this standby publishes `nosync`, because it is about to stop, monotonic.
-    pub nosync_since_ms: Option<u64>,
-}
-
 /// The WAL receiver of this standby.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -274,23 +244,6 @@ pub struct RestartMemory {
     pub scheduled: Option<ScheduledRestart>,
     /// ID of the request that the running restart responds to.
     pub reply: Option<u64>,
-}
-
-/// Replication slots.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct SlotMemory {
-    /// When the slot of each absent member was last in use, monotonic.
-    pub last_seen_ms: BTreeMap<String, u64>,
-    /// The slots whose creation was ordered and that did not exist in the last observation. A new slot is checked again
-    /// soon.
-    pub ordered: BTreeSet<String>,
-    /// The permanent slots that PostgreSQL synchronises itself. A warning about each of them was logged.
-    pub synchronised: BTreeSet<String>,
-    /// Logical slots are not copied before this time, monotonic.
-    pub copy_hold_ms: Option<u64>,
-    /// Whether `hot_standby_feedback` was last forced; `None`: nothing was ordered yet.
-    pub is_feedback_forced: Option<bool>,
 }
 
 /// Operators' scripts.

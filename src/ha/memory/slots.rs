@@ -1,0 +1,22 @@
+//! What is remembered about replication slots.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+/// Replication slots.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SlotMemory {
+    /// When the slot of each absent member was last in use, monotonic.
+    pub last_seen_ms: BTreeMap<String, u64>,
+    /// The slots whose creation was ordered and that did not exist in the last observation. A new slot is checked again
+    /// soon.
+    pub ordered: BTreeSet<String>,
+    /// The permanent slots that PostgreSQL synchronises itself. A warning about each of them was logged.
+    pub synchronised: BTreeSet<String>,
+    /// Logical slots are not copied before this time, monotonic.
+    pub copy_hold_ms: Option<u64>,
+    /// Whether `hot_standby_feedback` was last forced; `None`: nothing was ordered yet.
+    pub is_feedback_forced: Option<bool>,
+}
