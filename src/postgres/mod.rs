@@ -30,6 +30,7 @@ mod isolated_server;
 mod leftovers;
 pub mod libpq;
 pub mod major_upgrade;
+mod mounts;
 mod new_access;
 pub mod orphans;
 mod pgbackrest;

@@ -11,6 +11,7 @@ mod identity;
 mod init;
 mod inviter;
 mod join;
+mod mounts;
 mod peers;
 mod places;
 mod services;

@@ -25,7 +25,7 @@ use crate::io::random;
 use crate::io::stop_request::StopRequest;
 
 use super::places::Places;
-use super::{client, output, say};
+use super::{client, mounts, output, say};
 
 /// The unit of the etcd server.
 const ETCD_UNIT: &str = "pgherd-etcd.service";
@@ -53,6 +53,9 @@ pub(super) async fn run(
     let (client, cluster) = (client(&places.ca())?, local.scope.as_str());
     let api_url = format!("https://{}", local.restapi.connect_address);
     let began = Instant::now();
+    if places.dir.is_none() && mounts::write_drop_in(local)? {
+        output(Command::new("systemctl").arg("daemon-reload"), "")?;
+    }
     let start = async |services: &mut Services| {
         let does = match services.wait_until_ready(&client, &api_url).await? {
             Role::Primary => "leads",

@@ -25,6 +25,7 @@ pg_createcluster --start "$version" main -- --no-sync >/dev/null
 mkdir -p /run/bin /run/systemd/system
 cat >/run/bin/systemctl <<'END'
 #!/bin/sh -e
+[ "$1" != daemon-reload ] || exit 0
 [ "$1 $2" = "enable --now" ]
 shift 2
 for unit; do
