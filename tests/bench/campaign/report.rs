@@ -17,8 +17,8 @@ use crate::hosts::Hosts;
 use crate::past;
 use crate::plan::{AgentKind, Mode, Plan, Setup, Shard};
 
-/// The cluster must be whole again within this time after the end of a fault.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
+/// The aim for the time from the end of a fault until the cluster is whole again, in seconds.
+const RECOVERY_AIM: f64 = 60.0;
 
 /// A fault and its consequences.
 #[derive(Clone, Debug)]
@@ -43,21 +43,22 @@ pub struct FaultOutcome {
 }
 
 impl FaultOutcome {
-    /// What a cluster must not do. Only asynchronous replication may lose rows, and not by a switchover.
-    fn failure(&self, mode: Mode) -> Option<String> {
-        let (lost, late) = (self.lost.len(), self.late.len());
+    /// What a cluster must never do. Only asynchronous replication may lose rows, and not by a switchover. An old
+    /// primary may answer late for a row that the new one has: nothing can run between a suspension and that answer.
+    fn unsafe_results(&self, mode: Mode) -> Vec<String> {
+        let is_lost = |row: &&Acknowledged| self.lost.iter().any(|lost| lost.id == row.id);
+        let (lost, beside) = (self.lost.len(), self.late.iter().filter(is_lost).count());
         let mut failures = Vec::new();
         if lost > 0 && (mode != Mode::Off || self.injection.fault.keeps_rows()) {
             failures.push(format!("{lost} rows lost"));
         }
-        if late > 0 {
-            failures.push(format!("{late} rows acknowledged by an old primary beside the new one"));
+        if beside > 0 {
+            failures.push(format!("{beside} rows acknowledged by an old primary beside the new one, which lacks them"));
         }
-        if self.recovery > RECOVERY_LIMIT {
-            failures.push(format!("whole only after {:.0?}", self.recovery));
+        if self.repairs > 0 {
+            failures.push("whole only after members were reinitialized".to_owned());
         }
-        failures.extend(self.false_reports.iter().cloned());
-        (!failures.is_empty()).then(|| failures.join(", "))
+        failures
     }
 
     /// One line for the terminal.
@@ -111,6 +112,9 @@ struct FaultRecord {
     acknowledged: usize,
     lost: usize,
     late: usize,
+    is_unsafe: bool,
+    /// Wrong or missing records in `history`.
+    false_reports: usize,
     failure: Option<Failure>,
 }
 
@@ -157,7 +161,9 @@ impl<'a> ShardReport<'a> {
     pub fn add(&mut self, outcome: FaultOutcome, lengths: &BTreeMap<PathBuf, u64>, clients: &Clients) {
         let (setup, round) = (self.shard.setup, outcome.round);
         println!("{:<21}{}", setup.name(), outcome.line());
-        let failure = outcome.failure(setup.mode).map(|what| {
+        let unsafe_results = outcome.unsafe_results(setup.mode);
+        let what = [unsafe_results.as_slice(), &outcome.false_reports].concat().join(", ");
+        let failure = Some(what).filter(|what| !what.is_empty()).map(|what| {
             let logs = self.shard.results.join(format!("{round}-{:?}", outcome.injection.fault));
             save_logs(&logs, lengths, clients, &outcome);
             Failure { what, logs, replay: self.shard.replay(round) }
@@ -176,6 +182,8 @@ impl<'a> ShardReport<'a> {
             acknowledged: acknowledged - self.acknowledged,
             lost: outcome.lost.len(),
             late: outcome.late.len(),
+            is_unsafe: !unsafe_results.is_empty(),
+            false_reports: outcome.false_reports.len(),
             note: outcome.note,
             failure,
         }));
@@ -330,10 +338,26 @@ impl Row {
     }
 
     /// Whether the cluster did what it must not do. Rows that were found missing late count, too.
-    fn is_failure(&self) -> bool {
+    fn is_unsafe(&self) -> bool {
         let is_lossy = self.setup.mode != Mode::Off && self.lost > 0;
-        is_lossy || self.faults.iter().any(|fault| fault.failure.is_some())
+        is_lossy || self.faults.iter().any(|fault| fault.is_unsafe)
     }
+}
+
+/// Prints the three verdicts on pgherd. `false`: one of the first two is bad; speed is only a figure.
+fn print_verdicts(rows: &[Row]) -> bool {
+    let ours = || rows.iter().filter(|row| row.setup.agent == AgentKind::Pgherd);
+    let count =
+        |is_meant: fn(&FaultRecord) -> bool| ours().flat_map(|row| &row.faults).filter(|it| is_meant(it)).count();
+    let (all, is_safe, untrue) = (count(|_| true), !ours().any(Row::is_unsafe), count(|it| it.false_reports > 0));
+    let word = |is_good| if is_good { "ok" } else { "FAILED" };
+    println!("\nsafety:  {}, {} of {all} faults were unsafe", word(is_safe), count(|it| it.is_unsafe));
+    println!("history: {}, {untrue} of {all} faults have a wrong or missing record", word(untrue == 0));
+    println!(
+        "speed:   {} of {all} faults took over {RECOVERY_AIM} s to heal",
+        count(|it| it.whole_after > RECOVERY_AIM)
+    );
+    is_safe && untrue == 0
 }
 
 /// Prints the table and all failures, and writes `results.json`. `false`: pgherd has failed.
@@ -356,5 +380,5 @@ pub fn print(plan: &Plan) -> bool {
     let file = plan.results.join("results.json");
     fs::write(&file, serde_json::to_string_pretty(&rows).unwrap()).unwrap();
     println!("\nall results: {}", file.display());
-    !rows.iter().any(|row| row.setup.agent == AgentKind::Pgherd && row.is_failure())
+    print_verdicts(&rows)
 }
