@@ -51,7 +51,7 @@ impl PrimaryMonitor {
     async fn assert_never_primary(self, cluster: &Cluster) {
         self.stop.store(true, Ordering::SeqCst);
         let seen = tokio::time::timeout(LONG, self.task).await.expect("the monitor ends").unwrap();
-        assert_eq!(seen, None, "a second primary\n{}", cluster.dump());
+        cluster.assert_safe(seen.is_none(), &format!("a second primary: {seen:?}"));
     }
 }
 

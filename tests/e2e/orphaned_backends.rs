@@ -88,7 +88,7 @@ async fn orphaned_backends_of_a_renamed_server_are_killed_before_another_member_
     let promoted = Instant::now();
     tokio::time::sleep(Duration::from_secs(1)).await;
     let last = *last.lock();
-    assert!(last < promoted, "acknowledged {:?} after the promotion\n{}", last - promoted, cluster.dump());
+    cluster.assert_safe(last < promoted, &format!("acknowledged {:?} after the promotion", last - promoted));
     assert!(reader.0.try_wait().unwrap().is_none(), "the reader was killed\n{}", cluster.dump());
     drop(reader);
     cluster.start(leader);

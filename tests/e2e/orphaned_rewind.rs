@@ -151,7 +151,7 @@ async fn half_rewound_data_are_cloned_again_after_a_failover() {
     cluster.start(former);
     cluster.wait_log(former, "the data directory is half rewound. removing...", LONG).await;
     cluster.wait_healthy(LONG).await;
-    assert_eq!(rows(&cluster, former).await, rows(&cluster, leader).await, "{}", cluster.dump());
+    cluster.assert_rows(rows(&cluster, former).await, rows(&cluster, leader).await);
     // The data with the commits that only this member had, and then the half-rewound data.
     assert_eq!(copies(&cluster, former).len(), 2, "{}", cluster.dump());
 }
@@ -184,7 +184,7 @@ async fn a_rewind_ends_before_the_next_agent_starts_the_server() {
         let name = cluster.members[leader].name.clone();
         cluster.run_ctl(&["restart", "e2e", &name, "--force"]);
         cluster.wait_healthy(LONG).await;
-        assert_eq!(rows(&cluster, leader).await, rows(&cluster, 1 - leader).await, "{}", cluster.dump());
+        cluster.assert_rows(rows(&cluster, leader).await, rows(&cluster, 1 - leader).await);
     }
 }
 

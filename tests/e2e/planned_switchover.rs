@@ -85,7 +85,7 @@ async fn candidate_without_wal_is_refused(cluster: &Cluster) {
     cluster.wait_healthy(LONG).await;
     let (is_done, printed, _) = switch(cluster, leader);
     assert!(is_done, "{printed}\n{}", cluster.dump());
-    assert_eq!(rows(cluster, 1 - leader).await, "860");
+    cluster.assert_rows(rows(cluster, 1 - leader).await, "860");
 }
 
 /// The backend waits in `open` of a FIFO, as on a dead network file system, and reacts only to an immediate shutdown.
@@ -107,7 +107,7 @@ async fn backend_that_does_not_react(cluster: &Cluster) {
     assert!(took < Duration::from_secs(20), "{took:?}\n{}", cluster.dump());
     assert!(hanging.await.unwrap().is_err(), "the client is disconnected");
     assert_eq!(cluster.count_in_log(leader, "The fast shutdown makes no progress"), 1, "{}", cluster.dump());
-    assert_eq!(rows(cluster, 1 - leader).await, "900");
+    cluster.assert_rows(rows(cluster, 1 - leader).await, "900");
     cluster.wait_healthy(LONG).await;
 }
 
@@ -121,7 +121,7 @@ async fn suspended_backend_and_terminated_agent(cluster: &mut Cluster) {
     signal(pid.cast_unsigned(), "STOP");
     cluster.terminate_agent(leader, LONG);
     cluster.wait_leader(LONG, |now| now != leader).await;
-    assert_eq!(rows(cluster, 1 - leader).await, "1000");
+    cluster.assert_rows(rows(cluster, 1 - leader).await, "1000");
     cluster.start(leader);
     cluster.wait_healthy(LONG).await;
 }

@@ -207,7 +207,7 @@ impl ReplicasFixture {
         assert_eq!(self.calls("restore"), [format!("--to={to}")]);
         assert_eq!(self.cluster.wait_leader(LONG, |_| true).await, 2);
         let rows = self.cluster.sql(2, "SELECT count(*) FROM t").await.unwrap();
-        assert_eq!(rows[0][0].as_deref(), Some("100"));
+        self.cluster.assert_rows(rows[0][0].as_deref(), Some("100"));
         assert!(self.data_dir(2).join("restored").exists());
     }
 }

@@ -2,6 +2,7 @@
 //! for seconds can fail any test with real processes. A lost row or a second primary is no such accident: this module
 //! notes it in a file, and the second attempt fails as well.
 
+use std::fmt::Debug;
 use std::path::PathBuf;
 
 use super::Cluster;
@@ -16,6 +17,11 @@ impl Cluster {
             std::fs::write(file, what).unwrap();
         }
         panic!("{what}\n{}", self.dump());
+    }
+
+    /// Fails the test for good if a member has other rows than were committed.
+    pub fn assert_rows<F: PartialEq<E> + Debug, E: Debug>(&self, found: F, expected: E) {
+        self.assert_safe(found == expected, &format!("the rows are {found:?} instead of {expected:?}"));
     }
 }
 
