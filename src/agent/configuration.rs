@@ -162,7 +162,7 @@ impl ConfigFiles {
         let local = self.local();
         let Some(dir) = data_dir(&local) else { return PastPromises::default() };
         let copied = cached_dynamic(&local).and_then(|copy| Some(copy.get(STAMP)?.as_str()?.to_owned()));
-        let beside_addresses = MemberUrls::read(dir).get(&local.name).map(|own| own.stamp.clone());
+        let beside_addresses = self.stored_member_urls().get(&local.name).map(|own| own.stamp.clone());
         self.promises.take_over(dir, &local.name, [copied, beside_addresses])
     }
 
@@ -183,13 +183,21 @@ impl ConfigFiles {
     /// Returns the failsafe term that the previous agent stored, if it is still valid.
     pub(super) fn stored_failsafe_term(&self) -> Option<FailsafeTerm> {
         let local = self.local();
-        FailsafeTerm::read(data_dir(&local)?, &local.name)
+        let dir = data_dir(&local).filter(|dir| !MemberUrls::read(dir).are_foreign(&cluster_path(&local)))?;
+        FailsafeTerm::read(dir, &local.name)
     }
 
-    /// Returns the members' addresses that the previous agent stored.
+    /// Returns the members' addresses that the previous agent stored, if it belonged to this cluster.
     pub(super) fn stored_member_urls(&self) -> MemberUrls {
-        data_dir(&self.local()).map(MemberUrls::read).unwrap_or_default()
+        let local = self.local();
+        let stored = data_dir(&local).map(MemberUrls::read);
+        stored.filter(|stored| !stored.are_foreign(&cluster_path(&local))).unwrap_or_default()
     }
+}
+
+/// Where the DCS has the cluster's keys.
+fn cluster_path(local: &LocalConfig) -> String {
+    format!("{}/{}", local.namespace.trim_matches('/'), local.scope)
 }
 
 fn data_dir(local: &LocalConfig) -> Option<&Path> {
@@ -382,7 +390,8 @@ impl ConfigFiles {
         // As in `cache_dynamic`: write only beside existing data.
         let Some(dir) = data_dir(&local).filter(|dir| dir.join("PG_VERSION").exists()) else { return false };
         // A task may have replaced the data, and the record with them.
-        let written = addresses.write(dir, &local.name, self.promises.stamp()).and_then(|()| self.promises.write(dir));
+        let written = addresses.write(dir, &local.name, &cluster_path(&local), self.promises.stamp());
+        let written = written.and_then(|()| self.promises.write(dir));
         if let Err(error) = &written {
             debug!("the members' addresses were not stored in {}: {error}", dir.display());
         }

@@ -9,7 +9,8 @@
 //! the hosts return, so the file also names it: the others wait for it for one `ttl`.
 //!
 //! Only the server's user can write to the data directory. `pg_basebackup` and `pg_rewind` copy the file from other
-//! members, or from another cluster. So it only counts if it contains this member with its present address.
+//! members, or from another cluster, and a member may move to another cluster with its data. So it only counts if it
+//! names this cluster, and contains this member with its present address.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -42,13 +43,17 @@ pub(super) struct Urls {
     /// In this member's own entry: the stamp of its promises, see `agent::promise_record`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) stamp: String,
+    /// In this member's own entry: namespace and name of its cluster. Files of earlier versions have none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    cluster: String,
 }
 
 impl MemberUrls {
     /// Updates the addresses from a new snapshot. The last leader may lead without the DCS after its member key has
-    /// expired. So a member without a key is only forgotten when another one leads.
-    pub(super) fn update(&mut self, view: &ClusterView) {
-        if let Some(leader) = view.leader_name() {
+    /// expired. So a member without a key is only forgotten when another one leads. `unproven`: this member, while its
+    /// server does not lead; a leader key with its name may be from the past.
+    pub(super) fn update(&mut self, view: &ClusterView, unproven: Option<&MemberName>) {
+        if let Some(leader) = view.leader_name().filter(|leader| Some(*leader) != unproven) {
             self.0.retain(|name, _| name == leader || view.member(name).is_some());
         }
         for member in &view.members {
@@ -95,11 +100,17 @@ impl MemberUrls {
         self.get(name).is_some_and(|known| known.conn_url == conn_url)
     }
 
-    /// Stores the addresses in this data directory, with a stamp in this member's entry.
-    pub(super) fn write(&self, dir: &Path, me: &MemberName, stamp: Option<&str>) -> io::Result<()> {
+    /// Whether the agent that stored them belonged to another cluster than this one.
+    pub(super) fn are_foreign(&self, cluster: &str) -> bool {
+        self.0.values().any(|known| !known.cluster.is_empty() && known.cluster != cluster)
+    }
+
+    /// Stores the addresses in this data directory, with the cluster and a stamp in this member's entry.
+    pub(super) fn write(&self, dir: &Path, me: &MemberName, cluster: &str, stamp: Option<&str>) -> io::Result<()> {
         let mut stamped = self.clone();
         if let Some(own) = stamped.0.get_mut(me) {
             own.stamp = stamp.unwrap_or_default().to_owned();
+            cluster.clone_into(&mut own.cluster);
         }
         files::replace(&dir.join(FILE), serde_json::to_string(&stamped)?.as_bytes(), 0o600)
     }
@@ -130,16 +141,16 @@ mod tests {
             ClusterBuilder::new(&["a", "b"]).with(gone)
         };
         let mut known = MemberUrls::default();
-        known.update(&ClusterBuilder::new(&["a", "b"]).build());
-        known.update(&without_a().build());
-        known.update(&without_a().unlocked().build());
+        known.update(&ClusterBuilder::new(&["a", "b"]).build(), None);
+        known.update(&without_a().build(), None);
+        known.update(&without_a().unlocked().build(), None);
         assert!(known.contains(&a, "postgres://a:5432/postgres"));
         assert!(!known.contains(&a, "postgres://elsewhere:5432/postgres"), "the file of another cluster");
 
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(MemberUrls::read(dir.path()), MemberUrls::default());
         known.set_leader(Some(&a));
-        known.write(dir.path(), &b, None).unwrap();
+        known.write(dir.path(), &b, "", None).unwrap();
         assert_eq!(MemberUrls::read(dir.path()), known);
         let file = dir.path().join(FILE);
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
@@ -152,11 +163,13 @@ mod tests {
         fs::write(&file, r#"{"a":{"conn_url":"postgres://a:5432/postgres","api_url":"http://a:8008/patroni"}}"#)
             .unwrap();
         let old = MemberUrls::read(dir.path());
-        assert!(old.contains(&a, "postgres://a:5432/postgres") && old.leader().is_none());
+        assert!(old.contains(&a, "postgres://a:5432/postgres") && old.leader().is_none() && !old.are_foreign("x/y"));
         fs::write(&file, "{").unwrap();
         assert_eq!(MemberUrls::read(dir.path()), MemberUrls::default());
 
-        known.update(&without_a().leader("b").build());
+        known.update(&without_a().leader("b").build(), Some(&b));
+        assert!(known.get(&a).is_some(), "the leader key of b may be from the past");
+        known.update(&without_a().leader("b").build(), None);
         assert!(known.get(&a).is_none() && known.get(&b).is_some(), "another member leads");
     }
 }

@@ -30,7 +30,7 @@ const OLD_PASSWORD_TIME: Duration = Duration::from_secs(150);
 /// Creates the client for requests to other members.
 pub(super) fn peer_client(local: &LocalConfig) -> Result<Client, ClientError> {
     let trusted = trusted_files(&local.ctl, local.restapi.certfile.as_deref());
-    match Client::between_members(&local.ctl, &trusted, PEER_TIMEOUT) {
+    let client = match Client::between_members(&local.ctl, &trusted, PEER_TIMEOUT) {
         Err(error) if local.ctl.certfile.is_some() && !local.ctl.has_tls_server => {
             // The certificate may be for the operators' commands only.
             warn!("ctl.certfile is not used for requests to other members, which need none: {}", chain(&error));
@@ -38,7 +38,8 @@ pub(super) fn peer_client(local: &LocalConfig) -> Result<Client, ClientError> {
             Client::between_members(&ctl, &trusted, PEER_TIMEOUT)
         }
         result => result,
-    }
+    };
+    Ok(client?.for_cluster(&local.scope))
 }
 
 /// The files that verify the members to which the REST API's password is sent. `own` is the certificate of this

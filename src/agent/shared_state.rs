@@ -213,7 +213,8 @@ impl SharedState {
         let mut state = self.state.lock();
         state.failsafe_since = None;
         state.last_leader = std::mem::take(&mut state.last_leader).after(view);
-        state.member_urls.update(view);
+        let unproven = (!matches!(state.role, Role::Primary | Role::StandbyLeader)).then(|| state.node.name.clone());
+        state.member_urls.update(view, unproven.as_ref());
         if state.last_leader != LastLeader::Unknown {
             let leader = state.last_leader.name().cloned();
             state.member_urls.set_leader(leader.as_ref());

@@ -127,17 +127,43 @@ impl NodeStatus {
 }
 
 /// Parses the fields that an election needs from a status document. The HTTP status code is ignored, because every code
-/// comes with the same document. `own`: the system identifier of this member's data. After an upgrade, the WAL of
-/// members with the old data cannot be compared.
-fn read_peer_status(text: &str, own: Option<&SystemId>) -> PeerAnswer {
+/// comes with the same document.
+fn read_peer_status(text: &str, expected: &ExpectedPeer) -> PeerAnswer {
     let Some(status) = NodeStatus::parse(text) else {
         return PeerAnswer::Unreachable("the answer is not a JSON object".to_owned());
     };
     let theirs = status.data.get("database_system_identifier").and_then(|id| SystemId::parse(id.as_str()?));
-    match (own, theirs) {
-        (Some(own), Some(theirs)) if *own != theirs => PeerAnswer::Unreachable(OTHER_DATA.to_owned()),
-        _ => status.as_peer(),
+    if expected.system_id.as_ref().zip(theirs).is_some_and(|(own, theirs)| *own != theirs) {
+        return PeerAnswer::Unreachable(OTHER_DATA.to_owned());
     }
+    let said = |key: &str| status.data.get("patroni")?.get(key)?.as_str();
+    if let Some(scope) = said("scope").filter(|scope| expected.scope.as_ref().is_some_and(|own| own != scope)) {
+        return PeerAnswer::Unreachable(format!(
+            "a member of cluster {} answers at its address",
+            printable::line(scope)
+        ));
+    }
+    let is_other = said("name").zip(expected.name.as_ref()).is_some_and(|(said, name)| !name.matches(said));
+    match status.as_peer() {
+        // It may have rows that this member lacks, but must not vote twice.
+        answer @ PeerAnswer::Answered { .. } if is_other => PeerAnswer::Unverified(Box::new(answer)),
+        PeerAnswer::Returning { .. } if is_other => {
+            PeerAnswer::Unreachable("another member answers at its address".to_owned())
+        }
+        answer @ (PeerAnswer::Answered { .. }
+        | PeerAnswer::Returning { .. }
+        | PeerAnswer::Unverified(_)
+        | PeerAnswer::Unreachable(_)) => answer,
+    }
+}
+
+/// Whose status counts. Addresses are reused, and a clone has the system identifier of its original. `None`: any.
+#[derive(Clone, Debug, Default)]
+struct ExpectedPeer {
+    /// After an upgrade, the WAL of members with the old data cannot be compared.
+    system_id: Option<SystemId>,
+    scope: Option<String>,
+    name: Option<MemberName>,
 }
 
 /// Why the answer of a member with other data does not count.
@@ -173,8 +199,7 @@ pub struct Client {
     authentication: Option<(String, Secret)>,
     credential_policy: CredentialPolicy,
     timeout: Duration,
-    /// Answers of members whose data have another system identifier do not count. `None`: all count.
-    system_id: Option<SystemId>,
+    expected: ExpectedPeer,
 }
 
 impl Client {
@@ -195,7 +220,7 @@ impl Client {
             authentication,
             credential_policy,
             timeout,
-            system_id: None,
+            expected: ExpectedPeer::default(),
         })
     }
 
@@ -264,15 +289,11 @@ impl Client {
     /// it has expired, the request is repeated without verification: the member may have newer rows all the same.
     pub async fn status(&self, api_url: &str) -> PeerAnswer {
         let error = match (self.get(api_url, None).await, &self.unverified) {
-            (Ok(answer), _) => return read_peer_status(&answer.text, self.system_id.as_ref()),
+            (Ok(answer), _) => return read_peer_status(&answer.text, &self.expected),
             (Err(ClientError::Unreachable { is_connected: true, problem, .. }), Some(http)) => {
                 tracing::warn!("{api_url} is asked for its position without verification: {problem}");
                 let unverified = Self { http: http.clone(), unverified: None, authentication: None, ..self.clone() };
-                match unverified
-                    .get(api_url, None)
-                    .await
-                    .map(|answer| read_peer_status(&answer.text, self.system_id.as_ref()))
-                {
+                match unverified.get(api_url, None).await.map(|answer| read_peer_status(&answer.text, &self.expected)) {
                     Ok(answer @ PeerAnswer::Answered { .. }) => return PeerAnswer::Unverified(Box::new(answer)),
                     Ok(other) => return other,
                     Err(error) => error,
@@ -284,13 +305,24 @@ impl Client {
     }
 
     /// Returns the same client for a member with these data: answers of members with others do not count.
-    pub fn for_data(self, system_id: Option<SystemId>) -> Self {
-        Self { system_id, ..self }
+    pub fn for_data(mut self, system_id: Option<SystemId>) -> Self {
+        self.expected.system_id = system_id;
+        self
+    }
+
+    /// Returns the same client for a member of this cluster: answers of other clusters' members do not count.
+    pub fn for_cluster(mut self, scope: &str) -> Self {
+        self.expected.scope = Some(scope.to_owned());
+        self
     }
 
     /// Requests the status of several members at the same time.
     pub async fn ask_all(&self, peers: &BTreeMap<MemberName, String>) -> BTreeMap<MemberName, PeerAnswer> {
-        let asked = peers.iter().map(|(name, api_url)| async { (name.clone(), self.status(api_url).await) });
+        let asked = peers.iter().map(|(name, api_url)| async {
+            let mut client = self.clone();
+            client.expected.name = Some(name.clone());
+            (name.clone(), client.status(api_url).await)
+        });
         futures::future::join_all(asked).await.into_iter().collect()
     }
 
@@ -467,7 +499,7 @@ mod tests {
     use serde_json::json;
 
     fn peer(status: Value) -> PeerAnswer {
-        read_peer_status(&status.to_string(), None)
+        read_peer_status(&status.to_string(), &ExpectedPeer::default())
     }
 
     #[test]
@@ -501,7 +533,7 @@ mod tests {
         for status in [json!({}), json!([]), json!({"xlog": 5}), json!({"xlog": {"received_location": "5"}})] {
             assert!(matches!(peer(status), PeerAnswer::Unreachable(_)));
         }
-        assert!(matches!(read_peer_status("<html>", None), PeerAnswer::Unreachable(_)));
+        assert!(matches!(read_peer_status("<html>", &ExpectedPeer::default()), PeerAnswer::Unreachable(_)));
     }
 
     #[test]
@@ -516,6 +548,28 @@ mod tests {
         assert!(matches!(peer(stays_down), PeerAnswer::Unreachable(_)));
         let runs = json!({"role": "replica", "xlog": {"replayed_location": 5}, "wal_on_disk": {"returns": true}});
         assert!(matches!(peer(runs), PeerAnswer::Answered { .. }));
+    }
+
+    #[test]
+    fn only_the_member_that_was_asked_counts() {
+        let expected = ExpectedPeer { system_id: None, scope: Some("demo".into()), name: Some("b".into()) };
+        let (primary, standby) = (json!({"xlog": {"location": 5}}), json!({"xlog": {"replayed_location": 5}}));
+        let starting = json!({"wal_on_disk": {"end": 5, "returns": true}});
+        for (case, status, patroni, counts_as) in [
+            ("the member", &standby, json!({"scope": "demo", "name": "b"}), "Answered"),
+            ("an old Patroni, which has no name", &standby, json!({"scope": "demo"}), "Answered"),
+            ("the primary of a former cluster", &primary, json!({"scope": "old", "name": "b"}), "Unreachable"),
+            ("a namesake in a clone", &standby, json!({"scope": "copy", "name": "b"}), "Unreachable"),
+            ("a clone that is starting", &starting, json!({"scope": "copy", "name": "b"}), "Unreachable"),
+            ("another standby at its address", &standby, json!({"scope": "demo", "name": "c"}), "Unverified"),
+            ("the primary at its address", &primary, json!({"scope": "demo", "name": "c"}), "Unverified"),
+            ("another member that is starting", &starting, json!({"scope": "demo", "name": "c"}), "Unreachable"),
+        ] {
+            let mut status = status.clone();
+            status["patroni"] = patroni;
+            let answer = format!("{:?}", read_peer_status(&status.to_string(), &expected));
+            assert!(answer.starts_with(counts_as), "{case}: {answer}");
+        }
     }
 
     #[test]
@@ -537,7 +591,7 @@ mod tests {
             examples.extend(members.values().map(|answers| answers["/patroni"]["body"].to_string()));
         }
         crate::fuzz::run("member_answers", examples, |input| {
-            format!("{:?}", read_peer_status(&String::from_utf8_lossy(input), None))
+            format!("{:?}", read_peer_status(&String::from_utf8_lossy(input), &ExpectedPeer::default()))
         });
     }
 }

@@ -31,8 +31,8 @@ pub enum PeerAnswer {
         /// Its current tags.
         tags: Tags,
     },
-    /// A response over a connection whose certificate could not be verified. It may come from another server, so it can
-    /// only keep other members from racing; it never counts as a vote or as a healthy candidate.
+    /// A response over a connection whose certificate could not be verified, or of another member than the one that was
+    /// asked. It can only keep other members from racing; it never counts as a vote or as a healthy candidate.
     Unverified(Box<PeerAnswer>),
     /// No usable response, with the reason.
     Unreachable(String),

@@ -184,7 +184,7 @@ fn the_next_agent_knows_the_promises_unless_another_program_has_begun_since() {
     fs::write(&path, NODE.replace("/nowhere/data", &data.display().to_string())).unwrap();
     let Value::Object(document) = serde_json::json!({"ttl": 20}) else { panic!("a map") };
     let mut addresses = MemberUrls::default();
-    addresses.update(&crate::cluster::builder::ClusterBuilder::new(&["n1", "b"]).build());
+    addresses.update(&crate::cluster::builder::ClusterBuilder::new(&["n1", "b"]).build(), None);
     let begin = || {
         let files = read(&path);
         let known = files.take_over_promises().last;
@@ -205,8 +205,45 @@ fn the_next_agent_knows_the_promises_unless_another_program_has_begun_since() {
     assert_eq!(known, None);
     promise(&files);
     // An earlier version of pgherd does not know the stamp beside the addresses.
-    addresses.write(&data, &"n1".into(), None).unwrap();
+    addresses.write(&data, &"n1".into(), "", None).unwrap();
     assert_eq!(begin().1, None);
+}
+
+#[test]
+fn what_is_stored_beside_the_data_counts_only_in_its_own_cluster() {
+    let members = ["n1", "b"].map(|name| (MemberName::from(name), format!("http://{name}")));
+    let mut addresses = MemberUrls::default();
+    addresses.update(&crate::cluster::builder::ClusterBuilder::new(&["n1", "b"]).build(), None);
+    for (before, after, counts) in [
+        ("scope: one", "scope: one", true),
+        ("scope: one", "scope: one\nnamespace: /service/", true),
+        ("scope: one", "scope: two", false),
+        ("scope: one", "scope: one\nnamespace: other", false),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("PG_VERSION"), "15\n").unwrap();
+        let start = |cluster: &str| {
+            let rest: Vec<&str> = NODE.lines().filter(|line| !line.starts_with("scope:")).collect();
+            let rest = rest.join("\n").replace("/nowhere/data", &dir.path().display().to_string());
+            fs::write(dir.path().join("node.yml"), format!("{cluster}\n{rest}")).unwrap();
+            read(&dir.path().join("node.yml"))
+        };
+        let first = start(before);
+        first.take_over_promises();
+        assert!(first.cache_dynamic(&Map::new()) && first.store_member_urls(&addresses));
+        first.record_promise("b".into(), crate::io::clock::since_boot() + Duration::from_secs(300)).unwrap();
+        let requested_at = crate::agent::lease::RequestInstant::now();
+        let term = FailsafeTerm { members: members.clone().into(), requested_at, ttl: Duration::from_secs(300) };
+        term.write(dir.path(), &"n1".into()).unwrap();
+
+        let second = start(after);
+        let found = (
+            second.stored_member_urls().get(&"b".into()).is_some(),
+            second.stored_failsafe_term().is_some(),
+            second.take_over_promises().last.is_some(),
+        );
+        assert_eq!(found, (counts, counts, counts), "{after}");
+    }
 }
 
 /// A configuration with its passwords in the files `rest` and `rep`, whose permissions are as they should be.

@@ -38,6 +38,9 @@ pub(super) fn compare(
     }
     // The position that the last leader published is from before the restore.
     let check_lag = check_lag && !is_restored;
+    // Without a leader, the members of a standby cluster stream from the remote primary. The last leader's position may
+    // be on a timeline that was given up since.
+    let check_lag = check_lag && !(cx.in_standby_cluster() && cx.monitor().is_some_and(|it| it.is_streaming()));
     let limit = cx.settings().maximum_lag_on_failover_bytes;
     if check_lag && view.last_lsn().bytes_since(own) > limit {
         cx.info("My wal position exceeds maximum replication lag");
