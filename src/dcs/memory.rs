@@ -94,6 +94,22 @@ impl MemoryStore {
         });
     }
 
+    /// Copies the keys and leases, as a snapshot of the store's disk does.
+    pub fn image(&self) -> StoreImage {
+        let ttls = |state: &MemoryState| state.leases.iter().map(|(id, lease)| (*id, lease.ttl)).collect();
+        self.inner.change(|state| StoreImage { keys: state.keys.clone(), leases: ttls(state) })
+    }
+
+    /// Returns to an image. Its leases begin anew, as those of etcd do after a start.
+    pub fn restore(&self, image: &StoreImage) {
+        let begun = |(id, ttl): (&i64, &Duration)| (*id, Lease { ttl: *ttl, deadline: Instant::now() + *ttl });
+        self.inner.change(|state| {
+            state.revision += 1;
+            (state.keys, state.leases) = (image.keys.clone(), image.leases.iter().map(begun).collect());
+        });
+        self.inner.granted.notify_one();
+    }
+
     /// Revokes a lease, as an administrator of the store could.
     pub fn revoke(&self, session: &Session) {
         self.inner.change(|state| {
@@ -101,6 +117,12 @@ impl MemoryStore {
             lease.into_iter().for_each(|lease| state.revoke(lease));
         });
     }
+}
+
+/// The contents of a store at one moment.
+pub struct StoreImage {
+    keys: BTreeMap<String, KeyValue>,
+    leases: BTreeMap<i64, Duration>,
 }
 
 struct Inner {

@@ -363,6 +363,10 @@ impl<'a> Context<'a> {
         if self.in_standby_cluster() && (self.has_lock() || (view.is_unlocked() && !self.is_paused())) {
             return self.remote_upstream();
         }
+        if let Some(source) = self.memory.recency.source.as_ref().and_then(|name| view.member(name)) {
+            // A standby keeps no slot for this member.
+            return self.member_upstream(source).map(|upstream| Upstream { slot: UpstreamSlot::None, ..upstream });
+        }
         let target = match view.cascade_source(&node.name, &node.tags) {
             Some(member) => member,
             None => self.known_leader()?,

@@ -73,7 +73,7 @@ fn is_recently_unlocked(cx: &Context<'_>) -> bool {
 
 const DISCARDED: &str = "has data from after the point in time to which the cluster was restored";
 
-const UNVERIFIED: &str = "not trusted: its certificate cannot be verified";
+const UNVERIFIED: &str = "not trusted: its certificate or its name cannot be verified";
 
 /// Why this member cannot lead, independently of its WAL position.
 fn limitation(answer: Option<&PeerAnswer>) -> Option<&'static str> {
@@ -93,6 +93,7 @@ fn ask_all_members<'a>(cx: &mut Context<'a>) -> Option<&'a BTreeMap<MemberName, 
     let peers = cx.memory.cluster.members.values().filter(|member| member.name != me);
     // A member in the failsafe topology may lead without the DCS after its own key has expired.
     let mut addresses = failsafe_topology(cx).cloned().unwrap_or_default();
+    addresses.extend(cx.memory.recency.members.clone());
     addresses.extend(peers.filter_map(|member| Some((member.name.clone(), member.api_url()?.to_owned()))));
     addresses.remove(&me);
     cx.ask(addresses)

@@ -11,9 +11,11 @@ use crate::cluster::{
 };
 
 use super::leader_health::LeaderHealth;
+pub(super) use recency::RecencyMemory;
 use slots::SlotMemory;
 use sync::SyncMemory;
 
+mod recency;
 mod slots;
 mod sync;
 
@@ -29,6 +31,8 @@ pub struct Memory {
     pub was_paused: bool,
     /// The cluster as it was last seen.
     pub cluster: KnownCluster,
+    /// Whether the local data are the present ones.
+    pub recency: RecencyMemory,
     /// The race for the leader key.
     pub race: RaceMemory,
     /// The stage of the bootstrap, while this member creates a new cluster.

@@ -44,6 +44,7 @@ mod invariants;
 mod leader_change;
 mod pause_end;
 mod publish;
+mod recency;
 mod requests;
 mod returning;
 mod slots;
@@ -64,7 +65,7 @@ pub use observation::{
     EndedTask, FailsafePeer, LastRenewal, LockOutcome, NodeConfig, Observation, OperatorRequest, RequestKind,
     RunningTask, Snapshot, StepOutcomes, TaskOutcome, Watchdog,
 };
-pub use reason::{Line, Reason};
+pub use reason::{Ahead, Doubt, Line, Reason, WalEnd};
 pub use returning::wal_on_disk;
 pub use slots::positions as slot_positions;
 

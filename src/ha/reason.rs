@@ -4,6 +4,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use doubt::{Ahead, Doubt, WalEnd};
+
+mod doubt;
+
 /// The reason of a decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "why", content = "details", rename_all = "snake_case")]
@@ -104,6 +108,8 @@ pub enum Reason {
         /// The longest time that this member waits.
         limit_seconds: u64,
     },
+    /// The local data may be from an image or a backup.
+    InDoubt(Doubt),
     /// The leader key of the last leader has expired, and nothing has stopped its server.
     PrimaryWithoutKey {
         /// Name of the last leader.
@@ -255,7 +261,7 @@ impl Reason {
                 | Self::AwaitingOldVersion { .. }
                 | Self::Plain(Line::WaitingForNamed | Line::UpgradedLeaderLost)
         );
-        is_advice.then(|| self.to_string())
+        (is_advice || matches!(self, Self::InDoubt(doubt) if doubt.needs_operator())).then(|| self.to_string())
     }
 
     /// Whether the line only reports normal operation; repetitions of it can be omitted from the log.
@@ -312,6 +318,7 @@ impl fmt::Display for Reason {
                  If it is lost, continue with the new version by a manual failover (pgherdctl failover CLUSTER \
                  --candidate MEMBER)"
             ),
+            Self::InDoubt(doubt) => doubt.fmt(f),
             Self::PrimaryWithoutKey { member } => write!(
                 f,
                 "not racing for the leader key because PostgreSQL of {member} may run without this key and accept \

@@ -27,6 +27,7 @@ pub(super) mod empty_data_dir;
 mod following;
 mod holding_lock;
 mod identity;
+mod in_doubt;
 mod leaving;
 mod manual;
 mod new_cluster;

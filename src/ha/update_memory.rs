@@ -8,6 +8,7 @@ use super::decision::{Reply, Step, Task};
 use super::leader_change;
 use super::memory::{BootstrapStage, Condition, DemotionStage, RewindState};
 use super::observation::{EndedTask, TaskOutcome};
+use super::recency;
 use super::rules::{relaying, unfinished, unhealthy_leader};
 use super::sync;
 
@@ -24,6 +25,7 @@ pub(super) fn update_memory(cx: &mut Context<'_>) {
     unhealthy_leader::update(cx);
     timeline_owner(cx);
     leader_change::update(cx);
+    recency::update(cx);
     if let Some(divergence) = &cx.seen.done.divergence {
         match divergence {
             Divergence::Diverged => {
@@ -51,6 +53,7 @@ fn attach(cx: &mut Context<'_>) {
         return;
     }
     cx.memory.is_attached = true;
+    recency::doubt(cx);
     let instance = cx.instance();
     cx.memory.role = Some(match (&instance.data_dir, instance.is_postmaster_alive) {
         (DataDir::Empty, _) => Role::Uninitialized,

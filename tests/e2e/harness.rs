@@ -200,6 +200,15 @@ impl Cluster {
         self.store.as_mut().expect("the harness runs the store").kill();
     }
 
+    /// Copies the store's data for [`Self::restore_store`].
+    pub fn back_up_store(&self) {
+        self.store.as_ref().expect("the harness runs the store").back_up();
+    }
+
+    pub fn restore_store(&mut self) {
+        self.store.as_mut().expect("the harness runs the store").restore();
+    }
+
     pub fn freeze_store(&self, frozen: bool) {
         let store = self.store.as_ref().expect("the harness runs the store");
         if frozen { store.freeze() } else { store.thaw() }

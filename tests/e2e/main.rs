@@ -45,6 +45,7 @@ mod half_open;
 mod hanging_start;
 #[allow(dead_code, reason = "shared with the benchmark; a test uses a part of it")]
 mod harness;
+mod images;
 mod interrupted_bootstrap;
 #[path = "../support/kubernetes.rs"]
 mod kubernetes;

@@ -10,6 +10,7 @@ mod dcs;
 mod events;
 mod forecasts;
 mod generator;
+mod images;
 mod member;
 mod model;
 mod postgres;

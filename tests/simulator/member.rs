@@ -230,6 +230,9 @@ type SavedConfig = Arc<Mutex<Option<Map<String, Value>>>>;
 /// The members' addresses that an agent has stored for the next agent.
 type SavedUrls = Arc<Mutex<MemberUrls>>;
 
+/// The files that agents have stored in a data directory, as an image of the disk contains them.
+pub(crate) struct SavedFiles(Option<Map<String, Value>>, MemberUrls);
+
 /// The agent's process.
 struct Agent {
     task: JoinHandle<ExitReason>,
@@ -443,6 +446,15 @@ impl Member {
         *self.saved_term.lock() = None;
         self.saved_promises.lose();
         self.servers.kill(self.index);
+    }
+
+    pub(crate) fn saved_files(&self) -> SavedFiles {
+        SavedFiles(self.saved_config.lock().clone(), self.saved_urls.lock().clone())
+    }
+
+    pub(crate) fn restore_files(&self, SavedFiles(config, urls): &SavedFiles) {
+        self.saved_config.lock().clone_from(config);
+        self.saved_urls.lock().clone_from(urls);
     }
 
     /// Sets the error of the wall clock.

@@ -536,6 +536,10 @@ impl Postgres for SimPostgres {
         self.servers.end_orphans(self.index);
         let mut state = self.servers.state();
         let number = state.next_record();
+        if state.servers.iter().any(|other| state.servers[self.index].is_continued_by(other)) {
+            // No timeline history shows that, and `pg_rewind` finds nothing to do.
+            state.report_violation("crash recovery writes into WAL that the cluster has continued");
+        }
         let server = &mut state.servers[self.index];
         if server.is_alive() {
             return Err(refused("a server uses the data directory"));

@@ -98,6 +98,9 @@ pub(crate) enum Sabotage {
     FollowRemote,
     /// A member does not wait for others that may have more WAL, but are only starting.
     ForgetStartingMembers,
+    /// An agent takes the data and the leader key that it finds at its start for the present ones. All other
+    /// faults include this one: the questions of a new agent to the members would often hide them.
+    TrustOwnData,
     /// A leader that cannot write does not hand on the WAL that the others lack.
     KeepUnsentWal,
     /// A lowered `ttl` applies at once, also to leases and promises that were made under the larger one.
@@ -139,6 +142,7 @@ impl Sabotage {
             | Self::IgnorePositions
             | Self::NamesBeforeSync
             | Self::UnpreparedPromotion
+            | Self::TrustOwnData
             | Self::StaleCandidacy => "acknowledged rows are lost",
             Self::IgnoreCandidateLag => "a switchover loses rows",
             Self::KeepKeyOnFailure | Self::TrustFailsafeRequests | Self::KeepUnsentWal => "failover: not within",
@@ -181,7 +185,13 @@ impl Sabotage {
         let (mut seen, mut memory) = (seen.clone(), memory.clone());
         self.distort_observation(&mut seen);
         self.distort_memory(&mut memory);
-        let decision = decide(&seen, &memory);
+        memory.recency.is_in_doubt = false;
+        let mut decision = decide(&seen, &memory);
+        if self == Self::TrustOwnData && decision.memory.recency.is_in_doubt && !memory.is_attached {
+            // The doubt has begun within this decision.
+            decision.memory.recency.is_in_doubt = false;
+            decision = decide(&seen, &decision.memory);
+        }
         self.distort_decision(&seen, decision)
     }
 

@@ -179,6 +179,13 @@ impl Server {
         }
     }
 
+    /// Whether the other server has more of the timeline that this primary has written.
+    pub(crate) fn is_continued_by(&self, other: &Self) -> bool {
+        let timeline = other.history.iter().rfind(|(_, began)| *began <= self.lsn()).map(|(number, _)| *number);
+        let is_longer = other.wal.len() > self.wal.len() && self.is_part_of(other);
+        !self.was_in_recovery && is_longer && timeline == Some(self.timeline())
+    }
+
     /// Whether the two servers have different timelines with the same number.
     pub(crate) fn has_duplicate_timeline_of(&self, other: &Self) -> bool {
         let began = |server: &Self, number: u32| server.history.iter().find(|(it, _)| *it == number).map(|(_, at)| *at);

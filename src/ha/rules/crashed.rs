@@ -9,6 +9,8 @@ use crate::ha::memory::{DemoteMode, RewindState};
 use crate::ha::observation::LockOutcome;
 use crate::ha::reason::Line;
 
+use super::in_doubt::{self, CrashRecovery};
+
 /// In maintenance mode a server that is down stays down, and its leader key is released.
 pub(in crate::ha) fn down_while_paused(cx: &mut Context<'_>) -> RuleResult {
     if cx.is_alive() || !cx.is_paused() {
@@ -123,6 +125,11 @@ fn needs_crash_recovery(cx: &mut Context<'_>) -> RuleResult {
     let unlocked = cx.view().is_some_and(|view| view.is_unlocked());
     if cx.memory.start.crash_recovery_tried_ms.is_some() || !(unlocked || instance.can_rewind) {
         return PASS;
+    }
+    match cx.view().map_or(CrashRecovery::Allowed, |view| in_doubt::crash_recovery(cx, view)) {
+        CrashRecovery::Allowed => {}
+        CrashRecovery::AsStandby => return PASS,
+        CrashRecovery::Undecided(result) => return result,
     }
     cx.memory.start.crash_recovery_tried_ms = Some(cx.now());
     cx.begin(Task::CrashRecovery);

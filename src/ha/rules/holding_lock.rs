@@ -37,6 +37,7 @@ pub(in crate::ha) fn holding_lock(cx: &mut Context<'_>, view: &ClusterView) -> R
     if cx.has_outdated_key() {
         return release_outdated_key(cx, view);
     }
+    super::in_doubt::with_leader_key(cx, view)?;
     match cx.renewal_with(slots::status) {
         None => Flow::ask("the DCS to renew the lease"),
         Some(LockOutcome::Kept) => kept(cx, view),

@@ -56,7 +56,11 @@ pub(in crate::ha) fn unlocked(cx: &mut Context<'_>, view: &ClusterView) -> RuleR
     }
     primary_without_key(cx, view)?;
     race_backoff(cx, view)?;
-    match wait_for_lease(cx, view).unwrap_or_else(|| candidacy(cx)) {
+    let candidacy = wait_for_lease(cx, view).unwrap_or_else(|| candidacy(cx));
+    if candidacy != Candidacy::Asking {
+        super::in_doubt::without_leader(cx, view, candidacy == Candidacy::Run)?;
+    }
+    match candidacy {
         Candidacy::Asking => Flow::ask("the members for their positions"),
         Candidacy::Run => {
             cx.step(Step::AcquireLeader);

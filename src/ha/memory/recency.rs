@@ -1,0 +1,21 @@
+//! What is remembered about whether the local data are the present ones.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::MemberName;
+
+/// Whether the local data, and the DCS with them, may have returned from an image, a snapshot or a backup.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecencyMemory {
+    /// The data were out of this agent's sight, and have not been compared with the other members' since.
+    pub is_in_doubt: bool,
+    /// The server has streamed from a primary since then.
+    pub has_streamed: bool,
+    /// The members to ask, with their REST addresses: all that were known at any time since then.
+    pub members: BTreeMap<MemberName, String>,
+    /// The standby from which this member fetches the WAL that it lacks, while there is no leader.
+    pub source: Option<MemberName>,
+}
