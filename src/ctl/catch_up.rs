@@ -9,7 +9,6 @@ use tokio::time::Instant;
 
 use super::live::history::TimeSeries;
 use super::view::MembersView;
-use crate::cluster::Lag;
 
 /// The minimum time between two values, in case the output is repeated without a pause.
 const MIN_STEP: Duration = Duration::from_millis(100);
@@ -39,10 +38,7 @@ impl CatchUpTimes {
                 // Members publish their positions once per cycle, and not at the same time as the leader.
                 let window = part.loop_wait * 3;
                 for row in &mut part.rows {
-                    let lag = match row.positions.map(|(_, replay)| replay.lag) {
-                        Some(Lag::Bytes(lag)) => Some(lag),
-                        Some(Lag::Unknown) | None => None,
-                    };
+                    let lag = row.lag();
                     let id = (view.cluster.clone(), part.group, row.name.clone());
                     let series = lags.entry(id).or_insert_with(|| TimeSeries::new(period.max(MIN_STEP)));
                     series.add(uptime, lag);

@@ -17,14 +17,16 @@ use crate::dcs::{Dcs, update_operations};
 
 use super::advice::{after_failed_restart, next_step};
 use super::error::ErrorSubject;
+use super::gather::senders;
 use super::log::{CommandEvent, Told, record};
 use super::member_request::{self, LivenessCheck, MemberRequest, RequestOutcome};
+use super::plan::commits::{Effect, Intent, effect};
 use super::plan::targets::{self, MemberSelector, listed};
 use super::plan::{NotReady, PlanInput, Prompt, PromptAnswer, PromptAnswers, Refusal};
 use super::render::{Format, members};
 use super::report::report;
 use super::ui::Progress;
-use super::view::{self, ClusterTiming, Groups, Mode};
+use super::view::{self, ClusterTiming, Demand, Groups, Mode};
 use super::waiter::{Look, Waiter};
 use super::{Context, CtlError, Exit, Personality};
 
@@ -136,6 +138,41 @@ impl<'a> ClusterSession<'a> {
     /// The problems that `list --check` finds in the keys.
     pub(super) fn problems(&self, view: &ClusterView) -> Vec<String> {
         view::members(self.cluster, self.groups, view, false).problem_texts()
+    }
+
+    /// Says if commits will wait after these steps of a command.
+    ///
+    /// # Errors
+    ///
+    /// A step would stop commits, and the command is not forced.
+    pub(super) async fn check_commits(
+        &self,
+        view: &ClusterView,
+        intents: &[Intent<'_>],
+        is_forced: bool,
+    ) -> Result<(), CtlError> {
+        let mut shown = view::members(self.cluster, self.groups, view, false);
+        let demands = |intent: &Intent<'_>| matches!(intent, Intent::Configure(demand) if **demand != Demand::Nothing);
+        for part in shown.parts.iter_mut().filter(|part| part.demand != Demand::Nothing || intents.iter().any(demands))
+        {
+            // Without a client, the keys decide.
+            if let Ok(client) = self.client() {
+                part.senders = senders::of_leader(&client, part).await;
+            }
+        }
+        let mut warnings = Vec::new();
+        for (part, intent) in shown.parts.iter().flat_map(|part| intents.iter().map(move |intent| (part, *intent))) {
+            let warning = match effect(&shown, part, intent) {
+                None => continue,
+                Some(Effect::Warn(text)) => text,
+                Some(Effect::Stop(refusal)) if is_forced => refusal.reason,
+                Some(Effect::Stop(refusal)) => return Err(refusal.into()),
+            };
+            if !warnings.contains(&warning) {
+                warnings.push(warning);
+            }
+        }
+        warnings.iter().try_for_each(|warning| self.warn(warning))
     }
 
     /// Reads the cluster at the start of a command, and checks with [`Context::check_known`] that it exists.

@@ -75,7 +75,7 @@ impl ExtendedArgs {
             // They ask for the cluster's name instead of yes or no.
             ("remove" | "restore", _, _) => sub.arg(yes().help("Ask nothing; the command must name the cluster")),
             (_, true, _) => with_yes(sub),
-            ("leave" | "forget", _, _) => sub.arg(yes().help(YES)),
+            ("forget", _, _) => sub.arg(yes().help(YES)),
             // Commands that ask nothing accept the option in scripts.
             (_, false, true) => sub.arg(yes().hide(true)),
             (_, false, false) => sub,

@@ -9,6 +9,7 @@ use super::cluster_session::ClusterSession;
 use super::documents::{ChanceWord, MemberChance};
 use super::follow::Follower;
 use super::member_request::{MemberRequest, RequestOutcome};
+use super::plan::commits::Intent;
 use super::plan::switchover::{self as plans, HandoverKind, HandoverOptions, HandoverPlan};
 use super::plan::{Prompt, PromptAnswer};
 use super::pooler::{PoolerArgs, Poolers};
@@ -32,6 +33,8 @@ pub(super) async fn hand_over<'a>(
     let mut view = session.load_known().await?;
     session.show_before_question(&view, is_forced)?;
     let mut plan = plan(context, &mut session, &mut view, kind, options, is_forced).await?;
+    let candidate = plan.candidate.as_deref().filter(|name| !name.is_empty());
+    session.check_commits(&view, &[Intent::Handover(candidate)], is_forced).await?;
     if context.extended.dry_run
         && let Some(why) = refusal(context, &session, &view, &plan).await?
     {

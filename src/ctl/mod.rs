@@ -20,6 +20,8 @@ use clap::builder::Resettable;
 use clap::{CommandFactory, FromArgMatches};
 
 mod advice;
+#[cfg(test)]
+mod answer_tests;
 pub mod answers;
 mod backups;
 mod catch_up;

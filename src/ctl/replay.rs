@@ -6,7 +6,7 @@ use super::cluster_session::ClusterSession;
 use super::view::parts;
 use super::waiter::{Look, Waiter};
 use crate::api::Client;
-use crate::cluster::{ClusterView, MemberName};
+use crate::cluster::{ClusterView, Member, MemberName, MemberReport};
 
 /// How long the restart of the standbys waits until they have the new settings of the leader.
 const REPLAY_LIMIT: Duration = Duration::from_secs(10);
@@ -15,7 +15,8 @@ const REPLAY_LIMIT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// If the restarted member leads, waits until its standbys have replayed the WAL in which it has written its new
-/// settings. A standby that is restarted before keeps the old ones. Gives up after a time limit.
+/// settings. A standby that is restarted before keeps the old ones. Gives up after a time limit, and does not wait
+/// for a delayed standby.
 pub(super) async fn wait_for_replay(
     session: &ClusterSession<'_>,
     client: &Client,
@@ -24,7 +25,9 @@ pub(super) async fn wait_for_replay(
     members: &[MemberName],
 ) {
     let Some(part) = parts(view).find(|part| part.leader_name() == Some(restarted)) else { return };
-    let mut behind: Vec<_> = members.iter().filter(|name| *name != restarted && part.member(name).is_some()).collect();
+    let is_prompt = |member: &Member| MemberReport::of(&member.data).apply_delay_ms.is_none();
+    let is_awaited = |name: &&MemberName| *name != restarted && part.member(name).is_some_and(is_prompt);
+    let mut behind: Vec<_> = members.iter().filter(is_awaited).collect();
     let _progress = session.progress("waiting until the standbys have the new settings of the leader");
     let mut written = None;
     let look = async || {

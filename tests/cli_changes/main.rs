@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 mod binary;
+mod commits;
 mod completions;
 mod doctor;
 mod edit_config;

@@ -142,3 +142,15 @@ async fn access_rules_that_lock_out_the_members_are_reported() {
     assert!(output.stderr.contains("`pgherdctl edit-config demo --undo`"), "{output:?}");
     assert!(!cluster.key("config").unwrap().contains("pg_hba"));
 }
+
+#[tokio::test]
+async fn only_the_leader_of_a_standby_cluster_can_be_reinitialized() {
+    let cluster = FakeCluster::healthy().await;
+    let reinit = async |personality| cluster.run(personality, &["reinit", "demo", "pg1", "--force"], "").await;
+    assert_ne!(reinit(Personality::Pgherdctl).await.exit, 0);
+    cluster.edit("config", "standby_cluster", json!({"host": "primary"}));
+    assert_ne!(reinit(Personality::Patronictl).await.exit, 0);
+    assert_eq!(cluster.requests(), [""; 0]);
+    assert_eq!(reinit(Personality::Pgherdctl).await.exit, 0);
+    assert!(cluster.requests()[0].starts_with("pg1: POST /reinitialize"), "{:?}", cluster.requests());
+}

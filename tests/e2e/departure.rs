@@ -113,3 +113,38 @@ async fn patroni_needs_a_hand() {
     cluster.until("the end of the lease", LONG, has_left).await;
     cluster.run_ctl(&["list", &scope, "--check"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_standby_of_strict_mode_leaves_only_by_force() {
+    // Commits wait for as many standbys as there are, so a larger number stops none.
+    let dynamic = json!({
+        "ttl": 20, "loop_wait": 1, "retry_timeout": 5, "synchronous_mode": "quorum", "synchronous_node_count": 2
+    });
+    let cluster = Cluster::healthy(Store::Embedded, &[AgentKind::Pgherd; 2], dynamic).await;
+    cluster.until("a synchronous standby", LONG, async || cluster.has_synchronous().await).await;
+    cluster.run_ctl(&["edit-config", "e2e", "-s", "synchronous_mode_strict=true", "--yes"]);
+    let leader = cluster.settled_leader(LONG).await;
+    let standby = format!("n{}", 1 - leader);
+    let said = |args: &[&str]| {
+        let output = cluster.ctl(args);
+        (output.status.code(), crate::harness::stdout(&output) + &crate::harness::stderr(&output))
+    };
+    for args in [&["leave", "e2e", &standby, "--yes"][..], &["roll", "e2e", "--reboot", "false", "--yes"]] {
+        let (code, text) = said(args);
+        assert!(code == Some(1) && text.contains("all commits would wait"), "{text}\n{}", cluster.dump());
+    }
+    cluster.sql(leader, "CREATE TABLE t (a int)").await.unwrap();
+
+    cluster.run_ctl(&["leave", "e2e", &standby, "--force"]);
+    let commits = async |limit| cluster.sql_within(limit, leader, "INSERT INTO t VALUES (1)").await.is_ok();
+    assert!(!commits(Duration::from_secs(2)).await, "{}", cluster.dump());
+    let (code, text) = said(&["check", "e2e"]);
+    assert!(code == Some(2) && text.starts_with("CRITICAL - e2e: commits wait on"), "{text}");
+    let (code, text) = said(&["list", "e2e", "--check"]);
+    assert!(code == Some(1) && text.starts_with("Commits wait on"), "{text}");
+
+    let advice = text.lines().find_map(|line| line.split_once("without a standby: pgherdctl ")).expect(&text).1;
+    cluster.run_ctl(&advice.split(' ').chain(["--yes"]).collect::<Vec<_>>());
+    assert!(commits(LONG).await, "{}", cluster.dump());
+    cluster.run_ctl(&["wait", "e2e", "--for", "healthy"]);
+}

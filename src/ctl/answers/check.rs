@@ -1,6 +1,5 @@
 //! The findings of `check` for monitoring systems, one for each topic.
 
-use crate::cluster::Lag;
 use crate::ctl::documents::{HealthFinding, Severity};
 use crate::ctl::view::{MembersView, NO_ANSWER, Part, Problem, Row, Topic, bytes, counted, span};
 
@@ -77,7 +76,8 @@ fn leader(view: &MembersView) -> HealthFinding {
         true => HealthFinding::new("leader", Severity::Ok, format!("{} leads", leaders.join(", "))),
         false => HealthFinding::new("leader", Severity::Critical, found.join("; ")),
     };
-    finding.value(leaders.len() as f64).next(format!("pgherdctl explain {}", view.cluster))
+    let remedy = view.first_waiting_commits().map(|commits| commits.next.join("; "));
+    finding.value(leaders.len() as f64).next(remedy.unwrap_or_else(|| format!("pgherdctl explain {}", view.cluster)))
 }
 
 fn members(view: &MembersView, limits: &CheckLimits) -> HealthFinding {
@@ -120,10 +120,7 @@ fn replication(view: &MembersView) -> HealthFinding {
 }
 
 fn lag(view: &MembersView, limits: &CheckLimits) -> HealthFinding {
-    let of_row = |row: &Row| match row.positions.map(|(_, replay)| replay.lag) {
-        Some(Lag::Bytes(bytes)) => Some((bytes, row.name.clone())),
-        Some(Lag::Unknown) | None => None,
-    };
+    let of_row = |row: &Row| Some((row.lag()?, row.name.clone()));
     let limit = limits.lag.or(view.parts.first().map(|part| part.lag_limit)).unwrap_or(u64::MAX);
     let Some((worst, name)) = replicas(view).filter_map(of_row).max() else {
         return HealthFinding::new("lag", Severity::Ok, "no replica reports its position").limit(limit as f64);
@@ -148,6 +145,11 @@ fn lag(view: &MembersView, limits: &CheckLimits) -> HealthFinding {
 
 /// `None` if the DCS does not answer and no standby is synchronous: then the mode is not known.
 fn synchronous(view: &MembersView) -> Option<HealthFinding> {
+    if view.first_waiting_commits().is_some() {
+        // The topic `leader` has the cause.
+        let finding = HealthFinding::new("sync", Severity::Critical, "no standby confirms commits");
+        return Some(finding.next(format!("pgherdctl explain {}", view.cluster)));
+    }
     if !view.parts.iter().any(|part| part.mode.is_synchronous) {
         return view.source.is_dcs().then(|| HealthFinding::new("sync", Severity::Ok, "replication is asynchronous"));
     }

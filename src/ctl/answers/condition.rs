@@ -9,7 +9,7 @@ use crate::ctl::view::{MembersView, NO_ANSWER, Row, ShownRole, in_state};
 /// A condition for a cluster or one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// There is a leader, and its PostgreSQL accepts writes (in a standby cluster: runs).
+    /// There is a leader, and its PostgreSQL runs. Its commits may still wait for a standby.
     Leader,
     /// `list --check` finds no problems: all members are there and work.
     Healthy,
@@ -83,6 +83,8 @@ impl Condition {
             return Some(format!("the DCS does not answer{why}"));
         }
         let replicas = || selected.iter().filter(|row| !row.role.is_leader());
+        // A delayed replica is waited for only if the condition is about no other one.
+        let has_prompt = replicas().any(|row| !row.is_delayed());
         let listed = |rows: Vec<&str>, what: &str| (!rows.is_empty()).then(|| format!("{what}: {}", rows.join(", ")));
         match self {
             Self::Leader => match selected.iter().find(|row| row.role.is_leader()) {
@@ -100,7 +102,7 @@ impl Condition {
             }
             Self::Streaming => {
                 let idle = |is_unknown| {
-                    let rows = replicas().filter(|row| row.state != "streaming");
+                    let rows = replicas().filter(|row| row.state != "streaming" && !(has_prompt && row.awaits_delay()));
                     rows.filter(|row| row.is_replication_unknown == is_unknown).map(|row| row.name.as_str()).collect()
                 };
                 listed(idle(false), "not streaming").or_else(|| listed(idle(true), "not known whether they stream"))
@@ -116,7 +118,8 @@ impl Condition {
                     let published = row.positions.and_then(|(_, replay)| replay.lsn);
                     more.replayed.get(&row.name).copied().max(published).unwrap_or(Lsn::ZERO)
                 };
-                let late = replicas().filter(|row| at(row) < *lsn).map(|row| format!("{} at {}", row.name, at(row)));
+                let late = replicas().filter(|row| at(row) < *lsn && !(has_prompt && row.is_delayed()));
+                let late = late.map(|row| format!("{} at {}", row.name, at(row)));
                 Some(late.collect::<Vec<_>>().join(", ")).filter(|late| !late.is_empty())
             }
             Self::NoPendingRestart => {

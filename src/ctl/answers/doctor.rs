@@ -364,10 +364,11 @@ fn candidates(survey: &Survey) -> Option<HealthFinding> {
     let wanted = survey.settings.synchronous_node_count;
     let strict = survey.settings.synchronous_mode_strict;
     let (severity, text) = match able {
-        _ if able < wanted && strict => (Severity::Critical, "commits wait: too few standbys can be synchronous"),
+        0 if strict => (Severity::Critical, "no standby can be synchronous, and strict mode needs one"),
+        1 if strict => (Severity::Warning, "the loss of one standby makes commits wait"),
         _ if able < wanted => (Severity::Warning, "too few standbys can be synchronous: commits do not wait for them"),
-        _ if able == wanted && strict => (Severity::Warning, "the loss of one standby makes commits wait"),
-        _ if able == wanted => (Severity::Warning, "the loss of one standby ends synchronous replication"),
+        1 => (Severity::Warning, "the loss of one standby ends synchronous replication"),
+        _ if able == wanted => (Severity::Warning, "after the loss of one standby, commits wait for fewer than wanted"),
         _ => (Severity::Ok, "enough standbys can be synchronous"),
     };
     let finding = HealthFinding::new("candidates", severity, format!("{text} ({able} of {wanted} wanted)"));
@@ -470,6 +471,7 @@ mod tests {
         let (barred, no_slots) = (json!({"nofailover": true}), json!({"use_slots": false}));
         let nobody = cluster().member_field("b", "tags", barred.clone()).member_field("c", "tags", barred);
         let strict = [("synchronous_node_count", json!(3)), ("synchronous_mode_strict", json!(true))];
+        let alone = [("synchronous_mode", json!(true)), ("synchronous_mode_strict", json!(true))];
         let named = Some([("a".into(), "http://a:8008/patroni".to_owned())].into());
         let partly_failsafe = set(cluster().with(|view| view.failsafe = named), &[("failsafe_mode", json!(true))]);
         for (cluster, latency, topic, severity, text) in [
@@ -484,7 +486,8 @@ mod tests {
             (cluster().member_field("b", "guard_missing", json!(true)), FAST, "guard", Severity::Critical, "guard: b"),
             (streaming(ClusterBuilder::new(&["a", "b", "c"])), FAST, "guard", Severity::Unknown, "Patroni member"),
             (sync(&[("synchronous_node_count", json!(2))]), FAST, "candidates", Severity::Warning, "(2 of 2 wanted)"),
-            (sync(&strict), FAST, "candidates", Severity::Critical, "commits wait"),
+            (sync(&strict), FAST, "candidates", Severity::Warning, "(2 of 3 wanted)"),
+            (set(pgherd_cluster(), &alone), FAST, "candidates", Severity::Critical, "strict mode needs one"),
             (cluster().member_field("c", "api_open", json!(true)), FAST, "access", Severity::Critical, "API of c"),
             (cluster(), FAST, "backup", Severity::Unknown, "no member makes backups"),
             (cluster().member_field("c", "pending_restart", json!(true)), FAST, "restart", Severity::Warning, "of c"),

@@ -3,14 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
-
 use crate::cluster::{ClusterView, Event, EventKind, Member, MemberName, Operations, PeerAnswer, event};
 use crate::config::Dynamic;
 use crate::ctl::documents::{ChanceWord, Explanation, MemberChance, RequirementWord};
 use crate::ctl::view::{
-    Groups, MembersView, Mode, NO_ANSWER, Part, Row, ShownRole, Survey, bytes, cause, copied, fast_failover, in_state,
-    members, pause, shown_role, span,
+    MembersView, Mode, NO_ANSWER, Part, Row, ShownRole, Survey, WaitingCommits, bytes, cause, copied, fast_failover,
+    in_state, pause, shown_role, span,
 };
 use crate::ha::forecast::{ForecastInput, MemberForecast};
 
@@ -82,7 +80,7 @@ pub fn explain(survey: &Survey, question: &Question, decisions: &BTreeMap<String
     let facts = Facts {
         survey,
         situation,
-        members: members(&survey.cluster, Groups::Plain, &survey.view, false),
+        members: survey.members(),
         chances,
         next: successors.into_iter().next().unwrap_or_default(),
         decisions,
@@ -94,6 +92,7 @@ pub fn explain(survey: &Survey, question: &Question, decisions: &BTreeMap<String
         answer: String::new(),
         reasons: Vec::new(),
         next: Vec::new(),
+        commit_wait: facts.members.first_waiting_commits(),
         members: survey.view.members.iter().map(|member| facts.chance(member)).collect(),
     };
     explanation.members.sort_by_key(|member| (member.chance != ChanceWord::Leads, member.name.clone()));
@@ -107,6 +106,15 @@ pub fn explain(survey: &Survey, question: &Question, decisions: &BTreeMap<String
         Question::Failover => facts.failover(&mut explanation),
         Question::Switchover => facts.switchover(&mut explanation),
         Question::Member(name) => facts.member(name, &mut explanation),
+    }
+    if let Some(commits) = &explanation.commit_wait {
+        if !explanation.answer.ends_with(&commits.why) {
+            explanation.reasons.insert(0, commits.text());
+        }
+        // A step that leads to this explanation is no help here, and no command is named twice.
+        let this = format!("pgherdctl explain {} {}", survey.cluster, question.word());
+        explanation.next.retain(|step| !commits.next.iter().any(|remedy| remedy.ends_with(step)));
+        explanation.next.splice(..0, commits.next.iter().filter(|step| !step.ends_with(&this)).cloned());
     }
     explanation
 }
@@ -162,16 +170,11 @@ impl Facts<'_> {
         let silence = self.silence(leader);
         let problem = self.leader_problem(leader);
         let is_standby = self.row(leader).is_some_and(|row| row.role == ShownRole::StandbyLeader);
-        explanation.answer = match &problem {
-            Some(problem) => format!("{leader} holds the leader key of cluster {cluster}, but {problem}"),
-            None if is_standby => format!("{leader} leads cluster {cluster}, which follows another cluster"),
-            None if self.commits_wait(leader) => {
-                explanation.next.push(format!(
-                    "pgherdctl edit-config {cluster} -s synchronous_mode_strict=false   (commits go on unprotected)"
-                ));
-                format!("{leader} leads cluster {cluster}, but commits wait: no standby confirms them")
-            }
-            None => format!("{leader} leads cluster {cluster} and takes writes"),
+        explanation.answer = match (&problem, &explanation.commit_wait) {
+            (Some(problem), _) => format!("{leader} holds the leader key of cluster {cluster}, but {problem}"),
+            (None, Some(commits)) => format!("{leader} leads cluster {cluster}, but commits wait: {}", commits.why),
+            (None, None) if is_standby => format!("{leader} leads cluster {cluster}, which follows another cluster"),
+            (None, None) => format!("{leader} leads cluster {cluster} and takes writes"),
         };
         if let Some(why) = silence {
             let ttl = self.survey.settings.ttl.as_secs();
@@ -199,7 +202,8 @@ impl Facts<'_> {
         let members = self.with_silent_members();
         // The answer contains the state of the leader.
         let state = members.rows().find(|row| leader == row.name.as_str()).map(|row| in_state(leader, &row.state));
-        let states = [state.unwrap_or_default(), format!("{leader} leads, but ")];
+        let commits = explanation.commit_wait.as_ref().map(WaitingCommits::text);
+        let states = [state.unwrap_or_default(), format!("{leader} leads, but "), commits.unwrap_or_default()];
         let is_said = |problem: &String| states.iter().any(|state| !state.is_empty() && problem.starts_with(state));
         for problem in members.problems().into_iter().filter(|problem| !is_said(&problem.text)) {
             if let Some(member) = problem.member.filter(|member| leader != member.as_str()) {
@@ -242,17 +246,6 @@ impl Facts<'_> {
             _ if row.report.turns_away.is_some() => Some("its server does not let its agent in".to_owned()),
             _ => row.full_disk().map(|_| "writes fail".to_owned()),
         })
-    }
-
-    /// Whether commits wait because no standby confirms them. Only strict mode lets them wait for long.
-    fn commits_wait(&self, leader: &str) -> bool {
-        let settings = &self.survey.settings;
-        let Some(status) = self.survey.status(leader) else { return false };
-        let senders = status.data.get("replication").and_then(Value::as_array);
-        let confirms = |sender: &Value| {
-            sender["state"] == "streaming" && matches!(sender["sync_state"].as_str(), Some("sync" | "quorum"))
-        };
-        settings.is_synchronous() && settings.synchronous_mode_strict && !senders.into_iter().flatten().any(confirms)
     }
 
     fn failover_text(&self, leader: &str) -> String {
@@ -370,6 +363,7 @@ impl Facts<'_> {
                 format!("{name} does not answer; in the DCS, it is still a {role} and {}", row.state)
             }
             (true, _) if row.role.is_leader() => format!("{name} is the {role}, and its server is {}", row.state),
+            (true, _) if row.awaits_delay() => format!("{name} is a {role} with a delay"),
             (true, _) if row.is_replication_unknown => {
                 format!("{name} is a {role}; its version of Patroni does not say whether it replicates")
             }
@@ -456,6 +450,7 @@ fn reported_reasons(row: &Row) -> Vec<String> {
     let (report, mut reasons) = (&row.report, Vec::new());
     let speaker = if report.connecting_since.is_some() { "it receives no WAL" } else { "PostgreSQL says" };
     reasons.extend(report.failure.as_ref().map(|why| format!("{speaker}: {why}")));
+    reasons.extend(row.delay_text().map(|delay| format!("it {delay}")));
     reasons.extend(report.copying.as_ref().map(|progress| format!("it copies data: {}", copied(progress))));
     reasons.extend(report.turns_away.as_ref().map(|why| format!("PostgreSQL does not let its agent in: {why}")));
     if report.is_guard_missing {

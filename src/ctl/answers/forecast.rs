@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::api::NodeStatus;
 use crate::cluster::{MemberName, PeerAnswer};
 use crate::ctl::documents::{Excluded, FaultCost, FaultWord, Forecast};
-use crate::ctl::view::{Survey, in_state};
+use crate::ctl::view::{Change, Part, Survey, in_state};
 use crate::ha::forecast::{self, Fault, FaultForecast, ForecastInput, MemberForecast, Outage};
 
 use super::any_of;
@@ -23,12 +23,15 @@ pub fn forecast(survey: &Survey) -> Forecast {
         MemberForecast::Races | MemberForecast::Waits(_) => None,
     });
     let faults = situation.faults(survey.leader_lsn(), successors.first().map(Vec::as_slice).unwrap_or_default());
+    let members = survey.members();
+    let costs = leader.into_iter().flat_map(|leader| faults.iter().map(move |fault| (cost(fault, leader), leader)));
     Forecast {
         cluster: survey.cluster.clone(),
         leader: leader.map(ToString::to_string),
         successors: successors.iter().map(|turn| names(turn)).collect(),
         excluded: excluded.collect(),
-        faults: leader.into_iter().flat_map(|leader| faults.iter().map(move |fault| cost(fault, leader))).collect(),
+        faults: costs.map(|(cost, leader)| with_waiting_commits(cost, leader, &members.parts)).collect(),
+        commit_wait: members.first_waiting_commits(),
         consumers: Vec::new(),
     }
 }
@@ -95,6 +98,19 @@ fn cost(forecast: &FaultForecast, leader: &MemberName) -> FaultCost {
         lost_bytes: forecast.lost_bytes,
         remark: remark(forecast, leader),
     }
+}
+
+/// A successor without a standby may run, and still acknowledge no commit.
+fn with_waiting_commits(cost: FaultCost, leader: &str, parts: &[Part]) -> FaultCost {
+    let stops = |next: &String| {
+        let change = Change { away: &[leader], leader: Some(next), demand: None };
+        parts.iter().find_map(|part| part.stops_commits(change))
+    };
+    // After the failure of its server alone, the agent of the old leader makes it a standby.
+    let Some(why) = cost.leader.iter().find_map(stops).filter(|_| cost.fault != FaultWord::Server) else { return cost };
+    let remarks = cost.remark.into_iter().chain([format!("commits wait until {leader} is back: {why}")]);
+    let remark = Some(remarks.collect::<Vec<_>>().join("; "));
+    FaultCost { pause_seconds: None, pause_least_seconds: None, pause_most_seconds: None, remark, ..cost }
 }
 
 fn remark(forecast: &FaultForecast, leader: &MemberName) -> Option<String> {

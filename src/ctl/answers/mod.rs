@@ -43,7 +43,7 @@ fn joined(names: &[impl Deref<Target = str>], word: &str) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::ffi::OsString;
 
     use super::*;
@@ -51,7 +51,7 @@ mod tests {
 
     /// Asserts that the finding says what to do, and that its commands have valid arguments. A command in the text ends
     /// with a semicolon or a backquote.
-    pub(super) fn assert_next_step(finding: &HealthFinding) {
+    pub(in crate::ctl) fn assert_next_step(finding: &HealthFinding) {
         let next = finding.next.as_deref().unwrap_or_else(|| panic!("no next step: {finding:?}"));
         for (at, _) in next.match_indices("pgherdctl ") {
             let command = next[at..].split([';', '`']).next().unwrap_or_default();

@@ -3,10 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde_json::Value;
+
 use crate::api::server_health::WalSlot;
 use crate::cluster::MemberName;
 use crate::ctl::documents::{HealthFinding, Severity};
-use crate::ctl::view::{ServerReport, ServerReports, Survey, bytes, counted, span};
+use crate::ctl::view::{Mode, ServerReport, ServerReports, Survey, bytes, counted, span};
 
 use super::all_of;
 use super::consumers::Consumers;
@@ -43,6 +45,7 @@ pub fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFinding> 
     let cluster = &survey.cluster;
     findings.extend([clocks(&known), settings(&known), wal(&known, cluster), transactions(&known), checksums(&known)]);
     findings.extend(Consumers::of(&survey.view, reports).map(|consumers| consumers.finding(&survey.view)));
+    findings.extend(permanent_slots(survey, &known));
     findings.extend(hints(&known, cluster));
     findings.extend(open_hosts(&known));
     findings.extend(trusting_rules(&known, cluster));
@@ -134,6 +137,31 @@ fn wal(known: &Known<'_>, cluster: &str) -> HealthFinding {
         ),
     };
     finding.value(kept as f64).limit(USUAL_WAL_BYTES as f64).next(next)
+}
+
+/// Reports the permanent physical slots of the leader that nobody reads. The agent replaces a slot that has lost its
+/// WAL by a new one, which its client cannot use: afterwards, only the missing client shows the loss.
+fn permanent_slots(survey: &Survey, known: &Known<'_>) -> Option<HealthFinding> {
+    let leader = survey.view.leader_name().filter(|_| survey.settings.use_slots)?;
+    let slots = &known.get(leader)?.health.slots;
+    let cluster_type = if Mode::of(survey.view.config_document()).is_standby_cluster { "standby" } else { "primary" };
+    let is_idle = |(name, entry): &(&String, &Value)| {
+        let is_physical = entry["type"] != "logical" && entry["plugin"].is_null();
+        let is_kept_here = entry["cluster_type"].as_str().is_none_or(|wanted| wanted == cluster_type);
+        // Other topics report the members.
+        let is_of_member = survey.view.members.iter().any(|member| member.name.slot_name() == **name);
+        let is_read = slots.iter().any(|slot| slot.name == **name && slot.is_active);
+        is_physical && is_kept_here && !is_of_member && !is_read
+    };
+    let idle: Vec<&str> = survey.settings.slots.iter().filter(is_idle).map(|(name, _)| name.as_str()).collect();
+    let next = format!(
+        "start its client, which needs a new copy if the slot has lost its WAL; if there is none: pgherdctl edit-config \
+         {} -s slots.{}=",
+        survey.cluster,
+        idle.first()?
+    );
+    let text = format!("permanent slots of {leader} have no client: {}", all_of(&idle));
+    Some(HealthFinding::new("slots", Severity::Warning, text).next(next))
 }
 
 /// How long the free space lasts, if WAL is written as fast as since the slot's oldest WAL.
@@ -278,6 +306,32 @@ mod tests {
     fn healthy_servers_have_only_ok_findings() {
         let found = with_b(|_| {});
         assert!(found.len() == 5 && found.iter().all(|finding| finding.severity == Severity::Ok), "{found:?}");
+    }
+
+    #[test]
+    fn a_permanent_slot_without_a_client_is_reported() {
+        use serde_json::json;
+
+        for (slots, is_active, is_reported) in [
+            (json!({"site": {"type": "physical"}}), Some(true), false),
+            (json!({"site": {"type": "physical"}}), Some(false), true),
+            // A lost slot keeps no WAL, so the leader does not list it.
+            (json!({"site": null}), None, true),
+            (json!({"site": {"cluster_type": "primary"}}), None, true),
+            (json!({"site": {"cluster_type": "standby"}}), None, false),
+            (json!({"site": {"database": "app", "plugin": "pgoutput"}}), None, false),
+            (json!({"a": {"type": "physical"}}), None, false),
+        ] {
+            let cluster = pgherd_cluster().with(|view| {
+                view.config.as_mut().unwrap().document.as_mut().unwrap().insert("slots".to_owned(), slots.clone());
+            });
+            let slot = is_active.map(|is_active| WalSlot { name: "site".to_owned(), is_active, ..WalSlot::default() });
+            let reports = [("a".into(), Ok(report(|it| it.health.slots = Vec::from_iter(slot.clone()))))].into();
+            let found = findings(&survey([("b", 1000), ("c", 1000)], cluster), &reports);
+            let finding = found.iter().find(|finding| finding.topic == "slots");
+            assert_eq!(finding.is_some(), is_reported, "{slots} {is_active:?}");
+            finding.into_iter().for_each(assert_next_step);
+        }
     }
 
     #[test]

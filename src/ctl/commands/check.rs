@@ -68,7 +68,7 @@ fn size(text: &str) -> Result<u64, String> {
 pub(super) async fn run(context: &Context<'_>, args: &CheckArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?.to_owned();
     let mut views = gather::clusters(context, std::slice::from_ref(&cluster), context.groups(None), false).await?;
-    gather::old_replicas::add(context, &mut views).await;
+    gather::senders::add(context, &mut views).await;
     let limits = CheckLimits {
         members: args.members,
         lag: args.lag,

@@ -37,12 +37,16 @@ pub(super) async fn run(context: &Context<'_>, args: &DoctorArgs) -> Result<Exit
     let name = context.cluster_name(args.cluster.as_deref())?;
     let groups = context.default_group(None);
     let mut views = gather::clusters(context, &[name.to_owned()], groups, false).await?;
-    gather::old_replicas::add(context, &mut views).await;
+    gather::senders::add(context, &mut views).await;
     let now = context.ui.timestamp().as_second();
     let mut findings = match views.iter().find(|view| !view.source.is_dcs()) {
         Some(from_members) => check::findings(from_members, &CheckLimits::default(), now),
         None => from_dcs(context, name, groups, &views, now).await?,
     };
+    // The DCS and the servers can both have a finding of one topic.
+    let bad: Vec<String> =
+        findings.iter().filter(|it| it.severity != Severity::Ok).map(|it| it.topic.clone()).collect();
+    findings.retain(|finding| finding.severity != Severity::Ok || !bad.contains(&finding.topic));
     findings.sort_by_key(|finding| Reverse(finding.severity));
     let diagnosis = Diagnosis { cluster: name.to_owned(), severity: worst(&findings), findings };
     let format = context.extended.format.unwrap_or_default();

@@ -5,15 +5,17 @@ use serde_json::{Map, Value};
 use crate::cluster::{ClusterView, ConfigKey, Member, Operation, config_change};
 use crate::config::yaml::{self as yaml_text, YamlError};
 use crate::config::{TimingLimits, merge};
+use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features, PgherdctlOnly};
 use crate::ctl::log::{CommandEvent, record};
+use crate::ctl::plan::commits::Intent;
 use crate::ctl::plan::configuration::{
     effects, missing_setting, rejected_by_patroni, unknown_settings, unusable_settings, with_setting,
 };
 use crate::ctl::render::{diff, yaml};
 use crate::ctl::report::report;
 use crate::ctl::ui::questions::EditedAnswer;
-use crate::ctl::view::Groups;
+use crate::ctl::view::{Demand, Groups};
 use crate::ctl::{Context, CtlError, Exit, pager};
 
 pub(in crate::ctl) mod editor;
@@ -148,6 +150,7 @@ impl Editing<'_> {
             show(context, change)?;
         }
         self.check(&change.before, &change.after).map_err(|error| change.keep_edited(error))?;
+        self.check_commits(change).await.map_err(|error| change.keep_edited(error))?;
         let lockout = lockout::warnings(context, name, view, change).await;
         let has_warnings = warn_about_settings(context, change, limits, lockout)?;
         if has_warnings && is_confirmed && !args.force && !args.dry_run {
@@ -164,6 +167,17 @@ impl Editing<'_> {
             return Ok(Verdict::End(Exit::Failed));
         }
         if is_confirmed { Ok(Verdict::Store) } else { ask(context, change).await }
+    }
+
+    /// Refuses a configuration that needs standbys which the leader does not have.
+    async fn check_commits(&self, change: &ConfigChange) -> Result<(), CtlError> {
+        let Self { context, name, view, args, .. } = *self;
+        let demand = Demand::of(change.after.as_object());
+        if demand == Demand::of(change.before.as_object()) {
+            return Ok(());
+        }
+        let session = ClusterSession::new(context, name, context.default_group(args.group))?;
+        session.check_commits(view, &[Intent::Configure(&demand)], args.force || args.dry_run).await
     }
 
     /// Refuses what cannot be stored, not even with `--force`.

@@ -92,7 +92,7 @@ async fn answer(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlEr
         }
     }
     if let Some(why) = why_no_stream(context, &survey, &question).await {
-        explanation.reasons.insert(0, why);
+        explanation.reasons.insert(usize::from(explanation.commit_wait.is_some()), why);
     }
     if let Question::Member(name) = &question
         && survey.view.member(name).is_none()

@@ -14,6 +14,7 @@ use crate::ctl::gather::member_cache::{CachedMember, MemberCache};
 use crate::ctl::handover::{ConsumerArgs, hand_over};
 use crate::ctl::log::CommandEvent;
 use crate::ctl::member_request::MemberRequest;
+use crate::ctl::plan::commits::Intent;
 use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions, candidates};
 use crate::ctl::plan::targets;
 use crate::ctl::plan::{Prompt, PromptAnswer};
@@ -38,7 +39,7 @@ const LEASE_MARGIN: Duration = Duration::from_secs(10);
 #[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
 The data of the member are kept. It returns when an operator deletes a file that
 the command names. A leader first hands over. If the command is interrupted,
-repeat it.
+repeat it. If commits would wait without the member, it needs --force.
 
 Examples:
   pgherdctl leave demo node3")]
@@ -52,6 +53,9 @@ pub struct LeaveArgs {
     /// Citus group
     #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
     pub group: Option<i64>,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub force: bool,
     #[command(flatten)]
     pub poolers: PoolerArgs,
     #[command(flatten)]
@@ -87,11 +91,13 @@ struct Removal<'a> {
     client: Client,
     name: MemberName,
     cache: MemberCache,
+    is_forced: bool,
 }
 
 /// Runs `leave`.
 pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit, CtlError> {
     let removal = Removal::new(context, args.cluster.as_deref(), args.group, &args.member)?;
+    let removal = Removal { is_forced: args.force, ..removal };
     let view = removal.session.load_known().await?;
     let Some(member) = view.member(&removal.name) else {
         // It has stopped during an earlier call, or is lost.
@@ -101,6 +107,7 @@ pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit,
     if !removal.answers(member.api_url()).await {
         return Err(removal.silent(&view));
     }
+    removal.session.check_commits(&view, &[Intent::Leave(&removal.name)], args.force).await?;
     removal.leave(&view, args).await
 }
 
@@ -131,7 +138,7 @@ impl<'a> Removal<'a> {
         let cache = MemberCache::new(context.environment, &context.settings, session.cluster);
         let client = session.client()?;
         context.log.add(CommandEvent::Repeatable);
-        Ok(Self { context, session, client, name: name.into(), cache })
+        Ok(Self { context, session, client, name: name.into(), cache, is_forced: false })
     }
 
     fn is_in_kubernetes(&self) -> bool {
@@ -200,7 +207,7 @@ impl<'a> Removal<'a> {
 
     /// Asks the operator, unless all questions are answered.
     async fn confirm(&self, view: &ClusterView, question: String) -> Result<(), CtlError> {
-        if self.session.is_confirmed(false) {
+        if self.session.is_confirmed(self.is_forced) {
             return Ok(());
         }
         self.session.show_before_question(view, false)?;
@@ -306,6 +313,7 @@ impl<'a> Removal<'a> {
             }
             None => "it is not known since when".to_owned(),
         };
+        session.check_commits(view, &[Intent::Leave(name)], self.is_forced).await?;
         let question = format!("{name} is not running, and {since}. Remove it from cluster {cluster}?");
         self.confirm(view, question).await?;
         if self.context.extended.dry_run {

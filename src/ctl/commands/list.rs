@@ -136,7 +136,7 @@ async fn show_once(context: &Context<'_>, options: &ListOptions<'_>, clusters: &
     let mut views = gather::clusters_with_ages(context, clusters, groups, is_extended, with_ages).await?;
     views.iter_mut().for_each(|view| view.show_only(context.extended.role, &context.extended.members));
     gather::lag_times::add(context, &mut views).await;
-    gather::old_replicas::add(context, &mut views).await;
+    gather::senders::add(context, &mut views).await;
     if options.layout.format == Format::Pretty && options.graph.is_none() {
         gather::pause_origins::add(context, &mut views).await;
     }

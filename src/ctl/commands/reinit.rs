@@ -11,9 +11,10 @@ use crate::cluster::{ClusterView, CopyProgress, MemberName};
 use crate::ctl::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::member_request::MemberRequest;
+use crate::ctl::plan::commits::Intent;
 use crate::ctl::plan::targets::{MemberAction, MemberSelector, listed};
 use crate::ctl::plan::{Prompt, PromptAnswer};
-use crate::ctl::view::{ClusterTiming, RoleFilter, copied, in_state};
+use crate::ctl::view::{ClusterTiming, Mode, RoleFilter, copied, in_state};
 use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 
@@ -59,22 +60,31 @@ pub(super) async fn run(context: &Context<'_>, args: &ReinitArgs) -> Result<Exit
             if args.wait { String::new() } else { format!("; `pgherdctl list {cluster}` shows how far it is") };
         format!("{name} begins to delete its data and clone it again{advice}")
     };
-    run_with(context, args, args.wait, begun).await
+    run_with(context, args, true, begun).await
 }
 
-/// `waits_for_server`: otherwise, `--wait` ends with the copy. `begun` says that a member of a cluster has accepted the
-/// request, which it does before it copies anything.
+/// `is_strict`: commits are protected, a standby leader may be named, and `--wait` ends with the start of the server
+/// instead of the copy. `begun` says that a member has accepted the request, which it does before it copies anything.
 pub(in crate::ctl) async fn run_with(
     context: &Context<'_>,
     args: &ReinitArgs,
-    waits_for_server: bool,
+    is_strict: bool,
     begun: impl Fn(&str, &MemberName) -> String,
 ) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
     let view = session.load_known().await?;
-    let replicas = MemberSelector::of(session.cluster, MemberAction::Reinitialize, &args.members, RoleFilter::Replica);
+    let waits_for_server = is_strict && args.wait;
+    // A standby leader clones the remote primary.
+    let names_leader = args.members.iter().any(|name| view.has_lock(name));
+    let takes_leader = is_strict && names_leader && Mode::of(view.config_document()).is_standby_cluster;
+    let role = if takes_leader { RoleFilter::Any } else { RoleFilter::Replica };
+    let replicas = MemberSelector::of(session.cluster, MemberAction::Reinitialize, &args.members, role);
     let members = session.choose(&view, MemberSelector { must_name: true, ..replicas }, args.force).await?;
+    if is_strict {
+        let names: Vec<&str> = members.iter().map(MemberName::as_str).collect();
+        session.check_commits(&view, &[Intent::Absence(&names)], args.force).await?;
+    }
     if session.dry_run(&members, &build_request(args, args.force))? {
         return Ok(Exit::Done);
     }

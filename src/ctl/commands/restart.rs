@@ -8,6 +8,7 @@ use crate::ctl::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::follow::Follower;
 use crate::ctl::member_request::MemberRequest;
+use crate::ctl::plan::commits::Intent;
 use crate::ctl::plan::restart::{self as plans, RestartOptions, RestartOrder, RestartPlan};
 use crate::ctl::plan::targets::{self, MemberAction, MemberSelector};
 use crate::ctl::pooler::{PoolerArgs, during_restart};
@@ -62,6 +63,10 @@ pub(super) async fn run(context: &Context<'_>, args: &RestartArgs) -> Result<Exi
     let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
     let view = session.load_known().await?;
     let plan = plan(&session, &view, args).await?;
+    let names: Vec<&str> = plan.members.iter().map(MemberName::as_str).collect();
+    // Scheduled restarts happen at the same time.
+    let together = if plan.scheduled.is_some() { names.len().max(1) } else { 1 };
+    session.check_commits(&view, &Vec::from_iter(names.chunks(together).map(Intent::Restart)), args.force).await?;
     let follower = Follower::new(&session, &view);
     let end = execute(context, &session, &view, &plan, &args.poolers).await?;
     if end != Exit::Done || plan.scheduled.is_some() || context.extended.dry_run {

@@ -19,6 +19,7 @@ use crate::ctl::gather::survey::survey;
 use crate::ctl::handover::{ConsumerArgs, hand_over};
 use crate::ctl::log::CommandEvent;
 use crate::ctl::member_request::MemberRequest;
+use crate::ctl::plan::commits::Intent;
 use crate::ctl::plan::roll::{RestartedMember, RollState, RollStep, start_time};
 use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions};
 use crate::ctl::plan::targets::{self, MemberAction, MemberSelector, Selection};
@@ -63,6 +64,9 @@ pub struct RollArgs {
     /// Run this command here instead of each restart, for each member. It must restart the host
     #[arg(long, value_name = "COMMAND")]
     pub reboot: Option<String>,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub force: bool,
     #[command(flatten)]
     pub poolers: PoolerArgs,
     #[command(flatten)]
@@ -176,6 +180,7 @@ impl Roll<'_> {
             RollStep::Restart(_) | RollStep::RestartLeader(_) | RollStep::SwitchOver(_) | RollStep::GiveUp(_) => {}
         }
         state.summary().iter().try_for_each(|line| session.message(line))?;
+        self.check_commits(&state).await?;
         // Fails before anything has changed if a PgBouncer cannot be paused.
         let poolers = self.args.poolers.addresses(&survey.view);
         Poolers::find(self.context, session, &survey.view, &poolers).await?;
@@ -185,7 +190,7 @@ impl Roll<'_> {
             return Ok(false);
         }
         session.message(&format!("Order: {order}"))?;
-        if session.is_confirmed(false) {
+        if session.is_confirmed(self.args.force) {
             return Ok(true);
         }
         match session.ask(&Prompt::Confirm { text: "Restart them one after the other?".to_owned() }).await? {
@@ -194,6 +199,27 @@ impl Roll<'_> {
                 Err(CtlError::new("not confirmed: nothing was changed"))
             }
         }
+    }
+
+    /// Checks what each step does to commits, before the first one.
+    async fn check_commits(&self, state: &RollState<'_>) -> Result<(), CtlError> {
+        let replicas: Vec<&str> = state.replicas_to_restart().into_iter().map(MemberName::as_str).collect();
+        // A delayed replica does not stream for long after its restart, so it may be missing during all later ones.
+        let with_delayed = |name| {
+            let others = replicas.iter().copied().filter(|other| *other != name && state.is_delayed(other));
+            std::iter::once(name).chain(others).collect()
+        };
+        let reboots: Vec<Vec<&str>> = replicas.iter().copied().map(with_delayed).collect();
+        let mut intents: Vec<Intent<'_>> = match self.reboot {
+            // The restart of a host takes minutes, and may not end.
+            Some(_) => reboots.iter().map(|names| Intent::Absence(names)).collect(),
+            None => replicas.chunks(1).map(Intent::Restart).collect(),
+        };
+        if let Some(leader) = state.leader_to_replace() {
+            intents.push(Intent::Handover(state.candidate));
+            intents.extend(self.reboot.as_ref().map(|_| Intent::Leave(leader)));
+        }
+        self.session.check_commits(&state.survey.view, &intents, self.args.force).await
     }
 
     async fn run(&mut self) -> Result<Exit, CtlError> {
@@ -225,8 +251,15 @@ impl Roll<'_> {
                     return Err(error.because(reasons).next("the log of its agent says why"));
                 }
                 RollStep::Finished => {
-                    let cluster = self.session.cluster;
-                    self.session.result(&format!("Cluster {cluster} needs no further restart"))?;
+                    let (cluster, late) = (self.session.cluster, self.state(&survey).awaiting_replay());
+                    self.session.result(&match late.as_slice() {
+                        [] => format!("Cluster {cluster} needs no further restart"),
+                        late => format!(
+                            "Lowered settings wait on {} until the delay of the replay is over; then: pgherdctl roll \
+                             {cluster}",
+                            targets::listed(late)
+                        ),
+                    })?;
                     return Ok(Exit::Done);
                 }
             }

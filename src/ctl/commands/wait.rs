@@ -6,9 +6,9 @@ use std::time::Duration;
 use crate::cluster::Lsn;
 use crate::ctl::answers::condition::{Condition, MoreFacts};
 use crate::ctl::features::{Completion, Features};
-use crate::ctl::gather::{self, old_replicas, operations, survey};
+use crate::ctl::gather::{self, operations, senders, survey};
 use crate::ctl::time_span::time_limit;
-use crate::ctl::view::{OperationState, ViewSource};
+use crate::ctl::view::{MembersView, OperationState};
 use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 
@@ -48,12 +48,12 @@ pub(super) async fn run(context: &Context<'_>, args: &WaitArgs) -> Result<Exit, 
     let name = context.cluster_name(args.cluster.as_deref())?;
     let progress = context.ui.progress(&format!("waiting for cluster {name}"));
     let look = async || match missing(context, name, args).await {
-        Ok((missing, source)) if missing.is_empty() => Ok(Look::Done(source)),
-        Ok((missing, source)) => {
+        Ok((missing, view)) if missing.is_empty() => Ok(Look::Done(view)),
+        Ok((missing, view)) => {
             progress.set(&missing);
             let text = format!("gave up waiting for cluster {name} after {} s", args.timeout.as_secs_f64());
             let error = CtlError::new(text).because(missing).next(format!("pgherdctl explain {name}"));
-            Ok(Look::NotYet(Err(if source.is_dcs() { error } else { error.with_exit(Exit::Unreachable) })))
+            Ok(Look::NotYet(Err(if view.source.is_dcs() { error } else { error.with_exit(Exit::Unreachable) })))
         }
         // The DCS may be reachable again soon.
         Err(error) if error.exit() == Exit::Unreachable => {
@@ -62,14 +62,18 @@ pub(super) async fn run(context: &Context<'_>, args: &WaitArgs) -> Result<Exit, 
         }
         Err(error) => Err(error),
     };
-    let source = Waiter::default().until(args.timeout, look).await?;
-    source.remark(name).iter().try_for_each(|remark| context.ui.warn(remark))?;
-    context.report(&format!("Cluster {name} is ready"))?;
+    let view = Waiter::default().until(args.timeout, look).await?;
+    view.source.remark(name).iter().try_for_each(|remark| context.ui.warn(remark))?;
+    // A script may wait for the first leader before it starts the standbys, so only `healthy` demands commits.
+    context.report(&match view.first_waiting_commits() {
+        Some(commits) => format!("Cluster {name} meets the conditions, but {}", commits.text()),
+        None => format!("Cluster {name} is ready"),
+    })?;
     Ok(Exit::Done)
 }
 
-/// The conditions that are not met yet, as text, and who says so. The text is empty if all are met.
-async fn missing(context: &Context<'_>, name: &str, args: &WaitArgs) -> Result<(String, ViewSource), CtlError> {
+/// The conditions that are not met yet, as text, and the cluster. The text is empty if all are met.
+async fn missing(context: &Context<'_>, name: &str, args: &WaitArgs) -> Result<(String, MembersView), CtlError> {
     let mut view = gather::from_dcs_or_members(context, name, context.default_group(None)).await?;
     let mut more = MoreFacts { open_operations: open_operations(context, name, args).await?, ..MoreFacts::default() };
     if args.conditions.iter().any(|condition| matches!(condition, Condition::Replayed(_))) {
@@ -80,9 +84,9 @@ async fn missing(context: &Context<'_>, name: &str, args: &WaitArgs) -> Result<(
             more.replayed.extend(lsn.map(|lsn| (reply.member, Lsn(lsn))));
         }
     }
-    old_replicas::add(context, std::slice::from_mut(&mut view)).await;
+    senders::add(context, std::slice::from_mut(&mut view)).await;
     let each = args.conditions.iter().filter_map(|one| one.unmet(&view, args.member.as_deref(), &more));
-    Ok((each.collect::<Vec<_>>().join("; "), view.source))
+    Ok((each.collect::<Vec<_>>().join("; "), view))
 }
 
 /// The operations that the command waits for and that are not done yet, with their state. Fails if one of them cannot

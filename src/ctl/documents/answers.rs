@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::Document;
 use crate::cluster::{Event, EventKind};
-use crate::ctl::view::ShownRole;
+use crate::ctl::view::{ShownRole, WaitingCommits};
 
 /// The severity of a finding, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -141,6 +141,8 @@ pub struct Explanation {
     pub next: Vec<String>,
     /// For each member, whether it could lead.
     pub members: Vec<MemberChance>,
+    /// Why commits wait; null if they do not.
+    pub commit_wait: Option<WaitingCommits>,
 }
 
 impl Document for Explanation {
@@ -270,6 +272,8 @@ pub struct Forecast {
     pub excluded: Vec<Excluded>,
     /// The consequences of each fault.
     pub faults: Vec<FaultCost>,
+    /// Why commits wait now; null if they do not.
+    pub commit_wait: Option<WaitingCommits>,
     /// The slots of logical consumers that would not work on a next leader, as sentences.
     pub consumers: Vec<String>,
 }

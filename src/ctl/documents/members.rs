@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use crate::ctl::view::{MissingMember, ShownRole, Sync};
+use crate::ctl::view::{MissingMember, ShownRole, Sync, WaitingCommits};
 
 use super::Document;
 
@@ -48,6 +48,8 @@ pub struct Cluster {
     pub synchronous_mode: Synchronous,
     /// The synchronization state; null if replication is asynchronous, or if the state is unknown.
     pub sync: Option<Sync>,
+    /// Why the leader acknowledges no commits; null if it does, or if there is no leader.
+    pub commit_wait: Option<WaitingCommits>,
     /// Whether this is a standby cluster, which replicates from another cluster.
     pub standby_cluster: bool,
     /// The scheduled switchover; null if there is none.
@@ -124,6 +126,8 @@ pub struct Member {
     pub replay_lag_bytes: Option<u64>,
     /// The age of the last replayed transaction; null unless the lag exceeds `maximum_lag_on_failover`.
     pub replay_lag_seconds: Option<u64>,
+    /// Its `recovery_min_apply_delay` in milliseconds; null if it has none. Members that run Patroni do not report it.
+    pub apply_delay_ms: Option<u64>,
     /// The time until the member has caught up with the leader; null unless its lag exceeds `maximum_lag_on_failover`
     /// and falls, and the command shows the members repeatedly.
     pub catch_up_seconds: Option<u64>,

@@ -3,6 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use crate::api::NodeStatus;
+use crate::cluster::member::CONNECTING_SINCE;
 use crate::cluster::tags::is_truthy;
 use crate::cluster::{ClusterView, ConfigKey, FailoverKey, LeaderKey, Lsn, Member, Role, Version};
 use crate::config::address::join_host_port;
@@ -103,7 +104,14 @@ pub(super) fn keys(answers: &[&MemberResponse]) -> ClusterView {
     let whole = answers.iter().find_map(|answer| answer.cluster.as_ref());
     let (mut members, leader_lsn): (Vec<Member>, _) = match whole.and_then(|whole| whole["members"].as_array()) {
         Some(entries) => {
-            let (members, lsns): (_, Vec<_>) = entries.iter().filter_map(Value::as_object).map(listed_member).unzip();
+            let (mut members, lsns): (Vec<_>, Vec<_>) =
+                entries.iter().filter_map(Value::as_object).map(listed_member).unzip();
+            // The list has only Patroni's fields.
+            for member in &mut members {
+                let own = answers.iter().find(|answer| member.name == answer.name());
+                let field = |key: &&str| Some(((*key).to_owned(), own?.field(key)?.clone()));
+                member.data.extend(["commit_wait", "apply_delay_ms", CONNECTING_SINCE].iter().filter_map(field));
+            }
             // A member that is ahead of the leader's last published position has a lag of zero.
             (members, lsns.into_iter().flatten().min())
         }

@@ -17,7 +17,7 @@ use super::render::tree::{TreeNode, tree};
 use super::view::{self, Groups, MembersView, NO_ANSWER, Row, ShownRole, Survey};
 use crate::api::NodeStatus;
 use crate::cluster::event::{self, Event, EventKind};
-use crate::cluster::{ClusterView, Lag, LeaderChange, Lsn, MemberName, Operations};
+use crate::cluster::{ClusterView, Lag, LeaderChange, Lsn, MemberName, MemberReport, Operations};
 pub(crate) use events::LiveEvent;
 use history::TimeSeries;
 
@@ -108,6 +108,8 @@ pub(super) struct LiveView {
     pub lease_seconds: Option<u64>,
     /// Whether the leader should have renewed its lease by now.
     pub is_lease_late: bool,
+    /// The leader acknowledges no commits. The first problem says why.
+    pub commits_wait: bool,
     /// Maintenance mode is on.
     pub paused: bool,
     /// `asynchronous`, `synchronous` or `quorum commit`.
@@ -329,6 +331,8 @@ impl LiveCluster {
         let ttl = self.ttl().as_secs();
         let lease = self.lease.as_ref().filter(|lease| self.keys.has_lock(&lease.leader));
         let lease_seconds = lease.map(|lease| ttl.saturating_sub(seconds_since(lease.renewed)));
+        let members = self.present_members(&survey);
+        let commits_wait = members.first_waiting_commits().is_some();
         LiveView {
             cluster: self.name.clone(),
             time_ms: now.wall_ms,
@@ -338,6 +342,7 @@ impl LiveCluster {
             lease_seconds,
             // A leader renews its lease when at least a third of it is left.
             is_lease_late: lease_seconds.is_some_and(|seconds| seconds * 4 < ttl),
+            commits_wait,
             paused: mode.is_paused,
             replication: match (mode.is_synchronous, mode.is_quorum) {
                 (false, _) => "asynchronous",
@@ -347,31 +352,31 @@ impl LiveCluster {
             dcs_problem: self.dcs_problem.as_ref().map(|(since, why)| (seconds_since(*since), why.clone())),
             lag_limit: view::lag_limit(self.keys.config_document()),
             writes: self.writes.values(),
-            members: self.live_members(now),
-            problems: self.problems(),
+            members: self.live_members(now, commits_wait),
+            problems: members.problem_texts(),
             outlook: outlook(&forecast(&survey)),
             events: self.events.iter().rev().map(LiveEvent::of).collect(),
             last_change: self.last_change(),
         }
     }
 
-    /// The problems, with the lags from the members' responses if these are known: the positions in the DCS are up to
+    /// The members, with the lags from the members' responses if these are known: the positions in the DCS are up to
     /// `loop_wait` old. The state of a member that does not answer is even older.
-    fn problems(&self) -> Vec<String> {
-        let mut members = self.members.clone();
+    fn present_members(&self, survey: &Survey) -> MembersView {
+        let mut members = MembersView { groups: self.groups, ..survey.members() };
         for row in members.parts.iter_mut().flat_map(|part| &mut part.rows) {
             let lag = self.lags.get(row.name.as_str()).and_then(TimeSeries::last);
-            if let (Some(lag), Some((_, replay))) = (lag, &mut row.positions) {
-                replay.lag = Lag::Bytes(lag);
+            if let (Some(lag), Some((receive, replay))) = (lag, &mut row.positions) {
+                (receive.lag, replay.lag) = (Lag::Bytes(lag), Lag::Bytes(lag));
             }
             if self.silent_since.contains_key(row.name.as_str()) {
                 "not answering".clone_into(&mut row.state);
             }
         }
-        members.problem_texts()
+        members
     }
 
-    fn live_members(&self, now: Instants) -> Vec<LiveMember> {
+    fn live_members(&self, now: Instants, commits_wait: bool) -> Vec<LiveMember> {
         let rows: Vec<&Row> = self.members.rows().collect();
         let upstreams = self.upstreams();
         let nodes = rows.iter().map(|row| TreeNode {
@@ -382,7 +387,10 @@ impl LiveCluster {
         let (placed, circular) = tree(&nodes.collect::<Vec<_>>());
         let placed = placed.into_iter().map(|position| (position.index, position.depth));
         let present = placed.chain(circular.into_iter().map(|index| (index, 0)));
-        let present = present.map(|(index, depth)| self.live_member(rows[index], depth, now));
+        let present = present.map(|(index, depth)| {
+            let member = self.live_member(rows[index], depth, now);
+            LiveMember { healthy: member.healthy && !(commits_wait && member.role.is_leader()), ..member }
+        });
         let lost = self.lost.iter().map(|(name, since)| LiveMember {
             name: name.to_string(),
             depth: usize::from(!self.keys.is_unlocked()),
@@ -478,9 +486,15 @@ fn written(status: &NodeStatus) -> Option<Lsn> {
     position("location").or_else(|| position("received_location").max(position("replayed_location"))).map(Lsn)
 }
 
-/// The end of the WAL that a standby has replayed.
+/// The end of the WAL that a standby has replayed, or, if it replays late on purpose, that it receives.
 fn replayed(status: &NodeStatus) -> Option<Lsn> {
-    status.data.get("xlog")?.get("replayed_location")?.as_u64().map(Lsn)
+    let key = match MemberReport::of(&status.data).apply_delay_ms {
+        Some(_) => {
+            status.data.get("replication_state").filter(|state| *state == "streaming").map(|_| "received_location")?
+        }
+        None => "replayed_location",
+    };
+    status.data.get("xlog")?.get(key)?.as_u64().map(Lsn)
 }
 
 #[cfg(test)]

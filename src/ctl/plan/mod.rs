@@ -13,6 +13,7 @@ use crate::cluster::ClusterView;
 use super::exit::Exit;
 use super::view::Mode;
 
+pub(super) mod commits;
 pub(super) mod configuration;
 pub(super) mod lockout;
 pub(super) mod past_time;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::cluster::MemberName;
 use crate::cluster::tags::is_truthy;
+use crate::cluster::{MemberName, MemberReport};
 use crate::config::parameters::NOT_LOWER_ON_STANDBYS;
 use crate::ctl::view::{
     ClusterTiming, Groups, ShownRole, Survey, Topic, bytes, in_state, is_replication_unknown, members, pending_reasons,
@@ -93,8 +93,7 @@ impl<'a> RollState<'a> {
 
     /// The steps as they are expected now, in words: `node2`, `switchover`, `node1`.
     pub(crate) fn outline(&self) -> Vec<String> {
-        let needs = |name: &&MemberName| self.needs_restart(name);
-        let mut steps: Vec<String> = self.replicas().into_iter().filter(needs).map(ToString::to_string).collect();
+        let mut steps: Vec<String> = self.replicas_to_restart().into_iter().map(ToString::to_string).collect();
         let Some(leader) = self.leader_to_restart() else { return steps };
         if self.restarts_in_place(leader) {
             steps.push(leader.to_string());
@@ -105,6 +104,32 @@ impl<'a> RollState<'a> {
             steps.push(leader.to_string());
         }
         steps
+    }
+
+    /// The replicas that are restarted before the leader.
+    pub(crate) fn replicas_to_restart(&self) -> Vec<&'a MemberName> {
+        self.replicas().into_iter().filter(|name| self.needs_restart(name)).collect()
+    }
+
+    /// The leader, if it has to hand over.
+    pub(crate) fn leader_to_replace(&self) -> Option<&'a MemberName> {
+        self.leader_to_restart().filter(|leader| !self.restarts_in_place(leader))
+    }
+
+    /// The delayed replicas that cannot lower their settings before they have replayed the restart of the leader.
+    pub(crate) fn awaiting_replay(&self) -> Vec<MemberName> {
+        let waits = |name: &&MemberName| self.keeps_old_limits(name) && !self.waiting_for_leader(name).is_empty();
+        self.replicas().into_iter().filter(waits).cloned().collect()
+    }
+
+    /// Whether a restart of this delayed replica has been tried, so that another one would lower nothing.
+    fn keeps_old_limits(&self, name: &MemberName) -> bool {
+        self.is_delayed(name) && self.leader() != Some(name) && self.restarted.contains_key(name)
+    }
+
+    /// Whether this member has a `recovery_min_apply_delay`.
+    pub(crate) fn is_delayed(&self, name: &str) -> bool {
+        self.survey.status(name).is_some_and(|status| MemberReport::of(&status.data).apply_delay_ms.is_some())
     }
 
     /// One line for all members with the same reasons: `node2, node3: max_connections 60 -> 70`.
@@ -163,7 +188,7 @@ impl<'a> RollState<'a> {
             .map(lowered_settings)
             .unwrap_or_default()
             .into_iter()
-            .filter_map(|(name, text)| lowered.contains(&name).then_some(text))
+            .filter_map(|(setting, text)| (self.keeps_old_limits(name) || lowered.contains(&setting)).then_some(text))
             .collect()
     }
 
@@ -219,6 +244,11 @@ impl<'a> RollState<'a> {
     }
 
     fn not_replicating(&self, name: &MemberName, data: &Map<String, Value>) -> Option<String> {
+        let report = MemberReport::of(data);
+        // Its replay and its timeline are behind on purpose, and it streams only when it has replayed what it has.
+        if report.apply_delay_ms.is_some() {
+            return report.connecting_since.map(|_| format!("{name} does not stream"));
+        }
         let is_known = !is_replication_unknown(ShownRole::Replica, "running", data);
         if is_known && data.get("replication_state").and_then(Value::as_str) != Some("streaming") {
             return Some(format!("{name} does not stream"));
@@ -408,6 +438,44 @@ mod tests {
             let model = Model { leader, running, wanted: [wanted.0, wanted.1, 150_018], starts: [0; 3] };
             let (steps, after) = play(model.clone(), is_for_all);
             prop_assert!(after.running.iter().all(|now| *now == model.wanted), "{steps:?} {after:?}");
+        }
+    }
+
+    #[test]
+    fn the_replay_of_a_delayed_replica_is_not_waited_for() {
+        let names: BTreeSet<MemberName> = NAMES.iter().map(|name| (*name).into()).collect();
+        let restarted = BTreeMap::from([("c".into(), RestartedMember { count: 1, ..RestartedMember::default() })]);
+        let lowered = json!({"max_connections": {"old_value": "60", "new_value": "50"}});
+        for (fields, expected, late) in [
+            (json!({"replication_state": null}), RollStep::Finished, 0),
+            (json!({"timeline": 0}), RollStep::Finished, 0),
+            (json!({"xlog": {"replayed_location": 1}}), RollStep::Finished, 0),
+            (json!({"pending_restart": true, "pending_restart_reason": lowered}), RollStep::Finished, 1),
+            (json!({"replication_state": null, "connecting_since": 5}), RollStep::Wait("c does not stream".into()), 0),
+            (json!({"state": "starting"}), RollStep::Wait("c is starting".into()), 0),
+        ] {
+            let mut survey = model([60, 8, 150_018], [60, 8, 150_018]).survey();
+            survey.view.status.optime = Some(crate::cluster::Lsn(1 << 30));
+            let mut set = |name: &str, fields: &Value| {
+                let status = survey.statuses.get_mut(name).unwrap().as_mut().unwrap();
+                status.data.extend(fields.as_object().unwrap().clone());
+                *status = NodeStatus::parse(&Value::Object(status.data.clone()).to_string()).unwrap();
+            };
+            set("b", &json!({"xlog": {"replayed_location": 1 << 30}}));
+            set("c", &json!({"apply_delay_ms": 3_600_000}));
+            set("c", &fields);
+            let state = RollState {
+                survey: &survey,
+                expected: &names,
+                selected: &names,
+                is_for_all: false,
+                restarted: &restarted,
+                installed: &BTreeMap::new(),
+                new_agents: &BTreeMap::new(),
+                candidate: None,
+                elapsed: Duration::from_secs(100),
+            };
+            assert_eq!((state.next_step(), state.awaiting_replay().len()), (expected, late), "{fields}");
         }
     }
 

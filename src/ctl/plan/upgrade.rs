@@ -6,7 +6,9 @@ use crate::cluster::upgrade::{UpgradeOrder, UpgradeOutcome, UpgradeRecord, Upgra
 use crate::cluster::{ClusterView, Member, MemberName};
 use crate::config::Dynamic;
 use crate::ctl::error::CtlError;
-use crate::ctl::view::{Mode, ServerReports, bytes, span};
+use crate::ctl::view::{Groups, Mode, ServerReports, bytes, members, span};
+
+use super::commits::{Effect, Intent, effect};
 
 /// A rehearsal is repeated after this time, in milliseconds.
 const REHEARSAL_AGE_MS: i64 = 7 * 24 * 3_600_000;
@@ -57,6 +59,15 @@ pub(crate) fn refusals(input: &UpgradeInput<'_>) -> Vec<UpgradeRefusal> {
     }
     for name in order.keepers.iter().flatten().filter(|name| view.member(name).is_none() || view.has_lock(name)) {
         add(format!("{name} is no replica, so it cannot keep the old data"), format!("pgherdctl list {cluster}"));
+    }
+    // A member that keeps its old data copies all new ones.
+    let away: Vec<&str> = order.keepers.iter().flatten().map(|name| name.as_str()).collect();
+    let shown = members(cluster, Groups::Plain, view, false);
+    for part in &shown.parts {
+        if let Some(Effect::Stop(refusal)) = effect(&shown, part, Intent::Absence(&away)) {
+            let other_way = shown.way_without_standbys(part, &part.demand).unwrap_or_default();
+            add(refusal.reason, format!("to give up the way back: --keep-old-data none; {other_way}"));
+        }
     }
     for member in &view.members {
         member_refusals(input, member, &mut add);

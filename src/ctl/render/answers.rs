@@ -11,7 +11,7 @@ use crate::ctl::documents::{
     ChanceWord, Check, Diagnosis, Document, Explanation, FaultCost, FaultWord, Forecast, HealthFinding, MemberChance,
     RequirementCheck, RequirementVerdict, RequirementWord, Severity,
 };
-use crate::ctl::view::{bytes, counted};
+use crate::ctl::view::{WaitingCommits, bytes, counted, span};
 
 /// Name of a severity as in the output of monitoring plugins.
 fn plugin_status(severity: Severity) -> &'static str {
@@ -317,6 +317,15 @@ fn requirement_text(check: &RequirementCheck) -> String {
     format!("{mark:<2} {}", check.text).trim_end().to_owned()
 }
 
+/// Says that commits wait, and what helps. Each step stays on one line, so that its command can be copied.
+pub(super) fn waiting_commits(commits: &WaitingCommits, style: TermStyle) -> Vec<String> {
+    let waited = commits.since_epoch_seconds.map(|since| style.now.saturating_sub(since)).filter(|waited| *waited > 0);
+    let waited = waited.map(|waited| format!(" (for {})", span(waited))).unwrap_or_default();
+    let text = wrapped("", &format!("Commits wait on {}{waited}: {}.", commits.leader, commits.why), 2, style);
+    let text = text.lines().map(|line| pgherdctl::styled(line, Shade::Bad, style));
+    text.chain(commits.next.iter().map(|step| format!("  -> {}", printable::line(step)))).collect()
+}
+
 /// Says who takes over if the leader is lost now.
 pub fn successors(forecast: &Forecast) -> String {
     let any_of = |names: &Vec<String>| names.join(" or ");
@@ -350,7 +359,8 @@ pub fn outage(cost: &FaultCost) -> Option<String> {
 /// Renders `forecast`: the successors of the leader, the cost of each fault, and the members that would not take over.
 pub fn forecast(forecast: &Forecast, format: Format, style: TermStyle) -> String {
     let tone = if forecast.successors.is_empty() { Shade::Bad } else { Shade::Strong };
-    let mut lines = vec![pgherdctl::styled(&printable::line(&successors(forecast)), tone, style)];
+    let mut lines = forecast.commit_wait.as_ref().map(|it| waiting_commits(it, style)).unwrap_or_default();
+    lines.push(pgherdctl::styled(&printable::line(&successors(forecast)), tone, style));
     if !forecast.faults.is_empty() {
         lines.push(faults_table(&forecast.faults, style));
     }
@@ -438,6 +448,7 @@ mod tests {
 
     fn shown(about: &str, members: Vec<MemberChance>) -> String {
         let document = Explanation {
+            commit_wait: None,
             cluster: "demo".to_owned(),
             about: about.to_owned(),
             answer: "no member could take over".to_owned(),

@@ -129,6 +129,9 @@ fn draw_head(frame: &mut Frame<'_>, area: Rect, view: &LiveView, style: &ScreenS
     let [left, right] = Layout::horizontal([Constraint::Fill(1), Constraint::Length(8)]).areas(area);
     let mut parts = vec![(view.cluster.clone(), style.modifier(Modifier::BOLD))];
     match (&view.leader, view.leaderless_seconds) {
+        (Some(leader), _) if view.commits_wait => {
+            parts.push((format!("commits wait on {leader}"), style.colour(Severity::Critical)));
+        }
         (Some(leader), _) => parts.push((format!("{leader} leads"), style.colour(Severity::Ok))),
         (None, time) => {
             let time = time.map(|time| format!(" for {}", span(i64::try_from(time).unwrap_or(i64::MAX))));

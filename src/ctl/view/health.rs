@@ -1,6 +1,5 @@
 //! Finds the problems of a cluster, and selects the members to show. Pure.
 
-use crate::cluster::Lag;
 use crate::cluster::backup::BackupSummary;
 
 use super::{KnownFrom, MembersView, Part, RoleFilter, Row, ShownRole, bytes, in_state};
@@ -41,7 +40,7 @@ impl MembersView {
         self.problems().into_iter().map(|problem| problem.text).collect()
     }
 
-    /// All problems.
+    /// All problems. Waiting commits come first.
     pub fn problems(&self) -> Vec<Problem> {
         if self.is_unknown {
             return vec![Topic::Leader.problem("nothing is known of it")];
@@ -50,7 +49,9 @@ impl MembersView {
         let named_problems = |part: &Part| -> Vec<Problem> {
             let which = if is_alone { String::new() } else { format!("group {}: ", part.group) };
             let named = |problem: Problem| Problem { text: format!("{which}{}", problem.text), ..problem };
-            problems_of_part(part).into_iter().map(named).collect()
+            let commits = self.waiting_commits(part);
+            let commits = commits.map(|it| Problem { topic: Topic::Leader, text: it.text(), member: Some(it.leader) });
+            commits.into_iter().chain(problems_of_part(part)).map(named).collect()
         };
         self.parts.iter().flat_map(named_problems).collect()
     }
@@ -102,7 +103,8 @@ impl Row {
         match self.role {
             ShownRole::Leader => self.state == "running",
             ShownRole::StandbyLeader | ShownRole::SyncStandby | ShownRole::QuorumStandby | ShownRole::Replica => {
-                self.is_replication_unknown || matches!(self.state.as_str(), "streaming" | "in archive recovery")
+                let replicates = matches!(self.state.as_str(), "streaming" | "in archive recovery");
+                replicates || self.is_replication_unknown || self.awaits_delay()
             }
         }
     }
@@ -174,7 +176,7 @@ fn problems_of_part(part: &Part) -> Vec<Problem> {
         problems.extend(found.into_iter().flatten().map(of_member));
     }
     let has_sync = part.rows.iter().any(|row| matches!(row.role, ShownRole::SyncStandby | ShownRole::QuorumStandby));
-    if part.mode.is_synchronous && !has_sync && part.rows.len() > 1 {
+    if part.mode.is_synchronous && !has_sync && part.rows.iter().filter(|row| !row.is_delayed()).count() > 1 {
         problems.push(Topic::Sync.problem("replication is to be synchronous, and no standby is"));
     }
     problems
@@ -209,16 +211,13 @@ fn member_problem(row: &Row, leader: Option<&Row>, lag_limit: u64) -> Option<Pro
     let leader = leader.filter(|leader| leader.name != *name)?;
     if let (Some(own), Some(theirs)) = (&row.timeline, &leader.timeline)
         && own != theirs
+        && !row.is_delayed()
     {
         let text = format!("{name} is on timeline {own}, and the leader on {theirs}");
         return Some(Topic::Replication.problem(text));
     }
-    match row.positions?.1.lag {
-        Lag::Bytes(lag) if lag > lag_limit => {
-            Some(Topic::Lag.problem(format!("{name} is {} behind the leader", bytes(lag))))
-        }
-        _ => None,
-    }
+    let lag = row.lag().filter(|lag| *lag > lag_limit)?;
+    Some(Topic::Lag.problem(format!("{name} is {} behind the leader", bytes(lag))))
 }
 
 /// The reason of a server that does not work, if it is known.
@@ -244,7 +243,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::{ClusterView, Lsn};
+    use crate::cluster::{ClusterView, Lag, Lsn};
     use crate::ctl::view::{Groups, Position, members};
     use crate::dcs::layout::{KeyValue, Layout};
 

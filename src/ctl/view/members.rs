@@ -11,7 +11,8 @@ use crate::cluster::wal_on_disk::surplus;
 use crate::cluster::{ClusterView, Lag, Lsn, Member, MemberName, MemberReport, Session};
 
 use super::{
-    ClusterTiming, Groups, Mode, ShownRole, ViewSource, cell_text, is_replication_unknown, lag_limit, shown_role,
+    ClusterTiming, Demand, Groups, Mode, Sender, ShownRole, ViewSource, cell_text, is_replication_unknown, lag_limit,
+    shown_role,
 };
 
 /// A cluster as `list` shows it.
@@ -58,6 +59,10 @@ pub struct Part {
     pub lag_limit: u64,
     /// The synchronization state; `None` without synchronous replication.
     pub sync: Option<Sync>,
+    /// The standbys that commits cannot do without.
+    pub demand: Demand,
+    /// The standbys that stream from the leader; only known if the command has asked it.
+    pub senders: Option<Vec<Sender>>,
     /// The members, sorted by name.
     pub rows: Vec<Row>,
     /// Expected members without a member key.
@@ -228,6 +233,8 @@ pub fn part(group: i64, cluster: &ClusterView) -> Part {
         switchover,
         lag_limit: lag_limit(cluster.config_document()),
         sync,
+        demand: Demand::of(cluster.config_document()),
+        senders: None,
         rows,
         missing,
     }

@@ -1,6 +1,9 @@
 //! A cluster as it is shown to operators: pure data, built from what was read. This module imports no other module of
 //! the CLI.
 
+mod commits;
+mod delay;
+mod demand;
 mod endpoints;
 mod groups;
 mod health;
@@ -15,6 +18,10 @@ mod source;
 mod survey;
 mod text;
 
+#[cfg(test)]
+pub(super) use commits::tests as commit_tests;
+pub use commits::{Change, WaitingCommits};
+pub use demand::{Demand, Sender};
 pub use endpoints::{Endpoint, endpoints, identifier, is_plain_host};
 pub use groups::{Groups, find, parts};
 pub use health::{Problem, Topic};

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use crate::api::NodeStatus;
 use crate::api::server_health::ServerHealth;
-use crate::cluster::{ClusterView, Lsn, Member, MemberName, PeerAnswer};
+use crate::cluster::{ClusterView, Lsn, Member, MemberName, MemberReport, PeerAnswer};
 use crate::config::{Dynamic, TimingLimits};
+
+use super::{Groups, MembersView, Sender, members};
 
 /// The keys of a cluster in the DCS, and the response of every member to `GET /patroni`.
 #[derive(Clone, Debug)]
@@ -23,7 +25,7 @@ pub struct Survey {
 impl Survey {
     /// What the leader reports of its witnesses; `None`: the settings ask for none, or its agent knows none.
     pub fn fast_failover(&self) -> Option<String> {
-        crate::cluster::MemberReport::of(&self.view.leader_member()?.data).fast_failover
+        MemberReport::of(&self.view.leader_member()?.data).fast_failover
     }
 
     /// Combines the cluster and the statuses.
@@ -39,6 +41,21 @@ impl Survey {
     /// The status of a member, if it answered.
     pub fn status(&self, member: &str) -> Option<&NodeStatus> {
         self.statuses.get(member)?.as_ref().ok()
+    }
+
+    /// The cluster as `list` shows it, with what the leader's status says about commits.
+    pub fn members(&self) -> MembersView {
+        let mut view = members(&self.cluster, Groups::Plain, &self.view, false);
+        let status = self.view.leader_name().and_then(|leader| self.status(leader));
+        for (part, status) in view.parts.iter_mut().zip(status) {
+            part.senders = Sender::all_of(&status.data);
+            // The leader may not have been able to write it to the DCS.
+            let leader = part.rows.iter_mut().find(|row| row.role.is_leader());
+            if let Some((leader, wait)) = leader.zip(MemberReport::of(&status.data).commit_wait) {
+                leader.report.commit_wait = Some(wait);
+            }
+        }
+        view
     }
 
     /// The statuses in the form that the rules for an election use.

@@ -1,4 +1,4 @@
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::super::forecast::forecast;
 use super::super::forecast::tests::{pgherd_cluster, survey};
@@ -79,7 +79,10 @@ fn only_a_leader_that_works_is_said_to_take_writes() {
 fn commits_that_wait_for_a_standby_are_reported() {
     let strict = set(set(streaming(), "synchronous_mode", json!(true)), "synchronous_mode_strict", json!(true));
     let mut survey = survey([("b", 1000), ("c", 900)], strict);
-    assert!(leader_answer(&survey).ends_with("but commits wait: no standby confirms them"));
+    assert!(
+        leader_answer(&survey)
+            .ends_with("but commits wait: synchronous_mode_strict is on, and no standby can confirm them")
+    );
     let leader = survey.statuses.get_mut("a").unwrap().as_mut().unwrap();
     leader.data.insert("replication".to_owned(), json!([{"state": "streaming", "sync_state": "sync"}]));
     assert_eq!(leader_answer(&survey), "a leads cluster demo and takes writes");

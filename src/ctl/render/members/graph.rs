@@ -94,6 +94,7 @@ pub fn as_graph(views: &[MembersView], format: GraphFormat) -> String {
 fn graph(view: &MembersView, part: &Part) -> Graph {
     let group = if view.groups == Groups::Plain { String::new() } else { format!(", group {}", part.group) };
     let pause = if part.mode.is_paused { " (maintenance mode)" } else { "" };
+    let commits = if view.waiting_commits(part).is_some() { ": commits wait" } else { "" };
     let (placed, circular) = tree(&part.rows.iter().map(tree_node).collect::<Vec<_>>());
     let places = placed.iter().map(|place| (place.index, place.depth)).chain(circular.into_iter().map(|row| (row, 0)));
     let mut nodes = Vec::new();
@@ -109,7 +110,7 @@ fn graph(view: &MembersView, part: &Part) -> Graph {
         }
     }
     nodes.extend(part.missing.iter().map(Node::missing));
-    Graph { title: printable::line(&format!("{}{group}{pause}", view.cluster)).into_owned(), nodes }
+    Graph { title: printable::line(&format!("{}{group}{pause}{commits}", view.cluster)).into_owned(), nodes }
 }
 
 fn tree_node(row: &Row) -> TreeNode<'_> {

@@ -11,6 +11,7 @@ use crate::ctl::documents::{
     Archiving, BackupHealth, Cluster, ClusterList, Copying, Member, PendingReason, ScheduledRestart,
     ScheduledSwitchover, SourceWord, Synchronous,
 };
+use crate::ctl::render::answers::waiting_commits;
 use crate::ctl::render::pgherdctl::{self, Shade};
 use crate::ctl::render::tree::tree;
 use crate::ctl::render::{Format, TermStyle};
@@ -69,6 +70,7 @@ fn cluster_document(view: &MembersView, part: &Part, is_tree: bool) -> Cluster {
             (true, true) => Synchronous::Quorum,
         },
         sync: part.sync.clone(),
+        commit_wait: view.waiting_commits(part),
         standby_cluster: part.mode.is_standby_cluster,
         scheduled_switchover: part.switchover.clone().map(|s| ScheduledSwitchover { at: s.at, from: s.from, to: s.to }),
         members: in_order(part, is_tree, Row::real_upstream).iter().map(member).collect(),
@@ -103,6 +105,7 @@ fn member_document(row: &Row) -> Member {
         replay_lsn: lsn(replay),
         replay_lag_bytes: lag(replay),
         replay_lag_seconds: row.replay_age,
+        apply_delay_ms: row.report.apply_delay_ms,
         catch_up_seconds: row.catch_up,
         streams_from: row.report.streams_from.clone(),
         last_seen_epoch_seconds: row.last_seen,
@@ -203,7 +206,9 @@ fn tsv(views: &[MembersView], is_tree: bool) -> String {
 fn pretty(view: &MembersView, is_tree: bool, style: TermStyle) -> String {
     let timeline = table::common_timeline(view).map(|timeline| format!(", timeline {timeline}"));
     let heading = heading(view) + &timeline.unwrap_or_default();
-    let mut lines = vec![printable::line(&heading).into_owned()];
+    let commits = view.parts.iter().filter_map(|part| view.waiting_commits(part));
+    let mut lines: Vec<String> = commits.flat_map(|commits| waiting_commits(&commits, style)).collect();
+    lines.push(printable::line(&heading).into_owned());
     lines.extend(table::table(view, is_tree, style));
     for part in &view.parts {
         let which = if view.groups == Groups::All { format!("group {}: ", part.group) } else { String::new() };
@@ -412,7 +417,10 @@ fn failed_servers(view: &MembersView, part: &Part) -> Vec<String> {
     let failed: Vec<&Row> = part.rows.iter().filter(|row| has_failed(row)).collect();
     let Some(first) = failed.first() else { return Vec::new() };
     let is_one = |member: &Option<String>| failed.iter().any(|row| Some(&row.name) == member.as_ref());
-    let problems = view.problems().into_iter().filter(|problem| is_one(&problem.member));
+    // Waiting commits are above the table.
+    let commits = view.waiting_commits(part).map(|commits| commits.text());
+    let is_said = |text: &str| commits.as_ref().is_some_and(|commits| text.ends_with(commits));
+    let problems = view.problems().into_iter().filter(|problem| is_one(&problem.member) && !is_said(&problem.text));
     let mut remarks: Vec<String> = problems.map(|problem| format!("{}.", problem.text)).collect();
     remarks.dedup();
     if !remarks.is_empty() {
@@ -429,8 +437,7 @@ fn idle_replicas(view: &MembersView, part: &Part) -> Vec<String> {
     if !old.is_empty() {
         remarks.push(format!("Not known whether they replicate, because their Patroni is old: {}.", old.join(", ")));
     }
-    let idle =
-        |row: &&Row| state_word(row) == "running" && row.role != ShownRole::Leader && !row.is_replication_unknown;
+    let idle = |row: &&Row| state_word(row) == "running" && row.role != ShownRole::Leader && !row.serves();
     let idle: Vec<&str> = part.rows.iter().filter(idle).map(|row| row.name.as_str()).collect();
     if !idle.is_empty() && part.leader.is_some() {
         remarks.push(format!("Running, but not replicating from anywhere: {}.", idle.join(", ")));

@@ -65,7 +65,7 @@ pub(super) fn shade_of(row: &Row) -> Shade {
         "stopped" | "crashed" => Shade::Bad,
         failed if failed.ends_with("failed") => Shade::Bad,
         NO_ANSWER => Shade::Bad,
-        "running" if row.role == ShownRole::Leader => Shade::Good,
+        "running" if row.role == ShownRole::Leader || row.awaits_delay() => Shade::Good,
         "streaming" => Shade::Good,
         "in archive recovery" if row.role == ShownRole::StandbyLeader => Shade::Good,
         _ => Shade::Warn,
@@ -156,12 +156,18 @@ pub(super) fn lag_bytes((receive, replay): (Position, Position)) -> Option<u64> 
     })
 }
 
+/// Whether the lag is more than the limit, and not because of a delay.
+fn is_far(row: &Row, limit: u64) -> bool {
+    let lag = if row.is_delayed() { row.lag() } else { row.positions.and_then(lag_bytes) };
+    lag.is_some_and(|lag| lag > limit)
+}
+
 /// The lag in bytes and, if known, in seconds.
 fn lag(row: &Row, limit: u64) -> StyledCell {
     let Some(positions) = row.positions else { return StyledCell::plain("") };
     let Some(lag) = lag_bytes(positions) else { return StyledCell::shaded("unknown", Shade::Warn) };
     let age = row.replay_age.map(|seconds| format!(", {}", span(i64::try_from(seconds).unwrap_or(i64::MAX))));
-    let shade = if lag > limit { Shade::Warn } else { Shade::Plain };
+    let shade = if is_far(row, limit) { Shade::Warn } else { Shade::Plain };
     StyledCell::shaded(bytes(lag) + &age.unwrap_or_default(), shade)
 }
 
@@ -191,13 +197,13 @@ pub(super) fn sentences(view: &MembersView, part: &Part, style: TermStyle) -> Ve
             let text = format!("{} streams from {upstream}, and not from {expected}.", row.name);
             lines.push(sentence(&text, Shade::Warn, style));
         }
+        lines.extend(row.delay_text().map(|delay| sentence(&format!("{} {delay}.", row.name), Shade::Plain, style)));
         if let Some(time) = row.catch_up {
             let time = span(i64::try_from(time).unwrap_or(i64::MAX));
             lines.push(sentence(&format!("{} catches up in about {time}.", row.name), Shade::Plain, style));
         }
     }
-    let is_far = |row: &&Row| row.positions.and_then(lag_bytes).is_some_and(|lag| lag > part.lag_limit);
-    let far = part.rows.iter().filter(|row| row.is_shown && row.serves()).filter(is_far);
+    let far = part.rows.iter().filter(|row| row.is_shown && row.serves() && is_far(row, part.lag_limit));
     let far: Vec<&str> = far.map(|row| row.name.as_str()).collect();
     if let Some(first) = far.first() {
         let (limit, names) = (bytes(part.lag_limit), far.join(", "));

@@ -1,5 +1,5 @@
-//! Asks the upstreams of replicas that run an old version of Patroni whether these stream. Such a replica does not say
-//! it itself.
+//! Asks members which standbys stream from them, where the keys do not say it: a replica that runs an old version of
+//! Patroni does not publish it, and a server without an agent publishes nothing.
 
 use std::time::Duration;
 
@@ -7,16 +7,18 @@ use futures::future::join_all;
 use serde_json::Value;
 use tokio::time::timeout;
 
+use crate::api::Client;
 use crate::ctl::Context;
-use crate::ctl::view::MembersView;
+use crate::ctl::view::{MembersView, Part, Sender};
 
 /// Time limit for all upstreams together: `list` must not wait for one that is gone.
 const LIMIT: Duration = Duration::from_secs(1);
 
-/// Completes the state of replicas whose state is not known. It stays unknown if their upstream does not answer.
+/// Completes the state of replicas whose state is not known, and asks a leader whose commits seem to wait. What a
+/// member does not answer stays unknown.
 pub(crate) async fn add(context: &Context<'_>, views: &mut [MembersView]) {
     let parts = || views.iter().flat_map(|view| &view.parts);
-    if !parts().any(|part| part.rows.iter().any(|row| row.is_replication_unknown)) {
+    if !parts().any(|part| part.needs_senders() || part.rows.iter().any(|row| row.is_replication_unknown)) {
         return;
     }
     // Wrong settings of the REST client are no reason to show nothing.
@@ -33,5 +35,14 @@ pub(crate) async fn add(context: &Context<'_>, views: &mut [MembersView]) {
         for (upstream, senders) in join_all(asked).await.into_iter().flatten() {
             part.add_senders(&upstream, &senders);
         }
+        if part.needs_senders() {
+            part.senders = of_leader(&client, part).await;
+        }
     }
+}
+
+/// The standbys that stream from the leader; `None` if it does not say.
+pub(crate) async fn of_leader(client: &Client, part: &Part) -> Option<Vec<Sender>> {
+    let status = timeout(LIMIT, client.node_status(part.primary()?.api_url.as_ref()?)).await.ok()?.ok()?;
+    Sender::all_of(&status.data)
 }

@@ -1,0 +1,225 @@
+//! Whether commits wait for standbys now, and whether they would after a change. Pure.
+//!
+//! A leader that runs pgherd reports waiting commits itself. For other leaders, and for changes, they follow from the
+//! configuration and from the standbys that could confirm a commit.
+
+use serde::Serialize;
+
+use crate::cluster::{CommitWait, Tags, WaitCause};
+
+use super::demand::STANDBY_NAMES;
+use super::{Demand, Groups, MembersView, Part, Row, Sender, ShownRole};
+
+/// Commits on the leader are not acknowledged.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct WaitingCommits {
+    /// The leader.
+    pub leader: String,
+    /// The cause: `strict`, `absent`, `silent`, `foreign_names` or `other`.
+    #[cfg_attr(test, schemars(with = "String"))]
+    pub cause: WaitCause,
+    /// The cause in words.
+    pub why: String,
+    /// The standbys that commits wait for; empty if none is known.
+    pub standbys: Vec<String>,
+    /// Since when, in seconds since the epoch; null if the leader does not report it.
+    pub since_epoch_seconds: Option<i64>,
+    /// What helps. Each step ends with its command.
+    pub next: Vec<String>,
+}
+
+impl WaitingCommits {
+    /// A sentence without a full stop. It does not change with time, so that commands can compare problems.
+    pub fn text(&self) -> String {
+        format!("commits wait on {}: {}", self.leader, self.why)
+    }
+}
+
+/// What a command is about to change. The default changes nothing.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Change<'a> {
+    /// The members whose servers will not stream.
+    pub away: &'a [&'a str],
+    /// The new leader. The old one follows it, unless it is away.
+    pub leader: Option<&'a str>,
+    /// What the new configuration demands.
+    pub demand: Option<&'a Demand>,
+}
+
+impl MembersView {
+    /// Whether commits wait in this part of the cluster, why, and what helps.
+    pub fn waiting_commits(&self, part: &Part) -> Option<WaitingCommits> {
+        let leader = part.primary()?;
+        let reported = leader.report.commit_wait.as_ref();
+        let derived = || {
+            let is_unconfirmed = match &part.senders {
+                Some(senders) => !senders.iter().any(|sender| sender.is_synchronous),
+                None => part.stops_commits(Change::default()).is_some(),
+            };
+            let wait = CommitWait { since: 0, cause: WaitCause::Strict, standbys: Vec::new() };
+            (part.demand.is_strict() && is_unconfirmed).then_some(wait)
+        };
+        let wait = reported.cloned().or_else(derived)?;
+        Some(WaitingCommits {
+            leader: leader.name.clone(),
+            cause: wait.cause,
+            why: wait.to_string(),
+            next: self.remedies(part, &leader.name, &wait),
+            since_epoch_seconds: reported.map(|wait| wait.since),
+            standbys: wait.standbys,
+        })
+    }
+
+    /// The waiting commits of the first part that has any.
+    pub fn first_waiting_commits(&self) -> Option<WaitingCommits> {
+        self.parts.iter().find_map(|part| self.waiting_commits(part))
+    }
+
+    /// The step after which commits need no standby any more; `None` if they need none.
+    pub fn way_without_standbys(&self, part: &Part, demand: &Demand) -> Option<String> {
+        let change = match demand {
+            Demand::Nothing => return None,
+            Demand::Strict { .. } => "-s synchronous_mode_strict=false".to_owned(),
+            Demand::Names { .. } => format!("-p {STANDBY_NAMES}="),
+        };
+        Some(format!("to let commits go on without a standby: pgherdctl edit-config {} {change}", self.target(part)))
+    }
+
+    /// The arguments that name this part in a command.
+    fn target(&self, part: &Part) -> String {
+        match self.groups {
+            Groups::Plain => self.cluster.clone(),
+            Groups::One(_) | Groups::All => format!("{} --group {}", self.cluster, part.group),
+        }
+    }
+
+    fn remedies(&self, part: &Part, leader: &str, wait: &CommitWait) -> Vec<String> {
+        let cluster = &self.cluster;
+        let others = part.rows.iter().filter(|row| row.name != leader);
+        let known: Vec<&str> = others.map(|row| row.name.as_str()).chain(part.expected()).collect();
+        let is_awaited = |name: &&&str| wait.standbys.iter().any(|it| it.eq_ignore_ascii_case(name));
+        let is_down = |name: &&&str| part.rows.iter().all(|row| row.name != ***name || !row.serves());
+        let standby = known.iter().find(is_awaited).or_else(|| match wait.cause {
+            WaitCause::ForeignNames => None,
+            WaitCause::Strict | WaitCause::Absent | WaitCause::Silent | WaitCause::Other => known.iter().find(is_down),
+        });
+        let mut next = Vec::from_iter(standby.map(|name| match wait.cause {
+            WaitCause::Silent => {
+                format!("check the disk and the network of {name}; its state: pgherdctl explain {cluster} {name}")
+            }
+            WaitCause::Strict | WaitCause::Absent | WaitCause::ForeignNames | WaitCause::Other => {
+                format!("to bring a standby back: pgherdctl explain {cluster} {name}")
+            }
+        }));
+        let is_configured = matches!(part.demand, Demand::Names { .. });
+        if wait.cause == WaitCause::ForeignNames && part.mode.is_synchronous {
+            // The agent overrides every other source.
+            next.push(format!(
+                "to start the server without this value on its command line: pgherdctl restart {} {leader}",
+                self.target(part)
+            ));
+        } else if wait.cause == WaitCause::ForeignNames && !is_configured {
+            next.push(format!(
+                "remove {STANDBY_NAMES} from the file of {leader}, or run `ALTER SYSTEM RESET {STANDBY_NAMES}` on its \
+                 server; then: pgherdctl reload {} {leader}",
+                self.target(part)
+            ));
+        } else {
+            next.extend(self.way_without_standbys(part, &part.demand));
+        }
+        if next.is_empty() {
+            next.push(format!("to see what the leader does about it: pgherdctl events {cluster} --since 10min"));
+        }
+        next
+    }
+}
+
+impl Part {
+    /// The leader, if its server runs as a primary.
+    pub fn primary(&self) -> Option<&Row> {
+        let leader = self.rows.iter().find(|row| Some(&row.name) == self.leader.as_ref())?;
+        (leader.role == ShownRole::Leader && leader.serves() && !leader.is_read_only).then_some(leader)
+    }
+
+    /// Whether only the leader's [`Sender`]s can settle if commits wait: the keys show no standby that could confirm
+    /// them, but a server streams on when its agent has ended.
+    pub fn needs_senders(&self) -> bool {
+        let is_unreported = self.primary().is_some_and(|leader| leader.report.commit_wait.is_none());
+        is_unreported && self.demand.is_strict() && self.stops_commits(Change::default()).is_some()
+    }
+
+    /// Why commits would wait after this change, until somebody acts. `None`: they would not, or nobody would lead.
+    pub fn stops_commits(&self, change: Change<'_>) -> Option<String> {
+        let leader = change.leader.or(self.leader.as_deref()).filter(|leader| !change.away.contains(leader))?;
+        let standbys = self.rows.iter().filter(|row| self.would_stream(row, leader, change.away));
+        let is_prompt = |row: &&Row, by_replay: bool| !(by_replay && row.is_delayed());
+        match change.demand.unwrap_or(&self.demand) {
+            Demand::Nothing => None,
+            Demand::Strict { by_replay } => {
+                (standbys.filter(|row| is_prompt(row, *by_replay) && !row.tags().nosync()).count() == 0).then(|| {
+                    format!("synchronous_mode_strict is on, and {leader} would have no standby to confirm them")
+                })
+            }
+            Demand::Names { wanted, by_replay } => {
+                // Standbys that are no members, such as `pg_receivewal`, are only known to follow the present leader.
+                let is_foreign = |name: &&str| self.rows.iter().all(|row| !row.name.eq_ignore_ascii_case(name));
+                let senders = self.senders.iter().flatten().map(|sender| sender.name.as_str());
+                let standbys = standbys.filter(|row| is_prompt(row, *by_replay));
+                let names = standbys.map(|row| row.name.as_str()).chain(senders.filter(is_foreign));
+                let found = names.filter(|name| wanted.blocks || wanted.names.contains(&name.to_lowercase())).count();
+                let listed: Vec<&str> = wanted.names.iter().map(String::as_str).collect();
+                let listed = if wanted.blocks { "all standbys".to_owned() } else { listed.join(", ") };
+                (found < wanted.number).then(|| {
+                    format!(
+                        "{STANDBY_NAMES} asks for {} of {listed}, and {found} would stream from {leader}",
+                        wanted.number
+                    )
+                })
+            }
+        }
+    }
+
+    /// Whether this member would stream directly from `leader`, whose commits only such a standby can confirm.
+    fn would_stream(&self, row: &Row, leader: &str, away: &[&str]) -> bool {
+        if row.name == leader || away.contains(&row.name.as_str()) || row.tags().nostream() {
+            return false;
+        }
+        // A member whose source is away follows the leader.
+        let cascades = row.follows.as_deref().is_some_and(|source| source != leader && !away.contains(&source));
+        if row.role.is_leader() {
+            return row.serves() && !cascades;
+        }
+        let is_direct = row.follows.is_none() || row.follows == self.leader;
+        // It connects to another upstream only when it has replayed the WAL that it has.
+        if row.is_delayed() && !(is_direct && self.leader.as_deref() == Some(leader)) {
+            return false;
+        }
+        // The key of a lost standby stays until its lease ends.
+        let is_sender =
+            |senders: &Vec<Sender>| senders.iter().any(|sender| sender.name.eq_ignore_ascii_case(&row.name));
+        let streams = match self.senders.as_ref().filter(|_| is_direct) {
+            Some(senders) => is_sender(senders),
+            None => row.state == "streaming" || row.is_replication_unknown,
+        };
+        streams && !cascades
+    }
+
+    /// The members that may lead after a switchover that names no candidate.
+    pub fn possible_successors(&self) -> Vec<&str> {
+        let may_lead = |row: &&Row| {
+            let has_commits = !self.mode.is_synchronous || row.role != ShownRole::Replica;
+            !row.role.is_leader() && row.serves() && has_commits && !row.tags().nofailover()
+        };
+        self.rows.iter().filter(may_lead).map(|row| row.name.as_str()).collect()
+    }
+}
+
+impl Row {
+    fn tags(&self) -> Tags {
+        self.tags.clone().map(Tags).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+pub(in crate::ctl) mod tests;

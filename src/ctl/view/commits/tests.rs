@@ -1,0 +1,84 @@
+use serde_json::{Value, json};
+
+use super::*;
+use crate::cluster::builder::ClusterBuilder;
+use crate::ctl::view::{Mode, members};
+
+/// The first member leads, and the others stream. In synchronous mode, all of them are synchronous.
+pub(in crate::ctl) fn cluster(names: &[&str], config: Value) -> ClusterBuilder {
+    let streams =
+        |cluster: ClusterBuilder, name: &&str| cluster.member_field(name, "replication_state", json!("streaming"));
+    names[1..].iter().fold(ClusterBuilder::new(names), streams).with(|view| {
+        if Mode::of(config.as_object()).is_synchronous {
+            view.sync.leader = Some(names[0].into());
+            view.sync.voters = names[1..].iter().map(|name| (*name).into()).collect();
+        }
+        view.config.as_mut().unwrap().document = config.as_object().cloned();
+    })
+}
+
+pub(in crate::ctl) fn strict(mode: &Value) -> Value {
+    json!({"synchronous_mode": mode, "synchronous_mode_strict": true})
+}
+
+pub(in crate::ctl) fn named(names: &str) -> Value {
+    json!({"postgresql": {"parameters": {STANDBY_NAMES: names}}})
+}
+
+pub(in crate::ctl) fn shown(cluster: ClusterBuilder) -> MembersView {
+    members("demo", Groups::Plain, &cluster.build(), false)
+}
+
+/// The leader has said that these standbys stream, and that they are synchronous.
+pub(in crate::ctl) fn with_senders(mut view: MembersView, names: &[&str]) -> MembersView {
+    let sender = |name: &&str| Sender { name: (*name).to_owned(), is_synchronous: true };
+    view.parts[0].senders = Some(names.iter().map(sender).collect());
+    view
+}
+
+#[test]
+fn waiting_commits_are_derived_for_a_leader_that_does_not_report_them() {
+    for mode in [json!(true), json!("quorum")] {
+        let two = || cluster(&["a", "b"], strict(&mode));
+        let idle = || two().member_field("b", "replication_state", json!(null));
+        let lost = || shown(two().with(|view| view.members.truncate(1)));
+        let archive = two().member_field("b", "replication_state", json!("in archive recovery"));
+        for (case, view, waits) in [
+            ("healthy", shown(two()), false),
+            ("alone", shown(cluster(&["a"], strict(&mode))), true),
+            ("the key of the standby has expired", lost(), true),
+            ("its server streams without an agent", with_senders(lost(), &["b"]), false),
+            ("its key is still there", with_senders(shown(two()), &[]), true),
+            ("it does not stream", shown(idle()), true),
+            ("it reads the archive", shown(archive), true),
+            ("it has nosync", shown(two().member_field("b", "tags", json!({"nosync": true}))), true),
+            ("an old Patroni does not say it", shown(idle().member_field("b", "version", json!("2.1.7"))), false),
+            ("there is no leader", shown(idle().unlocked()), false),
+            ("the leader is down", shown(idle().member_field("a", "state", json!("stopped"))), false),
+            ("not strict", shown(cluster(&["a"], json!({"synchronous_mode": mode}))), false),
+        ] {
+            assert_eq!(view.first_waiting_commits().is_some(), waits, "{case}, {mode}");
+        }
+        assert!(lost().parts[0].needs_senders() && !shown(two()).parts[0].needs_senders());
+    }
+}
+
+#[test]
+fn the_remedy_fits_the_cause() {
+    let next = |config: Value, cause: &str, standby: &str| {
+        let wait = json!({"since": 7, "cause": cause, "standbys": [standby]});
+        let view = shown(cluster(&["a", "b"], config).member_field("a", "commit_wait", wait));
+        let commands = view.first_waiting_commits().unwrap().next;
+        commands.iter().map(|step| step.split_once("pgherdctl ").unwrap().1).collect::<Vec<_>>().join("; ")
+    };
+    let (on, lenient) = (strict(&json!(true)), json!({"synchronous_mode": true}));
+    assert_eq!(next(on.clone(), "silent", "B"), "explain demo b; edit-config demo -s synchronous_mode_strict=false");
+    assert_eq!(next(lenient.clone(), "absent", "b"), "explain demo b");
+    assert_eq!(next(on, "foreign_names", "old"), "restart demo a");
+    assert_eq!(next(json!({}), "foreign_names", "old"), "reload demo a");
+    assert_eq!(next(named("old"), "foreign_names", "old"), "edit-config demo -p synchronous_standby_names=");
+    assert_eq!(next(lenient, "of a newer version", "old"), "events demo --since 10min");
+
+    let citus = members("demo", Groups::One(2), &cluster(&["a"], strict(&json!(true))).build(), false);
+    assert!(citus.first_waiting_commits().unwrap().next[0].contains("edit-config demo --group 2 -s"));
+}

@@ -1,0 +1,77 @@
+//! The standbys that commits need, and those that the leader has. Pure.
+
+use serde_json::{Map, Value};
+
+use crate::cluster::StandbyNames;
+use crate::cluster::tags::as_boolish;
+
+use super::Mode;
+
+pub(super) const STANDBY_NAMES: &str = "synchronous_standby_names";
+
+/// The standbys without which the dynamic configuration lets commits wait for ever.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Demand {
+    /// None: replication is asynchronous, or the leader stops waiting for standbys that are gone.
+    #[default]
+    Nothing,
+    /// Any one standby (`synchronous_mode_strict`). The leader lowers `synchronous_node_count` to those that it has.
+    Strict {
+        /// A standby confirms a commit only when it has replayed it (`synchronous_commit: remote_apply`).
+        by_replay: bool,
+    },
+    /// Those of the parameter `synchronous_standby_names`, which counts only without `synchronous_mode`.
+    Names {
+        /// The parameter.
+        wanted: StandbyNames,
+        /// As in strict mode.
+        by_replay: bool,
+    },
+}
+
+impl Demand {
+    /// Reads a dynamic configuration. What a member's own file sets is not known here.
+    pub fn of(document: Option<&Map<String, Value>>) -> Self {
+        let mode = Mode::of(document);
+        let parameter = |name: &str| document?.get("postgresql")?.get("parameters")?.get(name);
+        let is_local = |value: &Value| as_boolish(value) == Some(false) || value == "local";
+        if mode.is_standby_cluster || parameter("synchronous_commit").is_some_and(is_local) {
+            return Self::Nothing;
+        }
+        let by_replay = parameter("synchronous_commit").is_some_and(|value| value == "remote_apply");
+        if mode.is_synchronous {
+            let is_strict = document.and_then(|document| as_boolish(document.get("synchronous_mode_strict")?));
+            return if is_strict == Some(true) { Self::Strict { by_replay } } else { Self::Nothing };
+        }
+        let wanted = StandbyNames::parse(parameter(STANDBY_NAMES).and_then(Value::as_str).unwrap_or_default());
+        if wanted.number == 0 { Self::Nothing } else { Self::Names { wanted, by_replay } }
+    }
+
+    /// Whether it is that of strict mode.
+    pub fn is_strict(&self) -> bool {
+        matches!(self, Self::Strict { .. })
+    }
+}
+
+/// A standby that streams from the leader, from its `pg_stat_replication`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sender {
+    /// Its `application_name`.
+    pub name: String,
+    /// Whether commits count its confirmations.
+    pub is_synchronous: bool,
+}
+
+impl Sender {
+    /// Reads the leader's `GET /patroni`. `None`: its server has not answered as a primary.
+    pub fn all_of(status: &Map<String, Value>) -> Option<Vec<Self>> {
+        status.get("xlog")?.get("location")?;
+        // The field is absent if there are no standbys.
+        let senders = status.get("replication").and_then(Value::as_array).into_iter().flatten();
+        let sender = |sender: &Value| Self {
+            name: sender["application_name"].as_str().unwrap_or_default().to_owned(),
+            is_synchronous: matches!(sender["sync_state"].as_str(), Some("sync" | "quorum")),
+        };
+        Some(senders.filter(|sender| sender["state"] == "streaming").map(sender).collect())
+    }
+}
