@@ -130,6 +130,7 @@ const KNOWN_IN_SECTIONS: [(&str, bool, &[&str]); 2] = [
             "primary_slot_name",
             "recovery_min_apply_delay",
             "restore_command",
+            "use_member_name",
         ],
     ),
 ];
