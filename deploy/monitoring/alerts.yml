@@ -17,6 +17,20 @@ groups:
     annotations:
       summary: Cluster {{ $labels.scope }} has {{ $value }} primaries
       description: Stop the server that does not hold the leader key. `pgherdctl list {{ $labels.scope }}` shows the leader.
+  - alert: PgherdCommitsWait
+    # The agent reports only a wait that has lasted for five seconds.
+    expr: pgherd_commits_wait == 1
+    labels: {severity: critical}
+    annotations:
+      summary: Commits in cluster {{ $labels.scope }} wait for standbys (cause {{ $labels.cause }})
+      description: "`pgherdctl explain {{ $labels.scope }}` shows for which."
+  - alert: PgherdNamesake
+    expr: pgherd_namesakes > 0
+    for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: A WAL receiver uses the name of a member of cluster {{ $labels.scope }}
+      description: That member is no synchronous standby until it stops. The log of {{ $labels.name }} contains its address.
   - alert: PgherdAgentDown
     expr: up{job=~"pgherd-.*"} == 0
     for: 1m
@@ -62,10 +76,11 @@ groups:
       summary: "{{ $labels.name }} (cluster {{ $labels.scope }}) does not stream from its upstream"
       description: "`pgherdctl explain {{ $labels.scope }} {{ $labels.name }}` shows the reason."
   - alert: PgherdReplicationLag
-    # The position of a server that is down is 0.
+    # The position of a server that is down is 0. A delayed replica lags on purpose.
     expr: >-
       max by (scope) (patroni_xlog_location)
-      - on (scope) group_right () (patroni_xlog_replayed_location > 0 and patroni_replica == 1)
+      - on (scope) group_right () (patroni_xlog_replayed_location > 0 and patroni_replica == 1
+      unless pgherd_apply_delay_seconds > 0)
       > 100e6
     for: 5m
     labels: {severity: warning}

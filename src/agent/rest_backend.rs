@@ -107,6 +107,8 @@ impl api::RestBackend for AgentNode {
                 is_api_open: state.node.is_api_open,
                 fast_failover: state.fast_failover.clone(),
                 connecting_since: state.connecting_since,
+                commit_wait: state.commits.wait.clone(),
+                namesakes: state.namesakes.clone(),
                 copying: self.backups.copy_progress(),
                 backup: state.backup.clone().filter(|_| holds_lock),
                 ..MemberReport::of_server(&state.instance)

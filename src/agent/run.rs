@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::error;
 
 use crate::cluster::{ClusterView, Monitor, Role, as_ms};
@@ -16,6 +17,7 @@ use crate::ha::{
     self, Decision, FailsafePeer, LargestTtl, LastRenewal, Memory, Observation, PastPromises, RunningTask, Snapshot,
     StepOutcomes,
 };
+use crate::io::spawn;
 
 use super::decision_log::DecisionLog;
 use super::executor::{Executor, ExitReason};
@@ -26,6 +28,8 @@ use super::ports::Ports;
 use super::shared_state::SharedState;
 use super::watchdog::Watchdog;
 use super::witnesses::{WitnessHost, Witnesses};
+
+mod commit_watch;
 
 /// How often one cycle may decide.
 const MAX_DECISIONS: usize = 12;
@@ -147,6 +151,8 @@ impl Runner {
         let mut changes = self.executor.ports.dcs.changes();
         let postgres_events = self.executor.ports.postgres.events();
         let wake = Arc::clone(&self.executor.shared.wake);
+        let watch = commit_watch::watch(self.shared_state(), self.executor.ports.clone());
+        let _watch = AbortOnDropHandle::new(spawn::task(watch));
         let mut wake_at = Instant::now();
         let mut is_shutdown_requested = false;
         loop {
@@ -208,7 +214,10 @@ impl Runner {
         // Collect the task before probing the server: the probe must show the effects of a task that has ended.
         let ended = executor.jobs.ended_task().await;
         ended.iter().for_each(|ended| executor.forget_copies(&ended.task));
-        let (view, instance) = executor.observe().await;
+        let (view, mut instance) = executor.observe().await;
+        if instance.is_postmaster_alive && instance.is_primary() != Some(false) {
+            instance.commits = executor.shared.read(|state| state.commits.clone());
+        }
         executor.shared.publish_role(instance.is_primary());
         if let Snapshot::Read(view) = &view {
             executor.settings.apply_changes(view, &executor.ports, &mut executor.jobs);
@@ -329,6 +338,7 @@ impl Runner {
         let (absent, fast_failover) = (self.absent(seen), executor.witnesses.as_ref().and_then(|it| it.report()));
         let watchdog_works = executor.watchdog.works(settings, executor.lease.leads() && !settings.pause);
         let awaits_stream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_stream);
+        let awaits_upstream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_upstream);
         executor.shared.update(|state| {
             state.unable_from = unable_from;
             state.node = node.clone();
@@ -343,7 +353,9 @@ impl Runner {
             state.absent = absent;
             state.fast_failover = fast_failover;
             state.wal_on_disk = ha::wal_on_disk(seen, &self.memory);
-            state.connecting_since = self.memory.stream.connecting_since.filter(|_| awaits_stream);
+            state.connecting_since = self.memory.stream.connecting_since.filter(|_| awaits_upstream);
+            state.are_names_overridden = ha::are_names_overridden(&self.memory, seen.now_ms);
+            state.namesakes = self.memory.sync.namesakes.keys().cloned().collect();
             state.is_watchdog_unusable = seen.watchdog == ha::Watchdog::Unusable;
             state.watchdog_works = watchdog_works;
         });

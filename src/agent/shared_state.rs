@@ -11,7 +11,9 @@ use tokio::time::Instant;
 
 use crate::api::{FailsafeRefusal, FailsafeRequest, RoleState};
 use crate::cluster::backup::BackupSummary;
-use crate::cluster::{ClusterView, InstanceState, Lsn, MemberName, Role, ScheduledRestart, Version, WalOnDisk};
+use crate::cluster::{
+    ClusterView, Commits, InstanceState, Lsn, MemberName, Role, ScheduledRestart, Version, WalOnDisk,
+};
 use crate::config::Dynamic;
 use crate::ha::{Decision, Memory, NodeConfig, Observation, Reply, RequestKind};
 use crate::io::clock::local_now;
@@ -109,6 +111,12 @@ pub struct AgentState {
     pub wal_on_disk: Option<WalOnDisk>,
     /// Summary of the cluster's backups; `None` if none are configured.
     pub backup: Option<BackupSummary>,
+    /// The commits of a primary at the last look, which may be later than the last cycle.
+    pub commits: Commits,
+    /// See [`crate::ha::are_names_overridden`].
+    pub(super) are_names_overridden: bool,
+    /// See [`crate::cluster::MemberReport::namesakes`].
+    pub namesakes: Vec<String>,
 }
 
 impl AgentState {
@@ -174,6 +182,9 @@ impl SharedState {
             // Before the first cycle, the agent does not know whether there are data.
             wal_on_disk: Some(WalOnDisk { returns: true, ..WalOnDisk::default() }),
             backup: None,
+            commits: Commits::default(),
+            are_names_overridden: false,
+            namesakes: Vec::new(),
         };
         let shared = Self {
             state: Mutex::new(state),

@@ -2,10 +2,11 @@
 
 use std::fmt::{Display, Write as _};
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use crate::COMPATIBLE_VERSION;
 use crate::cluster::backup::{BackupState, BackupWork};
-use crate::cluster::{Archiving, PostgresState, Role};
+use crate::cluster::{Archiving, MemberReport, PostgresState, Role, WaitCause};
 use crate::config::SynchronousMode;
 
 use super::rest_backend::{FailoverForecast, FileStatus, NodeFacts};
@@ -210,10 +211,26 @@ fn pgherd_metrics(page: &mut Page, snapshot: &StatusSnapshot<'_>) {
     page.series("gauge", "pgherd_guard_missing", help, u8::from(snapshot.facts.report.is_guard_missing));
     let help = "The running server does not accept its agent's new connections, and so probably no others.";
     page.series("gauge", "pgherd_refuses_connections", help, u8::from(snapshot.facts.report.turns_away.is_some()));
+    commits(page, &snapshot.facts.report);
     files(page, &snapshot.facts.files);
     if let Some(archiving) = &snapshot.facts.report.archiving {
         archive(page, archiving);
     }
+}
+
+/// Adds metrics of synchronous replication.
+fn commits(page: &mut Page, report: &MemberReport) {
+    let wait = report.commit_wait.as_ref();
+    let help = "The commits of this primary wait for standbys that do not confirm them, by cause.";
+    let causes = WaitCause::ALL.map(|(cause, name)| (name, u8::from(wait.is_some_and(|wait| wait.cause == cause))));
+    page.series_by("pgherd_commits_wait", help, "cause", causes);
+    let help = "Since when they have waited, seconds since the epoch, 0 when they do not.";
+    page.series("gauge", "pgherd_commits_wait_since", help, wait.map_or(0, |wait| wait.since));
+    let help = "Members that do not count as synchronous standbys, because another WAL receiver uses their name.";
+    page.series("gauge", "pgherd_namesakes", help, report.namesakes.len());
+    let help = "The recovery_min_apply_delay of a standby.";
+    let delay = Duration::from_millis(report.apply_delay_ms.unwrap_or(0));
+    page.series("gauge", "pgherd_apply_delay_seconds", help, delay.as_secs_f64());
 }
 
 /// Adds metrics of the files that the configuration names.

@@ -234,6 +234,8 @@ fn member_document(view: &ClusterView, dynamic: &Dynamic, member: &Member) -> Va
     for key in [
         CONNECTING_SINCE,
         COPYING,
+        "commit_wait",
+        "apply_delay_ms",
         "timeline",
         "pending_restart",
         "pending_restart_reason",

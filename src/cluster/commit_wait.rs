@@ -4,6 +4,40 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::standby_names::Names;
+
+/// What a primary's agent has found by following its commits and standbys over time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Commits {
+    /// They wait for longer than the agent needs to leave out a standby.
+    pub wait: Option<CommitWait>,
+    /// Standbys that have not confirmed WAL in time, and confirm nothing now.
+    pub silent: Names,
+    /// Standbys that have not confirmed WAL in time. They receive it again, but have yet to show that they keep up.
+    pub unsteady: Names,
+    /// Some have lately waited for the replay of a standby, as with `synchronous_commit: remote_apply`.
+    pub await_replay: bool,
+}
+
+impl Commits {
+    /// Whether there is nothing to tell.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The standbys that commits should not wait for.
+    pub fn left_out(&self) -> Names {
+        self.silent.union(&self.unsteady).cloned().collect()
+    }
+
+    /// Whether both lead to the same decisions. Only strict mode has a use for an unsteady standby.
+    pub fn has_same_effect(&self, other: &Self, is_strict: bool) -> bool {
+        let is_same = self.wait == other.wait && self.await_replay == other.await_replay;
+        is_same && self.left_out() == other.left_out() && (!is_strict || self.silent == other.silent)
+    }
+}
+
 /// What a primary publishes while its commits are not acknowledged, or a commit would not be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitWait {
@@ -31,6 +65,17 @@ pub enum WaitCause {
     /// Sessions wait for another reason, or for one that only a newer version knows.
     #[serde(other)]
     Other,
+}
+
+impl WaitCause {
+    /// All causes, with their names in documents and metrics.
+    pub const ALL: [(Self, &str); 5] = [
+        (Self::Strict, "strict"),
+        (Self::Absent, "absent"),
+        (Self::Silent, "silent"),
+        (Self::ForeignNames, "foreign_names"),
+        (Self::Other, "other"),
+    ];
 }
 
 /// The cause as a clause, such as `n2 is connected, but confirms nothing`.

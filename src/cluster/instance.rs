@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::archiving::Archiving;
+use super::commit_wait::Commits;
 use super::copying::CopyProgress;
 use super::leader_change::LostCommits;
 use super::lsn::Lsn;
@@ -154,6 +155,18 @@ pub struct WalSender {
     pub flush_lsn: Option<Lsn>,
     /// Replayed position.
     pub replay_lsn: Option<Lsn>,
+    /// Sent position.
+    #[serde(default)]
+    pub sent_lsn: Option<Lsn>,
+    /// The sender's process ID.
+    #[serde(default)]
+    pub pid: Option<i32>,
+    /// The replication slot in use.
+    #[serde(default)]
+    pub slot: Option<String>,
+    /// The standby's IP address; `None` for a Unix socket.
+    #[serde(default)]
+    pub address: Option<String>,
 }
 
 /// The result of the monitoring query.
@@ -199,9 +212,28 @@ pub struct Monitor {
     /// `false` while it is empty.
     #[serde(default)]
     pub is_checkpointer_busy: bool,
+    /// Some of the commits that wait for standbys, each as a text that stays the same while it waits.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waiting_commits: Vec<String>,
+    /// A standby's `recovery_min_apply_delay` in milliseconds, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub apply_delay_ms: Option<u64>,
+    /// Replay waits for that delay now. After a start, PostgreSQL asks for no WAL until it has replayed what it has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_delaying: bool,
 }
 
 impl Monitor {
+    /// Whether a commit waits for synchronous standbys, unless its session has another `synchronous_commit`.
+    pub fn do_commits_wait(&self) -> bool {
+        !matches!(self.synchronous_commit.as_str(), "off" | "local")
+    }
+
+    /// Whether it is a standby that needs WAL, and does not stream.
+    pub fn awaits_upstream(&self) -> bool {
+        self.awaits_stream() && !self.is_delaying
+    }
+
     /// The WAL position of this server: flushed on a primary, the higher of received and replayed on a standby.
     pub fn position(&self) -> Lsn {
         if self.in_recovery { self.receive_lsn.max(self.replay_lsn) } else { self.flush_lsn }
@@ -338,6 +370,9 @@ pub struct InstanceState {
     /// have nothing to do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocked_context_switches: Option<u64>,
+    /// The commits of a primary. The agent adds this to a probe's result.
+    #[serde(default, skip_serializing_if = "Commits::is_empty")]
+    pub commits: Commits,
 }
 
 impl InstanceState {

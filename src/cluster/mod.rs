@@ -41,7 +41,7 @@ mod view;
 pub mod wal_on_disk;
 
 pub use archiving::Archiving;
-pub use commit_wait::{CommitWait, WaitCause};
+pub use commit_wait::{CommitWait, Commits, WaitCause};
 pub use config_change::SettingChange;
 pub use copying::CopyProgress;
 pub use event::{Event, EventKind};

@@ -48,6 +48,10 @@ pub struct MemberReport {
     pub commit_wait: Option<CommitWait>,
     /// The standby's `recovery_min_apply_delay`, in milliseconds, if it has one.
     pub apply_delay_ms: Option<u64>,
+    /// Only of a leader in a synchronous mode: the members that do not count as synchronous standbys, because another
+    /// WAL receiver uses their name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub namesakes: Vec<String>,
 }
 
 impl MemberReport {
@@ -58,6 +62,8 @@ impl MemberReport {
             failure: instance.failure.clone(),
             copying: instance.copying,
             archiving: instance.archiving,
+            commit_wait: instance.commits.wait.clone(),
+            apply_delay_ms: instance.monitor.as_ref().and_then(|monitor| monitor.apply_delay_ms),
             ..Self::default()
         }
     }

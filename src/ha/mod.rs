@@ -68,6 +68,7 @@ pub use observation::{
 pub use reason::{Ahead, Doubt, Line, Reason, WalEnd};
 pub use returning::wal_on_disk;
 pub use slots::positions as slot_positions;
+pub use sync::{CommitWatch, Look, are_names_overridden};
 
 use std::ops::ControlFlow;
 

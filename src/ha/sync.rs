@@ -11,14 +11,17 @@ use super::backoff;
 use super::context::{Context, Flow, PASS, RuleResult};
 use super::decision::Step;
 use super::departure;
-use super::memory::Condition;
+use super::memory::{Condition, Memory};
 use candidates::{await_lag, await_senders, choose, mark_ready};
 pub(super) use promotion::{before_promotion, observe_names, prepare_standby_names, restore_sync};
+pub use watch::{CommitWatch, Look};
 
 mod by_priority;
 mod by_quorum;
 mod candidates;
+mod namesakes;
 mod promotion;
+mod watch;
 
 /// How long a new `synchronous_standby_names` is given to reach every process of the server before `/sync` relies on
 /// it. The processes reload their configuration one after the other, and `pg_stat_replication` shows a standby as
@@ -98,15 +101,30 @@ fn write(cx: &mut Context<'_>, view: &ClusterView, state: SyncState) -> RuleResu
 
 fn set_names(cx: &mut Context<'_>, wanted: &StandbyNames) -> RuleResult {
     cx.memory.sync.removed_ms = None;
-    let text = wanted.write();
-    cx.info(format!("Assigning synchronous_standby_names to {}", text.as_deref().unwrap_or("''")));
+    // An empty value is assigned, too: without it, one from the operator's files would apply.
+    let text = wanted.write().unwrap_or_default();
+    cx.info(format!("Assigning synchronous_standby_names to {}", if text.is_empty() { "''" } else { &text }));
     // The server reports the new value as soon as it has reloaded, or never if another setting overrides it.
-    backoff::recheck(cx, Condition::Names, text.as_deref().unwrap_or_default());
-    cx.step(Step::SetSyncNames(text));
+    backoff::recheck(cx, Condition::Names, &text);
+    cx.step(Step::SetSyncNames(Some(text)));
     PASS
 }
 
+/// Whether the server keeps another `synchronous_standby_names` than the agent assigns, such as one from its command
+/// line. `now_ms`: monotonic.
+pub fn are_names_overridden(memory: &Memory, now_ms: u64) -> bool {
+    memory.sync.assigning_since_ms.is_some_and(|since| now_ms >= since + SETTLE_MS)
+}
+
 fn keep(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+    let flow = adjust(cx, view);
+    let assigns = cx.steps.iter().any(|step| matches!(step, Step::SetSyncNames(_)));
+    let since = cx.memory.sync.assigning_since_ms.unwrap_or(cx.now());
+    cx.memory.sync.assigning_since_ms = assigns.then_some(since);
+    flow
+}
+
+fn adjust(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     let Some(monitor) = cx.monitor() else { return PASS };
     let text = monitor.synchronous_standby_names.clone();
     let present = StandbyNames::parse(&text);
@@ -115,7 +133,7 @@ fn keep(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
         let before = StandbyNames::parse(cx.memory.sync.names_seen.as_deref().unwrap_or_default());
         cx.memory.sync.names_seen = Some(text);
         backoff::satisfied(cx, Condition::Names);
-        cx.memory.sync.names_since_ms = cx.now();
+        (cx.memory.sync.names_since_ms, cx.memory.sync.assigning_since_ms) = (cx.now(), None);
         // If the last value never took effect, the one before it counts.
         cx.memory.sync.was_off &= !cx.memory.sync.is_settled;
         cx.memory.sync.was_off |= before == StandbyNames::default();
@@ -124,6 +142,9 @@ fn keep(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
         // of several, a standby that stays may lack what a removed one has acknowledged.
         let all_count = !before.is_quorum && !present.is_quorum;
         cx.memory.sync.ready.retain(|name| all_count && present.names.contains(name));
+    }
+    if namesakes::exclude(cx, view, &present)? {
+        return PASS;
     }
     let may_be_off = cx.memory.sync.was_off && monitor.is_checkpointer_busy;
     if !cx.memory.sync.is_settled && reload_remaining_ms(cx) == 0 && !may_be_off {
@@ -136,7 +157,7 @@ fn keep(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
         cx.wake_within(wait_ms);
         return PASS;
     }
-    let candidates = candidates::candidates(cx);
+    let candidates = candidates::candidates(cx, &present);
     mark_ready(cx, &candidates, &present, is_quorum);
     await_senders(cx, candidates.len(), is_quorum);
     await_lag(cx, &candidates);
@@ -257,3 +278,6 @@ pub(super) fn awaits_sync_release(cx: &mut Context<'_>) -> bool {
 #[cfg(test)]
 #[path = "sync/tests.rs"]
 mod tests;
+
+#[cfg(test)]
+mod who_counts;

@@ -63,16 +63,28 @@ const CHECKPOINTER: &str = "CASE WHEN pg_catalog.current_setting('synchronous_st
      CASE WHEN a.wait_event IS NULL THEN pg_catalog.current_setting('server_version_num')::int4 >= 140003 \
        ELSE a.wait_event NOT IN ('CheckpointerMain', 'CheckpointWriteDelay') END) END";
 
+/// The WAL senders that stream, each with the slot that it uses.
+const SENDERS: &str = "(SELECT pg_catalog.json_agg(t ORDER BY t.pid) FROM (SELECT w.*, s.slot_name \
+     FROM pg_catalog.pg_stat_replication w LEFT JOIN pg_catalog.pg_replication_slots s ON s.active_pid = w.pid \
+     AND NOT s.temporary WHERE w.state = 'streaming') t)";
+
+/// A sample of the commits that wait for standbys. A session stays in it for as long as it waits, unless many others
+/// begin to.
+const WAITING: &str = "ARRAY(SELECT pg_catalog.concat_ws(' ', a.pid, a.backend_xid, a.query_start) \
+     FROM pg_catalog.pg_stat_activity a WHERE a.wait_event = 'SyncRep' ORDER BY a.pid LIMIT 8)";
+
+/// A standby's `recovery_min_apply_delay` in milliseconds, and whether replay waits for it now. `NULL` without a delay.
+const DELAY: &str = "CASE WHEN r.in_recovery AND pg_catalog.current_setting('recovery_min_apply_delay') <> '0' THEN \
+     pg_catalog.json_build_object('ms', \
+       (EXTRACT(epoch FROM pg_catalog.current_setting('recovery_min_apply_delay')::interval) * 1000)::int8, \
+       'waits', EXISTS (SELECT FROM pg_catalog.pg_stat_activity a WHERE a.wait_event = 'RecoveryApplyDelay')) END";
+
 /// Selects all facts in one row. Functions that fail on a primary or on a standby are guarded by the same value of
 /// `pg_is_in_recovery()`, in case the server is being promoted.
 fn monitor_text(include: MonitorScope) -> String {
     let slots = if include.slots { SLOTS } else { "NULL::json" };
-    let senders = if include.senders {
-        "(SELECT pg_catalog.json_agg(w) FROM pg_catalog.pg_stat_replication w WHERE w.state = 'streaming')"
-    } else {
-        "NULL::json"
-    };
-    let checkpointer = if include.senders { CHECKPOINTER } else { "false" };
+    let [senders, checkpointer, waiting] =
+        if include.senders { [SENDERS, CHECKPOINTER, WAITING] } else { ["NULL::json", "false", "'{}'::text[]"] };
     format!(
         "SELECT r.in_recovery, \
          CASE WHEN r.in_recovery THEN NULL \
@@ -94,7 +106,7 @@ fn monitor_text(include: MonitorScope) -> String {
            AND (pg_catalog.current_setting('archive_command') NOT IN ('', '(disabled)') \
              OR COALESCE(pg_catalog.current_setting('archive_library', true), '') <> ''), \
          {RECEIVER}, \
-         {checkpointer} \
+         {checkpointer}, {waiting}, {DELAY} \
          FROM (SELECT pg_catalog.pg_is_in_recovery() AS in_recovery) r"
     )
 }
@@ -119,6 +131,7 @@ pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorRe
     let senders: Option<Value> = row.try_get(10)?;
     wal_processes.extend(senders.as_ref().and_then(Value::as_array).into_iter().flatten().filter_map(pid_of));
     let version: i32 = row.try_get(14)?;
+    let delay: Option<Value> = row.try_get(20)?;
     Ok(MonitorResult {
         monitor: Monitor {
             in_recovery: row.try_get(0)?,
@@ -138,6 +151,9 @@ pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorRe
             synchronous_commit: row.try_get(11)?,
             synchronous_standby_names: row.try_get(12)?,
             is_checkpointer_busy: row.try_get(18)?,
+            waiting_commits: row.try_get(19)?,
+            apply_delay_ms: delay.as_ref().and_then(|delay| delay.get("ms")?.as_u64()),
+            is_delaying: delay.is_some_and(|delay| flag_of(&delay, "waits")),
         },
         start_time: row.try_get(13)?,
         version: u32::try_from(version).unwrap_or_default(),
@@ -237,6 +253,10 @@ fn sender_of(row: &Value) -> WalSender {
         write_lsn: lsn_of(row, "write_lsn"),
         flush_lsn: lsn_of(row, "flush_lsn"),
         replay_lsn: lsn_of(row, "replay_lsn"),
+        sent_lsn: lsn_of(row, "sent_lsn"),
+        pid: pid_of(row),
+        slot: text_of(row, "slot_name"),
+        address: text_of(row, "client_addr"),
     }
 }
 
@@ -421,6 +441,15 @@ pub async fn resume_replay(client: &Client) -> Result<(), Error> {
 pub async fn process(client: &Client, kind: &str) -> Result<Option<i32>, Error> {
     let query = "SELECT a.pid FROM pg_catalog.pg_stat_activity a WHERE a.backend_type = $1";
     client.query_typed(query, &[(&kind, Type::TEXT)]).await?.first().map(|row| row.try_get(0)).transpose()
+}
+
+/// Writes a commit record if commits wait for standbys. After a change of `synchronous_standby_names`, PostgreSQL
+/// releases them only with a standby's next message. Without new WAL, that takes `wal_receiver_status_interval`.
+pub async fn prompt_standbys(client: &Client) -> Result<(), Error> {
+    const QUERY: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'off', true), pg_catalog.txid_current() \
+         WHERE NOT pg_catalog.pg_is_in_recovery() \
+         AND EXISTS (SELECT FROM pg_catalog.pg_stat_activity a WHERE a.wait_event = 'SyncRep')";
+    client.batch_execute(QUERY).await
 }
 
 /// Checks that the server answers.

@@ -8,6 +8,8 @@ use crate::forecast::Prediction;
 use crate::harness::{AgentKind, Cluster, Store};
 use crate::writer::{Writer, assert_nothing_lost};
 
+mod waits;
+
 const OURS: [AgentKind; 3] = [AgentKind::Pgherd; 3];
 const LONG: Duration = Duration::from_secs(60);
 

@@ -6,6 +6,7 @@ mod network;
 mod operator;
 mod process;
 mod remote;
+mod standby;
 
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ pub(crate) use network::{Network, OutageKind};
 pub(crate) use operator::Operator;
 pub(crate) use process::Process;
 pub(crate) use remote::Remote;
+pub(crate) use standby::Standby;
 
 use crate::schedule::Step;
 use crate::simulation::{SimResult, Simulation};
@@ -50,6 +52,7 @@ pub(crate) enum Event {
     Network(Network),
     Operator(Operator),
     Remote(Remote),
+    Standby(Standby),
 }
 
 macro_rules! kinds {
@@ -68,7 +71,7 @@ macro_rules! kinds {
     };
 }
 
-kinds!(Process, Defect, Network, Operator, Remote);
+kinds!(Process, Defect, Network, Operator, Remote, Standby);
 
 impl Simulation {
     /// Records an event and applies it.
@@ -82,6 +85,7 @@ impl Simulation {
             Event::Network(event) => event.apply(self).await,
             Event::Operator(event) => event.apply(self).await,
             Event::Remote(event) => event.apply(self),
+            Event::Standby(event) => event.apply(self),
         };
         self.last_event = Instant::now();
         outcome

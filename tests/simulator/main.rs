@@ -6,6 +6,7 @@
 
 mod backups;
 mod children;
+mod commits;
 mod dcs;
 mod events;
 mod forecasts;

@@ -152,12 +152,15 @@ impl SimPostgres {
 
 #[apply(dyn_async!)]
 impl Postgres for SimPostgres {
-    async fn probe(&self, _probe: &Probe) -> InstanceState {
+    async fn probe(&self, probe: &Probe) -> InstanceState {
         let is_frozen = self.with_server(|server| server.is_frozen);
         if is_frozen {
             self.process.run(sleep(Duration::from_secs(2))).await;
-        } else {
+        } else if probe.slots {
             self.random_delay(1, 8).await;
+        } else {
+            // The looks between the cycles draw no random number, which would change the recorded schedules.
+            self.process.run(sleep(Duration::from_millis(2))).await;
         }
         self.instance()
     }
@@ -367,7 +370,8 @@ impl Postgres for SimPostgres {
     }
 
     async fn end_receiver(&self, pid: i32) -> Result<(), PgError> {
-        self.with_server(|server| server.receiver = server.receiver.filter(|receiver| receiver.pid != pid));
+        let hangs = self.servers.state().receiver_hangs(self.index);
+        self.with_server(|server| server.receiver = server.receiver.filter(|receiver| hangs || receiver.pid != pid));
         Ok(())
     }
 

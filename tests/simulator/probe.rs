@@ -7,6 +7,7 @@ use pgherd::cluster::{
 };
 use tokio::time::Instant;
 
+use crate::commits::Delay;
 use crate::postgres::{SYSTEM_ID, SimPostgres, UPGRADED_ID};
 use crate::server::{HalfOpen, Phase, Receiver, Server};
 use crate::servers::{Servers, SimState};
@@ -15,9 +16,10 @@ impl SimPostgres {
     /// The rows of `pg_stat_replication`.
     fn senders(&self, state: &SimState) -> Vec<WalSender> {
         let wanted = &state.servers[self.index].sync_names.current;
+        let end = Some(Lsn(state.servers[self.index].lsn()));
         let mut synchronous = 0;
         let mut senders = Vec::new();
-        for (name, server) in self.servers.names.iter().zip(&state.servers) {
+        for (member, (name, server)) in self.servers.names.iter().zip(&state.servers).enumerate() {
             let is_ours = |receiver: &Receiver| receiver.from == self.index && receiver.half_open.is_none();
             let Some(receiver) = server.receiver.filter(is_ours) else { continue };
             let named = wanted.names.contains(&name.to_lowercase());
@@ -36,9 +38,22 @@ impl SimPostgres {
                 sync_state: sync_state.into(),
                 write_lsn: lsn,
                 flush_lsn: lsn,
-                replay_lsn: lsn,
+                replay_lsn: if state.standbys.delays[member].is_some() { Some(Lsn(1000)) } else { lsn },
+                sent_lsn: end,
+                pid: Some(receiver.pid),
+                slot: Some(name.slot_name()),
+                address: None,
             });
         }
+        senders.extend(state.standbys.namesake.map(|member| WalSender {
+            application_name: self.servers.names[member].to_string(),
+            sync_state: if wanted.is_quorum { "quorum" } else { "potential" }.into(),
+            write_lsn: end,
+            flush_lsn: end,
+            replay_lsn: end,
+            sent_lsn: end,
+            ..WalSender::default()
+        }));
         senders
     }
 
@@ -49,6 +64,8 @@ impl SimPostgres {
         }
         let timeline = Some(Timeline(server.timeline()));
         let standby = Lsn(if server.in_recovery { server.lsn() } else { 0 });
+        let waiting = state.pending_commits.iter().filter(|commit| commit.member == self.index);
+        let is_delayed = server.in_recovery && state.standbys.delays[self.index] == Some(Delay::Published);
         Some(Monitor {
             in_recovery: server.in_recovery,
             timeline,
@@ -60,7 +77,9 @@ impl SimPostgres {
             synchronous_standby_names: server.sync_names.text.clone(),
             is_checkpointer_busy: !server.sync_names.text.is_empty()
                 && server.checkpoint_until.is_some_and(|until| Instant::now() < until),
-            synchronous_commit: "on".into(),
+            synchronous_commit: state.standbys.level.of_server().into(),
+            waiting_commits: waiting.take(8).map(|commit| commit.row.to_string()).collect(),
+            apply_delay_ms: is_delayed.then_some(3_600_000),
             has_next_history: server.has_next_history,
             receiver: server.receiver.filter(|_| server.in_recovery).map(|receiver| WalReceiver {
                 pid: Some(receiver.pid),

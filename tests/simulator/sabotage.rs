@@ -5,7 +5,7 @@
 //! decision afterwards.
 
 use pgherd::cluster::StandbyNames;
-use pgherd::cluster::{Divergence, Lsn, PeerAnswer, Recovery, Role, SyncState, Upstream};
+use pgherd::cluster::{Commits, Divergence, Lsn, PeerAnswer, Recovery, Role, SyncState, Upstream};
 use pgherd::ha::{
     Decision, LargestTtl, LockOutcome, Memory, Observation, OperatorRequest, PastPromises, RequestKind, RewindState,
     Step, Task, TaskOutcome, decide,
@@ -113,6 +113,10 @@ pub(crate) enum Sabotage {
     IgnoreEarlierTimeline,
     /// An agent that starts on the leader of a standby cluster assumes that its data have not diverged.
     TrustStandbyLeader,
+    /// Commits wait for every connected standby, even if it confirms nothing or is delayed.
+    CountSilentStandbys,
+    /// The leader takes every WAL receiver for the member whose name it uses.
+    TrustStandbyNames,
 }
 
 /// How much faster the DCS's clock runs than a slow member's, in thousandths.
@@ -143,7 +147,9 @@ impl Sabotage {
             | Self::NamesBeforeSync
             | Self::UnpreparedPromotion
             | Self::TrustOwnData
+            | Self::TrustStandbyNames
             | Self::StaleCandidacy => "acknowledged rows are lost",
+            Self::CountSilentStandbys => "wait longer than the mode demands",
             Self::IgnoreCandidateLag => "a switchover loses rows",
             Self::KeepKeyOnFailure | Self::TrustFailsafeRequests | Self::KeepUnsentWal => "failover: not within",
             Self::ForgetStartingMembers => "rows that a member still had are lost",
@@ -214,6 +220,10 @@ impl Sabotage {
             Self::RestartAsPrimary => {
                 let is_restart = |request: &OperatorRequest| matches!(request.kind, RequestKind::Restart(_));
                 seen.instance.is_recovery_configured |= seen.requests.iter().any(is_restart);
+            }
+            Self::CountSilentStandbys => hide_silence(seen),
+            Self::TrustStandbyNames => {
+                seen.instance.monitor.iter_mut().for_each(|it| it.senders.retain(|sender| sender.slot.is_some()));
             }
             Self::IgnoreEarlierTimeline => hide_earlier_timelines(seen),
             Self::KeepKeyOnFailure if leads_without_primary(seen) => {
@@ -341,6 +351,14 @@ fn hide_starting_members(seen: &mut Observation) {
         if matches!(answer, PeerAnswer::Returning { .. }) {
             *answer = PeerAnswer::Unreachable("no WAL position in the answer".into());
         }
+    }
+}
+
+/// Hides from the rules that standbys confirm nothing, or are delayed.
+fn hide_silence(seen: &mut Observation) {
+    seen.instance.commits = Commits::default();
+    for member in seen.view.edit().iter_mut().flat_map(|view| &mut view.members) {
+        member.data.shift_remove("apply_delay_ms");
     }
 }
 

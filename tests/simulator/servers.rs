@@ -14,6 +14,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 
 use crate::children::Children;
+use crate::commits::StandbyFaults;
 use crate::dcs::DcsServer;
 use crate::rng::SeededRng;
 use crate::server::{HalfOpen, Phase, Server};
@@ -27,7 +28,7 @@ pub(crate) const LEADER: &str = "/service/sim/leader";
 /// A walsender and a WAL receiver close their connection after this time without a message.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// `wal_receiver_timeout` of a WAL receiver whose connection is half-open.
+/// `wal_receiver_timeout` of a WAL receiver whose connection is half-open, and `wal_sender_timeout` for one that hangs.
 const RECEIVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// After a suspended machine resumes, its guard acts within this time.
@@ -98,12 +99,13 @@ const HANDOVER_CHECK: Duration = Duration::from_secs(20);
 /// A row that a client has written and whose commit is not acknowledged yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingCommit {
-    member: usize,
+    pub(crate) member: usize,
+    pub(crate) at: Instant,
     /// [`Server::incarnation`] at the time of the write.
     incarnation: u64,
     /// Number of WAL records up to and including the row.
     position: usize,
-    row: u64,
+    pub(crate) row: u64,
 }
 
 /// The state that changes during a simulation. Vectors are indexed by member unless stated otherwise.
@@ -141,6 +143,7 @@ pub(crate) struct SimState {
     pub(crate) stop_hangs: Vec<bool>,
     /// A standby receives no WAL although its connection looks alive and its agent responds.
     pub(crate) receives_no_wal: Vec<bool>,
+    pub(crate) standbys: StandbyFaults,
     /// The last commit that a server has acknowledged to clients: its position in the WAL and the row.
     last_acknowledged: Vec<Option<(usize, u64)>>,
     /// Set when a leader has released the key by a planned switchover: the next leader must have the rows that it
@@ -230,6 +233,7 @@ impl Servers {
                 stop_delay: vec![Duration::ZERO; n],
                 stop_hangs: vec![false; n],
                 receives_no_wal: vec![false; n],
+                standbys: StandbyFaults::new(n),
                 last_acknowledged: vec![None; n],
                 last_handover: None,
                 failing_pre_promotes: vec![0; n],
@@ -380,7 +384,7 @@ impl Servers {
                 let server = &mut state.servers[member];
                 server.wal.push(row);
                 let (incarnation, position) = (server.incarnation, server.wal.len());
-                state.pending_commits.push(PendingCommit { member, incarnation, position, row });
+                state.pending_commits.push(PendingCommit { member, at: Instant::now(), incarnation, position, row });
             }
         }
         if !is_protected {

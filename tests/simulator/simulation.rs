@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
+use crate::commits::CommitChecks;
 use crate::events::{MemberIndex, Operator};
 use crate::member::Member;
 use crate::probe::peer_answer;
@@ -107,6 +108,7 @@ pub(crate) struct Simulation {
     has_not_joined: Vec<bool>,
     /// Checks for standby clusters.
     pub(crate) remote_checks: RemoteChecks,
+    pub(crate) commit_checks: CommitChecks,
 }
 
 impl Simulation {
@@ -125,6 +127,7 @@ impl Simulation {
             steps: Vec::new(),
             last_event: Instant::now(),
             is_disk_lost: false,
+            commit_checks: CommitChecks::default(),
             remote_checks: if setup.has_remote { RemoteChecks::new(names.len()) } else { RemoteChecks::default() },
             servers,
             store,
@@ -331,6 +334,7 @@ impl Simulation {
         let is_synchronous = self.config.get("synchronous_mode").is_some_and(|mode| *mode != json!(false));
         let has_sync_leader = self.sync_key.names_leader(&self.store) && !self.is_standby_cluster();
         self.servers.run_clients(is_synchronous && !may_lose_rows && has_sync_leader);
+        self.check_commits();
         self.tick_remote();
         let violation = self.servers.state().violation.clone();
         violation.map_or(Ok(()), |what| Err(self.failure(what)))

@@ -1,6 +1,6 @@
 //! What is remembered about synchronous replication.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -39,4 +39,14 @@ pub struct SyncMemory {
     pub is_strict_warned: bool,
     /// Since when this standby publishes `nosync`, because it is about to stop, monotonic.
     pub nosync_since_ms: Option<u64>,
+    /// When the DCS was last unreachable, monotonic.
+    pub cut_off_ms: Option<u64>,
+    /// Since when the server has not used the `synchronous_standby_names` that the agent assigns, monotonic.
+    pub assigning_since_ms: Option<u64>,
+    /// Members whose name another WAL receiver uses, in lower case, and since when it has been gone, monotonic.
+    pub namesakes: BTreeMap<String, Option<u64>>,
+    /// Members that have streamed from their replication slot on this primary, in lower case.
+    pub on_own_slot: BTreeSet<String>,
+    /// Members that report that they do not stream although a WAL sender has their name, and since when, monotonic.
+    pub denied_since_ms: BTreeMap<String, u64>,
 }

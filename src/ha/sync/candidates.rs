@@ -1,11 +1,14 @@
 //! The standbys that could be synchronous, and conditions of them that no event reports.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use crate::cluster::{Lsn, Member, MemberName, StandbyNames, WalSender};
+use crate::cluster::{Lsn, Member, MemberName, MemberReport, Names, StandbyNames, WalSender};
 use crate::ha::backoff;
 use crate::ha::context::Context;
 use crate::ha::memory::Condition;
+
+use super::watch::SILENT_MS;
 
 /// A standby that could be synchronous.
 pub(super) struct Candidate {
@@ -14,6 +17,8 @@ pub(super) struct Candidate {
     pub(super) lsn: Lsn,
     pub(super) priority: i64,
     pub(super) nofailover: bool,
+    /// It has a `recovery_min_apply_delay`.
+    pub(super) is_delayed: bool,
 }
 
 /// Polls for standbys that report that they stream but that the primary does not count yet: a standby counts only after
@@ -50,21 +55,42 @@ pub(super) fn await_lag(cx: &mut Context<'_>, candidates: &[Candidate]) {
     }
 }
 
+/// The standbys that commits may wait for, best first: without those that do not confirm in time.
+pub(super) fn candidates(cx: &mut Context<'_>, present: &StandbyNames) -> Vec<Candidate> {
+    let commits = &cx.instance().commits;
+    // If this member was cut off, the standbys were silent because of that, and need a moment to answer.
+    let was_cut_off = !commits.left_out().is_empty() && cx.awaits(cx.memory.sync.cut_off_ms.map(|at| at + SILENT_MS));
+    let is_in = |candidate: &Candidate, lapsed: &Names| {
+        let name = candidate.name.to_lowercase();
+        lapsed.contains(&name) && !(was_cut_off && present.names.contains(&name))
+    };
+    let mut found = streaming(cx);
+    found.retain(|candidate| !is_in(candidate, &commits.silent));
+    // In strict mode, a slow standby is better than none.
+    if !cx.settings().synchronous_mode_strict || found.iter().any(|candidate| !is_in(candidate, &commits.unsteady)) {
+        found.retain(|candidate| !is_in(candidate, &commits.unsteady));
+    }
+    found
+}
+
 /// The streaming standbys that may be synchronous, best first.
-pub(super) fn candidates(cx: &Context<'_>) -> Vec<Candidate> {
+fn streaming(cx: &Context<'_>) -> Vec<Candidate> {
     let (Some(view), Some(monitor)) = (cx.view(), cx.monitor()) else { return Vec::new() };
     let position = |sender: &WalSender| match monitor.synchronous_commit.as_str() {
         "remote_apply" => sender.replay_lsn,
         "remote_write" => sender.write_lsn,
         _ => sender.flush_lsn,
     };
+    let await_replay = monitor.synchronous_commit == "remote_apply" || cx.instance().commits.await_replay;
     let mut found: Vec<Candidate> = Vec::new();
     for sender in &monitor.senders {
         let member = view.members.iter().find(|member| member.name.matches(&sender.application_name));
         let Some(member) = member.filter(|member| member.is_running() && member.name != *cx.me()) else { continue };
         let tags = member.tags();
         let Some(lsn) = position(sender) else { continue };
-        if tags.nosync() || cascades(cx, tags.replicatefrom()) {
+        let is_delayed = MemberReport::of(&member.data).apply_delay_ms.is_some();
+        let has_namesake = cx.memory.sync.namesakes.contains_key(&member.name.to_lowercase());
+        if tags.nosync() || cascades(cx, tags.replicatefrom()) || has_namesake || (is_delayed && await_replay) {
             continue;
         }
         found.push(Candidate {
@@ -73,10 +99,11 @@ pub(super) fn candidates(cx: &Context<'_>) -> Vec<Candidate> {
             lsn,
             priority: tags.sync_priority(),
             nofailover: tags.nofailover(),
+            is_delayed,
         });
     }
     found.sort_by(|a, b| {
-        let rank = |c: &Candidate| (std::cmp::Reverse(c.priority), std::cmp::Reverse(c.sync_state.clone()));
+        let rank = |c: &Candidate| (Reverse(c.priority), c.is_delayed, Reverse(c.sync_state.clone()));
         rank(a).cmp(&rank(b)).then(b.lsn.cmp(&a.lsn)).then(a.name.cmp(&b.name))
     });
     found.sort_by_key(|candidate| candidate.nofailover);

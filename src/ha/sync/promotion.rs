@@ -122,6 +122,7 @@ fn names_as_primary(cx: &Context<'_>, sync: &SyncState) -> StandbyNames {
 /// Observes whether commits wait for standbys from the first one after a promotion on: `synchronous_standby_names` is
 /// not empty, and the checkpointer has read that. During a long restartpoint it does not reload the settings.
 pub(in crate::ha) fn observe_names(cx: &mut Context<'_>) {
+    observe_leadership(cx);
     let Some(monitor) = cx.monitor() else { return };
     if monitor.synchronous_standby_names.is_empty() {
         (cx.memory.sync.names_set_ms, cx.memory.sync.is_in_force) = (None, false);
@@ -132,6 +133,20 @@ pub(in crate::ha) fn observe_names(cx: &mut Context<'_>) {
     cx.memory.sync.is_in_force |= !monitor.is_checkpointer_busy && now >= settled;
     if monitor.in_recovery && now < settled {
         cx.wake_within(settled - now);
+    }
+}
+
+/// Notes an unreachable DCS, and forgets what only holds on a primary in a synchronous mode.
+fn observe_leadership(cx: &mut Context<'_>) {
+    if cx.view().is_none() {
+        cx.memory.sync.cut_off_ms = Some(cx.now());
+    }
+    if !cx.is_sync_mode() || !cx.is_primary() {
+        let sync = &mut cx.memory.sync;
+        sync.assigning_since_ms = None;
+        sync.namesakes.clear();
+        sync.on_own_slot.clear();
+        sync.denied_since_ms.clear();
     }
 }
 

@@ -106,6 +106,7 @@ impl SyncModel {
                 write_lsn: Some(Lsn(self.flushed[i])),
                 flush_lsn: Some(Lsn(self.flushed[i])),
                 replay_lsn: Some(Lsn(self.flushed[i])),
+                ..WalSender::default()
             })
             .collect()
     }

@@ -117,6 +117,7 @@ fn sender(name: &str, sync_state: &str) -> WalSender {
         write_lsn: Some(Lsn(1000)),
         flush_lsn: Some(Lsn(1000)),
         replay_lsn: Some(Lsn(1000)),
+        ..WalSender::default()
     }
 }
 

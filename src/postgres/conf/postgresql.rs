@@ -120,14 +120,19 @@ pub fn main_section(text: &str) -> BTreeMap<String, String> {
 /// Removes the recovery settings from `postgresql.auto.conf`, because they would override the agent's. `None`: there
 /// are none.
 pub fn without_recovery(auto_conf: &str) -> Option<String> {
-    let is_recovery = |line: &&str| {
-        let name = line.split(['=', ' ', '\t']).next().unwrap_or_default();
-        is_recovery_parameter(name)
+    without(auto_conf, is_recovery_parameter)
+}
+
+/// The text of a file without the parameters whose name, in lower case, is unwanted. `None`: there are none.
+pub fn without(text: &str, is_unwanted: impl Fn(&str) -> bool) -> Option<String> {
+    let is_removed = |line: &&str| {
+        let name = line.trim_start().split(['=', ' ', '\t']).next().unwrap_or_default();
+        is_unwanted(&name.to_lowercase())
     };
-    if !auto_conf.lines().any(|line| is_recovery(&line)) {
+    if !text.lines().any(|line| is_removed(&line)) {
         return None;
     }
-    Some(auto_conf.lines().filter(|line| !is_recovery(line)).map(|line| format!("{line}\n")).collect())
+    Some(text.lines().filter(|line| !is_removed(line)).map(|line| format!("{line}\n")).collect())
 }
 
 #[cfg(test)]

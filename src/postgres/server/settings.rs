@@ -16,7 +16,7 @@ use crate::config::PostgresConfig;
 use crate::config::parameters::{is_recovery_parameter, units};
 use crate::io::clock::{Clock, SystemClock};
 use crate::postgres::conf::reload::{self, ServerParameter};
-use crate::postgres::conf::{access_files, parameters, postgresql};
+use crate::postgres::conf::{access_files, parameters, postgresql, write};
 use crate::postgres::{Callback, PgError, configured, data_dir, query, version};
 
 use super::files::{ChangedFiles, ConfigFiles, SignalFile, recovery_on_disk};
@@ -92,7 +92,32 @@ pub(super) async fn configure(
 
 pub(super) async fn set_synchronous(inner: &Arc<ServerInner>, value: Option<&str>) -> Result<(), PgError> {
     inner.known.lock().managed = value.map(str::to_owned);
-    apply(inner, false).await.map(drop)
+    let was_overridden = value.is_some() && remove_override(inner).await?;
+    if apply(inner, was_overridden).await? && value.is_some_and(|names| !names.is_empty()) {
+        inner.run_query(QUERY_LIMIT, |client| Box::pin(query::prompt_standbys(client))).await?;
+    }
+    Ok(())
+}
+
+/// Removes a `synchronous_standby_names` of `ALTER SYSTEM`, which has priority over the agent's. `false`: there is
+/// none.
+async fn remove_override(inner: &ServerInner) -> Result<bool, PgError> {
+    let _rewriting = inner.rewriting.lock().await;
+    let directory = inner.installation.data_dir();
+    blocking(move || {
+        let path = directory.join("postgresql.auto.conf");
+        let text = std::fs::read_to_string(&path).unwrap_or_default();
+        let Some(clean) = postgresql::without(&text, |name| name == parameters::SYNCHRONOUS) else { return Ok(false) };
+        write::replace(&path, &clean, write::mode_for(&path, &directory))?;
+        let removed: Vec<&str> = text.lines().filter(|line| !clean.lines().any(|kept| kept == *line)).collect();
+        tracing::warn!(
+            "{}: removed `{}`, because the agent manages this setting while synchronous_mode is on",
+            path.display(),
+            removed.join("; ")
+        );
+        Ok(true)
+    })
+    .await
 }
 
 /// An attempt to apply the settings. If it is dropped before it is complete, the watcher makes the next one.

@@ -194,6 +194,7 @@ impl Simulation {
             state.stop_delay.fill(Duration::ZERO);
             state.stop_hangs.fill(false);
             state.receives_no_wal.fill(false);
+            state.standbys.recover();
             state.failing_pre_promotes.fill(0);
             state.cancel_pending_kills();
             (state.delay_ms, state.loss_percent, state.lag_percent) = (5, 0, 0);

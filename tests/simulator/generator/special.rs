@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{Generator, configure, pick_target, synchronous};
-use crate::events::{Defect, MemberIndex, Network, Operator, OutageKind, Process};
+use crate::commits::{CommitLevel, Delay};
+use crate::events::{Defect, MemberIndex, Network, Operator, OutageKind, Process, Standby};
 use crate::rng::SeededRng;
 use crate::schedule::Step;
 use crate::server::HalfOpen;
@@ -22,6 +23,7 @@ pub(super) const FAULT_SETS: &[FaultSet] = &[
     FaultSet { simulations_percent: 50, rounds_percent: 50, generate: change },
     FaultSet { simulations_percent: 50, rounds_percent: 30, generate: |rng, sim| rng.pick(FAULTS)(rng, sim) },
     FaultSet { simulations_percent: 33, rounds_percent: 25, generate: hanging_disk },
+    FaultSet { simulations_percent: 33, rounds_percent: 50, generate: standby },
 ];
 
 /// All have the same probability.
@@ -240,4 +242,26 @@ pub(super) fn outage(rng: &mut SeededRng, sim: &Simulation) -> Vec<Step> {
         3 | 4 => vec![outage.into(), Network::Heal.into()],
         _ => vec![outage.into()],
     }
+}
+
+/// A standby, mostly a synchronous one, hangs, is delayed, or has a namesake. Often nothing else happens for a while, so
+/// that the leader must end the wait.
+fn standby(rng: &mut SeededRng, sim: &Simulation) -> Vec<Step> {
+    let voters = sim.voters();
+    let member =
+        MemberIndex(if voters.is_empty() || rng.percent(20) { rng.index(sim.len()) } else { *rng.pick(&voters) });
+    let levels = [CommitLevel::On, CommitLevel::RemoteWrite, CommitLevel::RemoteApply, CommitLevel::SessionsApply];
+    let level = Standby::SynchronousCommit(*rng.pick(&levels));
+    let fault = match rng.below(7) {
+        0..3 => Standby::HangingReceiver(member),
+        3 => Standby::DelayedReplay { member, delay: Delay::Published },
+        4 => Standby::DelayedReplay { member, delay: Delay::Hidden },
+        _ => Standby::Namesake(member),
+    };
+    let next = match rng.below(3) {
+        0 => Standby::StandbysRecover,
+        1 => Standby::HangingReceiver(member),
+        _ => level.clone(),
+    };
+    vec![level.into(), fault.into(), Step { after_ms: rng.below(30_000), event: next.into() }]
 }

@@ -3,7 +3,7 @@
 use pgherd::cluster::{MemberName, StandbyNames};
 use tokio::time::Instant;
 
-use crate::server::{HalfOpen, Receiver, Server};
+use crate::server::{HalfOpen, Receiver};
 
 use super::{RECEIVER_TIMEOUT, STREAM_TIMEOUT, Servers, SimState};
 
@@ -24,23 +24,14 @@ impl SimState {
             return;
         };
         let is_connected = me.receiver.is_some_and(|receiver| receiver.from == up);
+        if self.receiver_hangs(member) {
+            let is_open = is_connected && self.servers[up].is_alive();
+            let is_in_time = |receiver: &Receiver| is_open && now < receiver.last_message + RECEIVER_TIMEOUT;
+            self.servers[member].receiver = me.receiver.filter(is_in_time);
+            return;
+        }
         if !is_connected {
-            self.servers[member].receiver = None;
-            let source = &self.servers[up];
-            // A standby retries at irregular intervals.
-            let connects = source.is_up() && !source.is_frozen && self.can_connect(member, up) && self.rng.percent(8);
-            let lacks_segment = self.servers[member].lacks_segment;
-            let is_same_cluster = self.servers[member].is_upgraded == source.is_upgraded;
-            if connects && is_same_cluster && !lacks_segment && self.servers[member].may_stream_from(&self.servers[up])
-            {
-                self.next_pid += 1;
-                let pid = self.next_pid;
-                self.servers[member].receiver =
-                    Some(Receiver { from: up, confirmed: 0, last_message: now, pid, half_open: None });
-            } else if connects {
-                // The standby receives the history files before the upstream refuses to stream.
-                self.servers[member].has_next_history = self.servers[up].timeline() > self.servers[member].timeline();
-            }
+            self.try_to_connect(member, up);
         }
         let Some(mut receiver) = self.servers[member].receiver else { return };
         if let Some(status) = receiver.half_open {
@@ -84,17 +75,39 @@ impl SimState {
         self.servers[member].receiver = Some(receiver);
     }
 
+    fn try_to_connect(&mut self, member: usize, up: usize) {
+        let now = Instant::now();
+        self.servers[member].receiver = None;
+        let source = &self.servers[up];
+        // A standby retries at irregular intervals.
+        let connects = source.is_up() && !source.is_frozen && self.can_connect(member, up) && self.rng.percent(8);
+        let lacks_segment = self.servers[member].lacks_segment;
+        let is_same_cluster = self.servers[member].is_upgraded == source.is_upgraded;
+        if connects && is_same_cluster && !lacks_segment && self.servers[member].may_stream_from(&self.servers[up]) {
+            self.next_pid += 1;
+            let pid = self.next_pid;
+            self.servers[member].receiver =
+                Some(Receiver { from: up, confirmed: 0, last_message: now, pid, half_open: None });
+        } else if connects {
+            // The standby receives the history files before the upstream refuses to stream.
+            self.servers[member].has_next_history = self.servers[up].timeline() > self.servers[member].timeline();
+        }
+    }
+
     /// The position in the WAL of this server up to which commits need not wait for standbys any longer.
-    fn confirmed_position(&self, member: usize, names: &[MemberName]) -> usize {
+    /// `namesake`: the member in whose name a stranger confirms everything.
+    fn confirmed_position(&self, member: usize, names: &[MemberName], namesake: Option<usize>) -> usize {
         let reached = |wanted: &StandbyNames| {
             if wanted.number == 0 {
                 return usize::MAX;
             }
-            let position = |(name, server): (&MemberName, &Server)| {
-                let receiver = server.receiver.filter(|receiver| receiver.from == member)?;
-                wanted.names.contains(&name.to_lowercase()).then_some(receiver.confirmed)
+            let is_named = |standby: usize| wanted.names.contains(&names[standby].to_lowercase());
+            let position = |standby: usize| {
+                let receiver = self.servers[standby].receiver.filter(|receiver| receiver.from == member)?;
+                (is_named(standby) && !self.standbys.withholds_replay(standby)).then_some(receiver.confirmed)
             };
-            let mut positions: Vec<usize> = names.iter().zip(&self.servers).filter_map(position).collect();
+            let mut positions: Vec<usize> = (0..names.len()).filter_map(position).collect();
+            positions.extend(namesake.filter(|standby| is_named(*standby)).map(|_| usize::MAX));
             positions.sort_unstable();
             positions.len().checked_sub(wanted.number).map_or(0, |at| positions[at])
         };
@@ -105,7 +118,11 @@ impl SimState {
 
     /// Acknowledges the commits that need not wait any longer.
     pub(super) fn acknowledge(&mut self, names: &[MemberName], is_protected: bool) {
-        let confirmed: Vec<usize> = (0..names.len()).map(|member| self.confirmed_position(member, names)).collect();
+        let positions = |namesake| (0..names.len()).map(|it| self.confirmed_position(it, names, namesake)).collect();
+        let confirmed: Vec<usize> = positions(self.standbys.namesake);
+        // No leader can prevent that a namesake confirms commits before it is noticed.
+        let is_unnoticed = self.standbys.namesake.is_some() && !self.standbys.is_namesake_known;
+        let by_members: Option<Vec<usize>> = is_unnoticed.then(|| positions(None));
         // Rows that a machine acknowledges in asynchronous mode between its resumption and the action of the guard are
         // lost, also if synchronous mode was switched on in the meantime. With synchronous standbys, commits wait for
         // them, and they no longer stream from this machine.
@@ -124,7 +141,8 @@ impl SimState {
             }
             *acknowledged_count += 1;
             last_acknowledged[commit.member] = Some((commit.position, commit.row));
-            if protected[commit.member] {
+            let is_safe = by_members.as_ref().is_none_or(|reached| commit.position <= reached[commit.member]);
+            if protected[commit.member] && is_safe {
                 acknowledged.push(commit.row);
             }
             false
