@@ -23,6 +23,8 @@ use crate::prerequisites::{cache, found_or_skip, free_port, program};
 
 #[path = "support/prerequisites.rs"]
 mod prerequisites;
+#[path = "support/small_disk.rs"]
+mod small_disk;
 
 fn settings(directory: &Path) -> EtcdSettings {
     EtcdSettings {
@@ -364,4 +366,92 @@ async fn etcd_accepts_writes_again_after_its_space_was_used_up() {
     let freed = async || cluster.hosts[0].log().contains("etcd had used up its space").then_some(());
     assert!(wait_for(freed).await.is_some(), "{}", cluster.logs());
     client.put("key", "value", None).await.unwrap();
+}
+
+impl Cluster {
+    /// The IDs of the servers. One that is replaced gets another ID.
+    async fn ids(&self) -> BTreeSet<u64> {
+        let list = async || self.connect(&self.hosts[0]).await.member_list().await.ok();
+        wait_for(list).await.unwrap().members().iter().map(etcd_client::Member::id).collect()
+    }
+
+    /// Waits until the log of the last host has this text so often, or the servers are not `ids` any more.
+    async fn expect_unchanged_until(&self, ids: &BTreeSet<u64>, text: &str, times: usize) {
+        let host = self.hosts.last().unwrap();
+        let is_decided = async || (host.log().matches(text).count() >= times || self.ids().await != *ids).then_some(());
+        assert!(wait_for(is_decided).await.is_some(), "no `{text}`\n{}", self.logs());
+        assert_eq!(self.ids().await, *ids, "before `{text}`\n{}", self.logs());
+    }
+
+    /// Stops the service of the last host, and empties its log.
+    async fn stop_last(&mut self) -> &mut Host {
+        let host = self.hosts.last_mut().unwrap();
+        host.kill();
+        let peer = (host.settings.address, host.settings.peer_port);
+        wait_for(async || std::net::TcpListener::bind(peer).ok().filter(|_| !host.is_listening())).await.unwrap();
+        fs::write(&host.log, "").unwrap();
+        host
+    }
+}
+
+#[tokio::test]
+async fn a_server_is_replaced_only_because_of_its_data() {
+    let Some(mut cluster) = cluster_of_one().await else { return };
+    cluster.add("b");
+    cluster.add("c");
+    cluster.expect_voters(&["a", "b", "c"]).await;
+    let (ids, settings) = (cluster.ids().await, cluster.host("c").settings.clone());
+
+    // A second service with the same settings and without data, while the server answers.
+    let place = cluster.dir.path().join("copy");
+    fs::create_dir(&place).unwrap();
+    let (directory, servers_file) = (place.join("etcd"), place.join("servers"));
+    fs::write(&servers_file, cluster.hosts[0].settings.client_url()).unwrap();
+    let copy = EtcdSettings { directory, servers_file: servers_file.clone(), ..settings.clone() };
+    fs::write(place.join("etcd.yml"), copy.to_yaml()).unwrap();
+    cluster.hosts.push(Host { settings: copy, file: place.join("etcd.yml"), log: place.join("log"), service: None });
+    cluster.hosts[3].start();
+    // Each round writes this file, so the first one is complete when it was written twice.
+    for _ in 0..2 {
+        fs::write(&servers_file, cluster.hosts[0].settings.client_url()).unwrap();
+        let has_looked = async || (fs::read_to_string(&servers_file).unwrap().lines().count() > 1).then_some(());
+        assert!(wait_for(has_looked).await.is_some(), "{}", cluster.logs());
+    }
+    cluster.expect_unchanged_until(&ids, "etcd cannot listen at", 1).await;
+    assert!(!cluster.hosts.pop().unwrap().settings.registration_file().exists());
+
+    let host = cluster.stop_last().await;
+    let other_program = std::net::TcpListener::bind((settings.address, settings.peer_port)).unwrap();
+    host.start();
+    cluster.expect_unchanged_until(&ids, "etcd cannot listen at", 1).await;
+    drop(other_program);
+    cluster.expect_unchanged_until(&ids, "etcd starts with its data", 1).await;
+
+    let host = cluster.stop_last().await;
+    host.install(Path::new("/bin/false"));
+    host.start();
+    cluster.expect_unchanged_until(&ids, "etcd has ended", 5).await;
+    cluster.expect_unchanged_until(&ids, "the program etcd does not run", 1).await;
+
+    let host = cluster.stop_last().await;
+    fs::remove_dir_all(host.programs()).unwrap();
+    let kept = host.file.with_file_name("kept");
+    fs::rename(&settings.directory, &kept).unwrap();
+    fs::create_dir(&settings.directory).unwrap();
+    let Some(disk) = small_disk::SmallDisk::new(&settings.directory, 1) else { return };
+    // Only the outline of the data fits on this disk.
+    fs::create_dir_all(settings.directory.join("data/member/wal")).unwrap();
+    fs::copy(kept.join("registered"), settings.registration_file()).unwrap();
+    disk.fill();
+    host.start();
+    cluster.expect_unchanged_until(&ids, "etcd has ended", 5).await;
+    cluster.expect_unchanged_until(&ids, "etcd cannot write to", 1).await;
+
+    let host = cluster.stop_last().await;
+    drop(disk);
+    fs::rename(&kept, &settings.directory).unwrap();
+    host.start();
+    let answers = async || cluster.connect(&cluster.hosts[2]).await.get("/", None).await.ok();
+    assert!(wait_for(answers).await.is_some(), "{}", cluster.logs());
+    assert_eq!(cluster.ids().await, ids);
 }

@@ -1,6 +1,7 @@
 //! What the service has to do on its own host.
 
 use super::client::View;
+use super::obstacle::Obstacle;
 use super::settings::EtcdSettings;
 
 /// How often etcd may end soon after its start before its data count as damaged.
@@ -36,7 +37,7 @@ pub(super) enum Duty {
     Resign,
     /// The host was removed from the cluster.
     Leave,
-    /// No server answers, and there is nothing to start.
+    /// There is nothing to start: no server answers, or there is an obstacle.
     AskAgain,
 }
 
@@ -58,6 +59,17 @@ pub(super) fn duty(me: &EtcdSettings, own: OwnState, view: Option<&View>) -> Dut
         Duty::Join
     } else {
         Duty::Resign
+    }
+}
+
+/// What remains of a duty while something else than its data keeps etcd from running. The list of servers stays as it
+/// is: a new server would fail, too, and this host may be a copy of the one that has the server.
+pub(super) fn despite(obstacle: &Obstacle, duty: Duty, own: OwnState) -> Duty {
+    match duty {
+        Duty::Leave => duty,
+        Duty::Run | Duty::Join | Duty::Found if !obstacle.forbids_start() => duty,
+        Duty::Resign if own.has_data && !obstacle.forbids_start() => Duty::Run,
+        Duty::Run | Duty::Join | Duty::Found | Duty::Resign | Duty::Wait | Duty::AskAgain => Duty::AskAgain,
     }
 }
 
@@ -118,6 +130,34 @@ mod tests {
             (elsewhere, Some(view(false, None)), Duty::Wait),
         ] {
             assert_eq!(duty(&me(), own, view.as_ref()), expected, "{own:?} {view:?}");
+        }
+    }
+
+    #[test]
+    fn an_obstacle_never_changes_the_list_of_servers() {
+        use Duty::{AskAgain, Found, Join, Leave, Run};
+        let empty = OwnState { registered: Some(7), ..OwnState::default() };
+        let data = OwnState { has_data: true, ..empty };
+        let failing = OwnState { early_ends: EARLY_ENDS, ..data };
+        let elsewhere =
+            [Obstacle::ForeignAddress(me().address), Obstacle::UsedPort((me().address, 2379).into(), String::new())];
+        let here = [Obstacle::Disk(String::new(), String::new()), Obstacle::Program];
+        for (own, view, if_elsewhere, if_here) in [
+            (data, Some(view(true, Some("a"))), AskAgain, Run),
+            (failing, Some(view(true, Some("a"))), AskAgain, Run),
+            (failing, None, AskAgain, Run),
+            (empty, Some(view(true, Some("a"))), AskAgain, AskAgain),
+            (empty, Some(view(true, Some(""))), AskAgain, Join),
+            (data, Some(view(true, None)), AskAgain, AskAgain),
+            (OwnState { is_alone: true, ..empty }, None, AskAgain, Found),
+            (data, Some(view(false, None)), Leave, Leave),
+        ] {
+            let usual = duty(&me(), own, view.as_ref());
+            for (obstacles, expected) in [(&elsewhere, if_elsewhere), (&here, if_here)] {
+                for obstacle in obstacles {
+                    assert_eq!(despite(obstacle, usual, own), expected, "{obstacle:?} {own:?} {view:?}");
+                }
+            }
         }
     }
 

@@ -5,6 +5,7 @@
 //! settings  the file that describes this host
 //! run       the loop: reads the state, does the duty of this host, and leads the others; recovery; updates
 //! duty      what this host has to do (pure)
+//! obstacle  what keeps etcd from running on this host, apart from its data
 //! step      the next change of the list of servers (pure); for the service beside etcd's leader
 //! client    requests to etcd
 //! process   etcd as a child process, and its data
@@ -18,6 +19,7 @@
 
 mod client;
 mod duty;
+mod obstacle;
 mod operator;
 mod process;
 pub mod run;

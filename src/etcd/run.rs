@@ -11,7 +11,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use super::client::{ClientFiles, Connections, EtcdMember, HostKey, View, voter_urls};
-use super::duty::{Duty, OwnState, duty, is_listed, is_removed};
+use super::duty::{Duty, OwnState, despite, duty, is_listed, is_removed};
+use super::obstacle::{self, Obstacle};
 use super::process::{EtcdProcess, StartAs, has_data, move_data_aside};
 use super::settings::{EtcdSettings, SettingsError};
 use crate::agent::notify::{self, Notify};
@@ -99,6 +100,7 @@ struct Service {
     servers: Connections,
     process: Option<EtcdProcess>,
     early_ends: u32,
+    obstacle: Option<Obstacle>,
     /// The lease of the key that says that this host waits, and when it was renewed.
     waiting: Option<(i64, Instant)>,
     /// When this host's server was last removed because of its data.
@@ -133,6 +135,7 @@ impl Service {
             settings,
             process: None,
             early_ends: 0,
+            obstacle: None,
             waiting: None,
             resigned: None,
             rests_until: None,
@@ -153,7 +156,8 @@ impl Service {
     async fn work(&mut self) -> Result<(), EtcdError> {
         self.find_successor().await?.map_or(Ok(()), |view| self.write_servers(&view))?;
         // With data, etcd starts before a majority is known: the other hosts may be waiting for this server.
-        if has_data(&self.settings) {
+        self.check_host().await;
+        if has_data(&self.settings) && !self.is_kept_out() {
             self.start(&StartAs::Member).await?;
         }
         loop {
@@ -162,12 +166,20 @@ impl Service {
                 None => self.look().await,
                 successor => successor,
             };
+            self.check_host().await;
             match &view {
+                // The member on this host needs the present servers.
+                Some(view) if self.is_kept_out() => {
+                    self.enter_generation(view).await?;
+                    self.write_servers(view)?;
+                }
                 Some(view) => self.adopt(view).await?,
+                None if self.is_kept_out() => {}
                 None => self.recover_on_request().await?,
             }
             let own = self.own_state()?;
             let duty = duty(&self.settings, own, view.as_ref());
+            let duty = self.obstacle.as_ref().map_or(duty, |obstacle| despite(obstacle, duty, own));
             if duty == Duty::Leave {
                 self.stop().await;
                 move_data_aside(&self.settings).map_err(at(&self.settings.directory))?;
@@ -177,7 +189,7 @@ impl Service {
                 self.report_ready(true);
                 return Ok(());
             }
-            if let Some(view) = &view {
+            if let Some(view) = view.as_ref().filter(|_| !self.is_kept_out()) {
                 self.register(own, view).await?;
             }
             self.do_duty(duty, view.as_ref()).await?;
@@ -188,8 +200,38 @@ impl Service {
             }
             self.report_ready(view.is_some());
             let is_changing = has_learner || duty != Duty::Run || !self.is_ready;
-            sleep(if is_changing && self.early_ends == 0 { SHORT_PAUSE } else { PAUSE }).await;
+            let is_failing = self.early_ends > 0 || self.obstacle.is_some();
+            sleep(if is_changing && !is_failing { SHORT_PAUSE } else { PAUSE }).await;
         }
+    }
+
+    /// Looks for an obstacle while etcd does not run, and logs when one comes or goes.
+    async fn check_host(&mut self) {
+        let found = match self.process {
+            Some(_) => return,
+            None => match obstacle::find(&self.settings) {
+                None if !self.has_program().await => Some(Obstacle::Program),
+                found => found,
+            },
+        };
+        if found.is_some() || self.obstacle.is_some() {
+            // The last attempts say nothing about the data.
+            self.early_ends = 0;
+        }
+        if found != self.obstacle {
+            let text = found.as_ref().map(ToString::to_string).unwrap_or_default();
+            match found {
+                Some(_) => tracing::error!("{}", printable::line(&text)),
+                None => tracing::info!("etcd can run on this host again"),
+            }
+            self.notify.send(&format!("STATUS={}", printable::line(&text)));
+            self.obstacle = found;
+        }
+    }
+
+    /// Whether this service must not act in the name of its host.
+    fn is_kept_out(&self) -> bool {
+        self.obstacle.as_ref().is_some_and(Obstacle::forbids_start)
     }
 
     fn report_ready(&mut self, has_majority: bool) {
@@ -214,6 +256,9 @@ impl Service {
     /// Brings the files of this host, and the generation in etcd, up to date.
     async fn adopt(&mut self, view: &View) -> Result<(), EtcdError> {
         self.is_forced = false;
+        if view.source == self.settings.client_url() && self.obstacle.take().is_some() {
+            self.notify.send("STATUS=");
+        }
         if self.take_request() {
             tracing::warn!("the request for a recovery is ignored, because a majority of the servers answers");
         }

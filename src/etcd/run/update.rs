@@ -35,6 +35,11 @@ impl Service {
         EtcdVersion::parse(&files::read_small(&self.settings.version_file()).ok()?)
     }
 
+    /// Whether the installed program tells its version.
+    pub(super) async fn has_program(&mut self) -> bool {
+        self.update.installed.read().await.is_some()
+    }
+
     /// Whether the installed program may start now. If so, the caller starts it.
     pub(super) async fn may_start(&mut self) -> bool {
         let installed = self.update.installed.read().await;
