@@ -22,7 +22,10 @@ use super::connection::in_time;
 use super::installation::Installation;
 use super::leftovers::marked;
 use super::programs::{Program, options};
-use super::{PgError, backup_engine, data_dir_removal, new_access, unnamed_user};
+use super::{PgError, backup_engine, blocking, data_dir_removal, new_access, unnamed_user};
+
+mod inherited;
+pub(super) mod subscriptions;
 
 /// Options of `initdb` that the agent sets itself, or that make no sense here.
 const INITDB_FORBIDDEN: [&str; 5] = ["pgdata", "nosync", "pwfile", "sync-only", "version"];
@@ -82,6 +85,10 @@ pub async fn create(
             CreatedCluster::New
         }
     };
+    if let CreatedCluster::Restored(recovery) = &made {
+        let (config, keeps_recovery) = (installation.config(), *recovery == RestoreRecovery::FromCommand);
+        blocking(move || inherited::disable(&config, keeps_recovery)).await?;
+    }
     append_hba(installation, &bootstrap.pg_hba)?;
     Ok(made)
 }
@@ -193,7 +200,9 @@ async fn from_backup(
     cancel: &CancellationToken,
 ) -> Result<RestoreRecovery, PgError> {
     installation.set_state(PostgresState::CustomBootstrap);
-    if let Err(error) = backup_engine::restore_cluster(installation, bootstrap, cancel).await {
+    let restored = backup_engine::restore_cluster(installation, bootstrap, cancel).await;
+    let source = bootstrap.section.get("backup").and_then(|section| section.get("stanza")?.as_str());
+    if let Err(error) = restored.and_then(|()| inherited::check_stanza(&installation.config(), source)) {
         installation.set_state(PostgresState::CustomBootstrapFailed);
         return Err(error);
     }

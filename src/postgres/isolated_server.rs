@@ -190,6 +190,11 @@ fn arguments(config: &PostgresConfig, data_dir: &Path, runtime_dir: &Path, repla
         ("shared_preload_libraries", String::new()),
         ("session_preload_libraries", String::new()),
         ("max_logical_replication_workers", "0".to_owned()),
+        ("primary_conninfo", String::new()),
+        ("primary_slot_name", String::new()),
+        ("archive_cleanup_command", String::new()),
+        ("recovery_end_command", String::new()),
+        ("synchronous_standby_names", String::new()),
         ("autovacuum", "off".to_owned()),
         // No connections before the recovery has finished: with hot standby, it could stop at parameters that were
         // changed after the backup.
@@ -261,6 +266,11 @@ mod tests {
                 "-c archive_command= ",
                 "-c shared_preload_libraries= ",
                 "-c max_logical_replication_workers=0 ",
+                "-c primary_conninfo= ",
+                "-c primary_slot_name= ",
+                "-c archive_cleanup_command= ",
+                "-c recovery_end_command= ",
+                "-c synchronous_standby_names= ",
                 "-c max_connections=300",
             ] {
                 assert!(args.contains(wanted), "{wanted}: {args}");

@@ -16,6 +16,7 @@ use crate::config::dynamic::CACHE_FILE;
 use crate::io::files::sync_parent;
 
 use super::backup_job::{NICENESS, RestoreJob, RestorePlace, RestorePurpose};
+use super::bootstrap::subscriptions::{self, SlotOwner};
 use super::connection::{self, PgSession};
 use super::control_data::ControlReport;
 use super::data_dir_removal::{self, RetentionLimits, link_target};
@@ -113,7 +114,8 @@ async fn restore_all(
     if !wanted.replaces_data_dir {
         return check(&server, installation, report, cancel).await;
     }
-    server.run(&[], async |_| Ok(()), cancel).await?;
+    let disable = async |session: PgSession| subscriptions::disable(&session, SlotOwner::ThisCluster).await;
+    server.run(&[], disable, cancel).await?;
     // Start once more and replay to the end of the copy's own WAL. This creates a second new timeline, whose history
     // shows where the first one began. Members that have WAL after that point recognise it; see
     // `History::is_discarded`.

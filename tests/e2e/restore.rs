@@ -9,6 +9,9 @@ use serde_json::{Value, json};
 use crate::backup::backups;
 use crate::harness::{AgentKind, Cluster, Store, signal, stderr, stdout};
 
+#[path = "restore/copies.rs"]
+mod copies;
+
 const LONG: Duration = Duration::from_secs(90);
 
 /// Whether every member has this number of rows in the table `table` (or in a catalogue with a condition).

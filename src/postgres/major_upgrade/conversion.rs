@@ -122,7 +122,9 @@ impl Conversion<'_> {
         let files = files.map(|(parameter, name)| format!("{parameter}={}", file(name)));
         let kept = KEPT_PARAMETERS.into_iter().chain(["max_replication_slots"]);
         let kept = kept.filter_map(|name| Some(format!("{name}={}", config.parameters.get(name)?)));
-        let all = files.into_iter().chain(kept).chain(["archive_mode=off".to_owned()]);
+        // Before version 17, the servers of `pg_upgrade` run subscriptions. A copy would take the cluster's changes.
+        let isolated = ["archive_mode=off", "max_logical_replication_workers=0"].map(str::to_owned);
+        let all = files.into_iter().chain(kept).chain(isolated);
         let all = all.map(|setting| Ok(format!("-c {}", plain(&setting)?))).collect::<Result<Vec<_>, PgError>>()?;
         Ok(all.join(" "))
     }

@@ -12,6 +12,7 @@ use crate::cluster::{Recovery, Role};
 use crate::config::PostgresConfig;
 use crate::config::parameters::units;
 use crate::postgres::bootstrap::RestoreRecovery;
+use crate::postgres::bootstrap::subscriptions::{self, SlotOwner};
 use crate::postgres::conf::hba::BOOTSTRAP_MARKER;
 use crate::postgres::conf::{access_files, recovery, write};
 use crate::postgres::{PgError, StartPlan, data_dir, version};
@@ -103,11 +104,14 @@ fn hba_file(config: &PostgresConfig) -> PathBuf {
     Path::new(&config.config_dir).join("pg_hba.conf")
 }
 
-/// Restarts the server with the normal settings, once the configured superuser exists.
+/// Disables the subscriptions and restarts the server with the normal settings, once the configured superuser exists.
 pub(super) async fn end(inner: &Arc<ServerInner>, cancel: &CancellationToken) -> Result<(), PgError> {
     if inner.known.lock().custom_bootstrap.is_none() {
         return Ok(());
     }
+    let session = inner.installation.connect(&inner.installation.superuser_params()).await?;
+    subscriptions::disable(&session, SlotOwner::Original).await?;
+    drop(session);
     let config = inner.installation.config();
     if config.pg_hba.is_none() || access_files::is_operators(&config, "hba_file") {
         let _rewriting = inner.rewriting.lock().await;
