@@ -78,6 +78,8 @@ pub struct PostgresConfig {
     pub create_replica_methods: Vec<String>,
     /// Replica creation methods from the section `standby_cluster`. `None`: this is not a standby cluster.
     pub standby_methods: Option<Vec<String>>,
+    /// `standby_cluster.use_member_name`: `name` is the `application_name` on the remote primary, too.
+    pub uses_member_name_remotely: bool,
     /// Settings of custom replica creation methods, by name.
     pub methods: BTreeMap<String, Map<String, Value>>,
     /// Options of `pg_basebackup`, as a list or a mapping.
@@ -223,6 +225,7 @@ impl PostgresConfig {
         let top = Section::top(dynamic, &dropped);
         config.standby_methods =
             StandbyCluster::read(&top.section("standby_cluster")).map(|standby| standby.create_replica_methods);
+        config.uses_member_name_remotely = top.section("standby_cluster").flag("use_member_name", false);
         let settings = Dynamic::from_document(dynamic).0;
         config.stop_limit = settings.stop_limit();
         config.upgrade = settings.upgrade;
@@ -275,6 +278,7 @@ impl PostgresConfig {
             custom_conf: section.text("custom_conf"),
             recovery_conf: recovery_conf(section),
             standby_methods: None,
+            uses_member_name_remotely: false,
             create_replica_methods: section
                 .texts("create_replica_methods")
                 .or_else(|| section.texts("create_replica_method"))

@@ -9,6 +9,7 @@ use super::decision::{Reply, Step, Task};
 use super::departure;
 use super::observation::RequestKind;
 use super::reason::{Line, Reason};
+use super::rules::empty_data_dir::{clone_source, remote_source};
 use super::sync;
 
 /// Responds to every pending request. A restart or reinitialisation that starts decides the cycle.
@@ -237,10 +238,15 @@ pub(super) fn due(cx: &mut Context<'_>, what: &str, at_ms: i64, shown: &str) -> 
 
 /// The local data are deleted only when the source of the clone responds, because they may be the last copy.
 fn reinitialize(cx: &mut Context<'_>, id: u64, request: ReinitRequest) -> RuleResult {
-    if cx.view().is_none_or(ClusterView::is_unlocked) {
+    let is_unlocked = cx.view().is_none_or(ClusterView::is_unlocked);
+    // In a standby cluster, a member that follows no other clones the remote primary. A leader keeps its key meanwhile,
+    // because the other members lack the same WAL. A primary that is still to be demoted has the latest commits.
+    let is_standby = !cx.is_primary() && cx.role() != Some(Role::Primary) && cx.memory.demotion.is_none();
+    let remote = remote_source(cx).filter(|_| is_standby && (is_unlocked || cx.has_lock()));
+    if is_unlocked && remote.is_none() {
         return refuse(cx, id, "Cluster has no leader, can not reinitialize");
     }
-    if cx.has_lock() {
+    if cx.has_lock() && remote.is_none() {
         return refuse(cx, id, "I am the leader, can not reinitialize");
     }
     if let Some(action) = running_action(cx) {
@@ -252,7 +258,7 @@ fn reinitialize(cx: &mut Context<'_>, id: u64, request: ReinitRequest) -> RuleRe
         cx.step(Step::CancelTask);
         return PASS;
     }
-    let Some((source, from)) = super::rules::empty_data_dir::clone_source(cx, request.from_leader) else {
+    let Some((source, from)) = remote.or_else(|| clone_source(cx, request.from_leader)) else {
         return refuse(cx, id, "the leader does not publish an address to clone from, can not reinitialize");
     };
     match &cx.done().source {

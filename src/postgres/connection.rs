@@ -3,6 +3,7 @@
 use std::ops::Deref;
 use std::time::Duration;
 
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Id};
 use tokio::time::timeout;
@@ -21,6 +22,10 @@ use super::wire::{ChannelBindingMode, ConnectionTarget, WireError};
 
 /// Time limit for opening a connection.
 pub const CONNECT_LIMIT: Duration = Duration::from_secs(3);
+
+/// How long a host of a list may be silent before the next one is tried, too. The agent's loop waits five seconds for a
+/// comparison of timelines, which opens two connections.
+const NEXT_HOST: Duration = Duration::from_millis(700);
 
 /// Time limit for one statement. Advancing a slot reads WAL.
 const STATEMENT_LIMIT: Duration = Duration::from_secs(10);
@@ -160,49 +165,68 @@ pub async fn open_with_environment(
         .map_err(|error| ConnectionFailure::Refused(error.to_string()));
     let opened = match target {
         Ok(target) => {
-            let silent = |_| ConnectionFailure::NoResponse(format!("no answer within {limit:?}"));
-            timeout(limit, try_hosts(&target, params, application)).await.map_err(silent).flatten()
+            let attempts: Vec<_> = target.hosts().map(|host| try_host(host, params, application, limit)).collect();
+            let no_host = || ConnectionFailure::NoResponse("no host to connect to is given".to_owned());
+            first_success(attempts).await.map_err(|last| last.unwrap_or_else(no_host))
         }
         Err(failure) => Err(failure),
     };
     opened.map_err(|failure| failure.map(|text| format!("connection to {address}: {text}")))
 }
 
-/// Tries the hosts in order, each of them with and without encryption as `sslmode` allows.
-async fn try_hosts(
-    target: &ConnectionTarget,
+/// Runs the attempts for a list of hosts in order. The next one begins when one has failed, or after [`NEXT_HOST`]
+/// beside it. The error is that of the last host; `None`: there is no host.
+pub(super) async fn first_success<T, E>(attempts: Vec<impl Future<Output = Result<T, E>>>) -> Result<T, Option<E>> {
+    let count = attempts.len();
+    let (mut waiting, mut running, mut last) = (attempts.into_iter().enumerate(), FuturesUnordered::new(), None);
+    loop {
+        if let Some((i, attempt)) = waiting.next() {
+            running.push(async move { (i, attempt.await) });
+        }
+        match timeout(NEXT_HOST, running.next()).await {
+            Ok(None) => return Err(last),
+            Ok(Some((_, Ok(opened)))) => return Ok(opened),
+            Ok(Some((i, Err(error)))) if i + 1 == count => last = Some(error),
+            Ok(Some(_)) | Err(_) => {}
+        }
+    }
+}
+
+/// Tries one host, with and without encryption as `sslmode` allows.
+async fn try_host(
+    target: ConnectionTarget,
     params: &ConnParams,
     application: &str,
+    limit: Duration,
 ) -> Result<PgSession, ConnectionFailure> {
     let wants_writes = params.extra.iter().any(|(name, value)| name == "target_session_attrs" && value == "read-write");
-    let mut last = ConnectionFailure::NoResponse("no host to connect to is given".to_owned());
-    for target in target.hosts() {
-        let config = client_config(&target, params, application);
+    let config = client_config(&target, params, application);
+    let tried = async {
+        let mut last = ConnectionFailure::NoResponse(String::new());
         let mut before = String::new();
         for transport in target.transports() {
-            last = match try_transport(&target, &config, *transport).await {
+            match try_transport(&target, &config, *transport).await {
                 Ok(session) if wants_writes && is_read_only(&session).await => {
-                    ConnectionFailure::Refused("session is read-only".to_owned())
+                    return Err(ConnectionFailure::Refused("session is read-only".to_owned()));
                 }
                 Ok(session) => return Ok(session),
                 Err((failure, allows_other_transport)) => {
                     let own = failure.message().to_owned();
-                    let failure = match before.is_empty() || before == own {
+                    last = match before.is_empty() || before == own {
                         true => failure,
                         false => failure.map(|text| format!("{before}; then: {text}")),
                     };
-                    if allows_other_transport {
-                        before = own;
-                        last = failure;
-                        continue;
+                    if !allows_other_transport {
+                        break;
                     }
-                    failure
+                    before = own;
                 }
-            };
-            break;
+            }
         }
-    }
-    Err(last)
+        Err(last)
+    };
+    let silent = |_| ConnectionFailure::NoResponse(format!("no answer within {limit:?}"));
+    timeout(limit, tried).await.map_err(silent).flatten()
 }
 
 /// Makes one connection attempt. The flag beside an error says whether the other transport may succeed.
@@ -320,6 +344,30 @@ mod tests {
         let params = ConnParams { host, port: Some(port), credentials, never_in_clear, ..ConnParams::default() };
         assert!(open(&params, "test", CONNECT_LIMIT).await.is_err());
         server.await.unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lost_host_does_not_use_up_the_time_of_the_others() {
+        // For each host: after how many milliseconds it answers, and whether it accepts the connection.
+        let (lost, refuses, accepts) = ((3000, false), (10, false), (10, true));
+        for (hosts, expected, within_ms) in [
+            (vec![], Err(None), 0),
+            (vec![accepts, accepts], Ok(0), 10),
+            (vec![refuses, accepts], Ok(1), 20),
+            (vec![lost, accepts], Ok(1), 1000),
+            (vec![lost, lost, accepts], Ok(2), 2000),
+            (vec![lost, refuses, accepts], Ok(2), 1000),
+            (vec![(2500, true), refuses], Ok(0), 2500),
+            (vec![lost, refuses], Err(Some(1)), 3000),
+        ] {
+            let attempts = hosts.iter().enumerate().map(async |(i, (ms, accepts))| {
+                tokio::time::sleep(Duration::from_millis(*ms)).await;
+                if *accepts { Ok(i) } else { Err(i) }
+            });
+            let began = tokio::time::Instant::now();
+            assert_eq!(first_success(attempts.collect()).await, expected, "{hosts:?}");
+            assert!(began.elapsed() <= Duration::from_millis(within_ms), "{hosts:?}");
+        }
     }
 
     #[tokio::test]

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use crate::cluster::{HistoryLine, Lsn, SystemId, Timeline};
 
 use super::PgError;
+use super::connection::first_success;
 use super::wire::{ServerError, WireConnection, WireError, broken, columns};
 
 pub use super::wire::ConnectionTarget;
@@ -55,28 +56,29 @@ impl Replication {
     ///
     /// Fails if no host answers in time, or if the server refuses the connection.
     pub async fn connect(target: &ConnectionTarget, limit: Duration) -> Result<Self, PgError> {
-        let mut last = PgError::Query(format!("no host to connect to is given: `{}`", target.host));
-        for target in target.hosts() {
-            let address = format!("replication connection to {}:{}", target.host, target.port);
-            let mut before = String::new();
-            for transport in target.transports() {
-                match timeout(limit, WireConnection::connect(&target, *transport, &PARAMETERS)).await {
-                    Ok(Ok(wire)) => return Ok(Self { wire, limit }),
-                    Ok(Err(error)) => {
-                        last = PgError::Query(format!("{address}: {}", error.with_previous(&before)));
-                        if !error.allows_other_transport() {
-                            break;
-                        }
-                        before = error.to_string();
-                    }
-                    Err(_) => {
-                        last = PgError::Timeout(limit, address);
+        let attempts: Vec<_> = target.hosts().map(|host| Self::connect_host(host, limit)).collect();
+        let no_host = || PgError::Query(format!("no host to connect to is given: `{}`", target.host));
+        first_success(attempts).await.map_err(|last| last.unwrap_or_else(no_host))
+    }
+
+    /// Tries one host, with and without encryption as `sslmode` allows.
+    async fn connect_host(target: ConnectionTarget, limit: Duration) -> Result<Self, PgError> {
+        let address = format!("replication connection to {}:{}", target.host, target.port);
+        let (mut last, mut before) = (String::new(), String::new());
+        for transport in target.transports() {
+            match timeout(limit, WireConnection::connect(&target, *transport, &PARAMETERS)).await {
+                Ok(Ok(wire)) => return Ok(Self { wire, limit }),
+                Ok(Err(error)) => {
+                    last = error.with_previous(&before);
+                    if !error.allows_other_transport() {
                         break;
                     }
+                    before = error.to_string();
                 }
+                Err(_) => return Err(PgError::Timeout(limit, address)),
             }
         }
-        Err(last)
+        Err(PgError::Query(format!("{address}: {last}")))
     }
 
     /// Sends one command and returns its rows as text.
@@ -131,6 +133,12 @@ impl Replication {
         let content = rows.first().and_then(|row| row.get(1)).and_then(Option::as_deref);
         let content = content.ok_or_else(|| broken(format!("the answer to {command} has no content")))?;
         Ok(parse_history(content))
+    }
+
+    /// Reads the server's `synchronous_standby_names`.
+    pub async fn synchronous_standby_names(&mut self) -> Result<String, PgError> {
+        let rows = self.ask("SHOW synchronous_standby_names").await?;
+        Ok(rows.into_iter().flatten().flatten().next().unwrap_or_default())
     }
 
     /// Reads the position of a physical slot. `None`: the slot does not exist.

@@ -4,9 +4,13 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
+use pgherd::config::{Credentials, Secret};
+use pgherd::postgres::connection;
+use pgherd::postgres::pgpass::ConnParams;
+use pgherd::postgres::replication::{ConnectionTarget, Replication};
 use serde_json::{Value, json};
 
-use crate::harness::{AgentKind, Cluster, Store, as_user, pg_bin, stderr, stdout};
+use crate::harness::{AgentKind, Cluster, PASSWORD, Store, as_user, pg_bin, stderr, stdout};
 use crate::slots::wait_true;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -257,4 +261,80 @@ async fn a_standby_cluster_follows_the_wal_archive_until_it_takes_over() {
     let leader = there.wait_leader(LONG, |_| true).await;
     assert_eq!(rows(&there, leader).await, Some(20));
     insert(&there, leader, 1).await;
+}
+
+/// The remote primary is found behind a host that does not answer, long before that host's time is over.
+async fn a_lost_host_is_skipped(port: u16) {
+    let _silent = std::net::TcpListener::bind(("127.0.0.2", port)).unwrap();
+    let (username, password) = (Some("postgres".to_owned()), Some(Secret::new(PASSWORD)));
+    let credentials = Credentials { username, password, ..Credentials::default() };
+    let host = Some("127.0.0.2,127.0.0.1".to_owned());
+    let mut params = ConnParams { host, port: Some(port), credentials, ..ConnParams::default() };
+    let opened = tokio::time::timeout(LONG, connection::open(&params, "test", LONG * 2)).await;
+    opened.expect("the second host is tried").unwrap();
+    params.credentials.username = Some("replicator".to_owned());
+    params.credentials.password = Some(Secret::new("rep-pass"));
+    let target = ConnectionTarget::new(&params).unwrap();
+    let opened = tokio::time::timeout(LONG, Replication::connect(&target, LONG * 2)).await;
+    opened.expect("the second host is tried").unwrap();
+}
+
+/// The members of both clusters have the same names.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_cluster_is_a_stranger_to_its_primary_and_can_be_cloned_again() {
+    let here = Cluster::healthy(Store::Embedded, &[AgentKind::Pgherd], settings(json!({}))).await;
+    here.sql(0, "CREATE TABLE t ()").await.unwrap();
+    insert(&here, 0, 10).await;
+    let port = here.members[0].pg_port;
+    here.sql(0, "ALTER SYSTEM SET synchronous_commit = local").await.unwrap();
+    let names = |names: Value| json!({"postgresql": {"parameters": {"synchronous_standby_names": names}}});
+    here.patch_config(0, &names("ANY 1 (n0, n1)".into())).await;
+    wait_true(&here, 0, "SELECT current_setting('synchronous_standby_names') <> ''").await;
+
+    let remote = json!({"standby_cluster": {"host": "127.0.0.1", "port": port}});
+    let mut there = Cluster::new(Store::Etcd, &[AgentKind::Pgherd; 2], settings(remote));
+    there.start(0);
+    wait_standby_leader(&[&there, &here]).await;
+    wait_stream(&[&there, &here], 0, port).await;
+    let senders = "SELECT application_name || ' ' || sync_priority FROM pg_stat_replication";
+    assert_eq!(here.sql(0, senders).await.unwrap(), [[Some("standby/n0 0".to_owned())]]);
+    // If it is listed on purpose, the advice makes it count.
+    there.wait_log(0, "edit-config e2e -s standby_cluster.use_member_name=true", LONG).await;
+    there.run_ctl(&["edit-config", "e2e", "-s", "standby_cluster.use_member_name=true", "--force"]);
+    wait_true(&here, 0, "SELECT count(*) = 1 FROM pg_stat_replication WHERE sync_state = 'quorum'").await;
+    here.patch_config(0, &names(Value::Null)).await;
+    a_lost_host_is_skipped(port).await;
+
+    // The standby leader is cloned again, and stays the leader.
+    there.start(1);
+    wait_rows(&[&there], 10).await;
+    let answer = there.request("POST", 0, "/reinitialize", &json!({})).await;
+    assert_eq!(answer.as_ref().map(|(code, _)| *code), Some(200), "{answer:?}");
+    there.wait_log(0, "bootstrapped from remote member 127.0.0.1", LONG).await;
+    until(&[&there, &here], "the second clone", || async { there.count_in_log(0, "bootstrapped from remote") == 2 })
+        .await;
+    insert(&here, 0, 10).await;
+    wait_rows(&[&there, &here], 20).await;
+    assert_eq!(wait_standby_leader(&[&there, &here]).await, 0);
+
+    // The data are not replaced by those of another cluster at the configured address.
+    let other = Cluster::healthy(Store::Embedded, &[AgentKind::Pgherd], settings(json!({}))).await;
+    there.patch_config(0, &json!({"standby_cluster": {"port": other.members[0].pg_port}})).await;
+    let follows = format!("SELECT current_setting('primary_conninfo') LIKE '%port={} %'", other.members[0].pg_port);
+    wait_true(&there, 0, &follows).await;
+    let (code, why) = there.request("POST", 0, "/reinitialize", &json!({})).await.unwrap();
+    assert!(code == 503 && why.contains("it belongs to another cluster"), "{why}");
+    there.patch_config(0, &json!({"standby_cluster": {"port": port}})).await;
+    drop(other);
+
+    // No member has data any more, and the last leader was far ahead of the remote primary.
+    for i in [1, 0] {
+        there.terminate_agent(i, LONG);
+        std::fs::remove_dir_all(there.path(&format!("data-n{i}"))).unwrap();
+    }
+    there.put_key(&there.key("status"), &json!({"optime": 1_u64 << 40}).to_string());
+    (0..2).for_each(|i| there.start(i));
+    wait_standby_leader(&[&there, &here]).await;
+    insert(&here, 0, 10).await;
+    wait_rows(&[&there, &here], 30).await;
 }

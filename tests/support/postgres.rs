@@ -44,6 +44,7 @@ pub(crate) fn config(name: &str, root: &Path, password: &str) -> PostgresConfig 
         recovery_conf: Default::default(),
         create_replica_methods: Vec::new(),
         standby_methods: None,
+        uses_member_name_remotely: false,
         methods: Default::default(),
         basebackup: json!([{"checkpoint": "fast"}]),
         rewind_options: json!(null),

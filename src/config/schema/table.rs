@@ -247,6 +247,7 @@ const STANDBY_CLUSTER: &[SchemaEntry] = &[
     May("create_replica_methods", List(&Text)),
     May("archive_cleanup_command", Text),
     May("recovery_min_apply_delay", Text),
+    May("use_member_name", Flag),
 ];
 
 const DCS: &[(&str, ValueRule)] = &[

@@ -83,6 +83,12 @@ fn fill(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     {
         return clone(cx, Some(source), from);
     }
+    if view.system_id().is_some()
+        && !awaits_standby_leader(cx)
+        && let Some((source, from)) = remote_source(cx)
+    {
+        return clone(cx, Some(source), from);
+    }
     if node.has_leaderless_method && view.initialize.as_deref() != Some("") {
         return clone(cx, None, "(without leader)".to_owned());
     }
@@ -100,6 +106,20 @@ fn has_other_member_data(cx: &Context<'_>) -> bool {
         member.name != *cx.me() && member.is_running() && member.role().is_some_and(|role| role != Role::Uninitialized)
     };
     cx.view().is_some_and(|view| view.members.iter().any(has_data))
+}
+
+/// Whether a member with data leads, or may soon. A clone of it spares the link between the clusters.
+fn awaits_standby_leader(cx: &Context<'_>) -> bool {
+    let Some(since_ms) = cx.memory.cluster.unlocked_since_ms else { return true };
+    has_other_member_data(cx) && cx.now().saturating_sub(since_ms) < as_ms(cx.settings().ttl)
+}
+
+/// The remote primary as the server to clone from, and its name in status lines. `None`: this is no standby cluster, or
+/// one that only reads an archive.
+pub(in crate::ha) fn remote_source(cx: &Context<'_>) -> Option<(Upstream, String)> {
+    let remote = cx.remote_upstream()?;
+    let from = format!("from remote member {}", remote.host.as_deref()?);
+    Some((remote, from))
 }
 
 fn standby_leader(cx: &mut Context<'_>, remote: Upstream) -> RuleResult {

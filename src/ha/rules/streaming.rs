@@ -118,7 +118,7 @@ fn check_receiver(cx: &mut Context<'_>, upstream: &Upstream) {
     let since_ms = before.map_or(cx.now(), |before| before.since_ms);
     // Some WAL may have arrived that does not count as received yet.
     let silent_ms = receiver.silent_ms.unwrap_or(u64::MAX).min(cx.now().saturating_sub(since_ms));
-    let receiver_timeout_ms = receiver_timeout_ms(cx, stall);
+    let receiver_timeout_ms = receiver_timeout_ms(cx, upstream, stall);
     if silent_ms < receiver_timeout_ms {
         cx.memory.stream.stalled_receiver = Some(StalledReceiver { pid, received, since_ms });
         return cx.wake_within(receiver_timeout_ms - silent_ms);
@@ -136,13 +136,14 @@ fn check_receiver(cx: &mut Context<'_>, upstream: &Upstream) {
 }
 
 /// How long a receiver may receive nothing. The limit for one that is connecting is one `ttl`, so that the end of an
-/// outage is noticed soon.
-fn receiver_timeout_ms(cx: &Context<'_>, stall: ReceiverStall) -> u64 {
+/// outage is noticed soon. With several hosts, it needs up to one `ttl` more to get past each lost one.
+fn receiver_timeout_ms(cx: &Context<'_>, upstream: &Upstream, stall: ReceiverStall) -> u64 {
     let ttl_ms = as_ms(cx.settings().ttl);
     let first = (ttl_ms / 3).max(MIN_RECEIVER_TIMEOUT_MS);
     let grown = first.saturating_mul(1 << cx.memory.stream.terminated_receivers.min(4));
+    let further_hosts = upstream.host.as_deref().unwrap_or_default().matches(',').count() as u64;
     match stall {
-        ReceiverStall::Connecting => grown.min(ttl_ms.max(first)),
+        ReceiverStall::Connecting => grown.min(ttl_ms.max(first)).saturating_add(ttl_ms.saturating_mul(further_hosts)),
         ReceiverStall::Behind => grown,
     }
 }

@@ -259,3 +259,59 @@ fn a_standby_leader_that_does_not_stream_compares_histories_once() {
         assert!(!checks || decision.wake_after_ms.is_some_and(|ms| ms <= 1_000));
     }
 }
+
+/// Where the clone of a decision comes from: a member's name, or the remote host.
+fn cloned_from(decision: &Decision) -> Option<String> {
+    let Some(Task::Clone { source: Some(source), .. }) = task_of(decision) else { return None };
+    source.member.as_ref().map(ToString::to_string).or_else(|| source.host.clone())
+}
+
+#[test]
+fn without_a_standby_leader_an_empty_member_clones_the_remote_primary() {
+    let alone = || cluster().unlocked().with(|view| view.members.retain(|member| member.name == "b"));
+    let stopped = |view: &mut ClusterView| {
+        view.members.iter_mut().for_each(|member| drop(member.data.insert("state".into(), json!("stopped"))));
+    };
+    let archive = json!({"restore_command": "cp /a/%f %p"});
+    let being_created = alone().with(|view| view.initialize = Some(String::new()));
+    for (case, view, section, unlocked_ms, expected) in [
+        ("alone", alone(), remote(), 0, Some("far")),
+        ("the others are down", cluster().unlocked().with(stopped), remote(), 0, Some("far")),
+        ("another may win the race", cluster().unlocked(), remote(), 0, None),
+        ("no other wins the race", cluster().unlocked(), remote(), 600_000, Some("far")),
+        ("there is a leader", cluster(), remote(), 0, Some("a")),
+        ("another creates the cluster", being_created, remote(), 600_000, None),
+        ("only an archive", alone(), archive, 600_000, None),
+        ("no standby cluster", alone(), json!({}), 600_000, None),
+    ] {
+        let mut scenario = scenario("b", view.build()).with(standby_of(section));
+        scenario.memory = scenario.decide().memory;
+        scenario.seen.now_ms += unlocked_ms;
+        assert_eq!(cloned_from(&scenario.decide()).as_deref(), expected, "{case}");
+    }
+}
+
+#[test]
+fn a_member_that_follows_the_remote_primary_is_reinitialized_from_it() {
+    let archive = json!({"restore_command": "cp /a/%f %p"});
+    let silent = Err("connection refused".to_owned());
+    for (case, me, view, is_primary, section, source, expected) in [
+        ("standby leader", "a", cluster(), false, remote(), Ok(()), Some("far")),
+        ("no leader", "b", cluster().unlocked(), false, remote(), Ok(()), Some("far")),
+        ("replica", "b", cluster(), false, remote(), Ok(()), Some("a")),
+        ("the remote primary is down", "a", cluster(), false, remote(), silent, None),
+        ("not yet demoted", "a", cluster(), true, remote(), Ok(()), None),
+        ("a primary without the key", "a", cluster().unlocked(), true, remote(), Ok(()), None),
+        ("only an archive", "a", cluster(), false, archive, Ok(()), None),
+        ("about to be promoted", "a", cluster(), false, json!({}), Ok(()), None),
+    ] {
+        let kind = RequestKind::Reinitialize(crate::cluster::ReinitRequest::default());
+        let mut scenario = scenario(me, view.build()).running(is_primary).with(standby_of(section));
+        scenario.seen.requests = vec![OperatorRequest { id: 1, kind }];
+        scenario.seen.done.source = Some(source);
+        let decision = scenario.decide();
+        assert_eq!(cloned_from(&decision).as_deref(), expected, "{case}");
+        let is_refusal = |step: &Step| matches!(step, Step::Reply { reply: Reply::Refused(_), .. });
+        assert_eq!(decision.steps.iter().any(is_refusal), expected.is_none(), "{case}");
+    }
+}

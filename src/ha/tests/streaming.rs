@@ -35,7 +35,8 @@ fn ended_after(scenario: &mut Scenario, limit_ms: u64) -> Option<u64> {
 fn cycle(scenario: &mut Scenario, at_ms: u64) -> Decision {
     scenario.seen.now_ms = at_ms;
     scenario.seen.done = StepOutcomes::default();
-    let decision = scenario.play(&[follows]);
+    let leads = scenario.memory.role == Some(Role::StandbyLeader);
+    let decision = if leads { scenario.play(&[kept, follows]) } else { scenario.play(&[follows]) };
     scenario.memory = decision.memory.clone();
     decision
 }
@@ -55,6 +56,21 @@ fn a_receiver_that_cannot_connect_is_terminated_after_a_third_of_the_ttl() {
     assert_eq!(ended_after(&mut standby("waiting", 1000), 120_000), None, "it waits for its own server");
     let paused = |seen: &mut Observation| seen.settings.pause = true;
     assert_eq!(ended_after(&mut standby(CONNECTING, 1000).with(paused), 120_000), None);
+}
+
+#[test]
+fn a_receiver_has_time_to_get_past_each_lost_host_of_a_remote_cluster() {
+    for (hosts, seconds) in [("x", 10), ("x,y", 40), ("x,y,z", 70)] {
+        let mut scenario = standby(CONNECTING, 1000);
+        let document = json!({"standby_cluster": {"host": hosts}});
+        scenario.seen.settings.standby_cluster =
+            Dynamic::from_document(document.as_object().unwrap()).0.standby_cluster;
+        let me = scenario.seen.node.name.to_string();
+        *scenario.seen.view.edit().unwrap() = cluster().leader(&me).build();
+        scenario.memory.role = Some(Role::StandbyLeader);
+        scenario.memory.rewind = RewindState::NotNeed;
+        assert_eq!(ended_after(&mut scenario, 120_000).map(|ms| ms / 1000), Some(seconds), "{hosts}");
+    }
 }
 
 #[test]

@@ -155,6 +155,16 @@ pub fn until_target(configured: &BTreeMap<String, String>, version: u32) -> BTre
     settings
 }
 
+/// The name under which this standby streams. A primary counts confirmations by name, so towards another cluster it has
+/// a slash, which no member's name has. The slash comes early, because PostgreSQL cuts the name to 63 bytes.
+pub fn application_name(config: &PostgresConfig, upstream: &Upstream) -> String {
+    if upstream.member.is_some() || config.uses_member_name_remotely {
+        config.name.to_string()
+    } else {
+        format!("standby/{}", config.name)
+    }
+}
+
 /// The value of `primary_conninfo`. The password is in the password file.
 fn conninfo(config: &PostgresConfig, upstream: &Upstream, version: u32, passfile: &str) -> String {
     let credentials = &config.replication;
@@ -166,7 +176,7 @@ fn conninfo(config: &PostgresConfig, upstream: &Upstream, version: u32, passfile
     set("passfile", credentials.password.as_ref().map(|_| passfile.to_owned()));
     set("host", upstream.host.clone());
     set("port", Some(upstream.port.unwrap_or(5432).to_string()));
-    set("application_name", Some(config.name.to_string()));
+    set("application_name", Some(application_name(config, upstream)));
     set("krbsrvname", config.krbsrvname.clone());
     // If there are several remote hosts, the slot exists on the primary.
     let several = upstream.host.as_ref().is_some_and(|host| host.contains(','));
@@ -176,11 +186,9 @@ fn conninfo(config: &PostgresConfig, upstream: &Upstream, version: u32, passfile
     for (name, value) in config.keepalive.keywords(&credentials.options) {
         keywords.insert(name, value);
     }
-    if upstream.member.is_some() {
-        // Until the upstream notices that a connection is dead, it refuses another one that uses the same slot.
-        let limits = config.keepalive.with_options(&credentials.options);
-        keywords.insert("options", limits.server_options());
-    }
+    // Until the upstream notices that a connection is dead, it refuses another one that uses the same slot, and its
+    // shutdown waits.
+    keywords.insert("options", config.keepalive.with_options(&credentials.options).server_options());
     for (name, value) in CONNINFO_DEFAULTS {
         keywords.entry(name).or_insert_with(|| value.to_owned());
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal::{SIGHUP, SIGTERM};
 
 use crate::cluster::{FollowChange, Upstream};
+use crate::io::spawn;
 use crate::postgres::conf::recovery::{self, CurrentRecovery, RecoverySetting};
 use crate::postgres::replication::{ConnectionTarget, Replication};
 use crate::postgres::{PgError, process_tree, query, version};
@@ -83,11 +84,36 @@ pub(super) async fn follow(inner: &Arc<ServerInner>, upstream: Option<&Upstream>
     if let Some(upstream) = upstream {
         let (params, path) = (inner.installation.replication_params(upstream), inner.installation.pgpass());
         blocking(move || params.write_pgpass(&path)).await?;
+        warn_if_awaited(inner, upstream);
     }
     settings::write(inner, recovery, SignalFile::Standby).await?;
     settings::reload(inner).await?;
     drop(rewriting);
     Ok(())
+}
+
+/// Warns if the remote primary's commits wait for a standby with this member's name, under which it does not connect.
+/// Only the operator knows whether this member is meant. Asks in the background.
+pub(super) fn warn_if_awaited(inner: &Arc<ServerInner>, upstream: &Upstream) {
+    let config = inner.installation.config();
+    let sent = recovery::application_name(&config, upstream);
+    if config.name == *sent || upstream.host.is_none() {
+        return;
+    }
+    let (inner, upstream) = (Arc::clone(inner), upstream.clone());
+    drop(spawn::task(async move {
+        let Ok(mut connection) = connect_upstream(&inner, &upstream).await else { return };
+        let names = connection.synchronous_standby_names().await.unwrap_or_default();
+        let name = &config.name;
+        if names.split([',', '(', ')']).any(|listed| name.matches(listed.trim().trim_matches('"'))) {
+            tracing::warn!(
+                "synchronous_standby_names of the remote primary lists {name}, but this member connects as {sent} and \
+                 confirms no commit there. If this member is meant, and not one of the remote cluster: pgherdctl \
+                 edit-config {} -s standby_cluster.use_member_name=true",
+                config.scope
+            );
+        }
+    }));
 }
 
 /// Sends SIGHUP to the startup process only, which ends its wait for `wal_retrieve_retry_interval`. The rest of the
@@ -120,7 +146,17 @@ const REPAIR_LIMIT: Duration = Duration::from_secs(60);
 pub(super) async fn connect_upstream(inner: &ServerInner, upstream: &Upstream) -> Result<Replication, PgError> {
     let target = ConnectionTarget::new(&inner.installation.replication_params(upstream))?;
     let mut connection = Replication::connect(&target, UPSTREAM_LIMIT).await?;
-    connection.identify_system().await?;
+    let theirs = connection.identify_system().await?.system_id;
+    // Any server may answer at the address in `standby_cluster`.
+    if upstream.member.is_none()
+        && let Some(theirs) = theirs
+        && let Some(own) = inner.installation.control_data().await.ok().and_then(|control| control.system_id)
+        && theirs != own
+    {
+        return Err(PgError::Query(format!(
+            "it belongs to another cluster (system identifier {theirs}, not {own}); correct standby_cluster.host"
+        )));
+    }
     Ok(connection)
 }
 

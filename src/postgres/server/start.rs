@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{PendingValue, PostgresState};
 use crate::io::spawn;
+use crate::postgres::bootstrap::subscriptions::NO_SUBSCRIPTIONS;
 use crate::postgres::conf::{parameters, recovery};
 use crate::postgres::process::{self, PidFileOwner, Postmaster, PostmasterCommand};
 use crate::postgres::{
@@ -226,7 +227,11 @@ async fn prepare(inner: &Arc<ServerInner>, plan: &StartPlan) -> Result<Postmaste
     if let Some(custom_bootstrap) = custom_bootstrap {
         config = custom_bootstrap.adjusted(&config, &mut wanted);
     }
-    let args = parameters::command_line(&config, &config_file, &wanted);
+    let mut args = parameters::command_line(&config, &config_file, &wanted);
+    args.extend(custom_bootstrap.map(|_| NO_SUBSCRIPTIONS.to_owned()));
+    if let Recovery::Standby(Some(upstream)) = &plan.recovery {
+        super::follow::warn_if_awaited(inner, upstream);
+    }
     let files = ConfigFiles {
         config: Arc::clone(&config),
         config_file,

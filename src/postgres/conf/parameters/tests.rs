@@ -39,6 +39,7 @@ pub(crate) fn config(parameters: &[(&str, &str)]) -> PostgresConfig {
         recovery_conf: BTreeMap::new(),
         create_replica_methods: Vec::new(),
         standby_methods: None,
+        uses_member_name_remotely: false,
         methods: BTreeMap::new(),
         basebackup: Value::Null,
         rewind_options: Value::Null,

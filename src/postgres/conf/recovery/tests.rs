@@ -159,9 +159,6 @@ fn configured_keepalives_have_priority() {
     let conninfo = &wanted(&config, Some(&upstream()), VERSION, "/tmp/pgpass")["primary_conninfo"];
     assert!(conninfo.contains(" keepalives_idle=60 keepalives_interval=3 "), "{conninfo}");
     assert!(conninfo.contains(" connect_timeout=3 options=-c\\ tcp_keepalives_idle=60\\ "), "{conninfo}");
-    // The options of a remote primary are its operator's business.
-    let remote = &wanted(&config, Some(&Upstream { member: None, ..upstream() }), VERSION, "/tmp/pgpass");
-    assert!(remote["primary_conninfo"].ends_with(" connect_timeout=3"), "{remote:?}");
 }
 
 #[test]
@@ -252,4 +249,42 @@ fn a_targeted_recovery_keeps_its_target() {
     // The new name has priority over the old one.
     let both = configured(&[("pause_at_recovery_target", "true"), ("recovery_target_action", "promote")]);
     assert_eq!(until_target(&both, VERSION), configured(&[("recovery_target_action", "promote")]));
+}
+
+fn keywords(config: &PostgresConfig, upstream: &Upstream, version: u32) -> BTreeMap<String, String> {
+    parse_conninfo(&wanted(config, Some(upstream), version, "")["primary_conninfo"]).unwrap()
+}
+
+#[test]
+fn no_member_of_the_remote_cluster_can_have_the_name_of_its_standby() {
+    let remote = |host: &str, slot| Upstream { member: None, host: Some(host.to_owned()), slot, ..upstream() };
+    let remotes = [remote("far", UpstreamSlot::None), remote("far,farther", UpstreamSlot::Named("here".to_owned()))];
+    for name in ["n0", "N0", "a b", "it's", "é", &"x".repeat(63), &"x".repeat(200)] {
+        for version in [120_000, 150_000, 180_000] {
+            let config = PostgresConfig { name: name.into(), ..config(&[]) };
+            assert_eq!(keywords(&config, &upstream(), version)["application_name"], name);
+            for remote in &remotes {
+                let sent = &keywords(&config, remote, version)["application_name"];
+                assert!(sent.ends_with(name) && sent.bytes().take(63).any(|byte| byte == b'/'), "{sent}");
+                let on_purpose = PostgresConfig { uses_member_name_remotely: true, ..config.clone() };
+                assert_eq!(keywords(&on_purpose, remote, version)["application_name"], name);
+            }
+        }
+    }
+}
+
+/// Patroni and earlier versions have started it.
+#[test]
+fn a_standby_leader_that_streams_under_its_member_name_reconnects() {
+    let remote = Upstream { member: None, ..upstream() };
+    let before = wanted(&PostgresConfig { uses_member_name_remotely: true, ..config(&[]) }, Some(&remote), VERSION, "");
+    let now = wanted(&config(&[]), Some(&remote), VERSION, "");
+    assert_eq!(compare(&now, &present(&before), VERSION), FollowChange::Reload);
+    assert_eq!(compare(&now, &present(&now), VERSION), FollowChange::None);
+}
+
+#[test]
+fn the_remote_primary_notices_a_dead_connection_as_soon_as_a_member() {
+    let options = |upstream: &Upstream| keywords(&config(&[]), upstream, VERSION).remove("options");
+    assert_eq!(options(&Upstream { member: None, ..upstream() }), Some(options(&upstream()).unwrap()));
 }
