@@ -313,9 +313,13 @@ async fn a_standby_cluster_is_a_stranger_to_its_primary_and_can_be_cloned_again(
     there.wait_log(0, "bootstrapped from remote member 127.0.0.1", LONG).await;
     until(&[&there, &here], "the second clone", || async { there.count_in_log(0, "bootstrapped from remote") == 2 })
         .await;
+    assert_eq!(wait_standby_leader(&[&there, &here]).await, 0);
+    // The new clone lacks the WAL before it, so the other member must be cloned again, too.
+    wait_stream(&[&there, &here], 0, port).await;
+    let answer = there.request("POST", 1, "/reinitialize", &json!({"force": true})).await;
+    assert_eq!(answer.as_ref().map(|(code, _)| *code), Some(200), "{answer:?}");
     insert(&here, 0, 10).await;
     wait_rows(&[&there, &here], 20).await;
-    assert_eq!(wait_standby_leader(&[&there, &here]).await, 0);
 
     // The data are not replaced by those of another cluster at the configured address.
     let other = Cluster::healthy(Store::Embedded, &[AgentKind::Pgherd], settings(json!({}))).await;
