@@ -26,7 +26,7 @@ const MIN_PAGE_BYTES: u64 = 1024;
 /// The data are in doubt from now on.
 pub(super) fn doubt(cx: &mut Context<'_>) {
     let recency = &mut cx.memory.recency;
-    (recency.is_in_doubt, recency.has_streamed) = (true, false);
+    (recency.is_in_doubt, recency.since_ms, recency.has_streamed) = (true, cx.seen.now_ms, false);
     remember_members(cx);
 }
 

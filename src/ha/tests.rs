@@ -23,6 +23,7 @@ mod early_end;
 mod failsafe;
 mod following;
 mod forecast;
+mod in_doubt;
 mod leader_change;
 mod lost_data;
 mod past_promise;

@@ -12,6 +12,8 @@ use crate::cluster::MemberName;
 pub struct RecencyMemory {
     /// The data were out of this agent's sight, and have not been compared with the other members' since.
     pub is_in_doubt: bool,
+    /// When they were last out of its sight, monotonic.
+    pub since_ms: u64,
     /// The server has streamed from a primary since then.
     pub has_streamed: bool,
     /// The members to ask, with their REST addresses: all that were known at any time since then.

@@ -74,9 +74,9 @@ pub(super) fn crash_recovery(cx: &mut Context<'_>, view: &ClusterView) -> CrashR
     }
 }
 
-/// Keeps the server down, for one `ttl` after the start of the agent at most.
+/// Keeps the server down, for one `ttl` at most.
 fn wait(cx: &mut Context<'_>, doubt: Doubt) -> CrashRecovery {
-    if !cx.awaits(Some(as_ms(cx.settings().ttl))) {
+    if !cx.awaits(Some(cx.memory.recency.since_ms.saturating_add(as_ms(cx.settings().ttl)))) {
         return CrashRecovery::Allowed;
     }
     cx.wake_within(RECHECK_MS);
