@@ -70,6 +70,8 @@ fn every_answer_says_first_that_commits_wait() {
             (reports(&["a", "b"], lenient(), "silent", "b"), "b is connected, but confirms nothing"),
             (reports(&["a", "b", "c"], lenient(), "absent", "c"), "c is not connected"),
             (reports(&["a", "b"], strict(&mode), "silent", "b"), "b is connected, but confirms nothing"),
+            (reports(&["a", "b"], strict(&mode), "strict", "b"), "is on, and b is connected, but confirms nothing"),
+            (reports(&["a"], strict(&mode), "strict", "b"), "is on, and no standby can confirm them"),
             (reports(&["a", "b"], lenient(), "foreign_names", "old"), "waits for old"),
             (reports(&["a", "b"], lenient(), "of a newer version", "b"), "no standby has confirmed them"),
             // These leaders run Patroni.

@@ -194,3 +194,27 @@ async fn without_a_cache_the_user_names_a_member() {
     let output = fixture.run(&["list", "demo", "--timeout", "0.9", "--member-url", &url]).await;
     assert_eq!(output.exit, Some(7), "{output:?}");
 }
+
+#[tokio::test]
+async fn waiting_commits_are_reported_without_the_dcs() {
+    let fixture = DcsOutageFixture::new().await;
+    assert_eq!(fixture.run(&["list", "demo"]).await.exit, Some(0));
+    fixture.store.freeze();
+    let status = json!({
+        "state": "running", "role": "primary", "xlog": {"location": 100}, "patroni": {"name": "pg1", "scope": "demo"},
+        "commit_wait": {"since": 7, "cause": "absent", "standbys": ["pg3"]}
+    });
+    // This member still reaches the DCS, and lists the cluster with Patroni's fields.
+    let listed = json!({"scope": "demo", "members": [{"name": "pg1", "role": "leader", "state": "running"}]});
+    for (command, has_list) in
+        [("list", false), ("list", true), ("check", false), ("doctor", false), ("explain", false)]
+    {
+        fixture.members[0].respond_to("GET /patroni", FakeResponse::Status(200, status.to_string()));
+        if has_list {
+            fixture.members[1].respond_to("GET /cluster", FakeResponse::Status(200, listed.to_string()));
+        }
+        let output = fixture.run(&[command, "demo", "--timeout", "2"]).await;
+        let text = format!("{}{}", output.stdout, output.stderr);
+        assert!(text.contains("ommits wait on pg1") && text.contains("pg3 is not connected"), "{command}: {output:?}");
+    }
+}

@@ -67,3 +67,36 @@ async fn a_new_program_runs_in_the_same_processes(cluster: &Cluster) {
     }
     assert!(cluster.run_ctl(&["roll", "e2e", "--yes"]).contains("No member of cluster e2e needs a restart"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delayed_replica_is_restarted_and_not_waited_for() {
+    let settings = json!({"ttl": 20, "loop_wait": 1, "retry_timeout": 5, "synchronous_mode": "quorum"});
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd; 3], settings);
+    cluster.reconfigure(2, |file| {
+        file["postgresql"]["recovery_conf"] = json!({"recovery_min_apply_delay": "1h"});
+        file["tags"] = json!({"nofailover": true});
+    });
+    cluster.start(0);
+    cluster.wait_leader(LONG, |now| now == 0).await;
+    cluster.start(1);
+    cluster.start(2);
+    cluster.wait_healthy(LONG).await;
+    cluster.sql(0, "CREATE TABLE t AS SELECT generate_series(1, 100000)").await.unwrap();
+    cluster.sql(0, "INSERT INTO t SELECT * FROM t").await.unwrap();
+    cluster.run_ctl(&["edit-config", "e2e", "-p", "max_files_per_process=900", "--yes"]);
+    for i in 0..3 {
+        let is_pending = async || cluster.status(i).await.is_some_and(|status| status["pending_restart"] == true);
+        cluster.until("a pending restart", LONG, is_pending).await;
+    }
+    cluster.run_ctl(&["wait", "e2e", "--for", "healthy"]);
+
+    let result = cluster.run_ctl(&["roll", "e2e", "--yes", "--timeout", "60"]);
+    assert!(result.contains("needs no further restart"), "{result}\n{}", cluster.dump());
+    for i in 0..3 {
+        let shown = cluster.sql(i, "SHOW max_files_per_process").await.unwrap();
+        assert_eq!(shown[0][0].as_deref(), Some("900"), "n{i}\n{}", cluster.dump());
+    }
+    cluster.run_ctl(&["wait", "e2e", "--for", "healthy", "--for", "streaming"]);
+    let list = cluster.run_ctl(&["list", "e2e", "--check"]);
+    assert!(list.contains("late (recovery_min_apply_delay)"), "{list}");
+}

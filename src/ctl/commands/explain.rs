@@ -12,6 +12,7 @@ use crate::ctl::answers::explain::{Question, explain, missing_stream, takeover};
 use crate::ctl::answers::past::explain_past;
 use crate::ctl::event_reader::EventReader;
 use crate::ctl::features::{Completion, Features};
+use crate::ctl::gather::members_fallback;
 use crate::ctl::gather::operations;
 use crate::ctl::gather::server_health;
 use crate::ctl::gather::survey::survey;
@@ -54,6 +55,7 @@ pub(super) async fn run(context: &Context<'_>, args: &ExplainArgs) -> Result<Exi
             let is_explained = match cluster {
                 Some(cluster) => {
                     let question = args.what.as_deref().map_or(Question::Leader, named_question);
+                    warn_about_commits(context, cluster).await?;
                     explain_time(context, cluster, &question, "now").await.is_ok()
                 }
                 None => false,
@@ -68,6 +70,13 @@ pub(super) async fn run(context: &Context<'_>, args: &ExplainArgs) -> Result<Exi
         }
         explained => explained,
     }
+}
+
+/// Without the DCS, a leader cannot leave out a standby that confirms nothing. Only its status says that commits wait.
+async fn warn_about_commits(context: &Context<'_>, cluster: &str) -> Result<(), CtlError> {
+    let view = members_fallback::from_members(context, cluster, context.default_group(None)).await;
+    let Some(commits) = view.and_then(|view| view.first_waiting_commits()) else { return Ok(()) };
+    context.ui.warn(&commits.text())
 }
 
 async fn answer(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlError> {

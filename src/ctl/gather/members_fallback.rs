@@ -94,6 +94,13 @@ pub(crate) async fn read_keys(
     Ok((keys(&own), Some(error.causes().join(": "))))
 }
 
+/// Reads a cluster from its members only; `None` if none answers.
+pub(crate) async fn from_members(context: &Context<'_>, cluster: &str, groups: Groups) -> Option<MembersView> {
+    let targets = targets(context, &MemberCache::new(context.environment, &context.settings, cluster), groups);
+    let answers = ask(context, &targets, Duration::MAX).await.ok()?;
+    assemble((cluster, groups, false), &answers, "it was not asked")
+}
+
 /// Whether the DCS does not answer, or none is configured and `--member-url` was given instead.
 fn is_dcs_unreachable(error: &CtlError, context: &Context<'_>) -> bool {
     let is_missing =

@@ -126,6 +126,12 @@ mod tests {
                 ("it would have to follow the successor", only_b(delayed(three(), "c")), Leave("a"), "refuses"),
                 ("remote_apply is set for a delayed one", delayed(two(), "b"), Configure(&replay), "refuses"),
                 ("the other reads the archive", tagged(three(), "c", json!({"nostream": true})), Leave("b"), "refuses"),
+                (
+                    "the other has a namesake",
+                    three().member_field("a", "namesakes", json!(["c"])),
+                    Leave("b"),
+                    "refuses",
+                ),
                 ("the other moves to the leader", cascade(), Leave("b"), "runs"),
                 ("the only standby is cloned", two(), Absence(&["b"]), "refuses"),
                 ("both are cloned", three(), Absence(&["b", "c"]), "refuses"),

@@ -64,7 +64,7 @@ impl MembersView {
         Some(WaitingCommits {
             leader: leader.name.clone(),
             cause: wait.cause,
-            why: wait.to_string(),
+            why: part.cause_in_words(&wait),
             next: self.remedies(part, &leader.name, &wait),
             since_epoch_seconds: reported.map(|wait| wait.since),
             standbys: wait.standbys,
@@ -142,6 +142,24 @@ impl Part {
         (leader.role == ShownRole::Leader && leader.serves() && !leader.is_read_only).then_some(leader)
     }
 
+    /// The leader names only strict mode if it would like to leave out a standby that hangs. That one looks healthy.
+    fn cause_in_words(&self, wait: &CommitWait) -> String {
+        let is_awaited = |row: &&Row| wait.standbys.iter().any(|name| name.eq_ignore_ascii_case(&row.name));
+        let streams = |row: &&Row| {
+            let leader = self.leader.as_deref().unwrap_or_default();
+            row.state == "streaming" && self.may_be_synchronous(row) && self.would_stream(row, leader, &[])
+        };
+        let standbys: Vec<String> =
+            self.rows.iter().filter(is_awaited).filter(streams).map(|row| row.name.clone()).collect();
+        if wait.cause != WaitCause::Strict || standbys.is_empty() {
+            return wait.to_string();
+        }
+        format!(
+            "synchronous_mode_strict is on, and {}",
+            CommitWait { cause: WaitCause::Silent, standbys, since: wait.since }
+        )
+    }
+
     /// Whether only the leader's [`Sender`]s can settle if commits wait: the keys show no standby that could confirm
     /// them, but a server streams on when its agent has ended.
     pub fn needs_senders(&self) -> bool {
@@ -157,9 +175,9 @@ impl Part {
         match change.demand.unwrap_or(&self.demand) {
             Demand::Nothing => None,
             Demand::Strict { by_replay } => {
-                (standbys.filter(|row| is_prompt(row, *by_replay) && !row.tags().nosync()).count() == 0).then(|| {
-                    format!("synchronous_mode_strict is on, and {leader} would have no standby to confirm them")
-                })
+                (standbys.filter(|row| is_prompt(row, *by_replay) && self.may_be_synchronous(row)).count() == 0).then(
+                    || format!("synchronous_mode_strict is on, and {leader} would have no standby to confirm them"),
+                )
             }
             Demand::Names { wanted, by_replay } => {
                 // Standbys that are no members, such as `pg_receivewal`, are only known to follow the present leader.
@@ -178,6 +196,15 @@ impl Part {
                 })
             }
         }
+    }
+
+    /// The members whose name another WAL receiver uses, as the leader reports them.
+    pub fn namesakes(&self) -> &[String] {
+        self.primary().map(|leader| leader.report.namesakes.as_slice()).unwrap_or_default()
+    }
+
+    fn may_be_synchronous(&self, row: &Row) -> bool {
+        !row.tags().nosync() && !self.namesakes().iter().any(|name| name.eq_ignore_ascii_case(&row.name))
     }
 
     /// Whether this member would stream directly from `leader`, whose commits only such a standby can confirm.

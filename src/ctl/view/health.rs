@@ -77,6 +77,15 @@ impl Part {
         missing.map(|member| member.name.as_str())
     }
 
+    /// A sentence without a full stop for each member whose name another WAL receiver uses.
+    pub fn namesake_texts(&self) -> impl Iterator<Item = String> + '_ {
+        self.namesakes().iter().map(|name| {
+            format!(
+                "another WAL receiver uses the name {name}, so it is not synchronous; the leader's log has the address"
+            )
+        })
+    }
+
     /// What the leader knows about the backups. For a moment after a change of the leader, only the old one knows them.
     pub fn newest_backup(&self) -> Option<&BackupSummary> {
         let leads = |row: &Row| self.leader.as_ref() == Some(&row.name);
@@ -175,6 +184,7 @@ fn problems_of_part(part: &Part) -> Vec<Problem> {
         let of_member = |problem: Problem| Problem { member: Some(row.name.clone()), ..problem };
         problems.extend(found.into_iter().flatten().map(of_member));
     }
+    problems.extend(part.namesake_texts().map(|text| Topic::Sync.problem(text)));
     let has_sync = part.rows.iter().any(|row| matches!(row.role, ShownRole::SyncStandby | ShownRole::QuorumStandby));
     if part.mode.is_synchronous && !has_sync && part.rows.iter().filter(|row| !row.is_delayed()).count() > 1 {
         problems.push(Topic::Sync.problem("replication is to be synchronous, and no standby is"));
@@ -285,6 +295,9 @@ mod tests {
         let sync = ("config", r#"{"synchronous_mode": true}"#);
         let said = problems(&[("leader", "pg1"), LEADER, STANDBY, STATUS, sync]);
         assert_eq!(said, "replication is to be synchronous, and no standby is");
+        let namesake = r#"{"state": "running", "role": "primary", "timeline": 7, "namesakes": ["pg2"]}"#;
+        let said = problems(&[("leader", "pg1"), ("members/pg1", namesake), STANDBY, STATUS]);
+        assert!(said.starts_with("another WAL receiver uses the name pg2"), "{said}");
         assert_eq!(problems(&[]), "nothing is known of it");
         let full = r#"{"state": "running", "role": "primary", "timeline": 7, "turns_away": "FATAL: out of memory"}"#;
         let said = problems(&[("leader", "pg1"), ("members/pg1", full), STANDBY, STATUS]);

@@ -356,6 +356,7 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
     remarks.extend(missing_members(view, part, now));
     remarks.extend(idle_replicas(view, part));
     remarks.extend(failed_servers(view, part));
+    remarks.extend(part.namesake_texts().map(|text| format!("{text}.")));
     let names_of = |has_problem: fn(&&Row) -> bool| {
         let names: Vec<&str> = part.rows.iter().filter(has_problem).map(|row| row.name.as_str()).collect();
         (!names.is_empty()).then(|| names.join(", "))
