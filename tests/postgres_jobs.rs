@@ -127,6 +127,12 @@ fn a_custom_method_bootstraps_the_cluster() {
     });
 }
 
+/// The slots `old` and `feed` are dropped unless they are wanted.
+fn sync_to(wanted: &[WantedSlot]) -> SlotSync {
+    let obsolete = ["old", "feed"].map(str::to_owned).into();
+    SlotSync { wanted: wanted.to_vec(), obsolete, may_drop: true, has_other_leader: false }
+}
+
 #[test]
 fn a_standby_is_cloned_and_its_slot_is_advanced() {
     run("a_standby_is_cloned_and_its_slot_is_advanced", async {
@@ -139,8 +145,6 @@ fn a_standby_is_cloned_and_its_slot_is_advanced() {
 
         let client = a.client().await;
         let no_other = |_| async { Err::<PgSession, _>(PgError::Refused("no other database".to_owned())) };
-        let sync_to =
-            |wanted: &[WantedSlot]| SlotSync { wanted: wanted.to_vec(), may_drop: true, has_other_leader: false };
         let wanted_slot = |name: &str, advance_to| WantedSlot {
             name: name.to_owned(),
             advance_to,
@@ -183,8 +187,6 @@ fn a_logical_slot_is_created_in_its_database() {
             let installation = &a.installation;
             async move { installation.connect(&params).await }
         };
-        let sync_to =
-            |wanted: &[WantedSlot]| SlotSync { wanted: wanted.to_vec(), may_drop: true, has_other_leader: false };
         let logical = Some(("app".to_owned(), "pgoutput".to_owned()));
         let wanted = [WantedSlot { name: "feed".to_owned(), logical, ..WantedSlot::default() }];
         let client = a.client().await;

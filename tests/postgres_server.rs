@@ -232,7 +232,10 @@ fn a_standby_follows_and_is_promoted() {
         assert_eq!(b.text(pending).await, "", "settings that PostgreSQL cannot change without a restart");
 
         let wanted = vec![WantedSlot { name: "c".into(), ..WantedSlot::default() }];
-        b.server.sync_slots(&SlotSync { wanted, may_drop: true, has_other_leader: true }).await.unwrap();
+        b.server
+            .sync_slots(&SlotSync { wanted, may_drop: true, has_other_leader: true, ..SlotSync::default() })
+            .await
+            .unwrap();
         assert_eq!(b.monitor().await.slots.iter().map(|slot| slot.name.as_str()).collect::<Vec<_>>(), ["c"]);
     });
 }

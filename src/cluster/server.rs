@@ -1,5 +1,7 @@
 //! Orders to the local server and their results: the types that the decision and the PostgreSQL adapter share.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::lsn::Lsn;
@@ -130,7 +132,11 @@ pub struct WantedSlot {
 pub struct SlotSync {
     /// The slots that should exist.
     pub wanted: Vec<WantedSlot>,
-    /// Whether other slots may be dropped.
+    /// The slots that are not wanted and that nobody else needs. All other unknown slots stay, also those that were
+    /// created after this order.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub obsolete: BTreeSet<String>,
+    /// Whether slots may be dropped.
     pub may_drop: bool,
     /// Another member is the leader.
     pub has_other_leader: bool,

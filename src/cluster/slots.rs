@@ -11,7 +11,7 @@ use super::upstream::Upstream;
 
 /// What the plan depends on besides the two lists of slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SlotContext {
+pub struct SlotContext<'a> {
     /// The server's version as PostgreSQL numbers it (`150002`).
     pub version: u32,
     /// The server is not in recovery.
@@ -20,6 +20,35 @@ pub struct SlotContext {
     pub has_other_leader: bool,
     /// Slots that are not wanted may be dropped (not in maintenance mode).
     pub may_drop: bool,
+    /// The slots that are not wanted and that nobody else needs.
+    pub obsolete: &'a BTreeSet<String>,
+}
+
+impl SlotState {
+    /// Whether a subscription copies a table with this slot (`pg_SUBSCRIPTION_sync_TABLE_SYSTEM`). The subscriber drops
+    /// it afterwards, and begins the copy again if it disappears.
+    pub fn is_initial_copy(&self) -> bool {
+        let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        let parts = self.name.strip_prefix("pg_").and_then(|rest| rest.split_once("_sync_"));
+        self.is_logical()
+            && parts.is_some_and(|(subscription, rest)| is_number(subscription) && rest.split('_').all(is_number))
+    }
+}
+
+/// A slot as it was last seen.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SlotUse {
+    /// The database of a logical slot.
+    pub database: Option<String>,
+    /// The output plugin of a logical slot.
+    pub plugin: Option<String>,
+    /// How far it was read.
+    pub position: Option<Lsn>,
+    /// Since when nobody has used it, monotonic. `None`: it is in use, or could not be used.
+    pub idle_since_ms: Option<u64>,
+    /// It has been unused for the whole time of grace.
+    pub was_idle: bool,
 }
 
 /// One change of a slot.
@@ -56,7 +85,7 @@ pub enum SlotStep {
 
 /// The steps from the existing slots to the wanted ones. Drops come first, so that a slot of the wrong kind can be
 /// replaced.
-pub fn plan(existing: &[SlotState], wanted: &[WantedSlot], context: SlotContext) -> Vec<SlotStep> {
+pub fn plan(existing: &[SlotState], wanted: &[WantedSlot], context: SlotContext<'_>) -> Vec<SlotStep> {
     // Slots that the server itself synchronises from the primary are left alone.
     let ours = || existing.iter().filter(|slot| !slot.is_synced);
     let mut left: BTreeMap<&str, &SlotState> = ours().map(|slot| (slot.name.as_str(), slot)).collect();
@@ -85,7 +114,7 @@ pub fn plan(existing: &[SlotState], wanted: &[WantedSlot], context: SlotContext)
 }
 
 /// The log line for dropping this slot, and whether it is a warning. `None`: the slot stays.
-fn reason_to_drop(slot: &SlotState, wanted: Option<&WantedSlot>, context: SlotContext) -> Option<(String, bool)> {
+fn reason_to_drop(slot: &SlotState, wanted: Option<&WantedSlot>, context: SlotContext<'_>) -> Option<(String, bool)> {
     let name = &slot.name;
     if wanted.is_some_and(|wanted| wanted.is_ignored) {
         return None;
@@ -94,14 +123,16 @@ fn reason_to_drop(slot: &SlotState, wanted: Option<&WantedSlot>, context: SlotCo
         return reason_to_drop_failover(slot, context);
     }
     let Some(wanted) = wanted else {
-        return context.may_drop.then(|| (format!("Trying to drop unknown replication slot '{name}'"), false));
+        let is_dropped = context.may_drop && context.obsolete.contains(name);
+        return is_dropped.then(|| (format!("Trying to drop unknown replication slot '{name}'"), false));
     };
     let has = slot.database.as_deref().zip(slot.plugin.as_deref());
     let wants = wanted.logical.as_ref().map(|(database, plugin)| (database.as_str(), plugin.as_str()));
     if has != wants {
         let (has, wants) = (kind(has), kind(wants));
         let why = format!("Trying to drop replication slot '{name}' because value is changing from {has} to {wants}");
-        return Some((why, false));
+        // A slot that is in use cannot be dropped.
+        return (!slot.is_active).then_some((why, true));
     }
     if context.may_drop && slot.is_lost() {
         let why = format!("Trying to drop replication slot '{name}' with wal_status=lost");
@@ -131,7 +162,7 @@ fn reason_to_drop(slot: &SlotState, wanted: Option<&WantedSlot>, context: SlotCo
 
 /// Slots with `failover = true` are managed by PostgreSQL and by their creator. Only the slot of a former primary must
 /// be dropped: while it exists, the server refuses to synchronise the new primary's slot of the same name.
-fn reason_to_drop_failover(slot: &SlotState, context: SlotContext) -> Option<(String, bool)> {
+fn reason_to_drop_failover(slot: &SlotState, context: SlotContext<'_>) -> Option<(String, bool)> {
     let is_leftover = !context.is_primary && context.has_other_leader && context.may_drop && !slot.is_active;
     let name = &slot.name;
     is_leftover.then(|| {
@@ -146,7 +177,7 @@ fn kind(logical: Option<(&str, &str)>) -> String {
     }
 }
 
-fn advance(have: &SlotState, wanted: &WantedSlot, context: SlotContext) -> Option<SlotStep> {
+fn advance(have: &SlotState, wanted: &WantedSlot, context: SlotContext<'_>) -> Option<SlotStep> {
     let to = wanted.advance_to?;
     let is_idle = wanted.expected_active != Some(true) && !have.is_active && have.xmin.is_none();
     let is_behind = have.restart_lsn.is_some_and(|at| to > at);
@@ -195,8 +226,10 @@ fn precedes(a: u32, b: u32) -> bool {
 mod tests {
     use super::*;
 
-    const NOW: SlotContext =
-        SlotContext { version: 150_002, is_primary: true, has_other_leader: false, may_drop: true };
+    static NONE: BTreeSet<String> = BTreeSet::new();
+
+    const NOW: SlotContext<'_> =
+        SlotContext { version: 150_002, is_primary: true, has_other_leader: false, may_drop: true, obsolete: &NONE };
 
     fn have(name: &str) -> SlotState {
         SlotState { name: name.to_owned(), restart_lsn: Some(Lsn(100)), ..SlotState::default() }
@@ -219,19 +252,21 @@ mod tests {
     }
 
     #[test]
-    fn missing_slots_are_created_and_unknown_ones_dropped() {
-        let steps = plan(&[have("old"), have("kept")], &[want("kept"), want("new")], NOW);
+    fn missing_slots_are_created_and_obsolete_ones_dropped() {
+        let now = SlotContext { obsolete: &["old".to_owned()].into(), ..NOW };
+        let steps = plan(&[have("old"), have("kept"), have("unknown")], &[want("kept"), want("new")], now);
         assert_eq!(drops(&steps), ["old"]);
         assert_eq!(steps[1..], [SlotStep::CreatePhysical("new".to_owned())]);
-        let paused = SlotContext { may_drop: false, ..NOW };
+        let paused = SlotContext { may_drop: false, ..now };
         assert_eq!(plan(&[have("old")], &[], paused), []);
     }
 
     #[test]
-    fn a_logical_slot_that_was_created_on_a_standby_is_dropped() {
+    fn an_obsolete_logical_slot_of_a_standby_is_dropped() {
         let mut slot = have("decoded");
         (slot.database, slot.plugin) = (Some("app".to_owned()), Some("pgoutput".to_owned()));
-        let standby = SlotContext { version: 160_000, is_primary: false, has_other_leader: true, may_drop: true };
+        let obsolete = &["decoded".to_owned()].into();
+        let standby = SlotContext { version: 160_000, is_primary: false, has_other_leader: true, obsolete, ..NOW };
         assert_eq!(drops(&plan(std::slice::from_ref(&slot), &[], standby)), ["decoded"]);
         let paused = SlotContext { may_drop: false, ..standby };
         assert_eq!(plan(std::slice::from_ref(&slot), &[], paused), []);
@@ -296,7 +331,7 @@ mod tests {
         slot.is_failover = true;
         (slot.database, slot.plugin) = (Some("app".to_owned()), Some("pgoutput".to_owned()));
         assert_eq!(plan(std::slice::from_ref(&slot), &[], NOW), []);
-        let follower = SlotContext { version: 170_000, is_primary: false, has_other_leader: true, may_drop: true };
+        let follower = SlotContext { version: 170_000, is_primary: false, has_other_leader: true, ..NOW };
         assert_eq!(drops(&plan(std::slice::from_ref(&slot), &[], follower)), ["b"], "a leftover is in the way");
         assert_eq!(plan(std::slice::from_ref(&slot), &[], SlotContext { has_other_leader: false, ..follower }), []);
         slot.is_synced = true;

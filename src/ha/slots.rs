@@ -3,6 +3,7 @@
 
 mod copies;
 mod status;
+mod strangers;
 mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,21 +34,24 @@ pub(super) fn order(cx: &mut Context<'_>) -> Option<Reason> {
     copies::feedback(cx, view);
     let begins = cx.steps.iter().any(|step| matches!(step, Step::Begin(_) | Step::Exit { .. }));
     let settled = cx.seen.task.is_none() && !begins && cx.memory.demotion.is_none() && cx.memory.bootstrap.is_none();
-    let monitor = cx.monitor().filter(|_| settled && cx.instance().accepts_connections)?;
-    let wanted = wanted::wanted(cx, view);
+    let Some(monitor) = cx.monitor().filter(|_| settled && cx.instance().accepts_connections) else {
+        strangers::suspend(cx);
+        return None;
+    };
+    let mut wanted = wanted::wanted(cx, view);
+    let obsolete = strangers::review(cx, view, &monitor.slots, &mut wanted);
     let context = SlotContext {
         version: cx.instance().server_version.unwrap_or(u32::MAX),
         is_primary: cx.is_primary(),
         has_other_leader: has_other_leader(cx, view),
         may_drop: !cx.is_paused(),
+        obsolete: &obsolete,
     };
     let steps = plan(&monitor.slots, &wanted, context);
     wake_for_new(cx, &steps);
     await_settled(cx, &steps);
     if !steps.is_empty() {
-        let sync =
-            SlotSync { wanted: wanted.clone(), may_drop: context.may_drop, has_other_leader: context.has_other_leader };
-        cx.step(Step::SyncSlots(sync));
+        cx.step(sync_step(&wanted, context));
     }
     copies::order(cx, view, &wanted)
 }
@@ -77,14 +81,23 @@ pub(super) fn advance_physical(cx: &mut Context<'_>, reported: &BTreeMap<String,
     };
     let wanted: Vec<WantedSlot> = monitor.slots.iter().filter(is_ours).filter_map(wanted).collect();
     let version = cx.instance().server_version.unwrap_or(u32::MAX);
-    let context =
-        SlotContext { version, is_primary: cx.is_primary(), has_other_leader: !cx.is_primary(), may_drop: false };
+    let context = SlotContext {
+        version,
+        is_primary: cx.is_primary(),
+        has_other_leader: !cx.is_primary(),
+        may_drop: false,
+        obsolete: &BTreeSet::new(),
+    };
     let has_to_move = |step: &SlotStep| matches!(step, SlotStep::Advance { .. });
     if plan(&monitor.slots, &wanted, context).iter().any(has_to_move) {
-        let sync = SlotSync { wanted: wanted.clone(), may_drop: false, has_other_leader: context.has_other_leader };
-        cx.step(Step::SyncSlots(sync));
+        cx.step(sync_step(&wanted, context));
     }
     Some(wanted)
+}
+
+fn sync_step(wanted: &[WantedSlot], context: SlotContext<'_>) -> Step {
+    let SlotContext { may_drop, has_other_leader, obsolete, .. } = context;
+    Step::SyncSlots(SlotSync { wanted: wanted.to_vec(), obsolete: obsolete.clone(), may_drop, has_other_leader })
 }
 
 /// Whether another member is the leader.

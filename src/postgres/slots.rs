@@ -34,6 +34,7 @@ where
         is_primary: !found.in_recovery,
         has_other_leader: sync.has_other_leader,
         may_drop: sync.may_drop,
+        obsolete: &sync.obsolete,
     };
     let steps = plan(&found.slots, &sync.wanted, situation);
     for step in &steps {
@@ -89,7 +90,7 @@ async fn advance(client: &Client, name: &str, to: Lsn) {
 fn report_drop(name: &str, outcome: Result<bool, PgError>) {
     match outcome {
         Ok(true) => tracing::info!("Dropped replication slot '{name}'"),
-        Ok(false) => tracing::warn!("Unable to drop replication slot '{name}', slot is active"),
+        Ok(false) => tracing::info!("Unable to drop replication slot '{name}', slot is active"),
         Err(error) => tracing::error!(%error, "Failed to drop replication slot '{name}'"),
     }
 }

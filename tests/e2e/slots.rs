@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::harness::{AgentKind, Cluster, Store};
+use crate::harness::{AgentKind, Cluster, Store, stdout};
 use crate::writer::Writer;
 
 const LONG: Duration = Duration::from_secs(90);
@@ -173,6 +173,34 @@ async fn a_logical_consumer_continues_after_a_switchover_and_a_failover() {
     slots_of_absent_members_expire(&mut cluster).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn slots_of_others_are_announced_and_can_be_kept() {
+    let settings = json!({
+        "ttl": 20, "loop_wait": 1, "retry_timeout": 5, "ignore_slots": [{"name": "mine"}],
+        "postgresql": {"parameters": {"wal_level": "logical"}},
+    });
+    let cluster = Cluster::healthy(Store::Etcd, &[AgentKind::Pgherd], settings).await;
+    for name in ["mine", "pg_16400_sync_16385_7", "permanent", "ignored", "forgotten"] {
+        cluster.sql(0, &format!("SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')")).await.unwrap();
+    }
+    let announced = |name: &str| format!("slot '{name}' is neither in `slots` nor in `ignore_slots`");
+    for (name, setting) in [("permanent", "'slots."), ("ignored", "'ignore_slots=")] {
+        cluster.wait_log(0, &announced(name), LONG).await;
+        let events = cluster.run_ctl(&["events", "-f", "json"]).replace("\\\"", "\"");
+        let advice = &events[events.find(&announced(name)).unwrap()..];
+        let command = advice.split('`').find(|part| part.contains(setting)).unwrap();
+        // A shell splits the command into words.
+        let words = std::process::Command::new("sh").args(["-c", &format!("printf '%s\\n' {command}")]).output();
+        cluster.run_ctl(&stdout(&words.unwrap()).lines().skip(1).collect::<Vec<_>>());
+    }
+    cluster.patch_config(0, &json!({"member_slots_ttl": 2})).await;
+    cluster.wait_log(0, "Dropped replication slot 'forgotten'", LONG).await;
+    assert!(cluster.run_ctl(&["events", "-f", "json"]).contains("slot 'forgotten' is dropped"));
+    assert_eq!(cluster.count_in_log(0, &announced("forgotten")), 1, "{}", cluster.dump());
+    let left = "SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots";
+    assert_eq!(query_text(&cluster, 0, left).await.unwrap(), "ignored mine permanent pg_16400_sync_16385_7");
+}
+
 /// The slots of an absent member are dropped on every member after `member_slots_ttl`.
 async fn slots_of_absent_members_expire(cluster: &mut Cluster) {
     cluster.switch_to(0, LONG).await;
@@ -218,7 +246,9 @@ async fn unknown_slots_are_dropped_and_ignored_ones_kept(cluster: &Cluster) {
         let query = format!("SELECT pg_create_physical_replication_slot('{name}', true)");
         cluster.sql(0, &query).await.unwrap();
     }
+    cluster.patch_config(0, &json!({"member_slots_ttl": 2})).await;
     wait_true(cluster, 0, "SELECT count(*) = 0 FROM pg_replication_slots WHERE slot_name = 'stray'").await;
+    cluster.patch_config(0, &json!({"member_slots_ttl": null})).await;
     wait_true(cluster, 0, "SELECT count(*) = 1 FROM pg_replication_slots WHERE slot_name = 'mine'").await;
 }
 

@@ -147,7 +147,7 @@ impl VersionFixture {
     }
 
     /// Slots that were created on the standby itself. One that matches `ignore_slots` is neither dropped nor advanced,
-    /// and its consumer can continue when the standby leads. An unknown one is dropped, as on the primary.
+    /// and its consumer can continue when the standby leads. An unknown one is dropped after its grace.
     async fn slots_made_on_the_standby(&mut self) {
         let leader = self.cluster.settled_leader(LONG).await;
         let standby = 1 - leader;
@@ -155,10 +155,12 @@ impl VersionFixture {
         let position = "SELECT restart_lsn, confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 'mine'";
         let made_at = self.cluster.sql(standby, position).await.unwrap();
         self.make_slot(standby, "stray").await;
+        self.cluster.patch_config(leader, &json!({"member_slots_ttl": 2})).await;
         self.insert(leader, 50).await;
         wait_true(&self.cluster, standby, "SELECT count(*) = 0 FROM pg_replication_slots WHERE slot_name = 'stray'")
             .await;
         self.cluster.wait_log(standby, "Dropped replication slot 'stray'", LONG).await;
+        self.cluster.patch_config(leader, &json!({"member_slots_ttl": null})).await;
         // The standby is restarted to copy another slot.
         self.wait_synchronised(leader, "feed", "true").await;
         self.cluster.wait_healthy(LONG).await;

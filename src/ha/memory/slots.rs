@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::slots::SlotUse;
+
 /// Replication slots.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -19,4 +21,8 @@ pub struct SlotMemory {
     pub copy_hold_ms: Option<u64>,
     /// Whether `hot_standby_feedback` was last forced; `None`: nothing was ordered yet.
     pub is_feedback_forced: Option<bool>,
+    /// The existing slots that the agent has asked for. `true`: a permanent slot; `false`: that of a member.
+    pub ours: BTreeMap<String, bool>,
+    /// The slots of which the agent watches whether somebody uses them.
+    pub uses: BTreeMap<String, SlotUse>,
 }

@@ -3,6 +3,8 @@
 use super::*;
 use crate::cluster::{SlotCopyUpdate, SlotState, SlotSync, Status, WantedSlot};
 
+mod strangers;
+
 fn configured(document: serde_json::Value) -> impl FnOnce(&mut Observation) {
     move |seen| seen.settings = Dynamic::from_document(document.as_object().unwrap()).0
 }
