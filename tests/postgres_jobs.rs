@@ -4,6 +4,8 @@
 
 #[path = "postgres_jobs/fixture.rs"]
 mod fixture;
+#[path = "postgres_jobs/lost_commits.rs"]
+mod lost_commits;
 #[path = "support/postgres.rs"]
 mod postgres;
 #[path = "support/prerequisites.rs"]

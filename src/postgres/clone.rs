@@ -19,7 +19,7 @@ use super::data_dir_removal::{self, remove_data_dir};
 use super::installation::Installation;
 use super::leftovers::marked;
 use super::programs::{Program, options};
-use super::{ClonePlan, PgError, backup_engine, blocking, unfinished};
+use super::{ClonePlan, PgError, backup_engine, blocking, rewind, unfinished};
 
 /// The built-in method, `pg_basebackup`.
 const BASEBACKUP: &str = "basebackup";
@@ -78,6 +78,13 @@ async fn try_methods(installation: &Installation, plan: &ClonePlan, cancel: &Can
     let methods = methods(installation, plan);
     let mut linked_wal = None;
     if !methods.is_empty() {
+        if let Some(source) = plan.source.as_ref().filter(|source| source.host.is_some()) {
+            let may_move = !methods.iter().any(|method| keeps_data(method_section(installation, method).as_ref()));
+            rewind::before_clone(installation, source, may_move, cancel).await;
+        }
+        if cancel.is_cancelled() {
+            return Err(PgError::Cancelled);
+        }
         let data_dir = installation.data_dir();
         linked_wal = blocking(move || begin_clone(&data_dir)).await?;
     }
@@ -186,6 +193,11 @@ fn method_section(installation: &Installation, method: &str) -> Option<Map<Strin
     if method == BASEBACKUP { None } else { installation.config().methods.get(method).cloned() }
 }
 
+/// Whether a custom method gets the data directory as it is.
+fn keeps_data(section: Option<&Map<String, Value>>) -> bool {
+    section.and_then(|section| section.get("keep_data")).is_some_and(is_truthy)
+}
+
 async fn basebackup(
     installation: &Installation,
     connstring: &str,
@@ -285,7 +297,7 @@ async fn custom(
     secrets: &[(String, String)],
     cancel: &CancellationToken,
 ) -> Result<(), PgError> {
-    let keeps_data = section.and_then(|section| section.get("keep_data")).is_some_and(is_truthy);
+    let keeps_data = keeps_data(section);
     if keeps_data {
         tracing::info!("Leaving data directory uncleaned");
     } else {

@@ -17,6 +17,7 @@ use super::PgError;
 mod copy_aside;
 mod failed_copies;
 mod left_places;
+pub(super) mod lost_wal;
 
 pub(super) use copy_aside::copy_aside;
 pub use failed_copies::newest_copy;
@@ -152,6 +153,7 @@ pub fn set_aside(data_dir: &Path, keep: RetentionLimits) -> Result<(), PgError> 
         make_directory(&real, mode).map_err(|error| failed(&real, error))?;
     }
     sync_parent(&real).map_err(|error| failed(&real, error))?;
+    lost_wal::unmark(&copy);
     finish_copy(&copy, &suffix, &[]).map_err(|error| failed(&copy, error))?;
     tracing::warn!(
         "the previous content of {} is kept in {}; delete it when it is no longer needed",
@@ -160,6 +162,16 @@ pub fn set_aside(data_dir: &Path, keep: RetentionLimits) -> Result<(), PgError> 
     );
     failed_copies::enforce_limits(&real, keep);
     Ok(())
+}
+
+/// Why the data cannot be set aside so that there is room for a new clone, and for it to grow.
+pub(super) fn obstacle_to_keeping(data_dir: &Path) -> Option<String> {
+    let real = link_target(data_dir);
+    let targets = links(&real).into_iter().map(|link| link_target(&link));
+    targets.chain([real.clone()]).find_map(|path| rename_obstacle(&path)).or_else(|| {
+        let (size, free) = (disk_usage(&real), free_bytes(&real).unwrap_or(0));
+        (free < size.saturating_mul(2)).then(|| format!("they have {size} bytes, and {free} are free"))
+    })
 }
 
 /// Checks that the data directory and its tablespaces can be renamed and replaced. A linked WAL directory is not

@@ -24,11 +24,14 @@ use super::programs::{Program, ProgramOutput, options};
 use super::replication::{ConnectionTarget, Replication, parse_history};
 use super::{blocking, unfinished, waldump};
 
+mod branch;
 mod kept_wal;
 mod left_behind;
 mod missing;
+mod own_wal;
 
 use kept_wal::OpenSegments;
+pub(super) use left_behind::before_clone;
 
 /// Time limit for each answer to a replication command.
 const LIMIT: Duration = Duration::from_secs(5);
@@ -305,8 +308,10 @@ pub async fn rewind(installation: &Installation, leader: &Upstream, cancel: &Can
         tracing::error!("Failed to rewind from healthy primary: {name}: {why}");
         return RewindOutcome::Failed(why);
     }
-    if previous == PreviousRewind::Absent && left_behind::keep(installation, leader, cancel).await.is_err() {
-        return RewindOutcome::SourceLost("cancelled".to_owned());
+    if previous == PreviousRewind::Absent
+        && let Err(refusal) = left_behind::before_rewind(installation, leader, cancel).await
+    {
+        return refusal;
     }
     let failure = match run(installation, leader, &source, cancel).await {
         Ok(open) => return finish(installation, leader, open, cancel).await,

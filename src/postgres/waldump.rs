@@ -1,5 +1,8 @@
-//! Reads single WAL records with `pg_waldump`.
+//! Reads single WAL records, and counts transactions, with `pg_waldump`.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use regex_lite::Regex;
@@ -7,12 +10,25 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{ControlData, Lsn, Timeline};
 
-use super::PgError;
 use super::installation::Installation;
 use super::programs::ProgramOutput;
+use super::wal_files::segment_name;
+use super::{PgError, blocking};
 
 /// Time limit for `pg_waldump`. Reading one or two records takes milliseconds, unless the disk hangs.
 const LIMIT: Duration = Duration::from_secs(10);
+
+/// Time limit for counting, which reads many segments.
+const COUNT_LIMIT: Duration = Duration::from_secs(60);
+
+/// The transactions in a part of the WAL.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Transactions {
+    /// `COMMIT` and `COMMIT PREPARED`.
+    pub(super) commits: u64,
+    /// `PREPARE TRANSACTION`: a coordinator relies on these.
+    pub(super) prepared: u64,
+}
 
 /// The fields of a WAL record that are used here.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,6 +129,70 @@ pub async fn wal_end(installation: &Installation, control: &ControlData) -> Opti
     Some(record_end(last, length, segment_size))
 }
 
+/// Counts the transactions from `range.start` to the end of consecutive segments, which are given by number. `None`:
+/// there is no record.
+///
+/// # Errors
+///
+/// Fails if the WAL cannot be read at least up to `range.end`, because the count would be too low.
+pub(super) async fn transactions(
+    installation: &Installation,
+    segments: &BTreeMap<u64, PathBuf>,
+    segment_size: u64,
+    range: Range<Lsn>,
+    cancel: &CancellationToken,
+) -> Result<Option<Transactions>, PgError> {
+    let Some(last) = segments.keys().next_back() else { return Ok(None) };
+    let (wal_dir, segments) = (installation.wal_dir(), segments.clone());
+    // `pg_waldump` reads the files of one timeline, so all segments get a name of the first.
+    let link = move || {
+        let failed = |source| PgError::Io { path: "links for pg_waldump".to_owned(), source };
+        let links = tempfile::tempdir().or_else(|_| tempfile::tempdir_in(wal_dir)).map_err(failed)?;
+        for (number, file) in segments {
+            let name = links.path().join(segment_name(Timeline(1), number, segment_size));
+            std::path::absolute(file).and_then(|file| std::os::unix::fs::symlink(file, name)).map_err(failed)?;
+        }
+        Ok(links)
+    };
+    let links = blocking(link).await?;
+    let (start, end) = (range.start.to_string(), Lsn((last + 1) * segment_size).to_string());
+    let program = installation.tool("pg_waldump").in_c_locale().arg("-p").arg(links.path().display().to_string());
+    let program = program.args(["--stats=record", "-t", "1", "-s", &start, "-e", &end]);
+    let finished = program.limit(COUNT_LIMIT).run(cancel).await?;
+    if finished.stderr.contains("could not find a valid record after") {
+        return Ok(None);
+    }
+    // It ends with an error at the end of the WAL, and also at a damaged record.
+    let ends = [last_record_lsn(&finished.stderr), invalid_record_lsn(&finished.stderr), counted_end(&finished.stdout)];
+    let is_read = finished.is_success() || ends.into_iter().flatten().any(|end| end >= range.end);
+    let count = count(&finished.stdout).filter(|_| is_read);
+    count.map(Some).ok_or_else(|| PgError::Program { program: "pg_waldump".to_owned(), detail: finished.detail() })
+}
+
+/// The transactions in the statistics of `pg_waldump`. `None`: it has printed none.
+fn count(statistics: &str) -> Option<Transactions> {
+    let sum = |kinds: &[&str]| {
+        let number = |line: &str| {
+            let mut words = line.split_whitespace();
+            if kinds.contains(&words.next()?.strip_prefix("Transaction/")?) {
+                words.next()?.parse::<u64>().ok()
+            } else {
+                None
+            }
+        };
+        statistics.lines().filter_map(number).sum()
+    };
+    let count = Transactions { commits: sum(&["COMMIT", "COMMIT_PREPARED"]), prepared: sum(&["PREPARE"]) };
+    statistics.contains("Combined size").then_some(count)
+}
+
+/// The end of the last record in the statistics (PostgreSQL 15 and later).
+fn counted_end(statistics: &str) -> Option<Lsn> {
+    let fields =
+        Regex::new(r"WAL statistics between \S+ and ([0-9A-Fa-f]+/[0-9A-Fa-f]+)").ok()?.captures(statistics)?;
+    fields[1].parse().ok()
+}
+
 fn has_later_segments(installation: &Installation, timeline: Timeline) -> bool {
     let names =
         std::fs::read_dir(installation.wal_dir()).into_iter().flatten().flatten().map(|entry| entry.file_name());
@@ -168,6 +248,21 @@ mod tests {
                       prev 0/03000110, desc: SWITCH ";
         assert_eq!(parse(switch).unwrap().description, "switch");
         assert!(parse("pg_waldump: error").is_none());
+    }
+
+    #[test]
+    fn transactions_are_counted() {
+        let text = "WAL statistics between 0/3000060 and 0/40000B8:\n\
+            Type                 N      (%)   Record size      (%)   FPI size      (%)   Combined size      (%)\n\
+            ----                 -      ---   -----------      ---   --------      ---   -------------      ---\n\
+            Transaction/COMMIT   17 ( 89.47)  578 ( 93.53)  0 (  0.00)  578 ( 93.53)\n\
+            Transaction/PREPARE   3 ( 10.53)   40 (  6.47)  0 (  0.00)   40 (  6.47)\n\
+            Transaction/ABORT     2 ( 10.53)   40 (  6.47)  0 (  0.00)   40 (  6.47)\n\
+            Transaction/COMMIT_PREPARED   1 ( 89.47)  578 ( 93.53)  0 (  0.00)  578 ( 93.53)\n";
+        assert_eq!(count(text), Some(Transactions { commits: 18, prepared: 3 }));
+        assert_eq!(counted_end(text), Some(Lsn(0x400_00B8)));
+        assert_eq!(count("Type N (%) Record size (%) FPI size (%) Combined size (%)\n"), Some(Transactions::default()));
+        assert_eq!(count(""), None);
     }
 
     #[test]

@@ -59,7 +59,7 @@ fn replace(cx: &mut Context<'_>, source: Upstream, from: String) -> RuleResult {
 fn rewind(cx: &mut Context<'_>, upstream: Upstream) -> RuleResult {
     let leader = upstream.name().to_owned();
     if cx.awaits(cx.memory.start.hold_until_ms) {
-        return Flow::end(Reason::WaitingForCheckpoint { leader });
+        return Flow::end(Line::RewindPostponed);
     }
     let ready = cx.in_standby_cluster()
         || cx.view().and_then(|view| view.leader_member()).is_some_and(|leader| leader.is_ready_for_rewind());

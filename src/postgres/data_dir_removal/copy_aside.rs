@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use tokio_util::sync::CancellationToken;
 
+use crate::io::files::sync_parent;
 use crate::postgres::PgError;
 
 use super::failed_copies::{self, disk_usage, free_bytes, new_suffix};
@@ -41,7 +42,7 @@ pub(in crate::postgres) fn copy_aside(
         let size = disk_usage(&real);
         let free = free_bytes(&real).unwrap_or(0);
         if size > MAX_COPIED || free < size.saturating_mul(2) {
-            return Ok(Err(format!("it has {size} bytes, and {free} are free")));
+            return Ok(Err(format!("they have {size} bytes, and {free} are free")));
         }
     }
     let suffix = new_suffix(&real);
@@ -54,17 +55,22 @@ pub(in crate::postgres) fn copy_aside(
             remove_if_present(&unfinished)?;
             copy_tree(target, &unfinished, cancel)?;
             fs::rename(&unfinished, &kept)?;
+            sync_parent(&kept)?;
             let copied_link = partial.join(link.strip_prefix(&real).unwrap_or(link));
             remove_if_present(&copied_link)?;
             symlink(&kept, copied_link)?;
         }
-        fs::rename(&partial, &copy)
+        fs::rename(&partial, &copy)?;
+        sync_parent(&copy)
     };
     match copied() {
         Ok(()) => {}
         Err(_) if cancel.is_cancelled() => return Err(PgError::Cancelled),
         Err(error) => {
-            let _ = remove_if_present(&partial);
+            for source in sources() {
+                let _ = remove_if_present(&with_suffix(source, PARTIAL));
+                let _ = remove_if_present(&with_suffix(source, &suffix));
+            }
             return Err(failed(&copy, error));
         }
     }
@@ -96,6 +102,7 @@ fn shares_blocks(directory: &Path) -> bool {
 fn copy_tree(from: &Path, to: &Path, cancel: &CancellationToken) -> io::Result<()> {
     // Fails if the directory exists: it may belong to another user.
     fs::DirBuilder::new().mode(fs::metadata(from)?.mode() & 0o7777).create(to)?;
+    let mut files = Vec::new();
     for entry in fs::read_dir(from)? {
         if cancel.is_cancelled() {
             return Err(io::ErrorKind::Interrupted.into());
@@ -107,9 +114,12 @@ fn copy_tree(from: &Path, to: &Path, cancel: &CancellationToken) -> io::Result<(
         } else if kind.is_symlink() {
             symlink(fs::read_link(entry.path())?, target)?;
         } else if kind.is_file() {
-            fs::copy(entry.path(), target)?;
+            fs::copy(entry.path(), &target)?;
+            files.push(target);
         }
     }
+    // The original is changed next, so the copy must survive a power failure.
+    files.iter().try_for_each(|file| File::open(file)?.sync_all())?;
     File::open(to)?.sync_all()
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::io::clock::local_now;
 
-use super::{RetentionLimits, link_target, linked_directories, normalized, with_suffix};
+use super::{RetentionLimits, link_target, linked_directories, lost_wal, normalized, with_suffix};
 
 /// This suffix follows the name of the data directory. Earlier versions of pgherd kept one copy, without a time.
 pub(super) const FAILED: &str = ".failed";
@@ -45,33 +45,41 @@ pub(in crate::postgres) fn failed_copies(data_dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Deletes the oldest copies while there are too many, while they are too large, or while the free space is smaller
-/// than a new copy of the cluster. Never deletes the newest one. Works in the background.
+/// Deletes copies while there are too many, while they are too large, or while the free space is smaller than a new
+/// copy of the cluster: the oldest first, but those with lost commits last. Never deletes the newest one, or the only
+/// copy of lost commits. Works in the background.
 pub(super) fn enforce_limits(data_dir: &Path, keep: RetentionLimits) {
     let mut older = failed_copies(data_dir);
     let Some(newest) = older.pop().filter(|_| !older.is_empty()) else { return };
-    let work = move || {
-        let needed = disk_usage(&newest);
-        let mut sizes: Vec<u64> = older.iter().map(|copy| disk_usage(copy)).collect();
-        while let Some(oldest) = older.first() {
-            let total = needed + sizes.iter().sum::<u64>();
-            let why = if older.len() + 1 > keep.copies {
-                format!("{} are kept (postgresql.keep_failed_copies)", keep.copies)
-            } else if total > keep.bytes {
-                format!("all copies take {total} bytes (postgresql.keep_failed_size)")
-            } else if free_bytes(&newest).is_some_and(|free| free < needed) {
-                "a new copy of the cluster needs the space".to_owned()
-            } else {
-                return;
-            };
-            tracing::warn!("deleting {}, the oldest copy of a replaced data directory: {why}", oldest.display());
-            delete(oldest);
-            older.remove(0);
-            sizes.remove(0);
-        }
-    };
+    let work = move || delete_surplus(older, &newest, keep);
     if let Err(error) = std::thread::Builder::new().name("old-copies".into()).spawn(work) {
         tracing::warn!("the old copies of the data directory could not be checked: {error}");
+    }
+}
+
+fn delete_surplus(mut older: Vec<PathBuf>, newest: &Path, keep: RetentionLimits) {
+    older.sort_by_cached_key(|copy| (lost_wal::is_only_copy(copy), lost_wal::has_commits(copy)));
+    let needed = disk_usage(newest);
+    let mut sizes: Vec<u64> = older.iter().map(|copy| disk_usage(copy)).collect();
+    while let Some(first) = older.first() {
+        let total = needed + sizes.iter().sum::<u64>();
+        let why = if older.len() + 1 > keep.copies {
+            format!("{} are kept (postgresql.keep_failed_copies)", keep.copies)
+        } else if total > keep.bytes {
+            format!("all copies take {total} bytes (postgresql.keep_failed_size)")
+        } else if free_bytes(newest).is_some_and(|free| free < needed) {
+            "a new copy of the cluster needs the space".to_owned()
+        } else {
+            return;
+        };
+        if lost_wal::is_only_copy(first) {
+            let path = first.display();
+            return tracing::warn!("{path} may be the only copy of lost commits, so only you can delete it: {why}");
+        }
+        tracing::warn!("deleting {}, an old copy of a replaced data directory: {why}", first.display());
+        delete(first);
+        older.remove(0);
+        sizes.remove(0);
     }
 }
 
@@ -120,4 +128,36 @@ pub(in crate::postgres) fn disk_usage(directory: &Path) -> u64 {
 pub(in crate::postgres) fn free_bytes(path: &Path) -> Option<u64> {
     let found = nix::sys::statvfs::statvfs(path).ok()?;
     Some(found.blocks_available() * found.fragment_size())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Copies from the oldest to the newest. `-`: an ordinary one, `c`: with lost commits, `!`: their only copy.
+    #[test]
+    fn lost_commits_are_displaced_last_and_their_only_copy_never() {
+        for (before, copies, bytes, after) in [
+            ("----", 3, u64::MAX, " ---"),
+            ("c---", 3, u64::MAX, "c --"),
+            ("ccc-", 3, u64::MAX, " cc-"),
+            ("!c--", 2, u64::MAX, "!  -"),
+            ("!!!-", 1, u64::MAX, "!!!-"),
+            ("!c--", 9, 0, "!  -"),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let paths: Vec<PathBuf> = (0..before.len()).map(|i| root.path().join(i.to_string())).collect();
+            for (path, kind) in paths.iter().zip(before.chars()) {
+                fs::create_dir(path).unwrap();
+                fs::write(path.join("rows"), [1; 8192]).unwrap();
+                if kind != '-' {
+                    lost_wal::mark(path, "id", kind == '!').unwrap();
+                }
+            }
+            let (newest, older) = paths.split_last().unwrap();
+            delete_surplus(older.to_vec(), newest, RetentionLimits { copies, bytes, is_optional: false });
+            let left = paths.iter().zip(before.chars()).map(|(path, kind)| if path.exists() { kind } else { ' ' });
+            assert_eq!(left.collect::<String>(), after, "{before}");
+        }
+    }
 }
