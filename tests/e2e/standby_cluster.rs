@@ -308,17 +308,22 @@ async fn a_standby_cluster_is_a_stranger_to_its_primary_and_can_be_cloned_again(
     // The standby leader is cloned again, and stays the leader.
     there.start(1);
     wait_rows(&[&there], 10).await;
-    let answer = there.request("POST", 0, "/reinitialize", &json!({})).await;
-    assert_eq!(answer.as_ref().map(|(code, _)| *code), Some(200), "{answer:?}");
-    there.wait_log(0, "bootstrapped from remote member 127.0.0.1", LONG).await;
+    let end = here.sql(0, "SELECT pg_switch_wal()").await.unwrap()[0][0].clone().unwrap();
+    wait_true(&there, 1, &format!("SELECT pg_last_wal_replay_lsn() >= '{end}'")).await;
+    there.terminate_agent(1, LONG);
+    for _ in 0..2 {
+        insert(&here, 0, 5).await;
+        here.sql(0, "SELECT pg_switch_wal()").await.unwrap();
+    }
+    there.run_ctl(&["reinit", "e2e", "n0", "--force"]);
     until(&[&there, &here], "the second clone", || async { there.count_in_log(0, "bootstrapped from remote") == 2 })
         .await;
     assert_eq!(wait_standby_leader(&[&there, &here]).await, 0);
     // The new clone lacks the WAL before it, so the other member must be cloned again, too.
     wait_stream(&[&there, &here], 0, port).await;
-    let answer = there.request("POST", 1, "/reinitialize", &json!({"force": true})).await;
-    assert_eq!(answer.as_ref().map(|(code, _)| *code), Some(200), "{answer:?}");
-    insert(&here, 0, 10).await;
+    there.start(1);
+    there.wait_log(1, "reinitialize this member (pgherdctl reinit)", LONG).await;
+    there.run_ctl(&["reinit", "e2e", "n1", "--force"]);
     wait_rows(&[&there, &here], 20).await;
 
     // The data are not replaced by those of another cluster at the configured address.

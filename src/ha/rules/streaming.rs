@@ -26,7 +26,8 @@ pub(super) fn await_stream(cx: &mut Context<'_>, upstream: Option<&Upstream>, ch
         return finish_wait(cx);
     };
     check_receiver(cx, upstream);
-    if monitor.is_streaming() {
+    // A delayed standby asks for no WAL while it replays what it has.
+    if monitor.is_streaming() || (monitor.is_delaying && monitor.receiver.is_none()) {
         return finish_wait(cx);
     }
     let may_ask = monitor.receiver.is_none() && cx.instance().pending_restart.is_empty();
