@@ -27,11 +27,11 @@
 
 mod freezing;
 pub(super) mod keeper;
+mod log;
 pub mod previous;
 pub mod process;
 
 use std::fmt;
-use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -41,7 +41,6 @@ use std::time::Duration;
 
 use crate::cluster::{Version, as_ms};
 use crate::config::GuardMode;
-use crate::io::clock::local_now;
 use crate::postgres::process::Postmaster;
 
 /// Maximum length of a line in either direction, in bytes.
@@ -59,10 +58,10 @@ pub struct GuardContext {
     pub leader_key: Box<dyn Fn() -> Option<Version> + Send>,
     /// Returns the current value of `watchdog.guard`.
     pub mode: Box<dyn Fn() -> GuardMode + Send>,
-    /// Kills the server, because the guard may not have frozen it.
-    pub kill_server: Box<dyn Fn() + Send>,
-    /// Lets the server continue, if an earlier guard may have frozen it.
-    pub thaw_server: Box<dyn Fn() + Send>,
+    /// Freezes the server, because the guard may not have done that.
+    pub freeze_server: Box<dyn Fn() + Send>,
+    /// Lets the server continue, if it may be frozen. `false`: only an earlier guard may have done that.
+    pub thaw_server: Box<dyn Fn(bool) + Send>,
     /// Called after each change of the state.
     pub changed: Box<dyn Fn(GuardState) + Send>,
 }
@@ -186,13 +185,6 @@ fn own_program() -> Command {
 
 /// How long the guard waits for a change of the leader key.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Writes a line of the guard's process.
-fn log(data_dir: &Path, what: &str) {
-    let now = local_now().strftime("%Y-%m-%d %H:%M:%S").to_string();
-    // Ignore errors: the guard must go on even if stderr is closed.
-    let _ = writeln!(io::stderr(), "{now} ERROR: guard of {}: {what}", data_dir.display());
-}
 
 /// The command for a process that changes the leader key for the guard, which must not wait for the DCS itself.
 fn key_command(data_dir: &Path, config: Option<&Path>, option: &str, version: Version) -> Command {

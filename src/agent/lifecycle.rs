@@ -56,7 +56,7 @@ use super::task::chain;
 use super::upgrades::Upgrades;
 use super::volume;
 use super::watchdog::Watchdog;
-use super::witnesses::host::{self, OwnHost};
+use super::witnesses::host::OwnHost;
 
 /// Pause between two attempts to read the DCS at startup. After a power failure, the cluster waits for this.
 const DCS_RETRY: Duration = Duration::from_secs(1);
@@ -527,7 +527,7 @@ fn start_guard_keeper(
 ) -> Result<std::thread::JoinHandle<()>, StartError> {
     let (server_state, local, shared, lease) =
         (Arc::clone(server), Arc::clone(files), runner.shared_state(), runner.lease());
-    let (notified, settings, killed, thawed) =
+    let (notified, settings, frozen, thawed) =
         (Arc::clone(&shared), Arc::clone(&shared), Arc::clone(server), Arc::clone(server));
     let context = guard::GuardContext {
         data_dir: server.installation().data_dir(),
@@ -535,9 +535,9 @@ fn start_guard_keeper(
         postmaster: Box::new(move || server_state.postmaster()),
         leader_key: Box::new(move || shared.own_leader_key()),
         mode: Box::new(move || local.local().watchdog.guard),
-        kill_server: Box::new(move || host::kill(&killed)),
-        thaw_server: Box::new(move || {
-            if settings.read(|state| state.settings.wants_witnesses()) {
+        freeze_server: Box::new(move || freeze::freeze(&frozen.installation().data_dir(), frozen.known_server())),
+        thaw_server: Box::new(move |has_frozen| {
+            if has_frozen || settings.read(|state| state.settings.wants_witnesses()) {
                 freeze::thaw(&thawed.installation().data_dir(), thawed.known_server());
             }
         }),

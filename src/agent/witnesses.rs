@@ -18,7 +18,7 @@ use crate::cluster::{MemberName, Version, WITNESSED, as_ms};
 use crate::dcs::Leadership;
 use crate::dyn_async;
 use crate::ha::Observation;
-use crate::ha::witness::{Action, Bond, Epoch, FREEZE_MS, Leader, Message, Situation, Witness};
+use crate::ha::witness::{Action, Bond, Epoch, FREEZE_MS, Lateness, Leader, Message, Situation, Surroundings, Witness};
 use crate::io::spawn;
 
 use super::lease::{FreezeDeadline, LeaderLease, RequestInstant};
@@ -45,6 +45,12 @@ pub trait WitnessHost: Send + Sync {
     /// What the host lacks for a leader with witnesses.
     fn missing(&self) -> Option<&'static str>;
 
+    /// The servers of the DCS and the CPU limit. Must not block.
+    fn surroundings(&self) -> Surroundings;
+
+    /// Whether the PostgreSQL of this member, with this host and port, answers within some seconds.
+    async fn server_answers(&self, member: &MemberName, address: (String, u16)) -> bool;
+
     /// Sends a message to the member with this REST API, without waiting.
     fn send(&self, to: &MemberName, api_url: &str, message: &Message);
 
@@ -68,6 +74,8 @@ enum Outcome {
     Read(u64, Option<Version>),
     /// A fence, and whether it is on disk.
     Stored(Option<Epoch>, bool),
+    /// Whether the PostgreSQL of this epoch's leader has answered.
+    Asked(Epoch, bool),
     Nothing,
 }
 
@@ -79,6 +87,11 @@ struct State {
     is_used: bool,
     /// The last known address of each member's REST API.
     urls: BTreeMap<MemberName, String>,
+    /// The last known leader, with host and port of its PostgreSQL.
+    leader_server: Option<(MemberName, (String, u16))>,
+    lateness: Lateness,
+    /// When the leader's next step is due.
+    due_ms: Option<u64>,
     /// The times of the last seconds at which messages may have been sent.
     instants: VecDeque<(u64, RequestInstant)>,
     /// The fence on disk, and whether it is being changed.
@@ -119,6 +132,9 @@ impl Witnesses {
             situation: Situation::default(),
             is_used: false,
             urls: BTreeMap::new(),
+            leader_server: None,
+            lateness: Lateness::default(),
+            due_ms: None,
             instants: VecDeque::new(),
             stored: (fence, false),
             detached: None,
@@ -166,6 +182,7 @@ impl Witnesses {
             state.instants.push_back((now, instant));
         }
         (state.situation.leads, state.situation.guarded) = (self.lease().leads(), self.lease().guarded());
+        state.situation.is_late = state.lateness.note(now, state.due_ms.take());
         now
     }
 
@@ -180,6 +197,7 @@ impl Witnesses {
         for action in [state.leader.tick(now, &state.situation), state.witness.tick(now, &state.situation)].concat() {
             match action {
                 Action::Send(to, message) => self.send(state, &to, &message),
+                Action::AskServer(epoch) => work.push(self.ask_server(state, epoch)),
                 Action::Renumber | Action::ReadKey | Action::Delete(_) => work.push(self.ask_dcs(action, now)),
             }
         }
@@ -192,7 +210,8 @@ impl Witnesses {
             work.push(store(Arc::clone(&self.host), fence).boxed());
         }
         self.publish(state, now);
-        state.leader.due_ms(&state.situation).into_iter().chain(state.witness.due_ms()).min()
+        state.due_ms = state.leader.due_ms(&state.situation);
+        state.due_ms.into_iter().chain(state.witness.due_ms()).min()
     }
 
     fn send(&self, state: &State, to: &MemberName, message: &Message) {
@@ -203,6 +222,18 @@ impl Witnesses {
         let (state, now) = (&mut *self.state.lock(), self.now_ms());
         state.leader.receive(now, from, message);
         state.witness.receive(now, from, message).into_iter().for_each(|reply| self.send(state, from, &reply));
+    }
+
+    fn ask_server(&self, state: &State, epoch: Epoch) -> BoxFuture<'static, Outcome> {
+        let (host, server) = (Arc::clone(&self.host), state.leader_server.clone());
+        let ask = async move {
+            let has_answered = match server.filter(|(name, _)| *name == epoch.leader) {
+                Some((name, address)) => host.server_answers(&name, address).await,
+                None => false,
+            };
+            Outcome::Asked(epoch, has_answered)
+        };
+        ask.boxed()
     }
 
     fn ask_dcs(&self, action: Action, now: u64) -> BoxFuture<'static, Outcome> {
@@ -242,6 +273,14 @@ impl Witnesses {
             }
             Outcome::Stored(fence, true) => state.stored = (fence, false),
             Outcome::Stored(_, false) => state.stored.1 = false,
+            Outcome::Asked(epoch, has_answered) => {
+                if state.witness.server_asked(now, &epoch, has_answered) {
+                    warn!(
+                        "the leader {} sends no heartbeats, but its PostgreSQL answers: the lease decides",
+                        epoch.leader
+                    );
+                }
+            }
             Outcome::Nothing => {}
         }
     }
@@ -272,8 +311,11 @@ impl Witnesses {
         let report =
             is_on.then(|| state.leader.obstacle(now, &state.situation).unwrap_or_else(|| WITNESSED.to_owned()));
         if report != state.report {
-            if deadline.is_some() != before.is_some() {
-                info!("fast failover is {}", if deadline.is_some() { "on" } else { "off" });
+            match (deadline.is_some(), before.is_some(), &report) {
+                (true, false, _) => info!("fast failover is on"),
+                (false, true, Some(why)) => info!("fast failover is off: {why}"),
+                (false, true, None) => info!("fast failover is off"),
+                (true, true, _) | (false, false, _) => {}
             }
             state.report = report;
             self.shared.wake_loop();
@@ -291,11 +333,21 @@ impl Witnesses {
             return;
         }
         let missing = self.dcs.epochs().map_or(Some("this kind of DCS does not support it"), |_| self.host.missing());
-        state.situation.observe(seen, missing);
+        state.situation.observe(seen, missing, &self.host.surroundings());
         if let Some(view) = seen.view() {
-            let State { urls, situation, .. } = &mut *state;
-            urls.retain(|name, _| situation.others.contains(name) || view.has_lock(name));
+            let State { urls, situation, leader_server, .. } = &mut *state;
+            // A leader whose keys have vanished asks for a veto, which must reach it.
+            let has_led = |name: &MemberName| leader_server.as_ref().is_some_and(|(leader, _)| leader == name);
+            urls.retain(|name, _| situation.others.contains(name) || view.has_lock(name) || has_led(name));
             urls.extend(view.members.iter().filter_map(|it| Some((it.name.clone(), it.api_url()?.to_owned()))));
+            let server = view.leader_member().and_then(|it| Some((it.name.clone(), it.address()?)));
+            state.leader_server = server.or(state.leader_server.take());
+        }
+        // The agent may end before the next heartbeat.
+        if seen.is_leaving
+            && let Some((leader, veto)) = state.witness.leave()
+        {
+            self.send(&state, &leader, &veto);
         }
         self.changed.notify_one();
     }
@@ -370,7 +422,22 @@ impl Witnesses {
         if self.lease().leads() || !(is_bound || (may_be_frozen && self.host.is_server_frozen().await)) {
             return false;
         }
-        warn!("this member has lost the leader key while it had witnesses: PostgreSQL is killed");
+        let why = if is_key_lost { "has lost the leader key" } else { "has not renewed the leader lease in time" };
+        warn!("this member {why} while it had witnesses: PostgreSQL is killed");
+        self.host.kill_server().await;
+        self.end_bond();
+        true
+    }
+
+    /// Kills the server if it is frozen, and ends the lease: the witnesses may have deleted the key. Returns whether it
+    /// was killed.
+    pub(super) async fn kill_frozen(&self) -> bool {
+        let is_due = self.lease().freeze_deadline().is_some_and(|deadline| Instant::now() >= deadline.at);
+        if !(is_due && self.host.is_server_frozen().await) {
+            return false;
+        }
+        warn!("PostgreSQL is killed: it has to stop, and is frozen because neither a witness nor the DCS answers");
+        self.lease().lost();
         self.host.kill_server().await;
         self.end_bond();
         true
@@ -380,6 +447,7 @@ impl Witnesses {
     pub(super) fn end_bond(&self) {
         let mut state = self.state.lock();
         state.leader.end();
+        (state.lateness, state.due_ms) = Default::default();
         self.lease().set_freeze_deadline(None);
     }
 }

@@ -16,20 +16,24 @@
 //! # Why it is safe
 //!
 //! Assumptions: (A) the DCS executes conditional writes one after the other; (B) the rates of two clocks differ by at
-//! most 1 %; (C) 0.45 s after its deadline, the guard has frozen the server, or the agent has killed it; (D) no machine
-//! is suspended.
+//! most 1 %; (C) 0.45 s after its deadline, the guard or the agent has frozen the server; (D) no machine is suspended.
 //!
 //! 1. An epoch has at most one set of witnesses, and the guard knows of it before the first heartbeat is sent.
 //! 2. Witnesses delete the key at a time `d`, after all of them have promised never to answer again. Take the newest
 //!    heartbeat that is ever answered, sent at `s`. Its witness promised [`PROMISE_MS`] later, so `d ≥ s + 1.78 s`.
 //! 3. The server stands still from `s` + [`FREEZE_MS`] on: with (B) and (C), before `d`.
-//! 4. The leader gets free in two ways. After a confirmed renumbering, the deletion fails. After a *veto*, that witness
-//!    never promises.
+//! 4. The leader gets free in three ways. After a confirmed renumbering, the deletion fails. After a *veto*, that
+//!    witness never promises. Before the first heartbeat, no witness knows the epoch.
 //! 5. A bound leader that has lost its key kills its server, and does not create the key again by a renewal. If it
 //!    still gets a veto, the witnesses have not deleted the key, and it does what a leader without witnesses does.
 //! 6. A commit that waits for a standby needs only (A): all standbys are witnesses, and each removes its upstream
 //!    before it promises. It follows this leader again only when the key has another version, even after a restart.
+//!
+//! Two rules leave the decision to the lease where (C) is in doubt. They only withhold promises, so the proof does not
+//! depend on them: a leader whose timers or guard are late asks for a veto, and a witness promises nothing while the
+//! leader's PostgreSQL answers it.
 
+mod fitness;
 mod freezer;
 mod leader;
 mod witnessing;
@@ -46,6 +50,7 @@ use crate::config::FastFailover;
 
 use super::Observation;
 
+pub use fitness::{DcsServers, Lateness, Surroundings};
 pub use freezer::Freezer;
 pub use leader::{Bond, Leader};
 pub use witnessing::Witness;
@@ -105,6 +110,8 @@ pub enum Action {
     ReadKey,
     /// Delete the leader key if it has this version.
     Delete(Version),
+    /// Find out whether the PostgreSQL of this epoch's leader answers, and call [`Witness::server_asked`].
+    AskServer(Epoch),
 }
 
 /// What the agent's loop knows.
@@ -124,19 +131,27 @@ pub struct Situation {
     pub is_paused: bool,
     /// The epoch whose deadline the guard has confirmed.
     pub guarded: Option<Version>,
+    /// See [`Lateness`].
+    pub is_late: bool,
+    /// Why the DCS, as last seen, is unfit for `auto`.
+    pub dcs_obstacle: Option<&'static str>,
 }
 
 impl Situation {
     /// Takes over what a cycle has observed. `missing`: what this agent lacks for witnesses.
-    pub fn observe(&mut self, seen: &Observation, missing: Option<&'static str>) {
+    pub fn observe(&mut self, seen: &Observation, missing: Option<&'static str>, around: &Surroundings) {
         let (settings, me) = (&seen.settings, &seen.node.name);
         (self.has_dcs, self.is_paused) = (seen.view().is_some(), settings.pause);
         if let Some(view) = seen.view() {
             let names = view.members.iter().map(|member| &member.name).chain(&view.sync.voters);
             self.others = names.filter(|name| !me.matches(name)).cloned().collect();
             self.key = view.leader.as_ref().map(|key| key.version);
+            let host = |name: &MemberName| Some(view.member(name)?.address()?.0);
+            self.dcs_obstacle = around.dcs.obstacle(host(me).as_deref(), &Vec::from_iter(self.others.iter().map(host)));
         }
         let waits = settings.is_synchronous() && seen.view().is_none_or(|view| !view.sync.voters.is_empty());
+        let is_auto = settings.fast_failover == FastFailover::Auto;
+        let unfit = self.dcs_obstacle.or(around.cpu_obstacle());
         let obstacles = [
             (settings.fast_failover == FastFailover::Off, "fast_failover is off"),
             (missing.is_some(), missing.unwrap_or_default()),
@@ -144,7 +159,8 @@ impl Situation {
             (settings.standby_cluster.is_some(), "this is a standby cluster"),
             (self.others.is_empty(), "there is no other member"),
             (self.others.len() > MAX_WITNESSES, "there are more than 9 members"),
-            (settings.fast_failover == FastFailover::Auto && !waits, "commits wait for no standby"),
+            (is_auto && !waits, "commits wait for no standby"),
+            (is_auto && unfit.is_some(), unfit.unwrap_or_default()),
             (!seen.instance.is_postmaster_alive || seen.instance.is_recovery_configured, "there is no primary"),
         ];
         self.obstacle = obstacles.into_iter().find_map(|(applies, text)| applies.then_some(text));

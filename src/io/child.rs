@@ -13,6 +13,9 @@ use tokio::process::{Child as Process, Command};
 
 use super::failure::Failure;
 
+/// The name of the guard's process. It does not contain the agent's, so that `pkill pgherd` leaves the server guarded.
+pub(crate) const GUARD_NAME: &str = "lease-guard";
+
 /// When a program starts and its log is larger than this, in bytes, the log is renamed to `NAME.log.old`.
 const LARGE_LOG: u64 = 16 << 20;
 

@@ -17,7 +17,7 @@ use super::installation::Installation;
 /// may accept writes soon, or still accept them from connected clients, as during a smart shutdown. `if_silent` is the
 /// result if nothing responds within the time limit: the server may run on an isolated host.
 pub async fn may_be_primary(installation: &Installation, upstream: &Upstream, if_silent: bool) -> bool {
-    match responds(upstream).await {
+    match responds((upstream.host.as_deref().unwrap_or_default(), upstream.port.unwrap_or(5432))).await {
         Some(true) => is_other_server(installation, upstream).await != Some(true),
         Some(false) => false,
         None => if_silent,
@@ -26,8 +26,7 @@ pub async fn may_be_primary(installation: &Installation, upstream: &Upstream, if
 
 /// Whether a PostgreSQL server responds. In every state, it answers a request for TLS before it checks anything else.
 /// `None`: the host cannot be reached.
-async fn responds(upstream: &Upstream) -> Option<bool> {
-    let address = (upstream.host.as_deref().unwrap_or_default(), upstream.port.unwrap_or(5432));
+pub async fn responds(address: (&str, u16)) -> Option<bool> {
     let asked = async {
         let mut request = BytesMut::new();
         frontend::ssl_request(&mut request);

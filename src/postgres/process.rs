@@ -63,11 +63,20 @@ impl Postmaster {
         self.is_alive() && process_tree::signal(self.pid, signal)
     }
 
-    /// Sends SIGQUIT, and SIGCONT, because a suspended process would not handle it. A server that has just been started
-    /// still ignores SIGQUIT, so callers that need certainty must repeat it.
+    /// Sends SIGQUIT. A server that has just been started still ignores it, so callers that need certainty must repeat
+    /// it.
     pub fn quit(self) {
         if self.signal(Signal::SIGQUIT) {
-            process_tree::signal(self.pid, Signal::SIGCONT);
+            self.kill_if_suspended();
+        }
+    }
+
+    /// Kills a suspended postmaster with its children, because it would not handle SIGQUIT. It must not continue: it
+    /// may be frozen because another member leads.
+    pub(super) fn kill_if_suspended(self) {
+        if self.is_alive() && process_tree::is_stopped(self.pid) == Some(true) {
+            let killed = process_tree::kill_with_children(self.pid);
+            tracing::warn!("PostgreSQL has to quit, but is frozen or suspended: {killed} processes were killed");
         }
     }
 
@@ -295,8 +304,8 @@ fn started_seconds(ticks: u64) -> Option<i64> {
 }
 
 /// Stops all processes of this server that started before `started_before` (in clock ticks since boot): the known
-/// postmaster, the one in the pid file, and their children. Sends SIGQUIT first, and SIGKILL after `grace`, which also
-/// ends suspended processes. Returns how many postmasters were stopped, and how many processes had to be killed.
+/// postmaster, the one in the pid file, and their children. Sends SIGQUIT first, and SIGKILL after `grace`, or at once
+/// to a suspended server. Returns how many postmasters were stopped, and how many processes had to be killed.
 /// Blocks.
 pub fn stop_immediately(data_dir: &Path, known: KnownServer, started_before: u64, grace: Duration) -> (usize, usize) {
     let is_due = |postmaster: &Postmaster| postmaster.start_ticks < started_before && postmaster.is_alive();
@@ -324,11 +333,11 @@ pub fn stop_immediately(data_dir: &Path, known: KnownServer, started_before: u64
     (stopped, killed)
 }
 
-/// Sends SIGQUIT repeatedly until the postmaster has exited, and kills it with its children when no time is `left`.
-/// Returns 1 if it was killed, else 0.
+/// Sends SIGQUIT repeatedly until the postmaster has exited, and kills it with its children when no time is `left`
+/// or it is suspended. Returns 1 if it was killed, else 0.
 fn quit_or_kill(postmaster: Postmaster, left: &mut Duration) -> usize {
-    while postmaster.is_alive() && !left.is_zero() {
-        postmaster.quit();
+    while postmaster.is_alive() && !left.is_zero() && process_tree::is_stopped(postmaster.pid) != Some(true) {
+        postmaster.signal(Signal::SIGQUIT);
         let resend_at = left.saturating_sub(RESEND_INTERVAL);
         while postmaster.is_alive() && *left > resend_at {
             let pause = QUIT_POLL.min(*left - resend_at);

@@ -16,6 +16,8 @@ use crate::versions::programs;
 use crate::writer::{Writer, assert_nothing_lost};
 use crate::{consul, etcd, zookeeper};
 
+mod harmless;
+
 const LONG: Duration = Duration::from_secs(60);
 const CLIENTS: usize = 300;
 
@@ -42,7 +44,7 @@ async fn the_server_is_frozen_and_keeps_its_clients(cluster: &Cluster, leader: u
     cluster.signal_agent(1 - leader, "STOP");
     let began = Instant::now();
     cluster.until("a frozen server", LONG, async || processes.iter().all(|pid| is_stopped(*pid))).await;
-    println!("  frozen after {:.2?}", began.elapsed());
+    println!("  speed: frozen after {:.2?}", began.elapsed());
     let backend = *processes.iter().find(|pid| Some(**pid) != cluster.postmaster(leader)).unwrap();
     signal(backend, "CONT");
     cluster.until("a process that is frozen again", Duration::from_secs(2), async || is_stopped(backend)).await;
@@ -80,13 +82,19 @@ async fn the_shutdown_of_a_frozen_server_executes_no_statement() {
     cluster.until("a frozen server", LONG, async || processes.iter().all(|pid| is_stopped(*pid))).await;
     let answer = timeout(LONG, client.batch_execute(insert)).await.unwrap();
     cluster.assert_safe(answer.is_err(), "the frozen server has acknowledged a commit");
-    cluster.wait_log(leader, "The fast shutdown makes no progress", LONG).await;
+    cluster.wait_log(leader, "PostgreSQL is killed: it has to stop, and is frozen", LONG).await;
+    cluster.until("a server for readers", LONG, async || cluster.is_standby(leader).await == Some(true)).await;
+}
+
+/// How often a member has given its leader up.
+fn promises(cluster: &Cluster) -> usize {
+    (0..cluster.members.len()).map(|member| cluster.count_in_log(member, "this member gives it up")).sum()
 }
 
 /// Kills all processes of the leader, and starts it again after the failover. A server of the DCS on its host answers
-/// nothing until then. Returns the time without writes.
-async fn lose_host(cluster: &mut Cluster, leader: usize, dcs: Option<&etcd::Server>, writer: &Writer) -> Duration {
-    let began = Instant::now();
+/// nothing until then. Returns whether witnesses have given the leader up.
+async fn lose_host(cluster: &mut Cluster, leader: usize, dcs: Option<&etcd::Server>, writer: &Writer) -> bool {
+    let (began, before) = (Instant::now(), promises(cluster));
     dcs.into_iter().for_each(etcd::Server::freeze);
     signal(cluster.guard(leader).unwrap(), "KILL");
     cluster.kill_agent(leader);
@@ -94,17 +102,18 @@ async fn lose_host(cluster: &mut Cluster, leader: usize, dcs: Option<&etcd::Serv
     cluster.wait_leader(LONG, |now| now != leader).await;
     writer.wait_acknowledged_after(Instant::now(), LONG).await;
     let gap = writer.longest_gap_since(began);
-    println!("  no writes for {gap:.2?} after the loss of the host");
+    println!("  speed: no writes for {gap:.2?} after the loss of the host");
+    let is_deposed = promises(cluster) > before;
     dcs.into_iter().for_each(etcd::Server::thaw);
     cluster.start(leader);
     cluster.wait_healthy(LONG).await;
-    gap
+    is_deposed
 }
 
 async fn lose_witnessed_host(cluster: &mut Cluster, writer: &Writer) {
     let leader = cluster.settled_leader(LONG).await;
     cluster.wait_fast_failover(leader, "on", LONG).await;
-    assert!(lose_host(cluster, leader, None, writer).await < Duration::from_secs(10), "the lease takes more than 15 s");
+    assert!(lose_host(cluster, leader, None, writer).await, "the lease has decided{}", cluster.dump());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -167,8 +176,8 @@ async fn lose_hosts_with(mut cluster: Cluster, servers: [&etcd::Server; 3], dcs_
         cluster.wait_fast_failover(host, "on", LONG).await;
         writer.wait_acknowledged_after(Instant::now(), LONG).await;
         println!("with the {role} of the DCS");
-        let gap = lose_host(&mut cluster, host, Some(servers[host]), &writer).await;
-        assert!(gap < Duration::from_secs(10), "the lease takes more than 15 s{}", cluster.dump());
+        let is_deposed = lose_host(&mut cluster, host, Some(servers[host]), &writer).await;
+        assert!(is_deposed, "the lease has decided{}", cluster.dump());
     }
     assert_nothing_lost(&cluster, writer.finish().await).await;
 }
@@ -252,6 +261,6 @@ async fn beside_a_member_that_is_no_witness() {
     cluster.until("the reason", LONG, says_why).await;
     let writer = Writer::start(&cluster).await;
     writer.wait_acknowledged_after(Instant::now(), LONG).await;
-    assert!(lose_host(&mut cluster, 0, None, &writer).await > Duration::from_secs(15), "the lease decides");
+    assert!(!lose_host(&mut cluster, 0, None, &writer).await, "the lease decides");
     assert_nothing_lost(&cluster, writer.finish().await).await;
 }

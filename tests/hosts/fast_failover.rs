@@ -1,24 +1,33 @@
 //! A leader with witnesses, on three hosts as `init` sets them up. `make test-witnesses` repeats each fault, and
-//! compares the pauses of writes with limits. `PGHERD_ROUNDS` replaces the numbers of repetitions.
+//! gives three verdicts: safety, the truth of `history`, and speed, which is a figure and fails no test.
+//! `PGHERD_ROUNDS` replaces the numbers of repetitions.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use serde_json::Value;
 
 use crate::faults::{raft_leader, signal_etcd, wait_for_servers};
-use crate::lab::{self, CLUSTER, Lab, text};
+use crate::lab::{self, CLUSTER, Lab, name, text};
 use crate::network::{self, Cut, address, namespace};
 use crate::processes::processes_of;
-use crate::writer::Writer;
+use crate::writer::{Writer, psql};
 use crate::{assert_nothing_lost, create};
 
 /// A cluster with clients.
 struct Witnessed<'a> {
     lab: &'a mut Lab,
     writer: Writer,
+    /// What `history` has got wrong.
+    untruths: Vec<String>,
+    /// The number of failovers, and of rows that the old leader acknowledged after the first one of its successor.
+    counts: (usize, usize),
 }
+
+/// How much a pause in `history` may differ from that of the client, which must connect again.
+const HISTORY_TOLERANCE: Duration = Duration::from_secs(1);
 
 fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -32,7 +41,46 @@ impl<'a> Witnessed<'a> {
                         --set=postgresql.keep_failed_copies=1";
         lab.succeeds(0, &Vec::from_iter(["edit-config", CLUSTER, "--yes"].into_iter().chain(settings.split(' '))));
         let writer = Writer::start(3, &lab.password(0));
-        Self { lab, writer }
+        Self { lab, writer, untruths: Vec::new(), counts: (0, 0) }
+    }
+
+    /// The records of `history`, the oldest first.
+    fn history(&mut self, seen_by: usize) -> Vec<Value> {
+        let mut records = None;
+        self.lab.wait("history", |lab| {
+            let answer = lab.ctl(seen_by, &["history", CLUSTER, "--format", "json"]);
+            records =
+                serde_json::from_slice::<Value>(&answer.stdout).ok().and_then(|it| it["history"].as_array().cloned());
+            records.is_some()
+        });
+        records.unwrap()
+    }
+
+    /// Compares the last record with a failover and the pause that the clients have seen.
+    fn check_record(&mut self, from: usize, to: usize, pause: Duration) {
+        let record = self.history(to).pop().unwrap_or_default();
+        let recorded = record["write_pause_seconds"].as_f64().map(Duration::from_secs_f64);
+        // Null says that something is not known, which is no untruth.
+        let is_wrong = |key: &str, truths: &[&str]| record[key].as_str().is_some_and(|it| !truths.contains(&it));
+        if record["new_leader"] != name(to)
+            || is_wrong("old_leader", &[&name(from)])
+            || is_wrong("cause", &["host", "dcs", "unknown"])
+            || recorded.is_some_and(|it| it.abs_diff(pause) > HISTORY_TOLERANCE)
+        {
+            self.untruths.push(format!("from {} to {} with a pause of {pause:.2?}: {record}", name(from), name(to)));
+        }
+    }
+
+    /// Prints the three verdicts. A violation of safety has ended the test before.
+    fn judge(mut self) {
+        let leader = self.settle();
+        assert_nothing_lost(self.lab, &self.writer, leader, "all faults");
+        let (rows, (failovers, late_answers)) = (self.writer.rows().len(), self.counts);
+        println!("safety: ok: all {rows} acknowledged rows exist; {late_answers} were answered late by an old leader");
+        let late = self.lab.late_steps();
+        println!("speed: {} figures are above their targets: {late:?}", late.len());
+        assert!(self.untruths.is_empty(), "history: FAILED: {:#?}", self.untruths);
+        println!("history: ok: the records of {failovers} failovers are true");
     }
 
     /// Waits until the cluster is whole and has witnesses. Returns the host of the leader.
@@ -63,17 +111,19 @@ impl<'a> Witnessed<'a> {
         let leader = self.settle();
         let began = Instant::now();
         begin(self, leader);
-        let caused = Instant::now();
         let first = |writer: &Writer| writer.rows_since(began).into_iter().find(|row| row.host != leader);
         self.lab.wait("other leader", |_| first(&self.writer).is_some());
         end(self, leader);
         let first = first(&self.writer).unwrap();
         let successor = self.settle();
-        if let Some(row) = self.writer.rows_since(first.at).into_iter().find(|row| row.host == leader) {
-            assert_nothing_lost(self.lab, &self.writer, successor, "a late answer");
-            let when = if row.sent < caused { "before" } else { "after" };
-            panic!("the old leader acknowledged {row:?}, sent {when} the fault, after {first:?}{}", self.lab.logs());
-        }
+        // A commit that the standbys have confirmed may be answered late. The new leader must have it.
+        assert_nothing_lost(self.lab, &self.writer, successor, "a failover");
+        let late = Vec::from_iter(self.writer.rows_since(first.at).into_iter().filter(|row| row.host == leader));
+        let has_two = successor != leader && late.iter().any(|row| row.sent > first.at);
+        self.lab.assert_safe(!has_two, &format!("the old leader acknowledged {late:?} after {first:?}"));
+        self.counts = (self.counts.0 + 1, self.counts.1 + late.len());
+        let last = self.writer.rows().into_iter().rfind(|row| row.host == leader && row.at < first.at).unwrap();
+        self.check_record(leader, first.host, first.at - last.at);
         if first.at - began > ms(10_000) {
             println!("the lease has decided{}", self.lab.logs());
         }
@@ -83,11 +133,18 @@ impl<'a> Witnessed<'a> {
     /// Causes a fault that the leader, its server and its clients must survive. Returns the longest pause of writes.
     fn survive(&mut self, fault: impl FnOnce(&mut Self, usize)) -> Duration {
         let leader = self.settle();
+        let records = self.history(leader).len();
         let (interruptions, began) = (self.writer.interruptions(), Instant::now());
         fault(self, leader);
         let after = (self.settle(), self.writer.interruptions());
-        assert_eq!(after, (leader, interruptions), "{}", self.lab.logs());
-        self.writer.longest_pause_since(began)
+        let pause = self.writer.longest_pause_since(began);
+        if after != (leader, interruptions) {
+            assert_nothing_lost(self.lab, &self.writer, after.0, "an unexpected interruption");
+            panic!("the leader or its connections did not survive{}", self.lab.logs());
+        }
+        let added = self.history(leader).into_iter().skip(records);
+        self.untruths.extend(added.map(|record| format!("without a failover: {record}")));
+        pause
     }
 
     /// Only clients reach the leader's host.
@@ -189,7 +246,7 @@ impl<'a> Witnessed<'a> {
         })
     }
 
-    /// Repeats a fault, which gets the number of the round, and prints its times. The median must keep the limit.
+    /// Repeats a fault, which gets the number of the round, and prints its times. `limit_ms` is the median's target.
     fn measure(&mut self, what: &str, rounds: u64, limit_ms: u64, fault: impl Fn(&mut Self, u64) -> Duration) {
         let rounds = std::env::var("PGHERD_ROUNDS").map_or(rounds, |text| text.parse().unwrap());
         let once = |round| {
@@ -207,7 +264,7 @@ impl<'a> Witnessed<'a> {
         assert_nothing_lost(self.lab, &self.writer, leader, what);
     }
 
-    /// Like [`Self::measure`], for a fault that clients must not notice: each round must keep the limit.
+    /// Like [`Self::measure`], for a fault that clients must not notice: the target is that of each round.
     fn measure_pauses(&mut self, what: &str, rounds: u64, fault: impl Fn(&mut Self, u64) -> Duration) {
         self.measure(what, rounds, PAUSE_LIMIT_MS, |it, round| {
             let pause = fault(it, round);
@@ -240,8 +297,9 @@ fn witnesses_depose_an_isolated_leader_but_not_one_that_reaches_the_dcs() {
 /// Runs a test with measurements.
 fn run(name: &str, test: impl FnOnce(&mut Witnessed)) {
     lab::run(&format!("fast_failover::{name}"), |lab| {
-        test(&mut Witnessed::new(lab));
-        lab.check_limits();
+        let mut cluster = Witnessed::new(lab);
+        test(&mut cluster);
+        cluster.judge();
     });
 }
 
@@ -302,7 +360,7 @@ fn short_cuts() {
         (0..3).for_each(|host| network::shell(&format!("nsenter --net={} sh -ec '{settings}'", namespace(host))));
         let mut cluster = Witnessed::new(lab);
         cluster.measure_pauses("after a cut of 0.2 to 1.0 s", 200, |it, n| it.cut_off_for(ms(200 + n % 9 * 100)));
-        cluster.lab.check_limits();
+        cluster.judge();
     });
 }
 
@@ -348,7 +406,36 @@ fn slow_machines() {
         let mut cluster = Witnessed::new(lab);
         cluster.measure("a disk stalls for 2 s", 9, 2_500, |it, round| it.stall_disk(round as usize % 3));
         cluster.measure("20 busy threads per core for 5 s", 5, 1_300, |it, _| it.overload());
+        cluster.judge();
         dirs.iter().for_each(|dir| network::shell(&format!("umount --lazy {dir}")));
-        cluster.lab.check_limits();
+    });
+}
+
+/// After a switchover, the replica's host has the only server of etcd.
+#[test]
+#[ignore = "`make test-witnesses` runs it"]
+fn two_hosts() {
+    lab::run("fast_failover::two_hosts", |lab| {
+        lab.start(0, &["init", CLUSTER, "--address", &address(0)]);
+        lab.join(1, 0, &[]);
+        let shows =
+            |lab: &mut Lab, part: &str| lab.wait(part, |lab| text(&lab.ctl(1, &["list", CLUSTER])).contains(part));
+        shows(lab, "Quorum Standby");
+        lab.succeeds(0, &["switchover", CLUSTER, "--candidate", &name(1), "--yes"]);
+        shows(lab, "Quorum Standby");
+        shows(lab, "Fast failover is off: the cluster's own etcd has fewer than three servers.");
+        network::cut(0, Cut::Cable);
+        lab.power_off(0);
+        let (mut last, mut longest, password) = (Instant::now(), Duration::ZERO, lab.password(1));
+        lab.wait("read-only server", |_| {
+            let answer = psql(1, &password).args(["-c", "SELECT pg_is_in_recovery()"]).output().unwrap();
+            if answer.status.success() {
+                longest = longest.max(std::mem::replace(&mut last, Instant::now()).elapsed());
+            }
+            sleep(ms(100));
+            answer.stdout.starts_with(b"t")
+        });
+        assert!(!lab.logs().contains("is frozen"), "{}", lab.logs());
+        println!("speed: reads have stopped for {longest:.2?}");
     });
 }

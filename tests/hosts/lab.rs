@@ -39,6 +39,9 @@ pub fn run(name: &str, test: impl FnOnce(&mut Lab)) {
     if std::env::var_os(INSIDE).is_some() {
         return test(&mut Lab::new());
     }
+    if let Some(what) = violation_file().and_then(|file| fs::read_to_string(file).ok()) {
+        panic!("the first attempt of this test found: {what}");
+    }
     let is_root = nix::unistd::geteuid().is_root();
     if found_or_skip(is_root.then_some(()), "the right to create network namespaces: run as root", "sudo").is_none() {
         return;
@@ -46,6 +49,12 @@ pub fn run(name: &str, test: impl FnOnce(&mut Lab)) {
     let mut command = network::in_own_namespaces(&std::env::current_exe().unwrap());
     command.args([name, "--exact", "--include-ignored", "--nocapture"]).env(INSIDE, "1").stdin(Stdio::null());
     assert!(command.status().unwrap().success(), "{name} failed");
+}
+
+/// One file for each run and test. `None`: the test was not started by cargo-nextest, so there is no second attempt.
+fn violation_file() -> Option<PathBuf> {
+    let (run, test) = (std::env::var("NEXTEST_RUN_ID").ok()?, std::env::var("NEXTEST_TEST_NAME").ok()?);
+    Some(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("unsafe-{run}-{}", test.replace("::", "-"))))
 }
 
 /// A step with its duration.
@@ -175,6 +184,14 @@ impl Lab {
         while !is_done(self) {
             assert!(began.elapsed() < LIMIT, "no {what}{}", self.logs());
             std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    /// For lost rows and two primaries: if this fails, a second attempt of the test fails, too.
+    pub fn assert_safe(&self, is_safe: bool, what: &str) {
+        if !is_safe {
+            violation_file().into_iter().for_each(|file| fs::write(file, what).unwrap());
+            panic!("safety: FAILED: {what}{}", self.logs());
         }
     }
 
@@ -330,10 +347,14 @@ impl Lab {
         self.steps.push(Step { name: name.to_owned(), took, limit });
     }
 
+    /// The steps that took longer than their limits.
+    pub fn late_steps(&self) -> Vec<&str> {
+        self.steps.iter().filter(|step| step.took > step.limit).map(|step| step.name.as_str()).collect()
+    }
+
     /// Fails if a step took longer than its limit, which only holds on a machine that does nothing else.
     pub fn check_limits(&self) {
-        let late: Vec<&str> =
-            self.steps.iter().filter(|step| step.took > step.limit).map(|step| step.name.as_str()).collect();
+        let late = self.late_steps();
         assert!(late.is_empty(), "too late: {}", late.join("; "));
     }
 }

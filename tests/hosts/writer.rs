@@ -38,7 +38,7 @@ pub struct Writer {
     clients: Vec<JoinHandle<()>>,
 }
 
-fn psql(host: usize, password: &str) -> Command {
+pub fn psql(host: usize, password: &str) -> Command {
     let target = format!(
         "host={} user=postgres dbname=postgres sslmode=require connect_timeout=2 tcp_user_timeout=3000 \
          keepalives_idle=1 keepalives_interval=1",

@@ -9,7 +9,7 @@ use pgherd::agent::{LeaderLease, WitnessHost};
 use pgherd::cluster::{MemberName, Version, as_ms};
 use pgherd::dcs::Epochs as _;
 use pgherd::dyn_async;
-use pgherd::ha::witness::{Epoch, Freezer, Message};
+use pgherd::ha::witness::{Epoch, Freezer, Message, Surroundings};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::sleep;
 
@@ -29,6 +29,8 @@ pub(crate) enum WitnessFault {
     ForgedSilence,
     /// The leader takes a refusal for a veto.
     RefusalAsVeto,
+    /// The guard is dead, so it neither freezes the server nor renumbers the key.
+    DeadGuard,
 }
 
 /// The fence that an agent has stored for the next agent.
@@ -54,6 +56,17 @@ impl SimHost {
 impl WitnessHost for SimHost {
     fn missing(&self) -> Option<&'static str> {
         None
+    }
+
+    fn surroundings(&self) -> Surroundings {
+        Surroundings::default()
+    }
+
+    async fn server_answers(&self, member: &MemberName, _address: (String, u16)) -> bool {
+        sleep(Duration::from_millis(5)).await;
+        let (state, other) = (self.servers.state(), self.servers.index(member).unwrap());
+        let server = &state.servers[other];
+        server.is_alive() && !server.is_frozen && state.can_connect(self.index, other)
     }
 
     /// Messages may get lost, and overtake each other.
@@ -121,6 +134,10 @@ impl Freezing {
     /// `lease`: that of the agent, if it is awake. `has_agent`: it has not ended.
     pub(crate) fn tick(&mut self, servers: &Arc<Servers>, index: usize, lease: Option<&LeaderLease>, has_agent: bool) {
         let (now, fault) = (as_ms(servers.began.elapsed()), servers.state().witness_fault);
+        if fault == Some(WitnessFault::DeadGuard) {
+            *self = Self::default();
+            return lease.into_iter().for_each(|lease| lease.set_guarded(None));
+        }
         if let Some(lease) = lease {
             let deadline = lease.freeze_deadline();
             self.rules.bind(deadline.map(|it| (it.epoch, as_ms(it.at.saturating_duration_since(servers.began)))));

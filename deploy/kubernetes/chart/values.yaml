@@ -56,6 +56,7 @@ labels:
   primary: primary
 
 # Requests that equal the limit make it unlikely that PostgreSQL is killed when a node runs out of memory.
+# The agent shares a CPU limit with PostgreSQL. One below a core for 100 of `max_connections` switches fast failover off.
 resources:
   requests: {cpu: 500m, memory: 1Gi}
   limits: {memory: 1Gi}

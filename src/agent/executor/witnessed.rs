@@ -2,16 +2,20 @@
 
 use std::time::Duration;
 
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::cluster::FollowChange;
-use crate::ha::Observation;
 use crate::ha::witness::Epoch;
+use crate::ha::{Observation, Task};
 
 use super::{Executor, with_time_limit};
 
 /// How soon a witness looks again whether its server has lost its upstream.
 const DETACH_RECHECK: Duration = Duration::from_millis(20);
+
+/// How long the loop waits until the stop of a killed server has ended.
+const KILLED_LIMIT: Duration = Duration::from_secs(2);
 
 impl Executor {
     /// The epoch whose leader this member must not follow.
@@ -27,13 +31,30 @@ impl Executor {
         }
     }
 
-    /// Tells the witness if the server receives nothing from the leader any more. `fence`: the one that this cycle has
-    /// respected. Returns when to look again.
+    /// Kills a frozen server that is being stopped without the DCS. It could not shut down before the lease ends, and
+    /// its readers wait until it is started again.
+    async fn kill_frozen(&mut self) {
+        let is_stopping = self.jobs.task().is_some_and(|running| matches!(running.task, Task::Stop { .. }));
+        let Some(witnesses) = self.witnesses.clone().filter(|_| is_stopping && self.is_dcs_unreachable) else { return };
+        if !witnesses.kill_frozen().await {
+            return;
+        }
+        let limit = Instant::now() + KILLED_LIMIT;
+        while self.jobs.task().is_some_and(|running| !running.is_finished()) && Instant::now() < limit {
+            sleep(DETACH_RECHECK).await;
+        }
+        // The next cycle starts the server without waiting for the DCS.
+        self.unreachable = Some("it has not answered a moment ago".to_owned());
+    }
+
+    /// Ends a cycle: tells the witness if the server receives nothing from the leader any more, and kills a frozen one
+    /// that has to stop. `fence`: the one that this cycle has respected. Returns when to look again.
     pub(in crate::agent) async fn report_detachment(
-        &self,
+        &mut self,
         seen: &Observation,
         fence: Option<Epoch>,
     ) -> Option<Duration> {
+        self.kill_frozen().await;
         let witnesses = self.witnesses.as_ref().filter(|witnesses| witnesses.is_detaching())?;
         let (epoch, instance) = (fence.filter(|_| self.jobs.task().is_none())?, &seen.instance);
         let is_down = !instance.is_postmaster_alive && !instance.is_postmaster_unknown;

@@ -12,7 +12,8 @@ use crate::io::clock::since_boot;
 use crate::postgres::freeze::{freeze, keep_frozen, thaw};
 use crate::postgres::process::{KnownServer, Postmaster};
 
-use super::{RELEASE_TIMEOUT, key_command, log};
+use super::log::{log, log_as};
+use super::{RELEASE_TIMEOUT, key_command};
 
 /// How often a frozen server and a renumbering are checked. A new server needs longer to accept connections.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -76,13 +77,19 @@ impl Freezing {
             (true, Some(true)) if is_ours => keep_frozen(data_dir, known),
             (true, None | Some(false)) => {
                 freeze(data_dir, known);
-                log(data_dir, "no witness of the leader answers: PostgreSQL is frozen");
+                let why = if has_agent { "no witness of the leader answers" } else { "the agent has ended" };
+                log(data_dir, &format!("{why}, and the DCS has not confirmed the leader key: PostgreSQL is frozen"));
             }
             // The guard before this one may have frozen it.
             (false, None) if self.rules.bond().is_some() => thaw(data_dir, known),
             // Only after a new look at the clock: the machine may have been suspended.
             (false, Some(true)) if self.rules.must_freeze(as_ms(since_boot())) => return renumbered,
-            (false, Some(true)) => thaw(data_dir, known),
+            (false, Some(true)) => {
+                thaw(data_dir, known);
+                if known.postmaster.is_some_and(Postmaster::is_alive) {
+                    log_as("INFO", data_dir, "this member still leads: PostgreSQL continues");
+                }
+            }
             (true, Some(true)) | (false, None | Some(false)) => {}
         }
         if self.rules.bond().is_some() || self.is_frozen.is_some() {

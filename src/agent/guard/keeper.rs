@@ -17,6 +17,7 @@ use crate::agent::lease::{DeadlineState, LeaderLease};
 use crate::cluster::{Version, as_ms};
 use crate::config::GuardMode;
 use crate::io::clock::since_boot;
+use crate::io::priority;
 
 use super::previous::PreviousGuards;
 use super::{GuardCommand, GuardContext, GuardState, MAX_LINE, own_program, take_line};
@@ -31,8 +32,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the guard may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The same while the leader has witnesses. If the guard is silent at their deadline, the server must be dead before
-/// they can promise.
+/// The same while the leader has witnesses. If the guard is silent at their deadline, the agent must have frozen
+/// the server before they can promise.
 const BOUND_ANSWER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long a new guard may take for its first answer: usually milliseconds, on an overloaded machine seconds.
@@ -56,9 +57,19 @@ pub(in crate::agent) fn keep(
         state: GuardState::Starting,
         is_missing_logged: false,
         may_be_frozen: true,
+        stillness: Stillness::Running,
         ended: Vec::new(),
     };
     std::thread::Builder::new().name("guard-keeper".into()).spawn(move || keeper.run(&lease))
+}
+
+/// What the agent knows of a freeze for the witnesses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stillness {
+    Running,
+    /// The deadline has passed, and the guard answers.
+    ByGuard,
+    ByAgent,
 }
 
 struct GuardKeeper {
@@ -71,12 +82,14 @@ struct GuardKeeper {
     is_missing_logged: bool,
     /// An earlier guard may have left the server frozen.
     may_be_frozen: bool,
+    stillness: Stillness,
     /// Guards that were ended and must be reaped.
     ended: Vec<Child>,
 }
 
 impl GuardKeeper {
     fn run(mut self, lease: &LeaderLease) {
+        priority::raise_unless_limited();
         let (mut deadline_state, mut is_closed) = lease.wait_for_change(DeadlineState::Unknown, Duration::ZERO, None);
         loop {
             let is_on = (self.context.mode)() != GuardMode::Off;
@@ -107,13 +120,24 @@ impl GuardKeeper {
         }
     }
 
-    /// Tells the witnesses' side what the guard has confirmed, and replaces a guard that is silent at their deadline.
-    fn check_freezing(&self, lease: &LeaderLease) {
+    /// Tells the witnesses' side what the guard has confirmed, and does the work of a guard that is silent.
+    fn check_freezing(&mut self, lease: &LeaderLease) {
         let answering = self.connection.as_ref().filter(|connection| connection.misses == 0);
-        let guarded = answering.and_then(|connection| connection.epoch);
+        let (is_answering, guarded) = (answering.is_some(), answering.and_then(|connection| connection.epoch));
         lease.set_guarded(guarded);
-        if guarded.is_none() && lease.is_frozen() {
-            (self.context.kill_server)();
+        if !lease.is_frozen() {
+            let before = std::mem::replace(&mut self.stillness, Stillness::Running);
+            if before == Stillness::ByAgent || (before == Stillness::ByGuard && !is_answering) {
+                (self.context.thaw_server)(true);
+                info!("the freeze for the witnesses has ended");
+            }
+        } else if guarded.is_none() {
+            (self.context.freeze_server)();
+            if std::mem::replace(&mut self.stillness, Stillness::ByAgent) != Stillness::ByAgent {
+                warn!("no witness of the leader answers, and the guard is late: the agent has frozen PostgreSQL");
+            }
+        } else if self.stillness == Stillness::Running {
+            self.stillness = Stillness::ByGuard;
         }
     }
 
@@ -152,7 +176,7 @@ impl GuardKeeper {
             }
         }
         let Some(connection) = &mut self.connection else { return };
-        let limit = if bond.is_some() { BOUND_ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
+        let limit = if bond.is_some() || connection.epoch.is_some() { BOUND_ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
         match connection.bind(bond, limit).and_then(|()| connection.send_and_wait(command, limit)) {
             Ok(()) => {
                 if command != GuardCommand::Greet {
@@ -163,7 +187,7 @@ impl GuardKeeper {
                     && std::mem::take(&mut self.may_be_frozen)
                     && bond.is_none()
                 {
-                    (self.context.thaw_server)();
+                    (self.context.thaw_server)(false);
                 }
                 self.set_state(GuardState::Watching);
             }
@@ -365,12 +389,14 @@ impl GuardConnection {
 mod tests {
     use std::process::Command;
 
-    use super::*;
+    use parking_lot::Mutex;
 
-    /// On an overloaded machine, every process may need more than a second for an answer.
-    #[test]
-    fn a_slow_guard_is_not_missing_and_gets_the_last_command() {
-        let (stream, mut guard_end) = UnixStream::pair().unwrap();
+    use super::*;
+    use crate::agent::lease::FreezeDeadline;
+
+    /// A keeper with the other end of its guard's connection, and the letters of what it has done to the server.
+    fn keeper() -> (GuardKeeper, UnixStream, Arc<Mutex<String>>) {
+        let (stream, guard_end) = UnixStream::pair().unwrap();
         stream.set_nonblocking(true).unwrap();
         let connection = GuardConnection {
             guard: Command::new("/bin/sleep").arg("60").spawn().unwrap(),
@@ -381,17 +407,19 @@ mod tests {
             misses: 0,
             epoch: None,
         };
+        let done = Arc::new(Mutex::new(String::new()));
+        let (frozen, thawed) = (Arc::clone(&done), Arc::clone(&done));
         let context = GuardContext {
             data_dir: "/none".into(),
             config: None,
             postmaster: Box::new(|| None),
             leader_key: Box::new(|| None),
             mode: Box::new(|| GuardMode::Required),
-            kill_server: Box::new(|| {}),
-            thaw_server: Box::new(|| {}),
+            freeze_server: Box::new(move || frozen.lock().push('f')),
+            thaw_server: Box::new(move |_| thawed.lock().push('t')),
             changed: Box::new(|_| {}),
         };
-        let mut keeper = GuardKeeper {
+        let keeper = GuardKeeper {
             context,
             connection: Some(connection),
             previous_guards: None,
@@ -399,8 +427,43 @@ mod tests {
             state: GuardState::Watching,
             is_missing_logged: false,
             may_be_frozen: false,
+            stillness: Stillness::Running,
             ended: Vec::new(),
         };
+        (keeper, guard_end, done)
+    }
+
+    #[test]
+    fn the_agent_freezes_and_continues_the_server_in_place_of_a_silent_guard() {
+        let (mut keeper, _guard_end, done) = keeper();
+        let (lease, epoch) = (LeaderLease::new(), Version::new(7));
+        // For each check: whether the deadline has passed, and whether the guard answers.
+        let table: [(&[(bool, bool)], &str); 6] = [
+            (&[(false, false), (false, true)], ""),
+            (&[(true, true), (false, true)], ""),
+            (&[(true, false), (true, false), (false, false), (false, false)], "fft"),
+            (&[(true, false), (true, true), (false, true)], "ft"),
+            (&[(true, true), (true, false), (false, true)], "ft"),
+            (&[(true, true), (false, false)], "t"),
+        ];
+        for (checks, expected) in table {
+            for (has_passed, answers) in checks {
+                let since_boot = if *has_passed { Duration::ZERO } else { Duration::MAX };
+                lease.set_freeze_deadline(Some(FreezeDeadline { epoch, at: Instant::now(), since_boot }));
+                let connection = keeper.connection.as_mut().unwrap();
+                (connection.epoch, connection.misses) = (Some(epoch), u32::from(!answers));
+                keeper.check_freezing(&lease);
+            }
+            assert_eq!(std::mem::take(&mut *done.lock()), expected, "{checks:?}");
+        }
+        keeper.lost(&io::Error::other("the test ends"));
+        keeper.ended.remove(0).wait().unwrap();
+    }
+
+    /// On an overloaded machine, every process may need more than a second for an answer.
+    #[test]
+    fn a_slow_guard_is_not_missing_and_gets_the_last_command() {
+        let (mut keeper, mut guard_end, _) = keeper();
         let arm = GuardCommand::arm(Duration::from_secs(9), None, None);
         keeper.deliver(arm, None, false);
         assert_eq!(keeper.state, GuardState::Watching);

@@ -1,4 +1,4 @@
-//! The guard's own process: one thread, no async runtime, and nothing that can block.
+//! The guard's own process: no async runtime, and nothing that can block.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -13,12 +13,15 @@ use rustix::mm::{MlockAllFlags, mlockall};
 
 use crate::cluster::Version;
 use crate::io::alarm::Alarm;
+use crate::io::child::GUARD_NAME;
 use crate::io::clock::since_boot;
+use crate::io::priority;
 use crate::postgres::orphans::kill_orphans;
 use crate::postgres::process::{KnownServer, Postmaster, is_fully_stopped, stop_immediately, ticks};
 
 use super::freezing::Freezing;
-use super::{GuardCommand, MAX_LINE, RELEASE_TIMEOUT, key_command, log, take_line};
+use super::log::{flush, log};
+use super::{GuardCommand, MAX_LINE, RELEASE_TIMEOUT, key_command, take_line};
 
 /// How often to check the server after the agent has disconnected or the deadline has passed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,11 +47,14 @@ pub fn run(data_dir: &Path, config: Option<&Path>) -> io::Result<ExitCode> {
     // Leave the agent's session, so that Ctrl-C and a closed terminal do not end the guard. Fails only if this process
     // leads a process group already.
     let _ = nix::unistd::setsid();
-    raise_priority();
+    let _ = fs::write("/proc/self/comm", GUARD_NAME);
+    // After a suspension of the machine, the server must be stopped before it serves clients again.
+    priority::raise();
     lock_memory();
     let setup =
         GuardSetup { data_dir: data_dir.to_owned(), config: config.map(Path::to_owned), oom_score: lower_oom_score() };
     serve(agent, &Alarm::new()?, &setup);
+    flush();
     Ok(ExitCode::SUCCESS)
 }
 
@@ -60,14 +66,6 @@ fn connection() -> io::Result<UnixStream> {
         return Err(io::Error::other("the agent starts its guard by itself, with a connection as standard input"));
     }
     Ok(stdin.into())
-}
-
-/// Raises the scheduling priority. After a suspension of the machine the server must be stopped before it serves
-/// clients again, so this process should run first. Most users may not do this (it needs `CAP_SYS_NICE`, or
-/// `LimitNICE=-20` in the agent's systemd unit). That does little harm: a process that rarely runs is scheduled soon
-/// anyway.
-fn raise_priority() {
-    let _ = rustix::process::setpriority_process(None, -20);
 }
 
 /// Keeps the pages that the guard uses in memory, so that it does not wait for the disk of a host that swaps. This
@@ -122,7 +120,7 @@ fn serve(mut agent: AgentConnection, alarm: &Alarm, setup: &GuardSetup) {
             logic.leader_server.iter_mut().for_each(|server| server.key = Some(version));
         }
         if let Some(stop) = logic.due(now) {
-            stop_server(&setup.data_dir, &stop, known);
+            stop_server(&setup.data_dir, &stop, known, "the agent did not renew the leader lease in time");
         }
         let is_gone = |postmaster| is_gone(&setup.data_dir, KnownServer { postmaster, ..known });
         if !freezing.is_renumbering()
@@ -135,7 +133,7 @@ fn serve(mut agent: AgentConnection, alarm: &Alarm, setup: &GuardSetup) {
         if let Some(time) = frozen_for.filter(|time| *time >= RELEASE_TIMEOUT) {
             let stop =
                 StopOrder { deadline: now.saturating_sub(time), postmaster: known.postmaster, is_repeated: true };
-            stop_server(&setup.data_dir, &stop, known);
+            stop_server(&setup.data_dir, &stop, known, "the agent has ended and left the server frozen");
             return;
         }
         if logic.is_over(agent.is_connected) && freezing.is_idle() {
@@ -304,7 +302,7 @@ fn is_gone(data_dir: &Path, known: KnownServer) -> bool {
     is_fully_stopped(data_dir, known)
 }
 
-fn stop_server(data_dir: &Path, stop: &StopOrder, known: KnownServer) {
+fn stop_server(data_dir: &Path, stop: &StopOrder, known: KnownServer, why: &str) {
     let late = since_boot().saturating_sub(stop.deadline);
     let grace = QUIT_GRACE.saturating_sub(late);
     let known = KnownServer { postmaster: stop.postmaster, ..known };
@@ -317,7 +315,7 @@ fn stop_server(data_dir: &Path, stop: &StopOrder, known: KnownServer) {
         (_, 0) => "PostgreSQL was stopped at once".to_owned(),
         _ => format!("PostgreSQL was stopped at once ({killed} of its processes by SIGKILL)"),
     };
-    log(data_dir, &format!("the agent did not renew the leader lease in time: {what}"));
+    log(data_dir, &format!("{why}: {what}"));
 }
 
 /// Deletes the leader key. A separate process connects to the DCS, so that the guard cannot block. If that fails, the

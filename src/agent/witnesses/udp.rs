@@ -26,6 +26,9 @@ const MAC: usize = 32;
 /// How often the password is hashed.
 const ITERATIONS: u32 = 8_192;
 
+/// A datagram is sent to at most this many addresses of a name. The member may listen on only one of them.
+const MAX_ADDRESSES: usize = 4;
+
 /// After this time, a member's host name is resolved again. Until the answer, the old address is used.
 const ADDRESS_AGE: Duration = Duration::from_secs(10);
 
@@ -56,6 +59,12 @@ impl DatagramKey {
         Some([&self.mac(&text)?.finalize().into_bytes()[..], &text].concat())
     }
 
+    /// Whether this has the form of a datagram for this member, whatever its signature.
+    pub(super) fn is_meant_for(me: &MemberName, bytes: &[u8]) -> bool {
+        let datagram = bytes.get(MAC..).and_then(|text| serde_json::from_slice::<Datagram>(text).ok());
+        datagram.is_some_and(|datagram| datagram.to == *me)
+    }
+
     /// The sender and the message of an authentic datagram for this member.
     pub(super) fn open(&self, me: &MemberName, bytes: &[u8]) -> Option<(MemberName, Message)> {
         let (mac, text) = bytes.split_at_checked(MAC)?;
@@ -65,8 +74,8 @@ impl DatagramKey {
     }
 }
 
-/// The address of each REST API, and when it was requested.
-type Addresses = BTreeMap<String, (Option<SocketAddr>, Instant)>;
+/// The addresses of each REST API, and when they were requested.
+type Addresses = BTreeMap<String, (Vec<SocketAddr>, Instant)>;
 
 /// The socket, and the members' addresses.
 pub(super) struct Udp {
@@ -78,13 +87,15 @@ pub(super) struct Udp {
 
 impl Udp {
     /// Listens at the address of the REST API. Must be called on the runtime that receives.
-    pub(super) fn bind(listen: &str) -> std::io::Result<Self> {
-        let sender = match listen.rsplit_once(':') {
+    pub(super) async fn bind(listen: String) -> std::io::Result<Self> {
+        // A name may have to be resolved.
+        let bind = move || match listen.rsplit_once(':') {
             Some(("" | "*", port)) => {
                 UdpSocket::bind(format!("[::]:{port}")).or_else(|_| UdpSocket::bind(format!("0.0.0.0:{port}")))
             }
             Some(_) | None => UdpSocket::bind(listen),
-        }?;
+        };
+        let sender = spawn::blocking(bind).await.map_err(std::io::Error::other)??;
         sender.set_nonblocking(true)?;
         Ok(Self { socket: tokio::net::UdpSocket::from_std(sender.try_clone()?)?, sender, addresses: Arc::default() })
     }
@@ -92,37 +103,41 @@ impl Udp {
     /// Sends a datagram, unless the address is not known yet.
     pub(super) fn send(&self, api_url: &str, bytes: &[u8]) {
         let mut addresses = self.addresses.lock();
-        let known = addresses.get(api_url).copied();
-        if known.is_none_or(|(_, at)| at.elapsed() >= ADDRESS_AGE) {
+        if addresses.get(api_url).is_none_or(|(_, at)| at.elapsed() >= ADDRESS_AGE) {
+            let known = addresses.remove(api_url).map(|(known, _)| known).unwrap_or_default();
             addresses.retain(|_, (_, at)| at.elapsed() < ADDRESS_AGE * 10);
-            addresses.insert(api_url.to_owned(), (known.and_then(|(address, _)| address), Instant::now()));
+            addresses.insert(api_url.to_owned(), (known, Instant::now()));
             let is_v6 = self.sender.local_addr().is_ok_and(|own| own.is_ipv6());
             spawn::task(resolve(api_url.to_owned(), is_v6, Arc::clone(&self.addresses)));
         }
-        if let Some((Some(address), _)) = known {
+        for address in addresses.get(api_url).into_iter().flat_map(|(known, _)| known) {
             // It may get lost like any other.
             let _ = self.sender.send_to(bytes, address);
         }
     }
 
-    /// Waits for a datagram, and returns its length.
-    pub(super) async fn receive(&self, buffer: &mut [u8]) -> Option<usize> {
-        self.socket.recv(buffer).await.ok()
+    /// Waits for a datagram, and returns its length and its source.
+    pub(super) async fn receive(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
+        self.socket.recv_from(buffer).await.ok()
     }
 }
 
-/// Finds the address of a REST API, in the form that a socket of this family needs.
+/// Finds the addresses of a REST API.
 async fn resolve(api_url: String, is_v6: bool, addresses: Arc<Mutex<Addresses>>) -> Option<()> {
     let (host, port, _) = parse_conn_url(&api_url)?;
-    let mut found: Vec<SocketAddr> =
-        tokio::net::lookup_host((host.trim_matches(['[', ']']), port)).await.ok()?.collect();
-    found.sort_by_key(|address| address.is_ipv6() != is_v6);
-    let address = match found.first()?.ip() {
-        IpAddr::V4(address) if is_v6 => IpAddr::V6(address.to_ipv6_mapped()),
-        address => address,
-    };
-    addresses.lock().get_mut(&api_url)?.0 = Some(SocketAddr::new(address, port));
+    let found = tokio::net::lookup_host((host.trim_matches(['[', ']']), port)).await.ok()?;
+    addresses.lock().get_mut(&api_url)?.0 = reachable(found, is_v6);
     Some(())
+}
+
+/// The addresses to which a socket of this family can send, in the form that it needs.
+fn reachable(found: impl Iterator<Item = SocketAddr>, is_v6: bool) -> Vec<SocketAddr> {
+    let convert = |address: SocketAddr| match address.ip() {
+        IpAddr::V4(ip) if is_v6 => Some(SocketAddr::new(ip.to_ipv6_mapped().into(), address.port())),
+        IpAddr::V6(_) if !is_v6 => None,
+        IpAddr::V4(_) | IpAddr::V6(_) => Some(address),
+    };
+    found.filter_map(convert).take(MAX_ADDRESSES).collect()
 }
 
 #[cfg(test)]
@@ -140,5 +155,15 @@ mod tests {
         assert!((0..bytes.len()).all(|length| key.open(&b, &bytes[..length]).is_none()));
         *bytes.iter_mut().rfind(|byte| **byte == b'7').unwrap() = b'8';
         assert_eq!(key.open(&b, &bytes), None);
+        assert!(DatagramKey::is_meant_for(&b, &bytes) && !DatagramKey::is_meant_for(&a, &bytes));
+        assert!(!DatagramKey::is_meant_for(&b, &bytes[1..]));
+    }
+
+    #[test]
+    fn all_addresses_of_a_name_are_used() {
+        let found = ["[fd00::1]:8", "10.0.0.1:8", "10.0.0.2:8"].map(|text| text.parse().unwrap());
+        let used = |is_v6| Vec::from_iter(reachable(found.into_iter(), is_v6).iter().map(SocketAddr::to_string));
+        assert_eq!(used(false), ["10.0.0.1:8", "10.0.0.2:8"]);
+        assert_eq!(used(true), ["[fd00::1]:8", "[::ffff:10.0.0.1]:8", "[::ffff:10.0.0.2]:8"]);
     }
 }

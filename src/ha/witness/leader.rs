@@ -50,6 +50,8 @@ struct Bound {
     leaving_ms: Option<u64>,
     /// The key was found absent.
     is_key_lost: bool,
+    /// The guard has confirmed a deadline of this epoch. Until then nothing is sent.
+    is_announced: bool,
 }
 
 impl Bound {
@@ -65,6 +67,7 @@ impl Bound {
             || self.witnesses.keys().any(is_silent)
             || !self.witnesses.keys().eq(&situation.others)
             || situation.obstacle.is_some()
+            || situation.is_late
             // The guard or a new lease has written the key, which the witnesses could not delete any more.
             || situation.key.is_some_and(|key| key.number() > self.epoch.version.number())
     }
@@ -110,14 +113,17 @@ impl Leader {
     /// Why the leader has no witnesses; `None`: it has.
     pub fn obstacle(&self, now: u64, situation: &Situation) -> Option<String> {
         // A member is not called silent before it has had the time to answer.
-        let is_known = situation.obstacle.is_some() || self.pinged_ms.is_some_and(|since| now >= since + PONG_MS);
+        let is_known = situation.obstacle.is_some()
+            || situation.is_late
+            || self.pinged_ms.is_some_and(|since| now >= since + PONG_MS);
         let why = self.candidates(now, situation).err().filter(|_| is_known);
         self.bound.is_none().then(|| why.unwrap_or_else(|| "the witnesses are being chosen".to_owned()))
     }
 
     /// All other members with their process numbers, or why they cannot be witnesses.
     fn candidates(&self, now: u64, situation: &Situation) -> Result<BTreeMap<MemberName, u64>, String> {
-        situation.obstacle.map_or(Ok(()), |text| Err(text.to_owned()))?;
+        let obstacle = situation.obstacle.or(situation.is_late.then_some("the leader has lacked processor time"));
+        obstacle.map_or(Ok(()), |text| Err(text.to_owned()))?;
         let candidate = |name: &MemberName| match self.pongs.get(name) {
             Some((process, sent_ms)) if now < sent_ms + PONG_MS => Ok((name.clone(), *process)),
             Some(_) | None => Err(format!("{name} does not answer on UDP")),
@@ -137,6 +143,12 @@ impl Leader {
         self.pinged_ms = pings.then(|| self.pinged_ms.unwrap_or(now));
         if !situation.leads {
             return Vec::new();
+        }
+        if let Some(bound) = &mut self.bound {
+            bound.is_announced |= situation.guarded == Some(bound.epoch.version);
+            if !bound.is_announced && now >= bound.began_ms + RENUMBER_MS {
+                self.leave_epoch(now);
+            }
         }
         let renumbers = match &mut self.bound {
             Some(bound) => {
@@ -173,10 +185,12 @@ impl Leader {
                 witnesses: bound.witnesses.clone(),
                 asks_veto: bound.is_key_lost
                     || !situation.has_dcs
+                    || situation.is_late
+                    || situation.guarded != Some(bound.epoch.version)
                     || bound.leaving_ms.is_some_and(|since| now >= since + VETO_MS),
             }
         };
-        let witnesses = bound.witnesses.keys().filter(|_| situation.guarded == Some(bound.epoch.version));
+        let witnesses = bound.witnesses.keys().filter(|_| bound.is_announced);
         witnesses.map(|name| Action::Send(name.clone(), message.clone())).collect()
     }
 
@@ -219,11 +233,8 @@ impl Leader {
             return;
         };
         self.is_vetoed = false;
-        if let Some(ended) = self.bound.take() {
-            let doubled = if now >= ended.began_ms + STABLE_MS { 0 } else { self.pause_ms * 2 };
-            self.pause_ms = doubled.clamp(PAUSE_MS[0], PAUSE_MS[1]);
-            self.next_renumbering_ms = now + self.pause_ms;
-            self.pongs.clear();
+        if self.bound.is_some() {
+            self.leave_epoch(now);
         } else if let (Ok(witnesses), true) = (self.candidates(now, situation), situation.leads) {
             let epoch = Epoch { version, leader: self.me.clone(), process: self.process };
             let (answered_ms, refusals) = Default::default();
@@ -235,10 +246,20 @@ impl Leader {
                 began_ms: now,
                 leaving_ms: None,
                 is_key_lost: false,
+                is_announced: false,
             });
             // The guard needs some milliseconds to confirm its deadline.
             self.next_message_ms = now + HEARTBEAT_MS / 5;
         }
+    }
+
+    /// Ends an epoch in which the witnesses cannot delete the key, and begins the pause before the next ones.
+    fn leave_epoch(&mut self, now: u64) {
+        let Some(ended) = self.bound.take() else { return };
+        let doubled = if now >= ended.began_ms + STABLE_MS { 0 } else { self.pause_ms * 2 };
+        self.pause_ms = doubled.clamp(PAUSE_MS[0], PAUSE_MS[1]);
+        self.next_renumbering_ms = now + self.pause_ms;
+        self.pongs.clear();
     }
 
     /// The key is absent. The leader asks for a veto, which proves that its witnesses have not deleted it.

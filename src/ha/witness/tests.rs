@@ -33,9 +33,14 @@ fn in_silence(now: u64) -> Witness {
     let mut witness = Witness::new("b".into(), 2, None);
     let answer = witness.receive(100, &"a".into(), &heartbeat(5, false));
     assert_eq!(answer, Some(Message::Answer { epoch: epoch(), sent_ms: 5 }));
+    (1_100..now.min(1_900)).step_by(100).for_each(|at| drop(witness.tick(at, &situation())));
+    hears_silence(&mut witness, now);
+    witness
+}
+
+fn hears_silence(witness: &mut Witness, now: u64) {
     witness.receive(now, &"c".into(), &Message::Silence { epoch: epoch(), has_promised: false });
     witness.read(now, now, Some(EPOCH));
-    witness
 }
 
 #[test]
@@ -135,13 +140,136 @@ fn the_key_is_deleted_with_all_promises_and_without_an_upstream() {
 
 #[test]
 fn nothing_is_promised_after_a_veto_a_renumbering_or_in_maintenance_mode() {
-    let (mut vetoed, mut renumbered, mut paused) = (in_silence(5_000), in_silence(5_000), in_silence(5_000));
+    let [mut vetoed, mut renumbered, mut paused, mut left, mut plain] = [1_900; 5].map(in_silence);
     assert_eq!(vetoed.receive(100, &"a".into(), &heartbeat(6, true)), Some(Message::Veto { epoch: epoch() }));
-    renumbered.read(5_000, 5_000, Some(Version::new(8)));
-    vetoed.tick(5_000, &situation());
-    renumbered.tick(5_000, &situation());
-    paused.tick(5_000, &Situation { is_paused: true, ..situation() });
-    assert_eq!([vetoed, renumbered, paused].map(|it| it.fence().is_some()), [false; 3]);
+    renumbered.read(1_900, 1_900, Some(Version::new(8)));
+    assert_eq!(left.leave(), Some(("a".into(), Message::Veto { epoch: epoch() })));
+    paused.tick(1_900, &Situation { is_paused: true, ..situation() });
+    for it in [&mut vetoed, &mut renumbered, &mut left, &mut plain] {
+        it.tick(1_900, &situation());
+    }
+    assert_eq!(plain.leave(), None, "it has given the leader up");
+    let promises = [vetoed, renumbered, paused, left, plain].map(|it| it.fence().is_some());
+    assert_eq!(promises, [false, false, false, false, true]);
+}
+
+#[test]
+fn a_witness_that_leaves_is_not_chosen_and_vetoes_a_new_epoch() {
+    let mut witness = Witness::new("b".into(), 2, None);
+    assert_eq!(witness.leave(), None);
+    assert_eq!(witness.receive(0, &"a".into(), &Message::Ping { sent_ms: 0 }), None);
+    assert_eq!(witness.receive(0, &"a".into(), &heartbeat(0, false)), Some(Message::Veto { epoch: epoch() }));
+}
+
+#[test]
+fn nothing_is_promised_while_the_server_of_the_leader_answers() {
+    // When the witness runs again after the last heartbeat, when the server answers, and when the promise is made.
+    let table = [
+        ("the host is lost", 1_100, 0..0, Some(1_900)),
+        ("agent and guard are dead", 1_100, 0..30_000, None),
+        ("the server is slow at first", 1_100, 1_800..30_000, None),
+        ("the server is frozen in time", 1_100, 0..1_401, Some(3_200)),
+        ("the host is lost after agent and guard", 1_100, 0..3_001, Some(4_800)),
+        ("the witness was suspended", 4_000, 0..0, Some(4_500)),
+        ("the same, beside a running server", 4_000, 4_200..30_000, None),
+    ];
+    for (what, from, answers, expected) in table {
+        let (mut witness, mut last_silence) = (in_silence(100), 0);
+        let promised = (from..30_000).step_by(100).find(|now| {
+            hears_silence(&mut witness, *now);
+            for action in witness.tick(*now, &situation()) {
+                match action {
+                    Action::AskServer(epoch) => drop(witness.server_asked(*now, &epoch, answers.contains(now))),
+                    Action::Send(..) => last_silence = *now,
+                    Action::Renumber | Action::ReadKey | Action::Delete(_) => {}
+                }
+            }
+            witness.fence().is_some()
+        });
+        assert_eq!(promised, expected, "{what}");
+        // The other witnesses would stop their replication in vain.
+        assert!(promised.is_some() || last_silence <= answers.start.max(from), "{what}");
+    }
+}
+
+#[test]
+fn a_leader_that_may_not_freeze_in_time_asks_for_a_veto() {
+    let late = Situation { is_late: true, ..situation() };
+    for situation in [&late, &Situation { guarded: None, ..situation() }] {
+        let mut leader = bound();
+        leader.tick(100, &self::situation());
+        assert!(leader.tick(200, situation).contains(&Action::Send("b".into(), heartbeat(200, true))));
+        assert!(leader.bond().is_some());
+    }
+    let mut leader = bound();
+    leader.receive(100, &"b".into(), &Message::Veto { epoch: epoch() });
+    leader.renumbered(200, &late, Some(Version::new(8)));
+    assert_eq!(leader.obstacle(200, &late).unwrap(), "the leader has lacked processor time");
+}
+
+#[test]
+fn only_an_epoch_without_heartbeats_ends_by_itself() {
+    let unguarded = Situation { guarded: None, ..situation() };
+    let (mut unknown, mut announced) = (bound(), bound());
+    announced.tick(100, &situation());
+    let is_bound = |mut leader: Leader| {
+        leader.tick(500, &unguarded);
+        leader.bond().is_some()
+    };
+    unknown.tick(100, &unguarded);
+    assert_eq!([unknown, announced].map(is_bound), [false, true]);
+}
+
+#[test]
+fn the_time_without_witnesses_grows_while_timers_are_late() {
+    let mut lateness = Lateness::default();
+    assert!(!lateness.note(1_299, Some(1_000)) && !lateness.note(9_000, None));
+    let mut hold_after = |now: u64| {
+        lateness.note(now, Some(now - 300));
+        (1..).find(|seconds| !lateness.note(now + seconds * 1_000, None)).unwrap()
+    };
+    let holds = [10, 20, 21, 22, 23, 24, 25, 26, 386].map(|second| hold_after(second * 1_000));
+    assert_eq!(holds, [5, 10, 20, 40, 80, 160, 300, 300, 5]);
+}
+
+#[test]
+fn auto_needs_a_core_of_a_cpu_limit_for_100_connections() {
+    let table = [
+        (None, 5_000, true),
+        (Some(500), 100, false),
+        (Some(500), 50, true),
+        (Some(1_000), 100, true),
+        (Some(4_000), 401, false),
+    ];
+    for (cpu_limit, max_connections, expected) in table {
+        let around = Surroundings { cpu_limit, max_connections, ..Surroundings::default() };
+        assert_eq!(around.cpu_obstacle().is_none(), expected, "{around:?}");
+    }
+}
+
+#[test]
+fn auto_needs_a_dcs_that_survives_the_loss_of_a_replica() {
+    // The leader is on the host `a`.
+    let table = [
+        ("own etcd at the replica", true, "https://b:2379", "b", false),
+        ("own etcd at the leader", true, "https://a:2379", "b", false),
+        ("own etcd that grows", true, "a:1 b:1", "b c", false),
+        ("own etcd with a host without a member", true, "a:1 b:1 c:1", "b", true),
+        ("one server at the replica", false, "B:1", "b", false),
+        ("the same as a URL", false, "https://[fd00::2]:1", "fd00::2", false),
+        ("a server at each of two members", false, "a:1 b:1", "b", false),
+        ("two of three at the replica", false, "a:1 b:1 b:2", "b", false),
+        ("one of three at the replica", false, "a:1 b:1 c:1", "b", true),
+        ("one server elsewhere", false, "c:1", "b", true),
+        ("a second replica can veto", false, "b:1", "b c", true),
+        ("everything on one host", false, "a:1", "a", true),
+        ("unknown servers", false, "", "b", true),
+    ];
+    for (what, is_own, endpoints, replicas, expected) in table {
+        let dcs = DcsServers { endpoints: endpoints.split_whitespace().map(str::to_owned).collect(), is_own };
+        let replicas = Vec::from_iter(replicas.split(' ').map(|host| Some(host.to_owned())));
+        assert_eq!(dcs.obstacle(Some("a"), &replicas).is_none(), expected, "{what}");
+    }
 }
 
 #[test]

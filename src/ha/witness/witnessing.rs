@@ -16,6 +16,9 @@ const URGENT_MS: u64 = 6_000;
 /// How long an answer of the DCS or of another witness counts, in addition to the time between two rounds.
 const FRESH_MS: u64 = 400;
 
+/// How long the leader's PostgreSQL has to answer before a promise.
+const SERVER_MS: u64 = 500;
+
 /// How many epochs a witness remembers. The server of an earlier one was killed at the end of its lease.
 const MAX_EPOCHS: usize = 64;
 
@@ -43,6 +46,10 @@ struct Witnessed {
     promises: BTreeSet<MemberName>,
     /// When the DCS has last shown this version.
     confirmed_ms: Option<u64>,
+    /// Since when the leader's PostgreSQL has been asked without a break.
+    asked_ms: u64,
+    /// When it has last answered.
+    served_ms: Option<u64>,
 }
 
 impl Witnessed {
@@ -69,6 +76,10 @@ pub struct Witness {
     /// The epoch whose leader this member must not follow, and since when.
     fence: Option<(Epoch, u64)>,
     next_round_ms: u64,
+    /// The outcome of [`Action::AskServer`] is pending.
+    is_asking: bool,
+    /// The agent is about to end.
+    is_leaving: bool,
 }
 
 impl Witness {
@@ -96,13 +107,16 @@ impl Witness {
 
     /// Takes a message that is meant for a witness, and returns the reply.
     pub fn receive(&mut self, now: u64, from: &MemberName, message: &Message) -> Option<Message> {
+        let is_leaving = self.is_leaving;
         match message {
-            Message::Ping { sent_ms } => Some(Message::Pong { sent_ms: *sent_ms, process: self.process }),
+            Message::Ping { sent_ms } => {
+                (!is_leaving).then_some(Message::Pong { sent_ms: *sent_ms, process: self.process })
+            }
             Message::Heartbeat { epoch, sent_ms, witnesses, asks_veto } if epoch.leader == *from => {
                 let stance = self.enter(epoch, witnesses).map_or(Stance::Over, |it| {
                     if it.stance == Stance::Answering {
                         it.answered_ms = now;
-                        it.stance = if *asks_veto { Stance::Vetoed } else { Stance::Answering };
+                        it.stance = if *asks_veto || is_leaving { Stance::Vetoed } else { Stance::Answering };
                     }
                     it.stance
                 });
@@ -145,6 +159,8 @@ impl Witness {
                 others: witnesses.keys().filter(|name| **name != self.me).map(|name| (name.clone(), None)).collect(),
                 promises: BTreeSet::new(),
                 confirmed_ms: None,
+                asked_ms: 0,
+                served_ms: None,
             });
         }
         self.epochs.iter_mut().find(|it| it.epoch == *epoch)
@@ -158,16 +174,20 @@ impl Witness {
 
     /// Returns what is due now.
     pub fn tick(&mut self, now: u64, situation: &Situation) -> Vec<Action> {
-        if self.due_ms().is_none_or(|at| now < at) {
-            return Vec::new();
-        }
+        let Some(due_ms) = self.due_ms().filter(|at| now >= *at) else { return Vec::new() };
         let silent = self.epochs.back_mut().filter(|it| it.is_open() && now >= it.answered_ms + PREPARE_MS);
         let Some(it) = silent else {
             let is_urgent = self.fence.as_ref().is_some_and(|(_, since)| now < since + URGENT_MS);
             self.next_round_ms = now + ASK_MS[usize::from(!is_urgent)];
             return vec![Action::ReadKey];
         };
-        let promise_ms = it.answered_ms + PROMISE_MS;
+        // A witness that was suspended or late itself has not heard what the leader has sent since.
+        if it.asked_ms <= it.answered_ms || now >= due_ms + SERVER_MS {
+            it.asked_ms = now;
+        }
+        // Without agent and guard, nobody freezes the server.
+        let served_until_ms = it.served_ms.map_or(0, |at| at + PROMISE_MS);
+        let promise_ms = (it.answered_ms + PROMISE_MS).max(it.asked_ms + SERVER_MS).max(served_until_ms);
         self.next_round_ms = (now + it.interval(now)).min(if now < promise_ms { promise_ms } else { u64::MAX });
         // A promise that leads to nothing would only interrupt the replication.
         let is_promising = it.others.values().all(|at| it.is_fresh(now, *at)) && it.is_fresh(now, it.confirmed_ms);
@@ -177,8 +197,11 @@ impl Witness {
         }
         let has_promised = it.stance == Stance::Promised;
         let silence = Message::Silence { epoch: it.epoch.clone(), has_promised };
-        let mut actions: Vec<Action> =
-            it.others.keys().map(|name| Action::Send(name.clone(), silence.clone())).collect();
+        let told = it.others.keys().filter(|_| now >= served_until_ms);
+        let mut actions: Vec<Action> = told.map(|name| Action::Send(name.clone(), silence.clone())).collect();
+        if it.stance == Stance::Answering && !std::mem::replace(&mut self.is_asking, true) {
+            actions.push(Action::AskServer(it.epoch.clone()));
+        }
         let deletes = has_promised && it.promises.len() == it.others.len();
         actions.extend(deletes.then_some(Action::Delete(it.epoch.version)));
         actions.push(Action::ReadKey);
@@ -196,6 +219,24 @@ impl Witness {
             }
         }
         self.fence.take_if(|(epoch, since)| sent_ms >= *since && key.is_some_and(|key| key != epoch.version));
+    }
+
+    /// Takes the outcome of [`Action::AskServer`]. Returns whether this is the first answer that prevents a promise
+    /// which would be due.
+    pub fn server_asked(&mut self, now: u64, epoch: &Epoch, has_answered: bool) -> bool {
+        self.is_asking = false;
+        let answering = self.epochs.back_mut().filter(|it| it.epoch == *epoch && it.stance == Stance::Answering);
+        let Some(it) = answering.filter(|_| has_answered) else { return false };
+        let due_ms = it.answered_ms + PROMISE_MS;
+        it.served_ms.replace(now).is_none_or(|before| before < due_ms) && now >= due_ms
+    }
+
+    /// The agent is about to end. Returns a veto, so that the leader needs neither this witness nor the DCS to go on.
+    pub fn leave(&mut self) -> Option<(MemberName, Message)> {
+        self.is_leaving = true;
+        let it = self.epochs.back_mut().filter(|it| it.stance == Stance::Answering)?;
+        it.stance = Stance::Vetoed;
+        Some((it.epoch.leader.clone(), Message::Veto { epoch: it.epoch.clone() }))
     }
 
     /// The fence of this epoch is on disk, and the server receives nothing from its leader.

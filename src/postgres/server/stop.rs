@@ -303,8 +303,7 @@ impl ServerStop<'_> {
             return Err(PgError::Refused(why));
         }
         if signal == Signal::SIGQUIT {
-            // A suspended process would not handle the signal.
-            process_tree::signal(self.postmaster.pid, Signal::SIGCONT);
+            self.postmaster.kill_if_suspended();
         }
         Ok(())
     }

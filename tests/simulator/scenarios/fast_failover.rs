@@ -117,6 +117,77 @@ async fn the_agents_of_all_witnesses_restart_in_failsafe_mode() {
     keeps_writing(&mut sim, leader, ms(3_000)).await;
 }
 
+/// The numbers of members and the modes of replication.
+const KINDS: [(usize, &str); 6] = [(2, "on"), (2, "quorum"), (2, "off"), (3, "on"), (3, "quorum"), (3, "off")];
+
+/// Without witnesses, none of these faults stops the leader.
+#[tokio::test(start_paused = true)]
+async fn witnesses_cost_nothing_when_agents_and_guards_end() {
+    type Switch<'a> = &'a dyn Fn(&mut Simulation, usize, bool);
+    let guard = |sim: &Simulation, is_dead: bool| {
+        sim.servers.state().witness_fault = is_dead.then_some(WitnessFault::DeadGuard);
+    };
+    let dcs = |sim: &mut Simulation, is_lost: bool| (0..sim.len()).for_each(|it| sim.set_dcs_reachable(it, !is_lost));
+    let faults: [(&str, Switch); 3] = [
+        ("agent and guard are killed", &|sim, leader, is_on| {
+            guard(sim, is_on);
+            if is_on { sim.kill_agent(leader) } else { sim.start_agent(leader) }
+        }),
+        ("agent and guard are suspended", &|sim, leader, is_on| {
+            guard(sim, is_on);
+            sim.members[leader].freeze_agent(is_on);
+        }),
+        ("the guard is silent during an election of the DCS", &|sim, _, is_on| {
+            guard(sim, is_on);
+            dcs(sim, is_on);
+        }),
+    ];
+    for (seed, (count, mode)) in (0..).zip(KINDS) {
+        let (mut sim, leader) = witnessed(count, seed, mode).await;
+        for (what, fault) in faults {
+            sim.servers.log(format!("{count} members, {mode}: {what}"));
+            fault(&mut sim, leader, true);
+            keeps_writing(&mut sim, leader, ms(4_000)).await;
+            fault(&mut sim, leader, false);
+            keeps_writing(&mut sim, leader, ms(20_000)).await;
+            assert!(sim.leader() == Some(leader) && sim.is_witnessed(), "{}", sim.log_text());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_hosts_of_all_replicas_shut_down_with_the_dcs() {
+    for (seed, (count, mode)) in (0..).zip(KINDS) {
+        let (mut sim, leader) = witnessed(count, seed, mode).await;
+        let others = move || (0..count).filter(move |member| *member != leader);
+        sim.set_dcs_reachable(leader, false);
+        others().for_each(|member| sim.members[member].terminate());
+        keeps_writing(&mut sim, leader, ms(4_000)).await;
+        assert!(others().all(|member| !sim.members[member].is_running()), "{}", sim.log_text());
+    }
+}
+
+/// The lease would end after 20 s.
+#[tokio::test(start_paused = true)]
+async fn a_frozen_server_serves_readers_again_soon_after_its_demotion() {
+    for (seed, (count, mode)) in (0..).zip(KINDS) {
+        let (mut sim, leader) = witnessed(count, seed, mode).await;
+        sim.isolate(leader, true);
+        let serves = |sim: &Simulation| {
+            let server = &sim.servers.state().servers[leader];
+            server.is_up() && server.in_recovery && !server.is_frozen
+        };
+        let took = sim.run_until("a standby", MINUTE, serves).await.unwrap();
+        assert!(took < ms(13_000), "{count} members, {mode}: {took:?}\n{}", sim.log_text());
+        keeps_reading(&mut sim, serves).await;
+    }
+}
+
+async fn keeps_reading(sim: &mut Simulation, serves: impl Fn(&Simulation) -> bool) {
+    let stopped = sim.run_until("the end", ms(20_000), |sim| !serves(sim)).await;
+    assert!(stopped.is_err_and(|failure| failure.message.starts_with("the end")), "{}", sim.log_text());
+}
+
 #[tokio::test(start_paused = true)]
 async fn without_any_one_rule_a_server_accepts_writes_without_the_key() {
     use WitnessFault::{AssumedRenumbering, ForgedSilence, LateFreeze, NoFreeze, RefusalAsVeto};

@@ -1,0 +1,81 @@
+//! The processor time of this process: its priority, and the limit of its control group.
+
+use std::fs;
+use std::path::Path;
+
+/// Gives the calling thread the highest priority. That needs `CAP_SYS_NICE`, or `LimitNICE=-20` in the agent's systemd
+/// unit; otherwise nothing changes.
+pub(crate) fn raise() {
+    let _ = rustix::process::setpriority_process(None, -20);
+}
+
+/// The same, except under a CPU limit. There, among hundreds of busy processes, Linux may let a thread with a higher
+/// priority wait for seconds, and longer than the others.
+pub(crate) fn raise_unless_limited() {
+    if cpu_limit().is_none() {
+        raise();
+    }
+}
+
+/// The CPU limit of this process, in thousandths of a core.
+pub(crate) fn cpu_limit() -> Option<u64> {
+    lowest_quota(&fs::read_to_string("/proc/self/cgroup").ok()?, Path::new("/sys/fs/cgroup"))
+}
+
+/// The lowest quota of the control groups in `/proc/self/cgroup` and those above them. A container may see its own
+/// group at the root of the mount.
+fn lowest_quota(groups: &str, mount: &Path) -> Option<u64> {
+    let of_line = |line: &str| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+        let (mount, files) = match controllers {
+            "" => (mount.to_owned(), ["cpu.max"].as_slice()),
+            _ if controllers.split(',').any(|name| name == "cpu") => {
+                (mount.join("cpu"), ["cpu.cfs_quota_us", "cpu.cfs_period_us"].as_slice())
+            }
+            _ => return None,
+        };
+        let quota = |group: &Path| {
+            let read = |file: &&str| fs::read_to_string(mount.join(group).join(file)).ok();
+            let text = files.iter().map(read).collect::<Option<String>>()?;
+            // Without a limit, the quota is `max` or -1.
+            let mut numbers = text.split_whitespace().map(|word| word.parse::<u64>().ok());
+            numbers.next()??.saturating_mul(1_000).checked_div(numbers.next()??)
+        };
+        Path::new(group.trim_start_matches('/')).ancestors().filter_map(quota).min()
+    };
+    groups.lines().filter_map(of_line).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quota_is_found_in_both_versions_of_control_groups() {
+        let mount = tempfile::tempdir().unwrap();
+        for (file, text) in [
+            ("cpu.max", "max 100000\n"),
+            ("db/cpu.max", "200000 100000\n"),
+            ("db/small/cpu.max", "25000 50000\n"),
+            ("db/large/cpu.max", "800000 100000\n"),
+            ("cpu/a/cpu.cfs_quota_us", "150000\n"),
+            ("cpu/a/cpu.cfs_period_us", "100000\n"),
+            ("cpu/b/cpu.cfs_quota_us", "-1\n"),
+            ("cpu/b/cpu.cfs_period_us", "100000\n"),
+        ] {
+            fs::create_dir_all(mount.path().join(file).parent().unwrap()).unwrap();
+            fs::write(mount.path().join(file), text).unwrap();
+        }
+        for (groups, expected) in [
+            ("0::/", None),
+            ("0::/other", None),
+            ("0::/db/small", Some(500)),
+            ("0::/db/large", Some(2_000)),
+            ("2:memory:/\n1:cpu,cpuacct:/a/unseen\n0::/", Some(1_500)),
+            ("2:cpuset:/a\n1:cpu:/b", None),
+        ] {
+            assert_eq!(lowest_quota(groups, mount.path()), expected, "{groups}");
+        }
+        assert_eq!(lowest_quota("0::/", &mount.path().join("db")), Some(2_000), "in a container");
+    }
+}
