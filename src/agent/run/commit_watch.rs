@@ -34,7 +34,9 @@ pub(super) async fn watch(shared: Arc<SharedState>, ports: Ports) {
                 confirmers = Some(now);
             }
             let (between_ms, wall_ms) = ((began_ms, as_ms(origin.elapsed())), ports.clock.now_ms());
-            watch.observe(&Look { between_ms, wall_ms, instance: &instance, settings: &settings, is_overridden })
+            let members = shared.read(|it| it.member_urls.members().map(|member| member.name.to_lowercase()).collect());
+            let (instance, settings, members) = (&instance, &*settings, &members);
+            watch.observe(&Look { between_ms, wall_ms, instance, settings, members, is_overridden })
         } else {
             watch = CommitWatch::default();
             Commits::default()

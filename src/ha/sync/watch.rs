@@ -35,6 +35,8 @@ pub struct Look<'a> {
     pub instance: &'a InstanceState,
     /// The dynamic configuration in force.
     pub settings: &'a Dynamic,
+    /// The members' names. Other receivers, such as subscriptions, confirm at their own pace.
+    pub members: &'a Names,
     /// The agent has assigned another `synchronous_standby_names` than the server uses.
     pub is_overridden: bool,
 }
@@ -71,7 +73,7 @@ impl CommitWatch {
             Some(monitor) if monitor.in_recovery => *self = Self::default(),
             Some(monitor) => {
                 let names = StandbyNames::parse(&monitor.synchronous_standby_names);
-                self.follow_standbys(look, monitor);
+                self.follow_standbys(look, monitor, &names);
                 self.follow_waiters(look, monitor, &names);
                 self.judge_standbys(look, monitor, &names);
                 self.wait = self.find_wait(look, monitor, &names);
@@ -95,12 +97,15 @@ impl CommitWatch {
         }
     }
 
-    fn follow_standbys(&mut self, look: &Look<'_>, monitor: &Monitor) {
+    fn follow_standbys(&mut self, look: &Look<'_>, monitor: &Monitor, names: &StandbyNames) {
         let mut connected = BTreeMap::new();
         // PostgreSQL does not count a receiver that reports no flushed position, such as that of a base backup.
         for sender in monitor.senders.iter().filter(|sender| sender.flush_lsn.is_some()) {
             connected.entry(sender.application_name.to_lowercase()).or_insert(sender);
         }
+        let is_any = monitor.synchronous_standby_names.contains('*');
+        let is_known = |name: &String| look.members.contains(name) || self.standbys.contains_key(name);
+        connected.retain(|name, _| is_any || names.names.contains(name) || is_known(name));
         self.standbys.retain(|name, standby| connected.contains_key(name) || standby.disconnected(look));
         for (name, sender) in connected {
             self.standbys.entry(name).or_default().follow(look, monitor, sender);

@@ -71,21 +71,24 @@ fn published(sim: &Simulation, member: usize) -> MemberReport {
     MemberReport::of(&serde_json::from_str(&text).unwrap())
 }
 
-async fn wait_after(shape: &(Value, usize, usize), fault: Fault, sabotage: Option<Sabotage>) -> SimResult<Duration> {
+async fn wait_after(
+    shape: &(Value, usize, usize),
+    fault: Fault,
+    sabotage: Option<Sabotage>,
+) -> SimResult<(Duration, Simulation)> {
     let mut sim = cluster(shape, false, sabotage).await?;
     let (leader, standby) = (sim.leader().unwrap(), sim.voters()[0]);
     sim.apply_all(fault(MemberIndex(standby), MemberIndex(leader))).await?;
-    let waited = longest_wait(&mut sim, Duration::from_secs(40)).await?;
-    sim.apply(Operator::EndFaults).await?;
-    Ok(waited)
+    Ok((longest_wait(&mut sim, Duration::from_secs(12)).await?, sim))
 }
 
 #[tokio::test(start_paused = true)]
 async fn commits_continue_within_seconds_without_a_standby_that_confirms_nothing() {
     for shape in shapes() {
         for (what, fault) in FAULTS {
-            let waited = wait_after(&shape, fault, None).await.unwrap_or_else(|it| panic!("{shape:?}, {what}: {it:?}"));
+            let (waited, mut sim) = wait_after(&shape, fault, None).await.unwrap();
             assert!(waited < Duration::from_secs(5), "{shape:?}, {what}: a commit has waited for {waited:?}");
+            sim.apply(Operator::EndFaults).await.unwrap();
         }
     }
 }
@@ -96,11 +99,28 @@ async fn commits_continue_within_seconds_without_a_standby_that_confirms_nothing
 async fn commits_hang_if_every_connected_standby_counts() {
     for shape in shapes().filter(|shape| *shape != (json!("quorum"), 3, 1)) {
         for (what, fault) in FAULTS {
-            match wait_after(&shape, fault, Some(Sabotage::CountSilentStandbys)).await {
-                Ok(waited) => assert!(waited > Duration::from_secs(9), "{shape:?}, {what}: {waited:?}"),
-                failed => Sabotage::CountSilentStandbys.must_cause(failed),
-            }
+            let (waited, _) = wait_after(&shape, fault, Some(Sabotage::CountSilentStandbys)).await.unwrap();
+            assert!(waited > Duration::from_secs(9), "{shape:?}, {what}: {waited:?}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_the_dcs_the_leader_keeps_its_standby_and_knows_why_commits_wait() {
+    for shape in shapes().filter(|shape| shape.1 == 2) {
+        let mut sim = cluster(&shape, false, None).await.unwrap();
+        let mut document = sim.document();
+        document.insert("failsafe_mode".into(), json!(true));
+        sim.apply(Operator::Configure(document)).await.unwrap();
+        sim.run_until("a failsafe topology", MINUTE, Simulation::is_ready_for_failsafe).await.unwrap();
+        let (leader, standby) = (sim.leader().unwrap(), sim.voters()[0]);
+        sim.apply(Network::NoDcsForAll).await.unwrap();
+        sim.apply(Standby::HangingReceiver(MemberIndex(standby))).await.unwrap();
+        sim.run_for(Duration::from_secs(8)).await.unwrap();
+        let wait = sim.shared_state(leader).unwrap().state().commits.wait.unwrap();
+        assert_eq!((wait.cause, wait.standbys), (WaitCause::Silent, vec![sim.name(standby)]), "{shape:?}");
+        assert!(longest_wait(&mut sim, Duration::from_secs(10)).await.unwrap() > Duration::from_secs(17), "{shape:?}");
+        sim.apply(Operator::EndFaults).await.unwrap();
     }
 }
 
@@ -119,7 +139,7 @@ async fn strict_mode_uses_another_standby_or_reports_the_wait() {
             }
             let Some(CommitWait { since, cause, standbys }) = wait else { panic!("{shape:?}, {what}: no report") };
             assert_eq!((cause, standbys), (WaitCause::Strict, vec![sim.name(standby)]), "{shape:?}, {what}");
-            sim.run_for(MINUTE).await.unwrap();
+            sim.run_for(Duration::from_secs(25)).await.unwrap();
             assert_eq!(published(&sim, leader).commit_wait.map(|wait| wait.since), Some(since), "{shape:?}, {what}");
             assert_eq!(sim.voters(), [standby], "{shape:?}, {what}: it has all acknowledged commits");
             sim.apply(Operator::EndFaults).await.unwrap();

@@ -72,6 +72,7 @@ impl Primary {
             wall_ms: self.now_ms.cast_signed(),
             instance: &self.instance,
             settings: &self.settings,
+            members: &Names::from(["b".to_owned(), "c".to_owned()]),
             is_overridden: self.is_overridden,
         })
     }
@@ -195,4 +196,15 @@ fn the_time_without_an_answer_of_the_primary_does_not_count() {
     assert_eq!(primary.first(|_| {}, |commits| !commits.is_empty()), None);
     primary.instance.monitor = monitor;
     assert_eq!(primary.first(|_| {}, |commits| !commits.is_empty()), Some(4));
+}
+
+#[test]
+fn only_members_and_named_standbys_are_judged() {
+    for (name, is_judged) in [("c", true), ("subscription", false)] {
+        let mut primary = Primary::new();
+        let other = WalSender { application_name: name.into(), ..primary.b().clone() };
+        primary.monitor().senders.push(other);
+        let found = primary.first(|it| _ = it.write().receive(), |commits| !commits.is_empty());
+        assert_eq!(found.is_some(), is_judged, "{name}");
+    }
 }
