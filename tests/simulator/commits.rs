@@ -1,5 +1,5 @@
-//! Commits that wait: the faults of standbys that cause it, and the invariants that commits wait no longer than the mode
-//! demands, and never in silence.
+//! Commits that wait: the faults of standbys that cause it, and the invariants that commits wait no longer than the
+//! mode demands, and never in silence.
 
 use std::time::Duration;
 

@@ -244,8 +244,8 @@ pub(super) fn outage(rng: &mut SeededRng, sim: &Simulation) -> Vec<Step> {
     }
 }
 
-/// A standby, mostly a synchronous one, hangs, is delayed, or has a namesake. Often nothing else happens for a while, so
-/// that the leader must end the wait.
+/// A standby, mostly a synchronous one, hangs, is delayed, or has a namesake. Often nothing else happens for a while,
+/// so that the leader must end the wait.
 fn standby(rng: &mut SeededRng, sim: &Simulation) -> Vec<Step> {
     let voters = sim.voters();
     let member =

@@ -28,7 +28,7 @@ pub(super) struct Demand {
 
 /// One of the positions that a standby confirms.
 #[derive(Debug, Default)]
-struct Progress {
+struct ConfirmedLsn {
     lsn: Lsn,
     /// Since when it has not moved although the primary has more WAL.
     stalled_since_ms: Option<u64>,
@@ -40,7 +40,7 @@ struct Progress {
     is_at_goal: bool,
 }
 
-impl Progress {
+impl ConfirmedLsn {
     fn follow(&mut self, (began, ended): (u64, u64), lsn: Lsn, end: Lsn) {
         let since = self.stalled_since_ms.filter(|_| lsn == self.lsn).unwrap_or(ended);
         self.stalled_since_ms = (lsn < end).then_some(since);
@@ -67,8 +67,8 @@ enum Lapse {
 pub(super) struct Standby {
     /// When it was last connected; `None`: it is.
     gone_ms: Option<u64>,
-    received: Progress,
-    replayed: Progress,
+    received: ConfirmedLsn,
+    replayed: ConfirmedLsn,
     sent: Option<Lsn>,
     /// A commit waits for its replay, and has done so for too long.
     withholds_replay: bool,
