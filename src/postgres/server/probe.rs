@@ -383,7 +383,8 @@ async fn server_facts(
         let is_final = |is_ongoing: &bool| *is_ongoing || !files.is_promotion_requested;
         inner.known.lock().is_promoted_by_others = asked.ok().filter(is_final);
     }
-    inner.wal_processes.watch(&answer.wal_processes, ask.senders, &inner.events);
+    // Only a cycle, which also reads the slots, ends a watch: another probe would cancel the report of an exit.
+    inner.wal_processes.watch(&answer.wal_processes, ask.senders && ask.slots, &inner.events);
     let mut monitor = answer.monitor;
     if monitor.in_recovery && monitor.timeline.is_none() && ask.standby_timeline {
         monitor.timeline = standby_timeline(inner, monitor.replay_lsn, deadline).await;

@@ -114,7 +114,9 @@ async fn another_standby_replaces_one_that_is_delayed_or_has_a_namesake() {
     wait_published(&cluster, 0, "/namesakes", json!(["n1"])).await;
     wait_voters(&cluster, "n2").await;
     drop(namesake);
-    wait_published(&cluster, 0, "/namesakes", Value::Null).await;
+    // The report of the sender's exit may be postponed by 10 seconds, and the name counts 10 seconds after that.
+    let is_gone = async || cluster.status(0).await.is_some_and(|status| status.get("namesakes").is_none());
+    cluster.until("no namesake", Duration::from_secs(45), is_gone).await;
 
     cluster.sql(2, "SELECT pg_wal_replay_pause()").await.unwrap();
     commit(&cluster, "remote_apply").await;
