@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
 
-use crate::harness::{AgentKind, Cluster, Store, as_user, pg_bin, stderr, stdout};
+use crate::harness::{AgentKind, Cluster, Store, as_user, pg_bin, signal, stderr, stdout};
 use crate::tls::{make_certificate, text};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -94,7 +94,6 @@ async fn badly_configured() -> Cluster {
     cluster.reconfigure(1, |document| {
         document["tags"] = json!({"nosync": true});
         document["postgresql"]["parameters"]["work_mem"] = "5MB".into();
-        document["postgresql"]["recovery_conf"] = json!({"recovery_min_apply_delay": "1h"});
     });
     cluster.write("clock.c", FAST_CLOCK);
     let [source, library] = ["clock.c", "clock.so"].map(|name| text(&cluster, name));
@@ -110,8 +109,10 @@ async fn badly_configured() -> Cluster {
 }
 
 async fn mistakes_are_found(cluster: &Cluster) {
-    // The replica delays the first transaction, and then all WAL after it.
-    cluster.sql(0, "CREATE TABLE small (id int)").await.unwrap();
+    // The agent would end `pg_wal_replay_pause()` in its next cycle.
+    let replay = cluster.sql(1, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'").await.unwrap();
+    let replay: u32 = replay[0][0].as_deref().unwrap().parse().unwrap();
+    signal(replay, "STOP");
     cluster.sql(0, "CREATE TABLE large AS SELECT generate_series(1, 100000) AS id").await.unwrap();
     cluster.write("rewind-password", "");
     let expected = [
@@ -123,10 +124,12 @@ async fn mistakes_are_found(cluster: &Cluster) {
         ("lag", "warning", "n1 is "),
         ("secrets", "warning", "rewind.password_file of n0"),
         ("settings", "warning", "work_mem"),
+        ("slots", "warning", "have no client: forgotten"),
         ("sync", "warning", "no standby is"),
         ("watchdog", "warning", "the watchdog device of n0"),
     ];
     wait_findings(cluster, &expected).await;
+    signal(replay, "CONT");
     cluster.write("rewind-password", REWIND_PASSWORD);
 }
 
