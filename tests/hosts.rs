@@ -67,7 +67,7 @@ fn assert_nothing_lost(lab: &mut Lab, writer: &Writer, seen_by: usize, after: &s
         .filter(|row| !kept.contains(&row.number))
         .map(|row| format!("{} by {}, {:?} ago", row.number, name(row.host), row.at.elapsed()))
         .collect();
-    assert!(lost.is_empty(), "lost rows after {after}: {lost:#?}");
+    lab.assert_safe(lost.is_empty(), &format!("lost rows after {after}: {lost:#?}"));
 }
 
 /// Disconnects a host: the others continue, and it returns by itself.
