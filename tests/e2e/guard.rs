@@ -81,7 +81,7 @@ impl PinnedClient {
     async fn assert_refused_since(self, time: Instant, cluster: &Cluster) {
         self.end().await;
         let last = *self.acknowledged.lock().last().unwrap();
-        assert!(last < time, "acknowledged {:?} after the promotion\n{}", last - time, cluster.dump());
+        cluster.assert_safe(last < time, &format!("acknowledged {:?} after the promotion", last - time));
     }
 
     async fn end(&self) {

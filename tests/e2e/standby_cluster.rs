@@ -183,11 +183,11 @@ async fn a_standby_cluster_follows_takes_over_and_is_demoted_again() {
     let (new_leader, _) = move_primary_cluster(&here, &there, "here").await;
     let all = ["for_primary", "for_standby", "here", &there.members[1 - new_leader].name].map(str::to_owned);
     until(&[&there, &here], "the slots of a primary", || async { slots(&there, new_leader).await == all }).await;
-    assert_eq!(rows(&there, new_leader).await, Some(20), "every row had arrived before the new primary took writes");
+    there.assert_rows(rows(&there, new_leader).await, Some(20));
     insert(&there, new_leader, 10).await;
     wait_rows(&[&here, &there], 30).await;
     let (back, follower) = move_primary_cluster(&there, &here, "there").await;
-    assert_eq!(rows(&here, back).await, Some(30));
+    here.assert_rows(rows(&here, back).await, Some(30));
     insert(&here, back, 10).await;
     wait_rows(&[&there, &here], 40).await;
 
@@ -259,7 +259,7 @@ async fn a_standby_cluster_follows_the_wal_archive_until_it_takes_over() {
     wait_rows(&[&there, &here], 20).await;
     there.run_ctl(&["promote-cluster", "--force"]);
     let leader = there.wait_leader(LONG, |_| true).await;
-    assert_eq!(rows(&there, leader).await, Some(20));
+    there.assert_rows(rows(&there, leader).await, Some(20));
     insert(&there, leader, 1).await;
 }
 
