@@ -153,6 +153,13 @@ fn a_killed_postmaster_is_detected_and_replaced_at_once() {
     });
 }
 
+async fn paused_replay_is_resumed(b: &PostgresFixture) {
+    b.execute("SELECT pg_wal_replay_pause()").await;
+    b.until("paused", |seen| seen.monitor.as_ref().is_some_and(|monitor| monitor.replay_paused)).await;
+    b.server.resume_replay().await.unwrap();
+    assert!(!b.monitor().await.replay_paused);
+}
+
 #[test]
 fn a_standby_follows_and_is_promoted() {
     run("a_standby_follows_and_is_promoted", async {
@@ -209,10 +216,7 @@ fn a_standby_follows_and_is_promoted() {
         assert_eq!(successor.server.follow_change(Some(&other_host)).await, FollowChange::None);
         b.until("joined", |seen| seen.state == Some(PostgresState::Running)).await;
 
-        b.execute("SELECT pg_wal_replay_pause()").await;
-        b.until("paused", |seen| seen.monitor.as_ref().is_some_and(|monitor| monitor.replay_paused)).await;
-        b.server.resume_replay().await.unwrap();
-        assert!(!b.monitor().await.replay_paused);
+        paused_replay_is_resumed(&b).await;
 
         assert!(b.server.promote(Duration::from_secs(30), &no_cancel()).await.unwrap());
         let seen = b.probe().await;

@@ -131,7 +131,7 @@ async fn the_operator_chooses_if_only_the_dcs_knows_of_the_missing_rows() {
         cluster.sql(only, "SELECT txid_current()").await.unwrap();
         let status = cluster.etcdctl(&["get", &cluster.key("status"), "--print-value-only"]);
         let optime = serde_json::from_str::<Value>(&status).unwrap()["optime"].as_u64().unwrap();
-        optime >= written && optime % 1024 != 0
+        optime >= written && !optime.is_multiple_of(1024)
     };
     cluster.until("the position in the DCS", LONG, is_published).await;
     return_from_image(&mut cluster, only, false).await;
