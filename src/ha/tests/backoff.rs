@@ -301,8 +301,10 @@ fn dropping_an_active_slot_is_retried_with_backoff() {
     let mut leader = scenario("a", cluster().build()).running(true).with(|seen| {
         let monitor = seen.instance.monitor.as_mut().unwrap();
         let slot = |name: &str| SlotState { restart_lsn: Some(Lsn(1000)), is_active: true, ..slots::physical(name) };
-        monitor.slots = vec![slot("b"), slot("c"), slot("stranger")];
+        monitor.slots = vec![slot("b"), slot("c"), slot("former")];
     });
+    // It belonged to a member. The slot of a stranger would stay while it is in use.
+    leader.memory.slots.ours.insert("former".into(), false);
     assert_eq!(cycle(&mut leader, 100_000, &[kept]), Some(1_000));
     let later = cycle(&mut leader, 160_000, &[kept]).unwrap();
     assert!(later > 29_000, "{later}");
