@@ -138,7 +138,9 @@ pub(super) fn mark_ready(cx: &mut Context<'_>, candidates: &[Candidate], present
     for candidate in candidates {
         let name = candidate.name.to_lowercase();
         let has_everything = candidate.sync_state == state && candidate.lsn >= cx.memory.sync.confirmed_from;
-        let confirms = cx.memory.sync.is_settled && has_everything;
+        // While the member reports that it cannot connect, the receiver may be a namesake.
+        let denies = view.member(candidate.name.as_str()).is_some_and(|member| member.connecting_since().is_some());
+        let confirms = cx.memory.sync.is_settled && has_everything && !denies;
         let is_known = !is_quorum && !present.is_quorum && view.sync.matches(&candidate.name);
         if present.names.contains(&name) && (confirms || is_known) {
             cx.memory.sync.ready.insert(name);

@@ -68,6 +68,23 @@ fn leader(mode: SynchronousMode, is_strict: bool, slot: Option<&str>) -> Scenari
 const MODES: [SynchronousMode; 2] = [SynchronousMode::Priority, SynchronousMode::Quorum];
 
 #[test]
+fn a_member_that_cannot_connect_is_not_confirmed_by_a_receiver_with_its_name() {
+    for (mode, is_strict) in MODES.into_iter().flat_map(|mode| [(mode, false), (mode, true)]) {
+        let mut it = scenario("a", ClusterBuilder::new(&["a", "b"]).build()).running(true);
+        (it.seen.settings.synchronous_mode, it.seen.settings.synchronous_mode_strict) = (mode, is_strict);
+        it.seen.done.renewal = Some(LockOutcome::Kept);
+        monitor(&mut it).senders = vec![sender("b", None)];
+        publish(&mut it, "connecting_since", json!(1));
+        run(&mut it, 10);
+        assert!(!it.memory.sync.ready.contains("b"), "{mode:?}, strict: {is_strict}");
+        publish(&mut it, "connecting_since", json!(null));
+        run(&mut it, 2);
+        assert!(it.memory.sync.ready.contains("b"), "{mode:?}, strict: {is_strict}");
+        assert_eq!(voters(&it), ["b"], "{mode:?}, strict: {is_strict}");
+    }
+}
+
+#[test]
 fn a_name_does_not_count_while_it_has_a_namesake() {
     // The slot of the member, the change, and after how many seconds the name no longer counts.
     type Row = (&'static str, Option<&'static str>, fn(&mut Scenario), Option<u64>);
