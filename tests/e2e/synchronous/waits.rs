@@ -118,9 +118,13 @@ async fn another_standby_replaces_one_that_is_delayed_or_has_a_namesake() {
     let is_gone = async || cluster.status(0).await.is_some_and(|status| status.get("namesakes").is_none());
     cluster.until("no namesake", Duration::from_secs(45), is_gone).await;
 
-    cluster.sql(2, "SELECT pg_wal_replay_pause()").await.unwrap();
-    commit(&cluster, "remote_apply").await;
-    wait_voters(&cluster, "n1").await;
+    // Any cycle of the standby's agent resumes the replay.
+    let is_replaced = async || {
+        cluster.sql(2, "SELECT pg_wal_replay_pause()").await.unwrap();
+        commit(&cluster, "remote_apply").await;
+        voters(&cluster) == "n1"
+    };
+    cluster.until("n1 in the place of n2", LONG, is_replaced).await;
 
     cluster.reconfigure(1, |file| file["postgresql"]["recovery_conf"] = json!({"recovery_min_apply_delay": "1h"}));
     let is_delayed = async || {
