@@ -132,8 +132,8 @@ pub struct WantedSlot {
 pub struct SlotSync {
     /// The slots that should exist.
     pub wanted: Vec<WantedSlot>,
-    /// The slots that are not wanted and that nobody else needs. All other unknown slots stay, also those that were
-    /// created after this order.
+    /// The agent may drop these replication slots. It keeps all other unknown slots, including those created after
+    /// this order.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub obsolete: BTreeSet<String>,
     /// Whether slots may be dropped.

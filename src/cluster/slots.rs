@@ -20,7 +20,7 @@ pub struct SlotContext<'a> {
     pub has_other_leader: bool,
     /// Slots that are not wanted may be dropped (not in maintenance mode).
     pub may_drop: bool,
-    /// The slots that are not wanted and that nobody else needs.
+    /// The agent may drop these replication slots: they are not wanted, and no client needs them.
     pub obsolete: &'a BTreeSet<String>,
 }
 
@@ -45,7 +45,7 @@ pub struct SlotUse {
     pub plugin: Option<String>,
     /// How far it was read.
     pub position: Option<Lsn>,
-    /// Since when nobody has used it, monotonic. `None`: it is in use, or could not be used.
+    /// The slot has been inactive since this monotonic time. `None`: it is in use, or no client could use it.
     pub idle_since_ms: Option<u64>,
     /// It has been unused for the whole time of grace.
     pub was_idle: bool,

@@ -239,8 +239,9 @@ pub(super) fn due(cx: &mut Context<'_>, what: &str, at_ms: i64, shown: &str) -> 
 /// The local data are deleted only when the source of the clone responds, because they may be the last copy.
 fn reinitialize(cx: &mut Context<'_>, id: u64, request: ReinitRequest) -> RuleResult {
     let is_unlocked = cx.view().is_none_or(ClusterView::is_unlocked);
-    // In a standby cluster, a member that follows no other clones the remote primary. A leader keeps its key meanwhile,
-    // because the other members lack the same WAL. A primary that is still to be demoted has the latest commits.
+    // In a standby cluster, the standby leader clones the remote primary, as does any member while there is no leader.
+    // The standby leader keeps the leader key during the clone, because the other members lack the same WAL.
+    // A primary that awaits its demotion is not cloned: it has the latest commits.
     let is_standby = !cx.is_primary() && cx.role() != Some(Role::Primary) && cx.memory.demotion.is_none();
     let remote = remote_source(cx).filter(|_| is_standby && (is_unlocked || cx.has_lock()));
     if is_unlocked && remote.is_none() {

@@ -59,7 +59,7 @@ impl DatagramKey {
         Some([&self.mac(&text)?.finalize().into_bytes()[..], &text].concat())
     }
 
-    /// Whether this has the form of a datagram for this member, whatever its signature.
+    /// Returns whether the bytes parse as a datagram addressed to `me`. The signature is not verified.
     pub(super) fn is_meant_for(me: &MemberName, bytes: &[u8]) -> bool {
         let datagram = bytes.get(MAC..).and_then(|text| serde_json::from_slice::<Datagram>(text).ok());
         datagram.is_some_and(|datagram| datagram.to == *me)

@@ -139,7 +139,7 @@ fn wal(known: &Known<'_>, cluster: &str) -> HealthFinding {
     finding.value(kept as f64).limit(USUAL_WAL_BYTES as f64).next(next)
 }
 
-/// Reports the permanent physical slots of the leader that nobody reads. The agent replaces a slot that has lost its
+/// Reports the leader's permanent physical slots that are inactive. The agent replaces a slot that has lost its
 /// WAL by a new one, which its client cannot use: afterwards, only the missing client shows the loss.
 fn permanent_slots(survey: &Survey, known: &Known<'_>) -> Option<HealthFinding> {
     let leader = survey.view.leader_name().filter(|_| survey.settings.use_slots)?;

@@ -167,7 +167,7 @@ impl Part {
         is_unreported && self.demand.is_strict() && self.stops_commits(Change::default()).is_some()
     }
 
-    /// Why commits would wait after this change, until somebody acts. `None`: they would not, or nobody would lead.
+    /// Returns why this change would block commits until an operator acts. `None`: it would not, or leaves no leader.
     pub fn stops_commits(&self, change: Change<'_>) -> Option<String> {
         let leader = change.leader.or(self.leader.as_deref()).filter(|leader| !change.away.contains(leader))?;
         let standbys = self.rows.iter().filter(|row| self.would_stream(row, leader, change.away));

@@ -23,6 +23,6 @@ pub struct SlotMemory {
     pub is_feedback_forced: Option<bool>,
     /// The existing slots that the agent has asked for. `true`: a permanent slot; `false`: that of a member.
     pub ours: BTreeMap<String, bool>,
-    /// The slots of which the agent watches whether somebody uses them.
+    /// The agent tracks client activity on these replication slots.
     pub uses: BTreeMap<String, SlotUse>,
 }
