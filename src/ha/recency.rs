@@ -2,9 +2,10 @@
 //!
 //! Nothing in a data directory shows that it has returned from an image, a snapshot or a backup, and the DCS may have
 //! returned with it. So data that the agent has not watched are *in doubt*: after its start, and after the server was
-//! down in maintenance mode. Neither the leader key nor `/sync` ends the doubt, but only the other members: the server
-//! streams from their leader and has caught up, or they have been asked and have no more WAL. Until then, the rules in
-//! `rules::in_doubt` keep this member from writing WAL.
+//! down in maintenance mode. Neither the leader key nor `/sync` ends the doubt, but only the other members: the data
+//! follow their leader, or they have been asked and have no more WAL. Until then, the rules in `rules::in_doubt` keep
+//! this member from writing WAL. A member that `/sync` names must also have caught up, because it may have confirmed
+//! commits that these data lack. Any other one is a standby that lags, which the usual rules of a race know.
 //!
 //! A member that does not answer is awaited for one `ttl` from the start of the agent, because its host may be booting.
 //! A longer wait would let one dead host keep a whole cluster down after each power failure.
@@ -16,8 +17,9 @@ use crate::cluster::{
 };
 
 use super::context::Context;
+use super::decision::Task;
 use super::memory::RecencyMemory;
-use super::observation::LockOutcome;
+use super::observation::{EndedTask, LockOutcome, TaskOutcome};
 use super::reason::{Ahead, Doubt, WalEnd};
 
 /// The smallest size of a WAL page, in bytes. A server flushes up to the end of a record or of a page.
@@ -26,7 +28,7 @@ const MIN_PAGE_BYTES: u64 = 1024;
 /// The data are in doubt from now on.
 pub(super) fn doubt(cx: &mut Context<'_>) {
     let recency = &mut cx.memory.recency;
-    (recency.is_in_doubt, recency.since_ms, recency.has_streamed) = (true, cx.seen.now_ms, false);
+    (recency.is_in_doubt, recency.since_ms, recency.has_followed) = (true, cx.seen.now_ms, false);
     remember_members(cx);
 }
 
@@ -47,16 +49,24 @@ pub(super) fn update(cx: &mut Context<'_>) {
     remember_members(cx);
     cx.memory.recency.source = None;
     let is_led = cx.view().and_then(ClusterView::leader_member).is_some_and(|it| it.role() == Some(Role::Primary));
-    cx.memory.recency.has_streamed |= is_led && !cx.has_lock() && cx.monitor().is_some_and(|it| it.is_streaming());
-    let has_caught_up = cx.view().is_some_and(|view| cx.position() >= Some(view.last_lsn()));
+    cx.memory.recency.has_followed |= is_led && !cx.has_lock() && takes_from_upstream(cx);
+    let lacks_no_promise = |view: &ClusterView| cx.position() >= Some(view.last_lsn()) || !view.sync.matches(cx.me());
+    let lacks_no_promise = cx.view().is_some_and(lacks_no_promise);
     let has_won = cx.done().acquire == Some(LockOutcome::Kept);
     let is_restored = cx.instance().unfinished == Some(UnfinishedJob::Restored);
     // The members of a standby cluster write no WAL, and the remote primary sends what they lack.
     let only_replays = cx.view().is_some() && cx.in_standby_cluster();
     let is_primary = cx.instance().is_primary() == Some(true) || cx.instance().is_promoting;
-    if (cx.memory.recency.has_streamed && has_caught_up) || has_won || is_restored || only_replays || is_primary {
+    if (cx.memory.recency.has_followed && lacks_no_promise) || has_won || is_restored || only_replays || is_primary {
         confirm(cx);
     }
+}
+
+/// Whether the server streams, or this agent has just copied the data from another member.
+fn takes_from_upstream(cx: &Context<'_>) -> bool {
+    let is_copy =
+        |it: &EndedTask| matches!(it.task, Task::Clone { source: Some(_), .. }) && it.outcome == TaskOutcome::Done;
+    cx.monitor().is_some_and(|it| it.is_streaming()) || cx.seen.ended.as_ref().is_some_and(is_copy)
 }
 
 /// A leader key from the past makes the agent forget members whose keys are missing, so they are kept here.

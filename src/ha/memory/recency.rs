@@ -14,8 +14,8 @@ pub struct RecencyMemory {
     pub is_in_doubt: bool,
     /// When they were last out of its sight, monotonic.
     pub since_ms: u64,
-    /// The server has streamed from a primary since then.
-    pub has_streamed: bool,
+    /// Since then, the server has streamed, or the data were copied, while another member led.
+    pub has_followed: bool,
     /// The members to ask, with their REST addresses: all that were known at any time since then.
     pub members: BTreeMap<MemberName, String>,
     /// The standby from which this member fetches the WAL that it lacks, while there is no leader.

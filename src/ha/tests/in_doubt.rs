@@ -1,7 +1,7 @@
 //! A new agent asks the members before its data lead. `tests/simulator/images.rs` has whole clusters.
 
 use super::*;
-use crate::cluster::WalOnDisk;
+use crate::cluster::{Upstream, WalOnDisk, WalReceiver};
 
 /// What becomes of member `a`, whose WAL ends at 1000 on timeline 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,4 +104,42 @@ fn the_answers_of_the_members_decide_with_and_without_the_leader_key() {
     assert_eq!(outcome(plain().build(), 1, standby(1, 2000)), Leads, "more WAL on an abandoned timeline");
     let chosen = published(1008).unlocked().failover(None, Some("a")).build();
     assert_eq!(outcome(chosen, 1, standby(2, 2000)), Leads, "an operator has chosen these data");
+}
+
+/// Otherwise a new standby would wait for a lost leader, for up to one `ttl`.
+#[test]
+fn the_doubt_ends_when_the_data_follow_a_leader_and_lack_no_confirmed_commit() {
+    type Prepare = fn(&mut Observation);
+    fn cloned(seen: &mut Observation, source: Option<Upstream>, outcome: TaskOutcome) {
+        let task = Task::Clone { source, from: String::new(), basebackup_only: false, instead: None };
+        seen.ended = Some(EndedTask { task, outcome, progress: None });
+    }
+    let streams: Prepare = |seen| {
+        let receiver = WalReceiver { status: Some("streaming".into()), ..WalReceiver::default() };
+        seen.instance.monitor.as_mut().unwrap().receiver = Some(receiver);
+    };
+    let copied: Prepare = |seen| cloned(seen, Some(Upstream::default()), TaskOutcome::Done);
+    let not_copied: Prepare = |seen| cloned(seen, Some(Upstream::default()), TaskOutcome::Cancelled);
+    let without_source: Prepare = |seen| cloned(seen, None, TaskOutcome::Done);
+    let only_runs: Prepare = |_| {};
+    // `b` has WAL up to 1000. The numbers are the leader's position.
+    for (case, prepare, position, voter, is_led, ends) in [
+        ("streams, and lags", streams, 2000, "c", true, true),
+        ("streams, and may have confirmed more", streams, 2000, "b", true, false),
+        ("streams, and has all that it may have confirmed", streams, 1000, "b", true, true),
+        ("streams without a leader", streams, 1000, "c", false, false),
+        ("copied, and lags", copied, 2000, "c", true, true),
+        ("copied, and may have confirmed more", copied, 2000, "b", true, false),
+        ("the copy has not ended", not_copied, 1000, "c", true, false),
+        ("made from a backup alone", without_source, 1000, "c", true, false),
+        ("only runs", only_runs, 1000, "c", true, false),
+    ] {
+        let cluster = ClusterBuilder::new(&["a", "b", "c"]).with(|view| {
+            view.status.optime = Some(Lsn(position));
+            view.sync = SyncState { leader: Some("a".into()), voters: vec![voter.into()], ..SyncState::default() };
+        });
+        let view = if is_led { cluster } else { cluster.unlocked() }.build();
+        let b = scenario("b", view).running(false).with(prepare).remembering(|it| it.recency.is_in_doubt = true);
+        assert_eq!(!b.decide().memory.recency.is_in_doubt, ends, "{case}");
+    }
 }
