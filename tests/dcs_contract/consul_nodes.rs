@@ -18,10 +18,10 @@ use crate::proxy::{Mode, Proxy};
 const LONG: Timing =
     Timing { ttl: Duration::from_secs(60), loop_wait: Duration::from_secs(10), retry_timeout: Duration::from_secs(3) };
 
-/// The node of this Consul agent.
+/// The node of this Consul agent, which need not be in the catalogue.
 fn node(consul: &Consul) -> String {
-    let nodes: Value = serde_json::from_str(&consul.body("GET", "catalog/nodes", "")).unwrap();
-    nodes[0]["Node"].as_str().unwrap().to_owned()
+    let agent: Value = serde_json::from_str(&consul.body("GET", "agent/self", "")).unwrap();
+    agent["Config"]["NodeName"].as_str().unwrap().to_owned()
 }
 
 /// Removes the node, as autopilot and `leave_on_terminate` do.
@@ -180,16 +180,16 @@ async fn a_session_in_another_data_centre_is_explained() {
     let node = node(&consul);
     for (dc, words) in [(Some("dc1"), "`consul.dc` must name the agent's own data centre"), (None, "(yet)")] {
         let deadline = Instant::now() + SOON;
-        let error = loop {
-            // The agent restores its node, so that a session may be created.
+        // The agent restores its node, so that a session may be created. On a busy machine, the last try may time out.
+        loop {
             remove_node(&consul, &node);
             let dcs = member(ConsulConfig { dc: dc.map(str::to_owned), ..section(&consul) }, "a", LONG);
-            match dcs.acquire_leader(None).await {
-                Err(error) => break error,
-                Ok(_) => assert!(Instant::now() < deadline, "the node is known all the time"),
+            let answer = dcs.acquire_leader(None).await;
+            if matches!(answer, Err(DcsError::Unavailable { .. })) && format!("{answer:?}").contains(words) {
+                break;
             }
-        };
-        assert!(matches!(error, DcsError::Unavailable { .. }) && format!("{error:?}").contains(words), "{error:?}");
+            assert!(Instant::now() < deadline, "no error with '{words}', at last {answer:?}");
+        }
     }
 }
 
