@@ -20,6 +20,8 @@ mod processes;
 mod services;
 #[path = "support/small_disk.rs"]
 mod small_disk;
+#[path = "support/violations.rs"]
+mod violations;
 #[path = "hosts/writer.rs"]
 mod writer;
 

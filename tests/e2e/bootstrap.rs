@@ -224,7 +224,7 @@ async fn a_cluster_is_bootstrapped_by_point_in_time_recovery() {
     let recorded = calls(&cluster);
     assert_eq!(recorded[2], format!("restore --scope=e2e --datadir={} --from=x y", data_dir.display()));
     let rows = cluster.sql(0, "SELECT word FROM t ORDER BY word").await.unwrap();
-    assert_eq!(rows, [[Some("base".to_owned())], [Some("before".to_owned())]]);
+    cluster.assert_rows(rows, [[Some("base".to_owned())], [Some("before".to_owned())]]);
     let rows = cluster.sql(0, "SELECT rolname FROM pg_roles WHERE rolname IN ('app', 'replicator')").await.unwrap();
     assert_eq!(rows.len(), 2);
     let settings = "SELECT current_setting('max_connections'), current_setting('hot_standby'), \
@@ -302,5 +302,5 @@ async fn data_restored_by_hand_are_not_changed_before_their_recovery_has_ended()
     cluster.start(0);
     assert_eq!(cluster.wait_leader(LONG, |_| true).await, 0);
     let rows = cluster.sql(0, "SELECT word FROM t ORDER BY word").await.unwrap();
-    assert_eq!(rows, [[Some("base".to_owned())], [Some("before".to_owned())]]);
+    cluster.assert_rows(rows, [[Some("base".to_owned())], [Some("before".to_owned())]]);
 }

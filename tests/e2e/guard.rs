@@ -217,7 +217,7 @@ async fn measure(cluster: &Cluster) {
         eprintln!("acknowledged until {late:?} after it was resumed; threads were up to {delay:?} late");
         // The scheduling delay may apply twice: to the guard, and to the client that records the acknowledgement.
         let limit = RESUMED_LIMIT + 2 * delay;
-        assert!(late < limit, "acknowledged {late:?} after it was resumed, {limit:?} allowed\n{}", cluster.dump());
+        cluster.assert_safe(late < limit, &format!("acknowledged {late:?} after it was resumed, {limit:?} allowed"));
         found.push(late);
     }
     found.sort();

@@ -19,6 +19,8 @@ use crate::etcd::Server;
 mod requests;
 #[path = "harness/safety.rs"]
 mod safety;
+#[path = "../support/violations.rs"]
+mod violations;
 
 /// The unprivileged user that PostgreSQL runs as when the tests run as root.
 const USER: &str = "postgres";
@@ -106,7 +108,7 @@ impl Cluster {
         if !dynamic["synchronous_mode"].is_null() && dynamic["fast_failover"].is_null() {
             dynamic["fast_failover"] = json!(std::env::var("PGHERD_TEST_FAST_FAILOVER").as_deref().unwrap_or("off"));
         }
-        safety::assert_first_attempt_was_safe();
+        violations::assert_first_attempt_was_safe();
         let dir = tempfile::Builder::new().prefix("pgherd-test-").tempdir_in("/tmp").unwrap();
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         set_owner(dir.path());

@@ -92,7 +92,7 @@ async fn recover(cluster: &Cluster, pooler: &PoolerChain) {
     let took = began.elapsed();
     cluster.sql(leader, "ALTER TABLE recovered.orders SET SCHEMA public; DROP SCHEMA recovered").await.unwrap();
     assert_eq!(value(cluster, leader, CHECKSUM).await, checksum);
-    assert_eq!(value(cluster, leader, "SELECT count(*) FROM later").await, "1000");
+    cluster.assert_rows(value(cluster, leader, "SELECT count(*) FROM later").await, "1000");
     assert!(!cluster.path(&format!("data-n{leader}.restored")).exists());
 
     // Half of the backup would fit.

@@ -77,8 +77,8 @@ async fn dropped_tables_come_back_while_the_cluster_runs() {
         assert!(said.contains(part), "{part}: {said}");
     }
     assert_eq!(value(&cluster, "SELECT sum(double) FROM recovered.orders").await, "10100");
-    assert_eq!(value(&cluster, "SELECT count(*) FROM recovered.events_2").await, "251");
-    assert_eq!(value(&cluster, "SELECT count(*) FROM customers").await, "101");
+    cluster.assert_rows(value(&cluster, "SELECT count(*) FROM recovered.events_2").await, "251");
+    cluster.assert_rows(value(&cluster, "SELECT count(*) FROM customers").await, "101");
     // The sequence continues, and the index is there.
     cluster
         .sql(0, "ALTER TABLE recovered.orders SET SCHEMA public; INSERT INTO orders (customer) VALUES (1)")
@@ -96,7 +96,7 @@ async fn dropped_tables_come_back_while_the_cluster_runs() {
     let (out, err) = cluster.run_ctl_with_stderr(&again);
     let said = (out + &err).split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(said.contains("INSERT INTO public.customers SELECT * FROM old.customers"), "{said}");
-    assert_eq!(value(&cluster, "SELECT count(*) FROM old.orders").await, "100");
+    cluster.assert_rows(value(&cluster, "SELECT count(*) FROM old.orders").await, "100");
 
     cluster.sql(0, "CREATE PUBLICATION every FOR ALL TABLES").await.unwrap();
     let said = refusal(&cluster, &["--table", "orders", "--dbname", "postgres", "--into", "published"]);

@@ -110,7 +110,7 @@ impl Consumer {
         let newest = self.deliveries.keys().max().copied().unwrap_or_default();
         let written: BTreeSet<u64> = rows.iter().map(|row| row[0].as_deref().unwrap().parse().unwrap()).collect();
         let missing: Vec<_> = written.iter().filter(|id| **id < newest && !self.deliveries.contains_key(id)).collect();
-        assert!(missing.is_empty(), "never delivered: {missing:?}\n{}", cluster.dump());
+        cluster.assert_safe(missing.is_empty(), &format!("never delivered: {missing:?}"));
         let early: Vec<_> = self.repeated.iter().filter(|at| **at <= took_over).collect();
         assert!(early.is_empty(), "confirmed before {took_over}, but delivered again: {early:?}\n{}", cluster.dump());
     }

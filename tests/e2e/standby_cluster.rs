@@ -153,7 +153,7 @@ async fn a_standby_cluster_follows_takes_over_and_is_demoted_again() {
     health_checks_match_the_roles(&there, first, second).await;
     assert!(stdout(&there.as_patronictl(&["list"])).contains("| Standby Leader |"));
     let refused = there.sql(first, "INSERT INTO t SELECT").await;
-    assert!(refused.is_err(), "a standby cluster takes no rows");
+    there.assert_safe(refused.is_err(), "a standby cluster has taken a row");
 
     // Another member becomes the standby leader, without a promotion.
     let body = json!({"leader": there.members[first].name, "candidate": there.members[second].name});

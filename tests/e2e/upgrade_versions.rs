@@ -188,7 +188,7 @@ async fn clone_the_old_version(cluster: &Cluster, case: Case, before: &str) {
     });
     clone.start(0);
     clone.until("the clone", LONG, async || clone.get(0, "/primary").await.is_some_and(|(code, _)| code == 200)).await;
-    assert_eq!(value(&clone, 0, "SELECT count(*) FROM words").await, "10000");
+    clone.assert_rows(value(&clone, 0, "SELECT count(*) FROM words").await, "10000");
 }
 
 /// Takes the upgrade back, after rows were deleted with the new version.
@@ -198,7 +198,7 @@ pub async fn go_back(cluster: &Cluster, case: Case) {
     cluster.run_ctl(&["upgrade", "--back", "--confirm", "e2e"]);
     wait_for_version(cluster, case.from).await;
     let (back, leader) = (began.elapsed(), cluster.settled_leader(LONG).await);
-    assert_eq!(value(cluster, leader, "SELECT count(*) FROM words").await, "10000");
+    cluster.assert_rows(value(cluster, leader, "SELECT count(*) FROM words").await, "10000");
     println!("all members are back after {back:.1?}");
 }
 

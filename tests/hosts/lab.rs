@@ -15,6 +15,7 @@ use serde_json::Value;
 use crate::network::{self, address, namespace};
 use crate::prerequisites::found_or_skip;
 use crate::processes::{kill_processes_of, processes_of};
+use crate::violations;
 
 /// The name of the cluster.
 pub const CLUSTER: &str = "demo";
@@ -39,9 +40,7 @@ pub fn run(name: &str, test: impl FnOnce(&mut Lab)) {
     if std::env::var_os(INSIDE).is_some() {
         return test(&mut Lab::new());
     }
-    if let Some(what) = violation_file().and_then(|file| fs::read_to_string(file).ok()) {
-        panic!("the first attempt of this test found: {what}");
-    }
+    violations::assert_first_attempt_was_safe();
     let is_root = nix::unistd::geteuid().is_root();
     if found_or_skip(is_root.then_some(()), "the right to create network namespaces: run as root", "sudo").is_none() {
         return;
@@ -49,12 +48,6 @@ pub fn run(name: &str, test: impl FnOnce(&mut Lab)) {
     let mut command = network::in_own_namespaces(&std::env::current_exe().unwrap());
     command.args([name, "--exact", "--include-ignored", "--nocapture"]).env(INSIDE, "1").stdin(Stdio::null());
     assert!(command.status().unwrap().success(), "{name} failed");
-}
-
-/// One file for each run and test. `None`: the test was not started by cargo-nextest, so there is no second attempt.
-fn violation_file() -> Option<PathBuf> {
-    let (run, test) = (std::env::var("NEXTEST_RUN_ID").ok()?, std::env::var("NEXTEST_TEST_NAME").ok()?);
-    Some(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("unsafe-{run}-{}", test.replace("::", "-"))))
 }
 
 /// A step with its duration.
@@ -190,7 +183,7 @@ impl Lab {
     /// For lost rows and two primaries: if this fails, a second attempt of the test fails, too.
     pub fn assert_safe(&self, is_safe: bool, what: &str) {
         if !is_safe {
-            violation_file().into_iter().for_each(|file| fs::write(file, what).unwrap());
+            violations::note(what);
             panic!("safety: FAILED: {what}{}", self.logs());
         }
     }
