@@ -18,6 +18,7 @@ use super::copy_meter::CopyMeter;
 use super::data_dir_removal::{self, remove_data_dir};
 use super::installation::Installation;
 use super::leftovers::marked;
+use super::mounts::MissingVolumes;
 use super::programs::{Program, options};
 use super::{ClonePlan, PgError, backup_engine, blocking, rewind, unfinished};
 
@@ -78,6 +79,7 @@ async fn try_methods(installation: &Installation, plan: &ClonePlan, cancel: &Can
     let methods = methods(installation, plan);
     let mut linked_wal = None;
     if !methods.is_empty() {
+        check_volumes(installation, plan.source.as_ref()).await?;
         if let Some(source) = plan.source.as_ref().filter(|source| source.host.is_some()) {
             let may_move = !methods.iter().any(|method| keeps_data(method_section(installation, method).as_ref()));
             rewind::before_clone(installation, source, may_move, cancel).await;
@@ -145,11 +147,26 @@ fn begin_clone(data_dir: &Path) -> Result<Option<PathBuf>, PgError> {
     Ok(data_dir_removal::linked_wal(data_dir))
 }
 
-/// Records in the marker of this clone in which directories `pg_basebackup` will create tablespaces.
-async fn note_tablespaces(installation: &Installation, source: &Upstream) -> Result<(), PgError> {
+/// Fails if the WAL or a tablespace would be copied to the mount point of a volume that is not mounted.
+async fn check_volumes(installation: &Installation, source: Option<&Upstream>) -> Result<(), PgError> {
+    let missing = blocking(|| Ok(MissingVolumes::read())).await?;
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let mut places = match source.filter(|source| source.host.is_some()) {
+        // If the source does not answer, the directories of the last data are still checked.
+        Some(source) => tablespaces_of(installation, source).await.unwrap_or_default(),
+        None => Vec::new(),
+    };
+    let (args, _) = options("basebackup", &installation.config().basebackup, &BASEBACKUP_FORBIDDEN);
+    places.extend(args.iter().filter_map(|arg| arg.strip_prefix("--waldir=")).map(PathBuf::from));
+    let data_dir = installation.data_dir();
+    blocking(move || missing.check_replaceable(&data_dir, &places)).await
+}
+
+/// The directories outside of the data directory in which `pg_basebackup` creates the tablespaces of this source.
+async fn tablespaces_of(installation: &Installation, source: &Upstream) -> Result<Vec<PathBuf>, PgError> {
     const QUERY: &str = "SELECT pg_catalog.pg_tablespace_location(oid) FROM pg_catalog.pg_tablespace";
-    // The old data may be in the same tablespaces, and only empty directories are recorded.
-    empty_data_dir(installation).await?;
     let session = installation.connect(&installation.rewind_params(source)).await?;
     let rows = in_time("list of tablespaces", session.query(QUERY, &[])).await?;
     let (args, _) = options("basebackup", &installation.config().basebackup, &BASEBACKUP_FORBIDDEN);
@@ -159,7 +176,14 @@ async fn note_tablespaces(installation: &Installation, source: &Upstream) -> Res
     let is_outside = |location: &String| location.starts_with('/') && !location.contains(char::is_control);
     let place = |location: String| PathBuf::from(mappings.get(location.as_str()).copied().unwrap_or(&location));
     let locations = rows.iter().filter_map(|row| row.try_get::<_, String>(0).ok());
-    let places: Vec<PathBuf> = locations.filter(is_outside).map(place).collect();
+    Ok(locations.filter(is_outside).map(place).collect())
+}
+
+/// Records in the marker of this clone in which directories `pg_basebackup` will create tablespaces.
+async fn note_tablespaces(installation: &Installation, source: &Upstream) -> Result<(), PgError> {
+    // The old data may be in the same tablespaces, and only empty directories are recorded.
+    empty_data_dir(installation).await?;
+    let places = tablespaces_of(installation, source).await?;
     let data_dir = installation.data_dir();
     blocking(move || {
         // A directory that is not empty may contain a tablespace of another server on this host.

@@ -11,7 +11,8 @@ use crate::cluster::DataDir;
 use crate::config::PostgresConfig;
 use crate::io::files;
 
-use super::{PgError, mounts};
+use super::PgError;
+use super::mounts::MissingVolumes;
 
 /// Whether the directory contains a cluster. Dot files and `lost+found` do not count; a control file always does.
 pub fn inspect(data_dir: &Path) -> DataDir {
@@ -36,7 +37,7 @@ pub fn inspect(data_dir: &Path) -> DataDir {
 /// Like [`inspect`], but an empty directory whose volume is not mounted is inaccessible.
 pub(super) fn inspect_with_volume(data_dir: &Path) -> DataDir {
     match inspect(data_dir) {
-        DataDir::Empty => mounts::missing_volume(data_dir).map_or(DataDir::Empty, DataDir::Inaccessible),
+        DataDir::Empty => MissingVolumes::read().obstacle(data_dir).map_or(DataDir::Empty, DataDir::Inaccessible),
         found @ (DataDir::Present | DataDir::Inaccessible(_)) => found,
     }
 }

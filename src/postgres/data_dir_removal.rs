@@ -15,6 +15,7 @@ use crate::io::files::sync_parent;
 use super::PgError;
 
 mod copy_aside;
+mod detached;
 mod failed_copies;
 mod left_places;
 pub(super) mod lost_wal;
@@ -22,7 +23,7 @@ pub(super) mod lost_wal;
 pub(super) use copy_aside::copy_aside;
 pub use failed_copies::newest_copy;
 pub(super) use failed_copies::{disk_usage, failed_copies, free_bytes};
-pub(super) use left_places::note as note_links;
+pub(super) use left_places::{note as note_links, noted_places};
 
 /// How many copies of replaced data directories are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -154,6 +155,7 @@ pub fn set_aside(data_dir: &Path, keep: RetentionLimits) -> Result<(), PgError> 
     }
     sync_parent(&real).map_err(|error| failed(&real, error))?;
     lost_wal::unmark(&copy);
+    detached::detach(&copy);
     finish_copy(&copy, &suffix, &[]).map_err(|error| failed(&copy, error))?;
     tracing::warn!(
         "the previous content of {} is kept in {}; delete it when it is no longer needed",
@@ -347,7 +349,7 @@ pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 /// The links through which PostgreSQL stores data outside of the directory.
-fn links(data_dir: &Path) -> Vec<PathBuf> {
+pub(super) fn links(data_dir: &Path) -> Vec<PathBuf> {
     let spaces = fs::read_dir(data_dir.join("pg_tblspc")).into_iter().flatten().flatten();
     // PostgreSQL names the links of tablespaces by number (OID).
     let is_number =

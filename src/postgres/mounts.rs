@@ -1,29 +1,86 @@
-//! Volumes that are not mounted yet. Their mount point looks like an empty data directory, on the wrong disk.
+//! Volumes that are not mounted yet. Their mount point looks like an empty directory, on the wrong disk. PostgreSQL
+//! runs without a tablespace, and a standby even replays changes into it.
 
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
+use crate::cluster::DataDir;
+
+use super::data_dir_removal::{link_target, links, noted_places};
+use super::{PgError, data_dir};
+
 /// How many symbolic links are followed, as in Linux.
 const MAX_LINKS: usize = 40;
 
-/// Why this directory must not be filled: it belongs on a volume of `/etc/fstab` that is not mounted.
-pub(super) fn missing_volume(directory: &Path) -> Option<String> {
-    let (wanted, mounted) = (fs::read("/etc/fstab").ok()?, fs::read("/proc/self/mounts").ok()?);
-    let point = missing(directory, &wanted, &mounted)?;
-    Some(format!(
-        "{0} is empty, and its volume {1} is not mounted. Mount it (mount {1}), or remove its line from /etc/fstab",
-        directory.display(),
-        point.display()
-    ))
+/// The volumes of `/etc/fstab` that are not mounted.
+pub(super) struct MissingVolumes(Vec<PathBuf>);
+
+impl MissingVolumes {
+    pub(super) fn read() -> Self {
+        let tables = fs::read("/etc/fstab").and_then(|fstab| Ok((fstab, fs::read("/proc/self/mounts")?)));
+        tables.map_or(Self(Vec::new()), |(fstab, mounts)| Self::of(&fstab, &mounts))
+    }
+
+    fn of(fstab: &[u8], mounts: &[u8]) -> Self {
+        let is_missing = |point: &PathBuf| point.parent().is_some() && mount_points(mounts).all(|it| it != *point);
+        // A mounted volume is not looked at: it may hang.
+        let wanted = mount_points(fstab).filter(is_missing).map(|point| resolved(&point, MAX_LINKS));
+        Self(wanted.filter(is_missing).collect())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn above(&self, directory: &Path) -> Option<&PathBuf> {
+        let directory = resolved(directory, MAX_LINKS);
+        self.0.iter().find(|point| directory.starts_with(point))
+    }
+
+    /// Why this directory must be neither used nor filled: it is empty, and belongs on one of these volumes.
+    pub(super) fn obstacle(&self, directory: &Path) -> Option<String> {
+        let point = self.above(directory).filter(|_| data_dir::inspect(directory) == DataDir::Empty)?;
+        Some(format!(
+            "{0} is empty, and its volume {1} is not mounted. Mount it (mount {1}), or remove its line from /etc/fstab",
+            directory.display(),
+            point.display()
+        ))
+    }
+
+    /// The same for the directories of the WAL and the tablespaces of these data, or of the last ones in this place.
+    fn obstacle_outside(&self, data_dir: &Path) -> Option<String> {
+        let has_data = data_dir::inspect(data_dir) == DataDir::Present;
+        let linked = || links(data_dir).iter().map(|link| link_target(link)).collect();
+        let places: Vec<PathBuf> = if has_data { linked() } else { noted_places(data_dir) };
+        places.iter().find_map(|place| self.obstacle(place))
+    }
+
+    /// Fails if these data must not be removed or made anew, because a part of them is out of sight, or because one of
+    /// the `new_places` is.
+    pub(super) fn check_replaceable(&self, data_dir: &Path, new_places: &[PathBuf]) -> Result<(), PgError> {
+        let why = self.obstacle(data_dir).or_else(|| self.obstacle_outside(data_dir));
+        let why = why.or_else(|| new_places.iter().find_map(|it| self.obstacle(it)));
+        why.map_or(Ok(()), |why| Err(PgError::Refused(why)))
+    }
 }
 
-fn missing(directory: &Path, fstab: &[u8], mounts: &[u8]) -> Option<PathBuf> {
-    let directory = resolved(directory, MAX_LINKS);
-    let is_above = |point: &PathBuf| point.parent().is_some() && directory.starts_with(point);
-    let is_mounted = |point: &PathBuf| mount_points(mounts).any(|mounted| mounted == *point);
-    mount_points(fstab).map(|point| resolved(&point, MAX_LINKS)).filter(is_above).find(|point| !is_mounted(point))
+/// Why no server may run on these data: the directory of their WAL or of a tablespace is missing.
+pub(super) fn missing_part(data_dir: &Path) -> Option<String> {
+    let links = links(data_dir);
+    if links.is_empty() {
+        return None;
+    }
+    MissingVolumes::read().obstacle_outside(data_dir).or_else(|| {
+        let link = links.into_iter().find(|link| link.try_exists().is_ok_and(|exists| !exists))?;
+        Some(format!(
+            "{} is missing, to which {} leads. Mount its volume; or create the directory, if it had only temporary \
+             files; or reinitialize this member, if its files are lost",
+            link_target(&link).display(),
+            link.display()
+        ))
+    })
 }
 
 /// The second column of a file in the format of `fstab`.
@@ -90,8 +147,45 @@ mod tests {
             ("links in a circle", "circle/data", late, "", None),
         ] {
             let table = |text: &str| text.replace("ROOT", root.to_str().unwrap()).into_bytes();
-            let found = missing(&root.join(directory), &table(fstab), &table(mounts));
+            let found = MissingVolumes::of(&table(fstab), &table(mounts)).above(&root.join(directory)).cloned();
             assert_eq!(found, expected.map(|point| root.join(point)), "{case}");
+        }
+    }
+
+    #[test]
+    fn data_with_a_part_out_of_sight_are_neither_started_nor_replaced() {
+        #[derive(Clone, Copy, Debug, PartialEq)]
+        enum Target {
+            Absent,
+            Empty,
+            Filled,
+        }
+        for link in ["pg_wal", "pg_tblspc/16385"] {
+            for target in [Target::Absent, Target::Empty, Target::Filled] {
+                let temporary = tempfile::tempdir().unwrap();
+                let [data, volume] = ["data", "volume"].map(|name| temporary.path().canonicalize().unwrap().join(name));
+                let (place, case) = (volume.join("part"), format!("{link}, {target:?}"));
+                fs::create_dir_all(data.join("pg_tblspc")).unwrap();
+                fs::create_dir_all(place.join("files")).unwrap();
+                symlink(&place, data.join(link)).unwrap();
+                crate::postgres::data_dir_removal::note_links(&data);
+                match target {
+                    Target::Absent => fs::remove_dir_all(&place).unwrap(),
+                    Target::Empty => fs::remove_dir(place.join("files")).unwrap(),
+                    Target::Filled => {}
+                }
+                // Without a line in fstab, only a link that leads nowhere shows it.
+                assert_eq!(missing_part(&data).is_some(), target == Target::Absent, "{case}");
+                let (missing, none) = (MissingVolumes(vec![volume]), MissingVolumes(Vec::new()));
+                assert!(missing.check_replaceable(&missing.0[0].join("data"), &[]).is_err(), "all data are there");
+                assert!(missing.check_replaceable(&data, &[missing.0[0].join("new")]).is_err(), "a new tablespace");
+                for _ in 0..2 {
+                    assert_eq!(missing.check_replaceable(&data, &[]).is_ok(), target == Target::Filled, "{case}");
+                    assert!(none.check_replaceable(&data, &[]).is_ok(), "{case}");
+                    // The note beside the data directory still names the place.
+                    let _ = fs::remove_dir_all(&data);
+                }
+            }
         }
     }
 }

@@ -59,8 +59,8 @@ use super::slots::maintenance::SlotMaintenance;
 use super::{
     Callback, ClonePlan, Divergence, FollowChange, PgError, Postgres, Probe, Recovery, RewindOutcome, SlotSync,
     StartOutcome, StartPlan, StopMode, StopPlan, StopProgress, WantedSlot, archive, blocking, bootstrap, clone,
-    crash_recovery, major_upgrade, primary_check, query, restored_copy, rewind, shared_tablespaces, slots, unfinished,
-    wal_fetch,
+    crash_recovery, major_upgrade, mounts, primary_check, query, restored_copy, rewind, shared_tablespaces, slots,
+    unfinished, wal_fetch,
 };
 
 /// Time limit for one query to the local server, unless the probe has less time left.
@@ -414,6 +414,7 @@ impl ServerInner {
         let _job = self.start_job();
         let (data_dir, keep) = self.prepare_removal().await?;
         let removed = blocking(move || {
+            mounts::MissingVolumes::read().check_replaceable(&data_dir, &[])?;
             shared_tablespaces::allow_new(&data_dir)?;
             how(&data_dir, keep)?;
             unfinished::remove_marker(&data_dir)

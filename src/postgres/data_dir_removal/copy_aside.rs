@@ -60,6 +60,7 @@ pub(in crate::postgres) fn copy_aside(
             remove_if_present(&copied_link)?;
             symlink(&kept, copied_link)?;
         }
+        super::detached::detach(&partial);
         fs::rename(&partial, &copy)?;
         sync_parent(&copy)
     };

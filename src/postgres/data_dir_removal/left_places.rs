@@ -41,11 +41,21 @@ pub(in crate::postgres) fn note(data_dir: &Path) {
     }
 }
 
-/// The directories in the note with this prefix that still exist. A note that other users may have written does not
-/// count.
-fn noted(data_dir: &Path, prefix: &str) -> Vec<PathBuf> {
+/// The paths in the note with one of these prefixes. A note that other users may have written does not count.
+fn read(data_dir: &Path, prefixes: &[&str]) -> Vec<PathBuf> {
     let text = files::read_own(&with_suffix(data_dir, SUFFIX)).unwrap_or_default();
-    text.lines().filter_map(|line| line.strip_prefix(prefix)).map(PathBuf::from).filter(|path| path.is_dir()).collect()
+    let path = |line: &str| prefixes.iter().find_map(|prefix| line.strip_prefix(prefix)).map(PathBuf::from);
+    text.lines().filter_map(path).collect()
+}
+
+/// Where the last server had its WAL and its tablespaces, outside of the data directory.
+pub(in crate::postgres) fn noted_places(data_dir: &Path) -> Vec<PathBuf> {
+    read(data_dir, &[WAL, TABLESPACE])
+}
+
+/// The directories in the note with this prefix that still exist.
+fn noted(data_dir: &Path, prefix: &str) -> Vec<PathBuf> {
+    read(data_dir, &[prefix]).into_iter().filter(|path| path.is_dir()).collect()
 }
 
 /// The empty directory in which the last server had its WAL, if that was outside of the data directory.

@@ -20,7 +20,7 @@ use crate::postgres::process::{PidFile, PidFileOwner, Postmaster};
 use crate::postgres::programs::Program;
 use crate::postgres::query::{self, MonitorResult, MonitorScope};
 use crate::postgres::replication::{ConnectionTarget, Replication};
-use crate::postgres::{Probe, control_data, data_dir, orphans, process_tree, promotion, unfinished, version};
+use crate::postgres::{Probe, control_data, data_dir, mounts, orphans, process_tree, promotion, unfinished, version};
 
 use super::{ServerInner, failure, settings, wal_on_disk};
 
@@ -42,6 +42,7 @@ pub(super) struct DataDirFacts {
     pid_file: Option<PidFile>,
     system_id: Option<SystemId>,
     shortage: Option<String>,
+    missing_part: Option<String>,
     control_error: Option<String>,
     major: Option<u32>,
     unfinished: Option<UnfinishedJob>,
@@ -134,7 +135,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     }
     found.can_rewind = can_rewind(inner, found.control.as_ref(), &files, deadline).await;
     found.lost_commits = inner.installation.lost_commits();
-    found.obstacle = inner.obstacle(files.data_dir == DataDir::Present);
+    found.obstacle = inner.obstacle(files.data_dir == DataDir::Present).or_else(|| files.missing_part.clone());
     let known = inner.known.lock();
     if files.postmaster.is_some() {
         found.postmaster_start_time.clone_from(&known.start_time);
@@ -184,7 +185,10 @@ async fn read_files(inner: &Arc<ServerInner>, limit: Duration) -> Option<DataDir
         }
         let system_id = control_data::read_control_head(&directory).and_then(|head| head.system_id);
         let (shortage, control_error) = if system_id.is_none() { open_error(&directory) } else { (None, None) };
+        let unfinished = unfinished::read_marker(&directory);
+        let is_to_be_started = is_present && postmaster.is_none() && unfinished.is_none();
         DataDirFacts {
+            missing_part: is_to_be_started.then(|| mounts::missing_part(&directory)).flatten(),
             is_restored: is_present && data_dir::is_restored(&directory),
             is_recovery_configured: is_present && data_dir::is_recovery_configured(&directory),
             has_backup_label: is_present && directory.join("backup_label").exists(),
@@ -195,7 +199,7 @@ async fn read_files(inner: &Arc<ServerInner>, limit: Duration) -> Option<DataDir
             control_error,
             system_id,
             major: version::of_data_dir(&directory),
-            unfinished: unfinished::read_marker(&directory),
+            unfinished,
             data_dir: present,
             control_stamp,
             // Where the programs are depends on the version of the data.
@@ -298,6 +302,10 @@ fn update_state(
 ) {
     let seen = match (files.postmaster, answer) {
         (None, _) => Reachability::NotRunning,
+        // It has ended since the files were read, so the refusal is not its answer.
+        (Some(postmaster), Some(Err(ConnectionFailure::Refused(_)))) if !postmaster.is_alive() => {
+            Reachability::NoResponse
+        }
         (_, Some(Ok(_) | Err(ConnectionFailure::Refused(_) | ConnectionFailure::StorageFailure(_)))) => {
             Reachability::Answers
         }

@@ -15,7 +15,7 @@ use crate::postgres::bootstrap::subscriptions::NO_SUBSCRIPTIONS;
 use crate::postgres::conf::{parameters, recovery};
 use crate::postgres::process::{self, PidFileOwner, Postmaster, PostmasterCommand};
 use crate::postgres::{
-    PgError, Recovery, StartOutcome, StartPlan, StopMode, StopPlan, data_dir, data_dir_removal, process_tree,
+    PgError, Recovery, StartOutcome, StartPlan, StopMode, StopPlan, data_dir, data_dir_removal, mounts, process_tree,
     promotion, unfinished, version,
 };
 
@@ -102,7 +102,11 @@ pub(super) async fn start(
         PidFileOwner::NoProcess => {}
     }
     let data_dir = inner.installation.data_dir();
-    blocking(move || unfinished::check_startable(&data_dir)).await?;
+    let check = move || {
+        unfinished::check_startable(&data_dir)?;
+        mounts::missing_part(&data_dir).map_or(Ok(()), |why| Err(PgError::Refused(why)))
+    };
+    blocking(check).await?;
     inner.installation.set_state(state);
     let started = start_now(inner, plan, unrelated_pid, quits, cancel).await;
     if let Err(error) = &started {
