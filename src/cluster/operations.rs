@@ -5,8 +5,7 @@
 //!
 //! * `pgherdctl` adds an operation before it sends the first request, and the outcome when the command ends. If the
 //!   command is killed in between, the outcome follows from the state of the cluster.
-//! * A new leader adds its [`LeaderChange`], to the operation that requested it or as an operation of its own. If its
-//!   agent ends before that, the change is only in the key `history`, as with Patroni.
+//! * A new leader adds its [`LeaderChange`], to the operation that requested it or as an operation of its own.
 //!
 //! The texts come from any client that may write the DCS. So they are limited in length here, and must be escaped
 //! before they are printed.
@@ -138,9 +137,14 @@ impl Operation {
         if !is_open || !is_request || is_other {
             return None;
         }
+        let was_done_before = |it: &OperationOutcome| it.result == OperationResult::Done && it.at_ms < change.at_ms;
         Some(match self.members.first() {
             Some(candidate) if *candidate == change.to => 2,
             None => 1,
+            // The command has seen its candidate lead, so this is a later change.
+            Some(_) if self.scheduled_at.is_none() && self.outcome.as_ref().is_some_and(was_done_before) => {
+                return None;
+            }
             // The cluster has chosen another member than the candidate.
             Some(_) => 0,
         })
@@ -332,6 +336,9 @@ mod tests {
         assert_eq!(explained_by(&both, &by_operator("c")), "to-c");
         assert_eq!(explained_by(&[request("any", 10, None), both[1].clone()], &by_operator("b")), "any");
         assert_eq!(explained_by(&both[1..], &by_operator("b")), "to-c", "another member than the candidate");
+        let done = OperationOutcome { at_ms: 21, result: OperationResult::Done, message: None };
+        let earlier = Operation { outcome: Some(done), ..both[1].clone() };
+        assert_eq!(explained_by(&[earlier], &by_operator("b")), "timeline-2", "its candidate has led");
         assert_eq!(explained_by(&both, &change(2, "b", Cause::Server)), "timeline-2");
         let leaderless = Operation { leader: None, ..request("leaderless", 10, Some("b")) };
         assert_eq!(explained_by(&[leaderless], &by_operator("b")), "leaderless");

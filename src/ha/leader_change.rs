@@ -5,8 +5,8 @@
 use std::ops::Range;
 
 use crate::cluster::{
-    Cause, ClusterView, LeaderChange, LeadershipEnd, Lsn, Member, PeerAnswer, PostgresState, Role, StopProgress,
-    Timeline,
+    Cause, ClusterView, History, HistoryLine, LeaderChange, LeadershipEnd, Lsn, Member, MemberName, PeerAnswer,
+    PostgresState, Role, StopProgress, Timeline,
 };
 
 use super::context::Context;
@@ -15,8 +15,9 @@ use super::memory::{DemoteMode, LeaderChangeMemory, Takeover};
 use super::witness::PROMISE_MS;
 
 /// Maximum time between the request to release the leader key and the moment when the new leader finds it free. Neither
-/// member measures this time: the DCS writes the release and reports it, and the new leader reads the keys.
-const RELEASE_MS: u64 = 250;
+/// member measures this time: the DCS writes the release and reports it, and the new leader reads the keys. That takes
+/// milliseconds, but seconds on overloaded hosts, which are more common than clocks that differ by so little.
+const RELEASE_MS: u64 = 3_000;
 
 /// A demotion begins, or a leader whose server is no primary releases the key.
 pub(super) fn demoted(cx: &mut Context<'_>, mode: DemoteMode) {
@@ -35,6 +36,11 @@ pub(super) fn demoted(cx: &mut Context<'_>, mode: DemoteMode) {
     };
     let owned = cx.memory.cluster.timeline_owner.as_ref().map(|(timeline, _)| *timeline);
     let Some(timeline) = cx.timeline().or(owned) else { return };
+    // The DCS may have been lost right after the promotion. The executor repeats the write for a minute.
+    if let Some(mut takeover) = cx.memory.leader_change.takeover.take_if(|takeover| takeover.recorded.is_none()) {
+        record_takeover(cx, &mut takeover, timeline, None);
+        cx.memory.leader_change.takeover = Some(takeover);
+    }
     // A server that hangs has accepted no writes since long before the signal to stop.
     let hung_ms = cx.memory.leader_health.stall.map(|stall| stall.wal.unchanged_ms).filter(|ms| *ms > 0);
     cx.memory.leader_change.stopped_ms = hung_ms.map(|ms| cx.now().saturating_sub(ms));
@@ -66,6 +72,9 @@ pub(super) fn update(cx: &mut Context<'_>) {
     let running = cx.seen.task.as_ref().and_then(|running| running.progress);
     let progress = running.or_else(|| cx.seen.ended.as_ref()?.progress);
     let (lost_commits, served_ago_ms) = (cx.instance().lost_commits, cx.seen.served_ago_ms);
+    if cx.other_leader().is_some() {
+        (cx.memory.leader_change.may_lack_record, cx.memory.leader_change.from_another) = (false, None);
+    }
     let memory = &mut cx.memory.leader_change;
     if let (Some(end), Some(StopProgress::ShutDown { .. })) = (&mut memory.end, progress) {
         end.is_clean = true;
@@ -143,17 +152,29 @@ fn begins_segment(record: Lsn) -> bool {
     record.0 % SMALLEST == HEADER
 }
 
+/// Returns what is remembered. Only the last takeover from another member stays, because that may yet report.
+fn begin_anew(cx: &mut Context<'_>) -> LeaderChangeMemory {
+    let mut memory = std::mem::take(&mut cx.memory.leader_change);
+    let is_from_another = |it: &mut Takeover| it.recorded.is_some() && it.from.as_ref() != Some(&cx.seen.node.name);
+    cx.memory.leader_change.from_another = memory.takeover.take_if(is_from_another).or(memory.from_another.take());
+    memory
+}
+
 /// This member has created the leader key.
 pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
-    let LeaderChangeMemory { end: own_end, takeover: earlier, .. } = std::mem::take(&mut cx.memory.leader_change);
+    let LeaderChangeMemory { end: own_end, takeover: earlier, may_lack_record, .. } = begin_anew(cx);
     if cx.is_primary() || cx.in_standby_cluster() {
-        // This member begins no new timeline, so there is no change to record.
+        // This member begins no new timeline.
+        cx.memory.leader_change.may_lack_record = may_lack_record;
         return;
     }
     let from = cx.memory.cluster.former_leader.clone();
     let is_own = from.as_ref() == Some(cx.me());
-    if let Some(earlier) = earlier.filter(|earlier| is_own && earlier.writable.is_none()) {
-        // This member had the key before and was not promoted, so writes have stopped with the leader before it.
+    let unlocked_ms = cx.memory.cluster.unlocked_since_ms.unwrap_or(cx.now());
+    let is_same = |earlier: &Takeover| earlier.writable.is_none() && (is_own || earlier.unlocked_ms == unlocked_ms);
+    if let Some(earlier) = earlier.filter(is_same) {
+        // This member had the key before and was not promoted, so writes have stopped with the leader before it. Or
+        // the cycle decides again, after it has deleted the request.
         let is_requested = earlier.is_requested || view.failover_request().is_some();
         cx.memory.leader_change.takeover = Some(Takeover { is_requested, ..earlier });
         return;
@@ -173,9 +194,11 @@ pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
         is_host_alive,
         cause_by_answer: answer.and_then(cause_by_answer),
         is_deposed: from.is_some() && cx.seen.fenced == from,
-        unlocked_ms: cx.memory.cluster.unlocked_since_ms.unwrap_or(cx.now()),
+        is_resumed: false,
+        unlocked_ms,
         last_commit_ms: last_commit.and_then(|at| Some(at.parse::<jiff::Timestamp>().ok()?.as_millisecond())),
         last_lsn: view.last_lsn().max(published.unwrap_or_default()),
+        old_key: from.as_ref().and_then(|from| view.member(from)).cloned(),
         from,
         writable: None,
         recorded: None,
@@ -201,12 +224,15 @@ pub(super) fn promoted_again(cx: &mut Context<'_>, view: &ClusterView) {
         return;
     }
     let owner = cx.memory.cluster.timeline_owner.as_ref().map(|(_, owner)| owner.clone());
-    let own_end = std::mem::take(&mut cx.memory.leader_change).end;
+    let own_end = begin_anew(cx).end;
     let last_commit = cx.monitor().and_then(|monitor| monitor.replayed_timestamp.as_ref());
+    // Without a report, the agent was restarted, perhaps after an election.
+    let is_resumed = own_end.is_none();
+    let reporter = || Some(last_leader_of(view, cx.timeline()?)?.0.clone());
     cx.memory.leader_change.takeover = Some(Takeover {
-        // Without a report, the agent was restarted, perhaps after an election.
-        from: if own_end.is_some() { Some(cx.me().clone()) } else { owner },
+        from: if is_resumed { owner.or_else(reporter) } else { Some(cx.me().clone()) },
         own_end,
+        is_resumed,
         is_requested: false,
         is_host_alive: true,
         cause_by_answer: None,
@@ -214,9 +240,36 @@ pub(super) fn promoted_again(cx: &mut Context<'_>, view: &ClusterView) {
         unlocked_ms: cx.now(),
         last_commit_ms: last_commit.and_then(|at| Some(at.parse::<jiff::Timestamp>().ok()?.as_millisecond())),
         last_lsn: view.last_lsn(),
+        old_key: None,
         writable: None,
         recorded: None,
     });
+}
+
+/// The member that reports the end of its leadership on this timeline. A candidate whose promotion has failed does so,
+/// too, but only the primary knows where the WAL ends.
+fn last_leader_of(view: &ClusterView, timeline: Timeline) -> Option<(&MemberName, LeadershipEnd)> {
+    let reports = view.members.iter().filter_map(|member| Some((&member.name, LeadershipEnd::of(member)?)));
+    reports.filter(|(_, end)| end.timeline == timeline).max_by_key(|(_, end)| end.wal_end)
+}
+
+/// The change that an earlier agent has made and not recorded: it would have written the key `history` in the same
+/// cycle. Nobody has measured the time without writes.
+fn unrecorded(cx: &Context<'_>, view: &ClusterView) -> Option<LeaderChange> {
+    let is_new = cx.steps.iter().any(|step| matches!(step, Step::WriteHistory(_)));
+    let (lines, written) = cx.done().history.as_ref().filter(|_| is_new)?;
+    let branch = lines.last()?;
+    let (from, end) = last_leader_of(view, branch.timeline)?;
+    Some(LeaderChange {
+        timeline: cx.timeline()?,
+        from: Some(from.clone()),
+        to: cx.me().clone(),
+        cause: end.cause,
+        at_ms: written.as_ref()?.parse::<jiff::Timestamp>().ok()?.as_millisecond(),
+        pause_ms: None,
+        left_bytes: end.wal_end.map(|end| end.bytes_since(branch.switch)),
+        left_commits: end.lost_commits,
+    })
 }
 
 /// Whether the old leader reports that its server was shut down completely. Then no server has only the beginning of a
@@ -231,18 +284,38 @@ pub(super) fn was_clean(cx: &Context<'_>, view: &ClusterView) -> bool {
 /// Records the change that made this primary the leader. If the old leader reports more later, the record is completed.
 pub(super) fn record(cx: &mut Context<'_>, view: &ClusterView) {
     (cx.memory.leader_change.end, cx.memory.leader_change.stopped_ms) = (None, None);
-    let ttl_ms = i64::try_from(cx.settings().ttl.as_millis()).unwrap_or(i64::MAX);
-    let (timeline, is_synchronous) = (cx.timeline(), cx.settings().is_synchronous());
+    if std::mem::take(&mut cx.memory.leader_change.may_lack_record)
+        && cx.memory.leader_change.takeover.is_none()
+        && let Some(change) = unrecorded(cx, view)
+    {
+        cx.step(Step::RecordLeaderChange(change));
+    }
     // The history that was just read may not be in the snapshot yet.
     let known = || view.history.as_ref().and_then(|history| history.lines().last().cloned());
     let branch = cx.done().history.as_ref().and_then(|(lines, _)| lines.last().cloned()).or_else(known);
-    let (Some(timeline), Some(branch), Some(takeover)) = (timeline, branch, &mut cx.memory.leader_change.takeover)
-    else {
-        return;
-    };
-    let Some((writable_ms, at_ms)) = takeover.writable.filter(|_| branch.timeline < timeline) else { return };
-    let old = takeover.from.as_ref().and_then(|from| view.member(from));
-    let end = takeover.reported_end(view).filter(|end| end.timeline == branch.timeline);
+    if let Some((timeline, branch)) = cx.timeline().zip(branch).filter(|(own, branch)| branch.timeline < *own)
+        && let Some(mut takeover) = cx.memory.leader_change.takeover.take()
+    {
+        record_takeover(cx, &mut takeover, timeline, Some(&branch));
+        cx.memory.leader_change.takeover = Some(takeover);
+    }
+    if let Some(mut earlier) = cx.memory.leader_change.from_another.take() {
+        let lines = view.history.as_ref().map(History::lines).unwrap_or_default();
+        if let Some(timeline) = earlier.recorded.as_ref().map(|change| change.timeline) {
+            record_takeover(cx, &mut earlier, timeline, lines.iter().rfind(|line| line.timeline < timeline));
+        }
+        cx.memory.leader_change.from_another = Some(earlier);
+    }
+}
+
+/// `branch`: where `timeline` began. Without it, the WAL that was left behind is not known.
+fn record_takeover(cx: &mut Context<'_>, takeover: &mut Takeover, timeline: Timeline, branch: Option<&HistoryLine>) {
+    let ttl_ms = i64::try_from(cx.settings().ttl.as_millis()).unwrap_or(i64::MAX);
+    let (view, is_synchronous) = (cx.view(), cx.settings().is_synchronous());
+    let Some((writable_ms, at_ms)) = takeover.writable else { return };
+    let old = view.map_or(takeover.old_key.as_ref(), |view| view.member(takeover.from.as_ref()?));
+    let ended = branch.map_or(Timeline(timeline.0.saturating_sub(1)), |branch| branch.timeline);
+    let end = takeover.own_end.clone().or_else(|| LeadershipEnd::of(old?)).filter(|end| end.timeline == ended);
     if end.is_none() && takeover.recorded.is_some() {
         return;
     }
@@ -260,20 +333,25 @@ pub(super) fn record(cx: &mut Context<'_>, view: &ClusterView) {
         Some(end) if end.cause != Cause::Unknown => end.cause,
         _ => recorded.map_or_else(|| takeover.likely_cause(old), |recorded| recorded.cause),
     };
-    let measured = own_stop.and_then(|end| measured_pause(end, at_ms, free_ms));
+    let released_after_ms = own_stop.and_then(|end| end.released_after_ms).filter(|_| !takeover.is_resumed);
+    let measured = own_stop.and_then(|end| measured_pause(end.at_ms, released_after_ms, at_ms, free_ms));
+    // A leader that was cut off from its standbys has acknowledged nothing long before it stopped.
+    let was_cut_off = is_synchronous && cause == Cause::Dcs && !takeover.is_host_alive;
+    let waited = takeover.last_commit(at_ms, free_ms, ttl_ms).filter(|_| was_cut_off).map(|at| at.abs_diff(at_ms));
+    let measured = measured.map(|ms| ms.max(waited.unwrap_or(0)));
     let estimated = || match recorded {
         Some(recorded) => recorded.pause_ms,
-        // The agent does not know when the previous one ended.
-        None if is_own => None,
+        // This agent has not seen the last leader, so the outage began an unknown time before its start.
+        None if is_own || takeover.from.is_none() => None,
         None => Some(takeover.estimated_pause(old, at_ms, free_ms, ttl_ms)),
     };
     // Unless its commits waited for a standby, a deposed leader has accepted writes that this member does not have.
     let frozen = end.as_ref().filter(|_| takeover.is_deposed && !is_synchronous);
     let estimated = || estimated().map(|ms| frozen.and_then(|end| frozen_pause(end, at_ms, free_ms..ms)).unwrap_or(ms));
-    let left = |end: Lsn| end.bytes_since(branch.switch);
+    let left = |end: Lsn| Some(end.bytes_since(branch?.switch));
     let published = || match recorded {
         Some(recorded) => recorded.left_bytes,
-        None => Some(left(takeover.last_lsn)).filter(|bytes| *bytes > 0),
+        None => left(takeover.last_lsn).filter(|bytes| *bytes > 0),
     };
     let change = LeaderChange {
         timeline,
@@ -282,7 +360,7 @@ pub(super) fn record(cx: &mut Context<'_>, view: &ClusterView) {
         cause,
         at_ms,
         pause_ms: measured.or_else(estimated),
-        left_bytes: end.as_ref().and_then(|end| end.wal_end).map(left).or_else(published),
+        left_bytes: end.as_ref().and_then(|end| left(end.wal_end?)).or_else(published),
         left_commits: end.and_then(|end| end.lost_commits),
     };
     if takeover.recorded.as_ref() != Some(&change) {
@@ -297,9 +375,9 @@ pub(super) fn record(cx: &mut Context<'_>, view: &ClusterView) {
 /// The sum of the durations that both members have measured is always a little too short. The difference of their
 /// clocks is exact if these agree, as with NTP. So it counts if it is possible. `None`: the clocks differ, or an agent
 /// that was suspended has only seen later that its server had stopped.
-fn measured_pause(end: &LeadershipEnd, at_ms: i64, free_ms: u64) -> Option<u64> {
-    let by_clocks = end.at_ms.map(|stopped| u64::try_from(at_ms.saturating_sub(stopped)).unwrap_or(0));
-    let Some(after_ms) = end.released_after_ms else { return by_clocks.filter(|ms| *ms >= free_ms) };
+fn measured_pause(stopped_ms: Option<i64>, released_after_ms: Option<u64>, at_ms: i64, free_ms: u64) -> Option<u64> {
+    let by_clocks = stopped_ms.map(|stopped| u64::try_from(at_ms.saturating_sub(stopped)).unwrap_or(0));
+    let Some(after_ms) = released_after_ms else { return by_clocks.filter(|ms| *ms >= free_ms) };
     let at_least = after_ms.saturating_add(free_ms);
     let possible = at_least..=at_least.saturating_add(RELEASE_MS);
     Some(by_clocks.filter(|ms| possible.contains(ms)).unwrap_or(at_least))
@@ -328,17 +406,24 @@ impl Takeover {
         }
     }
 
+    /// The last replayed commit, if the old leader may have failed right after it. A lease lasts up to twice its `ttl`:
+    /// it begins again if the leader of etcd was on the same host.
+    fn last_commit(&self, at_ms: i64, free_ms: u64, ttl_ms: i64) -> Option<i64> {
+        let earliest = at_ms.saturating_sub_unsigned(free_ms).saturating_sub(ttl_ms.saturating_mul(2));
+        self.last_commit_ms.filter(|commit| (earliest..=at_ms).contains(commit))
+    }
+
     /// How long there were no writes, in milliseconds, if the old leader has not reported it. The last replayed commit
     /// is the best evidence. Without recent commits, an expired lease was last renewed one `ttl` before its end.
     fn estimated_pause(&self, old: Option<&Member>, at_ms: i64, free_ms: u64, ttl_ms: i64) -> u64 {
         let free_since = at_ms.saturating_sub_unsigned(free_ms);
         let renewed = free_since.saturating_sub(ttl_ms);
         let has_expired = old.is_none_or(|old| old.session.is_none());
-        let stopped = match self.last_commit_ms {
-            Some(commit) if (renewed..=at_ms).contains(&commit) => commit.min(free_since),
-            _ if self.is_deposed => free_since.saturating_sub_unsigned(PROMISE_MS),
-            _ if has_expired => renewed,
-            _ => free_since,
+        let stopped = match self.last_commit(at_ms, free_ms, ttl_ms) {
+            Some(commit) => commit.min(free_since),
+            None if self.is_deposed => free_since.saturating_sub_unsigned(PROMISE_MS),
+            None if has_expired => renewed,
+            None => free_since,
         };
         u64::try_from(at_ms.saturating_sub(stopped)).unwrap_or(0)
     }

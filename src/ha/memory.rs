@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{
     Callback, Cause, LeaderChange, LeadershipEnd, Lsn, Member, MemberName, RestartRequest, Role, ScheduledRestart,
-    Session, Timeline, Version,
+    Session, SystemId, Timeline, Version,
 };
 
 use super::leader_health::LeaderHealth;
@@ -77,6 +77,8 @@ pub struct KnownCluster {
     pub members: BTreeMap<MemberName, Member>,
     /// The leader in the last snapshot that had one.
     pub former_leader: Option<MemberName>,
+    /// The timeline that the previous agent had created, until it is known that the data are of the same system.
+    pub created_before_start: Option<(SystemId, Timeline)>,
     /// The session to which its leader key belonged.
     pub former_session: Option<Session>,
     /// The last leader that the previous agent knew. Its key has expired since; whether it has released it is unknown.
@@ -192,6 +194,11 @@ pub struct LeaderChangeMemory {
     pub stopped_ms: Option<u64>,
     /// How it became the leader, while it leads.
     pub takeover: Option<Takeover>,
+    /// How it took over from another member, if it has been promoted again since.
+    pub from_another: Option<Takeover>,
+    /// This agent found its server running, and no other member has led since. The agent before it may have ended
+    /// between a promotion and its record.
+    pub may_lack_record: bool,
 }
 
 /// How this member became the leader.
@@ -199,6 +206,9 @@ pub struct LeaderChangeMemory {
 pub struct Takeover {
     /// The old leader.
     pub from: Option<MemberName>,
+    /// Its member key during the election, for a record without the DCS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_key: Option<Member>,
     /// The end of the previous leadership, if this member was the old leader itself.
     pub own_end: Option<LeadershipEnd>,
     /// An operator had requested the change.
@@ -211,6 +221,9 @@ pub struct Takeover {
     /// The old leader's witnesses did not hear it, and have given it up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_deposed: bool,
+    /// An earlier agent of this member took the leader key, so the time until `unlocked_ms` was not measured.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_resumed: bool,
     /// When this member found the leader key free, monotonic.
     pub unlocked_ms: u64,
     /// The last commit that this member has replayed, in milliseconds since the epoch by the old leader's clock.

@@ -61,6 +61,7 @@ fn attach(cx: &mut Context<'_>) {
         (_, true) => Role::Primary,
         (_, false) => Role::Demoted,
     });
+    cx.memory.leader_change.may_lack_record = instance.is_postmaster_alive;
     let is_half = instance.unfinished.is_some_and(|what| !unfinished::is_complete(cx, what));
     if is_half {
         // The scripts run only for a complete cluster.
@@ -171,6 +172,13 @@ fn server(cx: &mut Context<'_>) {
 /// Remembers which member created the current timeline. Two members that cannot reach each other may promote to the
 /// same timeline number, and PostgreSQL identifies a timeline only by its number.
 fn timeline_owner(cx: &mut Context<'_>) {
+    if let Some((system, timeline)) =
+        cx.memory.cluster.created_before_start.take_if(|_| !cx.seen.instance.is_postmaster_unknown)
+        && cx.instance().system_id == Some(system)
+        && cx.instance().unfinished.is_none()
+    {
+        cx.memory.cluster.timeline_owner = Some((timeline, cx.me().clone()));
+    }
     if cx.in_standby_cluster() {
         cx.memory.cluster.timeline_owner = None;
         return;

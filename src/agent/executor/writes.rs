@@ -19,8 +19,8 @@ use crate::io::spawn;
 use super::Executor;
 
 /// How often the agent tries to record a change of the leader, and the pause after a failure.
-const RECORD_TRIES: usize = 5;
-const RECORD_PAUSE: Duration = Duration::from_secs(5);
+const RECORD_TRIES: usize = 30;
+const RECORD_PAUSE: Duration = Duration::from_secs(2);
 
 impl Executor {
     /// Runs a write. A failure is logged, and the next cycle starts earlier and repeats the write. `None`: the write

@@ -234,6 +234,7 @@ fn the_new_leader_adds_what_both_have_measured() {
     };
     assert_eq!(pause(470, 0), Some(470));
     assert_eq!(pause(470, 40), Some(430), "the server accepted writes before the agent saw it");
+    assert_eq!(pause(2_000, 0), Some(2_000), "the hosts are overloaded");
     for impossible in [400, 5_000] {
         assert_eq!(pause(impossible, 0), Some(434), "the clocks differ");
     }
@@ -395,4 +396,78 @@ fn a_leader_that_its_witnesses_have_deposed_did_not_answer() {
             (Cause::Host, Some(1_800 + 14 + 300), left_bytes)
         );
     }
+}
+
+/// `a` has handed over to `b`, whose agent is killed and started again.
+#[test]
+fn a_change_is_recorded_although_the_agent_of_the_new_leader_has_ended() {
+    let restarted = |is_primary: bool, history: Option<History>| {
+        let report = json!({"timeline": 1, "cause": "operator", "at_ms": 1_800_000_000_000_i64 - 2_500,
+            "released_after_ms": 120, "wal_end": 1000});
+        let view = end(report)(cluster().leader("b")).with(|view| view.history = history).build();
+        let mut b = scenario("b", view).running(is_primary);
+        b.seen.instance.monitor.as_mut().unwrap().timeline = Some(Timeline(1 + u32::from(is_primary)));
+        b
+    };
+    let summary = |decision: Decision| {
+        recorded(&decision).map(|it| (it.timeline.0, it.from.clone().unwrap().to_string(), it.cause, it.pause_ms))
+    };
+    let mut before = restarted(false, None);
+    let decision = before.play(&[kept]);
+    let view = before.seen.view().unwrap().clone();
+    let decision = promoted(before, decision, view).play(&[kept, history_read]);
+    assert_eq!(summary(decision), Some((2, "a".into(), Cause::Operator, Some(2_500))), "before the promotion");
+
+    let attached = |history| restarted(true, history).remembering(|memory| memory.is_attached = false);
+    let decision = attached(None).play(&[kept, history_read]);
+    assert_eq!(summary(decision), Some((2, "a".into(), Cause::Operator, None)), "after the promotion");
+    let raw = json!([[1, 1000, "no recovery target specified", "2026-12-21T00:00:00+00:00", "b"]]);
+    assert_eq!(summary(attached(Some(History { raw })).play(&[kept])), None, "after the record");
+    assert_eq!(summary(restarted(true, None).play(&[kept, history_read])), None, "this agent has restored the data");
+}
+
+#[test]
+fn a_change_is_recorded_although_the_dcs_is_lost_right_after_the_promotion() {
+    let report = end(json!({"timeline": 1, "cause": "shutdown", "at_ms": 5, "released_after_ms": 120}));
+    let mut leads = takeover(report(cluster()), |cluster| cluster);
+    leads.seen.view = Snapshot::Unreachable("refused".into());
+    let decision = leads.decide();
+    let change = recorded(&decision).unwrap();
+    assert_eq!((change.timeline, change.cause, change.pause_ms), (Timeline(2), Cause::Shutdown, Some(120 + 14 + 300)));
+}
+
+#[test]
+fn an_agent_that_has_never_seen_a_leader_does_not_know_how_long_there_was_none() {
+    let mut first = scenario("b", cluster().unlocked().build()).running(false);
+    let decision = first.play(&[dead_leader, acquired]);
+    let decision = promoted(first, decision, cluster().leader("b").build()).play(&[kept, history_read]);
+    assert_eq!(recorded(&decision).map(|change| change.pause_ms), Some(None));
+}
+
+/// In a synchronous mode, the winner deletes the request, writes `/sync`, and decides again.
+#[test]
+fn a_request_is_the_cause_although_it_is_deleted_before_the_promotion() {
+    let mut chosen = scenario("b", cluster().unlocked().failover(None, Some("b")).build()).running(false);
+    chosen.memory.cluster.former_leader = Some("a".into());
+    chosen.seen.done.acquire = Some(LockOutcome::Kept);
+    chosen.memory = chosen.decide().memory;
+    chosen.seen.apply_write(&Step::BlankFailover(None), None);
+    assert!(chosen.decide().memory.leader_change.takeover.unwrap().is_requested);
+}
+
+/// The return of a host often disturbs the DCS, and the new leader is promoted once more before the old one reports.
+#[test]
+fn a_record_is_completed_after_a_second_promotion() {
+    let mut leads = takeover(cluster(), |cluster| cluster);
+    leads.memory = leads.play(&[kept, history_read]).memory;
+    leads.memory.leader_change.end = Some(LeadershipEnd::new(Timeline(2), Cause::Dcs));
+    let mut leads = leads.running(false);
+    leads.seen.done = StepOutcomes::default();
+    let decision = leads.play(&[kept]);
+    let raw = json!([[1, 1000, "", "2026-12-21T00:00:00+00:00", "b"], [2, 2000, "", "2026-12-21T00:00:00+00:00", "b"]]);
+    let reported = end(json!({"timeline": 1, "cause": "dcs", "wal_end": 1500}))(cluster().leader("b"));
+    let mut leads = promoted(leads, decision, reported.with(|view| view.history = Some(History { raw })).build());
+    leads.seen.instance.monitor.as_mut().unwrap().timeline = Some(Timeline(3));
+    let is_completed = |step: &Step| matches!(step, Step::RecordLeaderChange(it) if (it.timeline.0, it.cause, it.left_bytes) == (2, Cause::Dcs, Some(500)));
+    assert!(leads.play(&[kept]).steps.iter().any(is_completed));
 }

@@ -100,6 +100,12 @@ impl Fault {
         self.is_planned() || self == Self::PowerFailure
     }
 
+    /// Whether the agent of the member that leads afterwards may end before it knows the time without writes.
+    pub fn may_end_new_leaders_agent(self) -> bool {
+        [Self::PowerFailure, Self::PowerCut, Self::BothKilled, Self::AgentKilled, Self::KilledInPromotion]
+            .contains(&self)
+    }
+
     /// Whether clients may not reach a server that accepts writes.
     pub fn hides_server(self) -> bool {
         match self {

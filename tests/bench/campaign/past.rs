@@ -47,9 +47,7 @@ pub fn differences(fault: Fault, rows: &[Acknowledged], lost: usize, changes: &[
                 differences.push(format!("{text}: reported {pause:.2?} without writes, not {least:.2?} to {most:.2?}"));
             }
             Some(_) => {}
-            // The agent of the only one that could know it had ended, too.
-            None if matches!(fault, Fault::PowerFailure | Fault::BothKilled | Fault::AgentKilled | Fault::PowerCut) => {
-            }
+            None if fault.may_end_new_leaders_agent() => {}
             None => differences.push(format!("{text}: no time without writes is reported")),
         }
         let cause = change["cause"].as_str().unwrap_or_default();

@@ -20,6 +20,9 @@ use crate::plan::{AgentKind, Mode, Plan, Setup, Shard};
 /// The aim for the time from the end of a fault until the cluster is whole again, in seconds.
 const RECOVERY_AIM: f64 = 60.0;
 
+/// How long after the cluster is whole a record may still be written or completed: that is done beside the loop.
+const RECORD_LIMIT: Duration = Duration::from_secs(5);
+
 /// A fault and its consequences.
 #[derive(Clone, Debug)]
 pub struct FaultOutcome {
@@ -150,10 +153,17 @@ impl<'a> ShardReport<'a> {
         outcome.lost.retain(|row| self.lost.insert(row.id));
         outcome.late = late(&clients.since(outcome.began));
         if self.shard.setup.agent == AgentKind::Pgherd {
-            let changes = hosts.leader_changes().unwrap_or_default();
             // The last row before the fault belongs to the outage.
             let rows = clients.since(outcome.began - Duration::from_secs(1));
-            outcome.false_reports = past::differences(outcome.injection.fault, &rows, outcome.lost.len(), &changes);
+            let give_up = Instant::now() + RECORD_LIMIT;
+            loop {
+                let changes = hosts.leader_changes().unwrap_or_default();
+                outcome.false_reports = past::differences(outcome.injection.fault, &rows, outcome.lost.len(), &changes);
+                if outcome.false_reports.is_empty() || Instant::now() > give_up {
+                    break;
+                }
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
         }
     }
 
