@@ -231,6 +231,9 @@ impl Executor {
         if task.may_create_primary(seen.instance.is_recovery_configured)
             && let Some(running) = self.jobs.task()
         {
+            if !self.settings.dynamic.pause {
+                self.lease.rearm();
+            }
             self.lease.cancel_at_deadline(running.cancel.clone());
         }
         let is_down = !seen.instance.is_postmaster_alive && !seen.instance.is_postmaster_unknown;

@@ -40,6 +40,8 @@ struct LeaseState {
     leads_until: Option<(Instant, Duration)>,
     /// The deadline on the monotonic clock, and as time since boot, suspension included.
     deadline: Option<(Instant, Duration)>,
+    /// The deadline that belongs to `leads_until`, also while it is disarmed.
+    last_deadline: Option<(Instant, Duration)>,
     /// The time until which the deadline thread sleeps; `None` if that is not known.
     sleeps_until: Option<Duration>,
     deadline_state: DeadlineState,
@@ -165,7 +167,8 @@ impl LeaderLease {
         let left = ttl.saturating_sub(margin(ttl));
         self.change(|state| {
             (state.leads_until, state.is_missed) = (Some((sent.at + ttl, sent.suspended)), false);
-            state.deadline = is_armed.then(|| (sent.at + left, sent.since_boot + left));
+            state.last_deadline = Some((sent.at + left, sent.since_boot + left));
+            state.deadline = state.last_deadline.filter(|_| is_armed);
             state.deadline_state = state.deadline.map_or(DeadlineState::Disarmed, |(_, at)| DeadlineState::Armed(at));
         });
     }
@@ -209,6 +212,17 @@ impl LeaderLease {
             (state.deadline, state.is_missed) = (None, false);
             state.deadline_state = DeadlineState::Disarmed;
         });
+    }
+
+    /// Sets the deadline of a lease that is still held again. It was cleared while the server was down, and the next
+    /// renewal may never come.
+    pub(super) fn rearm(&self) {
+        if self.leads() {
+            self.change(|state| {
+                state.deadline = state.last_deadline;
+                state.deadline_state = state.deadline.map_or(state.deadline_state, |(_, at)| DeadlineState::Armed(at));
+            });
+        }
     }
 
     /// Cancels a task that may make the server a primary when the deadline is missed, or at once if it has been missed
