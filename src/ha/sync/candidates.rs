@@ -66,9 +66,10 @@ pub(super) fn candidates(cx: &mut Context<'_>, present: &StandbyNames) -> Vec<Ca
     };
     let mut found = streaming(cx);
     found.retain(|candidate| !is_in(candidate, &commits.silent));
+    let is_slow = |it: &Candidate| is_in(it, &commits.unsteady) || (it.is_delayed && commits.await_replay);
     // In strict mode, a slow standby is better than none.
-    if !cx.settings().synchronous_mode_strict || found.iter().any(|candidate| !is_in(candidate, &commits.unsteady)) {
-        found.retain(|candidate| !is_in(candidate, &commits.unsteady));
+    if !cx.settings().synchronous_mode_strict || !found.iter().all(is_slow) {
+        found.retain(|candidate| !is_slow(candidate));
     }
     found
 }
@@ -81,7 +82,7 @@ fn streaming(cx: &Context<'_>) -> Vec<Candidate> {
         "remote_write" => sender.write_lsn,
         _ => sender.flush_lsn,
     };
-    let await_replay = monitor.synchronous_commit == "remote_apply" || cx.instance().commits.await_replay;
+    let await_replay = monitor.synchronous_commit == "remote_apply";
     let mut found: Vec<Candidate> = Vec::new();
     for sender in &monitor.senders {
         let member = view.members.iter().find(|member| member.name.matches(&sender.application_name));
