@@ -455,3 +455,49 @@ async fn a_server_is_replaced_only_because_of_its_data() {
     assert!(wait_for(answers).await.is_some(), "{}", cluster.logs());
     assert_eq!(cluster.ids().await, ids);
 }
+
+/// Raft overwrites neither server's applied entries, so only the service can end the difference.
+#[tokio::test]
+async fn a_server_is_replaced_when_the_majority_has_returned_from_images() {
+    let Some(mut cluster) = cluster_of_one().await else { return };
+    cluster.add("b");
+    cluster.add("c");
+    cluster.expect_voters(&["a", "b", "c"]).await;
+    let stop_all = async |cluster: &mut Cluster| {
+        cluster.hosts.iter_mut().for_each(Host::kill);
+        wait_for(async || (!cluster.hosts.iter().any(Host::is_listening)).then_some(())).await.unwrap();
+    };
+    let places = |host: &Host| (host.settings.directory.clone(), host.file.with_file_name("image"));
+    let write = async |cluster: &Cluster, key: &str, times: usize| {
+        let mut client = cluster.connect(&cluster.hosts[0]).await;
+        for _ in 0..times {
+            wait_for(async || client.put(key, "", None).await.ok()).await.unwrap();
+        }
+    };
+    stop_all(&mut cluster).await;
+    for (data, image) in cluster.hosts[..2].iter().map(places) {
+        assert!(Command::new("cp").arg("-a").args([data, image]).status().unwrap().success());
+    }
+    cluster.hosts.iter_mut().for_each(Host::start);
+    cluster.expect_voters(&["a", "b", "c"]).await;
+    write(&cluster, "later", 30).await;
+    let has_later = async |cluster: &Cluster| {
+        Some(cluster.connect(&cluster.hosts[2]).await.get("later", None).await.ok()?.count() > 0)
+    };
+    assert_eq!(wait_for(async || has_later(&cluster).await).await, Some(true));
+    stop_all(&mut cluster).await;
+    for (data, image) in cluster.hosts[..2].iter().map(places) {
+        fs::remove_dir_all(&data).unwrap();
+        fs::rename(image, data).unwrap();
+    }
+    cluster.hosts[..2].iter_mut().for_each(Host::start);
+    // Their log becomes the longer one, with entries that change no key.
+    let mut client = cluster.connect(&cluster.hosts[0]).await;
+    for _ in 0..100 {
+        wait_for(async || client.lease_grant(600, None).await.ok()).await.unwrap();
+    }
+    cluster.hosts[2].start();
+    let agrees = async || (has_later(&cluster).await == Some(false)).then_some(());
+    assert!(wait_for(agrees).await.is_some(), "{}", cluster.logs());
+    cluster.expect_voters(&["a", "b", "c"]).await;
+}

@@ -37,6 +37,8 @@ pub struct StoreHealth {
     pub lease_duration: Duration,
     /// When the token of this connection expires, in seconds since the epoch; `None`: never, or there is no token.
     pub token_expires_at: Option<i64>,
+    /// The names of the servers whose keys differ from those of most others. Only etcd shows that.
+    pub diverged: Vec<String>,
     /// Further remarks for the operator, as complete sentences.
     pub remarks: Vec<String>,
 }

@@ -524,7 +524,7 @@ impl<S: KeyStore> HealthCheck for KeyValueDcs<S> {
             RequiredPermission { what: self.store.required_permissions(&prefix), is_granted: is_granted(test.await)? };
         let token_expires_at = self.retry(what, || self.store.token_expiry()).await?;
         let (permissions, lease_duration) = (vec![permission], self.store.lease_duration());
-        Ok(StoreHealth { servers, permissions, lease_duration, token_expires_at, remarks })
+        Ok(StoreHealth { servers, permissions, lease_duration, token_expires_at, diverged: Vec::new(), remarks })
     }
 }
 

@@ -50,6 +50,7 @@ mod changed;
 mod connect;
 mod consul;
 mod dial;
+pub(crate) mod divergence;
 mod error;
 mod etcd2;
 mod etcd3;

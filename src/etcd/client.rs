@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::version::EtcdVersion;
+use crate::dcs::divergence::Applied;
 
 /// Time limit for each request.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -94,6 +95,7 @@ pub(super) struct ServerStatus {
     /// etcd accepts no writes, because a server has used up its space.
     pub(super) is_full: bool,
     pub(super) version: Option<EtcdVersion>,
+    pub(super) applied: Option<Applied>,
 }
 
 impl View {
@@ -225,7 +227,14 @@ impl Connections {
         let status = self.ask(url, async |client| client.status().await).await?;
         let id = status.header().map_or(0, ResponseHeader::member_id);
         let is_full = status.errors().iter().any(|error| error.contains("NOSPACE"));
-        Ok(ServerStatus { id, leader: status.leader(), is_full, version: EtcdVersion::parse(status.version()) })
+        let applied = status.header().and_then(|header| Applied::new(status.raft_applied_index(), header.revision()));
+        Ok(ServerStatus {
+            id,
+            leader: status.leader(),
+            is_full,
+            version: EtcdVersion::parse(status.version()),
+            applied,
+        })
     }
 
     /// Adds this host to the list of hosts.

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use super::settings::EtcdSettings;
 use crate::io::files;
+use crate::io::interfaces::is_own;
 
 /// etcd allocates its current and its next WAL file in full, with 64 MB each.
 const NEEDED_BYTES: u64 = 128 << 20;
@@ -60,30 +61,4 @@ pub(super) fn find(settings: &EtcdSettings) -> Option<Obstacle> {
         Ok(()) => return None,
     };
     Some(Obstacle::Disk(directory.display().to_string(), problem))
-}
-
-/// Whether an interface has this address, or the interfaces are not known. With `ip_nonlocal_bind`, which is usual
-/// beside a virtual IP address, etcd could listen at any address.
-fn is_own(address: IpAddr) -> bool {
-    let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return true };
-    let mut own = interfaces.filter_map(|interface| interface.address);
-    address.is_loopback()
-        || own.any(|own| {
-            own.as_sockaddr_in().is_some_and(|own| address == own.ip())
-                || own.as_sockaddr_in6().is_some_and(|own| address == own.ip())
-        })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_addresses_of_interfaces_are_this_hosts() {
-        for (address, expected) in
-            [("127.0.0.1", true), ("127.0.0.9", true), ("203.0.113.77", false), ("2001:db8::7", false)]
-        {
-            assert_eq!(is_own(address.parse().unwrap()), expected, "{address}");
-        }
-    }
 }

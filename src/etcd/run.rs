@@ -20,6 +20,7 @@ use crate::cluster::printable;
 use crate::config::etcd_servers::ServerList;
 use crate::io::{files, random, tls};
 
+mod comparison;
 mod lead;
 mod recovery;
 mod update;
@@ -112,6 +113,8 @@ struct Service {
     last_waiting: Instant,
     /// When etcd's space was last freed.
     freed: Option<Instant>,
+    /// When the keys of this host's server were last compared with the others'.
+    compared: Option<Instant>,
     /// When the other hosts were last asked for their generation.
     asked_generation: Option<Instant>,
     /// etcd was started as [`StartAs::Survivor`], and has not answered yet.
@@ -142,6 +145,7 @@ impl Service {
             contacts: BTreeMap::new(),
             last_waiting: Instant::now(),
             freed: None,
+            compared: None,
             asked_generation: None,
             is_forced: false,
             update: update::Update::default(),
@@ -166,6 +170,11 @@ impl Service {
                 None => self.look().await,
                 successor => successor,
             };
+            if let Some(view) = &view
+                && self.give_up_if_diverged(view).await?
+            {
+                continue;
+            }
             self.check_host().await;
             match &view {
                 // The member on this host needs the present servers.

@@ -6,6 +6,7 @@ pub mod clock;
 mod dyn_async;
 pub mod failure;
 pub mod files;
+pub(crate) mod interfaces;
 pub(crate) mod priority;
 pub mod random;
 pub(crate) mod reach;

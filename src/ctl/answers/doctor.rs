@@ -100,8 +100,20 @@ fn dcs(survey: &Survey, latency: Latency) -> HealthFinding {
     HealthFinding::new("dcs", severity, text).value(worst).limit(budget / 10.0).next(next)
 }
 
+/// What is wrong and what to do, if a server of the DCS has other keys than the rest.
+pub fn divergence(health: &StoreHealth) -> Option<(String, String)> {
+    let (first, names) = (health.diverged.first()?, health.diverged.join(", "));
+    Some((
+        format!("the etcd servers have different keys, so members may see different leaders: {names} against the rest"),
+        format!("pgherdctl dcs replace --host {first}; in another etcd, remove this server and add it without data"),
+    ))
+}
+
 /// Checks that the DCS survives the loss of a server. `None`: the DCS does not name its servers.
 pub fn quorum(health: &StoreHealth) -> Option<HealthFinding> {
+    if let Some((text, next)) = divergence(health) {
+        return Some(HealthFinding::new("quorum", Severity::Critical, text).next(next));
+    }
     let all = health.servers.len();
     let silent = health.servers.iter().filter(|server| server.state.is_err()).map(|server| server.address.as_str());
     let silent: Vec<&str> = silent.collect();
@@ -529,6 +541,8 @@ mod tests {
             assert!(finding.severity == severity && finding.value == Some(answering as f64), "{finding:?}");
         }
         assert!(found(3, 0).unwrap().text.ends_with("(etcd 3.4)"));
+        let diverged = StoreHealth { diverged: vec!["h2".to_owned()], ..StoreHealth::default() };
+        assert_eq!(quorum(&diverged).unwrap().severity, Severity::Critical);
     }
 
     #[test]

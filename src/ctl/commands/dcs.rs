@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::cluster::{ClusterView, Operations};
 use crate::config::secret_files::FileSetting;
 use crate::config::{Dynamic, OperatorConfig};
+use crate::ctl::answers::doctor;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::latency::measure;
 use crate::ctl::log::CommandEvent;
@@ -85,6 +86,9 @@ async fn check(context: &Context<'_>, name: &str) -> Result<Exit, CtlError> {
     let view = context.load(name, groups).await?;
     let ttl = Dynamic::from_document(&view.config_document().cloned().unwrap_or_default()).0.ttl;
     let health = context.check_health(name, groups, ttl).await?;
+    if let Some((text, next)) = doctor::divergence(&health) {
+        return Err(CtlError::new(text).next(next));
+    }
     let section = context.settings.dcs.section();
     context.report(&format!("The DCS (section `{section}`) answers, and a majority of its servers agrees."))?;
     for line in health_lines(&health, ttl) {

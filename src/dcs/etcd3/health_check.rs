@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use etcd_client::proto::{PbLeaseGrantRequest, PbMemberListRequest, PbStatusRequest};
+use etcd_client::proto::{PbLeaseGrantRequest, PbMember, PbMemberListRequest, PbStatusRequest};
 use futures::future::join_all;
 use macro_rules_attribute::apply;
 use tokio::time::Instant;
@@ -10,11 +10,31 @@ use tokio::time::Instant;
 use super::Etcd3;
 use super::connection::EtcdError;
 use crate::dcs::DcsError;
+use crate::dcs::divergence::{Applied, ROUNDS, contradicting};
 use crate::dcs::health::{HealthCheck, RequiredPermission, StoreHealth, StoreServer, is_granted};
 use crate::dyn_async;
 
 /// Time limit for the status of one server.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Etcd3 {
+    async fn diverged(&self, members: &[PbMember]) -> Vec<String> {
+        let mut found: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+        for _ in 0..ROUNDS {
+            let requests = members.iter().map(|member| async move {
+                let (url, deadline) = (member.client_ur_ls.first()?, Instant::now() + SERVER_TIMEOUT);
+                let status = self.pool.send_to(url, &PbStatusRequest {}, deadline).await.ok()?;
+                Some((member.name.as_str(), Applied::new(status.raft_applied_index, status.header?.revision)?))
+            });
+            let now = contradicting(&Vec::from_iter(join_all(requests).await.into_iter().flatten()));
+            found.retain(|name| now.contains(name));
+            if found.is_empty() {
+                break;
+            }
+        }
+        found.into_iter().map(str::to_owned).collect()
+    }
+}
 
 #[apply(dyn_async!)]
 impl HealthCheck for Etcd3 {
@@ -37,7 +57,7 @@ impl HealthCheck for Etcd3 {
             };
             StoreServer { address: url.clone(), state }
         });
-        let servers = join_all(requests).await;
+        let (servers, diverged) = tokio::join!(join_all(requests), self.diverged(&members));
         let what = format!("read and write below {}", self.layout.prefix());
         let permission =
             RequiredPermission { what, is_granted: is_granted(self.pool.check_permissions(&operation).await)? };
@@ -45,6 +65,6 @@ impl HealthCheck for Etcd3 {
         let ttl = i64::try_from(self.timing.borrow().ttl.as_secs()).unwrap_or(i64::MAX);
         let granted = self.call(&PbLeaseGrantRequest { ttl, id: 0 }, &operation).await?.response.ttl;
         let lease_duration = Duration::from_secs(granted.unsigned_abs());
-        Ok(StoreHealth { servers, permissions: vec![permission], lease_duration, ..StoreHealth::default() })
+        Ok(StoreHealth { servers, permissions: vec![permission], lease_duration, diverged, ..StoreHealth::default() })
     }
 }

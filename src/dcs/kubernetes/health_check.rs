@@ -56,6 +56,7 @@ impl HealthCheck for Kubernetes {
             lease_duration: self.ttl(),
             // The kubelet renews the token of a pod.
             token_expires_at: None,
+            diverged: Vec::new(),
             remarks: vec![remark],
         })
     }

@@ -1,0 +1,29 @@
+//! The addresses of this host.
+
+use std::net::IpAddr;
+
+/// Whether an interface has this address, or the interfaces are not known. A bind would not tell: with
+/// `ip_nonlocal_bind`, which is usual beside a virtual IP address, it succeeds at any address.
+pub(crate) fn is_own(address: IpAddr) -> bool {
+    let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return true };
+    let mut own = interfaces.filter_map(|interface| interface.address);
+    address.is_loopback()
+        || own.any(|own| {
+            own.as_sockaddr_in().is_some_and(|own| address == own.ip())
+                || own.as_sockaddr_in6().is_some_and(|own| address == own.ip())
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_addresses_of_interfaces_are_this_hosts() {
+        for (address, expected) in
+            [("127.0.0.1", true), ("127.0.0.9", true), ("203.0.113.77", false), ("2001:db8::7", false)]
+        {
+            assert_eq!(is_own(address.parse().unwrap()), expected, "{address}");
+        }
+    }
+}
