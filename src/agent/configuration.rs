@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::mem;
+use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -56,6 +57,7 @@ pub(super) struct ConfigFiles {
     /// Problems found at the first read, for the log.
     findings: Vec<Finding>,
     promises: PromiseRecord,
+    host_address: OnceLock<Option<IpAddr>>,
 }
 
 impl ConfigFiles {
@@ -71,6 +73,7 @@ impl ConfigFiles {
             // A path that does not exist at the start is not looked up again.
             path: path.filter(|path| path.exists()).map(Path::to_owned),
             environment,
+            host_address: OnceLock::new(),
             merged: Mutex::new(merged),
             named_files: Mutex::new(loaded.files),
             watched: watch::Sender::default(),
@@ -185,6 +188,11 @@ impl ConfigFiles {
         let local = self.local();
         let dir = data_dir(&local).filter(|dir| !MemberUrls::read(dir).are_foreign(&cluster_path(&local)))?;
         FailsafeTerm::read(dir, &local.name)
+    }
+
+    /// Notes the member's address for the next agent, if this host has it.
+    pub(super) fn set_host_address(&self, address: Option<IpAddr>) {
+        self.host_address.get_or_init(|| address);
     }
 
     /// Returns the members' addresses that the previous agent stored, if it belonged to this cluster.
@@ -390,7 +398,8 @@ impl ConfigFiles {
         // As in `cache_dynamic`: write only beside existing data.
         let Some(dir) = data_dir(&local).filter(|dir| dir.join("PG_VERSION").exists()) else { return false };
         // A task may have replaced the data, and the record with them.
-        let written = addresses.write(dir, &local.name, &cluster_path(&local), self.promises.stamp());
+        let (stamp, host_address) = (self.promises.stamp(), self.host_address.get().copied().flatten());
+        let written = addresses.write(dir, &local.name, &cluster_path(&local), stamp, host_address);
         let written = written.and_then(|()| self.promises.write(dir));
         if let Err(error) = &written {
             debug!("the members' addresses were not stored in {}: {error}", dir.display());

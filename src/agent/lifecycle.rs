@@ -31,6 +31,7 @@ use crate::postgres::{Postgres, Server, data_dir, freeze, libpq};
 use super::backups::Backups;
 use super::configuration::ConfigFiles;
 use super::connection_check;
+use super::copied_host::await_own_address;
 use super::departure;
 use super::executor::ExitReason;
 use super::failover_forecast::LastForecast;
@@ -143,6 +144,10 @@ async fn run_with_log(
         notify.ready();
         return Ok(ExitCode::SUCCESS);
     }
+    let Some(address) = shutdown.run_until_cancelled(await_own_address(files)).await else {
+        return Ok(ExitCode::SUCCESS);
+    };
+    files.set_host_address(address);
     let dcs = connect(&local, files)?;
     let Some(first) = load_initial_state(dcs.as_ref(), files, &shutdown).await? else { return Ok(ExitCode::SUCCESS) };
     let client = peer_client(&local).map_err(|error| StartError(chain(&error)))?;

@@ -15,11 +15,12 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
+use std::net::IpAddr;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{ClusterView, Member, MemberName};
+use crate::cluster::{ClusterView, Member, MemberName, SystemId, Timeline};
 use crate::io::files;
 
 /// File name in the data directory. The name is pgherd's own: Patroni has no such file.
@@ -46,6 +47,13 @@ pub(super) struct Urls {
     /// In this member's own entry: namespace and name of its cluster. Files of earlier versions have none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     cluster: String,
+    /// In this member's own entry: the IP address of `api_url`, if its host had it. See `agent::copied_host`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) host_address: Option<IpAddr>,
+    /// In this member's own entry: the timeline of its data, if it has created that itself. Nothing else shows that
+    /// once it is a standby, and another member may have created the same number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) created: Option<(SystemId, Timeline)>,
 }
 
 impl MemberUrls {
@@ -71,6 +79,13 @@ impl MemberUrls {
     pub(super) fn set_leader(&mut self, leader: Option<&MemberName>) {
         for (name, known) in &mut self.0 {
             known.leads = leader == Some(name);
+        }
+    }
+
+    /// Records the timeline that this member has created. What a copied file says of other members is removed.
+    pub(super) fn set_created(&mut self, me: &MemberName, created: Option<&(SystemId, Timeline)>) {
+        for (name, known) in &mut self.0 {
+            known.created = created.filter(|_| name == me).cloned();
         }
     }
 
@@ -105,11 +120,19 @@ impl MemberUrls {
         self.0.values().any(|known| !known.cluster.is_empty() && known.cluster != cluster)
     }
 
-    /// Stores the addresses in this data directory, with the cluster and a stamp in this member's entry.
-    pub(super) fn write(&self, dir: &Path, me: &MemberName, cluster: &str, stamp: Option<&str>) -> io::Result<()> {
+    /// Stores the addresses in this data directory, with the cluster, a stamp and the host in this member's entry.
+    pub(super) fn write(
+        &self,
+        dir: &Path,
+        me: &MemberName,
+        cluster: &str,
+        stamp: Option<&str>,
+        host_address: Option<IpAddr>,
+    ) -> io::Result<()> {
         let mut stamped = self.clone();
         if let Some(own) = stamped.0.get_mut(me) {
             own.stamp = stamp.unwrap_or_default().to_owned();
+            own.host_address = host_address;
             cluster.clone_into(&mut own.cluster);
         }
         files::replace(&dir.join(FILE), serde_json::to_string(&stamped)?.as_bytes(), 0o600)
@@ -150,7 +173,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(MemberUrls::read(dir.path()), MemberUrls::default());
         known.set_leader(Some(&a));
-        known.write(dir.path(), &b, "", None).unwrap();
+        known.write(dir.path(), &b, "", None, None).unwrap();
         assert_eq!(MemberUrls::read(dir.path()), known);
         let file = dir.path().join(FILE);
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);

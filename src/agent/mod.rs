@@ -20,6 +20,7 @@ mod admission;
 mod backups;
 mod configuration;
 mod connection_check;
+mod copied_host;
 mod decision_log;
 pub(crate) mod departure;
 mod event_log;

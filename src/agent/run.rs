@@ -103,6 +103,7 @@ impl Runner {
             let cluster = &mut self.memory.cluster;
             cluster.members = addresses.members().map(|member| (member.name.clone(), member)).collect();
             cluster.leader_before_start = addresses.leader().filter(|leader| **leader != node.name).cloned();
+            cluster.created_before_start = addresses.get(&node.name).and_then(|own| own.created.clone());
             self.executor.shared.update(|state| state.member_urls = addresses);
         }
         self
@@ -323,10 +324,19 @@ impl Runner {
         as_ms(at.saturating_duration_since(self.began))
     }
 
+    /// Lets the next agent know whether this member has created the timeline of its data.
+    fn note_created_timeline(&self, seen: &Observation) {
+        let (cluster, me) = (&self.memory.cluster, &seen.node.name);
+        let own = cluster.timeline_owner.as_ref().filter(|(_, owner)| owner == me).map(|(timeline, _)| *timeline);
+        let created = seen.instance.system_id.clone().zip(own).or_else(|| cluster.created_before_start.clone());
+        self.executor.shared.update(|state| state.member_urls.set_created(me, created.as_ref()));
+    }
+
     /// Publishes the state after the cycle, and disarms the deadline of a member that cannot be a primary.
     async fn publish_state(&mut self, seen: &Observation, decision: &Decision) {
         let largest_ttl = Duration::from_millis(self.memory.cluster.largest_ttl.ttl_ms);
         self.executor.settings.cache_dynamic(largest_ttl, &self.executor.ports);
+        self.note_created_timeline(seen);
         self.executor.store_member_urls();
         let executor = &self.executor;
         let (settings, node) = (&executor.settings.dynamic, &executor.settings.node);

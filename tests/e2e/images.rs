@@ -165,3 +165,31 @@ async fn a_member_that_moves_to_another_cluster_leads_it() {
     let leads = async || cluster.get(moved, "/standby_leader").await.is_some_and(|(code, _)| code == 200);
     cluster.until("the standby leader", LONG, leads).await;
 }
+
+/// Each change leaves a member that looks complete. It must neither run nor replace its data until it is undone.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_waits_for_a_missing_tablespace_and_for_its_address() {
+    let mut cluster = Cluster::healthy(Store::Embedded, &[AgentKind::Pgherd], settings(&json!(false))).await;
+    cluster.make_dir("space");
+    let (space, away) = (cluster.path("space"), cluster.path("away"));
+    cluster.sql(0, &format!("CREATE TABLESPACE space LOCATION '{}'", space.display())).await.unwrap();
+    cluster.sql(0, "CREATE TABLE t TABLESPACE space AS SELECT 1").await.unwrap();
+    cluster.terminate_agent(0, LONG);
+    fs::rename(&space, &away).unwrap();
+    cluster.start(0);
+    cluster.wait_log(0, &format!("{} is missing", space.display()), LONG).await;
+    assert!(cluster.server_processes(0).is_empty());
+    fs::rename(&away, &space).unwrap();
+    cluster.wait_leader(LONG, |_| true).await;
+    cluster.assert_rows(rows(&cluster, 0).await.as_deref(), Some("1"));
+
+    // The data of a host that had an address of TEST-NET-3. Nothing is sent to it.
+    cluster.terminate_agent(0, LONG);
+    let file = cluster.path("data-n0/pgherd.members.json");
+    let noted = fs::read_to_string(&file).unwrap();
+    fs::write(&file, noted.replace(r#""host_address":"127.0.0.1""#, r#""host_address":"203.0.113.77""#)).unwrap();
+    cluster.reconfigure(0, |config| config["restapi"]["connect_address"] = json!("203.0.113.77:8008"));
+    cluster.start(0);
+    cluster.wait_log(0, "does not start while its address 203.0.113.77 is not on this host", LONG).await;
+    assert!(cluster.server_processes(0).is_empty());
+}

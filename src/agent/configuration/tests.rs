@@ -205,7 +205,7 @@ fn the_next_agent_knows_the_promises_unless_another_program_has_begun_since() {
     assert_eq!(known, None);
     promise(&files);
     // An earlier version of pgherd does not know the stamp beside the addresses.
-    addresses.write(&data, &"n1".into(), "", None).unwrap();
+    addresses.write(&data, &"n1".into(), "", None, None).unwrap();
     assert_eq!(begin().1, None);
 }
 
