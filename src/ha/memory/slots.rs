@@ -25,4 +25,6 @@ pub struct SlotMemory {
     pub ours: BTreeMap<String, bool>,
     /// The agent tracks client activity on these replication slots.
     pub uses: BTreeMap<String, SlotUse>,
+    /// The slots of consumers when they were last observed, and when that server was started.
+    pub consumers: (BTreeSet<String>, Option<String>),
 }

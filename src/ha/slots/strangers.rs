@@ -29,13 +29,14 @@ pub(super) fn review(
     present: &[SlotState],
     wanted: &mut [WantedSlot],
 ) -> BTreeSet<String> {
+    let mut members: BTreeSet<String> = view.members.iter().map(|member| member.name.slot_name()).collect();
+    members.extend(departure::forgotten_slots(cx).into_iter().chain([cx.me().slot_name()]));
+    members.extend(view.status.retain_slots.iter().flatten().cloned());
+    warn_of_vanished(cx, present, &members);
     if cx.is_paused() {
         suspend(cx);
         return BTreeSet::new();
     }
-    let mut members: BTreeSet<String> = view.members.iter().map(|member| member.name.slot_name()).collect();
-    members.extend(departure::forgotten_slots(cx).into_iter().chain([cx.me().slot_name()]));
-    members.extend(view.status.retain_slots.iter().flatten().cloned());
     let mut wanted: BTreeMap<String, &mut WantedSlot> = wanted.iter_mut().map(|it| (it.name.clone(), it)).collect();
     let (mut uses, ours) = (std::mem::take(&mut cx.memory.slots.uses), std::mem::take(&mut cx.memory.slots.ours));
     let mut obsolete = BTreeSet::new();
@@ -63,6 +64,26 @@ pub(super) fn review(
         obsolete.insert(name.clone());
     }
     obsolete
+}
+
+/// A rewind, a new clone, a restore and an upgrade all lose the slots of a server.
+fn warn_of_vanished(cx: &mut Context<'_>, present: &[SlotState], members: &BTreeSet<String>) {
+    let is_consumers = |slot: &&SlotState| !members.contains(&slot.name) && !slot.is_synced && !slot.is_failover;
+    let now = present.iter().filter(is_consumers).map(|slot| slot.name.clone()).collect();
+    let started = &cx.instance().postmaster_start_time;
+    let (before, started_before) = std::mem::replace(&mut cx.memory.slots.consumers, (now, started.clone()));
+    if started_before == *started {
+        return;
+    }
+    // A standby has only a copy of a permanent slot, and makes it again.
+    let is_elsewhere = |name: &String| !cx.is_primary() && cx.settings().slots.contains_key(name);
+    let is_gone = |name: &String| present.iter().all(|slot| slot.name != *name) && !is_elsewhere(name);
+    for name in before.into_iter().filter(is_gone).collect::<Vec<_>>() {
+        cx.warn(format!(
+            "Replication slot '{name}' is gone since PostgreSQL was started again: a rewind, a new clone, a restore \
+             and an upgrade keep no slots. A consumer that still needs it misses changes"
+        ));
+    }
 }
 
 fn grace_ms(cx: &Context<'_>) -> u64 {

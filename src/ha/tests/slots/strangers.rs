@@ -186,3 +186,33 @@ fn a_standby_cluster_does_not_keep_wal_for_itself() {
         assert_eq!(found, (None, is_advanced.then_some(30), warnings), "{name} {entry}: {hour:?}");
     }
 }
+
+#[test]
+fn a_slot_that_is_lost_with_the_data_is_reported() {
+    let ignored = || json!({"ignore_slots": [{"name": "copy"}]});
+    let permanent = || json!({"slots": {"copy": {"type": "physical"}}});
+    for (case, me, document, name, is_restarted, expected) in [
+        ("unknown, on the leader", "a", json!({}), "copy", true, true),
+        ("unknown, on a standby", "b", json!({}), "copy", true, true),
+        ("ignored", "b", ignored(), "copy", true, true),
+        ("permanent, on the leader", "a", permanent(), "copy", true, true),
+        ("the copy of a permanent one", "b", permanent(), "copy", true, false),
+        ("that of a member", "a", json!({}), "b", true, false),
+        ("dropped by its consumer", "a", json!({}), "copy", false, false),
+    ] {
+        let mut server = member(me, document, &SlotState { name: name.to_owned(), ..SlotState::default() });
+        let cycle = |server: &mut Scenario| {
+            kept(&mut server.seen.done);
+            follows(&mut server.seen.done);
+            let decision = server.decide();
+            server.memory = decision.memory;
+            decision.notes.iter().any(|note| note.text.contains("is gone since"))
+        };
+        assert!(!cycle(&mut server), "{case}");
+        server.seen.instance.monitor.as_mut().unwrap().slots.clear();
+        if is_restarted {
+            server.seen.instance.postmaster_start_time = Some("2026-01-02 00:00:00+00:00".into());
+        }
+        assert_eq!([cycle(&mut server), cycle(&mut server)], [expected, false], "{case}");
+    }
+}
