@@ -135,7 +135,8 @@ fn standing(
         Some(PeerAnswer::Answered { in_recovery: false, .. }) => return Standing::Primary,
         Some(PeerAnswer::Answered { position, timeline, tags, .. }) => {
             let end = WalEnd { position: *position, timeline: *timeline };
-            let member = Ahead { name: name.clone(), end, is_running: true, may_lead: !tags.nofailover() };
+            let (may_lead, needs_force) = (!tags.nofailover(), !view.sync.is_empty() && !view.sync.matches(name));
+            let member = Ahead { name: name.clone(), end, is_running: true, may_lead, needs_force };
             return if is_ahead(cx, end, own) { Standing::Ahead(member) } else { Standing::NotAhead };
         }
         Some(PeerAnswer::Returning { wal, .. }) => (Some(*wal), true),
@@ -149,7 +150,7 @@ fn standing(
         Standing::NotAhead
     } else if was_primary(cx, own) {
         // A primary has all WAL of its standbys, so these data are certainly from the past.
-        Standing::Ahead(Ahead { name: name.clone(), end, is_running: false, may_lead: false })
+        Standing::Ahead(Ahead { name: name.clone(), end, is_running: false, may_lead: false, needs_force: false })
     } else if returns {
         Standing::Awaited { until_ms: ttl_ms.max(as_ms(cx.settings().primary_start_timeout)) }
     } else {

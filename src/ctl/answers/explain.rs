@@ -299,9 +299,11 @@ impl Facts<'_> {
             PeerAnswer::Returning { .. } | PeerAnswer::Unverified(_) | PeerAnswer::Unreachable(_) => None,
         });
         let (may_lead, _, _, best) = standbys.max()?;
+        let sync = &survey.view.sync;
+        let force = if sync.is_empty() || sync.matches(best) { "" } else { " --force" };
         Some(match may_lead {
             true => format!(
-                "pgherdctl failover {cluster} --candidate {best}   (may lose rows; no other candidate has more WAL)"
+                "pgherdctl failover {cluster} --candidate {best}{force}   (may lose rows; no other candidate has more WAL)"
             ),
             false => format!(
                 "remove the tags nofailover and failover_priority of {best}, which has the most WAL, from its \

@@ -13,6 +13,7 @@ use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::confirm::confirm_by_name;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::member_request::MemberRequest;
+use crate::ctl::plan::commits::Intent;
 use crate::ctl::pooler::{PoolerArgs, Poolers, during_restart};
 use crate::ctl::render::yaml;
 use crate::ctl::restore_target::TargetArgs;
@@ -41,6 +42,9 @@ pub struct RestoreArgs {
     /// Confirm the restore: the cluster's name again
     #[arg(long, value_name = "NAME")]
     pub confirm: Option<String>,
+    /// Restore although commits then wait until a replica is cloned
+    #[arg(long)]
+    pub force: bool,
     /// Do not wait for the end
     #[arg(long, conflicts_with_all = ["extended_wait", "pooler"])]
     pub no_wait: bool,
@@ -63,10 +67,12 @@ pub(super) async fn run(context: &Context<'_>, args: &RestoreArgs) -> Result<Exi
     let size = if plan.size_bytes > 0 { bytes(plan.size_bytes) } else { "size unknown".to_owned() };
     session.message(&format!(
         "Cluster {cluster} will be {target}. {leader} restores backup {} ({size}; {free} are free) beside its data and \
-         follows timeline {}. Then it restarts PostgreSQL with the restored data. Later commits are lost, and the \
-         replicas are cloned again.",
+         follows timeline {}. Then it restarts PostgreSQL with the restored data. Later commits and the \
+         replication slots are lost, and the replicas are cloned again.",
         plan.backup, plan.timeline,
     ))?;
+    let replicas: Vec<&str> = view.members.iter().map(|it| it.name.as_str()).filter(|it| leader != *it).collect();
+    session.check_commits(&view, &[Intent::Absence(&replicas)], args.force).await?;
     let poolers = if args.no_wait { Vec::new() } else { args.poolers.addresses(&view) };
     if !poolers.is_empty() {
         // Fails before anything has changed if a PgBouncer cannot be paused.

@@ -317,7 +317,8 @@ fn check_no_loss(input: &PlanInput<'_>, kind: HandoverKind, candidate: Option<&s
     let Some(name) = candidate.filter(|name| !input.is_forced && may_lose_commits(input, kind, name)) else {
         return Ok(());
     };
-    Err(Refusal::new(loss_warning(name)).advise("name a synchronous standby, or give them up with --force"))
+    Err(Refusal::new(loss_warning(name))
+        .advise("give them up with --force, or name a synchronous standby if there is one"))
 }
 
 fn loss_warning(candidate: &str) -> String {

@@ -26,6 +26,9 @@ pub struct Ahead {
     pub is_running: bool,
     /// A manual failover to it is possible.
     pub may_lead: bool,
+    /// `/sync` does not name it, so a failover to it must be forced.
+    #[serde(default)]
+    pub needs_force: bool,
 }
 
 /// What keeps a member from writing or leading.
@@ -104,7 +107,8 @@ impl fmt::Display for Doubt {
                 ahead.iter().try_for_each(|other| write!(f, "; {} has it up to {}", other.name, other.end))?;
                 match ahead.first() {
                     Some(best) if best.may_lead => {
-                        write!(f, ". To keep that WAL: `pgherdctl failover {scope} --candidate {}`", best.name)?;
+                        let force = if best.needs_force { " --force" } else { "" };
+                        write!(f, ". To keep that WAL: `pgherdctl failover {scope} --candidate {}{force}`", best.name)?;
                     }
                     Some(best) if !best.is_running => {
                         write!(f, ". To keep that WAL, make PostgreSQL of {} start", best.name)?;
