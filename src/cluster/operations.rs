@@ -249,7 +249,11 @@ impl Operations {
         // Timelines begin again with an upgrade to another major version.
         let mut since_upgrade = self.0.iter_mut().rev().take_while(|it| it.command != "upgrade");
         if let Some(operation) = since_upgrade.find(is_known) {
-            operation.leader_change = Some(change.clone());
+            // A later agent of the same member knows less.
+            if change.pause_ms.is_some() || operation.leader_change.as_ref().is_some_and(|it| it.at_ms == change.at_ms)
+            {
+                operation.leader_change = Some(change.clone());
+            }
             return;
         }
         let ids = (1..).map(|count| if count == 1 { String::new() } else { format!("-{count}") });
@@ -360,6 +364,7 @@ mod tests {
         all.put(Operation { reason: Some("kernel".to_owned()), ..request("x", 10, None) });
         let completed = LeaderChange { left_bytes: Some(7), ..change(2, "b", Cause::Operator) };
         all.put_leader_change(&completed);
+        all.put_leader_change(&LeaderChange { at_ms: 990, pause_ms: None, ..change(2, "b", Cause::Unknown) });
         assert_eq!(all.iter().count(), 1);
         assert_eq!(
             (all.get("x").unwrap().reason.as_deref(), &all.get("x").unwrap().leader_change),

@@ -5,8 +5,8 @@
 use std::ops::Range;
 
 use crate::cluster::{
-    Cause, ClusterView, History, HistoryLine, LeaderChange, LeadershipEnd, Lsn, Member, MemberName, PeerAnswer,
-    PostgresState, Role, StopProgress, Timeline,
+    Cause, ClusterView, History, HistoryLine, LeaderChange, LeadershipEnd, Lsn, Member, MemberName, PROMOTED,
+    PeerAnswer, PostgresState, Role, StopProgress, Timeline,
 };
 
 use super::context::Context;
@@ -253,19 +253,18 @@ fn last_leader_of(view: &ClusterView, timeline: Timeline) -> Option<(&MemberName
     reports.filter(|(_, end)| end.timeline == timeline).max_by_key(|(_, end)| end.wal_end)
 }
 
-/// The change that an earlier agent has made and not recorded: it would have written the key `history` in the same
-/// cycle. Nobody has measured the time without writes.
-fn unrecorded(cx: &Context<'_>, view: &ClusterView) -> Option<LeaderChange> {
-    let is_new = cx.steps.iter().any(|step| matches!(step, Step::WriteHistory(_)));
-    let (lines, written) = cx.done().history.as_ref().filter(|_| is_new)?;
-    let branch = lines.last()?;
+/// The change that an earlier agent may have made without a record. Nobody has measured the time without writes, so it
+/// replaces no record that exists.
+fn unrecorded(cx: &Context<'_>, view: &ClusterView, branch: &HistoryLine) -> Option<LeaderChange> {
+    // After a restore, the last leader of that timeline is not the one before this member.
+    let written = branch.timestamp.as_ref().filter(|_| branch.reason.trim() == PROMOTED)?;
     let (from, end) = last_leader_of(view, branch.timeline)?;
     Some(LeaderChange {
         timeline: cx.timeline()?,
         from: Some(from.clone()),
         to: cx.me().clone(),
         cause: end.cause,
-        at_ms: written.as_ref()?.parse::<jiff::Timestamp>().ok()?.as_millisecond(),
+        at_ms: written.parse::<jiff::Timestamp>().ok()?.as_millisecond(),
         pause_ms: None,
         left_bytes: end.wal_end.map(|end| end.bytes_since(branch.switch)),
         left_commits: end.lost_commits,
@@ -284,20 +283,19 @@ pub(super) fn was_clean(cx: &Context<'_>, view: &ClusterView) -> bool {
 /// Records the change that made this primary the leader. If the old leader reports more later, the record is completed.
 pub(super) fn record(cx: &mut Context<'_>, view: &ClusterView) {
     (cx.memory.leader_change.end, cx.memory.leader_change.stopped_ms) = (None, None);
-    if std::mem::take(&mut cx.memory.leader_change.may_lack_record)
-        && cx.memory.leader_change.takeover.is_none()
-        && let Some(change) = unrecorded(cx, view)
-    {
-        cx.step(Step::RecordLeaderChange(change));
-    }
+    let may_lack_record = std::mem::take(&mut cx.memory.leader_change.may_lack_record);
     // The history that was just read may not be in the snapshot yet.
-    let known = || view.history.as_ref().and_then(|history| history.lines().last().cloned());
-    let branch = cx.done().history.as_ref().and_then(|(lines, _)| lines.last().cloned()).or_else(known);
-    if let Some((timeline, branch)) = cx.timeline().zip(branch).filter(|(own, branch)| branch.timeline < *own)
-        && let Some(mut takeover) = cx.memory.leader_change.takeover.take()
-    {
-        record_takeover(cx, &mut takeover, timeline, Some(&branch));
-        cx.memory.leader_change.takeover = Some(takeover);
+    let read = cx.done().history.as_ref();
+    let read =
+        read.and_then(|(lines, written)| Some(HistoryLine { timestamp: written.clone(), ..lines.last()?.clone() }));
+    let branch = read.or_else(|| view.history.as_ref()?.lines().pop());
+    if let Some((timeline, branch)) = cx.timeline().zip(branch).filter(|(own, branch)| branch.timeline < *own) {
+        if let Some(mut takeover) = cx.memory.leader_change.takeover.take() {
+            record_takeover(cx, &mut takeover, timeline, Some(&branch));
+            cx.memory.leader_change.takeover = Some(takeover);
+        } else if may_lack_record && let Some(change) = unrecorded(cx, view, &branch) {
+            cx.step(Step::RecordLeaderChange(change));
+        }
     }
     if let Some(mut earlier) = cx.memory.leader_change.from_another.take() {
         let lines = view.history.as_ref().map(History::lines).unwrap_or_default();

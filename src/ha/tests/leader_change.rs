@@ -421,8 +421,10 @@ fn a_change_is_recorded_although_the_agent_of_the_new_leader_has_ended() {
     let attached = |history| restarted(true, history).remembering(|memory| memory.is_attached = false);
     let decision = attached(None).play(&[kept, history_read]);
     assert_eq!(summary(decision), Some((2, "a".into(), Cause::Operator, None)), "after the promotion");
-    let raw = json!([[1, 1000, "no recovery target specified", "2026-12-21T00:00:00+00:00", "b"]]);
-    assert_eq!(summary(attached(Some(History { raw })).play(&[kept])), None, "after the record");
+    let noted = |reason: &str| Some(History { raw: json!([[1, 1000, reason, "2026-12-21T00:00:00+00:00", "b"]]) });
+    let decision = attached(noted(crate::cluster::PROMOTED)).play(&[kept]);
+    assert_eq!(summary(decision), Some((2, "a".into(), Cause::Operator, None)), "after the key `history`");
+    assert_eq!(summary(attached(noted("at restore point \"x\"")).play(&[kept])), None, "after a restore");
     assert_eq!(summary(restarted(true, None).play(&[kept, history_read])), None, "this agent has restored the data");
 }
 
