@@ -12,7 +12,6 @@ use crate::config::PostgresConfig;
 use crate::io::files;
 
 use super::PgError;
-use super::mounts::MissingVolumes;
 
 /// Whether the directory contains a cluster. Dot files and `lost+found` do not count; a control file always does.
 pub fn inspect(data_dir: &Path) -> DataDir {
@@ -32,14 +31,6 @@ pub fn inspect(data_dir: &Path) -> DataDir {
         }
     }
     DataDir::Empty
-}
-
-/// Like [`inspect`], but an empty directory whose volume is not mounted is inaccessible.
-pub(super) fn inspect_with_volume(data_dir: &Path) -> DataDir {
-    match inspect(data_dir) {
-        DataDir::Empty => MissingVolumes::read().obstacle(data_dir).map_or(DataDir::Empty, DataDir::Inaccessible),
-        found @ (DataDir::Present | DataDir::Inaccessible(_)) => found,
-    }
 }
 
 fn is_ignored(name: &OsStr) -> bool {

@@ -66,6 +66,14 @@ impl MissingVolumes {
     }
 }
 
+/// Like [`data_dir::inspect`], but an empty directory whose volume is not mounted is inaccessible.
+pub(super) fn inspect_with_volume(data_dir: &Path) -> DataDir {
+    match data_dir::inspect(data_dir) {
+        DataDir::Empty => MissingVolumes::read().obstacle(data_dir).map_or(DataDir::Empty, DataDir::Inaccessible),
+        found @ (DataDir::Present | DataDir::Inaccessible(_)) => found,
+    }
+}
+
 /// Why no server may run on these data: the directory of their WAL or of a tablespace is missing.
 pub(super) fn missing_part(data_dir: &Path) -> Option<String> {
     let links = links(data_dir);

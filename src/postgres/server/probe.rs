@@ -174,7 +174,7 @@ async fn read_files(inner: &Arc<ServerInner>, limit: Duration) -> Option<DataDir
         let control_stamp = std::fs::metadata(directory.join("global/pg_control"))
             .ok()
             .and_then(|metadata| Some((metadata.modified().ok()?, metadata.ino())));
-        let present = data_dir::inspect_with_volume(&directory);
+        let present = mounts::inspect_with_volume(&directory);
         let is_present = present == DataDir::Present;
         let postmaster = match here.installation.pid_file_owner() {
             PidFileOwner::Postmaster(postmaster) => Some(postmaster),
