@@ -18,10 +18,10 @@ use crate::proxy::{Mode, Proxy};
 const LONG: Timing =
     Timing { ttl: Duration::from_secs(60), loop_wait: Duration::from_secs(10), retry_timeout: Duration::from_secs(3) };
 
-/// The node of this Consul agent, which need not be in the catalogue.
+/// The node of this Consul agent.
 fn node(consul: &Consul) -> String {
-    let agent: Value = serde_json::from_str(&consul.body("GET", "agent/self", "")).unwrap();
-    agent["Config"]["NodeName"].as_str().unwrap().to_owned()
+    let nodes: Value = serde_json::from_str(&consul.body("GET", "catalog/nodes", "")).unwrap();
+    nodes[0]["Node"].as_str().unwrap().to_owned()
 }
 
 /// Removes the node, as autopilot and `leave_on_terminate` do.
@@ -177,6 +177,11 @@ async fn a_session_in_another_data_centre_is_explained() {
         return;
     }
     let consul = Consul::single("");
+    let deadline = Instant::now() + SOON;
+    while !consul.body("GET", "catalog/nodes", "").contains("Node") {
+        assert!(Instant::now() < deadline, "the agent does not register its node");
+        sleep(Duration::from_millis(50)).await;
+    }
     let node = node(&consul);
     for (dc, words) in [(Some("dc1"), "`consul.dc` must name the agent's own data centre"), (None, "(yet)")] {
         let deadline = Instant::now() + SOON;
