@@ -288,6 +288,9 @@ pub struct InstanceState {
     /// Why no server can be started and no data directory be filled here, and how to solve that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<String>,
+    /// Why the data of a stopped server cannot be replaced either: a volume with a part of them is not mounted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_volume: Option<String>,
     /// The server's state.
     pub state: Option<PostgresState>,
     /// A postmaster of this data directory runs.

@@ -250,6 +250,9 @@ fn reinitialize(cx: &mut Context<'_>, id: u64, request: ReinitRequest) -> RuleRe
     if cx.has_lock() && remote.is_none() {
         return refuse(cx, id, "I am the leader, can not reinitialize");
     }
+    if let Some(why) = &cx.instance().missing_volume {
+        return refuse(cx, id, why.clone());
+    }
     if let Some(action) = running_action(cx) {
         if !request.force {
             return refuse(cx, id, format!("{action} already in progress"));

@@ -57,11 +57,15 @@ impl MissingVolumes {
         places.iter().find_map(|place| self.obstacle(place))
     }
 
+    /// The same for any directory of these data.
+    pub(super) fn obstacle_of_data(&self, data_dir: &Path) -> Option<String> {
+        self.obstacle(data_dir).or_else(|| self.obstacle_outside(data_dir))
+    }
+
     /// Fails if these data must not be removed or made anew, because a part of them is out of sight, or because one of
     /// the `new_places` is.
     pub(super) fn check_replaceable(&self, data_dir: &Path, new_places: &[PathBuf]) -> Result<(), PgError> {
-        let why = self.obstacle(data_dir).or_else(|| self.obstacle_outside(data_dir));
-        let why = why.or_else(|| new_places.iter().find_map(|it| self.obstacle(it)));
+        let why = self.obstacle_of_data(data_dir).or_else(|| new_places.iter().find_map(|it| self.obstacle(it)));
         why.map_or(Ok(()), |why| Err(PgError::Refused(why)))
     }
 }

@@ -191,4 +191,7 @@ fn data_are_replaced_only_when_the_source_is_reachable() {
     assert!(decision.steps.iter().any(refused), "{:?}", decision.steps);
     scenario.seen.done.source = Some(Ok(()));
     assert!(matches!(task_of(&scenario.decide()), Some(Task::Clone { .. })));
+    scenario.seen.instance.missing_volume = Some("refused without /srv".to_owned());
+    let decision = scenario.decide();
+    assert!(task_of(&decision).is_none() && decision.steps.iter().any(refused), "{:?}", decision.steps);
 }

@@ -43,6 +43,7 @@ pub(super) struct DataDirFacts {
     system_id: Option<SystemId>,
     shortage: Option<String>,
     missing_part: Option<String>,
+    missing_volume: Option<String>,
     control_error: Option<String>,
     major: Option<u32>,
     unfinished: Option<UnfinishedJob>,
@@ -157,6 +158,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     found.has_backup_label = files.has_backup_label;
     found.system_id = files.system_id;
     found.shortage = files.shortage;
+    found.missing_volume = files.missing_volume;
     found.control_error = files.control_error;
     found.copy_idle_ms = files.copy_idle.map(as_ms);
     // At the end, because these durations count up to the observation.
@@ -187,7 +189,9 @@ async fn read_files(inner: &Arc<ServerInner>, limit: Duration) -> Option<DataDir
         let (shortage, control_error) = if system_id.is_none() { open_error(&directory) } else { (None, None) };
         let unfinished = unfinished::read_marker(&directory);
         let is_to_be_started = is_present && postmaster.is_none() && unfinished.is_none();
+        let missing_volume = || mounts::MissingVolumes::read().obstacle_of_data(&directory);
         DataDirFacts {
+            missing_volume: postmaster.is_none().then(missing_volume).flatten(),
             missing_part: is_to_be_started.then(|| mounts::missing_part(&directory)).flatten(),
             is_restored: is_present && data_dir::is_restored(&directory),
             is_recovery_configured: is_present && data_dir::is_recovery_configured(&directory),
