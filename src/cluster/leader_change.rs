@@ -155,12 +155,22 @@ pub struct LeaderChange {
     /// How long no server accepted writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause_ms: Option<u64>,
+    /// The old leader has not reported when its writes ended. It may have accepted more, which the new one lacks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_pause_estimated: bool,
     /// WAL of the old leader that the new timeline does not contain, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_bytes: Option<u64>,
     /// How many commits this WAL contains; known when the old leader follows again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_commits: Option<u64>,
+}
+
+impl LeaderChange {
+    /// The time without writes as `format` writes it, after `about` if it is an estimate.
+    pub fn pause_text(&self, format: impl FnOnce(u64) -> String) -> Option<String> {
+        Some(format!("{}{}", if self.is_pause_estimated { "about " } else { "" }, format(self.pause_ms?)))
+    }
 }
 
 #[cfg(test)]

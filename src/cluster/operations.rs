@@ -322,6 +322,7 @@ mod tests {
             pause_ms: Some(200),
             left_bytes: None,
             left_commits: None,
+            is_pause_estimated: false,
         }
     }
 

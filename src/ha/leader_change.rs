@@ -5,8 +5,8 @@
 use std::ops::Range;
 
 use crate::cluster::{
-    Cause, ClusterView, History, HistoryLine, LeaderChange, LeadershipEnd, Lsn, Member, MemberName, PROMOTED,
-    PeerAnswer, PostgresState, Role, StopProgress, Timeline,
+    Cause, ClusterView, History, HistoryLine, LeaderChange, LeadershipEnd, Lsn, Member, MemberName, Monitor, PROMOTED,
+    PeerAnswer, PostgresState, Role, StandbyNames, StopProgress, Timeline, as_ms,
 };
 
 use super::context::Context;
@@ -43,9 +43,27 @@ pub(super) fn demoted(cx: &mut Context<'_>, mode: DemoteMode) {
     }
     // A server that hangs has accepted no writes since long before the signal to stop.
     let hung_ms = cx.memory.leader_health.stall.map(|stall| stall.wal.unchanged_ms).filter(|ms| *ms > 0);
+    // Nor has one that is cut off from its standbys, too. Commits that waited before the lease are another outage.
+    let waited_ms =
+        cx.monitor().and_then(|it| it.commit_wait_ms).filter(|_| matches!(cause, Cause::Dcs | Cause::Lease));
+    let hung_ms = hung_ms.or(waited_ms.map(|ms| ms.min(as_ms(cx.settings().ttl))));
     cx.memory.leader_change.stopped_ms = hung_ms.map(|ms| cx.now().saturating_sub(ms));
     let at_ms = hung_ms.map(|ms| cx.seen.wall_ms.saturating_sub_unsigned(ms)).or_else(|| earlier_stop(cx, timeline));
     cx.memory.leader_change.end = Some(LeadershipEnd { at_ms, ..LeadershipEnd::new(timeline, cause) });
+}
+
+/// Whether the server was down before the demotion began, and before its guard had a reason to stop it. It has crashed
+/// while that cycle waited for the DCS.
+fn has_crashed_before_demotion(cx: &Context<'_>) -> bool {
+    let (Some(demotion), Some(down_ms)) = (&cx.memory.demotion, cx.instance().down_ms) else { return false };
+    demotion.mode == DemoteMode::Offline && cx.seen.leads() && cx.now().saturating_sub(down_ms) < demotion.began_ms
+}
+
+/// Whether too few of a primary's synchronous standbys are connected for its commits.
+fn lacks_standbys(monitor: &Monitor) -> bool {
+    let names = StandbyNames::parse(&monitor.synchronous_standby_names);
+    let connected = monitor.senders.iter().filter(|sender| sender.flush_lsn.is_some());
+    connected.filter(|sender| names.names.contains(&sender.application_name.to_lowercase())).count() < names.number
 }
 
 /// When the leader before this one stopped accepting writes, if this one never accepted any: the outage of its
@@ -75,6 +93,8 @@ pub(super) fn update(cx: &mut Context<'_>) {
     if cx.other_leader().is_some() {
         (cx.memory.leader_change.may_lack_record, cx.memory.leader_change.from_another) = (false, None);
     }
+    let has_crashed = has_crashed_before_demotion(cx);
+    let commits = cx.monitor().map(|monitor| (lacks_standbys(monitor), !monitor.waiting_commits.is_empty()));
     let memory = &mut cx.memory.leader_change;
     if let (Some(end), Some(StopProgress::ShutDown { .. })) = (&mut memory.end, progress) {
         end.is_clean = true;
@@ -84,7 +104,12 @@ pub(super) fn update(cx: &mut Context<'_>) {
     }
     if let Some(takeover) = memory.takeover.as_mut().filter(|_| is_primary) {
         let since = (now.saturating_sub(writable_ms), wall_ms.saturating_sub_unsigned(writable_ms));
-        takeover.writable.get_or_insert(since);
+        let (since_ms, _) = *takeover.writable.get_or_insert(since);
+        match commits.filter(|_| !takeover.had_standbys) {
+            Some((false, _)) => takeover.had_standbys = true,
+            Some((true, true)) => takeover.commit_wait_ms = now.saturating_sub(since_ms),
+            Some((true, false)) | None => {}
+        }
     }
     // A leader whose promotion has failed never accepted writes. They stopped with the leader before it.
     if let Some(lost) = lost_commits
@@ -97,6 +122,7 @@ pub(super) fn update(cx: &mut Context<'_>) {
     if let (Some(end), None, Some(down_ms)) = (&mut memory.end, memory.stopped_ms, down_ms) {
         memory.stopped_ms = Some(now.saturating_sub(down_ms));
         end.at_ms = Some(wall_ms.saturating_sub_unsigned(down_ms));
+        end.cause = if has_crashed { Cause::Server } else { end.cause };
     }
 }
 
@@ -201,7 +227,10 @@ pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
         old_key: from.as_ref().and_then(|from| view.member(from)).cloned(),
         from,
         writable: None,
+        commit_wait_ms: 0,
+        had_standbys: false,
         recorded: None,
+        recorded_wait_ms: 0,
     });
 }
 
@@ -242,7 +271,10 @@ pub(super) fn promoted_again(cx: &mut Context<'_>, view: &ClusterView) {
         last_lsn: view.last_lsn(),
         old_key: None,
         writable: None,
+        commit_wait_ms: 0,
+        had_standbys: false,
         recorded: None,
+        recorded_wait_ms: 0,
     });
 }
 
@@ -266,6 +298,7 @@ fn unrecorded(cx: &Context<'_>, view: &ClusterView, branch: &HistoryLine) -> Opt
         cause: end.cause,
         at_ms: written.parse::<jiff::Timestamp>().ok()?.as_millisecond(),
         pause_ms: None,
+        is_pause_estimated: false,
         left_bytes: end.wal_end.map(|end| end.bytes_since(branch.switch)),
         left_commits: end.lost_commits,
     })
@@ -314,8 +347,11 @@ fn record_takeover(cx: &mut Context<'_>, takeover: &mut Takeover, timeline: Time
     let old = view.map_or(takeover.old_key.as_ref(), |view| view.member(takeover.from.as_ref()?));
     let ended = branch.map_or(Timeline(timeline.0.saturating_sub(1)), |branch| branch.timeline);
     let end = takeover.own_end.clone().or_else(|| LeadershipEnd::of(old?)).filter(|end| end.timeline == ended);
-    if end.is_none() && takeover.recorded.is_some() {
-        return;
+    // A wait for the first standby is added once, when it is over.
+    let commit_wait_ms = if takeover.had_standbys { takeover.commit_wait_ms } else { 0 };
+    if let (None, Some(recorded)) = (&end, &takeover.recorded) {
+        let change = recorded.clone();
+        return publish(cx, takeover, change, commit_wait_ms);
     }
     let free_ms = writable_ms.saturating_sub(takeover.unlocked_ms);
     let is_own = takeover.from.as_ref() == Some(&cx.seen.node.name);
@@ -345,7 +381,7 @@ fn record_takeover(cx: &mut Context<'_>, takeover: &mut Takeover, timeline: Time
     };
     // Unless its commits waited for a standby, a deposed leader has accepted writes that this member does not have.
     let frozen = end.as_ref().filter(|_| takeover.is_deposed && !is_synchronous);
-    let estimated = || estimated().map(|ms| frozen.and_then(|end| frozen_pause(end, at_ms, free_ms..ms)).unwrap_or(ms));
+    let measured = measured.or_else(|| frozen_pause(frozen?, at_ms, free_ms..estimated()?));
     let left = |end: Lsn| Some(end.bytes_since(branch?.switch));
     let published = || match recorded {
         Some(recorded) => recorded.left_bytes,
@@ -358,12 +394,19 @@ fn record_takeover(cx: &mut Context<'_>, takeover: &mut Takeover, timeline: Time
         cause,
         at_ms,
         pause_ms: measured.or_else(estimated),
+        is_pause_estimated: measured.is_none() && estimated().is_some(),
         left_bytes: end.as_ref().and_then(|end| left(end.wal_end?)).or_else(published),
         left_commits: end.and_then(|end| end.lost_commits),
     };
-    if takeover.recorded.as_ref() != Some(&change) {
-        takeover.recorded = Some(change.clone());
-        cx.step(Step::RecordLeaderChange(change));
+    publish(cx, takeover, change, commit_wait_ms);
+}
+
+/// Writes the record unless it is the same as before. `change` lacks the time in which the new leader's commits waited.
+fn publish(cx: &mut Context<'_>, takeover: &mut Takeover, change: LeaderChange, commit_wait_ms: u64) {
+    if takeover.recorded.as_ref() != Some(&change) || takeover.recorded_wait_ms != commit_wait_ms {
+        let pause_ms = change.pause_ms.map(|ms| ms.saturating_add(commit_wait_ms));
+        (takeover.recorded, takeover.recorded_wait_ms) = (Some(change.clone()), commit_wait_ms);
+        cx.step(Step::RecordLeaderChange(LeaderChange { pause_ms, ..change }));
     }
 }
 

@@ -232,8 +232,17 @@ pub struct Takeover {
     pub last_lsn: Lsn,
     /// When this member's server accepted writes: monotonic, and in milliseconds since the epoch.
     pub writable: Option<(u64, i64)>,
-    /// What was recorded last.
+    /// For how long after that its commits were seen waiting for a first standby, in milliseconds.
+    #[serde(default)]
+    pub commit_wait_ms: u64,
+    /// Since then it has had the standbys that its commits need.
+    #[serde(default)]
+    pub had_standbys: bool,
+    /// What was recorded last, without that wait.
     pub recorded: Option<LeaderChange>,
+    /// The wait that was added to it, in milliseconds.
+    #[serde(default)]
+    pub recorded_wait_ms: u64,
 }
 
 /// The WAL receiver of this standby.

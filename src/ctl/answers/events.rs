@@ -116,7 +116,8 @@ pub fn operation_events(operation: &Operation) -> Vec<Event> {
         let mut parts = vec![format!("accepts writes on timeline {}", change.timeline)];
         let old = change.from.as_ref().map_or("the old leader", |from| from.as_str());
         parts.extend(change.cause.describe(old));
-        parts.extend(change.pause_ms.map(|pause| format!("no writes for {:.1} s", pause as f64 / 1000.0)));
+        let pause = change.pause_text(|ms| format!("{:.1} s", ms as f64 / 1000.0));
+        parts.extend(pause.map(|pause| format!("no writes for {pause}")));
         parts.extend(change.left_bytes.filter(|left| *left > 0).map(|left| format!("{} of WAL lost", bytes(left))));
         parts.extend(change.left_commits.filter(|left| *left > 0).map(|left| format!("{left} commits lost")));
         events.push(event(change.at_ms, Some(&change.to), &parts.join("; ")));
@@ -214,6 +215,7 @@ mod tests {
             pause_ms: Some(230),
             left_bytes: Some(0),
             left_commits: None,
+            is_pause_estimated: false,
         };
         let outcome = OperationOutcome { at_ms: 30, result: OperationResult::Done, message: None };
         let operation = Operation {

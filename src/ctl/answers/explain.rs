@@ -477,7 +477,7 @@ pub fn takeover(leader: &str, view: &ClusterView, operations: &Operations, now_m
         return Some(format!("{leader} has led for {}", span(now_ms.saturating_sub(began.at_ms) / 1000)));
     };
     let why = cause(operation).map(|cause| format!(": {cause}")).unwrap_or_default();
-    let cost = change.pause_ms.map(|ms| format!("; no server accepted writes for {}", pause(ms))).unwrap_or_default();
+    let cost = change.pause_text(pause).map(|it| format!("; no server accepted writes for {it}")).unwrap_or_default();
     Some(format!("{leader} has led for {}{why}{cost}", span(now_ms.saturating_sub(change.at_ms) / 1000)))
 }
 

@@ -62,6 +62,8 @@ pub struct RecordedLeaderChange {
     pub cause: String,
     /// How long no server accepted writes.
     pub write_pause_seconds: Option<f64>,
+    /// That time is an estimate, because the old leader has not reported when its writes ended.
+    pub write_pause_is_estimate: bool,
     /// WAL of the old leader that the new timeline does not contain.
     pub left_wal_bytes: Option<u64>,
     /// How many commits this WAL contains; null until the old leader follows the new one.

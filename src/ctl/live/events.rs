@@ -39,7 +39,7 @@ pub(super) fn describe(operation: &Operation, change: &LeaderChange) -> Vec<Stri
         None => change.cause.describe(change.from.as_ref().map_or("the old leader", |from| from.as_str())),
     };
     sentences.extend(cause.map(|cause| format!("Cause: {cause}.")));
-    let pause = change.pause_ms.map(|pause| format!("no writes for {:.1} s", pause as f64 / 1000.0));
+    let pause = change.pause_text(|ms| format!("{:.1} s", ms as f64 / 1000.0)).map(|it| format!("no writes for {it}"));
     let commits = change.left_commits.map_or_else(String::new, |commits| format!(" with {commits} commits"));
     let lost = change.left_bytes.map(|left| format!("{} of WAL{commits} lost", bytes(left)));
     let cost: Vec<String> = pause.into_iter().chain(lost).collect();

@@ -156,6 +156,7 @@ fn the_last_change_has_its_cause_its_cost_and_the_decisions_around_it() {
         pause_ms: Some(1400),
         left_bytes: Some(0),
         left_commits: None,
+        is_pause_estimated: false,
     };
     let mut operations = Operations::default();
     operations.put_leader_change(&change);

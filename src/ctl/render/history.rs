@@ -56,7 +56,7 @@ impl Line<'_> {
         let from = from.filter(|from| !from.is_empty() && !leader.is_empty() && *from != leader);
         let leader = from.map_or(leader.clone(), |from| format!("{from} -> {leader}"));
         let unknown = || "unknown".to_owned();
-        let pause = self.change().map(|change| change.pause_ms.map_or_else(unknown, pause)).unwrap_or_default();
+        let pause = self.change().map(|change| change.pause_text(pause).unwrap_or_else(unknown)).unwrap_or_default();
         let left = self.change().map(lost).unwrap_or_default();
         let reason = if reason.trim() == PROMOTED { "promotion".to_owned() } else { reason };
         let why = self.operation.and_then(cause).unwrap_or(reason);
@@ -80,6 +80,7 @@ impl Line<'_> {
             actor: self.operation.and_then(|operation| operation.actor.clone()),
             comment: self.operation.and_then(|operation| operation.reason.clone()),
             write_pause_seconds: self.change().and_then(|change| change.pause_ms).map(|ms| ms as f64 / 1e3),
+            write_pause_is_estimate: self.change().is_some_and(|change| change.is_pause_estimated),
             left_wal_bytes: self.change().and_then(|change| change.left_bytes),
             left_commits: self.change().and_then(|change| change.left_commits),
         }

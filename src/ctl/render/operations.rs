@@ -80,7 +80,7 @@ pub fn one((operation, (state, message)): &ShownOperation<'_>, zone: &TimeZone, 
     if let Some(change) = &operation.leader_change {
         let from = change.from.as_ref().map(|from| format!("{from} -> ")).unwrap_or_default();
         line("leader", &format!("{from}{}, timeline {}", change.to, change.timeline), Shade::Plain);
-        line("outage", &change.pause_ms.map_or_else(|| "not known".to_owned(), pause), Shade::Plain);
+        line("outage", &change.pause_text(pause).unwrap_or_else(|| "not known".to_owned()), Shade::Plain);
         line("lost WAL", &change.left_bytes.map_or_else(|| "not known".to_owned(), bytes), Shade::Plain);
     }
     for (index, step) in operation.steps.iter().enumerate() {
@@ -147,6 +147,7 @@ fn entry(operation: &Operation, (state, message): &OperationStatus) -> Operation
         cause: change.cause.as_str().to_owned(),
         write_pause_seconds: change.pause_ms.map(|ms| ms as f64 / 1e3),
         left_wal_bytes: change.left_bytes,
+        write_pause_is_estimate: change.is_pause_estimated,
         left_commits: change.left_commits,
     });
     OperationEntry {

@@ -73,6 +73,7 @@ mod tests {
                 pause_ms: None,
                 left_bytes: None,
                 left_commits: None,
+                is_pause_estimated: false,
             };
             operations.put_leader_change(&change);
         }

@@ -473,3 +473,51 @@ fn a_record_is_completed_after_a_second_promotion() {
     let is_completed = |step: &Step| matches!(step, Step::RecordLeaderChange(it) if (it.timeline.0, it.cause, it.left_bytes) == (2, Cause::Dcs, Some(500)));
     assert!(leads.play(&[kept]).steps.iter().any(is_completed));
 }
+
+/// The cause is what has stopped the server first, and the outage begins when commits were last acknowledged.
+#[test]
+fn a_leader_without_the_dcs_reports_what_stopped_its_writes() {
+    let without_dcs = |commit_wait_ms: Option<u64>| {
+        let mut leads = scenario("a", cluster().build()).running(true);
+        leads.seen.instance.monitor.as_mut().unwrap().commit_wait_ms = commit_wait_ms;
+        leads.seen.view = Snapshot::Unreachable("refused".into());
+        leads.memory = leads.decide().memory;
+        leads
+    };
+    for (commit_wait_ms, ago_ms) in [(None, None), (Some(1_400), Some(1_400)), (Some(3_600_000), Some(30_000))] {
+        let leads = without_dcs(commit_wait_ms);
+        let end = leads.memory.leader_change.end.unwrap();
+        assert_eq!((end.cause, end.at_ms.map(|at| leads.seen.wall_ms - at)), (Cause::Dcs, ago_ms));
+    }
+    // The next cycle is 100 ms later. Without a lease, the guard has stopped the server.
+    for (down_ms, lease_ms, cause) in [(400, 5_000, Cause::Server), (90, 5_000, Cause::Dcs), (400, 0, Cause::Dcs)] {
+        let mut down = without_dcs(None).stopped("in production");
+        down.seen.now_ms += 100;
+        (down.seen.instance.down_ms, down.seen.leads_until_ms) = (Some(down_ms), Some(down.seen.now_ms + lease_ms));
+        assert_eq!(down.decide().memory.leader_change.end.unwrap().cause, cause, "{down_ms} {lease_ms}");
+    }
+}
+
+#[test]
+fn the_outage_lasts_until_the_first_commits_have_a_standby() {
+    let measured = json!({"timeline": 1, "cause": "server", "at_ms": 5, "released_after_ms": 120});
+    for report in [measured, json!(null)] {
+        let mut leads = takeover(cluster(), end(report.clone()));
+        let mut cycle = |names: &str, do_commits_wait: bool| {
+            let monitor = leads.seen.instance.monitor.as_mut().unwrap();
+            monitor.synchronous_standby_names = names.to_owned();
+            monitor.waiting_commits = do_commits_wait.then(|| "7".to_owned()).into_iter().collect();
+            let decision = leads.play(&[kept, history_read]);
+            let change = recorded(&decision).cloned();
+            (leads.memory, leads.seen.done) = (decision.memory, StepOutcomes::default());
+            leads.seen.now_ms += 1_000;
+            change
+        };
+        let first = cycle("ANY 1 (a)", false).unwrap();
+        assert_eq!(first.is_pause_estimated, report.is_null());
+        assert_eq!(cycle("ANY 1 (a)", true), None, "no write in every cycle");
+        let added_ms = cycle("", false).unwrap().pause_ms.unwrap() - first.pause_ms.unwrap();
+        assert!((1_000..1_100).contains(&added_ms), "{added_ms}");
+        assert_eq!((cycle("ANY 1 (a)", true), cycle("", false)), (None, None), "a later wait is another outage");
+    }
+}

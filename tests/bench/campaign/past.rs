@@ -33,14 +33,18 @@ fn outages(rows: &[Acknowledged]) -> Vec<Outage> {
 }
 
 /// The differences between the recorded changes of the leader and the rows of the clients.
-pub fn differences(fault: Fault, rows: &[Acknowledged], lost: usize, changes: &[Value]) -> Vec<String> {
+pub fn differences(fault: Fault, rows: &[Acknowledged], lost: &[Acknowledged], changes: &[Value]) -> Vec<String> {
     let mut differences = Vec::new();
+    let kept: Vec<Acknowledged> = rows.iter().filter(|row| lost.iter().all(|it| it.id != row.id)).copied().collect();
     for outage in outages(rows) {
         let Outage { timeline, least, most } = outage;
         let Some(change) = changes.iter().find(|change| change["timeline"] == timeline) else {
             differences.push(format!("timeline {timeline} has no record; no writes for {least:.2?} to {most:.2?}"));
             continue;
         };
+        // An estimate begins with the last row that the new leader has.
+        let since_kept = outages(&kept).into_iter().find(|it| it.timeline == timeline).map(|it| it.most);
+        let most = since_kept.filter(|_| change["write_pause_is_estimate"] == true).unwrap_or(most);
         let text = format!("timeline {timeline}, {}", change["cause"].as_str().unwrap_or_default());
         match change["write_pause_seconds"].as_f64().map(Duration::from_secs_f64) {
             Some(pause) if pause > most + TOLERANCE || (pause + TOLERANCE < least && !fault.hides_server()) => {
@@ -54,7 +58,7 @@ pub fn differences(fault: Fault, rows: &[Acknowledged], lost: usize, changes: &[
         if !fault.causes().contains(&cause) {
             differences.push(format!("timeline {timeline}: the cause is not `{cause}`"));
         }
-        if lost == 0 && change["left_commits"].as_u64().is_some_and(|commits| commits > 3) {
+        if lost.is_empty() && change["left_commits"].as_u64().is_some_and(|commits| commits > 3) {
             differences.push(format!("{text}: reported {} lost commits, not 0", change["left_commits"]));
         }
     }

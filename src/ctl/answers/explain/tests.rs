@@ -145,6 +145,7 @@ fn the_takeover_of_the_leader_has_its_cause_and_cost() {
             pause_ms,
             left_bytes: None,
             left_commits: None,
+            is_pause_estimated: false,
         });
     }
     let expected = "a has led for 60 s: PostgreSQL on x failed; no server accepted writes for 0.31 s";
