@@ -145,15 +145,14 @@ impl Fault {
     pub fn causes(self) -> &'static [&'static str] {
         match self {
             Self::AgentKilled | Self::BothKilled => &["agent"],
-            // The other members get no answer, as from a host that has failed.
-            Self::AgentFrozen | Self::BothFrozen => &["agent", "host"],
+            // The other members get no answer, as from a host that has failed. An agent that continues before they have
+            // a record reports that its lease has ended.
+            Self::AgentFrozen | Self::BothFrozen => &["agent", "host", "lease"],
             Self::PostmasterKilled | Self::ServerFrozen | Self::DiskFull => &["server"],
-            Self::Suspended => &["host", "lease", "dcs"],
+            Self::Suspended | Self::ResumedIsolated => &["host", "lease", "dcs"],
             // The kernel of the test goes on, and refuses connections.
             Self::PowerCut | Self::PowerFailure => &["host", "agent"],
-            Self::ResumedIsolated | Self::CablePulled | Self::NoIncoming | Self::NoOutgoing | Self::CutFromPeers => {
-                &["host", "dcs"]
-            }
+            Self::CablePulled | Self::NoIncoming | Self::NoOutgoing | Self::CutFromPeers => &["host", "dcs"],
             Self::EtcdLeaderKilled | Self::EtcdLeaderFrozen | Self::EtcdWithoutQuorum | Self::CutFromEtcd => &["dcs"],
             Self::CutFromPostgres | Self::CutFromRest | Self::PacketLoss => &["dcs", "host", "lease"],
             Self::KilledInRewind => &["host", "dcs"],

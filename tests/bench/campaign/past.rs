@@ -1,6 +1,6 @@
 //! Compares what the cluster reports about changes of its leader with what the clients have seen.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
@@ -16,34 +16,40 @@ struct Outage {
     timeline: u64,
     /// From the last row on an earlier timeline until the server last refused a row.
     least: Duration,
-    /// Until the first acknowledged row.
+    /// From when that row began to wait for its commit until the first acknowledged row.
     most: Duration,
 }
 
-/// The outages between these rows, which are in the order of their acknowledgement.
-fn outages(rows: &[Acknowledged]) -> Vec<Outage> {
-    let changes = rows.windows(2).filter(|pair| pair[0].timeline < pair[1].timeline);
+/// The outages between these rows, which are in the order of their acknowledgement. What was before the fault `began`
+/// belongs to the previous one.
+fn outages(rows: &[Acknowledged], began: Instant) -> Vec<Outage> {
+    let changes = rows.windows(2).filter(|pair| pair[0].timeline < pair[1].timeline && pair[1].at > began);
     changes
         .map(|pair| Outage {
             timeline: pair[1].timeline,
-            least: pair[1].refused.saturating_duration_since(pair[0].at),
-            most: pair[1].at - pair[0].at,
+            least: pair[1].refused.saturating_duration_since(pair[0].at.max(began)),
+            most: pair[1].at - pair[0].sent,
         })
         .collect()
 }
 
 /// The differences between the recorded changes of the leader and the rows of the clients.
-pub fn differences(fault: Fault, rows: &[Acknowledged], lost: &[Acknowledged], changes: &[Value]) -> Vec<String> {
+pub fn differences(
+    (fault, began): (Fault, Instant),
+    rows: &[Acknowledged],
+    lost: &[Acknowledged],
+    changes: &[Value],
+) -> Vec<String> {
     let mut differences = Vec::new();
     let kept: Vec<Acknowledged> = rows.iter().filter(|row| lost.iter().all(|it| it.id != row.id)).copied().collect();
-    for outage in outages(rows) {
+    for outage in outages(rows, began) {
         let Outage { timeline, least, most } = outage;
         let Some(change) = changes.iter().find(|change| change["timeline"] == timeline) else {
             differences.push(format!("timeline {timeline} has no record; no writes for {least:.2?} to {most:.2?}"));
             continue;
         };
         // An estimate begins with the last row that the new leader has.
-        let since_kept = outages(&kept).into_iter().find(|it| it.timeline == timeline).map(|it| it.most);
+        let since_kept = outages(&kept, began).into_iter().find(|it| it.timeline == timeline).map(|it| it.most);
         let most = since_kept.filter(|_| change["write_pause_is_estimate"] == true).unwrap_or(most);
         let text = format!("timeline {timeline}, {}", change["cause"].as_str().unwrap_or_default());
         match change["write_pause_seconds"].as_f64().map(Duration::from_secs_f64) {

@@ -158,7 +158,8 @@ impl<'a> ShardReport<'a> {
             let give_up = Instant::now() + RECORD_LIMIT;
             loop {
                 let changes = hosts.leader_changes().unwrap_or_default();
-                outcome.false_reports = past::differences(outcome.injection.fault, &rows, &outcome.lost, &changes);
+                outcome.false_reports =
+                    past::differences((outcome.injection.fault, outcome.began), &rows, &outcome.lost, &changes);
                 if outcome.false_reports.is_empty() || Instant::now() > give_up {
                     break;
                 }
