@@ -96,6 +96,8 @@ fn promises(cluster: &Cluster) -> usize {
 async fn lose_host(cluster: &mut Cluster, leader: usize, dcs: Option<&etcd::Server>, writer: &Writer) -> bool {
     let (began, before) = (Instant::now(), promises(cluster));
     dcs.into_iter().for_each(etcd::Server::freeze);
+    // The agent would start another guard, which releases the key.
+    cluster.signal_agent(leader, "STOP");
     signal(cluster.guard(leader).unwrap(), "KILL");
     cluster.kill_agent(leader);
     cluster.kill_postmaster(leader);

@@ -157,8 +157,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     found.is_restored = files.is_restored;
     found.has_backup_label = files.has_backup_label;
     found.system_id = files.system_id;
-    found.shortage = files.shortage;
-    found.missing_volume = files.missing_volume;
+    (found.shortage, found.missing_volume) = (files.shortage, files.missing_volume);
     found.control_error = files.control_error;
     found.copy_idle_ms = files.copy_idle.map(as_ms);
     // At the end, because these durations count up to the observation.
