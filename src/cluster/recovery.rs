@@ -1,5 +1,7 @@
 //! Lost tables that are copied from a backup into the running cluster.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::printable::is_control_code;
@@ -48,6 +50,11 @@ impl TableSelection {
         if self.whole && (self.dbname.is_none() || self.into_database.is_none()) {
             return Err("a whole database needs its name, and one for the copy".to_owned());
         }
+        if let Some((one, other)) = self.namesakes() {
+            return Err(format!(
+                "{one} and {other} cannot be in one schema; recover them one by one, each with its own --into"
+            ));
+        }
         let is_name = |name: &str| (1..=LONGEST_NAME).contains(&name.len()) && !name.contains(is_control_code);
         if !is_name(&self.into) || self.into.starts_with("pg_") {
             return Err(format!("'{}' is not a valid name for the new schema", self.into));
@@ -56,6 +63,17 @@ impl TableSelection {
             Some(name) => Err(format!("'{name}' is not a valid name for the new database")),
             None => Ok(()),
         }
+    }
+
+    /// Two tables with the same name in different schemas. Names with quotes are compared in the restored copy.
+    fn namesakes(&self) -> Option<(&str, &str)> {
+        let mut plain = self.tables.iter().filter(|name| !name.contains('"'));
+        let mut seen = BTreeMap::new();
+        plain.find_map(|name| {
+            let (schema, table) = name.rsplit_once('.').unwrap_or(("public", name));
+            let (other_schema, other) = *seen.entry(table.to_ascii_lowercase()).or_insert((schema, name.as_str()));
+            (!other_schema.eq_ignore_ascii_case(schema)).then_some((other, name.as_str()))
+        })
     }
 
     /// Checks the room for tables of this size in bytes. The leader also holds the file of `pg_dump`, and a replica
@@ -86,6 +104,9 @@ pub struct RecoveredTables {
     /// What depended on these tables and is not in the cluster any more either: `view shop.large_orders`.
     #[serde(default)]
     pub also_gone: Vec<String>,
+    /// What the operator must know besides, each as a sentence.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// A whole database was copied. `tables` is empty then.
     #[serde(default)]
     pub database: Option<RecoveredDatabase>,
@@ -104,8 +125,11 @@ pub struct RecoveredDatabase {
     pub bytes: i64,
     /// The cluster still has a database with the name of the original.
     pub exists: bool,
-    /// The roles that it names and the cluster lacks. If there are any, owners and permissions were not copied.
+    /// The roles that it names and the cluster lacks. Their permissions were not copied.
     pub missing_roles: Vec<String>,
+    /// The statements that let those into the copy who could connect to the original.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub grants: Vec<String>,
 }
 
 /// A table that was copied into the running cluster. All names are quoted if a statement needs that.
@@ -117,12 +141,15 @@ pub struct RecoveredTable {
     pub copy: String,
     /// The schema of the original.
     pub schema: String,
-    /// Number of rows.
+    /// Number of rows that have arrived, with those of its partitions and children.
     pub rows: i64,
     /// Size with indexes, in bytes.
     pub bytes: i64,
     /// The cluster still has a table with the name of the original.
     pub exists: bool,
+    /// The statements that add the rows which the original lacks, or that put the copy in its place if it is gone.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub statements: Vec<String>,
 }
 
 #[cfg(test)]
@@ -156,6 +183,8 @@ mod tests {
         for wrong in [selected(&[], None, "new"), selected(&["a"], Some("s"), "new")] {
             assert!(wrong.unwrap_err().contains("either tables or a schema"));
         }
+        assert!(selected(&["a.t", "B.T"], None, "new").unwrap_err().starts_with("a.t and B.T cannot be in one schema"));
+        assert_eq!(selected(&["t", "public.t", "a.u"], None, "new"), Ok(()));
         for into in ["", "pg_new", "a\nb", &"x".repeat(64)] {
             assert!(selected(&["a"], None, into).unwrap_err().contains("not a valid name"), "{into}");
         }

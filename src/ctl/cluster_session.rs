@@ -541,6 +541,11 @@ impl<'a> ClusterSession<'a> {
         self.context.ui.message(line)
     }
 
+    /// Prints a message that contains a statement.
+    pub(super) fn verbatim(&self, line: &str) -> Result<(), CtlError> {
+        self.context.ui.verbatim(line)
+    }
+
     /// Prints a warning.
     pub(super) fn warn(&self, line: &str) -> Result<(), CtlError> {
         self.context.ui.warn(line)

@@ -259,6 +259,11 @@ impl Ui {
         self.put(self.messages(), &[&self.folded(&self.escape(text), self.message_width()), "\n"])
     }
 
+    /// Like [`Ui::message`], for a statement that is to be pasted: a line break could fall into a quoted name.
+    pub fn verbatim(&self, text: &str) -> Result<(), CtlError> {
+        self.put(self.messages(), &[&self.escape(text), "\n"])
+    }
+
     /// Like [`Ui::message`], for coloured text.
     pub fn message_styled(&self, text: &str) -> Result<(), CtlError> {
         self.put(self.messages(), &[&printable::coloured(text), "\n"])

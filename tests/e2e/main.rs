@@ -52,6 +52,7 @@ mod kubernetes;
 mod large;
 mod load_balancers;
 mod local_access;
+mod many_objects;
 mod migration;
 mod migration_guide;
 mod mixed;
@@ -74,6 +75,7 @@ mod process;
 #[path = "../dcs_contract/proxy.rs"]
 mod proxy;
 mod recover;
+mod recover_owners;
 mod replicas;
 mod repositories;
 mod restore;

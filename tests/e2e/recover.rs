@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use tokio_postgres::{NoTls, SimpleQueryMessage};
 
 use crate::backup::backups;
 use crate::harness::{AgentKind, Cluster, Store, stderr};
+use crate::many_objects::value_in;
 
 const LONG: Duration = Duration::from_secs(90);
 
@@ -70,7 +70,7 @@ async fn dropped_tables_come_back_while_the_cluster_runs() {
         "foreign key orders_customer_fkey of public.orders",
         "trigger touch of public.orders",
         "default of column note of public.orders",
-        "large objects of column scan of recovered.orders",
+        "large objects of column scan of public.orders",
         "Also gone since then: view public.large_orders;",
         "ALTER TABLE recovered.events SET SCHEMA public",
     ] {
@@ -95,7 +95,7 @@ async fn dropped_tables_come_back_while_the_cluster_runs() {
         ["recover", "e2e", "--schema", "public", "--to-name", "before", "--into", "old", "--dbname", "postgres"];
     let (out, err) = cluster.run_ctl_with_stderr(&again);
     let said = (out + &err).split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(said.contains("INSERT INTO public.customers SELECT * FROM old.customers"), "{said}");
+    assert!(said.contains("INSERT INTO public.customers (id) SELECT id FROM old.customers"), "{said}");
     cluster.assert_rows(value(&cluster, "SELECT count(*) FROM old.orders").await, "100");
 
     cluster.sql(0, "CREATE PUBLICATION every FOR ALL TABLES").await.unwrap();
@@ -110,7 +110,8 @@ async fn dropped_tables_come_back_while_the_cluster_runs() {
 async fn a_killed_agent_leaves_nothing(cluster: &mut Cluster) {
     let hold = "DROP PUBLICATION every;
         CREATE FUNCTION hold() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_catalog.pg_sleep(60); END $$;
-        CREATE EVENT TRIGGER hold ON ddl_command_end WHEN TAG IN ('CREATE INDEX') EXECUTE FUNCTION hold()";
+        CREATE EVENT TRIGGER hold ON ddl_command_end WHEN TAG IN ('CREATE INDEX') EXECUTE FUNCTION hold();
+        ALTER EVENT TRIGGER hold ENABLE ALWAYS";
     cluster.sql(0, hold).await.unwrap();
     let args = "recover e2e --to-name before --table orders --dbname postgres --into killed --no-wait";
     cluster.run_ctl(&args.split(' ').collect::<Vec<_>>());
@@ -124,15 +125,13 @@ async fn a_killed_agent_leaves_nothing(cluster: &mut Cluster) {
     assert_eq!(value(cluster, "SELECT count(*) FROM pg_namespace WHERE nspname = 'killed'").await, "0");
     let programs = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'pg_restore'";
     cluster.until("the end of pg_restore", LONG, async || value(cluster, programs).await == "0").await;
+    cluster.sql(0, "DROP EVENT TRIGGER hold").await.unwrap();
+    recover(cluster, &["--table", "orders", "--dbname", "postgres", "--into", "killed"]);
+    assert_eq!(value(cluster, "SELECT count(*) FROM pg_namespace WHERE nspname LIKE 'pgherd%'").await, "0");
 }
 
 async fn in_database(cluster: &Cluster, name: &str, query: &str) -> String {
-    let (client, connection) =
-        tokio_postgres::connect(&format!("{} dbname='{name}'", cluster.dsn(0)), NoTls).await.unwrap();
-    tokio::spawn(connection);
-    let answers = client.simple_query(query).await.unwrap_or_else(|error| panic!("{query}: {error:?}"));
-    let first = answers.iter().find_map(|it| if let SimpleQueryMessage::Row(row) = it { row.get(0) } else { None });
-    first.unwrap_or_default().to_owned()
+    value_in(cluster, 0, name, query).await
 }
 
 /// A database with an owner and a locale of its own, and so many further tables, each with a foreign key.

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::ClusterView;
 use crate::cluster::backup::BackupWork;
-use crate::cluster::recovery::{RecoveredDatabase, RecoveredTables, TableSelection};
+use crate::cluster::recovery::{RecoveredDatabase, RecoveredTable, RecoveredTables, TableSelection};
 use crate::ctl::backups;
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
@@ -20,9 +20,9 @@ use crate::ctl::{Context, CtlError, Exit};
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
 The leader restores a backup beside its data while the cluster continues to run, and copies the tables with their \
-indexes, constraints and sequences into a new schema. Nothing is replaced. What refers to other tables or functions is \
-not copied, and named. Only superusers can read the copies at first. A whole database is copied into a new one, with its owners \
-and permissions.
+indexes, constraints and sequences into a new schema. Nothing is replaced. What refers to other tables is \
+not copied, and named. The copies keep their owners and permissions, but only superusers can enter the schema. A whole database \
+is copied into a new one.
 Examples:
   pgherdctl recover demo --table public.orders --to \"12:00\"
   pgherdctl recover demo --schema shop --dbname app --to-name before-upgrade --into old_shop
@@ -124,8 +124,14 @@ pub(super) async fn run(context: &Context<'_>, args: &RecoverArgs) -> Result<Exi
     }
     let state = backups::wait_for_end(&session, &view, &client, leader, (&answer, BackupWork::Drill)).await?;
     match state.ended.map_or((None, None), |ended| (ended.problem, ended.recovered)) {
-        (None, Some(RecoveredTables { database: Some(database), .. })) => report_database(&session, &database),
-        (None, Some(recovered)) => report(&session, &recovered, selection.into_database.is_none()),
+        (None, Some(recovered)) => {
+            match &recovered.database {
+                Some(database) => report_database(&session, &recovered, database)?,
+                None => report(&session, &recovered, selection.into_database.is_none())?,
+            }
+            recovered.warnings.iter().try_for_each(|warning| session.warn(warning))?;
+            Ok(Exit::Done)
+        }
         (why, _) => {
             let error = CtlError::new("no table was copied, and the cluster is unchanged");
             let error = error.because(why.unwrap_or_else(|| "the result is not known".to_owned()));
@@ -151,25 +157,43 @@ async fn fullest_replica(
     Ok(known.into_iter().min_by_key(|(_, free)| *free))
 }
 
-fn report_database(session: &ClusterSession<'_>, database: &RecoveredDatabase) -> Result<Exit, CtlError> {
+/// Prints statements so that they can be pasted: each on a line of its own, and several as one transaction.
+fn advise(session: &ClusterSession<'_>, purpose: &str, statements: &[String]) -> Result<(), CtlError> {
+    match statements {
+        [] => Ok(()),
+        [one] => session.verbatim(&format!("{purpose}: {one};")),
+        several => {
+            session.message(&format!("{purpose}:"))?;
+            let all = std::iter::once("BEGIN").chain(several.iter().map(String::as_str)).chain(["COMMIT"]);
+            all.into_iter().try_for_each(|statement| session.verbatim(&format!("  {statement};")))
+        }
+    }
+}
+
+fn report_database(
+    session: &ClusterSession<'_>,
+    recovered: &RecoveredTables,
+    database: &RecoveredDatabase,
+) -> Result<(), CtlError> {
+    const NEVER_COPIED: &str = "publications, subscriptions, the database's settings, and the permission to connect";
     let RecoveredDatabase { original, copy, .. } = database;
     let (tables, size) = (counted(database.tables.unsigned_abs(), "table"), bytes(database.bytes.unsigned_abs()));
     session.result(&format!("Database {original} copied into {copy}: {tables}, {size}"))?;
     if !database.missing_roles.is_empty() {
         let roles = database.missing_roles.join(", ");
-        session.warn(&format!("owners and permissions were not copied, because roles are gone: {roles}"))?;
+        session.warn(&format!("these roles are gone, and their permissions were not copied: {roles}"))?;
     }
-    session
-        .message("Not copied: publications, subscriptions, the database's settings, and the permission to connect")?;
-    if !database.exists {
-        session.message(&format!("To put it back: ALTER DATABASE {copy} RENAME TO {original}"))?;
+    let left_out: Vec<&str> = recovered.left_out.iter().map(String::as_str).chain([NEVER_COPIED]).collect();
+    session.message(&format!("Not copied: {}", left_out.join(", ")))?;
+    advise(session, "To let the others in", &database.grants)?;
+    if database.exists {
+        return Ok(());
     }
-    session.message(&format!("To let others in: GRANT CONNECT, TEMPORARY ON DATABASE {copy} TO …"))?;
-    Ok(Exit::Done)
+    advise(session, "To put it back", &[format!("ALTER DATABASE {copy} RENAME TO {original}")])
 }
 
 /// `is_beside`: the copies are in the database of the originals.
-fn report(session: &ClusterSession<'_>, recovered: &RecoveredTables, is_beside: bool) -> Result<Exit, CtlError> {
+fn report(session: &ClusterSession<'_>, recovered: &RecoveredTables, is_beside: bool) -> Result<(), CtlError> {
     let number = counted(recovered.tables.len() as u64, "table");
     session.result(&format!("{number} copied into database {}", recovered.dbname))?;
     for table in &recovered.tables {
@@ -185,17 +209,20 @@ fn report(session: &ClusterSession<'_>, recovered: &RecoveredTables, is_beside: 
             .message(&format!("Also gone since then: {}; --database brings them", recovered.also_gone.join(", ")))?;
     }
     if !is_beside {
-        return Ok(Exit::Done);
+        return Ok(());
     }
     let (present, gone): (Vec<_>, Vec<_>) = recovered.tables.iter().partition(|table| table.exists);
-    if let Some(table) = gone.first() {
-        session.message(&format!("To put it back: ALTER TABLE {} SET SCHEMA {}", table.copy, table.schema))?;
+    let put_back: Vec<String> = gone.iter().flat_map(|table| table.statements.clone()).collect();
+    advise(session, if gone.len() == 1 { "To put it back" } else { "To put them back" }, &put_back)?;
+    for table in gone.iter().filter(|table| table.statements.is_empty()) {
+        // The agent has an earlier version.
+        session.message(&format!("Move {} and its partitions to the schema {}", table.copy, table.schema))?;
     }
-    if let Some(table) = present.first() {
-        session.message(&format!(
-            "{} still exists. To add lost rows: INSERT INTO {} SELECT * FROM {} WHERE …",
-            table.original, table.original, table.copy
-        ))?;
+    for RecoveredTable { original, copy, statements, .. } in present {
+        match statements.is_empty() {
+            true => session.message(&format!("{original} still exists; compare its rows with those of {copy}"))?,
+            false => advise(session, &format!("{original} still exists. To add the rows that it lacks"), statements)?,
+        }
     }
-    Ok(Exit::Done)
+    Ok(())
 }

@@ -5,9 +5,11 @@
 
 use crate::cluster::recovery::{RecoveredDatabase, RecoveredTables};
 use crate::postgres::PgError;
-use crate::postgres::connection::{CONNECT_LIMIT, PgSession};
+use crate::postgres::connection::PgSession;
 
-use super::{Transfer, failed, quoted, refused, separate, texts};
+use super::gone_roles::{self, GoneRole, STAND_IN};
+use super::separation::{Separated, separate};
+use super::{SESSION, Transfer, connect, failed, loading, quoted, refused, run_each, texts, unlogged};
 
 const INCOMPLETE: &str = "incomplete: pgherdctl recover fills this database";
 
@@ -28,15 +30,22 @@ const CREATE: &str = "
 
 /// Both names as in a statement, the owner, the number of tables, and the size.
 const DESCRIPTION: &str = "SELECT quote_ident(datname), quote_ident($1), pg_get_userbyid(datdba)::text, \
-                           (SELECT count(*) FROM pg_stat_user_tables), pg_database_size(oid) \
+                           (SELECT count(*) FROM pg_stat_user_tables WHERE schemaname !~ '^pg_temp'), \
+                           pg_database_size(oid) \
                            FROM pg_database WHERE datname = current_database()";
 
-/// The owner of the database, and all roles that own something in it or have a permission there.
-const ROLES: &str = "SELECT rolname::text FROM pg_roles r, pg_database d WHERE datname = current_database() AND (r.oid = datdba \
-                     OR EXISTS (SELECT FROM pg_shdepend WHERE dbid = d.oid AND refobjid = r.oid))";
+/// The statements that give the database `$1` the permissions of the present one, except those of the roles whose names
+/// begin with `$2`.
+const PERMISSIONS: &str = "
+    SELECT format('GRANT %s ON DATABASE %I TO %s', string_agg(privilege_type, ', ' ORDER BY privilege_type), $1::text,
+                  coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'))
+      FROM pg_database, aclexplode(coalesce(datacl, acldefault('d', datdba)))
+     WHERE datname = current_database() AND grantee <> datdba AND NOT starts_with(pg_get_userbyid(grantee), $2)
+     GROUP BY grantee ORDER BY 1";
 
-const MISSING_ROLES: &str =
-    "SELECT name FROM unnest($1::text[]) AS name EXCEPT SELECT rolname::text FROM pg_roles ORDER BY 1";
+/// An extension that only one database of a cluster can have: the statement that drops it, and its description.
+const CRON: &str = "SELECT 'DROP EXTENSION pg_cron', 'extension pg_cron with its jobs (only one database can have it)' \
+                    FROM pg_extension WHERE extname = 'pg_cron'";
 
 /// The statements that drop all other tables and views, except those of extensions.
 const DROP_OTHERS: &str = "
@@ -62,57 +71,81 @@ pub(super) async fn check_name(cluster: &PgSession, name: &str) -> Result<(), Pg
 pub(super) async fn copy(transfer: &Transfer<'_>, name: &str) -> Result<RecoveredTables, PgError> {
     let installation = transfer.installation;
     let cluster = installation.connect(&installation.superuser_params()).await?;
-    cluster.batch_execute("SET statement_timeout = 0").await.map_err(failed)?;
-    let exists = cluster.query_opt(COMMENT, &[&transfer.dbname]).await.map_err(failed)?.is_some();
-    let (found, owner) = match transfer.selection.whole {
-        true => describe(transfer, &cluster, name, exists).await?,
-        false => (keep_only_tables(transfer, exists).await?, None),
-    };
-    let create: String = transfer.copy.query_one(CREATE, &[&name]).await.map_err(failed)?.get(0);
-    let (new, run) = (quoted(name), async |statement: String| cluster.batch_execute(&statement).await.map_err(failed));
+    cluster.batch_execute(SESSION).await.map_err(failed)?;
     check_name(&cluster, name).await?;
-    run(format!("DROP DATABASE IF EXISTS {new}")).await?;
-    run(create).await?;
-    let filled = async {
-        // The original may have been closed to some roles.
-        run(format!("COMMENT ON DATABASE {new} IS '{INCOMPLETE}'; REVOKE ALL ON DATABASE {new} FROM PUBLIC")).await?;
-        transfer.load(name, &[], if owner.is_some() { &[] } else { &["--no-owner", "--no-privileges"] }).await?;
-        let hand_over = owner.as_ref().map(|owner| format!("ALTER DATABASE {new} OWNER TO {}", quoted(owner)));
-        run(format!("COMMENT ON DATABASE {new} IS NULL; {}", hand_over.unwrap_or_default())).await
-    };
-    if let Err(error) = filled.await {
-        if let Err(left) = run(format!("DROP DATABASE {new} WITH (FORCE)")).await {
-            tracing::warn!("the incomplete database {new} is left, and the next attempt replaces it: {left}");
+    let gone = gone_roles::replace(transfer.copy, &cluster).await?;
+    let filled = fill(transfer, &cluster, name, &gone).await;
+    if filled.is_err() {
+        let removed = remove_incomplete(&cluster, name).await;
+        if let Err(left) = removed.and(gone_roles::drop_unused(&cluster, &gone).await) {
+            tracing::warn!("the incomplete database {name} may be left, and the next attempt replaces it: {left}");
         }
-        return Err(error);
     }
-    Ok(RecoveredTables { dbname: name.to_owned(), ..found })
+    filled
 }
 
-/// Describes a whole database. Also returns its owner, if the cluster has all roles that it names.
-async fn describe(
+async fn remove_incomplete(cluster: &PgSession, name: &str) -> Result<(), PgError> {
+    check_name(cluster, name).await?;
+    cluster.batch_execute(&format!("DROP DATABASE IF EXISTS {} WITH (FORCE)", quoted(name))).await.map_err(failed)
+}
+
+async fn fill(
     transfer: &Transfer<'_>,
     cluster: &PgSession,
     name: &str,
+    gone: &[GoneRole],
+) -> Result<RecoveredTables, PgError> {
+    let (copy, new) = (transfer.copy, quoted(name));
+    let exists = cluster.query_opt(COMMENT, &[&transfer.dbname]).await.map_err(failed)?.is_some();
+    let mut left_out = run_each(copy, &copy.query(CRON, &[]).await.map_err(failed)?).await?;
+    let (whole, separated) = match transfer.selection.whole {
+        true => (Some(describe(transfer, name, exists, gone).await?), None),
+        false => (None, Some(keep_only_tables(transfer, exists).await?)),
+    };
+    let create: String = copy.query_one(CREATE, &[&name]).await.map_err(failed)?.get(0);
+    let run = async |statement: String| cluster.batch_execute(&statement).await.map_err(failed);
+    let reset = async || {
+        remove_incomplete(cluster, name).await?;
+        run(create.clone()).await?;
+        // The original may have been closed to some roles.
+        run(format!("COMMENT ON DATABASE {new} IS '{INCOMPLETE}'; REVOKE ALL ON DATABASE {new} FROM PUBLIC")).await
+    };
+    reset().await?;
+    let loaded = loading::load(transfer, name, None, reset()).await?;
+    let mut found = separated.map(|it| it.with_rows(&loaded.rows)).unwrap_or_default();
+    if let Some((database, owner)) = whole {
+        run(format!("ALTER DATABASE {new} OWNER TO {}", quoted(&owner))).await?;
+        left_out.extend(unlogged(copy, "true").await?);
+        found.database = Some(database);
+    }
+    found.left_out.extend(left_out.into_iter().chain(loaded.left_out));
+    found.warnings = gone_roles::drop_unused(&connect(transfer.installation, name).await?, gone).await?;
+    run(format!("COMMENT ON DATABASE {new} IS NULL")).await?;
+    Ok(RecoveredTables { dbname: name.to_owned(), ..found })
+}
+
+/// Describes a whole database. Also returns its owner.
+async fn describe(
+    transfer: &Transfer<'_>,
+    name: &str,
     exists: bool,
-) -> Result<(RecoveredTables, Option<String>), PgError> {
+    gone: &[GoneRole],
+) -> Result<(RecoveredDatabase, String), PgError> {
     let row = transfer.copy.query_one(DESCRIPTION, &[&name]).await.map_err(failed)?;
     let (original, copy, tables, bytes) = (row.get(0), row.get(1), row.get(3), row.get(4));
     transfer.check_room(bytes)?;
-    let roles = texts(&transfer.copy.query(ROLES, &[]).await.map_err(failed)?);
-    let missing_roles = texts(&cluster.query(MISSING_ROLES, &[&roles]).await.map_err(failed)?);
-    let owner = missing_roles.is_empty().then(|| row.get(2));
-    let database = Some(RecoveredDatabase { original, copy, tables, bytes, exists, missing_roles });
-    Ok((RecoveredTables { database, ..RecoveredTables::default() }, owner))
+    let grants = texts(&transfer.copy.query(PERMISSIONS, &[&name, &STAND_IN]).await.map_err(failed)?);
+    let missing_roles = gone.iter().map(|role| role.name.clone()).collect();
+    Ok((RecoveredDatabase { original, copy, tables, bytes, exists, missing_roles, grants }, row.get(2)))
 }
 
 /// Leaves only the selected tables in the database of the copy, and everything that is no table.
-async fn keep_only_tables(transfer: &Transfer<'_>, exists: bool) -> Result<RecoveredTables, PgError> {
+async fn keep_only_tables(transfer: &Transfer<'_>, exists: bool) -> Result<Separated, PgError> {
     let (copy, mut live) = (transfer.copy, None);
     if exists {
-        live = Some(transfer.installation.connect_local(Some(transfer.dbname), "pgherd", CONNECT_LIMIT).await?);
+        live = Some(connect(transfer.installation, transfer.dbname).await?);
     }
-    let found = separate(transfer, live.as_ref()).await?;
+    let found = separate(transfer, live.as_ref(), &transfer.selection.into).await?;
     let before: i64 = copy.query_one(COLUMNS, &[]).await.map_err(failed)?.get(0);
     copy.batch_execute("SET synchronous_commit = off").await.map_err(failed)?;
     for statement in texts(&copy.query(DROP_OTHERS, &[]).await.map_err(failed)?) {

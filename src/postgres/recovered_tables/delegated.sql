@@ -1,0 +1,66 @@
+-- The entries of a dump that may run the code of a database user: a check, a generated column, a domain, or a function
+-- that PostgreSQL evaluates while it reads a definition. $1: the names of the cluster's superusers.
+--
+-- Columns: the entry as contents::Entry::key, the owner unless that is a superuser, and the permissions that it needs.
+WITH RECURSIVE trusted AS (
+    SELECT oid FROM pg_roles WHERE rolname::text = ANY ($1::text[])
+), edges (from_class, from_id, to_class, to_id) AS MATERIALIZED (
+    SELECT refclassid, refobjid, classid, objid FROM pg_depend WHERE objid >= 16384 AND deptype <> 'e'
+    -- The code of a part runs when the whole is used.
+    UNION ALL SELECT 'pg_constraint'::regclass, oid, 'pg_type'::regclass, contypid FROM pg_constraint WHERE contypid <> 0
+    UNION ALL SELECT 'pg_constraint'::regclass, oid, 'pg_class'::regclass, conrelid FROM pg_constraint WHERE contype = 'c'
+    UNION ALL SELECT 'pg_attrdef'::regclass, oid, 'pg_class'::regclass, adrelid FROM pg_attrdef
+    UNION ALL SELECT 'pg_rewrite'::regclass, oid, 'pg_class'::regclass, ev_class FROM pg_rewrite
+    UNION ALL SELECT 'pg_statistic_ext'::regclass, oid, 'pg_class'::regclass, stxrelid FROM pg_statistic_ext
+    UNION ALL SELECT 'pg_class'::regclass, indexrelid, 'pg_class'::regclass, indrelid FROM pg_index
+    UNION ALL SELECT 'pg_class'::regclass, oid, 'pg_type'::regclass, reltype FROM pg_class WHERE relkind = 'c'
+), code (class, id) AS (
+    SELECT 'pg_proc'::regclass::oid, oid FROM pg_proc WHERE proowner NOT IN (TABLE trusted)
+    UNION SELECT 'pg_type'::regclass, oid FROM pg_type WHERE typtype = 'd' AND typowner NOT IN (TABLE trusted)
+    UNION SELECT to_class, to_id FROM code JOIN edges ON (from_class, from_id) = (class, id)
+), objects (class, id, owner, relation) AS (
+    -- Only the owner of both may join a table to its parent.
+    SELECT 'pg_class'::regclass::oid, oid, relowner, oid FROM pg_class c WHERE relkind <> 'c' AND NOT EXISTS (
+        SELECT FROM pg_inherits JOIN pg_class p ON p.oid = inhparent WHERE inhrelid = c.oid AND p.relowner <> c.relowner)
+    UNION ALL SELECT 'pg_type'::regclass, oid, typowner, 0 FROM pg_type WHERE typtype = 'd'
+    UNION ALL SELECT 'pg_constraint'::regclass, k.oid, typowner, 0 FROM pg_constraint k JOIN pg_type t ON t.oid = contypid
+    UNION ALL SELECT 'pg_proc'::regclass, p.oid, proowner, 0 FROM pg_proc p JOIN pg_language l ON l.oid = prolang
+        WHERE lanpltrusted AND (proargdefaults IS NOT NULL OR prosrc = '')
+    UNION ALL SELECT class, id, relowner, c.oid FROM pg_class c JOIN (
+        SELECT 'pg_constraint'::regclass, oid, conrelid FROM pg_constraint
+        UNION ALL SELECT 'pg_attrdef'::regclass, oid, adrelid FROM pg_attrdef
+        UNION ALL SELECT 'pg_trigger'::regclass, oid, tgrelid FROM pg_trigger WHERE tgqual IS NOT NULL
+        UNION ALL SELECT 'pg_policy'::regclass, oid, polrelid FROM pg_policy
+        UNION ALL SELECT 'pg_rewrite'::regclass, oid, ev_class FROM pg_rewrite
+        UNION ALL SELECT 'pg_statistic_ext'::regclass, oid, stxrelid FROM pg_statistic_ext
+    ) AS parts (class, id, relation) ON c.oid = relation
+), definitions AS (
+    SELECT * FROM objects JOIN code USING (class, id) WHERE owner NOT IN (TABLE trusted)
+), entries (key, owner, class, id, relation, is_data) AS (
+    SELECT concat_ws(' ', class, id), owner, class, id, relation, false FROM definitions
+    UNION ALL SELECT concat_ws(' ', CASE WHEN relkind IN ('i', 'I') THEN 'INDEX' ELSE 'TABLE' END, 'ATTACH', nspname, relname,
+                               pg_get_userbyid(owner)), owner, class, id, relation, false
+        FROM definitions JOIN pg_class c ON (class, id) = ('pg_class'::regclass, c.oid)
+        JOIN pg_namespace n ON n.oid = relnamespace WHERE relispartition
+    -- An expression of an owner's may also call those functions of PostgreSQL that only a superuser may call.
+    UNION ALL SELECT 'TABLE DATA ' || c.oid, relowner, 'pg_class'::regclass, c.oid, c.oid, true FROM pg_class c
+        WHERE relkind = 'r' AND c.oid >= 16384
+        AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
+        AND (('pg_class'::regclass::oid, c.oid) IN (TABLE code) OR relowner NOT IN (TABLE trusted)
+             AND (relchecks > 0 OR relispartition OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attgenerated <> '')))
+)
+SELECT key, CASE WHEN owner NOT IN (TABLE trusted) THEN pg_get_userbyid(owner)::text END, ARRAY(
+    SELECT format(CASE WHEN is_data THEN 'USAGE ON SCHEMA %s' ELSE 'ALL ON SCHEMA %s' END, schema)
+        FROM (SELECT class, id UNION SELECT 'pg_class'::regclass, relation WHERE relation <> 0) AS own (c, i),
+             pg_identify_object(c, i, 0) WHERE schema IS NOT NULL
+    UNION SELECT format('INSERT ON %s', relation::regclass) WHERE is_data
+    UNION SELECT format('REFERENCES ON %s', confrelid::regclass) FROM pg_constraint
+        WHERE (class, id) = ('pg_constraint'::regclass, oid) AND contype = 'f'
+    UNION SELECT unnest(ARRAY['USAGE ON SCHEMA ' || o.schema]
+                        || CASE WHEN d.refclassid = 'pg_proc'::regclass THEN ARRAY['EXECUTE ON ROUTINE ' || o.identity] END)
+        FROM (SELECT class, id
+              UNION SELECT classid, objid FROM pg_depend WHERE (refclassid, refobjid) = (class, id) AND deptype IN ('a', 'i')
+                  AND classid IN ('pg_constraint'::regclass, 'pg_attrdef'::regclass, 'pg_rewrite'::regclass)) AS parts (c, i)
+        JOIN pg_depend d ON (d.classid, d.objid) = (c, i), pg_identify_object(d.refclassid, d.refobjid, 0) o
+        WHERE d.refobjid >= 16384 AND o.schema IS NOT NULL)
+FROM entries

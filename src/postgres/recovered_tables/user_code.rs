@@ -1,0 +1,58 @@
+//! Keeps the code of database users from running in the restored copy, which a superuser changes and reads.
+
+use crate::postgres::PgError;
+use crate::postgres::connection::PgSession;
+
+use super::{failed, run_each};
+
+/// The planner calls immutable and stable functions, for example those in the predicate of an index. It also parses the
+/// body of a function in SQL, which checks the domains of its constants, unless that is `SECURITY DEFINER`.
+const REMEMBER: &str = "
+    CREATE TEMP TABLE functions AS SELECT oid AS id, provolatile, prosecdef FROM pg_proc WHERE oid >= 16384;
+    CREATE TEMP TABLE triggers AS SELECT oid AS id, evtenabled FROM pg_event_trigger";
+
+const DISABLE: &str = "UPDATE pg_proc SET provolatile = 'v', prosecdef = true FROM pg_temp.functions WHERE oid = id; \
+                       UPDATE pg_event_trigger SET evtenabled = 'D'";
+
+const ENABLE: &str = "UPDATE pg_proc SET provolatile = f.provolatile, prosecdef = f.prosecdef \
+                      FROM pg_temp.functions f WHERE oid = id; \
+                      UPDATE pg_event_trigger SET evtenabled = t.evtenabled FROM pg_temp.triggers t WHERE oid = id";
+
+/// The checks and generated columns in the schema `$1`, or in all, that call functions which are neither PostgreSQL's nor
+/// an extension's: a statement that removes the expression, and its description.
+const EXPRESSIONS: &str = "
+    WITH callers AS (
+      SELECT classid, objid, objsubid FROM pg_depend d WHERE refclassid = 'pg_proc'::regclass AND refobjid >= 16384
+         AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (d.refclassid, d.refobjid, 'e')))
+    SELECT statement, what FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, LATERAL (
+      SELECT format('ALTER TABLE %s DROP CONSTRAINT %I', c.oid::regclass, conname), format('check %I of %I', conname, relname)
+        FROM pg_constraint k WHERE conrelid = c.oid AND contype = 'c' AND coninhcount = 0
+         AND ('pg_constraint'::regclass::oid, k.oid, 0) IN (TABLE callers)
+      UNION ALL
+      SELECT format('ALTER TABLE %s ALTER %I DROP EXPRESSION', c.oid::regclass, attname),
+             format('expression of column %I of %I', attname, relname)
+        FROM pg_attribute JOIN pg_attrdef e ON (adrelid, adnum) = (attrelid, attnum)
+       WHERE attrelid = c.oid AND attgenerated = 's' AND attinhcount = 0
+         AND (('pg_attrdef'::regclass::oid, e.oid, 0) IN (TABLE callers)
+              OR ('pg_class'::regclass::oid, c.oid, attnum::int) IN (TABLE callers))) AS found(statement, what)
+     WHERE relkind IN ('r', 'p') AND nspname::text = coalesce($1::text, nspname::text) ORDER BY 2";
+
+/// Keeps the planner from looking into functions, and disables the event triggers. Must come before any statement on a table.
+pub(super) async fn disable(copy: &PgSession) -> Result<(), PgError> {
+    copy.batch_execute(&format!("{REMEMBER}; {DISABLE}")).await.map_err(failed)
+}
+
+/// Runs `pg_dump`, which must see the original definitions, and evaluates none.
+pub(super) async fn while_enabled(
+    copy: &PgSession,
+    dump: impl Future<Output = Result<(), PgError>>,
+) -> Result<(), PgError> {
+    copy.batch_execute(ENABLE).await.map_err(failed)?;
+    let dumped = dump.await;
+    dumped.and(copy.batch_execute(DISABLE).await.map_err(failed))
+}
+
+/// Removes the expressions that run when a row is loaded. Generated columns keep their values. Returns what they were.
+pub(super) async fn remove_from_tables(copy: &PgSession, schema: Option<&str>) -> Result<Vec<String>, PgError> {
+    run_each(copy, &copy.query(EXPRESSIONS, &[&schema]).await.map_err(failed)?).await
+}

@@ -1,0 +1,132 @@
+//! `pgherdctl recover` on a database of several owners: everybody gets back what they had, and nobody gets more.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::backup::backups;
+use crate::harness::{AgentKind, Cluster, Store};
+use crate::many_objects::{create_shop, differences, dump, try_in, value_in};
+use crate::versions::programs;
+
+const LONG: Duration = Duration::from_secs(90);
+
+/// From now on the code of `app` fails if it has a superuser's rights, or can get them.
+const TRIPWIRE: &str = "
+    CREATE FUNCTION is_super() RETURNS bool LANGUAGE plpgsql AS $$ BEGIN
+      BEGIN PERFORM pg_catalog.set_config('role', 'none', true); EXCEPTION WHEN OTHERS THEN END;
+      RETURN (SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user);
+    END $$;
+    ALTER FUNCTION is_super OWNER TO app;
+    CREATE OR REPLACE FUNCTION checked(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+      IF pg_catalog.current_setting('application_name') <> '' AND public.is_super() THEN RAISE 'a superuser runs this'; END IF;
+      RETURN $1;
+    END $$";
+
+/// Objects that no dump can restore as they are, and a role that will be gone.
+const AWKWARD: &str = "
+    CREATE FUNCTION plain(text) RETURNS text IMMUTABLE LANGUAGE sql AS $$ SELECT unaccent($1) $$;
+    CREATE TABLE words (word text CHECK (plain(word) <> ''), simple text GENERATED ALWAYS AS (plain(word)) STORED);
+    INSERT INTO words VALUES ('Ärger');
+    CREATE INDEX words_plain ON words (plain(word));
+    CREATE FUNCTION whoami() RETURNS name SECURITY DEFINER LANGUAGE sql AS $$ SELECT current_user $$;
+    ALTER FUNCTION whoami OWNER TO temp";
+
+async fn value(cluster: &Cluster, query: &str) -> String {
+    value_in(cluster, 0, "shop", query).await
+}
+
+/// Runs `recover`. Returns what it says, and the statements among that.
+fn recover(cluster: &Cluster, args: &[&str]) -> (String, Vec<String>) {
+    let (out, err) = cluster.run_ctl_with_stderr(&[&["recover", "e2e"], args].concat());
+    let said = out + &err;
+    assert!(!said.contains("a superuser runs this"), "{said}");
+    let statements = said.lines().filter(|line| line.ends_with(';'));
+    let statements = statements.map(|line| line.split_once(": ").map_or(line, |(_, statement)| statement).to_owned());
+    (said.clone(), statements.collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn everybody_gets_back_what_they_had_and_no_more() {
+    let settings = json!({"ttl": 20, "loop_wait": 1, "retry_timeout": 6});
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], settings);
+    let Some(programs) = programs(15) else { return };
+    cluster.make_dir("repository");
+    let backup = json!({"engine": "pgbackrest", "repository": cluster.path("repository")});
+    cluster.reconfigure(0, |config| config["backup"] = backup.clone());
+    cluster.start(0);
+    cluster.wait_leader(LONG, |_| true).await;
+    cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
+    create_shop(&cluster, 0).await;
+    value(&cluster, TRIPWIRE).await;
+    let original = dump(&cluster, 0, &programs, "shop");
+    cluster.run_ctl(&["restore-point", "whole"]);
+    value(&cluster, AWKWARD).await;
+    cluster.run_ctl(&["restore-point", "awkward"]);
+
+    tables_return_to_their_place(&cluster).await;
+
+    cluster.sql(0, "DROP DATABASE shop WITH (FORCE)").await.unwrap();
+    let (said, statements) = recover(&cluster, &["--to-name", "whole", "--database", "shop"]);
+    assert!(said.contains("rows of the unlogged table public.cache"), "{said}");
+    for statement in &statements {
+        cluster.sql(0, statement).await.unwrap();
+    }
+    assert_eq!(differences(&original, &dump(&cluster, 0, &programs, "shop")), [""; 0], "{said}");
+    assert_eq!(value(&cluster, "SELECT has_database_privilege('analyst', 'shop', 'CONNECT')").await, "t");
+
+    value(&cluster, "DROP OWNED BY temp; DROP ROLE temp").await;
+    let (said, _) = recover(&cluster, &["--to-name", "awkward", "--database", "shop", "--into", "later"]);
+    for part in ["role temp is gone", "INDEX public words_plain (function unaccent", "check words_word_check of words"]
+    {
+        assert!(said.contains(part), "{part}: {said}");
+    }
+    for (query, expected) in [
+        ("SELECT simple FROM words", "Arger"),
+        ("SELECT rolsuper OR rolcanlogin FROM pg_roles WHERE rolname = whoami()", "f"),
+        ("SELECT hr.raise()", "hr"),
+        ("SELECT has_function_privilege('analyst', 'hr.raise()', 'EXECUTE')", "f"),
+        ("SELECT has_table_privilege('analyst', 'orders', 'SELECT')", "t"),
+        ("SELECT count(*) FROM pg_roles WHERE rolname LIKE 'pgherd%'", "1"),
+    ] {
+        assert_eq!(value_in(&cluster, 0, "later", query).await, expected, "{query}");
+    }
+}
+
+/// The printed statements put everything back, so that the new schema can be dropped.
+async fn tables_return_to_their_place(cluster: &Cluster) {
+    let lose =
+        "DROP TABLE orders, \"Odd; name\", logs CASCADE; DROP SCHEMA hr CASCADE; DELETE FROM customers WHERE id > 90";
+    value(cluster, lose).await;
+    let tables = ["orders", "\"Odd; name\"", "logs", "hr.salary", "customers", "cache", "audit.amounts"];
+    let args: Vec<&str> = tables.into_iter().flat_map(|table| ["--table", table]).collect();
+    let (said, statements) = recover(cluster, &[&["--to-name", "whole"], args.as_slice()].concat());
+    for part in ["recovered.logs: 100 rows", "recovered.\"Odd; name\": 100 rows", "unlogged table public.cache"] {
+        assert!(
+            said.contains(part) && !said.contains("INDEX") && !said.contains("could not be loaded"),
+            "{part}: {said}"
+        );
+    }
+    let read = async |table: &str| {
+        try_in(cluster, 0, "shop", &format!("SET ROLE analyst; SELECT count(*) FROM {table}")).await
+    };
+    assert!(read("recovered.orders").await.unwrap_err().contains("permission denied for schema"));
+    value(cluster, &format!("{} DROP SCHEMA recovered CASCADE", statements.concat())).await;
+    for (query, expected) in [
+        ("SELECT count(*) FROM logs", "100"),
+        ("SELECT count(*) FROM \"Odd; name\"", "100"),
+        ("SELECT sum(double) FROM customers", "5150"),
+        ("SELECT count(*) FROM pg_statistic_ext", "1"),
+        ("SELECT count(*) FROM pg_indexes WHERE tablename LIKE 'Odd%' OR tablename = 'orders'", "5"),
+        (
+            "SELECT string_agg(tableowner, ' ' ORDER BY tablename) FROM pg_tables WHERE tablename IN ('logs_1', 'orders', 'salary')",
+            "app app hr",
+        ),
+        ("SELECT has_table_privilege('analyst', 'hr.salary', 'SELECT')", "f"),
+        ("SELECT count(*) FROM pg_roles WHERE rolname LIKE 'pgherd%'", "0"),
+    ] {
+        assert_eq!(value(cluster, query).await, expected, "{query}\n{said}");
+    }
+    assert_eq!(read("orders").await.as_deref(), Ok("100"));
+    assert!(read("logs").await.unwrap_err().contains("permission denied for table"), "default privileges do not apply");
+}
