@@ -17,12 +17,14 @@ use tracing::{info, warn};
 use crate::api::CommandReply;
 use crate::cluster::as_ms;
 use crate::cluster::upgrade::{
-    AcceptedUpgrade, OldEnd, UPGRADE, UpgradeOrder, UpgradeOutcome, UpgradeRecord, UpgradeState, UpgradeStep,
+    AcceptedUpgrade, FaultyIndex, OldEnd, Rehearsal, UPGRADE, UpgradeOrder, UpgradeOutcome, UpgradeRecord,
+    UpgradeState, UpgradeStep,
 };
 use crate::dcs::Dcs;
 use crate::ha::{Reply, RequestKind};
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::spawn;
+use crate::postgres::major_upgrade::{Completion, OldFacts};
 use crate::postgres::restored_copy::{self, RoomShortage};
 use crate::postgres::{PgError, Server, data_dir_removal, major_upgrade, programs, version};
 
@@ -65,6 +67,8 @@ struct LastUpgrade {
     cancel: CancellationToken,
     /// Cancelled when the request to continue comes.
     go: CancellationToken,
+    /// What the last rehearsal before it has found.
+    faulty: Vec<FaultyIndex>,
 }
 
 impl Upgrades {
@@ -98,6 +102,9 @@ impl Upgrades {
         if order.finish {
             return self.delete_old_data().await;
         }
+        if order.find_old_data {
+            return self.find_old_data().await;
+        }
         let (programs, accepted) = match self.accept(&order).await {
             Ok(accepted) => accepted,
             Err(why) => return CommandReply::Refused(why.to_string()),
@@ -108,17 +115,19 @@ impl Upgrades {
             );
         };
         let cancel = self.stop.child_token();
-        let accepted_now = accepted.clone();
+        let (accepted_now, faulty) = (accepted.clone(), self.faulty_indexes(&accepted));
         let state = UpgradeState {
             accepted: accepted_now,
             steps: Vec::new(),
             copying: None,
             is_prepared: false,
             pause_ms: None,
+            is_replaced: false,
+            remaining: Vec::new(),
             outcome: None,
         };
-        *self.last.lock() =
-            Some(LastUpgrade { state, began: Instant::now(), cancel: cancel.clone(), go: CancellationToken::new() });
+        let (began, go) = (Instant::now(), CancellationToken::new());
+        *self.last.lock() = Some(LastUpgrade { state, began, cancel: cancel.clone(), go, faulty });
         let this = Arc::clone(self);
         spawn::task_on(&self.helpers, async move {
             this.run(&order, programs, &cancel).await;
@@ -126,6 +135,27 @@ impl Upgrades {
             clean_up(Arc::clone(&this.server), this.stop.clone()).await;
         });
         CommandReply::Ok(serde_json::json!(accepted).to_string())
+    }
+
+    /// The indexes in which the last rehearsal with this version has found faults.
+    fn faulty_indexes(&self, accepted: &AcceptedUpgrade) -> Vec<FaultyIndex> {
+        let last = self.last.lock();
+        let Some(last) = last.as_ref().filter(|last| last.state.accepted.to_version == accepted.to_version) else {
+            return Vec::new();
+        };
+        match &last.state.outcome {
+            Some(UpgradeOutcome::Rehearsed(found)) => found.faulty_indexes.clone(),
+            Some(UpgradeOutcome::Upgraded | UpgradeOutcome::Failed(_)) | None => last.faulty.clone(),
+        }
+    }
+
+    async fn find_old_data(&self) -> CommandReply {
+        let installation = self.server.installation();
+        let (data_dir, upgrade) = (installation.data_dir(), installation.config().upgrade.clone());
+        match spawn::blocking(move || major_upgrade::find_old_data(&data_dir, &upgrade?.from_id)).await {
+            Ok(found) => CommandReply::Ok(serde_json::json!(found).to_string()),
+            Err(error) => CommandReply::Refused(error.to_string()),
+        }
     }
 
     /// Gives the way back up.
@@ -158,7 +188,7 @@ impl Upgrades {
     /// Checks everything that is known without a copy. Returns the directory of the new programs.
     async fn accept(&self, order: &UpgradeOrder) -> Result<(PathBuf, AcceptedUpgrade), PgError> {
         let refused = |why: String| Err(PgError::Refused(why));
-        if !self.shared.leads() {
+        if !self.shared.leads() && !order.try_start {
             return refused("this member is not the leader; send the request to the leader".to_owned());
         }
         if self.shared.read(|state| state.settings.is_standby_cluster()) {
@@ -177,12 +207,14 @@ impl Upgrades {
         if !spaces.is_empty() {
             return refused(format!("clusters with tablespaces are not upgraded ({})", spaces.join(", ")));
         }
-        restored_copy::check_replaceable(&data_dir)?;
+        if !order.try_start {
+            restored_copy::check_replaceable(&data_dir)?;
+        }
         let Some(programs) = major_upgrade::find_programs(installation, to) else {
             return refused(format!("PostgreSQL {} is not installed on this host", order.to));
         };
         let to_version = programs::server_version(&programs.join("postgres")).await?;
-        let is_rehearsal = order.rehearse;
+        let is_rehearsal = order.rehearse && !order.try_start;
         let look = move || {
             let size_bytes = major_upgrade::size_of(&data_dir);
             (
@@ -208,7 +240,10 @@ impl Upgrades {
         let what = if order.rehearse { "rehearsal of the upgrade" } else { "upgrade" };
         let installation = self.server.installation();
         let done = |text: String| self.add_step(what, order.to, text);
-        let outcome = if order.rehearse {
+        let outcome = if order.try_start {
+            let found = major_upgrade::obstacles_of_member(installation, order, (&programs, true), cancel).await;
+            found.map(|obstacles| UpgradeOutcome::Rehearsed(Rehearsal { obstacles, ..Rehearsal::default() }))
+        } else if order.rehearse {
             let rehearsal = major_upgrade::rehearse(installation, order, &programs, done, cancel);
             self.while_leading(rehearsal, cancel).await.map(UpgradeOutcome::Rehearsed)
         } else {
@@ -218,8 +253,12 @@ impl Upgrades {
             warn!("the {what} to PostgreSQL {} has failed: {error}", order.to);
             UpgradeOutcome::Failed(error.to_string())
         });
+        self.update(|state| state.outcome = Some(outcome));
+    }
+
+    fn update(&self, change: impl FnOnce(&mut UpgradeState)) {
         if let Some(last) = self.last.lock().as_mut() {
-            last.state.outcome = Some(outcome);
+            change(&mut last.state);
         }
     }
 
@@ -241,15 +280,17 @@ impl Upgrades {
             let old = old.ok_or_else(|| PgError::Refused("the system identifier is unknown".to_owned()))?;
             let record = UpgradeRecord { keepers: order.keepers.clone(), ..UpgradeRecord::new(old, new, order.to) };
             self.record(Some(&record)).await?;
+            let faulty = self.last.lock().as_ref().map(|last| last.faulty.clone()).unwrap_or_default();
+            let mut facts = OldFacts::read(installation).await?;
+            facts.faulty = faulty;
             done("everything is prepared");
             self.wait_for_go(cancel).await?;
-            major_upgrade::drop_unneeded(installation, order).await.map(|()| (record, SystemClock.now_ms()))
+            major_upgrade::refuse(&major_upgrade::lost_replication(installation, order).await?)?;
+            major_upgrade::drop_unneeded(installation, order).await?;
+            let begun = (SystemClock.now_ms(), Instant::now());
+            self.replace_data(order).await.map(|()| (record, facts, begun))
         };
-        let replaced = match prepared.await {
-            Ok(begun) => self.replace_data(order.to).await.map(|pause| (begun, pause)),
-            Err(error) => Err(error),
-        };
-        let ((record, stopped_ms), pause) = match replaced {
+        let (record, facts, (stopped_ms, stopped)) = match prepared.await {
             Ok(replaced) => replaced,
             Err(error) => {
                 if let Err(error) = restored_copy::discard(installation).await {
@@ -261,20 +302,41 @@ impl Upgrades {
                 return Err(error);
             }
         };
+        self.update(|state| state.is_replaced = true);
+        self.wait_for_writes(&record, cancel).await?;
         done(&format!("this member accepts writes with PostgreSQL {}", order.to));
-        if let Some(last) = self.last.lock().as_mut() {
-            last.state.pause_ms = Some(as_ms(pause));
-        }
+        self.update(|state| (state.pause_ms, state.outcome) = (Some(as_ms(stopped.elapsed())), None));
         self.leave_old_data(record, stopped_ms).await;
-        match major_upgrade::complete(installation, cancel).await {
-            Ok(changes) => {
-                changes.iter().for_each(|it| done(&format!("{}: {}", it.database.as_deref().unwrap_or("-"), it.what)));
-                done("extensions, indexes and statistics are complete");
+        let Completion { changes, remaining } = major_upgrade::complete(installation, &facts, cancel).await;
+        changes.iter().for_each(|it| done(&format!("{}: {}", it.database.as_deref().unwrap_or("-"), it.what)));
+        remaining.iter().for_each(|it| done(&format!("not done: {it}")));
+        if remaining.is_empty() {
+            done("extensions, indexes and statistics are complete");
+        }
+        self.update(|state| state.remaining = remaining);
+        Ok(())
+    }
+
+    /// Waits until this member leads with the new data. If that takes long, the upgrade counts as failed, but is still
+    /// completed if an operator repairs the server.
+    async fn wait_for_writes(&self, record: &UpgradeRecord, cancel: &CancellationToken) -> Result<(), PgError> {
+        let began = Instant::now();
+        while !(self.shared.leads() && self.shared.role_changes().borrow().is_primary == Some(true)) {
+            if began.elapsed() < COMPLETION_LIMIT {
+                self.shared.wake_loop();
+                tokio::time::sleep(COMPLETION_POLL).await;
+                continue;
             }
-            Err(error) => {
-                let repeat = "update the extensions, and run vacuumdb --all --analyze-in-stages";
-                done(&format!("extensions, indexes and statistics are not complete ({error}); {repeat}"));
+            let instance = self.shared.read(|state| state.instance.clone());
+            let words = instance.failure.or(instance.turns_away).or(instance.obstacle);
+            let why =
+                format!("the new server accepts no writes: {}", words.as_deref().unwrap_or("it has not said why"));
+            let is_standby = instance.monitor.is_some_and(|monitor| monitor.receiver.is_some());
+            if cancel.is_cancelled() || is_standby || instance.system_id.as_ref() != Some(&record.to_id) {
+                return Err(PgError::Refused(why));
             }
+            self.update(|state| state.outcome = Some(UpgradeOutcome::Failed(why)));
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }
         Ok(())
     }
@@ -327,25 +389,19 @@ impl Upgrades {
     }
 
     /// Lets the loop restart the server on the new data, which `pg_upgrade` fills in between.
-    async fn replace_data(&self, version: u32) -> Result<Duration, PgError> {
-        let (began, data_dir) = (Instant::now(), self.server.installation().data_dir());
-        let reply = self.shared.ask(RequestKind::LeadUpgraded(version)).await;
-        if restored_copy::exists(&data_dir) {
-            let refused = match reply {
-                Reply::Refused(why) => why,
-                Reply::Ok(_) => "the agent's log says why".to_owned(),
-            };
-            let why = major_upgrade::failure(&data_dir).map(|why| format!("pg_upgrade: {why}"));
-            return Err(PgError::Refused(why.unwrap_or(refused)));
+    async fn replace_data(&self, order: &UpgradeOrder) -> Result<(), PgError> {
+        let data_dir = self.server.installation().data_dir();
+        let reply = self.shared.ask(RequestKind::LeadUpgraded(order.to)).await;
+        if !restored_copy::exists(&data_dir) {
+            return Ok(());
         }
-        let is_complete = async {
-            while !(self.shared.leads() && self.shared.role_changes().borrow().is_primary == Some(true)) {
-                self.shared.wake_loop();
-                tokio::time::sleep(COMPLETION_POLL).await;
-            }
+        let refused = match reply {
+            Reply::Refused(why) => why,
+            Reply::Ok(_) => "the agent's log says why".to_owned(),
         };
-        let _ = tokio::time::timeout(COMPLETION_LIMIT, is_complete).await;
-        Ok(began.elapsed())
+        let why = major_upgrade::failure(&data_dir).map_or(refused, |why| format!("pg_upgrade: {why}"));
+        let dropped = [order.drop_extensions.as_slice(), &order.drop_slots].concat().join(", ");
+        Err(PgError::Refused(if dropped.is_empty() { why } else { format!("{why}; these stay dropped: {dropped}") }))
     }
 
     /// Runs work that is cancelled when this member does not lead any more.

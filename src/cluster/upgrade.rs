@@ -1,5 +1,7 @@
 //! The upgrade of a cluster to another major version of PostgreSQL. Times are in milliseconds since the epoch.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use super::copying::CopyProgress;
@@ -83,6 +85,12 @@ pub struct UpgradeOrder {
     /// Delete the old data that this member keeps. It need not be the leader.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub finish: bool,
+    /// Only try whether the new version starts with this member's files and libraries. It need not be the leader.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub try_start: bool,
+    /// Only answer with the [`OldData`] that this member has, or with `null`. Its PostgreSQL need not run.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub find_old_data: bool,
 }
 
 /// The answer to an accepted request.
@@ -116,6 +124,12 @@ pub struct UpgradeState {
     /// The new version accepts writes. Before that, no server did for at most this time.
     #[serde(default)]
     pub pause_ms: Option<u64>,
+    /// The leader has the data of the new version.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_replaced: bool,
+    /// The work after the upgrade that has failed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remaining: Vec<UpgradeObstacle>,
     /// The result; `None`: it is still running.
     pub outcome: Option<UpgradeOutcome>,
 }
@@ -150,6 +164,18 @@ pub struct Rehearsal {
     pub obstacles: Vec<UpgradeObstacle>,
     /// What the upgrade changes besides the version.
     pub changes: Vec<UpgradeChange>,
+    /// The indexes that the upgrade rebuilds because `amcheck` has found faults in them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub faulty_indexes: Vec<FaultyIndex>,
+}
+
+/// An index that does not match its table with the new version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FaultyIndex {
+    /// Its database.
+    pub database: String,
+    /// Its OID, which the upgrade keeps.
+    pub oid: u32,
 }
 
 /// Something that prevents the upgrade.
@@ -161,6 +187,14 @@ pub struct UpgradeObstacle {
     pub what: String,
     /// How to solve it; `None`: unknown.
     pub solution: Option<String>,
+}
+
+impl fmt::Display for UpgradeObstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.database.iter().try_for_each(|database| write!(f, "{database}: "))?;
+        f.write_str(&self.what)?;
+        self.solution.iter().try_for_each(|solution| write!(f, " -> {solution}"))
+    }
 }
 
 /// Something that the upgrade changes.

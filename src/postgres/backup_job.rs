@@ -115,18 +115,24 @@ pub(super) async fn write_all(
 /// Writes the engine's own file at `path`, and the script with which PostgreSQL fetches WAL, if they have changed.
 /// Blocks.
 pub(super) fn write_files(data_dir: &str, backup: &BackupConfig, path: &str, text: &str) -> Result<(), PgError> {
-    let directory = PathBuf::from(BackupConfig::directory(data_dir));
+    create_own_directory(Path::new(&BackupConfig::directory(data_dir)))?;
+    conf::write::replace(Path::new(path), text, 0o600)?;
+    wal_fetch::write(data_dir, backup)
+}
+
+/// Creates a directory for passwords and for the settings of programs. In a parent that all may write to, another user
+/// may have created it first. Blocks.
+pub(super) fn create_own_directory(directory: &Path) -> Result<(), PgError> {
     let failed = |source| PgError::Io { path: directory.display().to_string(), source };
-    let made = fs::DirBuilder::new().mode(0o700).recursive(true).create(&directory);
-    let found = made.and_then(|()| fs::metadata(&directory)).map_err(failed)?;
+    let made = fs::DirBuilder::new().mode(0o700).recursive(true).create(directory);
+    let found = made.and_then(|()| fs::metadata(directory)).map_err(failed)?;
     if found.uid() != nix::unistd::geteuid().as_raw() || found.mode() & 0o022 != 0 {
         return Err(PgError::Refused(format!(
             "{} belongs to another user, or others may write there; remove it",
             directory.display()
         )));
     }
-    conf::write::replace(Path::new(path), text, 0o600)?;
-    wal_fetch::write(data_dir, backup)
+    Ok(())
 }
 
 /// The kind of a recovery target, as PostgreSQL's parameters `recovery_target_…` and pgBackRest name it, and its value.

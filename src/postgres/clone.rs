@@ -20,7 +20,7 @@ use super::installation::Installation;
 use super::leftovers::marked;
 use super::mounts::MissingVolumes;
 use super::programs::{Program, options};
-use super::{ClonePlan, PgError, backup_engine, blocking, rewind, unfinished};
+use super::{ClonePlan, PgError, backup_engine, blocking, major_upgrade, rewind, unfinished};
 
 /// The built-in method, `pg_basebackup`.
 const BASEBACKUP: &str = "basebackup";
@@ -58,6 +58,12 @@ pub async fn clone_from(
     let result = try_methods(installation, plan, cancel).await;
     installation.set_state(PostgresState::Stopped);
     result?;
+    if let Some(upgrade) = installation.config().upgrade.clone().filter(|_| plan.basebackup_only) {
+        let data_dir = installation.data_dir();
+        if let Err(error) = blocking(move || major_upgrade::take_own_files_along(&data_dir, &upgrade)).await {
+            tracing::warn!("this member has the leader's files instead of some of its own: {error}");
+        }
+    }
     complete(installation)
 }
 

@@ -5,7 +5,6 @@
 //! the agent.
 
 use std::fs;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::PostgresConfig;
 use crate::config::backup::BackupConfig;
 
+use super::backup_job::create_own_directory;
 use super::connection::{self, CONNECT_LIMIT, ConnectionFailure, PgSession};
 use super::installation::Installation;
 use super::leftovers::marked;
@@ -67,6 +67,58 @@ impl<'a> IsolatedServer<'a> {
         Self { programs: Some(programs.to_owned()), ..self }
     }
 
+    /// Uses the settings in this file, with their access rules, certificates and libraries, instead of none. The server
+    /// still has no effect on others, and needs little memory.
+    pub(super) fn with_settings(mut self, file: &Path) -> Self {
+        const OWN: [&str; 6] = [
+            "config_file=",
+            "hba_file=",
+            "ident_file=",
+            "ssl=",
+            "shared_preload_libraries=",
+            "session_preload_libraries=",
+        ];
+        let kept =
+            self.args.chunks(2).filter(|pair| !pair.iter().any(|arg| OWN.iter().any(|own| arg.starts_with(own))));
+        self.args = kept.flatten().cloned().collect();
+        let mut settings =
+            vec![format!("config_file={}", file.display()), format!("data_directory={}", self.data_dir.display())];
+        // Without workers, libraries such as pg_cron do nothing.
+        let quiet =
+            ["max_worker_processes=0", "shared_buffers=16MB", "huge_pages=off", "log_line_prefix=", "lc_messages=C"];
+        settings.extend(quiet.map(str::to_owned));
+        settings.push(format!("external_pid_file={}", self.runtime_dir.join("pid").display()));
+        if version::of_data_dir(&self.data_dir).is_some_and(|major| major < 150_000) {
+            settings.push("stats_temp_directory=pg_stat_tmp".to_owned());
+        }
+        self.args.extend(settings.into_iter().flat_map(|setting| ["-c".to_owned(), setting]));
+        self
+    }
+
+    /// Starts the server of a new cluster, calls `ask` with a connection of `user` if the access rules allow one, and
+    /// stops the server. `is_trusted`: with rules that do. The inner error is what the server said instead of starting.
+    pub(super) async fn try_start<T>(
+        &self,
+        user: &str,
+        is_trusted: bool,
+        ask: impl AsyncFnOnce(Option<PgSession>) -> Result<T, PgError>,
+        cancel: &CancellationToken,
+    ) -> Result<Result<T, String>, PgError> {
+        let trust = format!("hba_file={}", self.runtime_dir.join("pg_hba.conf").display());
+        let (program, stop) = (self.program(&[trust.as_str()][..usize::from(is_trusted)]), cancel.child_token());
+        let mut params = self.params(Some("postgres"));
+        params.credentials.username = Some(user.to_owned());
+        let mut running = std::pin::pin!(program.run(&stop));
+        let answer = tokio::select! {
+            biased;
+            ended = &mut running => return Ok(Err(last_words(&ended?))),
+            answer = async { ask(connect_when_ready(&params).await.ok()).await } => answer,
+        };
+        stop.cancel();
+        let _ = running.await;
+        answer.map(Ok)
+    }
+
     /// The path of a program for the version of the data.
     pub(super) fn program_path(&self, name: &str) -> PathBuf {
         self.programs.as_ref().map_or_else(|| self.installation.program_path(name), |programs| programs.join(name))
@@ -79,13 +131,14 @@ impl<'a> IsolatedServer<'a> {
         ask: impl AsyncFnOnce(PgSession) -> Result<T, PgError>,
         cancel: &CancellationToken,
     ) -> Result<T, PgError> {
+        let params = self.params(None);
         let (session, mut running) = loop {
             let program = self.program(more);
             let mut running = Box::pin(async move { program.run(cancel).await });
             let ended = tokio::select! {
                 biased;
                 ended = &mut running => ended?,
-                session = self.connect_when_ready() => break (session?, running),
+                session = connect_when_ready(&params) => break (session?, running),
             };
             if !ended.stderr.contains(UNKNOWN_RECORD) || self.needs_libraries.swap(true, Ordering::Relaxed) {
                 return Err(exit_error(&ended));
@@ -121,21 +174,6 @@ impl<'a> IsolatedServer<'a> {
         program.args(self.args.clone()).args(settings)
     }
 
-    /// Waits until the recovery has finished and the server accepts connections.
-    async fn connect_when_ready(&self) -> Result<PgSession, PgError> {
-        loop {
-            match self.connect(None).await {
-                Ok(session) => return Ok(session),
-                Err(ConnectionFailure::Refused(why)) => return Err(PgError::Query(why)),
-                Err(
-                    ConnectionFailure::NotReady(_)
-                    | ConnectionFailure::StorageFailure(_)
-                    | ConnectionFailure::NoResponse(_),
-                ) => tokio::time::sleep(CONNECT_INTERVAL).await,
-            }
-        }
-    }
-
     /// Connects to a database; `None`: to the configured one.
     pub(super) async fn connect(&self, database: Option<&str>) -> Result<PgSession, ConnectionFailure> {
         connection::open(&self.params(database), "pgherd", CONNECT_LIMIT).await
@@ -150,12 +188,35 @@ impl<'a> IsolatedServer<'a> {
     }
 }
 
+/// Waits until the recovery has finished and the server accepts connections.
+async fn connect_when_ready(params: &ConnParams) -> Result<PgSession, PgError> {
+    loop {
+        match connection::open(params, "pgherd", CONNECT_LIMIT).await {
+            Ok(session) => return Ok(session),
+            Err(ConnectionFailure::Refused(why)) => return Err(PgError::Query(why)),
+            Err(
+                ConnectionFailure::NotReady(_)
+                | ConnectionFailure::StorageFailure(_)
+                | ConnectionFailure::NoResponse(_),
+            ) => tokio::time::sleep(CONNECT_INTERVAL).await,
+        }
+    }
+}
+
+/// What a server that did not start has said, without what every server says.
+fn last_words(ended: &ProgramOutput) -> String {
+    const USUAL: [&str; 5] =
+        ["starting PostgreSQL", "listening on", "system is shut down", "background worker", "max_worker_processes"];
+    let lines = ended.stderr.lines().filter(|line| !USUAL.iter().any(|usual| line.contains(usual)));
+    let words = lines.map(|line| line.split_once(":  ").map_or(line, |(_, words)| words).trim());
+    words.take(6).map(str::to_owned).reduce(|all, one| format!("{all}; {one}")).unwrap_or_else(|| ended.detail())
+}
+
 /// Creates the directory for the sockets and the configuration of isolated servers. Returns its path.
 pub(super) async fn write_runtime_files(installation: &Installation) -> Result<PathBuf, PgError> {
     let runtime_dir = Path::new(&BackupConfig::directory(&installation.config().data_dir)).join("beside");
     blocking(move || {
-        let failed = |source| PgError::Io { path: runtime_dir.display().to_string(), source };
-        fs::DirBuilder::new().mode(0o700).recursive(true).create(&runtime_dir).map_err(failed)?;
+        runtime_dir.parent().into_iter().chain([runtime_dir.as_path()]).try_for_each(create_own_directory)?;
         // Only the server's own user can reach the socket.
         for (name, text) in [("pg_hba.conf", "local all all trust\n"), ("pg_ident.conf", ""), ("postgresql.conf", "")] {
             conf::write::replace(&runtime_dir.join(name), text, 0o600)?;

@@ -8,32 +8,37 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::SystemId;
-use crate::cluster::upgrade::{UpgradeChange, UpgradeOrder};
+use crate::cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
 use crate::io::files::{replace, sync_parent};
 
 use super::connection::{CONNECT_LIMIT, PgSession, describe};
 use super::control_data::read_control_head;
 use super::installation::Installation;
 use super::isolated_server::{remove_runtime_files, write_runtime_files};
-use super::{PgError, blocking, data_dir_removal, leftovers, restored_copy, version};
+use super::{PgError, blocking, data_dir_removal, leftovers, restored_copy};
 
+mod completion;
 mod configuration;
 mod conversion;
+mod losses;
 mod obstacles;
 mod old_data;
 mod own_files;
+mod own_start;
 mod programs;
 mod rehearsal;
 
+pub use completion::{Completion, OldFacts, complete};
 use conversion::{ClusterProperties, Conversion, missing_library};
+pub use losses::lost_replication;
 pub use old_data::{delete_old_data, find_old_data};
-pub(super) use old_data::{keep as keep_old_data, put_back as put_back_old_data};
+pub(super) use old_data::{keep as keep_old_data, put_back as put_back_old_data, take_own_files_along};
 pub(super) use own_files::follow;
 pub use own_files::last_old_checkpoint;
+pub use own_start::obstacles_of_member;
 pub use programs::find_programs;
 pub use rehearsal::rehearse;
 
@@ -44,21 +49,6 @@ const KEEPS_STATISTICS: u32 = 180_000;
 const PLAN_FILE: &str = "pgherd.upgrade";
 
 const DATABASES: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn ORDER BY 1";
-
-const OLD_EXTENSIONS: &str = "SELECT pg_catalog.format('ALTER EXTENSION %I UPDATE', name), name::text, \
-     installed_version::text, default_version::text FROM pg_catalog.pg_available_extensions \
-     WHERE installed_version <> default_version ORDER BY 2";
-
-/// The indexes that use a collation whose order has changed.
-const OUTDATED_INDEXES: &str = "SELECT DISTINCT i.indexrelid::regclass::text FROM pg_catalog.pg_index i, \
-     pg_catalog.unnest(i.indcollation) u(o) JOIN pg_catalog.pg_collation c ON c.oid = u.o, pg_catalog.pg_database d \
-     WHERE d.datname = pg_catalog.current_database() AND i.indexrelid >= 16384 \
-       AND CASE WHEN c.collprovider = 'd' \
-         THEN d.datcollversion <> pg_catalog.pg_database_collation_actual_version(d.oid) \
-         ELSE c.collversion <> pg_catalog.pg_collation_actual_version(c.oid) END";
-
-/// The first version with the version of a database's collation.
-const HAS_DATABASE_COLLATIONS: u32 = 150_000;
 
 fn failed(error: tokio_postgres::Error) -> PgError {
     PgError::Query(describe(&error))
@@ -95,14 +85,17 @@ impl UpgradePlan {
 ///
 /// # Errors
 ///
-/// Fails if the cluster cannot be created, or if its server would not start with the configuration.
+/// Fails if the cluster cannot be created, or with what a rehearsal would find without a copy of the data.
 pub async fn prepare(
     installation: &Installation,
     order: &UpgradeOrder,
     programs: &Path,
     cancel: &CancellationToken,
 ) -> Result<SystemId, PgError> {
-    restored_copy::discard(installation).await?;
+    let mut obstacles = obstacles_of_member(installation, order, (programs, true), cancel).await?;
+    obstacles.extend(losses::shared_archive(installation, cancel).await?);
+    obstacles.extend(lost_replication(installation, order).await?);
+    refuse(&obstacles)?;
     let session = installation.connect(&installation.superuser_params()).await?;
     let properties = ClusterProperties::read(&session).await?;
     let conversion = conversion(installation, programs, order.to * 10_000).await?;
@@ -119,9 +112,13 @@ pub async fn prepare(
         }
         Ok(read_control_head(&new).and_then(|head| head.system_id))
     });
-    let system_id = copied.await?;
-    configuration::check(&conversion, cancel).await?;
-    system_id.ok_or_else(|| PgError::Refused("initdb has created no control file".to_owned()))
+    copied.await?.ok_or_else(|| PgError::Refused("initdb has created no control file".to_owned()))
+}
+
+/// Fails if there are obstacles, with a line for each.
+pub fn refuse(obstacles: &[UpgradeObstacle]) -> Result<(), PgError> {
+    let lines = obstacles.iter().map(ToString::to_string).reduce(|all, line| format!("{all}\n{line}"));
+    lines.map_or(Ok(()), |why| Err(PgError::Refused(why)))
 }
 
 /// Drops the extensions and the replication slots that the order names.
@@ -169,8 +166,13 @@ pub(super) async fn fill(installation: &Installation) -> Result<(), PgError> {
     let Some(plan) = UpgradePlan::read(&new) else { return Ok(()) };
     let control = installation.control_data().await?;
     let mut conversion = conversion(installation, &plan.programs, plan.to).await?;
-    let upgraded = conversion.run(&plan.user, &["--link"], &CancellationToken::new()).await;
-    let failure = match upgraded {
+    let (old, new_dir, to) = (data_dir.clone(), new.clone(), plan.to);
+    let upgraded = async {
+        // Files may have been added or changed since the preparation.
+        blocking(move || configuration::copy(&old, &new_dir, to)).await?;
+        conversion.run(&plan.user, &["--link"], &CancellationToken::new()).await
+    };
+    let failure = match upgraded.await {
         Ok(ended) if ended.is_success() => {
             let (old, new_dir) = (data_dir.clone(), new.clone());
             let packed = blocking(move || Ok(own_files::write_package(&old, &new_dir, &control))).await;
@@ -221,62 +223,9 @@ pub fn remove_linked_data(data_dir: &Path) -> Result<bool, PgError> {
     Ok(is_package_gone)
 }
 
-/// Does what remains after an upgrade, while clients use the server: updates extensions, rebuilds indexes, and collects
-/// statistics. Returns what was done.
-pub async fn complete(installation: &Installation, cancel: &CancellationToken) -> Result<Vec<UpgradeChange>, PgError> {
-    let session = installation.connect(&installation.superuser_params()).await?;
-    let to = version::of_data_dir(&installation.data_dir()).unwrap_or_default();
-    let mut changes = Vec::new();
-    for database in databases(&session).await? {
-        let here = installation.connect_local(Some(&database), "pgherd", CONNECT_LIMIT).await?;
-        changes.extend(refresh(&here, &database, to, true).await?);
-    }
-    let params = installation.superuser_params();
-    let secrets = params.write_secrets(&write_runtime_files(installation).await?.join("pgpass"))?;
-    let only_missing: &[&str] = if to >= KEEPS_STATISTICS { &["--missing-stats-only"] } else { &[] };
-    let vacuumdb =
-        installation.tool("vacuumdb").args(["--all", "--analyze-in-stages"]).args(only_missing.iter().copied());
-    let analysed = vacuumdb.arg(format!("--maintenance-db={}", params.text())).envs(&secrets).run_ok(cancel).await;
-    remove_runtime_files(&installation.data_dir());
-    analysed.map(|_| changes)
-}
-
 async fn databases(session: &PgSession) -> Result<Vec<String>, PgError> {
     let rows = session.query(DATABASES, &[]).await.map_err(failed)?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
-}
-
-/// Updates the extensions of a database, and rebuilds the indexes whose order has changed. `has_clients`: without
-/// blocking their writes.
-async fn refresh(
-    session: &PgSession,
-    database: &str,
-    to: u32,
-    has_clients: bool,
-) -> Result<Vec<UpgradeChange>, PgError> {
-    let mut changes = Vec::new();
-    let mut add = |what| changes.push(UpgradeChange { database: Some(database.to_owned()), what });
-    for row in session.query(OLD_EXTENSIONS, &[]).await.map_err(failed)? {
-        let [statement, name, old, new] = [0, 1, 2, 3].map(|i| row.get::<_, String>(i));
-        match session.batch_execute(&statement).await {
-            Ok(()) => add(format!("extension {name} is updated: {old} -> {new}")),
-            Err(error) => add(format!("extension {name} stays at {old}: {}", describe(&error))),
-        }
-    }
-    if to < HAS_DATABASE_COLLATIONS {
-        return Ok(changes);
-    }
-    let indexes = session.query(OUTDATED_INDEXES, &[]).await.map_err(failed)?;
-    let began = Instant::now();
-    for row in &indexes {
-        let how = if has_clients { "CONCURRENTLY " } else { "" };
-        session.batch_execute(&format!("REINDEX INDEX {how}{}", row.get::<_, String>(0))).await.map_err(failed)?;
-    }
-    if !indexes.is_empty() {
-        let (count, took) = (indexes.len(), began.elapsed().as_secs_f64());
-        add(format!("indexes whose collation sorts differently are rebuilt: {count}, in {took:.1} s"));
-    }
-    Ok(changes)
 }
 
 /// The size of a data directory in bytes. Blocks.

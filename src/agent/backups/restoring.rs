@@ -222,7 +222,16 @@ impl Backups {
             let why = self.state.lock().published.problem.clone();
             return Err(refused(why.unwrap_or_else(|| "the repository could not be read yet; try again".to_owned())));
         };
-        let earlier = if purpose == Purpose::Clone { self.base_before_upgrade(order).await } else { Ok(None) };
+        let was_upgraded = self.server.installation().config().upgrade.is_some();
+        let may_be_earlier = purpose == Purpose::Clone || (was_upgraded && purpose != Purpose::Test);
+        let earlier = if may_be_earlier { self.base_before_upgrade(order).await } else { Ok(None) };
+        if let (Ok(Some((backup, _))), false) = (&earlier, purpose == Purpose::Clone) {
+            return Err(refused(format!(
+                "that was before the last upgrade, and backup {} has the old version; `pgherdctl clone` begins a new \
+                 cluster with it",
+                backup.name
+            )));
+        }
         // If no later backup suits, the cause may be that the earlier ones are unknown.
         let (unread, earlier) = (earlier.as_ref().err().cloned(), earlier.unwrap_or_default());
         let unknown_wal = earlier.as_ref().map(|_| "the WAL from before an upgrade is not listed".to_owned());

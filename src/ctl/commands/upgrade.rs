@@ -6,7 +6,9 @@ use serde_json::{Map, Value, json};
 
 use crate::api::Client;
 use crate::cluster::backup::BackupSummary;
-use crate::cluster::upgrade::{AcceptedUpgrade, Rehearsal, UpgradeOrder, UpgradeOutcome, UpgradeState};
+use crate::cluster::upgrade::{
+    AcceptedUpgrade, Rehearsal, UpgradeObstacle, UpgradeOrder, UpgradeOutcome, UpgradeState,
+};
 use crate::cluster::{ClusterView, MemberName};
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::confirm::confirm_by_name;
@@ -14,12 +16,13 @@ use crate::ctl::features::{Completion, Features};
 use crate::ctl::follow::Follower;
 use crate::ctl::gather::server_health;
 use crate::ctl::member_request::MemberRequest;
-use crate::ctl::plan::upgrade::{UpgradeInput, refusals};
+use crate::ctl::plan::upgrade::{UpgradeInput, failover_to_old_version, refusals};
 use crate::ctl::pooler::{PoolerArgs, Poolers, during_pause};
 use crate::ctl::view::{bytes, copied, find, pause, server_version};
 use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 
+mod replicas;
 mod way_back;
 
 /// Time between two requests for the state of the upgrade.
@@ -202,7 +205,12 @@ impl Upgrade<'_> {
         ))?;
         let ended = self.follow(&accepted, &mut 0, Milestone::End).await?;
         match ended.outcome {
-            Some(UpgradeOutcome::Rehearsed(found)) => report(self.session, &found),
+            Some(UpgradeOutcome::Rehearsed(mut found)) => {
+                found
+                    .obstacles
+                    .extend(replicas::obstacles(self.session, &self.client, self.view, &self.args.order()).await?);
+                report(self.session, &found)
+            }
             Some(UpgradeOutcome::Upgraded | UpgradeOutcome::Failed(_)) | None => Ok(Exit::Unknown),
         }
     }
@@ -239,12 +247,17 @@ impl Upgrade<'_> {
             return Ok(Exit::Done);
         }
         confirm_by_name(context, name, confirmed, "upgrade").await?;
+        let obstacles = replicas::obstacles(session, client, view, &order).await?;
+        if !obstacles.is_empty() {
+            print_obstacles(session, "Nothing was changed. To be solved before the upgrade:", &obstacles)?;
+            return Ok(Exit::Failed);
+        }
         self.create_restore_point(order.to).await?;
         let accepted = match self.ask(&request(&order)).await? {
             Answer::Accepted(text) => self.accepted(&text)?,
             Answer::Ended(end) => return Ok(end),
         };
-        let (mut follower, mut printed) = (Follower::new(session, view), 0);
+        let (follower, mut printed) = (Follower::new(session, view), 0);
         self.follow(&accepted, &mut printed, Milestone::Prepared).await?;
         let go = request(&UpgradeOrder { go: true, ..order.clone() });
         let replace = async {
@@ -254,19 +267,38 @@ impl Upgrade<'_> {
             self.follow(&accepted, &mut printed, Milestone::Writable).await
         };
         let hold = expected.map_or(UNREHEARSED_HOLD, |ms| Duration::from_millis(ms).saturating_mul(2) + HOLD_MARGIN);
-        let writable = during_pause((context, session, client), view, (&poolers, hold), replace).await?;
-        self.follow(&accepted, &mut printed, Milestone::End).await?;
-        session.result(&format!("Cluster {name} has PostgreSQL {}", server_version(accepted.to_version)))?;
-        if let Some(ms) = writable.pause_ms {
+        during_pause((context, session, client), view, (&poolers, hold), replace).await?;
+        let ended = self.follow(&accepted, &mut printed, Milestone::End).await?;
+        self.conclude(&ended, follower, !keepers.is_empty()).await
+    }
+
+    /// Waits for the replicas, and says what is not done. `has_way_back`: one of them keeps its old data.
+    async fn conclude(
+        &self,
+        ended: &UpgradeState,
+        mut follower: Follower,
+        has_way_back: bool,
+    ) -> Result<Exit, CtlError> {
+        let (session, view, name, version) = (self.session, self.view, self.session.cluster, ended.accepted.to_version);
+        session.result(&format!("Cluster {name} has PostgreSQL {}", server_version(version)))?;
+        if let Some(ms) = ended.pause_ms {
             session.result(&format!("No server accepted writes for {} at most", pause(ms)))?;
         }
         follower.report(session, &session.load().await?)?;
-        follower.until_whole(session).await?;
-        if !keepers.is_empty() {
+        let behind = replicas::until_upgraded(session, view, version / 10_000).await?;
+        if behind.is_empty() {
+            follower.until_whole(session).await?;
+        }
+        if has_way_back {
             session
                 .message(&format!("To go back: pgherdctl upgrade {name} --back. To delete the old data: --finish"))?;
         }
-        Ok(Exit::Done)
+        print_obstacles(session, "Still to be done:", &ended.remaining)?;
+        for member in &behind {
+            let why = format!("{member} does not stream with the new version");
+            session.member_problem(member, Exit::Partly, &why, Some(&format!("pgherdctl explain {name} {member}")))?;
+        }
+        Ok(if ended.remaining.is_empty() && behind.is_empty() { Exit::Done } else { Exit::Partly })
     }
 
     /// With backups, the cluster can be restored to the moment before the upgrade.
@@ -315,6 +347,13 @@ impl Upgrade<'_> {
             }
             if let Some(UpgradeOutcome::Failed(why)) = &state.outcome {
                 session.completed(what);
+                if state.is_replaced {
+                    let error =
+                        CtlError::new(format!("{leader} has the new version, and the cluster accepts no writes"));
+                    let back = failover_to_old_version(session.cluster, self.view, Some(leader));
+                    let next = format!("correct the cause on {leader}, which then completes the upgrade; or: {back}");
+                    return Err(error.because(why.as_str()).next(next));
+                }
                 let error = CtlError::new(format!("the {what} has failed; the cluster has the old version"));
                 let next = format!("correct the cause and try again; the log of {leader} has more");
                 return Err(error.because(why.as_str()).next(next));
@@ -351,20 +390,32 @@ async fn state(client: &Client, view: &ClusterView, member: &str) -> Result<Upgr
     serde_json::from_str(&answer.text).map_err(|_| answer.text)
 }
 
-/// Prints what the rehearsal has found.
-fn report(session: &ClusterSession<'_>, found: &Rehearsal) -> Result<Exit, CtlError> {
-    let place = |database: &Option<String>| database.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
-    if !found.changes.is_empty() {
-        session.result("The upgrade also has these effects:")?;
-        found.changes.iter().try_for_each(|it| session.result(&format!("  {}{}", place(&it.database), it.what)))?;
+fn place(database: Option<&str>) -> String {
+    database.map(|name| format!("{name}: ")).unwrap_or_default()
+}
+
+/// Prints nothing if there are none.
+fn print_obstacles(session: &ClusterSession<'_>, heading: &str, obstacles: &[UpgradeObstacle]) -> Result<(), CtlError> {
+    if !obstacles.is_empty() {
+        session.result(heading)?;
     }
-    if !found.obstacles.is_empty() {
-        session.result("To be solved before the upgrade:")?;
-    }
-    for obstacle in &found.obstacles {
-        session.result(&format!("  {}{}", place(&obstacle.database), obstacle.what))?;
+    for obstacle in obstacles {
+        session.result(&format!("  {}{}", place(obstacle.database.as_deref()), obstacle.what))?;
         obstacle.solution.iter().try_for_each(|solution| session.result(&format!("    -> {solution}")))?;
     }
+    Ok(())
+}
+
+/// Prints what the rehearsal has found.
+fn report(session: &ClusterSession<'_>, found: &Rehearsal) -> Result<Exit, CtlError> {
+    if !found.changes.is_empty() {
+        session.result("The upgrade also has these effects:")?;
+        found
+            .changes
+            .iter()
+            .try_for_each(|it| session.result(&format!("  {}{}", place(it.database.as_deref()), it.what)))?;
+    }
+    print_obstacles(session, "To be solved before the upgrade:", &found.obstacles)?;
     session.result(&format!("The upgrade will interrupt writes for about {}", pause(found.pause_ms)))?;
     Ok(if found.obstacles.is_empty() { Exit::Done } else { Exit::Failed })
 }

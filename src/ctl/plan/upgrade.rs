@@ -144,10 +144,26 @@ pub(crate) fn last_upgrade(cluster: &str, view: &ClusterView) -> Result<UpgradeR
     let upgrade = view.config_document().and_then(|document| Dynamic::from_document(document).0.upgrade);
     let why = match upgrade {
         Some(upgrade) if view.system_id().as_ref() == Some(&upgrade.to_id) => return Ok(upgrade),
+        Some(upgrade) if upgrade.back_to.is_none() && view.leader_name().is_none() => {
+            let error = CtlError::new(format!(
+                "no member of {cluster} has led with the new version, so the replicas still have the old one"
+            ));
+            return Err(error.next(failover_to_old_version(cluster, view, None)));
+        }
         Some(_) => "has the version from before its last upgrade",
         None => "was not upgraded by pgherd",
     };
     Err(CtlError::new(format!("cluster {cluster} {why}")).next(format!("pgherdctl version {cluster}")))
+}
+
+/// The command that lets a replica lead with the old version while no member has led with the new one.
+pub(crate) fn failover_to_old_version(cluster: &str, view: &ClusterView, upgraded: Option<&MemberName>) -> String {
+    let replicas =
+        view.members.iter().filter(|it| it.is_running() && Some(&it.name) != upgraded && !it.tags().nofailover());
+    match replicas.max_by_key(|replica| replica.xlog_location()) {
+        Some(replica) => format!("pgherdctl failover {cluster} --candidate {}", replica.name),
+        None => format!("pgherdctl explain {cluster}"),
+    }
 }
 
 /// How a cluster returns to its old version.
@@ -221,7 +237,16 @@ mod tests {
             free_bytes: None,
         };
         let outcome = Some(UpgradeOutcome::Rehearsed(Rehearsal { obstacles, ..Rehearsal::default() }));
-        UpgradeState { accepted, steps: Vec::new(), copying: None, is_prepared: false, pause_ms: None, outcome }
+        UpgradeState {
+            accepted,
+            steps: Vec::new(),
+            copying: None,
+            is_prepared: false,
+            pause_ms: None,
+            is_replaced: false,
+            remaining: Vec::new(),
+            outcome,
+        }
     }
 
     fn members() -> ClusterBuilder {

@@ -1,87 +1,127 @@
 //! The operator's files in the data directory, for the new version.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
-use std::time::Duration;
 
-use tokio_util::sync::CancellationToken;
-
+use crate::config::dynamic::CACHE_FILE;
 use crate::config::parameters;
-use crate::config::places::base_file_name;
-use crate::postgres::programs::Program;
-use crate::postgres::{PgError, version};
+use crate::postgres::{PgError, conf, version};
 
-use super::conversion::Conversion;
+use super::PLAN_FILE;
 
-/// Time limit for the new server's program to read the configuration.
-const CHECK_LIMIT: Duration = Duration::from_secs(10);
-
-/// Files that belong to the old server. All others are the operator's or the agent's.
-const SERVERS_OWN: [&str; 10] = [
+/// The files and directories that belong to a server. All others are the operator's or the agent's.
+const SERVERS_OWN: [&str; 30] = [
     "PG_VERSION",
-    "postmaster.pid",
-    "postmaster.opts",
     "backup_label",
     "backup_label.old",
     "backup_manifest",
-    "tablespace_map",
+    "base",
     "current_logfiles",
+    "global",
+    "lost+found",
+    "pg_commit_ts",
+    "pg_dynshmem",
+    "pg_logical",
+    "pg_multixact",
+    "pg_notify",
+    "pg_replslot",
+    "pg_serial",
+    "pg_snapshots",
+    "pg_stat",
+    "pg_stat_tmp",
+    "pg_subtrans",
+    "pg_tblspc",
+    "pg_twophase",
+    "pg_upgrade_output.d",
+    "pg_wal",
+    "pg_xact",
+    "postmaster.opts",
+    "postmaster.pid",
     "recovery.signal",
     "standby.signal",
+    "tablespace_map",
+    "tablespace_map.old",
 ];
 
-/// Copies the files that are not PostgreSQL's data: settings, access rules, certificates, the agent's files. Settings
-/// that the new version does not have become comments.
-pub(super) fn copy(old: &Path, new: &Path, to: u32) -> Result<(), PgError> {
-    let from = version::of_data_dir(old).unwrap_or_default();
-    let unknown: BTreeSet<String> = {
-        let known: BTreeSet<&str> = parameters::known(to).collect();
-        parameters::known(from).filter(|name| !known.contains(name)).map(str::to_lowercase).collect()
-    };
-    let copied = copy_files(old, new, &|text| without_unknown(text, &unknown, to));
-    copied.map_err(|source| PgError::Io { path: new.display().to_string(), source })
+/// Whether this entry of a data directory belongs to its server.
+pub(super) fn is_servers_own(name: &OsStr) -> bool {
+    SERVERS_OWN.iter().any(|own| name == *own) || name.to_string_lossy().starts_with("pgsql_tmp")
 }
 
-fn copy_files(old: &Path, new: &Path, convert: &dyn Fn(&str) -> String) -> io::Result<()> {
-    for entry in fs::read_dir(old)? {
-        let entry = entry?;
-        let (path, to, name) = (entry.path(), new.join(entry.file_name()), entry.file_name());
-        let is_conf = path.extension().is_some_and(|extension| extension == "conf");
-        if name.to_string_lossy().starts_with("pgsql_tmp") {
-            continue;
-        }
-        if path.is_dir() {
-            if has_only_settings(&path)? {
-                fs::create_dir_all(&to)?;
-                copy_files(&path, &to, convert)?;
-            }
-        } else if !path.is_file() {
-            // Opening a socket fails, and opening a pipe blocks until another process writes to it.
-            continue;
-        } else if is_conf && let Ok(text) = fs::read_to_string(&path) {
-            let mode = fs::metadata(&path)?.permissions();
-            fs::write(&to, convert(&text))?;
-            fs::set_permissions(&to, mode)?;
-        } else if !SERVERS_OWN.iter().any(|own| name == *own) {
-            fs::copy(&path, &to)?;
-        }
+/// Copies everything that is not PostgreSQL's own: settings, access rules, certificates, logs, links, the agent's files.
+/// Settings that the new version does not have become comments.
+pub(super) fn copy(old: &Path, new: &Path, to: u32) -> Result<(), PgError> {
+    copy_except(old, new, to, |name| name == PLAN_FILE)
+}
+
+/// Like [`copy`], for a replica that has the leader's files. Those of the agent describe the new data, and stay.
+pub(super) fn copy_operators_files(old: &Path, new: &Path) -> Result<(), PgError> {
+    let is_agents = |name: &OsStr| name == CACHE_FILE || name.to_string_lossy().starts_with("pgherd.");
+    copy_except(old, new, version::of_data_dir(new).unwrap_or_default(), is_agents)
+}
+
+fn copy_except(old: &Path, new: &Path, to: u32, is_left_out: impl Fn(&OsStr) -> bool) -> Result<(), PgError> {
+    let unknown = unknown_settings(old, to);
+    for name in names_in(old)?.iter().filter(|name| !is_servers_own(name) && !is_left_out(name)) {
+        copy_entry(&old.join(name), &new.join(name), false, &|text| without_unknown(text, &unknown, to))?;
     }
     Ok(())
 }
 
-/// Whether this is a directory such as `conf.d`.
-fn has_only_settings(directory: &Path) -> io::Result<bool> {
-    let mut is_empty = true;
-    for entry in fs::read_dir(directory)? {
-        is_empty = false;
-        let path = entry?.path();
-        if !path.is_file() || path.extension().is_none_or(|extension| extension != "conf") {
-            return Ok(false);
-        }
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> PgError + '_ {
+    |source| PgError::Io { path: path.display().to_string(), source }
+}
+
+fn names_in(directory: &Path) -> Result<Vec<std::ffi::OsString>, PgError> {
+    let names = fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
+    names.map_err(failed(directory))
+}
+
+/// `may_link`: both may share the file. Directories such as `log` can be large, and their files still grow.
+fn copy_entry(from: &Path, to: &Path, may_link: bool, convert: &dyn Fn(&str) -> String) -> Result<(), PgError> {
+    let metadata = match fs::symlink_metadata(from) {
+        // A log was rotated.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        found => found.map_err(failed(from))?,
+    };
+    match fs::symlink_metadata(to).map(|present| present.is_dir()) {
+        Ok(true) if !metadata.is_dir() => fs::remove_dir_all(to).map_err(failed(to))?,
+        Ok(false) => fs::remove_file(to).map_err(failed(to))?,
+        Ok(true) | Err(_) => {}
     }
-    Ok(!is_empty)
+    if metadata.is_dir() {
+        fs::create_dir_all(to).map_err(failed(to))?;
+        names_in(from)?.iter().try_for_each(|name| copy_entry(&from.join(name), &to.join(name), true, convert))?;
+        // Nothing could be replaced or deleted in a directory that is write-protected.
+        return fs::set_permissions(to, fs::Permissions::from_mode(metadata.permissions().mode() | 0o700))
+            .map_err(failed(to));
+    }
+    let copied = if metadata.is_symlink() {
+        fs::read_link(from).and_then(|target| symlink(target, to))
+    } else if !metadata.is_file() {
+        // Opening a socket fails, and opening a pipe blocks until another process writes to it.
+        Ok(())
+    } else if from.extension().is_some_and(|it| it == "conf")
+        && let Ok(text) = fs::read_to_string(from)
+    {
+        fs::write(to, convert(&text)).and_then(|()| fs::set_permissions(to, metadata.permissions()))
+    } else if may_link && fs::hard_link(from, to).is_ok() {
+        Ok(())
+    } else {
+        fs::copy(from, to).map(drop)
+    };
+    copied.map_err(failed(from))
+}
+
+/// The settings that the version of these data has, and the new one lacks.
+fn unknown_settings(old: &Path, to: u32) -> BTreeSet<String> {
+    let known: BTreeSet<&str> = parameters::known(to).collect();
+    let before = parameters::known(version::of_data_dir(old).unwrap_or_default());
+    before.filter(|name| !known.contains(name)).map(str::to_lowercase).collect()
 }
 
 fn without_unknown(text: &str, unknown: &BTreeSet<String>, to: u32) -> String {
@@ -93,23 +133,18 @@ fn without_unknown(text: &str, unknown: &BTreeSet<String>, to: u32) -> String {
     text.lines().map(convert).collect()
 }
 
-/// Checks that the new server can read the operator's settings.
-pub(super) async fn check(conversion: &Conversion<'_>, cancel: &CancellationToken) -> Result<(), PgError> {
-    let config = conversion.installation.config();
-    let is_inside = config.config_dir == config.data_dir;
-    let directory = if is_inside { conversion.new.as_path() } else { Path::new(&config.config_dir) };
-    let file = directory.join(base_file_name(&config.config_base_name));
-    if !file.is_file() {
-        return Ok(());
-    }
-    let data_dir = conversion.new.display().to_string();
-    let program = Program::new(conversion.programs.join("postgres")).in_c_locale().args(["-C", "data_directory", "-D"]);
-    let program = program.arg(&data_dir).args(["-c", &format!("config_file={}", file.display())]);
-    let program = program.args(["-c", &format!("data_directory={data_dir}")]).limit(CHECK_LIMIT);
-    program.run_ok(cancel).await.map(drop).map_err(|error| {
-        let version = version::show(conversion.to);
-        PgError::Refused(format!("PostgreSQL {version} cannot read the settings in {}: {error}", file.display()))
-    })
+/// Writes the settings of the running server, which are in the file `settings`, for a server on the data in `new`.
+pub(super) fn write_settings(settings: &Path, (old, new): (&Path, &Path), to: u32, file: &Path) -> Result<(), PgError> {
+    let text = String::from_utf8_lossy(&fs::read(settings).map_err(failed(settings))?).into_owned();
+    let directory = settings.parent().filter(|directory| *directory != old).unwrap_or(new);
+    // The path of an included file begins in the directory of the file that includes it.
+    let prefix = directory.display().to_string().replace('\\', "\\\\").replace('\'', "''");
+    let with_directory = |line: &str| match line.strip_prefix("include '").filter(|path| !path.starts_with('/')) {
+        Some(path) => format!("include '{prefix}/{path}\n"),
+        None => format!("{line}\n"),
+    };
+    let text: String = without_unknown(&text, &unknown_settings(old, to), to).lines().map(with_directory).collect();
+    conf::write::replace(file, &text, 0o600).map(drop)
 }
 
 #[cfg(test)]
@@ -120,7 +155,7 @@ mod tests {
     fn settings_are_kept_except_those_that_the_new_version_lacks() {
         let root = tempfile::tempdir().unwrap();
         let [old, new] = ["old", "new"].map(|name| root.path().join(name));
-        for directory in [old.join("conf.d"), old.join("base/1"), new.clone()] {
+        for directory in [old.join("conf.d"), old.join("base/1"), old.join("certs/own"), new.clone()] {
             fs::create_dir_all(directory).unwrap();
         }
         let files = [
@@ -129,11 +164,16 @@ mod tests {
             ("conf.d/a.conf", "promote_trigger_file = 'x'\n"),
             ("pg_hba.conf", "local all all peer\n"),
             ("server.key", "secret"),
+            ("certs/own/a.key", "key"),
             ("base/1/2", "rows"),
             ("postmaster.opts", "x"),
         ];
         files.iter().for_each(|(name, text)| fs::write(old.join(name), text).unwrap());
-        copy(&old, &new, 180_000).unwrap();
+        symlink("certs/own/a.key", old.join("current.key")).unwrap();
+        fs::write(new.join("current.key"), "of another member").unwrap();
+        (0..2).for_each(|_| copy(&old, &new, 180_000).unwrap());
+        assert_eq!(fs::read_link(new.join("current.key")).unwrap(), Path::new("certs/own/a.key"));
+        assert_eq!(fs::read_to_string(new.join("current.key")).unwrap(), "key");
         let read = |name: &str| fs::read_to_string(new.join(name)).unwrap_or_else(|_| "(none)".to_owned());
         assert_eq!(
             read("postgresql.base.conf"),

@@ -131,7 +131,7 @@ impl Conversion<'_> {
 
     /// The preloaded library without which the new server did not start. From now on it is left out.
     pub(super) fn find_missing_library(&mut self) -> Option<String> {
-        let logs = programs::server_logs(&[&self.new, &self.runtime_dir]);
+        let logs = programs::logs(&[&self.new, &self.runtime_dir], "pg_upgrade_server");
         let mut missing = logs.lines().filter_map(|line| {
             line.split_once("FATAL:")?.1.trim().strip_prefix("could not access file \"")?.split_once('"')
         });
@@ -148,7 +148,8 @@ impl Conversion<'_> {
         let files = report_files(&[&self.new, &self.runtime_dir]);
         let listed: Vec<&str> = files.iter().flat_map(|(_, text)| text.lines()).map(str::trim).collect();
         let listed = if listed.is_empty() { String::new() } else { format!(" ({})", listed.join(", ")) };
-        reason(&ended.stdout).unwrap_or_else(|| ended.detail()) + &listed
+        let statement = || failed_statement(&programs::logs(&[&self.new, &self.runtime_dir], "pg_upgrade_"));
+        reason(&ended.stdout).or_else(statement).unwrap_or_else(|| ended.detail()) + &listed
     }
 }
 
@@ -158,6 +159,27 @@ fn reason(output: &str) -> Option<String> {
     let explained = output.lines().skip_while(|line| !is_first(line));
     let lines: Vec<&str> = explained.take_while(|line| !line.is_empty() && !line.starts_with("Failure")).collect();
     (!lines.is_empty()).then(|| lines.join(" "))
+}
+
+/// The statement of the old schema that the new version has refused, with its words and the database. `logs`: those of
+/// `pg_restore`, and of `psql` for the roles.
+fn failed_statement(logs: &str) -> Option<String> {
+    /// The length of the statement in the message, in characters.
+    const SHOWN: usize = 300;
+    let lines: Vec<&str> = logs.lines().collect();
+    let is_error =
+        |line: &&str| line.starts_with("pg_restore: error: ") || (line.starts_with("psql:") && line.contains("ERROR:"));
+    let (before, after) = lines.split_at(lines.iter().position(is_error)?);
+    let why = after[0].split_once("ERROR:").map_or(after[0], |(_, why)| why).trim();
+    let last = |prefix: &str| before.iter().rev().find_map(|line| line.strip_prefix(prefix));
+    if after[0].starts_with("psql:") {
+        // It prints each statement before it runs it.
+        return Some(format!("{why}, in: {}", before.last()?.chars().take(SHOWN).collect::<String>()));
+    }
+    let database =
+        last("pg_restore: creating DATABASE \"").or_else(|| last("pg_restore: connecting to new database \""));
+    let database = database.map(|name| format!("database {}: ", name.trim_end_matches('"'))).unwrap_or_default();
+    Some(format!("{database}{}: {why}", last("pg_restore: creating ").unwrap_or("its schema")))
 }
 
 /// Checks that a shell takes the text as one word. `pg_upgrade` passes settings through two shells.

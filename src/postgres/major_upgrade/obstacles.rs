@@ -10,6 +10,8 @@ use crate::cluster::upgrade::UpgradeObstacle;
 use crate::postgres::connection::{PgSession, describe};
 use crate::postgres::{PgError, version};
 
+use super::failed;
+
 /// An obstacle as `pg_upgrade` names it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Finding {
@@ -83,8 +85,10 @@ pub(super) fn report_files(directories: &[&Path]) -> Vec<(String, String)> {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
             if path.is_dir() {
-                found.extend(report_files(&[&path]));
-            } else if name.ends_with(".txt") {
+                // The data directory also has the operator's files.
+                let is_report = path.components().any(|part| part.as_os_str() == "pg_upgrade_output.d");
+                found.extend(is_report.then(|| report_files(&[&path])).into_iter().flatten());
+            } else if name.ends_with(".txt") && !directory.join("PG_VERSION").exists() {
                 let text = fs::read(&path).unwrap_or_default();
                 found.push((name, String::from_utf8_lossy(&text).into_owned()));
             }
@@ -113,6 +117,13 @@ const LIBRARY_USERS: &str = "SELECT DISTINCT coalesce(e.extname::text, p.oid::re
        AND d.objid = p.oid AND d.deptype = 'e' AND d.refclassid = 'pg_catalog.pg_extension'::regclass \
      LEFT JOIN pg_catalog.pg_extension e ON e.oid = d.refobjid WHERE p.probin = $1::text";
 
+/// The kind and the signature of the function, aggregate or operator whose line in a report is `$1`. A name may contain
+/// a line break.
+const OBJECT: &str = "SELECT kind, signature FROM ( \
+     SELECT CASE prokind WHEN 'a' THEN 'aggregate' ELSE 'function' END, oid::regprocedure::text FROM pg_proc WHERE oid >= 16384 \
+     UNION ALL SELECT 'operator', oid::regoperator::text FROM pg_operator WHERE oid >= 16384) AS objects(kind, signature) \
+     WHERE split_part(kind || ': ' || signature, chr(10), 1) = $1::text";
+
 const PREPARED: &str = "SELECT pg_catalog.format('ROLLBACK PREPARED %L', gid), gid FROM pg_catalog.pg_prepared_xacts \
      WHERE database = pg_catalog.current_database()";
 
@@ -123,7 +134,6 @@ const PREPARED: &str = "SELECT pg_catalog.format('ROLLBACK PREPARED %L', gid), g
 ///
 /// Fails if the copy's server does not answer.
 pub(super) async fn remove(session: &PgSession, found: &Finding, to: u32) -> Result<Vec<UpgradeObstacle>, PgError> {
-    let failed = |error: tokio_postgres::Error| PgError::Query(describe(&error));
     let (mut statements, mut obstacles) = (Vec::new(), Vec::new());
     let mut add = |database: Option<&String>, what: String, solution: String| {
         obstacles.push(UpgradeObstacle { database: database.cloned(), what, solution: Some(solution) });
@@ -178,11 +188,13 @@ pub(super) async fn remove(session: &PgSession, found: &Finding, to: u32) -> Res
             }
         }
         Finding::Object { database, name } => {
-            let (kind, signature) = name.split_once(": ").unwrap_or(("function", name));
-            let statement = format!("DROP {kind} {signature} CASCADE");
-            let solution = format!("{statement}, and create it again with other types after the upgrade");
-            add(Some(database), format!("{kind} {signature} uses types that its version does not have"), solution);
-            statements.push(statement);
+            for row in session.query(OBJECT, &[name]).await.map_err(failed)? {
+                let (kind, signature): (&str, &str) = (row.get(0), row.get(1));
+                let statement = format!("DROP {kind} {signature} CASCADE");
+                let solution = format!("{statement}, and create it again with other types after the upgrade");
+                add(Some(database), format!("{kind} {signature} uses types that its version does not have"), solution);
+                statements.push(statement);
+            }
         }
     }
     for statement in statements {

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use crate::cluster::upgrade::OldData;
+use crate::cluster::upgrade::{OldData, UpgradeRecord};
 use crate::cluster::{Lsn, SystemId, UnfinishedJob};
 use crate::config::dynamic::CACHE_FILE;
 use crate::io::files::sync_parent;
@@ -42,6 +42,17 @@ fn find(data_dir: &Path, id: &SystemId) -> Option<PathBuf> {
     let copies = data_dir_removal::failed_copies(data_dir).into_iter().rev();
     let mut all = [link_target(data_dir), directory(data_dir)].into_iter().chain(copies);
     all.find(|path| read_control_head(path).is_some_and(|head| head.system_id.as_ref() == Some(id)))
+}
+
+/// After a replica has copied the data of the other version, gives it its own files from the data that it had. Blocks.
+pub(in crate::postgres) fn take_own_files_along(data_dir: &Path, upgrade: &UpgradeRecord) -> Result<(), PgError> {
+    let (before, now) = match upgrade.back_to {
+        Some(_) => (&upgrade.to_id, &upgrade.from_id),
+        None => (&upgrade.from_id, &upgrade.to_id),
+    };
+    let has_followed = read_control_head(data_dir).is_some_and(|head| head.system_id.as_ref() == Some(now));
+    let old = find(data_dir, before).filter(|_| has_followed);
+    old.map_or(Ok(()), |old| super::configuration::copy_operators_files(&old, data_dir))
 }
 
 /// Describes the data of this system; `None`: this host has none. Blocks.

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write as _};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::postgres::data_dir_removal::{check_movable, link_target, remove_data_
 use crate::postgres::installation::Installation;
 use crate::postgres::{PgError, blocking, clone, restored_copy, unfinished};
 
-use super::PLAN_FILE;
+use super::{PLAN_FILE, configuration};
 
 /// The package in the leader's data directory. Backups and `pg_rewind` leave out names that begin with `pgsql_tmp`.
 const PACKAGE: &str = "pgsql_tmp.pgherd-upgrade";
@@ -56,6 +56,9 @@ struct LinkedFile {
     new: String,
     old: String,
     size: u64,
+    /// Its size without the empty pages at its end, which a primary adds in advance and a standby does not have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    used: Option<u64>,
 }
 
 /// Stores what replicas need to follow. `old`: the control data of the old version, after its last checkpoint.
@@ -73,7 +76,11 @@ pub(super) fn write_package(old_dir: &Path, new_dir: &Path, old: &ControlData) -
         let name = name.to_owned();
         match inodes.get(&metadata.ino()) {
             _ if metadata.is_dir() => header.directories.push(name),
-            Some(old) => header.links.push(LinkedFile { new: name, old: old.clone(), size: metadata.len() }),
+            _ if !is_for_replicas(&name, metadata) => {}
+            Some(old) => {
+                let used = used_size(&new_dir.join(&name), metadata.len()).ok().filter(|used| *used < metadata.len());
+                header.links.push(LinkedFile { new: name, old: old.clone(), size: metadata.len(), used });
+            }
             None => header.files.push((name, metadata.len())),
         }
     })?;
@@ -88,6 +95,26 @@ pub(super) fn write_package(old_dir: &Path, new_dir: &Path, old: &ControlData) -
         }
     }
     package.flush()
+}
+
+/// Replicas have their own links, certificates and logs. Those with an earlier agent need the leader's settings.
+fn is_for_replicas(name: &str, metadata: &fs::Metadata) -> bool {
+    let is_operators = name.split_once('/').is_some_and(|(top, _)| !configuration::is_servers_own(top.as_ref()));
+    metadata.is_file() && (!is_operators || Path::new(name).extension().is_some_and(|it| it == "conf"))
+}
+
+/// See [`LinkedFile::used`].
+fn used_size(path: &Path, size: u64) -> io::Result<u64> {
+    const PAGE: usize = 8192;
+    let (file, mut page, mut used) = (File::open(path)?, [0; PAGE], size);
+    while let Some(offset) = used.checked_sub(PAGE as u64) {
+        file.read_exact_at(&mut page, offset)?;
+        if page != [0; PAGE] {
+            break;
+        }
+        used = offset;
+    }
+    Ok(used)
 }
 
 /// Calls `visit` with each directory and file below `root/name`, with their names relative to `root`.
@@ -230,6 +257,7 @@ fn build(old: &Path, new: &Path, control: &ControlData) -> Result<(), PgError> {
         }
     }
     link_own_files(old, new, &header.links)?;
+    configuration::copy_operators_files(old, new)?;
     fs::remove_file(&path).map_err(failed)?;
     File::open(new).and_then(|directory| Ok(rustix::fs::syncfs(directory)?)).map_err(failed)
 }
@@ -259,10 +287,12 @@ fn link_own_files(old: &Path, new: &Path, links: &[LinkedFile]) -> Result<(), Pg
         let (from, to) = (old.join(&link.old), new.join(&link.new));
         let is_map = link.old.ends_with("_fsm") || link.old.ends_with("_vm");
         let size = fs::metadata(&from).map(|metadata| metadata.len()).ok();
-        if size.is_none() && (is_map || is_unlogged(&link.old)) {
+        // The leader may have begun a further segment with empty pages.
+        let is_empty_segment = link.used == Some(0) && link.old.contains('.');
+        if size.is_none() && (is_map || is_empty_segment || is_unlogged(&link.old)) {
             continue;
         }
-        if size != Some(link.size) && !is_map {
+        if !size.is_some_and(|size| (link.used.unwrap_or(link.size)..=link.size).contains(&size)) && !is_map {
             return Err(PgError::Refused(format!("{} differs from the leader's file", from.display())));
         }
         fs::hard_link(&from, &to).map_err(|source| io_error(&to, source))?;
@@ -295,12 +325,20 @@ mod tests {
             write(&directory.join("base/5/1"), "rows");
             write(&directory.join("base/5/9_init"), "");
         }
+        // The leader has extended this table in advance.
+        let page = "x".repeat(8192);
+        write(&old.join("base/5/3"), &format!("{page}{}", "\0".repeat(2 * 8192)));
+        write(&replica.join("base/5/3"), &page);
+        for (directory, owner) in [(&new, "leader"), (&replica, "replica")] {
+            write(&directory.join("postgresql.auto.conf"), &format!("# {owner}\n"));
+            write(&directory.join(format!("log/{owner}.log")), owner);
+        }
         write(&old.join("base/5/1_fsm"), "map");
         write(&old.join("base/5/9"), "unlogged");
         write(&new.join("base/7/2"), "catalogue");
         write(&new.join("global/pg_control"), "control");
         write(&new.join("postmaster.opts"), "x");
-        for name in ["1", "1_fsm", "9", "9_init"] {
+        for name in ["1", "1_fsm", "3", "9", "9_init"] {
             fs::hard_link(old.join("base/5").join(name), new.join("base/7").join(name)).unwrap();
         }
         write_package(&old, &new, &control(5)).unwrap();
@@ -313,6 +351,11 @@ mod tests {
         build(&replica, &built, &control(5)).unwrap();
         let read = |name: &str| fs::read_to_string(built.join(name)).ok();
         assert_eq!([read("base/7/1"), read("base/7/2")].map(Option::unwrap), ["rows", "catalogue"]);
+        assert_eq!(
+            [read("postgresql.auto.conf"), read("log/replica.log")].map(Option::unwrap),
+            ["# replica\n", "replica"]
+        );
+        assert_eq!((read("log/leader.log"), read("base/7/3")), (None, Some(page)));
         assert_eq!(read("global/pg_control").as_deref(), Some("control"));
         assert_eq!(
             [read("base/7/1_fsm"), read("base/7/9"), read(PACKAGE), read("postmaster.opts")],
@@ -321,6 +364,9 @@ mod tests {
         bring();
         let why = build(&replica, &built, &control(4)).unwrap_err().to_string();
         assert!(why.contains("ended at the checkpoint"), "{why}");
+        bring();
+        fs::write(replica.join("base/5/3"), "").unwrap();
+        assert!(build(&replica, &built, &control(5)).unwrap_err().to_string().contains("base/5/3 differs"));
         bring();
         fs::write(replica.join("base/5/1"), "other rows").unwrap();
         assert!(build(&replica, &built, &control(5)).unwrap_err().to_string().contains("differs"));

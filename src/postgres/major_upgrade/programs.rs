@@ -11,15 +11,15 @@ pub fn find_programs(installation: &Installation, to: u32) -> Option<PathBuf> {
     installation.programs_for(to).filter(|directory| directory.join("pg_upgrade").is_file())
 }
 
-/// What the servers have logged that `pg_upgrade` has started.
-pub(super) fn server_logs(directories: &[&Path]) -> String {
+/// What the programs have logged that `pg_upgrade` has started, in the files whose names begin with `prefix`.
+pub(super) fn logs(directories: &[&Path], prefix: &str) -> String {
     let mut text = String::new();
     for entry in directories.iter().filter_map(|directory| fs::read_dir(directory).ok()).flatten().flatten() {
         let path = entry.path();
-        if path.file_name().is_some_and(|name| name == "pg_upgrade_server.log") {
+        if entry.file_name().to_string_lossy().starts_with(prefix) && path.extension().is_some_and(|it| it == "log") {
             text += &String::from_utf8_lossy(&fs::read(&path).unwrap_or_default());
         } else if path.components().any(|part| part.as_os_str() == "pg_upgrade_output.d") {
-            text += &server_logs(&[&path]);
+            text += &logs(&[&path], prefix);
         }
     }
     text

@@ -21,18 +21,13 @@ use crate::postgres::programs::{Program, ProgramOutput};
 use crate::postgres::restored_copy::{self, CHECK_QUERY};
 use crate::postgres::{PgError, pgbackrest, version};
 
+use super::completion::{Completion, OldFacts, Refresh, faulty_indexes};
 use super::conversion::{ClusterProperties, Conversion, missing_library};
 use super::obstacles::{findings, remove, report_files};
-use super::{KEEPS_STATISTICS, databases, failed, refresh};
+use super::{KEEPS_STATISTICS, databases, failed, losses, obstacles_of_member};
 
 /// How often the copy is checked again after an obstacle was removed from it.
 const MAX_CHECKS: usize = 20;
-
-/// The first version from which `pg_upgrade` takes logical slots along.
-const KEEPS_SLOTS: u32 = 170_000;
-
-const SLOTS: &str = "SELECT slot_name::text, active FROM pg_catalog.pg_replication_slots \
-     WHERE slot_type = 'logical' AND NOT temporary ORDER BY 1";
 
 /// Upgrades a copy of the running server's data, which is then deleted. Calls `done` after each step. `programs`: the
 /// directory with the programs of the new version.
@@ -63,7 +58,8 @@ pub async fn rehearse(
             runtime_dir: server.runtime_dir.clone(),
             missing_libraries: Vec::new(),
         };
-        let mut trial = Trial { order, server, conversion, found: Rehearsal::default() };
+        let old = OldFacts::read(installation).await?;
+        let mut trial = Trial { order, server, conversion, old, found: Rehearsal::default() };
         trial.run(&done, cancel).await?;
         Ok(trial.found)
     };
@@ -72,7 +68,9 @@ pub async fn rehearse(
     let mut rehearsal = rehearsed?;
     removed?;
     done("the copy is removed".to_owned());
-    rehearsal.obstacles.extend(slot_obstacles(installation, order).await?);
+    rehearsal.obstacles.extend(obstacles_of_member(installation, order, (programs, false), cancel).await?);
+    rehearsal.obstacles.extend(losses::shared_archive(installation, cancel).await?);
+    rehearsal.obstacles.extend(losses::lost_replication(installation, order).await?);
     rehearsal.changes.extend(unknown_parameters(installation, order.to * 10_000)?);
     rehearsal.obstacles.sort();
     rehearsal.obstacles.dedup();
@@ -98,28 +96,6 @@ async fn copy_server(installation: &Installation, copy: &Path, cancel: &Cancella
         .map(drop)
 }
 
-/// The logical slots of the running server that the upgrade cannot take along.
-async fn slot_obstacles(installation: &Installation, order: &UpgradeOrder) -> Result<Vec<UpgradeObstacle>, PgError> {
-    let session = installation.connect(&installation.superuser_params()).await?;
-    let from = version::of_data_dir(&installation.data_dir()).unwrap_or_default();
-    let rows = session.query(SLOTS, &[]).await.map_err(failed)?;
-    let slots = rows.iter().map(|row| (row.get::<_, String>(0), row.get::<_, bool>(1)));
-    let lost =
-        slots.filter(|(name, is_active)| !(order.drop_slots.contains(name) || (from >= KEEPS_SLOTS && *is_active)));
-    Ok(lost.map(|(name, _)| lost_slot(&name, from)).collect())
-}
-
-fn lost_slot(name: &str, from: u32) -> UpgradeObstacle {
-    let (what, solution) = if from < KEEPS_SLOTS {
-        let what = format!("replication slot {name} cannot be taken along from PostgreSQL {}", version::show(from));
-        (what, format!("--drop-slot {name}, and let its consumer begin again"))
-    } else {
-        let what = format!("replication slot {name} has no consumer that could receive the last changes");
-        (what, format!("start its consumer, or --drop-slot {name}"))
-    };
-    UpgradeObstacle { database: None, what, solution: Some(solution) }
-}
-
 /// The configured parameters that the new version does not have.
 fn unknown_parameters(installation: &Installation, to: u32) -> Result<Vec<UpgradeChange>, PgError> {
     let from = version::of_data_dir(&installation.data_dir()).unwrap_or_default();
@@ -138,6 +114,7 @@ struct Trial<'a> {
     /// The copy, with the programs of the old version.
     server: IsolatedServer<'a>,
     conversion: Conversion<'a>,
+    old: OldFacts,
     found: Rehearsal,
 }
 
@@ -214,9 +191,9 @@ impl Trial<'_> {
     /// An old pgBackRest archives nothing from a newer PostgreSQL.
     async fn check_backups(&mut self, cancel: &CancellationToken) -> Result<(), PgError> {
         let config = self.conversion.installation.config();
-        let has_pgbackrest = config.backup.as_ref().is_some_and(|backup| backup.pgbackrest().is_some());
         let (new, scratch) = (&self.conversion.new, &self.conversion.runtime_dir);
-        if !has_pgbackrest || pgbackrest::knows_version(new, scratch, cancel).await? {
+        let Some(engine) = config.backup.as_ref().and_then(|backup| backup.pgbackrest()) else { return Ok(()) };
+        if pgbackrest::knows_version(&engine.program, new, scratch, cancel).await? {
             return Ok(());
         }
         let version = version::show(self.conversion.to);
@@ -226,7 +203,7 @@ impl Trial<'_> {
         Ok(())
     }
 
-    /// Starts the new server, reads every database, and updates what an upgrade leaves outdated. Returns how long the
+    /// Starts the new server, checks every database, and updates what an upgrade leaves outdated. Returns how long the
     /// start took.
     async fn try_new_server(&mut self, cancel: &CancellationToken) -> Result<Duration, PgError> {
         let Conversion { installation, new, programs, to, .. } = &self.conversion;
@@ -234,16 +211,25 @@ impl Trial<'_> {
         let began = Instant::now();
         let look = async |session: PgSession| {
             let started = began.elapsed();
-            let mut changes = Vec::new();
-            for database in databases(&session).await? {
-                let here = server.connect(Some(&database)).await?;
-                here.batch_execute(CHECK_QUERY).await.map_err(failed)?;
-                changes.extend(refresh(&here, &database, *to, false).await?);
+            let (mut completion, mut old, mut is_checked) = (Completion::default(), self.old.clone(), true);
+            for database in &databases(&session).await? {
+                let session = &server.connect(Some(database)).await?;
+                session.batch_execute(CHECK_QUERY).await.map_err(failed)?;
+                let faulty = faulty_indexes(session, database).await?;
+                is_checked &= faulty.is_some();
+                old.faulty.extend(faulty.into_iter().flatten());
+                Refresh { session, database, old: &old, to: *to, has_clients: false }.run(&mut completion).await?;
             }
-            Ok((started, changes))
+            Ok((started, completion, old.faulty, is_checked))
         };
-        let (started, changes) = server.run(&[], look, cancel).await?;
-        self.found.changes.extend(changes);
+        let (started, completion, faulty, is_checked) = server.run(&[], look, cancel).await?;
+        self.found.changes.extend(completion.changes);
+        self.found.obstacles.extend(completion.remaining);
+        self.found.faulty_indexes = faulty;
+        if !is_checked {
+            let what = "it is not known whether all indexes are right, because amcheck is not installed".to_owned();
+            self.found.changes.push(UpgradeChange { database: None, what });
+        }
         if *to < KEEPS_STATISTICS {
             let what = "the planner's statistics are collected again; until then, queries may be slow".to_owned();
             self.found.changes.push(UpgradeChange { database: None, what });
@@ -259,15 +245,4 @@ pub(super) async fn drop_extensions(session: &PgSession, names: &[String]) -> Re
         session.batch_execute(&statement).await.map_err(failed)?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn slots_are_lost_before_17_and_without_a_consumer() {
-        assert!(lost_slot("cdc", 150_000).what.contains("cannot be taken along from PostgreSQL 15"));
-        assert!(lost_slot("cdc", 170_000).solution.unwrap().starts_with("start its consumer"));
-    }
 }

@@ -25,9 +25,10 @@ pub(in crate::postgres) async fn create_stanza(
     call.args(["stanza-upgrade"]).limit(SHORT_LIMIT).run(cancel).await.map(drop)
 }
 
-/// Whether pgBackRest knows the version of these data. It is asked to prepare an empty repository for them, in
+/// Whether this pgBackRest knows the version of these data. It is asked to prepare an empty repository for them, in
 /// `scratch`.
 pub(in crate::postgres) async fn knows_version(
+    program: &str,
     data_dir: &Path,
     scratch: &Path,
     cancel: &CancellationToken,
@@ -35,7 +36,7 @@ pub(in crate::postgres) async fn knows_version(
     /// The exit code if it does not.
     const UNKNOWN_VERSION: i32 = 46;
     let option = |name: &str, path: &Path| format!("--{name}={}", path.display());
-    let program = Program::new("pgbackrest").in_c_locale().args(["--no-config", "--no-online", "--stanza=upgrade"]);
+    let program = Program::new(program).in_c_locale().args(["--no-config", "--no-online", "--stanza=upgrade"]);
     let program = program.arg(option("pg1-path", data_dir)).arg(option("repo1-path", &scratch.join("repository")));
     let program = program.arg(option("lock-path", &scratch.join("lock"))).arg("--log-level-file=off");
     let ended = program.arg("stanza-create").limit(SHORT_LIMIT).run(cancel).await?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::{UpgradeArgs, request};
+use crate::api::server_health::ServerHealth;
 use crate::cluster::upgrade::{UPGRADE, UpgradeOrder, UpgradeRecord};
 use crate::cluster::{ClusterView, MemberName, Role};
 use crate::ctl::cluster_session::ClusterSession;
@@ -13,7 +14,7 @@ use crate::ctl::follow::Follower;
 use crate::ctl::gather::server_health;
 use crate::ctl::plan::upgrade::{WayBack, last_upgrade, way_back};
 use crate::ctl::plan::{Prompt, PromptAnswer};
-use crate::ctl::view::{ClusterTiming, Mode};
+use crate::ctl::view::{ClusterTiming, Mode, ServerReport, ServerReports};
 use crate::ctl::{Context, CtlError, Exit};
 
 /// How much longer than `ttl` the old version may take to accept writes.
@@ -36,7 +37,7 @@ pub(super) async fn back(
     let home = match upgrade.back_to.clone() {
         Some(home) => home,
         None => {
-            let (reports, now) = (server_health::ask(context, view).await?, context.ui.now());
+            let (reports, now) = (old_data(context, session, view).await?, context.ui.now());
             let WayBack { home, cost } = way_back(cluster, view, &upgrade, &reports, &now)?;
             session.message(&cost)?;
             if context.extended.dry_run {
@@ -62,6 +63,25 @@ pub(super) async fn back(
     session.result(&format!("Cluster {cluster} has the data and the version from before its upgrade"))?;
     follower.until_whole(session).await?;
     Ok(Exit::Done)
+}
+
+/// What the members say about their old data. Of one whose PostgreSQL does not run, nothing else is known.
+async fn old_data(
+    context: &Context<'_>,
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+) -> Result<ServerReports, CtlError> {
+    let mut reports = server_health::ask(context, view).await?;
+    let (client, request) =
+        (session.client()?, request(&UpgradeOrder { find_old_data: true, ..UpgradeOrder::default() }));
+    for (name, report) in reports.iter_mut().filter(|(_, report)| report.is_err()) {
+        let answer = session.ask_member(&client, view, name, "search for old data", &request).await;
+        if let Some(old_data) = answer.ok().and_then(|answer| serde_json::from_str(&answer.text).ok()) {
+            *report =
+                Ok(ServerReport { health: ServerHealth { old_data, ..ServerHealth::default() }, ahead_ms: (0, 0) });
+        }
+    }
+    Ok(reports)
 }
 
 /// What the members go on with after Ctrl-C.
@@ -94,7 +114,7 @@ pub(super) async fn finish(
         );
     }
     let (mut keepers, mut end) = (Vec::new(), Exit::Done);
-    for (name, report) in server_health::ask(context, view).await? {
+    for (name, report) in old_data(context, session, view).await? {
         match report {
             Ok(report) => keepers.extend(report.health.old_data.filter(|old| old.is_kept).map(|old| (name, old.path))),
             Err(why) => {

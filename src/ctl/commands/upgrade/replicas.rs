@@ -1,0 +1,107 @@
+//! The part of the replicas in an upgrade: whether the new version would run on their hosts, and whether it does.
+
+use std::time::Duration;
+
+use super::{POLL_INTERVAL, SILENCE_LIMIT, request, state};
+use crate::api::Client;
+use crate::cluster::upgrade::{AcceptedUpgrade, UpgradeObstacle, UpgradeOrder, UpgradeOutcome};
+use crate::cluster::{ClusterView, Member, MemberName, PostgresState};
+use crate::ctl::CtlError;
+use crate::ctl::cluster_session::ClusterSession;
+use crate::ctl::view::ClusterTiming;
+use crate::ctl::waiter::{Look, Waiter};
+
+/// How much longer than `ttl` a replica that copies no data may take to stream.
+const START_MARGIN: Duration = Duration::from_secs(60);
+
+/// Lets each replica start the new version with its own files and libraries. Returns what has failed.
+pub(super) async fn obstacles(
+    session: &ClusterSession<'_>,
+    client: &Client,
+    view: &ClusterView,
+    order: &UpgradeOrder,
+) -> Result<Vec<UpgradeObstacle>, CtlError> {
+    let order = UpgradeOrder { rehearse: true, try_start: true, ..order.clone() };
+    let mut found = Vec::new();
+    for name in view.members.iter().filter(|it| it.runs_pgherd() && !view.has_lock(&it.name)).map(|it| &it.name) {
+        let _progress = session.progress(&format!("{name} tries the new version"));
+        let obstacles = try_start(session, client, (view, name), &order).await?.unwrap_or_else(|why| {
+            let what = format!("it is not known whether the new version starts: {why}");
+            vec![UpgradeObstacle {
+                database: None,
+                what,
+                solution: Some(format!("pgherdctl explain {} {name}", session.cluster)),
+            }]
+        });
+        found.extend(obstacles.into_iter().map(|it| UpgradeObstacle { what: format!("on {name}, {}", it.what), ..it }));
+    }
+    Ok(found)
+}
+
+/// The inner error says why the member could not try it.
+async fn try_start(
+    session: &ClusterSession<'_>,
+    client: &Client,
+    (view, name): (&ClusterView, &MemberName),
+    order: &UpgradeOrder,
+) -> Result<Result<Vec<UpgradeObstacle>, String>, CtlError> {
+    let answer = match session.ask_member(client, view, name, "start of the new version", &request(order)).await {
+        Ok(answer) => answer,
+        Err(error) => return Ok(Err(error.to_string())),
+    };
+    if answer.text.contains("unknown field") {
+        session.warn(&format!(
+            "it is not known whether the new version starts on {name}: its agent has an earlier version"
+        ))?;
+        return Ok(Ok(Vec::new()));
+    }
+    let Ok(accepted) = serde_json::from_str::<AcceptedUpgrade>(&answer.text) else { return Ok(Err(answer.text)) };
+    let look = async || {
+        Ok(match state(client, view, name).await.map(|state| (state.accepted == accepted, state.outcome)) {
+            Ok((true, None)) => Look::Progress,
+            Ok((true, Some(UpgradeOutcome::Rehearsed(found)))) => Look::Done(Ok(found.obstacles)),
+            Ok((true, Some(UpgradeOutcome::Failed(why)))) => Look::Done(Err(why)),
+            Ok((false, _) | (true, Some(UpgradeOutcome::Upgraded))) => {
+                Look::Done(Err("it has another request".to_owned()))
+            }
+            Err(why) => Look::NotYet(Ok(Err(why))),
+        })
+    };
+    Waiter::every(POLL_INTERVAL).until(SILENCE_LIMIT, look).await
+}
+
+/// Waits until the replicas of `before` stream from the leader with the major version `to`, for as long as one copies
+/// data. Returns those that do not.
+pub(super) async fn until_upgraded(
+    session: &ClusterSession<'_>,
+    before: &ClusterView,
+    to: u32,
+) -> Result<Vec<MemberName>, CtlError> {
+    let _progress = session.progress("waiting until the replicas have the new version");
+    let client = session.client()?;
+    let has_version = async |member: &Member| {
+        let Ok(status) = client.get(member.api_url().unwrap_or_default(), None).await else { return false };
+        let status: serde_json::Value = serde_json::from_str(&status.text).unwrap_or_default();
+        status["server_version"].as_u64().is_some_and(|version| version / 10_000 == u64::from(to))
+            && (status["replication_state"] == "streaming" || status["role"] == "primary")
+    };
+    let look = async || {
+        let view = match session.load().await {
+            Ok(view) => view,
+            Err(error) => return Ok(Look::NotYet(Err(error))),
+        };
+        let (mut behind, mut is_copying) = (Vec::new(), false);
+        for member in &before.members {
+            if !has_version(member).await {
+                behind.push(member.name.clone());
+                is_copying |= view.member(&member.name).and_then(Member::state) == Some(PostgresState::CreatingReplica);
+            }
+        }
+        Ok(match (behind.is_empty(), is_copying) {
+            (true, _) => Look::Done(behind),
+            (false, true) => Look::Progress,
+            (false, false) => Look::NotYet(Ok(behind)),
+        })
+    };
+    session.waiter().until(ClusterTiming::of(before).ttl + START_MARGIN, look).await
+}

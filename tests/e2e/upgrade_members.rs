@@ -1,0 +1,187 @@
+//! An upgrade with what operators have besides tables: files of their own, subscriptions, an archive, and indexes that
+//! the new version reads differently.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::harness::{AgentKind, Cluster, Store, stderr, stdout};
+use crate::many_objects::{create_shop, differences, dump, value_in};
+use crate::upgrade::install;
+use crate::versions::programs;
+
+const LONG: Duration = Duration::from_secs(90);
+
+const UPGRADE: [&str; 5] = ["upgrade", "--to", "18", "--confirm", "e2e"];
+
+/// Indexes that must be rebuilt. That of `slow` takes longer than the agent's usual statements may, and that of `changed`
+/// has a function whose results have changed.
+const INDEXES: &str = "
+    CREATE TABLE texts (t text); INSERT INTO texts VALUES ('Ärger');
+    CREATE INDEX ON texts USING gin (to_tsvector('simple', t));
+    CREATE FUNCTION slowly(text) RETURNS text IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN $1; END $$;
+    CREATE TABLE slow (t text COLLATE \"und-x-icu\"); INSERT INTO slow VALUES ('a');
+    CREATE INDEX slow_index ON slow (slowly(t));
+    CREATE OR REPLACE FUNCTION slowly(text) RETURNS text IMMUTABLE LANGUAGE plpgsql
+      AS $$ BEGIN PERFORM pg_catalog.pg_sleep(2.5); RETURN $1; END $$;
+    UPDATE pg_collation SET collversion = '1' WHERE collname IN ('und-x-icu', 'own');
+    CREATE FUNCTION shifted(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN $1; END $$;
+    CREATE TABLE changed AS SELECT 1 AS i;
+    CREATE INDEX ON changed (shifted(i));
+    CREATE OR REPLACE FUNCTION shifted(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN $1 + 1; END $$";
+
+async fn started(members: usize) -> Option<(Cluster, usize)> {
+    let settings = json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 5});
+    let mut cluster = Cluster::new(Store::Etcd, &vec![AgentKind::Pgherd; members], settings);
+    install(&cluster, &[15, 18])?;
+    (0..members).for_each(|i| cluster.start(i));
+    cluster.wait_healthy(LONG).await;
+    let leader = cluster.settled_leader(LONG).await;
+    Some((cluster, leader))
+}
+
+/// The exit code and the words of `pgherdctl`.
+fn run(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String) {
+    let output = cluster.ctl(args);
+    (output.status.code(), stdout(&output) + &stderr(&output))
+}
+
+fn assert_says((code, said): &(Option<i32>, String), expected: i32, parts: &[&str]) {
+    assert_eq!(*code, Some(expected), "{said}");
+    for part in parts {
+        assert!(said.contains(part), "{part}: {said}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_member_keeps_its_files_and_gives_the_same_answers() {
+    let Some((cluster, leader)) = started(3).await else { return };
+    create_shop(&cluster, leader).await;
+    value_in(&cluster, leader, "shop", INDEXES).await;
+    for i in 0..3 {
+        cluster.make_dir(&format!("data-n{i}/certs"));
+        fs::write(cluster.path(&format!("data-n{i}/certs/own.key")), format!("key {i}")).unwrap();
+        symlink("certs/own.key", cluster.path(&format!("data-n{i}/current.key"))).unwrap();
+        cluster.sql(i, &format!("ALTER SYSTEM SET work_mem = '{}MB'", 11 + i)).await.unwrap();
+    }
+    let new_programs = programs(18).unwrap();
+    let before = dump(&cluster, leader, &new_programs, "shop");
+    let file = "SELECT pg_relation_filenode('slow_index')";
+    let old_file = value_in(&cluster, leader, "shop", file).await;
+    assert_says(&run(&cluster, &["upgrade", "--to", "18", "--rehearse"]), 0, &["are rebuilt: 4"]);
+    assert_says(&run(&cluster, &UPGRADE), 0, &["are rebuilt: 4", "extensions, indexes and statistics are complete"]);
+
+    assert_ne!(value_in(&cluster, leader, "shop", file).await, old_file);
+    let end = value_in(&cluster, leader, "shop", "SELECT pg_current_wal_lsn()").await;
+    for i in 0..3 {
+        let replayed = format!("SELECT coalesce(pg_last_wal_replay_lsn() >= '{end}', true)");
+        cluster.until("the replay", LONG, async || value_in(&cluster, i, "shop", &replayed).await == "t").await;
+        let link = cluster.path(&format!("data-n{i}/current.key"));
+        assert_eq!((link.is_symlink(), fs::read_to_string(&link).unwrap()), (true, format!("key {i}")));
+        for (query, expected) in [
+            ("SHOW work_mem", format!("{}MB", 11 + i).as_str()),
+            ("SELECT count(*) FROM texts WHERE to_tsvector('simple', t) @@ to_tsquery('simple', 'Ärger')", "1"),
+            ("SELECT count(*) FROM changed WHERE shifted(i) = 2", "1"),
+            ("SELECT count(*) FROM pg_index WHERE NOT indisvalid", "0"),
+            ("SELECT collversion = pg_collation_actual_version(oid) FROM pg_collation WHERE collname = 'own'", "t"),
+        ] {
+            assert_eq!(
+                value_in(&cluster, i, "shop", &format!("SET enable_seqscan = off; {query}")).await,
+                expected,
+                "n{i}: {query}"
+            );
+        }
+        assert_eq!(differences(&before, &dump(&cluster, i, &new_programs, "shop")), [""; 0], "n{i}");
+        assert_eq!(cluster.count_in_log(i, "all data are copied"), 0, "{}", cluster.dump());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_would_fail_or_be_lost_is_named_before_the_stop() {
+    let Some((mut cluster, leader)) = started(2).await else { return };
+    let (replica, rehearse) = (1 - leader, ["upgrade", "--to", "18", "--rehearse"]);
+    let unrehearsed = [UPGRADE.as_slice(), &["--without-rehearsal"]].concat();
+    let started_at = "SELECT pg_postmaster_start_time()";
+    let start = cluster.sql(leader, started_at).await.unwrap();
+
+    // The files are only read at the next start.
+    let files =
+        [(leader, "pg_hba.conf", "host all all all nonsense\n"), (replica, "postgresql.auto.conf", "ssl = on\n")];
+    let files = files.map(|(i, name, line)| {
+        let path = cluster.path(&format!("data-n{i}/{name}"));
+        let text = fs::read_to_string(&path).unwrap();
+        fs::write(&path, format!("{text}{line}")).unwrap();
+        (path, text)
+    });
+    let subscribe = "CREATE SUBSCRIPTION \"My feed\" CONNECTION 'dbname=none' PUBLICATION p WITH (connect = false, slot_name = NONE)";
+    cluster.sql(leader, subscribe).await.unwrap();
+    let (of_leader, of_replica) =
+        ("invalid authentication method \"nonsense\"", format!("on n{replica}, PostgreSQL 18 does not start"));
+    let drop = "DROP SUBSCRIPTION \"My feed\"";
+    assert_says(&run(&cluster, &rehearse), 1, &[of_leader, &of_replica, "server.crt", drop]);
+    assert_says(&run(&cluster, &unrehearsed), 1, &[&of_replica]);
+    fs::write(&files[1].0, &files[1].1).unwrap();
+    assert_says(&run(&cluster, &unrehearsed), 1, &[of_leader, drop, "the cluster has the old version"]);
+    fs::write(&files[0].0, &files[0].1).unwrap();
+    cluster.sql(leader, drop).await.unwrap();
+
+    for (create, remove, words) in [
+        (
+            "CREATE VIEW mon AS SELECT checkpoints_timed FROM pg_stat_bgwriter",
+            "DROP VIEW mon",
+            "database postgres: VIEW \"public.mon\": column",
+        ),
+        (
+            "CREATE ROLE r; ALTER ROLE r SET force_parallel_mode = off",
+            "DROP ROLE r",
+            "parameter \"force_parallel_mode\", in: ALTER ROLE",
+        ),
+    ] {
+        cluster.sql(leader, create).await.unwrap();
+        assert_says(&run(&cluster, &rehearse), 1, &[words]);
+        cluster.sql(leader, remove).await.unwrap();
+    }
+
+    cluster.make_dir("archive");
+    let command = format!("postgresql.recovery_conf.restore_command=cp {}/%f %p", cluster.path("archive").display());
+    cluster.run_ctl(&["edit-config", "e2e", "--force", "-s", &command]);
+    let has_command =
+        async || cluster.sql(replica, "SHOW restore_command").await.is_ok_and(|rows| rows[0][0].as_deref() != Some(""));
+    cluster.until("the command", LONG, has_command).await;
+    cluster.sql(leader, "CREATE TABLE t (i int); INSERT INTO t VALUES (1)").await.unwrap();
+    let history = cluster.path("archive/00000002.history");
+    fs::write(&history, "1\t0/1000\tno recovery target specified\n").unwrap();
+    assert_says(&run(&cluster, &unrehearsed), 1, &["the WAL archive has 00000002.history"]);
+    fs::remove_file(history).unwrap();
+    assert_eq!(cluster.sql(leader, started_at).await.unwrap(), start, "the server was never stopped");
+
+    failed_work_is_named_and_the_way_back_needs_no_server(&mut cluster, leader, &unrehearsed).await;
+}
+
+async fn failed_work_is_named_and_the_way_back_needs_no_server(cluster: &mut Cluster, leader: usize, upgrade: &[&str]) {
+    let duplicates = "
+        CREATE FUNCTION folded(text) RETURNS text IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN $1; END $$;
+        CREATE TABLE names (t text COLLATE \"und-x-icu\"); INSERT INTO names VALUES ('a'), ('A');
+        CREATE UNIQUE INDEX first ON names (folded(t)); CREATE INDEX second ON names (t);
+        CREATE OR REPLACE FUNCTION folded(text) RETURNS text IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN lower($1); END $$;
+        UPDATE pg_collation SET collversion = '1' WHERE collname = 'und-x-icu'";
+    cluster.sql(leader, duplicates).await.unwrap();
+    let repeat = "REINDEX INDEX CONCURRENTLY public.first";
+    assert_says(&run(cluster, upgrade), 9, &["index public.first may give wrong answers", repeat, "are rebuilt: 1"]);
+    assert_eq!(value_in(cluster, leader, "postgres", "SELECT count(*) FROM pg_index WHERE NOT indisvalid").await, "0");
+    cluster.sql(leader, "DELETE FROM names WHERE t = 'A'").await.unwrap();
+    cluster.sql(leader, repeat).await.unwrap();
+
+    // The replica, which has the old data, cannot start any more.
+    let replica = 1 - leader;
+    cluster.terminate_agent(replica, LONG);
+    fs::write(cluster.path(&format!("data-n{replica}/postgresql.auto.conf")), "ssl = on\n").unwrap();
+    cluster.start(replica);
+    cluster.until("its agent", LONG, async || cluster.status(replica).await.is_some()).await;
+    let is_listed = async || run(cluster, &["list", "e2e"]).1.contains("start failed");
+    cluster.until("the failed start", LONG, is_listed).await;
+    assert_says(&run(cluster, &["upgrade", "--back", "--confirm", "e2e"]), 0, &[&format!("n{replica} will lead")]);
+    cluster.assert_rows(value_in(cluster, replica, "postgres", "SELECT count(*) FROM names").await, "2");
+}
