@@ -31,14 +31,15 @@ use crate::postgres::{PgError, Server, data_dir_removal, major_upgrade, programs
 use super::shared_state::SharedState;
 use super::task::{chain, wait_for_go};
 
+mod leftovers;
+
+use leftovers::{clean_up, complete_earlier};
+
 /// How often a running rehearsal checks that this member still leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The space that the new system catalogues need at most, in bytes. The files of tables are linked.
 const NEW_CATALOGUES: u64 = 512 << 20;
-
-/// How often the agent tries to delete what an upgrade has left.
-const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How often the dynamic configuration is written again after another writer was faster.
 const WRITE_TRIES: usize = 10;
@@ -49,6 +50,9 @@ const WRITE_LIMIT: Duration = Duration::from_secs(30);
 /// How long the loop may take to lead with the new data, after PostgreSQL has started on them.
 const COMPLETION_LIMIT: Duration = Duration::from_secs(30);
 const COMPLETION_POLL: Duration = Duration::from_millis(50);
+
+/// How long the first commit may wait for a replica before the upgrade counts as failed.
+const COMMIT_LIMIT: Duration = Duration::from_secs(300);
 
 /// The upgrades of this member's server.
 pub(super) struct Upgrades {
@@ -81,6 +85,7 @@ impl Upgrades {
         stop: &CancellationToken,
     ) -> Self {
         spawn::task_on(helpers, clean_up(Arc::clone(&server), stop.clone()));
+        spawn::task_on(helpers, complete_earlier(Arc::clone(&server), Arc::clone(&shared), stop.clone()));
         let (helpers, stop) = (helpers.clone(), stop.clone());
         Self { server, shared, dcs, helpers, stop, last: Mutex::default() }
     }
@@ -283,6 +288,7 @@ impl Upgrades {
             let faulty = self.last.lock().as_ref().map(|last| last.faulty.clone()).unwrap_or_default();
             let mut facts = OldFacts::read(installation).await?;
             facts.faulty = faulty;
+            facts.store(installation).await?;
             done("everything is prepared");
             self.wait_for_go(cancel).await?;
             major_upgrade::refuse(&major_upgrade::lost_replication(installation, order).await?)?;
@@ -304,6 +310,14 @@ impl Upgrades {
         };
         self.update(|state| state.is_replaced = true);
         self.wait_for_writes(&record, cancel).await?;
+        // The server may be restarted meanwhile.
+        while let Err(error) = self.wait_for_commit(cancel).await {
+            if cancel.is_cancelled() || stopped.elapsed() > COMMIT_LIMIT {
+                return Err(error);
+            }
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            self.wait_for_writes(&record, cancel).await?;
+        }
         done(&format!("this member accepts writes with PostgreSQL {}", order.to));
         self.update(|state| (state.pause_ms, state.outcome) = (Some(as_ms(stopped.elapsed())), None));
         self.leave_old_data(record, stopped_ms).await;
@@ -339,6 +353,17 @@ impl Upgrades {
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }
         Ok(())
+    }
+
+    /// Waits until a commit is acknowledged, which in strict mode needs a replica with the new version.
+    async fn wait_for_commit(&self, cancel: &CancellationToken) -> Result<(), PgError> {
+        let mut commit = std::pin::pin!(cancel.run_until_cancelled(major_upgrade::commit(self.server.installation())));
+        if let Ok(committed) = tokio::time::timeout(COMMIT_LIMIT, &mut commit).await {
+            return committed.unwrap_or(Err(PgError::Cancelled));
+        }
+        let why = "the commits of the new server wait for a synchronous standby".to_owned();
+        self.update(|state| state.outcome = Some(UpgradeOutcome::Failed(why)));
+        commit.await.unwrap_or(Err(PgError::Cancelled))
     }
 
     /// Records where the old data end, and deletes those of this member, which share their files with the new ones.
@@ -443,34 +468,6 @@ impl Upgrades {
                 CommandReply::Ok("cancelled".to_owned())
             }
             Some(_) | None => CommandReply::Refused("no upgrade is running that could be cancelled".to_owned()),
-        }
-    }
-}
-
-/// Deletes what an upgrade has left, also one that an earlier agent has made. Ends when nothing is left.
-async fn clean_up(server: Arc<Server>, stop: CancellationToken) {
-    while !stop.is_cancelled() {
-        // The data and the files beside them may be in use by an upgrade or a restore.
-        if let Ok(turn) = server.installation().copies().try_lock_owned() {
-            let data_dir = server.installation().data_dir();
-            let removed = spawn::blocking(move || {
-                let _turn = turn;
-                match restored_copy::is_replacing_data_dir(&data_dir) {
-                    true => Ok(false),
-                    false => major_upgrade::remove_linked_data(&data_dir),
-                }
-            });
-            match removed.await {
-                Ok(Ok(true)) | Err(_) => return,
-                Ok(Ok(false)) => {}
-                Ok(Err(error)) => {
-                    warn!("the data from before an upgrade are not needed and could not be removed: {error}");
-                }
-            }
-        }
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = tokio::time::sleep(CLEAN_UP_INTERVAL) => {}
         }
     }
 }

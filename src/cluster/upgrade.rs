@@ -76,6 +76,9 @@ pub struct UpgradeOrder {
     /// Logical replication slots to drop before the upgrade.
     #[serde(default)]
     pub drop_slots: Vec<String>,
+    /// Objects that a rehearsal need not report if `pg_upgrade` leaves them out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub accepted_losses: Vec<String>,
     /// Continue the upgrade that is prepared.
     #[serde(default)]
     pub go: bool,

@@ -23,6 +23,7 @@ use super::{PgError, blocking, data_dir_removal, leftovers, restored_copy};
 mod completion;
 mod configuration;
 mod conversion;
+mod inventory;
 mod losses;
 mod obstacles;
 mod old_data;
@@ -31,7 +32,7 @@ mod own_start;
 mod programs;
 mod rehearsal;
 
-pub use completion::{Completion, OldFacts, complete};
+pub use completion::{Completion, OldFacts, commit, complete};
 use conversion::{ClusterProperties, Conversion, missing_library};
 pub use losses::lost_replication;
 pub use old_data::{delete_old_data, find_old_data};

@@ -273,6 +273,9 @@ async fn an_interrupted_upgrade_ends_with_one_version_and_all_rows() {
     let Some(mut cluster) = two_members_with_rows().await else { return };
     interrupt(&mut cluster, &LINKING).await;
     interrupt(&mut cluster, &REPLACED).await;
+    let is_completed =
+        async || (0..2).any(|i| cluster.count_in_log(i, "which an earlier agent has left, is over") == 1);
+    cluster.until("the work after the upgrade", LONG, is_completed).await;
 
     assert!(stdout(&cluster.ctl(&["doctor", "e2e", "-f", "json"])).contains("has kept the data from before"));
     assert!(cluster.run_ctl(&["upgrade", "--finish", "--yes"]).contains("has deleted"));

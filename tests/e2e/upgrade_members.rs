@@ -144,6 +144,14 @@ async fn what_would_fail_or_be_lost_is_named_before_the_stop() {
         cluster.sql(leader, remove).await.unwrap();
     }
 
+    let invalid = "CREATE TABLE v (i int); CREATE INDEX \"v i\" ON v (i); SELECT pg_replication_origin_create('feed');
+                   UPDATE pg_index SET indisvalid = false WHERE indrelid = 'v'::regclass";
+    cluster.sql(leader, invalid).await.unwrap();
+    let lost = ["not take along index public.\"v i\"", "--accept-loss 'public.\"v i\"'", "replication origin feed"];
+    assert_says(&run(&cluster, &rehearse), 1, &lost);
+    let accepted = ["--accept-loss", "public.\"v i\"", "--accept-loss", "feed"];
+    assert_says(&run(&cluster, &[rehearse.as_slice(), &accepted].concat()), 0, &[]);
+
     cluster.make_dir("archive");
     let command = format!("postgresql.recovery_conf.restore_command=cp {}/%f %p", cluster.path("archive").display());
     cluster.run_ctl(&["edit-config", "e2e", "--force", "-s", &command]);

@@ -71,6 +71,9 @@ pub struct UpgradeArgs {
     /// Drop this logical replication slot first; repeatable
     #[arg(long = "drop-slot", value_name = "NAME")]
     pub drop_slots: Vec<String>,
+    /// Accept that pg_upgrade leaves out this object, which a rehearsal has named; repeatable
+    #[arg(long = "accept-loss", value_name = "NAME", requires = "to")]
+    pub accepted_losses: Vec<String>,
     /// Upgrade although that was not rehearsed
     #[arg(long)]
     pub without_rehearsal: bool,
@@ -98,7 +101,8 @@ impl UpgradeArgs {
     fn order(&self) -> UpgradeOrder {
         let (drop_extensions, drop_slots) = (self.drop_extensions.clone(), self.drop_slots.clone());
         let (to, rehearse) = (self.to.unwrap_or_default(), self.rehearse);
-        UpgradeOrder { to, rehearse, drop_extensions, drop_slots, ..UpgradeOrder::default() }
+        let accepted_losses = self.accepted_losses.clone();
+        UpgradeOrder { to, rehearse, drop_extensions, drop_slots, accepted_losses, ..UpgradeOrder::default() }
     }
 
     /// The replicas that keep their old data.

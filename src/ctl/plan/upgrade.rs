@@ -5,6 +5,7 @@ use jiff::{Timestamp, Zoned};
 use crate::cluster::upgrade::{UpgradeOrder, UpgradeOutcome, UpgradeRecord, UpgradeState};
 use crate::cluster::{ClusterView, Member, MemberName};
 use crate::config::Dynamic;
+use crate::config::backup::shell_quote;
 use crate::ctl::error::CtlError;
 use crate::ctl::view::{Groups, Mode, ServerReports, bytes, members, span};
 
@@ -77,6 +78,8 @@ pub(crate) fn refusals(input: &UpgradeInput<'_>) -> Vec<UpgradeRefusal> {
     {
         let options = order.drop_extensions.iter().map(|name| format!(" --drop-extension {name}"));
         let options = options.chain(order.drop_slots.iter().map(|name| format!(" --drop-slot {name}")));
+        let options =
+            options.chain(order.accepted_losses.iter().map(|name| format!(" --accept-loss {}", shell_quote(name))));
         let next = format!("pgherdctl upgrade {cluster} --to {} --rehearse{}", order.to, options.collect::<String>());
         add(why, next);
     }

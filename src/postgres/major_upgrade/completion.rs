@@ -2,18 +2,26 @@
 //! here has a time limit, and what fails is named while the rest goes on.
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
 
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::upgrade::{FaultyIndex, UpgradeChange, UpgradeObstacle};
+use crate::io::files::replace;
 use crate::postgres::connection::{CONNECT_LIMIT, PgSession, describe};
 use crate::postgres::installation::Installation;
 use crate::postgres::isolated_server::{remove_runtime_files, write_runtime_files};
-use crate::postgres::{PgError, version};
+use crate::postgres::{PgError, blocking, restored_copy, version};
 
 use super::{KEEPS_STATISTICS, databases, failed};
+
+/// Holds the [`OldFacts`] in the leader's new data directory until the work is over. Copies leave out names that begin
+/// with `pgsql_tmp`.
+pub(super) const FACTS_FILE: &str = "pgsql_tmp.pgherd-completion";
 
 /// The first version with the version of a database's collation.
 const HAS_DATABASE_COLLATIONS: u32 = 150_000;
@@ -54,7 +62,7 @@ const CHECKS: &str = "SELECT indexrelid, format('SELECT %s.bt_index_check(%L::re
      AND (indexprs IS NOT NULL OR indpred IS NOT NULL OR NOT indcollation::oid[] <@ ARRAY[0, 950, 951]::oid[])";
 
 /// What only the old server knows.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct OldFacts {
     /// Its major version, such as 150000.
     pub(super) version: u32,
@@ -77,6 +85,19 @@ impl OldFacts {
         }
         Ok(facts)
     }
+
+    /// Stores them with the prepared data, for the next agent if this one ends.
+    pub async fn store(&self, installation: &Installation) -> Result<(), PgError> {
+        let (path, text) =
+            (restored_copy::directory(&installation.data_dir()).join(FACTS_FILE), serde_json::json!(self).to_string());
+        let failed = |path: &Path, source| PgError::Io { path: path.display().to_string(), source };
+        blocking(move || replace(&path, text.as_bytes(), 0o600).map_err(|source| failed(&path, source))).await
+    }
+
+    /// Those of an upgrade whose work is not over. Blocks.
+    pub fn pending(data_dir: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(data_dir.join(FACTS_FILE)).ok()?).ok()
+    }
 }
 
 /// What was done, and what has failed.
@@ -92,6 +113,14 @@ async fn connect(installation: &Installation, database: &str) -> Result<PgSessio
     let session = installation.connect_local(Some(database), "pgherd", CONNECT_LIMIT).await?;
     session.batch_execute(SESSION).await.map_err(failed)?;
     Ok(session)
+}
+
+/// Writes something that leaves no trace, and waits for the standbys as a client's commit does.
+pub async fn commit(installation: &Installation) -> Result<(), PgError> {
+    let session = installation.connect(&installation.superuser_params()).await?;
+    let write = "SET session_replication_role = replica; CREATE TEMP TABLE pgherd_first_commit () ON COMMIT DROP";
+    session.batch_execute(SESSION).await.map_err(failed)?;
+    session.batch_execute(write).await.map_err(failed)
 }
 
 /// Does what remains after an upgrade, while clients use the server: updates extensions, rebuilds indexes, and collects
@@ -114,6 +143,10 @@ pub async fn complete(installation: &Installation, old: &OldFacts, cancel: &Canc
         let (what, solution) =
             (format!("the planner's statistics are not complete: {error}"), "vacuumdb --all --analyze-only");
         completion.remaining.push(UpgradeObstacle { database: None, what, solution: Some(solution.to_owned()) });
+    }
+    if !cancel.is_cancelled() {
+        let path = installation.data_dir().join(FACTS_FILE);
+        let _ = crate::io::spawn::blocking(move || fs::remove_file(path)).await;
     }
     completion
 }

@@ -87,12 +87,16 @@ pub(super) async fn shared_archive(
     let ended = program.in_directory(&installation.data_dir()).limit(ARCHIVE_LIMIT).run(cancel).await;
     let is_found = file.exists();
     remove_runtime_files(&installation.data_dir());
+    let solution = match config.backup {
+        Some(_) => {
+            "let the WAL go to a new, empty place: set another `backup.stanza` on every member if the commands use it, and reload"
+        }
+        None => "let archive_command and restore_command use a new, empty place",
+    };
     Ok((ended?.is_success() && is_found).then(|| UpgradeObstacle {
         database: None,
         what: format!("the WAL archive has {SECOND_TIMELINE}, with which no replica of the new version would start"),
-        solution: Some(
-            "let the commands that archive and fetch WAL use a new, empty place, on every member".to_owned(),
-        ),
+        solution: Some(solution.to_owned()),
     }))
 }
 

@@ -23,6 +23,7 @@ use crate::postgres::{PgError, pgbackrest, version};
 
 use super::completion::{Completion, OldFacts, Refresh, faulty_indexes};
 use super::conversion::{ClusterProperties, Conversion, missing_library};
+use super::inventory::Inventory;
 use super::obstacles::{findings, remove, report_files};
 use super::{KEEPS_STATISTICS, databases, failed, losses, obstacles_of_member};
 
@@ -130,6 +131,8 @@ impl Trial<'_> {
         self.conversion.create(&properties, cancel).await?;
         self.check(&properties.user, cancel).await?;
         done("pg_upgrade has checked the copy".to_owned());
+        let take = async |session: PgSession| Inventory::take(&self.server, &session).await;
+        let before = self.server.run(&[], take, cancel).await?;
         // Only this part and the start interrupt writes.
         let began = Instant::now();
         let upgraded = self.conversion.run(&properties.user, &["--link"], cancel).await?;
@@ -138,7 +141,7 @@ impl Trial<'_> {
         }
         let took = began.elapsed();
         done(format!("pg_upgrade has upgraded the copy in {:.1} s", took.as_secs_f64()));
-        let started = self.try_new_server(cancel).await?;
+        let started = self.try_new_server(&before, cancel).await?;
         self.found.pause_ms = as_ms(took + started);
         self.check_backups(cancel).await?;
         done(format!("the copy was tested with PostgreSQL {}", version::show(self.conversion.to)));
@@ -205,13 +208,15 @@ impl Trial<'_> {
 
     /// Starts the new server, checks every database, and updates what an upgrade leaves outdated. Returns how long the
     /// start took.
-    async fn try_new_server(&mut self, cancel: &CancellationToken) -> Result<Duration, PgError> {
+    async fn try_new_server(&mut self, before: &Inventory, cancel: &CancellationToken) -> Result<Duration, PgError> {
         let Conversion { installation, new, programs, to, .. } = &self.conversion;
         let server = IsolatedServer::prepare(installation, new.clone(), false).await?.with_programs(programs);
         let began = Instant::now();
         let look = async |session: PgSession| {
             let started = began.elapsed();
             let (mut completion, mut old, mut is_checked) = (Completion::default(), self.old.clone(), true);
+            let after = Inventory::take(&server, &session).await?;
+            completion.remaining = before.losses(&after, &self.order.accepted_losses);
             for database in &databases(&session).await? {
                 let session = &server.connect(Some(database)).await?;
                 session.batch_execute(CHECK_QUERY).await.map_err(failed)?;
