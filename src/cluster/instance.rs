@@ -215,9 +215,6 @@ pub struct Monitor {
     /// Some of the commits that wait for standbys, each as a text that stays the same while it waits.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_commits: Vec<String>,
-    /// For how long the oldest of them has waited, in milliseconds, if that is longer than usual.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub commit_wait_ms: Option<u64>,
     /// A standby's `recovery_min_apply_delay` in milliseconds, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub apply_delay_ms: Option<u64>,
@@ -306,6 +303,9 @@ pub struct InstanceState {
     /// For how long the server has accepted no writes, in milliseconds: since it was told to stop, or was found dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_ms: Option<u64>,
+    /// For how long before that its commits had waited for standbys, in milliseconds; known after an unplanned stop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit_wait_ms: Option<u64>,
     /// For how long the server has accepted writes since its agent promoted it, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writable_ms: Option<u64>,
@@ -390,8 +390,7 @@ impl InstanceState {
     /// The same state some time later: its durations count up to the observation that contains it.
     #[must_use]
     pub fn later_by(mut self, ms: u64) -> Self {
-        let commit_wait_ms = self.monitor.as_mut().and_then(|monitor| monitor.commit_wait_ms.as_mut());
-        for duration in [self.down_ms.as_mut(), self.writable_ms.as_mut(), commit_wait_ms].into_iter().flatten() {
+        for duration in [&mut self.down_ms, &mut self.writable_ms].into_iter().flatten() {
             *duration = duration.saturating_add(ms);
         }
         self

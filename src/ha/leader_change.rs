@@ -12,6 +12,7 @@ use crate::cluster::{
 use super::context::Context;
 use super::decision::Step;
 use super::memory::{DemoteMode, LeaderChangeMemory, Takeover};
+use super::observation::LockOutcome;
 use super::witness::PROMISE_MS;
 
 /// Maximum time between the request to release the leader key and the moment when the new leader finds it free. Neither
@@ -43,10 +44,9 @@ pub(super) fn demoted(cx: &mut Context<'_>, mode: DemoteMode) {
     }
     // A server that hangs has accepted no writes since long before the signal to stop.
     let hung_ms = cx.memory.leader_health.stall.map(|stall| stall.wal.unchanged_ms).filter(|ms| *ms > 0);
-    // Nor has one that is cut off from its standbys, too. Commits that waited before the lease are another outage.
-    let waited_ms =
-        cx.monitor().and_then(|it| it.commit_wait_ms).filter(|_| matches!(cause, Cause::Dcs | Cause::Lease));
-    let hung_ms = hung_ms.or(waited_ms.map(|ms| ms.min(as_ms(cx.settings().ttl))));
+    // The server of a leader that was never promoted had no writes that could stop.
+    let was_writable = cx.memory.leader_change.takeover.as_ref().is_none_or(|takeover| takeover.writable.is_some());
+    let hung_ms = hung_ms.filter(|_| was_writable);
     cx.memory.leader_change.stopped_ms = hung_ms.map(|ms| cx.now().saturating_sub(ms));
     let at_ms = hung_ms.map(|ms| cx.seen.wall_ms.saturating_sub_unsigned(ms)).or_else(|| earlier_stop(cx, timeline));
     cx.memory.leader_change.end = Some(LeadershipEnd { at_ms, ..LeadershipEnd::new(timeline, cause) });
@@ -94,6 +94,8 @@ pub(super) fn update(cx: &mut Context<'_>) {
         (cx.memory.leader_change.may_lack_record, cx.memory.leader_change.from_another) = (false, None);
     }
     let has_crashed = has_crashed_before_demotion(cx);
+    // A leader that is cut off from its standbys has acknowledged nothing since. An older wait is another outage.
+    let waited_ms = cx.instance().commit_wait_ms.unwrap_or(0).min(as_ms(cx.settings().ttl));
     let commits = cx.monitor().map(|monitor| (lacks_standbys(monitor), !monitor.waiting_commits.is_empty()));
     let memory = &mut cx.memory.leader_change;
     if let (Some(end), Some(StopProgress::ShutDown { .. })) = (&mut memory.end, progress) {
@@ -118,7 +120,7 @@ pub(super) fn update(cx: &mut Context<'_>) {
         end.lost_commits.get_or_insert(lost.commits);
     }
     let was_writable = memory.takeover.as_ref().is_none_or(|takeover| takeover.writable.is_some());
-    let down_ms = down_ms.filter(|_| was_writable);
+    let down_ms = down_ms.filter(|_| was_writable).map(|ms| ms.saturating_add(waited_ms));
     if let (Some(end), None, Some(down_ms)) = (&mut memory.end, memory.stopped_ms, down_ms) {
         memory.stopped_ms = Some(now.saturating_sub(down_ms));
         end.at_ms = Some(wall_ms.saturating_sub_unsigned(down_ms));
@@ -184,6 +186,15 @@ fn begin_anew(cx: &mut Context<'_>) -> LeaderChangeMemory {
     let is_from_another = |it: &mut Takeover| it.recorded.is_some() && it.from.as_ref() != Some(&cx.seen.node.name);
     cx.memory.leader_change.from_another = memory.takeover.take_if(is_from_another).or(memory.from_another.take());
     memory
+}
+
+/// The DCS does not answer. If this member has just asked it for the leader key, it may have got that nevertheless.
+pub(super) fn dcs_lost(cx: &mut Context<'_>) {
+    let has_asked = matches!(cx.done().acquire, Some(LockOutcome::Unreachable(_)));
+    // The old leader itself must keep its report for the next one.
+    if let Some(view) = cx.view().filter(|_| has_asked && cx.memory.cluster.former_leader.as_ref() != Some(cx.me())) {
+        key_acquired(cx, view);
+    }
 }
 
 /// This member has created the leader key.

@@ -46,6 +46,8 @@ pub struct Installation {
     /// Since when the server has accepted no writes: it was told to stop, or was found dead. `None`: it runs, or has
     /// not run since this agent started.
     down_since: Mutex<Option<Instant>>,
+    /// For how long its commits had waited for standbys then, in milliseconds.
+    pub(super) commit_wait_ms: Mutex<Option<u64>>,
     /// The postmaster last seen.
     pub(super) postmaster: KnownPostmaster,
     /// The settings that the running server listens by. Changed settings apply from its next start.
@@ -72,6 +74,7 @@ impl Installation {
             config: RwLock::new(config),
             state: Mutex::new((PostgresState::Stopped, Instant::now())),
             down_since: Mutex::new(None),
+            commit_wait_ms: Mutex::new(None),
             postmaster: KnownPostmaster::default(),
             address: RwLock::new(None),
             private_socket: RwLock::new(None),
@@ -127,6 +130,7 @@ impl Installation {
             |state| matches!(state, PostgresState::Running | PostgresState::Stopping | PostgresState::Restarting);
         if state == PostgresState::Running {
             *self.down_since.lock() = None;
+            *self.commit_wait_ms.lock() = None;
         } else if may_serve(held.0) && !may_serve(state) {
             self.begin_downtime();
         }

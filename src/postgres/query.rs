@@ -73,11 +73,6 @@ const SENDERS: &str = "(SELECT pg_catalog.json_agg(t ORDER BY t.pid) FROM (SELEC
 const WAITING: &str = "ARRAY(SELECT pg_catalog.concat_ws(' ', a.pid, a.backend_xid, a.query_start) \
      FROM pg_catalog.pg_stat_activity a WHERE a.wait_event = 'SyncRep' ORDER BY a.pid LIMIT 8)";
 
-/// The age in milliseconds of the oldest statement whose commit waits for standbys. Younger ones than 0.2 s are usual.
-const WAITING_MS: &str = "(SELECT (EXTRACT(epoch FROM pg_catalog.now() - pg_catalog.min(a.query_start)) * 1000)::int8 \
-     FROM pg_catalog.pg_stat_activity a \
-     WHERE a.wait_event = 'SyncRep' AND a.query_start < pg_catalog.now() - interval '0.2 s')";
-
 /// A standby's `recovery_min_apply_delay` in milliseconds, and whether replay waits for it now. `NULL` without a delay.
 const DELAY: &str = "CASE WHEN r.in_recovery AND pg_catalog.current_setting('recovery_min_apply_delay') <> '0' THEN \
      pg_catalog.json_build_object('ms', \
@@ -88,10 +83,8 @@ const DELAY: &str = "CASE WHEN r.in_recovery AND pg_catalog.current_setting('rec
 /// `pg_is_in_recovery()`, in case the server is being promoted.
 fn monitor_text(include: MonitorScope) -> String {
     let slots = if include.slots { SLOTS } else { "NULL::json" };
-    let [senders, checkpointer, waiting, waiting_ms] = match include.senders {
-        true => [SENDERS, CHECKPOINTER, WAITING, WAITING_MS],
-        false => ["NULL::json", "false", "'{}'::text[]", "NULL::int8"],
-    };
+    let [senders, checkpointer, waiting] =
+        if include.senders { [SENDERS, CHECKPOINTER, WAITING] } else { ["NULL::json", "false", "'{}'::text[]"] };
     format!(
         "SELECT r.in_recovery, \
          CASE WHEN r.in_recovery THEN NULL \
@@ -113,7 +106,7 @@ fn monitor_text(include: MonitorScope) -> String {
            AND (pg_catalog.current_setting('archive_command') NOT IN ('', '(disabled)') \
              OR COALESCE(pg_catalog.current_setting('archive_library', true), '') <> ''), \
          {RECEIVER}, \
-         {checkpointer}, {waiting}, {DELAY}, {waiting_ms} \
+         {checkpointer}, {waiting}, {DELAY} \
          FROM (SELECT pg_catalog.pg_is_in_recovery() AS in_recovery) r"
     )
 }
@@ -159,7 +152,6 @@ pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorRe
             synchronous_standby_names: row.try_get(12)?,
             is_checkpointer_busy: row.try_get(18)?,
             waiting_commits: row.try_get(19)?,
-            commit_wait_ms: row.try_get::<_, Option<i64>>(21)?.map(i64::unsigned_abs),
             apply_delay_ms: delay.as_ref().and_then(|delay| delay.get("ms")?.as_u64()),
             is_delaying: delay.is_some_and(|delay| flag_of(&delay, "waits")),
         },
@@ -458,6 +450,14 @@ pub async fn prompt_standbys(client: &Client) -> Result<(), Error> {
          WHERE NOT pg_catalog.pg_is_in_recovery() \
          AND EXISTS (SELECT FROM pg_catalog.pg_stat_activity a WHERE a.wait_event = 'SyncRep')";
     client.batch_execute(QUERY).await
+}
+
+/// The age in milliseconds of the oldest statement whose commit waits for standbys.
+pub async fn commit_wait_ms(client: &Client) -> Result<Option<u64>, Error> {
+    const QUERY: &str = "SELECT (EXTRACT(epoch FROM pg_catalog.now() - pg_catalog.min(a.query_start)) * 1000)::int8 \
+         FROM pg_catalog.pg_stat_activity a WHERE a.wait_event = 'SyncRep'";
+    let ms: Option<i64> = client.query_typed_one(QUERY, &[]).await?.try_get(0)?;
+    Ok(ms.and_then(|ms| u64::try_from(ms).ok()))
 }
 
 /// Checks that the server answers.

@@ -7,13 +7,14 @@ use crate::ha::decision::{Step, Task};
 use crate::ha::memory::DemoteMode;
 use crate::ha::observation::{LockOutcome, Snapshot};
 use crate::ha::reason::Line;
-use crate::ha::{failsafe, requests};
+use crate::ha::{failsafe, leader_change, requests};
 
 /// Decides for as long as the DCS is unreachable.
 pub(in crate::ha) fn dcs_lost(cx: &mut Context<'_>) -> RuleResult {
     let Some(why) = lost(cx) else { return PASS };
     cx.error(format!("Error communicating with DCS: {why}"));
     requests::refuse_without_dcs(cx);
+    leader_change::dcs_lost(cx);
     if cx.seen.is_leaving {
         return super::leaving::leaving(cx);
     }

@@ -477,25 +477,35 @@ fn a_record_is_completed_after_a_second_promotion() {
 /// The cause is what has stopped the server first, and the outage begins when commits were last acknowledged.
 #[test]
 fn a_leader_without_the_dcs_reports_what_stopped_its_writes() {
-    let without_dcs = |commit_wait_ms: Option<u64>| {
+    // The next cycle is 100 ms after the demotion. Without a lease, the guard has stopped the server.
+    for (down_ms, commit_wait_ms, lease_ms, cause, ago_ms) in [
+        (90, None, 5_000, Cause::Dcs, 90),
+        (90, Some(1_400), 5_000, Cause::Dcs, 1_490),
+        (90, Some(3_600_000), 5_000, Cause::Dcs, 30_090),
+        (400, None, 5_000, Cause::Server, 400),
+        (400, None, 0, Cause::Dcs, 400),
+    ] {
         let mut leads = scenario("a", cluster().build()).running(true);
-        leads.seen.instance.monitor.as_mut().unwrap().commit_wait_ms = commit_wait_ms;
         leads.seen.view = Snapshot::Unreachable("refused".into());
         leads.memory = leads.decide().memory;
-        leads
-    };
-    for (commit_wait_ms, ago_ms) in [(None, None), (Some(1_400), Some(1_400)), (Some(3_600_000), Some(30_000))] {
-        let leads = without_dcs(commit_wait_ms);
-        let end = leads.memory.leader_change.end.unwrap();
-        assert_eq!((end.cause, end.at_ms.map(|at| leads.seen.wall_ms - at)), (Cause::Dcs, ago_ms));
-    }
-    // The next cycle is 100 ms later. Without a lease, the guard has stopped the server.
-    for (down_ms, lease_ms, cause) in [(400, 5_000, Cause::Server), (90, 5_000, Cause::Dcs), (400, 0, Cause::Dcs)] {
-        let mut down = without_dcs(None).stopped("in production");
+        let mut down = leads.stopped("in production");
         down.seen.now_ms += 100;
-        (down.seen.instance.down_ms, down.seen.leads_until_ms) = (Some(down_ms), Some(down.seen.now_ms + lease_ms));
-        assert_eq!(down.decide().memory.leader_change.end.unwrap().cause, cause, "{down_ms} {lease_ms}");
+        (down.seen.instance.down_ms, down.seen.instance.commit_wait_ms) = (Some(down_ms), commit_wait_ms);
+        down.seen.leads_until_ms = Some(down.seen.now_ms + lease_ms);
+        let end = down.decide().memory.leader_change.end.unwrap();
+        assert_eq!((end.cause, end.at_ms), (cause, Some(down.seen.wall_ms - ago_ms)), "{down_ms} {lease_ms}");
     }
+}
+
+/// The DCS has created the key, but its answer was lost.
+#[test]
+fn a_key_that_arrives_without_an_answer_is_a_takeover_too() {
+    let mut asks = scenario("b", cluster().unlocked().build()).running(false).remembering(|memory| {
+        memory.cluster.former_leader = Some("a".into());
+    });
+    let unanswered = |done: &mut StepOutcomes| done.acquire = Some(LockOutcome::Unreachable("no answer".into()));
+    let takeover = asks.play(&[dead_leader, unanswered]).memory.leader_change.takeover.unwrap();
+    assert_eq!((takeover.from.as_deref(), takeover.is_resumed), (Some("a"), false));
 }
 
 #[test]

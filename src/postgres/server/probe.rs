@@ -155,13 +155,13 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     found.unfinished = files.unfinished;
     found.is_recovery_configured = files.is_recovery_configured;
     found.is_restored = files.is_restored;
-    found.has_backup_label = files.has_backup_label;
-    found.system_id = files.system_id;
+    (found.has_backup_label, found.system_id) = (files.has_backup_label, files.system_id);
     (found.shortage, found.missing_volume) = (files.shortage, files.missing_volume);
     found.control_error = files.control_error;
     found.copy_idle_ms = files.copy_idle.map(as_ms);
     // At the end, because these durations count up to the observation.
-    found.down_ms = inner.installation.down_for().map(as_ms);
+    (found.down_ms, found.commit_wait_ms) =
+        (inner.installation.down_for().map(as_ms), *inner.installation.commit_wait_ms.lock());
     found.writable_ms = inner.known.lock().writable_since.map(|since| as_ms(since.elapsed()));
     found
 }

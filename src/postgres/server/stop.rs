@@ -18,6 +18,9 @@ use crate::postgres::{PgError, StopMode, StopPlan, StopProgress, leftovers, orph
 use super::shutdown_watch::{ShutdownWatch, until_checkpoint_stalls};
 use super::{CHECKPOINT_LIMIT, QUERY_LIMIT, ServerInner, blocking, shutdown_slot};
 
+/// How long the question for waiting commits, which belong to the outage, may delay an unplanned stop.
+const COMMIT_WAIT_LIMIT: Duration = Duration::from_millis(100);
+
 /// How often the control file is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -164,6 +167,9 @@ async fn stop_named(
     // A stop without a checkpoint is not planned: another member may have become the leader.
     if plan.mode == StopMode::Fast && !plan.checkpoint {
         shutdown_slot::create(inner).await;
+        let waited =
+            inner.run_query(COMMIT_WAIT_LIMIT, |client| Box::pin(crate::postgres::query::commit_wait_ms(client)));
+        *inner.installation.commit_wait_ms.lock() = waited.await.ok().flatten();
     }
     end_sessions(inner, plan.mode).await;
     // While the server is starting, the control file may still say `shut down`.

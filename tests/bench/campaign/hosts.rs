@@ -217,14 +217,26 @@ impl Hosts {
 
     /// The host whose etcd member is the leader.
     pub fn etcd_leader(&self) -> Option<usize> {
+        let members = self.etcd_statuses()?;
+        let leads = |member: &&Value| member["Status"]["header"]["member_id"] == member["Status"]["leader"];
+        let leader = members.iter().find(leads)?["Endpoint"].as_str()?;
+        self.hosts.iter().position(|host| format!("{}:2379", host.address) == leader)
+    }
+
+    /// Whether all servers of etcd follow one leader. One that was cut off causes an election when it returns.
+    fn is_etcd_whole(&self) -> bool {
+        let members = self.etcd_statuses().unwrap_or_default();
+        let agrees =
+            |member: &Value| ["leader", "raftTerm"].iter().all(|it| member["Status"][it] == members[0]["Status"][it]);
+        members.len() == COUNT && members[0]["Status"]["leader"].is_u64() && members.iter().all(agrees)
+    }
+
+    fn etcd_statuses(&self) -> Option<Vec<Value>> {
         let endpoints: Vec<String> = self.hosts.iter().map(|host| format!("{}:2379", host.address)).collect();
         let mut command = Command::new("/usr/bin/etcdctl");
         command.env("ETCDCTL_API", "3").args(["--command-timeout=2s", "endpoint", "status", "-w", "json"]);
         let output = command.arg(format!("--endpoints={}", endpoints.join(","))).stdin(Stdio::null()).output().unwrap();
-        let members: Value = serde_json::from_slice(&output.stdout).ok()?;
-        let leads = |member: &&Value| member["Status"]["header"]["member_id"] == member["Status"]["leader"];
-        let leader = members.as_array()?.iter().find(leads)?["Endpoint"].as_str()?.to_owned();
-        endpoints.iter().position(|endpoint| *endpoint == leader)
+        serde_json::from_slice(&output.stdout).ok()
     }
 
     /// Sends a request to a member's REST API.
@@ -299,7 +311,7 @@ impl Hosts {
         if has_witnesses && statuses[leader]["fast_failover"] != "on" {
             return false;
         }
-        mode == Mode::Off || !self.synchronous(leader).await.is_empty()
+        (mode == Mode::Off || !self.synchronous(leader).await.is_empty()) && self.is_etcd_whole()
     }
 
     /// The current size of each log.
