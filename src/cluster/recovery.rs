@@ -104,6 +104,9 @@ pub struct RecoveredTables {
     /// What depended on these tables and is not in the cluster any more either: `view shop.large_orders`.
     #[serde(default)]
     pub also_gone: Vec<String>,
+    /// The statements that create what is left out again, for the tables that are put back.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub definitions: Vec<String>,
     /// What the operator must know besides, each as a sentence.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,

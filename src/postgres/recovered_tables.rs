@@ -23,6 +23,7 @@ mod gone_roles;
 mod loader;
 mod loading;
 mod new_database;
+mod put_back;
 mod separation;
 mod user_code;
 

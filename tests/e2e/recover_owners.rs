@@ -61,6 +61,7 @@ async fn everybody_gets_back_what_they_had_and_no_more() {
     value(&cluster, TRIPWIRE).await;
     let original = dump(&cluster, 0, &programs, "shop");
     cluster.run_ctl(&["restore-point", "whole"]);
+    value(&cluster, "CREATE PUBLICATION sold FOR TABLE orders").await;
     value(&cluster, AWKWARD).await;
     cluster.run_ctl(&["restore-point", "awkward"]);
 
@@ -96,11 +97,11 @@ async fn everybody_gets_back_what_they_had_and_no_more() {
 /// The printed statements put everything back, so that the new schema can be dropped.
 async fn tables_return_to_their_place(cluster: &Cluster) {
     let lose =
-        "DROP TABLE orders, \"Odd; name\", logs CASCADE; DROP SCHEMA hr CASCADE; DELETE FROM customers WHERE id > 90";
+        "DROP TABLE orders, \"Odd; name\", logs CASCADE; DROP SCHEMA hr CASCADE; TRUNCATE customers RESTART IDENTITY";
     value(cluster, lose).await;
     let tables = ["orders", "\"Odd; name\"", "logs", "hr.salary", "customers", "cache", "audit.amounts"];
     let args: Vec<&str> = tables.into_iter().flat_map(|table| ["--table", table]).collect();
-    let (said, statements) = recover(cluster, &[&["--to-name", "whole"], args.as_slice()].concat());
+    let (said, statements) = recover(cluster, &[&["--to-name", "awkward"], args.as_slice()].concat());
     for part in ["recovered.logs: 100 rows", "recovered.\"Odd; name\": 100 rows", "unlogged table public.cache"] {
         assert!(
             said.contains(part) && !said.contains("INDEX") && !said.contains("could not be loaded"),
@@ -116,6 +117,15 @@ async fn tables_return_to_their_place(cluster: &Cluster) {
         ("SELECT count(*) FROM logs", "100"),
         ("SELECT count(*) FROM \"Odd; name\"", "100"),
         ("SELECT sum(double) FROM customers", "5150"),
+        ("INSERT INTO customers (name) VALUES ('new') RETURNING id", "101"),
+        ("INSERT INTO logs_1 DEFAULT VALUES RETURNING i", "1"),
+        ("SELECT confrelid::regclass FROM pg_constraint WHERE contype = 'f'", "customers"),
+        (
+            "SELECT concat((SELECT polname FROM pg_policy), (SELECT tgname FROM pg_trigger WHERE NOT tgisinternal))",
+            "owntouch",
+        ),
+        ("SELECT tablename FROM pg_publication_tables", "orders"),
+        ("SELECT has_table_privilege('analyst', 'orders', 'UPDATE')", "t"),
         ("SELECT count(*) FROM pg_statistic_ext", "1"),
         ("SELECT count(*) FROM pg_indexes WHERE tablename LIKE 'Odd%' OR tablename = 'orders'", "5"),
         (

@@ -184,7 +184,7 @@ fn report_database(
         session.warn(&format!("these roles are gone, and their permissions were not copied: {roles}"))?;
     }
     let left_out: Vec<&str> = recovered.left_out.iter().map(String::as_str).chain([NEVER_COPIED]).collect();
-    session.message(&format!("Not copied: {}", left_out.join(", ")))?;
+    report_left_out(session, &left_out)?;
     advise(session, "To let the others in", &database.grants)?;
     if database.exists {
         return Ok(());
@@ -201,9 +201,7 @@ fn report(session: &ClusterSession<'_>, recovered: &RecoveredTables, is_beside: 
         let size = bytes(table.bytes.unsigned_abs());
         session.message(&format!("{}: {rows}, {size}, from {}", table.copy, table.original))?;
     }
-    if !recovered.left_out.is_empty() {
-        session.message(&format!("Not copied: {}", recovered.left_out.join(", ")))?;
-    }
+    report_left_out(session, &recovered.left_out.iter().map(String::as_str).collect::<Vec<_>>())?;
     if !recovered.also_gone.is_empty() {
         session
             .message(&format!("Also gone since then: {}; --database brings them", recovered.also_gone.join(", ")))?;
@@ -212,17 +210,34 @@ fn report(session: &ClusterSession<'_>, recovered: &RecoveredTables, is_beside: 
         return Ok(());
     }
     let (present, gone): (Vec<_>, Vec<_>) = recovered.tables.iter().partition(|table| table.exists);
-    let put_back: Vec<String> = gone.iter().flat_map(|table| table.statements.clone()).collect();
-    advise(session, if gone.len() == 1 { "To put it back" } else { "To put them back" }, &put_back)?;
-    for table in gone.iter().filter(|table| table.statements.is_empty()) {
-        // The agent has an earlier version.
-        session.message(&format!("Move {} and its partitions to the schema {}", table.copy, table.schema))?;
+    let statements =
+        |tables: &[&RecoveredTable]| -> Vec<String> { tables.iter().flat_map(|it| it.statements.clone()).collect() };
+    advise(session, if gone.len() == 1 { "To put it back" } else { "To put them back" }, &statements(&gone))?;
+    advise(session, "To add the rows that the remaining tables lack", &statements(&present))?;
+    if !recovered.definitions.is_empty() {
+        session.message("Then, to create what was not copied, as far as what it refers to exists:")?;
+        recovered.definitions.iter().try_for_each(|statement| session.verbatim(&format!("  {statement};")))?;
     }
-    for RecoveredTable { original, copy, statements, .. } in present {
-        match statements.is_empty() {
-            true => session.message(&format!("{original} still exists; compare its rows with those of {copy}"))?,
-            false => advise(session, &format!("{original} still exists. To add the rows that it lacks"), statements)?,
-        }
+    for RecoveredTable { original, copy, schema, exists, .. } in
+        recovered.tables.iter().filter(|it| it.statements.is_empty())
+    {
+        session.message(&match exists {
+            true => format!("{original} still exists; compare its rows with those of {copy}"),
+            // The agent has an earlier version.
+            false => format!("Move {copy} and its partitions to the schema {schema}"),
+        })?;
     }
     Ok(())
+}
+
+/// Prints what was not copied, in lines if one would be long.
+fn report_left_out(session: &ClusterSession<'_>, left_out: &[&str]) -> Result<(), CtlError> {
+    match left_out.len() {
+        0 => Ok(()),
+        1..=2 => session.message(&format!("Not copied: {}", left_out.join(", "))),
+        _ => {
+            session.message("Not copied:")?;
+            left_out.iter().try_for_each(|what| session.message(&format!("  {what}")))
+        }
+    }
 }

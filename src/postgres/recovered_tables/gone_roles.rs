@@ -20,7 +20,9 @@ const ROLES: &str = "SELECT r.oid, rolname::text, rolsuper FROM pg_roles r, pg_d
 const PRESENT: &str =
     "SELECT rolname::text FROM pg_roles WHERE rolname = $2 OR oid = $1 ORDER BY rolname <> $2 LIMIT 1";
 
-const OWNS: &str = "SELECT EXISTS (SELECT FROM pg_shdepend WHERE refobjid = $1::text::regrole AND deptype = 'o')";
+/// Whether a role owns something in this database, or the database; NULL if it owns nothing anywhere.
+const OWNS: &str = "SELECT bool_or(d.oid IN (dbid, objid)) FROM pg_shdepend, pg_database d \
+                    WHERE refobjid = $1::text::regrole AND deptype = 'o' AND datname = current_database()";
 
 /// A role that is gone.
 pub(super) struct GoneRole {
@@ -57,14 +59,20 @@ pub(super) async fn replace(copy: &PgSession, cluster: &PgSession) -> Result<Vec
 }
 
 /// Drops the stand-ins that own nothing. `target`: a connection to the database that was filled. Returns a sentence on
-/// each of the others.
+/// each one that owns something there.
 pub(super) async fn drop_unused(target: &PgSession, gone: &[GoneRole]) -> Result<Vec<String>, PgError> {
     let mut kept = Vec::new();
     for (name, stand_in) in gone.iter().filter_map(|role| Some((&role.name, role.stand_in.as_ref()?))) {
-        if target.query_one(OWNS, &[stand_in]).await.map_err(failed)?.get(0) {
-            kept.push(format!("role {name} is gone; what it owned belongs to {stand_in}, which cannot log in"));
-        } else {
-            target.batch_execute(&format!("DROP OWNED BY {stand_in}; DROP ROLE {stand_in}")).await.map_err(failed)?;
+        match target.query_one(OWNS, &[stand_in]).await.map_err(failed)?.get(0) {
+            Some(true) => {
+                kept.push(format!("role {name} is gone; what it owned belongs to {stand_in}, which cannot log in"))
+            }
+            // It stays for an earlier recovery.
+            Some(false) => {}
+            None => target
+                .batch_execute(&format!("DROP OWNED BY {stand_in}; DROP ROLE {stand_in}"))
+                .await
+                .map_err(failed)?,
         }
     }
     Ok(kept)

@@ -92,12 +92,7 @@ async fn attempt(
     loader::remove(transfer.installation, &loading.target, None).await?;
     let (permissions, definitions) = loading.list("pre-data").await?.into_iter().partition(Entry::is_permission);
     loading.restore(definitions, true).await?;
-    for statement in texts(&loading.target.query(DEFAULT_GRANTS, &[&schema]).await.map_err(failed)?) {
-        loading.target.batch_execute(&statement).await.map_err(failed)?;
-    }
-    // Who has passed a permission on cannot enter the new schema to do so again. A table without it is closed.
-    let is_dispensable = schema.is_some();
-    loading.run(&Run { entries: permissions, delegation: None, is_dispensable }).await?;
+    loading.permit(permissions, schema).await?;
     loading.restore(loading.list("data").await?, false).await?;
     // Before there are indexes, whose expressions the planner would evaluate.
     for (table, expected) in rows {
@@ -157,12 +152,28 @@ impl Loading<'_> {
         Ok(())
     }
 
+    /// Gives the objects, which have no rows yet, their permissions of that time and no others.
+    async fn permit(&mut self, entries: Vec<Entry>, schema: Option<&str>) -> Result<(), PgError> {
+        let run = Run { entries, delegation: None, is_dispensable: false };
+        let Some(schema) = schema else { return self.run(&run).await };
+        let revoked = texts(&self.target.query(DEFAULT_GRANTS, &[&schema]).await.map_err(failed)?).join("; ");
+        // Who has passed a permission on must enter the schema to do so again.
+        let usage = format!("USAGE ON SCHEMA {}", super::quoted(schema));
+        self.target.batch_execute(&format!("{revoked}; GRANT {usage} TO PUBLIC")).await.map_err(failed)?;
+        self.run(&run).await?;
+        self.target.batch_execute(&format!("REVOKE {usage} FROM PUBLIC")).await.map_err(failed)
+    }
+
     async fn run(&mut self, run: &Run) -> Result<(), PgError> {
         let installation = self.transfer.installation;
         let Some(Delegation { owner, grants }) = &run.delegation else {
             let params = ConnParams { dbname: Some(self.into.to_owned()), ..installation.superuser_params() };
             let program = self.program("pg_restore", Some(&params))?;
-            return self.execute(run, program.env("PGOPTIONS", "-c session_replication_role=replica")).await;
+            // PostGIS refuses to be created while pgaudit logs.
+            let has_postgis = run.entries.iter().any(|entry| entry.name().starts_with("EXTENSION - postgis"));
+            let options =
+                format!("-c session_replication_role=replica{}", if has_postgis { " -c pgaudit.log=none" } else { "" });
+            return self.execute(run, program.env("PGOPTIONS", options)).await;
         };
         let loaded = async {
             let params = loader::create(installation, (&self.target, self.into), owner.as_deref(), grants).await?;

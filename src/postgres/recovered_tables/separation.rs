@@ -7,7 +7,7 @@ use crate::cluster::recovery::{RecoveredTable, RecoveredTables, TableSelection};
 use crate::postgres::PgError;
 use crate::postgres::connection::PgSession;
 
-use super::{Transfer, failed, quoted, refused, run_each, texts};
+use super::{Transfer, failed, put_back, quoted, refused, run_each, texts};
 
 /// The kind of a table, and whether an extension owns it.
 const TABLE: &str = "SELECT relkind::text, EXISTS (SELECT FROM pg_depend \
@@ -58,6 +58,15 @@ const REFERENCES: &str = "
     SELECT format('ALTER TABLE %s ALTER %I DROP DEFAULT', a.attrelid::regclass, a.attname),
            format('default of column %I of %s', a.attname, a.attrelid::regclass)
       FROM pg_attrdef d JOIN pg_attribute a ON a.attrelid = d.adrelid AND a.attnum = d.adnum
+     WHERE d.oid IN (TABLE outer_defaults)
+    UNION ALL
+    SELECT '', format('%s in publication %I', prrelid::regclass, pubname)
+      FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid WHERE prrelid IN (TABLE taken)";
+
+/// Notes the defaults that refer to functions or to sequences of other tables.
+const OUTER_DEFAULTS: &str = "
+    CREATE TEMP TABLE outer_defaults AS SELECT d.oid AS id
+      FROM pg_attrdef d JOIN pg_attribute a ON a.attrelid = d.adrelid AND a.attnum = d.adnum
      WHERE a.attgenerated = '' AND d.adrelid IN (SELECT t FROM taken) AND EXISTS (
        SELECT FROM pg_depend p
         WHERE p.classid = 'pg_attrdef'::regclass AND p.objid = d.oid
@@ -66,46 +75,24 @@ const REFERENCES: &str = "
                              AND o.refobjid IN (SELECT t FROM taken)))";
 
 /// The tables that have no parent among them: OID, name, the name of the copy in the schema `$1`, the original's schema,
-/// and for it with its descendants their size and their names in the schema `$2`.
+/// and for it with its descendants their size and their names in the schema `$2`. Tables follow those that their foreign
+/// keys refer to, as far as 20 steps.
 const NAMES: &str = "
+    WITH RECURSIVE depths(id, depth) AS (SELECT t, 0 FROM taken UNION SELECT conrelid, depth + 1
+      FROM pg_constraint JOIN depths ON confrelid = id WHERE conrelid <> id AND depth < 20)
     SELECT c.oid, format('%I.%I', nspname, relname), format('%I.%I', $1::text, relname), format('%I', nspname), size, names
       FROM taken JOIN pg_class c ON c.oid = t JOIN pg_namespace n ON n.oid = relnamespace, LATERAL (
         WITH RECURSIVE tree(part) AS (SELECT c.oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = part)
         SELECT sum(pg_total_relation_size(part))::int8, array_agg(format('%I.%I', $2::text, relname))
           FROM tree JOIN pg_class ON oid = part) AS parts(size, names)
-     WHERE NOT EXISTS (SELECT FROM pg_inherits WHERE inhrelid = c.oid AND inhparent IN (TABLE taken)) ORDER BY 2";
-
-/// The statements that move the table `$1` from the schema `$2` to where it was, with its descendants and their
-/// statistics, and the schema that each needs.
-const PUT_BACK: &str = "
-    WITH RECURSIVE tree(part) AS (SELECT $1::oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = part)
-    SELECT format('ALTER %s %I.%I SET SCHEMA %I', kind, $2::text, name, nspname), nspname::text,
-           format('CREATE SCHEMA IF NOT EXISTS %I AUTHORIZATION %s', nspname, nspowner::regrole)
-      FROM (SELECT 'TABLE', relname, relnamespace, oid FROM pg_class JOIN tree ON oid = part UNION ALL
-            SELECT 'STATISTICS', stxname, stxnamespace, oid FROM pg_statistic_ext JOIN tree ON stxrelid = part)
-           AS moved(kind, name, schema, id) JOIN pg_namespace n ON n.oid = schema ORDER BY id";
-
-/// The parents of the table `$1`, each with the statement that joins it again.
-const REJOIN: &str = "
-    SELECT inhparent::regclass::text, format(CASE WHEN relispartition THEN 'ALTER TABLE %1$s ATTACH PARTITION %2$s %3$s'
-           ELSE 'ALTER TABLE %2$s INHERIT %1$s' END, inhparent::regclass, oid::regclass, pg_get_expr(relpartbound, oid))
-      FROM pg_inherits JOIN pg_class ON oid = inhrelid WHERE oid = $1 ORDER BY inhseqno";
-
-/// The statement that adds the rows of the copy `$2` that the table `$1` lacks. No row if only the operator can tell
-/// which these are: the table has no primary key, or children that the key does not cover.
-const ADD_ROWS: &str = "
-    SELECT format('INSERT INTO %1$s (%2$s)%3$s SELECT %2$s FROM %4$s ON CONFLICT DO NOTHING', c.oid::regclass,
-                  string_agg(quote_ident(attname), ', ' ORDER BY attnum),
-                  CASE WHEN bool_or(attidentity = 'a') THEN ' OVERRIDING SYSTEM VALUE' END, $2::text)
-      FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
-     WHERE c.oid = $1 AND (relkind = 'p' OR NOT relhassubclass)
-       AND EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate) GROUP BY c.oid";
+     WHERE NOT EXISTS (SELECT FROM pg_inherits WHERE inhrelid = c.oid AND inhparent IN (TABLE taken))
+     ORDER BY (SELECT max(depth) FROM depths WHERE id = c.oid), 2";
 
 const MOVES: &str = "SELECT format('ALTER TABLE %s SET SCHEMA %I', t::regclass, $1::text) FROM taken UNION ALL \
                      SELECT format('ALTER STATISTICS %s.%I SET SCHEMA %I', stxnamespace::regnamespace, stxname, $1::text) \
                      FROM pg_statistic_ext WHERE stxrelid IN (TABLE taken)";
 
-const HAS_SCHEMA: &str = "SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = $1)";
+pub(super) const HAS_SCHEMA: &str = "SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = $1)";
 
 /// The views and foreign keys outside of the tables that depend on them: a description, the relation, and the name of
 /// the key.
@@ -156,6 +143,7 @@ pub(super) async fn separate(
     let selected = selected(session, transfer.selection).await?;
     session.batch_execute("CREATE TEMP TABLE taken (t oid PRIMARY KEY)").await.map_err(failed)?;
     session.execute(TAKE, &[&selected]).await.map_err(failed)?;
+    session.batch_execute(OUTER_DEFAULTS).await.map_err(failed)?;
     if let Some(names) = texts(&session.query(NAMESAKES, &[]).await.map_err(failed)?).first() {
         return Err(refused(format!(
             "{names} cannot be in one schema; recover them one by one, each with its own --into"
@@ -167,8 +155,11 @@ pub(super) async fn separate(
         let (oid, [original, copy, schema]) = (row.get(0), [1, 2, 3].map(|i| row.get::<_, String>(i)));
         let exists = exists(live, &original, None).await?;
         let statements = match live {
-            Some(_) if exists => texts(&session.query(ADD_ROWS, &[&oid, &copy]).await.map_err(failed)?),
-            Some(live) => put_back(session, live, oid, into).await?,
+            Some(_) if exists => put_back::add_rows(session, oid, &copy).await?,
+            Some(live) => {
+                found.definitions.extend(put_back::definitions(session, live, oid).await?);
+                put_back::moves(session, live, oid, into).await?
+            }
             None => Vec::new(),
         };
         found.tables.push(RecoveredTable { original, copy, schema, rows: 0, bytes: row.get(4), exists, statements });
@@ -203,27 +194,11 @@ pub(super) async fn separate(
     Ok(Separated { found, parts })
 }
 
-/// The statements that put a table of the schema `into` in the place of the original, which is gone.
-async fn put_back(copy: &PgSession, live: &PgSession, table: u32, into: &str) -> Result<Vec<String>, PgError> {
-    let mut statements = Vec::new();
-    for row in copy.query(PUT_BACK, &[&table, &into]).await.map_err(failed)? {
-        let (schema, create): (&str, String) = (row.get(1), row.get(2));
-        if !statements.contains(&create)
-            && !live.query_one(HAS_SCHEMA, &[&schema]).await.map_err(failed)?.get::<_, bool>(0)
-        {
-            statements.push(create);
-        }
-        statements.push(row.get(0));
-    }
-    for row in copy.query(REJOIN, &[&table]).await.map_err(failed)? {
-        if exists(Some(live), row.get(0), None).await? {
-            statements.push(row.get(1));
-        }
-    }
-    Ok(statements)
-}
-
-async fn exists(live: Option<&PgSession>, relation: &str, constraint: Option<&str>) -> Result<bool, PgError> {
+pub(super) async fn exists(
+    live: Option<&PgSession>,
+    relation: &str,
+    constraint: Option<&str>,
+) -> Result<bool, PgError> {
     let Some(live) = live else { return Ok(false) };
     Ok(live.query_one(EXISTS, &[&relation, &constraint]).await.map_err(failed)?.get(0))
 }
