@@ -247,7 +247,9 @@ impl Upgrades {
         let done = |text: String| self.add_step(what, order.to, text);
         let outcome = if order.try_start {
             let found = major_upgrade::obstacles_of_member(installation, order, (&programs, true), cancel).await;
-            found.map(|obstacles| UpgradeOutcome::Rehearsed(Rehearsal { obstacles, ..Rehearsal::default() }))
+            found.map(|obstacles| {
+                UpgradeOutcome::Rehearsed(Rehearsal { obstacles, is_only_start: true, ..Rehearsal::default() })
+            })
         } else if order.rehearse {
             let rehearsal = major_upgrade::rehearse(installation, order, &programs, done, cancel);
             self.while_leading(rehearsal, cancel).await.map(UpgradeOutcome::Rehearsed)
@@ -283,7 +285,8 @@ impl Upgrades {
             let new = self.while_leading(major_upgrade::prepare(installation, order, programs, cancel), cancel).await?;
             let old = self.shared.read(|state| state.instance.system_id.clone());
             let old = old.ok_or_else(|| PgError::Refused("the system identifier is unknown".to_owned()))?;
-            let record = UpgradeRecord { keepers: order.keepers.clone(), ..UpgradeRecord::new(old, new, order.to) };
+            let (keepers, subscriptions) = (order.keepers.clone(), major_upgrade::subscriptions(installation).await?);
+            let record = UpgradeRecord { keepers, subscriptions, ..UpgradeRecord::new(old, new, order.to) };
             self.record(Some(&record)).await?;
             let faulty = self.last.lock().as_ref().map(|last| last.faulty.clone()).unwrap_or_default();
             let mut facts = OldFacts::read(installation).await?;

@@ -28,6 +28,9 @@ pub struct UpgradeRecord {
     /// The end of the old data. `None`: the agent ended before it had recorded that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_end: Option<OldEnd>,
+    /// The subscriptions that are enabled in the old data, each as `database: name`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub subscriptions: Vec<String>,
     /// An operator has ordered the cluster back to the old data, which this member has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub back_to: Option<MemberName>,
@@ -36,7 +39,7 @@ pub struct UpgradeRecord {
 impl UpgradeRecord {
     /// The record of an upgrade that is prepared.
     pub fn new(from_id: SystemId, to_id: SystemId, version: u32) -> Self {
-        Self { from_id, to_id, version, keepers: None, old_end: None, back_to: None }
+        Self { from_id, to_id, version, keepers: None, old_end: None, subscriptions: Vec::new(), back_to: None }
     }
 }
 
@@ -170,6 +173,9 @@ pub struct Rehearsal {
     /// The indexes that the upgrade rebuilds because `amcheck` has found faults in them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub faulty_indexes: Vec<FaultyIndex>,
+    /// Only the start was tried, see [`UpgradeOrder::try_start`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_only_start: bool,
 }
 
 /// An index that does not match its table with the new version.

@@ -119,7 +119,15 @@ impl<'a> Commands<'a> {
         let segment_size = report.and_then(|report| report.wal_segment_size()).unwrap_or(SEGMENT_SIZE);
         let read = list::read(&output.stdout, segment_size);
         let mut backups = read.map_err(|why| refused(format!("backup.commands.list: {}", printable::line(&why))))?;
-        let data_dir = self.installation.config().data_dir.clone();
+        let config = self.installation.config();
+        // A list need not have identifiers, but what ended before an upgrade is of the old version.
+        if let Some((upgrade, end)) = config.upgrade.as_ref().and_then(|upgrade| Some((upgrade, upgrade.old_end?))) {
+            let is_own = config.backup.as_ref().is_some_and(|own| own.stanza == self.backup.stanza);
+            for backup in backups.iter_mut().filter(|backup| is_own && backup.ended <= end.at_ms / 1000) {
+                backup.system_id.get_or_insert_with(|| upgrade.from_id.clone());
+            }
+        }
+        let data_dir = config.data_dir.clone();
         blocking(move || notes::add_to(&data_dir, &mut backups).map(|()| backups)).await
     }
 
@@ -163,10 +171,12 @@ pub(super) async fn back_up(
     let program = commands.program(template, &[("data_dir", data_dir.as_str()), ("type", kind.as_str())], None).await?;
     commands.run(name, program, cancel).await?;
     // If `list` reported a wrong identifier, no backup would count, and the agent would make one after the other.
-    let after = backup_job::own_backups(installation, commands.list(cancel).await?).await?;
+    let all = commands.list(cancel).await?;
+    let after = backup_job::own_backups(installation, all.clone()).await?;
     check_created(&before, &after, kind).map_err(|why| refused(format!("backup.commands.{name}: {why}")))?;
     let can_expire = backup_job::check_expiry(&after);
-    blocking(move || notes::keep_only(&data_dir, &after)).await?;
+    // The restore points from before an upgrade lead back.
+    blocking(move || notes::keep_only(&data_dir, &all)).await?;
     if commands.templates.expire.is_some() {
         let expired = match can_expire {
             Ok(()) => commands.expire(policy, cancel).await,

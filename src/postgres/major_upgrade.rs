@@ -34,7 +34,7 @@ mod rehearsal;
 
 pub use completion::{Completion, OldFacts, commit, complete};
 use conversion::{ClusterProperties, Conversion, missing_library};
-pub use losses::lost_replication;
+pub use losses::{lost_replication, subscriptions};
 pub use old_data::{delete_old_data, find_old_data};
 pub(super) use old_data::{keep as keep_old_data, put_back as put_back_old_data, take_own_files_along};
 pub(super) use own_files::follow;

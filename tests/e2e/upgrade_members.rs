@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::harness::{AgentKind, Cluster, Store, stderr, stdout};
 use crate::many_objects::{create_shop, differences, dump, value_in};
-use crate::upgrade::install;
+use crate::upgrade::{install, wait_for_version};
 use crate::versions::programs;
 
 const LONG: Duration = Duration::from_secs(90);
@@ -32,10 +32,10 @@ const INDEXES: &str = "
     CREATE INDEX ON changed (shifted(i));
     CREATE OR REPLACE FUNCTION shifted(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN $1 + 1; END $$";
 
-async fn started(members: usize) -> Option<(Cluster, usize)> {
+async fn started(members: usize, old: u32) -> Option<(Cluster, usize)> {
     let settings = json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 5});
     let mut cluster = Cluster::new(Store::Etcd, &vec![AgentKind::Pgherd; members], settings);
-    install(&cluster, &[15, 18])?;
+    install(&cluster, &[old, 18])?;
     (0..members).for_each(|i| cluster.start(i));
     cluster.wait_healthy(LONG).await;
     let leader = cluster.settled_leader(LONG).await;
@@ -57,7 +57,7 @@ fn assert_says((code, said): &(Option<i32>, String), expected: i32, parts: &[&st
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_member_keeps_its_files_and_gives_the_same_answers() {
-    let Some((cluster, leader)) = started(3).await else { return };
+    let Some((cluster, leader)) = started(3, 15).await else { return };
     create_shop(&cluster, leader).await;
     value_in(&cluster, leader, "shop", INDEXES).await;
     for i in 0..3 {
@@ -100,7 +100,7 @@ async fn each_member_keeps_its_files_and_gives_the_same_answers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_would_fail_or_be_lost_is_named_before_the_stop() {
-    let Some((mut cluster, leader)) = started(2).await else { return };
+    let Some((mut cluster, leader)) = started(2, 15).await else { return };
     let (replica, rehearse) = (1 - leader, ["upgrade", "--to", "18", "--rehearse"]);
     let unrehearsed = [UPGRADE.as_slice(), &["--without-rehearsal"]].concat();
     let started_at = "SELECT pg_postmaster_start_time()";
@@ -153,7 +153,8 @@ async fn what_would_fail_or_be_lost_is_named_before_the_stop() {
     assert_says(&run(&cluster, &[rehearse.as_slice(), &accepted].concat()), 0, &[]);
 
     cluster.make_dir("archive");
-    let command = format!("postgresql.recovery_conf.restore_command=cp {}/%f %p", cluster.path("archive").display());
+    let command =
+        format!("postgresql.recovery_conf.restore_command=cp {}/%f $PWD/%p", cluster.path("archive").display());
     cluster.run_ctl(&["edit-config", "e2e", "--force", "-s", &command]);
     let has_command =
         async || cluster.sql(replica, "SHOW restore_command").await.is_ok_and(|rows| rows[0][0].as_deref() != Some(""));
@@ -192,4 +193,27 @@ async fn failed_work_is_named_and_the_way_back_needs_no_server(cluster: &mut Clu
     cluster.until("the failed start", LONG, is_listed).await;
     assert_says(&run(cluster, &["upgrade", "--back", "--confirm", "e2e"]), 0, &[&format!("n{replica} will lead")]);
     cluster.assert_rows(value_in(cluster, replica, "postgres", "SELECT count(*) FROM names").await, "2");
+}
+
+/// No publisher sends the rows again that the new version has received.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_way_back_stops_the_subscriptions() {
+    let Some((cluster, leader)) = started(2, 17).await else { return };
+    let subscribe = "CREATE SUBSCRIPTION feed CONNECTION 'host=/nonexistent' PUBLICATION p WITH (connect = false)";
+    cluster.sql(leader, subscribe).await.unwrap();
+    cluster.sql(leader, "ALTER SUBSCRIPTION feed ENABLE").await.unwrap();
+    assert_says(&run(&cluster, &[UPGRADE.as_slice(), &["--without-rehearsal"]].concat()), 0, &[]);
+    assert_eq!(value_in(&cluster, leader, "postgres", "SELECT subenabled FROM pg_subscription").await, "t");
+    let back = run(&cluster, &["upgrade", "--back", "--confirm", "e2e"]);
+    assert_says(&back, 0, &["These subscriptions are stopped", "postgres: feed"]);
+    wait_for_version(&cluster, 17).await;
+    let workers = async |i| value_in(&cluster, i, "postgres", "SHOW max_logical_replication_workers").await;
+    assert_eq!([workers(0).await, workers(1).await], ["0", "0"]);
+    let advice = back.1.lines().find_map(|line| line.split_once("then: pgherdctl ")).unwrap().1;
+    let (edit, restart) = advice.split_once(" && pgherdctl ").unwrap();
+    for command in [edit, restart] {
+        cluster.run_ctl(&command.split(' ').collect::<Vec<_>>());
+    }
+    cluster.wait_healthy(LONG).await;
+    assert_eq!([workers(0).await, workers(1).await], ["4", "4"]);
 }

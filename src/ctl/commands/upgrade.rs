@@ -225,7 +225,9 @@ impl Upgrade<'_> {
         let order = UpgradeOrder { keepers: Some(keepers.clone()), ..self.args.order() };
         let confirmed = context.typed_name(self.args.cluster.as_deref(), self.args.confirm.as_deref())?;
         let reports = server_health::ask(context, view).await?;
-        let last = state(client, view, self.leader).await.ok();
+        let is_of_replica =
+            |last: &UpgradeState| matches!(&last.outcome, Some(UpgradeOutcome::Rehearsed(it)) if it.is_only_start);
+        let last = state(client, view, self.leader).await.ok().filter(|last| !is_of_replica(last));
         let found = refusals(&UpgradeInput {
             cluster: name,
             view,
@@ -355,8 +357,10 @@ impl Upgrade<'_> {
                     let error =
                         CtlError::new(format!("{leader} has the new version, and the cluster accepts no writes"));
                     let back = failover_to_old_version(session.cluster, self.view, Some(leader));
-                    let next = format!("correct the cause on {leader}, which then completes the upgrade; or: {back}");
-                    return Err(error.because(why.as_str()).next(next));
+                    let next = format!(
+                        "correct the cause on {leader}, which then completes the upgrade; for the old version: {back}"
+                    );
+                    return Err(error.because(why.as_str()).next(next).with_exit(Exit::Partly));
                 }
                 let error = CtlError::new(format!("the {what} has failed; the cluster has the old version"));
                 let next = format!("correct the cause and try again; the log of {leader} has more");

@@ -133,7 +133,9 @@ fn rehearsal_problem(input: &UpgradeInput<'_>) -> Option<String> {
     let to = input.order.to;
     let rehearsal = input.rehearsal.filter(|state| state.accepted.to_version / 10_000 == to);
     let Some((state, Some(UpgradeOutcome::Rehearsed(found)))) = rehearsal.map(|state| (state, &state.outcome)) else {
-        return Some(format!("the upgrade to PostgreSQL {to} was not rehearsed since the leader's agent started"));
+        return Some(format!(
+            "the upgrade to PostgreSQL {to} was not rehearsed since the leader's agent started, or since the last attempt"
+        ));
     };
     if !found.obstacles.is_empty() {
         return Some(format!("the last rehearsal has found something to solve ({})", found.obstacles[0].what));
@@ -164,7 +166,7 @@ pub(crate) fn failover_to_old_version(cluster: &str, view: &ClusterView, upgrade
     let replicas =
         view.members.iter().filter(|it| it.is_running() && Some(&it.name) != upgraded && !it.tags().nofailover());
     match replicas.max_by_key(|replica| replica.xlog_location()) {
-        Some(replica) => format!("pgherdctl failover {cluster} --candidate {}", replica.name),
+        Some(replica) => format!("pgherdctl failover {cluster} --candidate {} --force", replica.name),
         None => format!("pgherdctl explain {cluster}"),
     }
 }
@@ -214,10 +216,17 @@ pub(crate) fn way_back(
         }
     };
     let cost = format!(
-        "{home} will lead with the old version and the data in {}: {state} is lost for the applications. The members \
-         keep their present data beside the data directory, and copy the old ones.",
+        "{home} will lead with the old version and the data in {}: {state} is lost for the applications. Unlogged \
+         tables will be empty, and dropped extensions stay dropped. The members keep their present data beside the data \
+         directory, and copy the old ones.",
         old.path
     );
+    let cost = match upgrade.subscriptions.join(", ") {
+        names if names.is_empty() => cost,
+        names => {
+            format!("{cost} These subscriptions are stopped, because no publisher sends the lost rows again: {names}.")
+        }
+    };
     Ok(WayBack { home: home.clone(), cost })
 }
 

@@ -167,8 +167,9 @@ fn failed_statement(logs: &str) -> Option<String> {
     /// The length of the statement in the message, in characters.
     const SHOWN: usize = 300;
     let lines: Vec<&str> = logs.lines().collect();
+    // The first one that fails stops the server, so that those of other databases fail with FATAL.
     let is_error =
-        |line: &&str| line.starts_with("pg_restore: error: ") || (line.starts_with("psql:") && line.contains("ERROR:"));
+        |line: &&str| ["pg_restore: error: ", "psql:"].iter().any(|it| line.starts_with(it)) && line.contains("ERROR:");
     let (before, after) = lines.split_at(lines.iter().position(is_error)?);
     let why = after[0].split_once("ERROR:").map_or(after[0], |(_, why)| why).trim();
     let last = |prefix: &str| before.iter().rev().find_map(|line| line.strip_prefix(prefix));
@@ -208,6 +209,14 @@ mod tests {
         let wanted = "Your installation contains the \"aclitem\" data type in user tables. You can drop the columns.";
         assert_eq!(reason(output).as_deref(), Some(wanted));
         assert_eq!(reason("Checking versions ok\nsomething else\n"), None);
+    }
+
+    #[test]
+    fn the_statement_that_failed_first_is_named() {
+        let logs = "pg_restore: creating DATABASE \"a\"\npg_restore: error: reconnection failed: FATAL:  terminating\n\
+                    pg_restore: creating DATABASE \"b\"\npg_restore: creating TABLE \"public.t\"\n\
+                    pg_restore: error: could not execute query: ERROR:  no such type\n";
+        assert_eq!(failed_statement(logs).unwrap(), "database b: TABLE \"public.t\": no such type");
     }
 
     #[test]

@@ -1,15 +1,17 @@
 //! What `pg_upgrade` accepts and the cluster would lose. A rehearsal names it, and the upgrade looks again directly
 //! before it stops the server.
 
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
 use crate::postgres::installation::Installation;
-use crate::postgres::isolated_server::{remove_runtime_files, write_runtime_files};
 use crate::postgres::programs::Program;
-use crate::postgres::{PgError, version};
+use crate::postgres::{PgError, blocking, version};
 
 use super::failed;
 
@@ -19,11 +21,11 @@ const KEEPS_REPLICATION: u32 = 170_000;
 const SLOTS: &str = "SELECT slot_name::text, active FROM pg_replication_slots \
      WHERE slot_type = 'logical' AND NOT temporary ORDER BY 1";
 
-const SUBSCRIPTIONS: &str = "SELECT datname::text, quote_ident(subname) FROM pg_subscription \
+const SUBSCRIPTIONS: &str = "SELECT datname::text, quote_ident(subname), subenabled FROM pg_subscription \
      JOIN pg_database d ON d.oid = subdbid ORDER BY 1, 2";
 
-/// The first file that a standby of the new version asks the archive for.
-const SECOND_TIMELINE: &str = "00000002.history";
+/// Where `restore_command` puts a file. As PostgreSQL's, the path is relative to the data directory.
+const FETCHED: &str = "pgsql_tmp.pgherd-history";
 
 const ARCHIVE_LIMIT: Duration = Duration::from_secs(60);
 
@@ -79,25 +81,43 @@ pub(super) async fn shared_archive(
     let Some(command) = command.filter(|command| !has_pgbackrest && !command.contains("pgbackrest")) else {
         return Ok(None);
     };
-    let file = write_runtime_files(installation).await?.join(SECOND_TIMELINE);
-    let parts = command.split("%%").map(|part| {
-        part.replace("%f", SECOND_TIMELINE).replace("%r", &"0".repeat(24)).replace("%p", &file.display().to_string())
-    });
-    let program = Program::new("/bin/sh").arg("-c").arg(parts.collect::<Vec<_>>().join("%"));
-    let ended = program.in_directory(&installation.data_dir()).limit(ARCHIVE_LIMIT).run(cancel).await;
-    let is_found = file.exists();
-    remove_runtime_files(&installation.data_dir());
+    let own = installation.control_data().await?.checkpoint_timeline.map_or(1, |timeline| timeline.0);
+    // The archive may have begun later, and a restore may have left later timelines.
+    let timelines = BTreeSet::from([2, own.saturating_sub(1).max(2), own.max(2), own.saturating_add(1)]);
+    let mut found = None;
+    for name in timelines.iter().map(|timeline| format!("{timeline:08X}.history")) {
+        if found.is_none() && is_archived(command, &name, &installation.data_dir(), cancel).await? {
+            found = Some(name);
+        }
+    }
     let solution = match config.backup {
         Some(_) => {
             "let the WAL go to a new, empty place: set another `backup.stanza` on every member if the commands use it, and reload"
         }
         None => "let archive_command and restore_command use a new, empty place",
     };
-    Ok((ended?.is_success() && is_found).then(|| UpgradeObstacle {
+    Ok(found.map(|name| UpgradeObstacle {
         database: None,
-        what: format!("the WAL archive has {SECOND_TIMELINE}, with which no replica of the new version would start"),
+        what: format!("the WAL archive has {name}, which the replicas of the new version would try to follow"),
         solution: Some(solution.to_owned()),
     }))
+}
+
+async fn is_archived(command: &str, name: &str, data_dir: &Path, cancel: &CancellationToken) -> Result<bool, PgError> {
+    let fill = |part: &str| part.replace("%f", name).replace("%r", &"0".repeat(24)).replace("%p", FETCHED);
+    let program = Program::new("/bin/sh").arg("-c").arg(command.split("%%").map(fill).collect::<Vec<_>>().join("%"));
+    let ended = program.in_directory(data_dir).limit(ARCHIVE_LIMIT).run(cancel).await;
+    let path = data_dir.join(FETCHED);
+    let was_there = blocking(move || Ok(fs::remove_file(path).is_ok())).await?;
+    Ok(ended?.is_success() && was_there)
+}
+
+/// The subscriptions that are enabled, each as `database: name`.
+pub async fn subscriptions(installation: &Installation) -> Result<Vec<String>, PgError> {
+    let session = installation.connect(&installation.superuser_params()).await?;
+    let rows = session.query(SUBSCRIPTIONS, &[]).await.map_err(failed)?;
+    let enabled = rows.iter().filter(|row| row.get(2));
+    Ok(enabled.map(|row| format!("{}: {}", row.get::<_, &str>(0), row.get::<_, &str>(1))).collect())
 }
 
 #[cfg(test)]

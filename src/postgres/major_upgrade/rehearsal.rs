@@ -123,7 +123,8 @@ impl Trial<'_> {
     async fn run(&mut self, done: &(impl Fn(String) + Sync), cancel: &CancellationToken) -> Result<(), PgError> {
         let read = async |session: PgSession| {
             for database in databases(&session).await? {
-                drop_extensions(&self.server.connect(Some(&database)).await?, &self.order.drop_extensions).await?;
+                drop_extensions(&connect_to_change(&self.server, &database).await?, &self.order.drop_extensions)
+                    .await?;
             }
             ClusterProperties::read(&session).await
         };
@@ -170,7 +171,7 @@ impl Trial<'_> {
                 for finding in &found {
                     let is_here = |name: &&String| finding.database().is_none_or(|database| database == name.as_str());
                     for database in databases.iter().filter(is_here) {
-                        removed.extend(remove(&server.connect(Some(database)).await?, finding, to).await?);
+                        removed.extend(remove(&connect_to_change(server, database).await?, finding, to).await?);
                     }
                 }
                 Ok(removed)
@@ -186,8 +187,7 @@ impl Trial<'_> {
 
     /// The error for an obstacle that cannot be removed from the copy.
     fn unknown_failure(&self, ended: &ProgramOutput) -> PgError {
-        let known =
-            self.found.obstacles.iter().map(|it| format!("\nAlso to be solved: {}", it.what)).collect::<String>();
+        let known = self.found.obstacles.iter().map(|it| format!("\nAlso to be solved: {it}")).collect::<String>();
         PgError::Program { program: "pg_upgrade".to_owned(), detail: self.conversion.failure(ended) + &known }
     }
 
@@ -241,6 +241,13 @@ impl Trial<'_> {
         }
         Ok(started)
     }
+}
+
+/// Connects to a database of the copy. Its event triggers do not fire: they may need libraries that are not loaded.
+async fn connect_to_change(server: &IsolatedServer<'_>, database: &str) -> Result<PgSession, PgError> {
+    let session = server.connect(Some(database)).await?;
+    session.batch_execute("SET session_replication_role = replica; SET statement_timeout = 0").await.map_err(failed)?;
+    Ok(session)
 }
 
 /// Drops the extensions that the operator does not need any more. Fails if a table, view or function needs one.

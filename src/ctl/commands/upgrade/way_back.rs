@@ -8,6 +8,7 @@ use super::{UpgradeArgs, request};
 use crate::api::server_health::ServerHealth;
 use crate::cluster::upgrade::{UPGRADE, UpgradeOrder, UpgradeRecord};
 use crate::cluster::{ClusterView, MemberName, Role};
+use crate::config::generate::map_at;
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::confirm::confirm_by_name;
 use crate::ctl::follow::Follower;
@@ -62,8 +63,18 @@ pub(super) async fn back(
     session.completed(ORDER);
     session.result(&format!("Cluster {cluster} has the data and the version from before its upgrade"))?;
     follower.until_whole(session).await?;
+    if !upgrade.subscriptions.is_empty() {
+        session.warn(&format!(
+            "no subscription runs. Empty their tables and create them again ({}); then: pgherdctl edit-config {cluster} \
+             --force -p {SUBSCRIPTION_WORKERS}=null && pgherdctl restart {cluster} --force",
+            upgrade.subscriptions.join(", ")
+        ))?;
+    }
     Ok(Exit::Done)
 }
+
+/// With 0, no subscription runs.
+const SUBSCRIPTION_WORKERS: &str = "max_logical_replication_workers";
 
 /// What the members say about their old data. Of one whose PostgreSQL does not run, nothing else is known.
 async fn old_data(
@@ -94,6 +105,10 @@ async fn order(session: &ClusterSession<'_>, upgrade: &UpgradeRecord, home: &Mem
     let is_same = last_upgrade(session.cluster, &view)? == *upgrade;
     if let Some((version, mut document)) = view.config.and_then(|key| Some((key.version, key.document?))) {
         document.insert(UPGRADE.to_owned(), json!(UpgradeRecord { back_to: Some(home.clone()), ..upgrade.clone() }));
+        if !upgrade.subscriptions.is_empty() {
+            // The old data cannot be changed before they lead, and then their subscriptions would go on at once.
+            map_at(&mut document, &["postgresql", "parameters"]).insert(SUBSCRIPTION_WORKERS.to_owned(), json!(0));
+        }
         if is_same && session.write_config(ORDER, &document, version).await? {
             return Ok(());
         }
