@@ -379,7 +379,10 @@ fn record_takeover(cx: &mut Context<'_>, takeover: &mut Takeover, timeline: Time
         _ => recorded.map_or_else(|| takeover.likely_cause(old), |recorded| recorded.cause),
     };
     let released_after_ms = own_stop.and_then(|end| end.released_after_ms).filter(|_| !takeover.is_resumed);
-    let measured = own_stop.and_then(|end| measured_pause(end.at_ms, released_after_ms, at_ms, free_ms));
+    // An agent that finds its lease over was suspended, and has only now seen that its server had stopped.
+    let is_measured = |end: &&LeadershipEnd| is_own || end.cause != Cause::Lease || end.released_after_ms.is_some();
+    let measured =
+        own_stop.filter(is_measured).and_then(|end| measured_pause(end.at_ms, released_after_ms, at_ms, free_ms));
     // A leader that was cut off from its standbys has acknowledged nothing long before it stopped.
     let was_cut_off = is_synchronous && cause == Cause::Dcs && !takeover.is_host_alive;
     let waited = takeover.last_commit(at_ms, free_ms, ttl_ms).filter(|_| was_cut_off).map(|at| at.abs_diff(at_ms));

@@ -531,3 +531,12 @@ fn the_outage_lasts_until_the_first_commits_have_a_standby() {
         assert_eq!((cycle("ANY 1 (a)", true), cycle("", false)), (None, None), "a later wait is another outage");
     }
 }
+
+#[test]
+fn a_stop_that_was_noticed_after_the_lease_is_no_measurement() {
+    let wall_ms = takeover(cluster(), |cluster| cluster).seen.wall_ms;
+    for (cause, is_estimated) in [("lease", true), ("dcs", false)] {
+        let mut leads = takeover(cluster(), end(json!({"timeline": 1, "cause": cause, "at_ms": wall_ms - 400})));
+        assert_eq!(recorded(&leads.play(&[kept, history_read])).unwrap().is_pause_estimated, is_estimated, "{cause}");
+    }
+}
