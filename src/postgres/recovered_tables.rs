@@ -1,8 +1,8 @@
 //! Copies lost tables from a backup into the running cluster.
 //!
-//! The backup is restored beside the cluster, see `restored_copy`. There the tables are moved into a schema of their own
-//! ([`separation`]). `pg_dump` and `pg_restore` copy this schema ([`loading`]), and it gets its name when it is complete.
-//! Into a new database, they copy more: see [`new_database`].
+//! The backup is restored beside the cluster, see `restored_copy`. There the tables are moved into a schema of their
+//! own ([`separation`]). `pg_dump` and `pg_restore` copy this schema ([`loading`]), and it gets its name when it is
+//! complete. Into a new database, they copy more: see [`new_database`].
 
 use std::sync::OnceLock;
 
@@ -48,6 +48,12 @@ const NEEDED_LOCKS: &str = "SELECT count(*) + 2 * count(*) FILTER (WHERE reltoas
 const ALL_LOCKS: &str = "SELECT current_setting('max_locks_per_transaction')::int8 * \
                          (current_setting('max_connections')::int8 + current_setting('max_prepared_transactions')::int8)";
 
+const HAS_SCHEMA: &str = "SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = $1)";
+
+/// Whether the cluster has this relation, and on it the constraint with this name if there is one.
+const EXISTS: &str = "SELECT to_regclass($1) IS NOT NULL AND ($2::text IS NULL OR EXISTS \
+                      (SELECT FROM pg_constraint WHERE conrelid = to_regclass($1) AND conname = $2))";
+
 fn failed(error: tokio_postgres::Error) -> PgError {
     PgError::Query(describe(&error))
 }
@@ -58,6 +64,12 @@ fn refused(why: impl Into<String>) -> PgError {
 
 fn texts(rows: &[Row]) -> Vec<String> {
     rows.iter().map(|row| row.get(0)).collect()
+}
+
+/// See [`EXISTS`]. `live`: the database in the cluster; `None`: it is gone.
+async fn exists(live: Option<&PgSession>, relation: &str, constraint: Option<&str>) -> Result<bool, PgError> {
+    let Some(live) = live else { return Ok(false) };
+    Ok(live.query_one(EXISTS, &[&relation, &constraint]).await.map_err(failed)?.get(0))
 }
 
 /// Runs the statement in the first column of each row. Returns the second columns, which describe them.

@@ -16,8 +16,8 @@ const LONG: Duration = Duration::from_secs(90);
 
 const UPGRADE: [&str; 5] = ["upgrade", "--to", "18", "--confirm", "e2e"];
 
-/// Indexes that must be rebuilt. That of `slow` takes longer than the agent's usual statements may, and that of `changed`
-/// has a function whose results have changed.
+/// Indexes that must be rebuilt. That of `slow` takes longer than the agent's usual statements may, and that of
+/// `changed` has a function whose results have changed.
 const INDEXES: &str = "
     CREATE TABLE texts (t text); INSERT INTO texts VALUES ('Ärger');
     CREATE INDEX ON texts USING gin (to_tsvector('simple', t));

@@ -52,8 +52,8 @@ pub(super) fn is_servers_own(name: &OsStr) -> bool {
     SERVERS_OWN.iter().any(|own| name == *own) || name.to_string_lossy().starts_with("pgsql_tmp")
 }
 
-/// Copies everything that is not PostgreSQL's own: settings, access rules, certificates, logs, links, the agent's files.
-/// Settings that the new version does not have become comments.
+/// Copies everything that is not PostgreSQL's own: settings, access rules, certificates, logs, links, the agent's
+/// files. Settings that the new version does not have become comments.
 pub(super) fn copy(old: &Path, new: &Path, to: u32) -> Result<(), PgError> {
     copy_except(old, new, to, |name| name == PLAN_FILE)
 }

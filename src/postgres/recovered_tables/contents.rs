@@ -22,7 +22,7 @@ const POSTPONED: [&str; 5] = ["ACL ", "DEFAULT ACL ", "COMMENT ", "SECURITY LABE
 
 /// A line such as `214; 1259 16385 TABLE public orders app`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct TocEntry {
     pub id: u32,
     /// The OIDs of the catalogue and of the object; 0: there is none.
     oids: (u32, u32),
@@ -30,7 +30,7 @@ pub(super) struct Entry {
     text: String,
 }
 
-impl Entry {
+impl TocEntry {
     pub(super) fn parse(line: &str) -> Option<Self> {
         let (id, rest) = line.split_once("; ")?;
         let mut words = rest.splitn(3, ' ');
@@ -78,7 +78,7 @@ pub(super) struct Delegation {
 /// The entries for one `pg_restore`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Run {
-    pub entries: Vec<Entry>,
+    pub entries: Vec<TocEntry>,
     /// `None`: a superuser loads them.
     pub delegation: Option<Delegation>,
     /// Entries may fail.
@@ -86,8 +86,8 @@ pub(super) struct Run {
 }
 
 /// Divides the entries of one section. `is_ordered`: they may need earlier ones.
-pub(super) fn runs(mut entries: Vec<Entry>, delegated: &HashMap<String, Delegation>, is_ordered: bool) -> Vec<Run> {
-    let delegation = |entry: &Entry| delegated.get(&entry.key());
+pub(super) fn runs(mut entries: Vec<TocEntry>, delegated: &HashMap<String, Delegation>, is_ordered: bool) -> Vec<Run> {
+    let delegation = |entry: &TocEntry| delegated.get(&entry.key());
     match is_ordered {
         true => entries.sort_by_key(|entry| entry.is_one_of(&POSTPONED)),
         false => entries.sort_by_cached_key(|entry| delegation(entry).map(|it| it.owner.clone())),
@@ -138,7 +138,7 @@ mod tests {
             (key("TABLE DATA 20"), by(Some("app"))),
             (key("TABLE DATA 22"), by(None)),
         ]);
-        let runs = runs(list.lines().filter_map(Entry::parse).collect(), &delegated, is_ordered);
+        let runs = runs(list.lines().filter_map(TocEntry::parse).collect(), &delegated, is_ordered);
         let ids = |run: &Run| run.entries.iter().map(|entry| entry.id).collect();
         runs.into_iter().map(|run| (ids(&run), run.delegation.map(|it| it.owner), run.is_dispensable)).collect()
     }

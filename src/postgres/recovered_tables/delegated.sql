@@ -1,7 +1,7 @@
 -- The entries of a dump that may run the code of a database user: a check, a generated column, a domain, or a function
 -- that PostgreSQL evaluates while it reads a definition. $1: the names of the cluster's superusers.
 --
--- Columns: the entry as contents::Entry::key, the owner unless that is a superuser, and the permissions that it needs.
+-- Columns: the entry as contents::TocEntry::key, the owner unless that is a superuser, and the permissions that it needs.
 WITH RECURSIVE trusted AS (
     SELECT oid FROM pg_roles WHERE rolname::text = ANY ($1::text[])
 ), edges (from_class, from_id, to_class, to_id) AS MATERIALIZED (

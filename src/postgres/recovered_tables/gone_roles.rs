@@ -1,7 +1,7 @@
 //! Roles that the restored copy names and the cluster lacks.
 //!
-//! What such a role has owned goes to a stand-in that cannot log in and has no other rights: a function that runs as its
-//! owner must not gain any. Its permissions are dropped. Everything else keeps its owner and its permissions.
+//! What such a role has owned goes to a stand-in that cannot log in and has no other rights: a function that runs as
+//! its owner must not gain any. Its permissions are dropped. Everything else keeps its owner and its permissions.
 
 use crate::postgres::PgError;
 use crate::postgres::connection::PgSession;

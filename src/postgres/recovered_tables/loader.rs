@@ -1,7 +1,7 @@
 //! The role that loads whatever may run the code of a database user.
 //!
-//! `SET ROLE` would not do, because a function can reset it. So the role logs in. It exists for one run of `pg_restore`,
-//! because the code may change its password, and the next run may be for another owner.
+//! `SET ROLE` would not do, because a function can reset it. So the role logs in. It exists for one run of
+//! `pg_restore`, because the code may change its password, and the next run may be for another owner.
 
 use std::collections::BTreeSet;
 

@@ -12,7 +12,7 @@ use crate::postgres::pgpass::ConnParams;
 use crate::postgres::programs::Program;
 use crate::postgres::{PgError, blocking};
 
-use super::contents::{self, Delegation, Entry, Run};
+use super::contents::{self, Delegation, Run, TocEntry};
 use super::{Transfer, connect, failed, loader, refused, texts, user_code};
 
 const DELEGATED: &str = include_str!("delegated.sql");
@@ -90,7 +90,7 @@ async fn attempt(
     let mut loading = Loading { transfer, into, target, delegated, left_out: Vec::new() };
     user_code::while_enabled(transfer.copy, loading.dump(schema)).await?;
     loader::remove(transfer.installation, &loading.target, None).await?;
-    let (permissions, definitions) = loading.list("pre-data").await?.into_iter().partition(Entry::is_permission);
+    let (permissions, definitions) = loading.list("pre-data").await?.into_iter().partition(TocEntry::is_permission);
     loading.restore(definitions, true).await?;
     loading.permit(permissions, schema).await?;
     loading.restore(loading.list("data").await?, false).await?;
@@ -137,15 +137,15 @@ impl Loading<'_> {
         program.args(["--file", &self.file("tables")]).run_ok(cancel).await.map(drop)
     }
 
-    async fn list(&self, section: &str) -> Result<Vec<Entry>, PgError> {
+    async fn list(&self, section: &str) -> Result<Vec<TocEntry>, PgError> {
         let path = self.file("contents");
         let program = self.program("pg_restore", None)?.args(["--list", "--section", section, "--file", &path]);
         program.arg(self.file("tables")).run_ok(self.transfer.cancel).await?;
         let text = blocking(move || fs::read(&path).map_err(|source| PgError::Io { path, source })).await?;
-        Ok(String::from_utf8_lossy(&text).lines().filter_map(Entry::parse).collect())
+        Ok(String::from_utf8_lossy(&text).lines().filter_map(TocEntry::parse).collect())
     }
 
-    async fn restore(&mut self, entries: Vec<Entry>, is_ordered: bool) -> Result<(), PgError> {
+    async fn restore(&mut self, entries: Vec<TocEntry>, is_ordered: bool) -> Result<(), PgError> {
         for run in contents::runs(entries, &self.delegated, is_ordered) {
             self.run(&run).await?;
         }
@@ -153,7 +153,7 @@ impl Loading<'_> {
     }
 
     /// Gives the objects, which have no rows yet, their permissions of that time and no others.
-    async fn permit(&mut self, entries: Vec<Entry>, schema: Option<&str>) -> Result<(), PgError> {
+    async fn permit(&mut self, entries: Vec<TocEntry>, schema: Option<&str>) -> Result<(), PgError> {
         let run = Run { entries, delegation: None, is_dispensable: false };
         let Some(schema) = schema else { return self.run(&run).await };
         let revoked = texts(&self.target.query(DEFAULT_GRANTS, &[&schema]).await.map_err(failed)?).join("; ");
@@ -202,7 +202,7 @@ impl Loading<'_> {
         }
         for (id, why) in failures {
             let entry = run.entries.iter().find(|entry| entry.id == id);
-            self.left_out.push(format!("{} ({why})", entry.map_or("an object", Entry::name)));
+            self.left_out.push(format!("{} ({why})", entry.map_or("an object", TocEntry::name)));
         }
         Ok(())
     }

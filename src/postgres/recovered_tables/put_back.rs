@@ -4,8 +4,7 @@
 use crate::postgres::PgError;
 use crate::postgres::connection::PgSession;
 
-use super::separation::{HAS_SCHEMA, exists};
-use super::{failed, texts};
+use super::{HAS_SCHEMA, exists, failed, texts};
 
 /// The beginning of a query on the table `$1` and its descendants.
 const TREE: &str = "WITH RECURSIVE tree(part) AS (SELECT $1::oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = part)";

@@ -7,7 +7,7 @@ use crate::cluster::recovery::{RecoveredTable, RecoveredTables, TableSelection};
 use crate::postgres::PgError;
 use crate::postgres::connection::PgSession;
 
-use super::{Transfer, failed, put_back, quoted, refused, run_each, texts};
+use super::{HAS_SCHEMA, Transfer, exists, failed, put_back, quoted, refused, run_each, texts};
 
 /// The kind of a table, and whether an extension owns it.
 const TABLE: &str = "SELECT relkind::text, EXISTS (SELECT FROM pg_depend \
@@ -74,9 +74,9 @@ const OUTER_DEFAULTS: &str = "
           AND NOT EXISTS (SELECT FROM pg_depend o WHERE o.objid = p.refobjid AND o.deptype IN ('a', 'i')
                              AND o.refobjid IN (SELECT t FROM taken)))";
 
-/// The tables that have no parent among them: OID, name, the name of the copy in the schema `$1`, the original's schema,
-/// and for it with its descendants their size and their names in the schema `$2`. Tables follow those that their foreign
-/// keys refer to, as far as 20 steps.
+/// The tables that have no parent among them: OID, name, the name of the copy in the schema `$1`, the original's
+/// schema, and for it with its descendants their size and their names in the schema `$2`. Tables follow those that
+/// their foreign keys refer to, as far as 20 steps.
 const NAMES: &str = "
     WITH RECURSIVE depths(id, depth) AS (SELECT t, 0 FROM taken UNION SELECT conrelid, depth + 1
       FROM pg_constraint JOIN depths ON confrelid = id WHERE conrelid <> id AND depth < 20)
@@ -92,8 +92,6 @@ const MOVES: &str = "SELECT format('ALTER TABLE %s SET SCHEMA %I', t::regclass, 
                      SELECT format('ALTER STATISTICS %s.%I SET SCHEMA %I', stxnamespace::regnamespace, stxname, $1::text) \
                      FROM pg_statistic_ext WHERE stxrelid IN (TABLE taken)";
 
-pub(super) const HAS_SCHEMA: &str = "SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = $1)";
-
 /// The views and foreign keys outside of the tables that depend on them: a description, the relation, and the name of
 /// the key.
 const DEPENDENTS: &str = "
@@ -105,10 +103,6 @@ const DEPENDENTS: &str = "
       FROM pg_constraint WHERE contype = 'f' AND conparentid = 0
        AND confrelid IN (SELECT t FROM taken) AND conrelid NOT IN (SELECT t FROM taken)
      ORDER BY 1";
-
-/// Whether the cluster has this relation, and on it the constraint with this name if there is one.
-const EXISTS: &str = "SELECT to_regclass($1) IS NOT NULL AND ($2::text IS NULL OR EXISTS \
-                      (SELECT FROM pg_constraint WHERE conrelid = to_regclass($1) AND conname = $2))";
 
 /// The columns that probably refer to large objects, which are no part of a table.
 const LARGE_OBJECTS: &str = "SELECT format('large objects of column %I of %s', attname, attrelid::regclass) \
@@ -192,15 +186,6 @@ pub(super) async fn separate(
         session.batch_execute(&statement).await.map_err(failed)?;
     }
     Ok(Separated { found, parts })
-}
-
-pub(super) async fn exists(
-    live: Option<&PgSession>,
-    relation: &str,
-    constraint: Option<&str>,
-) -> Result<bool, PgError> {
-    let Some(live) = live else { return Ok(false) };
-    Ok(live.query_one(EXISTS, &[&relation, &constraint]).await.map_err(failed)?.get(0))
 }
 
 /// The OIDs of the tables in the copy.

@@ -18,8 +18,8 @@ const ENABLE: &str = "UPDATE pg_proc SET provolatile = f.provolatile, prosecdef 
                       FROM pg_temp.functions f WHERE oid = id; \
                       UPDATE pg_event_trigger SET evtenabled = t.evtenabled FROM pg_temp.triggers t WHERE oid = id";
 
-/// The checks and generated columns in the schema `$1`, or in all, that call functions which are neither PostgreSQL's nor
-/// an extension's: a statement that removes the expression, and its description.
+/// The checks and generated columns in the schema `$1`, or in all, that call functions which are neither PostgreSQL's
+/// nor an extension's: a statement that removes the expression, and its description.
 const EXPRESSIONS: &str = "
     WITH callers AS (
       SELECT classid, objid, objsubid FROM pg_depend d WHERE refclassid = 'pg_proc'::regclass AND refobjid >= 16384
@@ -37,7 +37,8 @@ const EXPRESSIONS: &str = "
               OR ('pg_class'::regclass::oid, c.oid, attnum::int) IN (TABLE callers))) AS found(statement, what)
      WHERE relkind IN ('r', 'p') AND nspname::text = coalesce($1::text, nspname::text) ORDER BY 2";
 
-/// Keeps the planner from looking into functions, and disables the event triggers. Must come before any statement on a table.
+/// Keeps the planner from looking into functions, and disables the event triggers. Must come before any statement on a
+/// table.
 pub(super) async fn disable(copy: &PgSession) -> Result<(), PgError> {
     copy.batch_execute(&format!("{REMEMBER}; {DISABLE}")).await.map_err(failed)
 }
