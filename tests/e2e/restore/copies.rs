@@ -115,6 +115,9 @@ async fn the_copy_of_a_rehearsal_does_not_connect_to_the_publisher() {
     let Some((publisher, cluster)) = subscribed(|cluster| crate::upgrade::install(cluster, &[15, 18])).await else {
         return;
     };
-    ctl(&cluster, &["upgrade", "--to", "18", "--rehearse"]);
+    // The subscription is an obstacle, but only after both versions have run on the copy.
+    let output = cluster.ctl(&["upgrade", "--to", "18", "--rehearse"]);
+    let said = crate::harness::stdout(&output) + &crate::harness::stderr(&output);
+    assert!(said.contains("the copy was tested") && said.contains("DROP SUBSCRIPTION"), "{said}");
     assert_eq!(publisher.count_in_log(0, SLOT_IN_USE), 0, "{}", publisher.dump());
 }
