@@ -55,6 +55,8 @@ async fn a_rehearsal_names_all_obstacles_of_an_upgrade() {
     ] {
         cluster.sql(0, statement).await.unwrap();
     }
+    let is_created = async || !cluster.path("data-n0.unfinished").exists();
+    cluster.until("the end of the bootstrap", LONG, is_created).await;
     let before = directories(&cluster);
     let output = cluster.ctl(&["upgrade", "e2e", "--to", "18", "--rehearse"]);
     let (out, err) = (stdout(&output), stderr(&output));
