@@ -313,7 +313,7 @@ impl Upgrades {
         };
         self.update(|state| state.is_replaced = true);
         self.wait_for_writes(&record, cancel).await?;
-        // The server may be restarted meanwhile.
+        // The commit fails if the loop restarts the server; it is repeated when the server is a primary again.
         while let Err(error) = self.wait_for_commit(cancel).await {
             if cancel.is_cancelled() || stopped.elapsed() > COMMIT_LIMIT {
                 return Err(error);

@@ -115,6 +115,7 @@ impl<'a> IsolatedServer<'a> {
             answer = async { ask(connect_when_ready(&params).await.ok()).await } => answer,
         };
         stop.cancel();
+        // The program reports the cancellation as an error. The caller kills what is left when it discards the data.
         let _ = running.await;
         answer.map(Ok)
     }

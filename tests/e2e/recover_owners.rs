@@ -1,4 +1,4 @@
-//! `pgherdctl recover` on a database of several owners: everybody gets back what they had, and nobody gets more.
+//! `pgherdctl recover` restores the owners and privileges of a database with several roles, and grants no others.
 
 use std::time::Duration;
 

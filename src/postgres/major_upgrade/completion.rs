@@ -146,7 +146,11 @@ pub async fn complete(installation: &Installation, old: &OldFacts, cancel: &Canc
     }
     if !cancel.is_cancelled() {
         let path = installation.data_dir().join(FACTS_FILE);
-        let _ = crate::io::spawn::blocking(move || fs::remove_file(path)).await;
+        let remove =
+            move || fs::remove_file(&path).map_err(|source| PgError::Io { path: path.display().to_string(), source });
+        if let Err(error) = blocking(remove).await {
+            tracing::warn!("the next agent may repeat the work after the upgrade: {error}");
+        }
     }
     completion
 }

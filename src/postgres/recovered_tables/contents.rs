@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 /// them all, and `pg_restore` writes some lines for each, of which only the end is kept.
 const RUN_LENGTH: usize = 200;
 
-/// Kinds whose failure loses no row and lets nobody read more. They are named, and the recovery goes on.
+/// Entries of these kinds may fail: they hold no table data and restrict no access. The output names each failure.
 const DISPENSABLE: [&str; 7] = [
     "INDEX ",
     "CONSTRAINT ",

@@ -1,4 +1,4 @@
-//! The role that loads whatever may run the code of a database user.
+//! A temporary role restores the entries that can call user-defined functions, without superuser privileges.
 //!
 //! `SET ROLE` would not do, because a function can reset it. So the role logs in. It exists for one run of
 //! `pg_restore`, because the code may change its password, and the next run may be for another owner.
@@ -44,7 +44,9 @@ pub(super) async fn create(
     session.batch_execute(&create).await.map_err(failed)?;
     for grant in grants {
         // If the object is gone, `pg_restore` names what needs it.
-        let _ = session.batch_execute(&format!("GRANT {grant} TO {LOADER}")).await;
+        if let Err(error) = session.batch_execute(&format!("GRANT {grant} TO {LOADER}")).await {
+            tracing::info!("{LOADER} does not get {grant}: {}", failed(error));
+        }
     }
     let mut params = ConnParams { dbname: Some(dbname.to_owned()), ..installation.superuser_params() };
     (params.credentials.username, params.credentials.password) = (Some(LOADER.to_owned()), Some(Secret::new(password)));

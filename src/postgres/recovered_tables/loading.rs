@@ -1,7 +1,7 @@
 //! Loads a dump of the restored copy into a database of the cluster, and counts the rows that have arrived.
 //!
-//! A superuser creates the objects. Whatever may run the code of a database user is left to the [`loader`], with the
-//! rights of the object's owner.
+//! A superuser restores most entries. The [`loader`] restores those that can call user-defined functions, with the
+//! privileges of the object's owner.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
