@@ -47,6 +47,9 @@ pub(crate) async fn play(seed: u64, sabotage: Option<Sabotage>) -> SimResult<Sim
     let mut sim = Simulation::healthy(setup).await?;
     let special = special::FAULT_SETS.iter().filter(|set| rng.percent(set.simulations_percent) && sabotage.is_none());
     let special: Vec<_> = special.collect();
+    // Numbers of their own keep the other events of a seed the same.
+    let mut image_rng = SeededRng::new(!seed);
+    let has_images = image_rng.percent(50) && sabotage.is_none();
     for _ in 0..4 + rng.below(8) {
         for set in &special {
             if rng.percent(set.rounds_percent) {
@@ -64,11 +67,15 @@ pub(crate) async fn play(seed: u64, sabotage: Option<Sabotage>) -> SimResult<Sim
         }
         sim.apply_all(common::event(&mut rng, &sim)).await?;
         wait(&mut rng, &mut sim).await?;
+        if has_images && image_rng.percent(50) {
+            sim.apply(Process::TakeImage(pick_target(&mut image_rng, &sim, 50))).await?;
+        }
     }
     sim.apply(Operator::EndFaults).await?;
     if rng.percent(40) {
         sim.apply_all(isolated_voter(&mut rng, &sim)).await?;
     }
+    sim.apply_all(return_from_image(&mut image_rng, &sim)).await?;
     Ok(sim)
 }
 
@@ -103,6 +110,26 @@ fn isolated_voter(rng: &mut SeededRng, sim: &Simulation) -> Vec<Step> {
     steps.push(Process::PowerOff(leader).into());
     steps.push(Step { after_ms: 1_000 * (sim.config["ttl"].as_u64().unwrap() + 5), event: Operator::EndFaults.into() });
     steps
+}
+
+/// A host returns from an image that was taken amid the faults. It takes rows with it, so the cluster must be healthy,
+/// and a leader must have a successor.
+fn return_from_image(rng: &mut SeededRng, sim: &Simulation) -> Vec<Step> {
+    let is_synchronous = sim.config["synchronous_mode"] != json!(false);
+    let may_lead = |member: &usize| !sim.servers.state().tags[*member].nofailover();
+    let has_successor = !is_synchronous || sim.voters().iter().any(may_lead);
+    let may_return = |member: &usize| sim.images[*member].is_some() && (has_successor || sim.leader() != Some(*member));
+    let members: Vec<usize> = (0..sim.len()).filter(may_return).collect();
+    if members.is_empty() {
+        return Vec::new();
+    }
+    let member = MemberIndex(*rng.pick(&members));
+    let most = if rng.percent(50) { 2_000 } else { 45_000 };
+    vec![
+        Process::ReturnFromImage(member).into(),
+        Step { after_ms: rng.below(most), event: Process::StartAgent(member).into() },
+        Operator::EndFaults.into(),
+    ]
 }
 
 fn configure(document: Value) -> Operator {

@@ -63,11 +63,26 @@ const CASES: [Case; 12] = [
 ];
 
 /// The disk of one host, and the DCS, at one moment.
-struct Image {
+pub(crate) struct Image {
     member: usize,
     server: Server,
     files: SavedFiles,
     dcs: StoreImage,
+}
+
+impl Simulation {
+    pub(crate) fn image(&self, member: usize) -> Image {
+        let mut server = self.servers.state().servers[member].clone();
+        server.end(false);
+        Image { member, server, files: self.members[member].saved_files(), dcs: self.store.image() }
+    }
+
+    pub(crate) fn restore_data(&mut self, image: &Image) {
+        self.log(format!("{} returns from an image", self.name(image.member)));
+        let server = &mut self.servers.state().servers[image.member];
+        *server = Server { incarnation: server.incarnation + 1, ..image.server.clone() };
+        self.members[image.member].restore_files(&image.files);
+    }
 }
 
 /// A simulation in which every primary must have a certain row.
@@ -80,19 +95,6 @@ struct Run {
 }
 
 impl Run {
-    fn image(&self, member: usize) -> Image {
-        let mut server = self.sim.servers.state().servers[member].clone();
-        server.end(false);
-        Image { member, server, files: self.sim.members[member].saved_files(), dcs: self.sim.store.image() }
-    }
-
-    fn restore_data(&mut self, image: &Image) {
-        self.sim.log(format!("{} returns from an image", self.sim.name(image.member)));
-        let server = &mut self.sim.servers.state().servers[image.member];
-        *server = Server { incarnation: server.incarnation + 1, ..image.server.clone() };
-        self.sim.members[image.member].restore_files(&image.files);
-    }
-
     fn restore_dcs(&mut self, image: &Image) {
         self.sim.log("the DCS returns from an image");
         self.sim.store.restore(&image.dcs);
@@ -164,7 +166,7 @@ impl Run {
             self.power_off(self.others(image.member));
         }
         self.pass(25_000..60_000).await?;
-        self.restore_data(image);
+        self.sim.restore_data(image);
         self.restore_dcs(image);
         self.sim.start_agent(image.member);
         self.pass(0..12_000).await?;
@@ -189,7 +191,7 @@ impl Run {
 
     async fn play(&mut self, case: Case) -> SimResult {
         let is_standby = matches!(case, Case::StandbyBootsFirst | Case::StandbyWithoutLeader);
-        let image = self.image(if is_standby { self.standby() } else { self.leader });
+        let image = self.sim.image(if is_standby { self.standby() } else { self.leader });
         let member = image.member;
         self.pass(100..2_000).await?;
         if matches!(case, Case::SwitchedOverSince | Case::FormerLeader | Case::OnlyDcs) {
@@ -208,7 +210,7 @@ impl Run {
             Case::LeaderWithinTtl | Case::FormerLeader => {
                 self.power_off([member]);
                 self.pass(0..10_000).await?;
-                self.restore_data(&image);
+                self.sim.restore_data(&image);
             }
             Case::LeaderWhilePaused => {
                 let config = Value::Object(self.sim.config.clone());
@@ -218,13 +220,13 @@ impl Run {
                 self.pass(6_000..7_000).await?;
                 self.sim.servers.kill(member);
                 self.pass(1_000..9_000).await?;
-                self.restore_data(&image);
+                self.sim.restore_data(&image);
                 self.sim.configure(config);
             }
             Case::LeaderAlone => {
                 self.power_off(0..self.sim.len());
                 self.pass(0..40_000).await?;
-                self.restore_data(&image);
+                self.sim.restore_data(&image);
                 self.sim.start_agent(member);
                 return self.choose_the_image(member).await;
             }
@@ -235,14 +237,14 @@ impl Run {
                 if case == Case::OnlyDcs {
                     self.restore_dcs(&image)
                 } else {
-                    self.restore_data(&image)
+                    self.sim.restore_data(&image)
                 }
                 self.sim.start_agent(member);
                 self.pass(0..12_000).await?;
             }
             Case::StandbyWithoutLeader => {
                 self.power_off([member, self.leader]);
-                self.restore_data(&image);
+                self.sim.restore_data(&image);
                 self.sim.start_agent(member);
                 self.until("failover", |sim| sim.writable().is_some()).await?;
             }

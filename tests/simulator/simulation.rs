@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::commits::CommitChecks;
 use crate::events::{MemberIndex, Operator};
+use crate::images::Image;
 use crate::member::Member;
 use crate::probe::peer_answer;
 use crate::process::AgentProcess;
@@ -97,6 +98,8 @@ pub(crate) struct Simulation {
     pub(crate) steps: Vec<Step>,
     pub(crate) last_event: Instant,
     pub(crate) is_disk_lost: bool,
+    /// The last image of each member's disk.
+    pub(crate) images: Vec<Option<Image>>,
     pub(crate) servers: Arc<Servers>,
     pub(crate) store: MemoryStore,
     pub(crate) members: Vec<Member>,
@@ -127,6 +130,7 @@ impl Simulation {
             steps: Vec::new(),
             last_event: Instant::now(),
             is_disk_lost: false,
+            images: names.iter().map(|_| None).collect(),
             commit_checks: CommitChecks::default(),
             remote_checks: if setup.has_remote { RemoteChecks::new(names.len()) } else { RemoteChecks::default() },
             servers,

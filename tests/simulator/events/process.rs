@@ -22,6 +22,10 @@ pub(crate) enum Process {
     SuspendServer(MemberIndex),
     SuspendMachine(MemberIndex),
     PowerOff(MemberIndex),
+    /// An image of the member's disk is taken, whatever its server does.
+    TakeImage(MemberIndex),
+    /// The member loses power, and its disk returns to its last image. Does nothing without an image.
+    ReturnFromImage(MemberIndex),
     /// Ends all suspensions and defects of servers, and starts every agent that is not running.
     Resume,
     /// An agent dies between two steps of a decision, after this number of major steps.
@@ -59,6 +63,13 @@ impl Process {
             }
             Self::SuspendMachine(member) => sim.members[member.0].freeze_machine(true),
             Self::PowerOff(member) => sim.members[member.0].power_off(),
+            Self::TakeImage(member) => sim.images[member.0] = Some(sim.image(member.0)),
+            Self::ReturnFromImage(member) => {
+                if let Some(image) = sim.images[member.0].take() {
+                    sim.members[member.0].power_off();
+                    sim.restore_data(&image);
+                }
+            }
             Self::Resume => sim.resume(),
             Self::KillBetweenSteps { member, steps, with_machine, restart_after_ms } => {
                 let restart_after = Duration::from_millis(restart_after_ms);
