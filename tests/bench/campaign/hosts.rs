@@ -159,6 +159,17 @@ impl Hosts {
         self.hosts[i].agent = Some(command.spawn().expect("the agent starts"));
     }
 
+    /// Starts the etcd members again that have ended by themselves, as their service would. etcd 3.4 sometimes does so
+    /// after a suspension.
+    pub fn restart_ended_etcd(&mut self) {
+        for i in 0..COUNT {
+            if let Some(status) = self.hosts[i].etcd.as_mut().and_then(|etcd| etcd.try_wait().unwrap()) {
+                eprintln!("etcd on {} has ended ({status}), and is started again", self.hosts[i].name);
+                self.start_etcd(i);
+            }
+        }
+    }
+
     /// Kills the etcd member of a host.
     pub fn kill_etcd(&mut self, i: usize) {
         end(&mut self.hosts[i].etcd);

@@ -64,6 +64,8 @@ const REPAIR_AFTER: Duration = Duration::from_secs(120);
 const MAX_REPAIRS: usize = 10;
 /// How long a cluster must stay whole before the next fault: an agent may not have noticed yet that its server is dead.
 const STABLE: Duration = Duration::from_millis(400);
+/// The same after a recovery that took at least this long: a request that began while etcd had no leader may yet fail.
+const STABLE_AFTER_OUTAGE: Duration = Duration::from_secs(2);
 /// The work of a process that runs in its own namespaces, as JSON.
 const SHARD: &str = "PGHERD_CAMPAIGN_SHARD";
 
@@ -162,7 +164,7 @@ async fn end_of_campaign() {
 /// Runs the faults of one cluster.
 async fn run(shard: &Shard) {
     let mut hosts = Hosts::start(shard.setup.agent, &shard.setup.dynamic());
-    wait_whole(&hosts, None, shard).await;
+    wait_whole(&mut hosts, None, shard).await;
     let clients = Clients::start(&hosts).await;
     let mut report = ShardReport::new(shard);
     for round in shard.rounds.clone() {
@@ -176,7 +178,7 @@ async fn run(shard: &Shard) {
         let began = Instant::now();
         let note = injection.run(&mut Scene { hosts: &mut hosts, clients: &clients, leader, target, began }).await;
         let ended = Instant::now();
-        let (whole, repairs) = wait_whole(&hosts, Some(&clients), shard).await;
+        let (whole, repairs) = wait_whole(&mut hosts, Some(&clients), shard).await;
         let (recovery, gap) = (whole - ended, clients.longest_gap_since(began));
         let role = if target == leader { "the leader" } else { "a replica" };
         let note = format!("{}, {role}{note}", hosts.host(target).name);
@@ -202,10 +204,12 @@ async fn run(shard: &Shard) {
 /// Waits until a leader accepts writes, all other members stream and, in a synchronous mode, one of them is
 /// synchronous. Reinitializes members that do not recover. Returns since when the cluster has been whole, and the
 /// number of repairs.
-async fn wait_whole(hosts: &Hosts, clients: Option<&Clients>, shard: &Shard) -> (Instant, usize) {
+async fn wait_whole(hosts: &mut Hosts, clients: Option<&Clients>, shard: &Shard) -> (Instant, usize) {
     let (mut repairs, mut repair_at) = (0, Instant::now() + REPAIR_AFTER);
-    let mut whole_since = None;
+    let (began, mut whole_since) = (Instant::now(), None);
     loop {
+        hosts.restart_ended_etcd();
+        let hosts = &*hosts;
         let accepts_writes = async || match clients {
             Some(clients) => clients.write_after(Instant::now(), Duration::from_secs(5)).await,
             None => true,
@@ -213,7 +217,7 @@ async fn wait_whole(hosts: &Hosts, clients: Option<&Clients>, shard: &Shard) -> 
         let now = Instant::now();
         if hosts.are_whole(shard.setup).await && accepts_writes().await {
             let since = *whole_since.get_or_insert(now);
-            if since.elapsed() >= STABLE {
+            if since.elapsed() >= if since - began < STABLE_AFTER_OUTAGE { STABLE } else { STABLE_AFTER_OUTAGE } {
                 return (since, repairs);
             }
         } else {

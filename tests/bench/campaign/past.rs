@@ -18,6 +18,8 @@ struct Outage {
     least: Duration,
     /// From when that row began to wait for its commit until the first acknowledged row.
     most: Duration,
+    /// The rows that were sent in between. The old leader may have committed them without an answer.
+    unanswered: u64,
 }
 
 /// The outages between these rows, which are in the order of their acknowledgement. What was before the fault `began`
@@ -29,6 +31,7 @@ fn outages(rows: &[Acknowledged], began: Instant) -> Vec<Outage> {
             timeline: pair[1].timeline,
             least: pair[1].refused.saturating_duration_since(pair[0].at.max(began)),
             most: pair[1].at - pair[0].sent,
+            unanswered: pair[1].id.abs_diff(pair[0].id).saturating_sub(1),
         })
         .collect()
 }
@@ -43,7 +46,7 @@ pub fn differences(
     let mut differences = Vec::new();
     let kept: Vec<Acknowledged> = rows.iter().filter(|row| lost.iter().all(|it| it.id != row.id)).copied().collect();
     for outage in outages(rows, began) {
-        let Outage { timeline, least, most } = outage;
+        let Outage { timeline, least, most, unanswered } = outage;
         let Some(change) = changes.iter().find(|change| change["timeline"] == timeline) else {
             differences.push(format!("timeline {timeline} has no record; no writes for {least:.2?} to {most:.2?}"));
             continue;
@@ -64,7 +67,7 @@ pub fn differences(
         if !fault.causes().contains(&cause) {
             differences.push(format!("timeline {timeline}: the cause is not `{cause}`"));
         }
-        if lost.is_empty() && change["left_commits"].as_u64().is_some_and(|commits| commits > 3) {
+        if lost.is_empty() && change["left_commits"].as_u64().is_some_and(|commits| commits > unanswered.max(3)) {
             differences.push(format!("{text}: reported {} lost commits, not 0", change["left_commits"]));
         }
     }
