@@ -15,37 +15,37 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::api::CommandReply;
-use crate::cluster::as_ms;
 use crate::cluster::upgrade::{
     AcceptedUpgrade, FaultyIndex, OldEnd, Rehearsal, UPGRADE, UpgradeOrder, UpgradeOutcome, UpgradeRecord,
     UpgradeState, UpgradeStep,
 };
+use crate::cluster::{SystemId, as_ms};
 use crate::dcs::Dcs;
 use crate::ha::{Reply, RequestKind};
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::spawn;
-use crate::postgres::major_upgrade::{Completion, OldFacts};
+use crate::postgres::major_upgrade::{Completion, Inventory};
 use crate::postgres::restored_copy::{self, RoomShortage};
 use crate::postgres::{PgError, Server, data_dir_removal, major_upgrade, programs, version};
 
 use super::shared_state::SharedState;
-use super::task::{chain, wait_for_go};
+use super::task::wait_for_go;
 
+mod later;
 mod leftovers;
+mod record;
 
-use leftovers::{clean_up, complete_earlier};
+use later::LaterWorker;
+use leftovers::clean_up;
 
 /// How often a running rehearsal checks that this member still leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a request waits for earlier work on copies. What follows an upgrade needs the lock for moments.
+const TURN_LIMIT: Duration = Duration::from_secs(3);
+
 /// The space that the new system catalogues need at most, in bytes. The files of tables are linked.
 const NEW_CATALOGUES: u64 = 512 << 20;
-
-/// How often the dynamic configuration is written again after another writer was faster.
-const WRITE_TRIES: usize = 10;
-
-/// How long that may take.
-const WRITE_LIMIT: Duration = Duration::from_secs(30);
 
 /// How long the loop may take to lead with the new data, after PostgreSQL has started on them.
 const COMPLETION_LIMIT: Duration = Duration::from_secs(30);
@@ -85,9 +85,15 @@ impl Upgrades {
         stop: &CancellationToken,
     ) -> Self {
         spawn::task_on(helpers, clean_up(Arc::clone(&server), stop.clone()));
-        spawn::task_on(helpers, complete_earlier(Arc::clone(&server), Arc::clone(&shared), stop.clone()));
         let (helpers, stop) = (helpers.clone(), stop.clone());
-        Self { server, shared, dcs, helpers, stop, last: Mutex::default() }
+        let this = Self { server, shared, dcs, helpers, stop, last: Mutex::default() };
+        spawn::task_on(&this.helpers, this.later_worker().carry_on());
+        this
+    }
+
+    fn later_worker(&self) -> LaterWorker {
+        let (server, shared, dcs) = (Arc::clone(&self.server), Arc::clone(&self.shared), Arc::clone(&self.dcs));
+        LaterWorker { server, shared, dcs, stop: self.stop.clone() }
     }
 
     /// The running upgrade or the result of the last one; `None`: there was none since this agent started.
@@ -114,7 +120,7 @@ impl Upgrades {
             Ok(accepted) => accepted,
             Err(why) => return CommandReply::Refused(why.to_string()),
         };
-        let Ok(turn) = self.server.installation().copies().try_lock_owned() else {
+        let Ok(turn) = tokio::time::timeout(TURN_LIMIT, self.server.installation().copies().lock_owned()).await else {
             return CommandReply::Refused(
                 "a backup is being restored or tested, or another upgrade is running; wait for its end".to_owned(),
             );
@@ -286,26 +292,25 @@ impl Upgrades {
             let old = self.shared.read(|state| state.instance.system_id.clone());
             let old = old.ok_or_else(|| PgError::Refused("the system identifier is unknown".to_owned()))?;
             let (keepers, subscriptions) = (order.keepers.clone(), major_upgrade::subscriptions(installation).await?);
-            let record = UpgradeRecord { keepers, subscriptions, ..UpgradeRecord::new(old, new, order.to) };
-            self.record(Some(&record)).await?;
             let faulty = self.last.lock().as_ref().map(|last| last.faulty.clone()).unwrap_or_default();
-            let mut facts = OldFacts::read(installation).await?;
-            facts.faulty = faulty;
-            facts.store(installation).await?;
+            let later = Some(major_upgrade::later_work(installation, &faulty).await?);
+            let record = UpgradeRecord { keepers, subscriptions, later, ..UpgradeRecord::new(old, new, order.to) };
+            record::replace(&*self.dcs, Some(&record)).await?;
+            let inventory = Inventory::of_cluster(installation).await?;
             done("everything is prepared");
             self.wait_for_go(cancel).await?;
             major_upgrade::refuse(&major_upgrade::lost_replication(installation, order).await?)?;
             major_upgrade::drop_unneeded(installation, order).await?;
             let begun = (SystemClock.now_ms(), Instant::now());
-            self.replace_data(order).await.map(|()| (record, facts, begun))
+            self.replace_data(order).await.map(|()| (record, inventory, begun))
         };
-        let (record, facts, (stopped_ms, stopped)) = match prepared.await {
+        let (record, inventory, (stopped_ms, stopped)) = match prepared.await {
             Ok(replaced) => replaced,
             Err(error) => {
                 if let Err(error) = restored_copy::discard(installation).await {
                     warn!("the new data are not needed and could not be removed: {error}");
                 }
-                if let Err(error) = self.record(None).await {
+                if let Err(error) = record::replace(&*self.dcs, None).await {
                     warn!("the setting `{UPGRADE}` could not be removed, and has no effect: {error}");
                 }
                 return Err(error);
@@ -323,8 +328,11 @@ impl Upgrades {
         }
         done(&format!("this member accepts writes with PostgreSQL {}", order.to));
         self.update(|state| (state.pause_ms, state.outcome) = (Some(as_ms(stopped.elapsed())), None));
-        self.leave_old_data(record, stopped_ms).await;
-        let Completion { changes, remaining } = major_upgrade::complete(installation, &facts, cancel).await;
+        let missing = inventory.missing_now(installation, order).await;
+        self.leave_old_data(&record.to_id, stopped_ms).await;
+        let work = record.later.unwrap_or_default();
+        let Completion { changes, mut remaining } = self.later_worker().run(&record.to_id, work, cancel).await;
+        remaining.extend(missing);
         changes.iter().for_each(|it| done(&format!("{}: {}", it.database.as_deref().unwrap_or("-"), it.what)));
         remaining.iter().for_each(|it| done(&format!("not done: {it}")));
         if remaining.is_empty() {
@@ -346,8 +354,10 @@ impl Upgrades {
             }
             let instance = self.shared.read(|state| state.instance.clone());
             let words = instance.failure.or(instance.turns_away).or(instance.obstacle);
-            let why =
-                format!("the new server accepts no writes: {}", words.as_deref().unwrap_or("it has not said why"));
+            let why = format!(
+                "the new server accepts no writes: {}",
+                words.as_deref().unwrap_or("the log of its agent says why")
+            );
             let is_standby = instance.monitor.is_some_and(|monitor| monitor.receiver.is_some());
             if cancel.is_cancelled() || is_standby || instance.system_id.as_ref() != Some(&record.to_id) {
                 return Err(PgError::Refused(why));
@@ -370,41 +380,18 @@ impl Upgrades {
     }
 
     /// Records where the old data end, and deletes those of this member, which share their files with the new ones.
-    async fn leave_old_data(&self, record: UpgradeRecord, at_ms: i64) {
+    async fn leave_old_data(&self, to_id: &SystemId, at_ms: i64) {
         let data_dir = self.server.installation().data_dir();
         let here = data_dir.clone();
         if let Ok(Some(checkpoint)) = spawn::blocking(move || major_upgrade::last_old_checkpoint(&here)).await
-            && let Err(error) =
-                self.record(Some(&UpgradeRecord { old_end: Some(OldEnd { at_ms, checkpoint }), ..record })).await
+            && let old_end = Some(OldEnd { at_ms, checkpoint })
+            && let Err(error) = record::change(&*self.dcs, to_id, |record| UpgradeRecord { old_end, ..record }).await
         {
             warn!("the end of the old data is not recorded, so `upgrade --back` cannot say what it costs: {error}");
         }
         if let Ok(Err(error)) = spawn::blocking(move || major_upgrade::remove_linked_data(&data_dir)).await {
             warn!("the old data are not needed and could not be removed: {error}");
         }
-    }
-
-    /// Writes to the dynamic configuration which data replace the present ones. `None`: none do.
-    async fn record(&self, record: Option<&UpgradeRecord>) -> Result<(), PgError> {
-        let late = |_| PgError::Timeout(WRITE_LIMIT, "the DCS did not answer".to_owned());
-        tokio::time::timeout(WRITE_LIMIT, self.write_record(record)).await.map_err(late)?
-    }
-
-    async fn write_record(&self, record: Option<&UpgradeRecord>) -> Result<(), PgError> {
-        let failed = |why: String| PgError::Refused(format!("the dynamic configuration cannot be changed: {why}"));
-        for _ in 0..WRITE_TRIES {
-            let view = self.dcs.load().await.map_err(|error| failed(chain(&error)))?;
-            let config = view.config.as_ref().and_then(|config| Some((config.version, config.document.clone()?)));
-            let (version, mut document) = config.ok_or_else(|| failed("it is missing".to_owned()))?;
-            match &record {
-                Some(record) => drop(document.insert(UPGRADE.to_owned(), serde_json::json!(record))),
-                None => drop(document.shift_remove(UPGRADE)),
-            }
-            if self.dcs.write_config(&document, Some(version)).await.map_err(|error| failed(chain(&error)))? {
-                return Ok(());
-            }
-        }
-        Err(failed("other clients change it all the time".to_owned()))
     }
 
     async fn wait_for_go(&self, cancel: &CancellationToken) -> Result<(), PgError> {

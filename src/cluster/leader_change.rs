@@ -99,6 +99,9 @@ pub struct LeadershipEnd {
     /// When its server stopped accepting writes, in milliseconds since the epoch by its own clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_ms: Option<i64>,
+    /// Its server hung, and `at_ms` is when that was noticed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_hung: bool,
     /// If it had witnesses: when its server was last seen running and not frozen, by the same clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub served_until_ms: Option<i64>,
@@ -123,6 +126,7 @@ impl LeadershipEnd {
             timeline,
             cause,
             at_ms: None,
+            has_hung: false,
             served_until_ms: None,
             released_after_ms: None,
             wal_end: None,

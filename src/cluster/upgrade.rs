@@ -1,5 +1,6 @@
 //! The upgrade of a cluster to another major version of PostgreSQL. Times are in milliseconds since the epoch.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -34,12 +35,78 @@ pub struct UpgradeRecord {
     /// An operator has ordered the cluster back to the old data, which this member has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub back_to: Option<MemberName>,
+    /// What the leader has yet to do with the new data, whichever member that is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub later: Option<LaterWork>,
 }
 
 impl UpgradeRecord {
     /// The record of an upgrade that is prepared.
     pub fn new(from_id: SystemId, to_id: SystemId, version: u32) -> Self {
-        Self { from_id, to_id, version, keepers: None, old_end: None, subscriptions: Vec::new(), back_to: None }
+        let subscriptions = Vec::new();
+        Self { from_id, to_id, version, keepers: None, old_end: None, subscriptions, back_to: None, later: None }
+    }
+}
+
+/// The work that `pg_upgrade` leaves, as far as it is not done.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LaterWork {
+    /// The old major version, such as 150000.
+    pub from_version: u32,
+    /// The databases whose extensions and indexes are yet to be updated.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub databases: BTreeMap<String, OldDatabase>,
+    /// The planner's statistics are yet to be collected.
+    pub lacks_statistics: bool,
+    /// Indexes that may give wrong answers: all whose rebuild has failed, and the first ones of `databases`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub outdated: Vec<OutdatedIndex>,
+    /// The number of the other ones of `databases`.
+    pub unnamed: usize,
+}
+
+impl LaterWork {
+    /// Whether nothing is left.
+    pub fn is_over(&self) -> bool {
+        self.databases.is_empty() && !self.lacks_statistics && self.outdated.is_empty()
+    }
+
+    /// The indexes that the leader has given up, so that an operator must rebuild them.
+    pub fn given_up(&self) -> impl Iterator<Item = &OutdatedIndex> {
+        self.outdated.iter().filter(|index| !self.databases.contains_key(&index.database))
+    }
+}
+
+/// What only the old server knows about a database.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OldDatabase {
+    /// The versions of the predefined collations that something uses.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub collations: BTreeMap<String, String>,
+    /// The OIDs of the indexes in which a rehearsal has found faults with the new version.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub faulty: Vec<u32>,
+}
+
+/// An index that the new version reads differently.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutdatedIndex {
+    /// Its database.
+    pub database: String,
+    /// Its name with its schema, as in a statement.
+    pub name: String,
+    /// Its `relfilenode`, which every rebuild changes.
+    pub file: u32,
+    /// It can be rebuilt while clients write.
+    pub is_concurrent: bool,
+}
+
+impl OutdatedIndex {
+    /// The statement that rebuilds it.
+    pub fn reindex(&self) -> String {
+        format!("REINDEX INDEX {}{}", if self.is_concurrent { "CONCURRENTLY " } else { "" }, self.name)
     }
 }
 

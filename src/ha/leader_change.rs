@@ -49,7 +49,8 @@ pub(super) fn demoted(cx: &mut Context<'_>, mode: DemoteMode) {
     let hung_ms = hung_ms.filter(|_| was_writable);
     cx.memory.leader_change.stopped_ms = hung_ms.map(|ms| cx.now().saturating_sub(ms));
     let at_ms = hung_ms.map(|ms| cx.seen.wall_ms.saturating_sub_unsigned(ms)).or_else(|| earlier_stop(cx, timeline));
-    cx.memory.leader_change.end = Some(LeadershipEnd { at_ms, ..LeadershipEnd::new(timeline, cause) });
+    cx.memory.leader_change.end =
+        Some(LeadershipEnd { at_ms, has_hung: hung_ms.is_some(), ..LeadershipEnd::new(timeline, cause) });
 }
 
 /// Whether the server was down before the demotion began, and before its guard had a reason to stop it. It has crashed
@@ -227,7 +228,7 @@ pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
     let published = from.as_ref().and_then(|from| cx.memory.cluster.members.get(from)?.xlog_location());
     cx.memory.leader_change.takeover = Some(Takeover {
         own_end: own_end.filter(|_| is_own),
-        is_requested: view.failover_request().is_some(),
+        is_requested: view.failover_request().is_some() || is_way_back(cx, view),
         is_host_alive,
         cause_by_answer: answer.and_then(cause_by_answer),
         is_deposed: from.is_some() && cx.seen.fenced == from,
@@ -243,6 +244,12 @@ pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
         recorded: None,
         recorded_wait_ms: 0,
     });
+}
+
+/// Whether this member takes the leader key because an operator has ordered the data from before an upgrade back.
+fn is_way_back(cx: &Context<'_>, view: &ClusterView) -> bool {
+    let upgrade = cx.settings().upgrade.as_ref();
+    upgrade.is_some_and(|it| it.back_to.as_ref() == Some(cx.me()) && view.system_id().as_ref() == Some(&it.to_id))
 }
 
 /// Why the keys of the old leader have expired although its agent answers.
@@ -387,6 +394,9 @@ fn record_takeover(cx: &mut Context<'_>, takeover: &mut Takeover, timeline: Time
     let was_cut_off = is_synchronous && cause == Cause::Dcs && !takeover.is_host_alive;
     let waited = takeover.last_commit(at_ms, free_ms, ttl_ms).filter(|_| was_cut_off).map(|at| at.abs_diff(at_ms));
     let measured = measured.map(|ms| ms.max(waited.unwrap_or(0)));
+    // A server that hangs is noticed up to a cycle late.
+    let has_hung = own_stop.is_some_and(|end| end.has_hung);
+    let measured = measured.map(|ms| if has_hung { takeover.since_last_commit(ms, at_ms, ttl_ms) } else { ms });
     let estimated = || match recorded {
         Some(recorded) => recorded.pause_ms,
         // This agent has not seen the last leader, so the outage began an unknown time before its start.
@@ -408,7 +418,7 @@ fn record_takeover(cx: &mut Context<'_>, takeover: &mut Takeover, timeline: Time
         cause,
         at_ms,
         pause_ms: measured.or_else(estimated),
-        is_pause_estimated: measured.is_none() && estimated().is_some(),
+        is_pause_estimated: if measured.is_some() { has_hung } else { estimated().is_some() },
         left_bytes: end.as_ref().and_then(|end| left(end.wal_end?)).or_else(published),
         left_commits: end.and_then(|end| end.lost_commits),
     };
@@ -466,6 +476,12 @@ impl Takeover {
     fn last_commit(&self, at_ms: i64, free_ms: u64, ttl_ms: i64) -> Option<i64> {
         let earliest = at_ms.saturating_sub_unsigned(free_ms).saturating_sub(ttl_ms.saturating_mul(2));
         self.last_commit_ms.filter(|commit| (earliest..=at_ms).contains(commit))
+    }
+
+    /// Extends a pause that ends at `at_ms` back to the last replayed commit, unless the clients were idle.
+    fn since_last_commit(&self, pause_ms: u64, at_ms: i64, ttl_ms: i64) -> u64 {
+        let since = self.last_commit_ms.and_then(|commit| u64::try_from(at_ms.saturating_sub(commit)).ok());
+        since.filter(|ms| (pause_ms..=pause_ms.saturating_add_signed(ttl_ms)).contains(ms)).unwrap_or(pause_ms)
     }
 
     /// How long there were no writes, in milliseconds, if the old leader has not reported it. The last replayed commit

@@ -30,10 +30,12 @@ mod old_data;
 mod own_files;
 mod own_start;
 mod programs;
+mod refresh;
 mod rehearsal;
 
-pub use completion::{Completion, OldFacts, commit, complete};
+pub use completion::{collect_statistics, commit, find_outdated, later_work, refresh_databases};
 use conversion::{ClusterProperties, Conversion, missing_library};
+pub use inventory::Inventory;
 pub use losses::{lost_replication, subscriptions};
 pub use old_data::{delete_old_data, find_old_data};
 pub(super) use old_data::{keep as keep_old_data, put_back as put_back_old_data, take_own_files_along};
@@ -41,6 +43,7 @@ pub(super) use own_files::follow;
 pub use own_files::last_old_checkpoint;
 pub use own_start::obstacles_of_member;
 pub use programs::find_programs;
+pub use refresh::Completion;
 pub use rehearsal::rehearse;
 
 /// The first version that has statistics after an upgrade.
@@ -50,6 +53,10 @@ const KEEPS_STATISTICS: u32 = 180_000;
 const PLAN_FILE: &str = "pgherd.upgrade";
 
 const DATABASES: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn ORDER BY 1";
+
+/// They override what the owner of a database or a role has set.
+const SESSION: &str =
+    "SET ROLE NONE; SET statement_timeout = 0; SET lock_timeout = 0; SET default_transaction_read_only = off";
 
 fn failed(error: tokio_postgres::Error) -> PgError {
     PgError::Query(describe(&error))
@@ -96,6 +103,7 @@ pub async fn prepare(
     let mut obstacles = obstacles_of_member(installation, order, (programs, true), cancel).await?;
     obstacles.extend(losses::shared_archive(installation, cancel).await?);
     obstacles.extend(lost_replication(installation, order).await?);
+    obstacles.extend(inventory::known_losses(installation, &order.accepted_losses).await?);
     refuse(&obstacles)?;
     let session = installation.connect(&installation.superuser_params()).await?;
     let properties = ClusterProperties::read(&session).await?;
@@ -222,6 +230,17 @@ pub fn remove_linked_data(data_dir: &Path) -> Result<bool, PgError> {
         fs::remove_dir_all(copy).map_err(|source| PgError::Io { path: copy.display().to_string(), source })
     })?;
     Ok(is_package_gone)
+}
+
+/// Connects to a database of the cluster's server, for long work.
+async fn connect(installation: &Installation, database: &str) -> Result<PgSession, PgError> {
+    let session = installation.connect_local(Some(database), "pgherd", CONNECT_LIMIT).await?;
+    session.batch_execute(SESSION).await.map_err(failed)?;
+    Ok(session)
+}
+
+async fn databases_of(installation: &Installation) -> Result<Vec<String>, PgError> {
+    databases(&installation.connect(&installation.superuser_params()).await?).await
 }
 
 async fn databases(session: &PgSession) -> Result<Vec<String>, PgError> {

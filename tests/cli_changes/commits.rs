@@ -34,6 +34,9 @@ async fn only_force_stops_commits() {
         "leave demo pg2",
         "leave demo pg1",
         "reinit demo pg2",
+        "restart demo pg2",
+        "restart demo",
+        "restart demo pg2 --scheduled 2090-01-01T00:00Z",
         "switchover demo --candidate pg2",
         "switchover demo",
         "switchover demo --scheduled 2090-01-01T00:00Z",
@@ -53,12 +56,44 @@ async fn only_force_stops_commits() {
 }
 
 #[tokio::test]
-async fn a_short_pause_is_announced() {
+async fn a_promotion_says_that_commits_will_wait() {
     let cluster = strict().await;
-    let output = run(&cluster, Personality::Pgherdctl, "restart demo pg2 --yes").await;
-    assert!(output.exit == 0 && output.stderr.contains("commits wait during the restart of pg2"), "{output:?}");
+    cluster.edit("config", "standby_cluster", json!({"host": "elsewhere"}));
+    cluster.edit("members/pg1", "role", json!("standby_leader"));
+    for (tags, waits) in [(json!({}), false), (json!({"nosync": true}), true)] {
+        cluster.edit("members/pg2", "tags", tags);
+        let output = run(&cluster, Personality::Pgherdctl, "promote-cluster demo --yes --dry-run").await;
+        assert_eq!((output.exit, output.stderr.contains("warning: commits will wait")), (0, waits), "{output:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_standby_that_no_commit_needs_is_restarted() {
+    let cluster = strict().await;
     let output = run(&cluster, Personality::Pgherdctl, "restart demo pg3 --yes").await;
     assert!(output.exit == 0 && !output.stderr.contains("commits"), "{output:?}");
+}
+
+/// The key of a deposed leader says `primary` until its lease ends, so only the member's answer counts.
+#[tokio::test]
+async fn a_second_primary_is_critical() {
+    let primary = json!({"state": "running", "role": "primary", "xlog": {"location": 1}});
+    let standby = json!({"state": "running", "role": "replica", "xlog": {"replayed_location": 1}});
+    for (status, is_second) in [(primary, true), (standby, false), (json!({"state": "stopped"}), false)] {
+        let cluster = FakeCluster::healthy().await;
+        cluster.edit("members/pg3", "role", json!("primary"));
+        cluster.edit("members/pg3", "replication_state", json!(null));
+        for command in ["check demo", "check demo --member pg3", "list demo", "doctor demo", "explain demo"] {
+            // Each response is given once, and `doctor` asks twice.
+            for _ in 0..2 {
+                cluster.member("pg3").respond_to("GET /patroni", FakeResponse::Status(200, status.to_string()));
+            }
+            let output = run(&cluster, Personality::Pgherdctl, command).await;
+            let is_named = format!("{output:?}").contains("pg3 is a primary, too");
+            assert_eq!(is_named, is_second, "{command}, {status}: {output:?}");
+            assert!(!is_second || !command.starts_with("check") || output.exit == 2, "{output:?}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -165,6 +165,8 @@ async fn a_cluster_is_upgraded_while_its_clients_write() {
         1,
         "written with the new version"
     );
+    let operations = cluster.run_ctl(&["op", "list", "e2e"]);
+    assert!(operations.lines().last().unwrap().contains("requested by an operator"), "{operations}");
     let again = cluster.ctl(&["upgrade", "--back", "--confirm", "e2e"]);
     assert!(stderr(&again).contains("has the version from before its last upgrade"), "{}", stderr(&again));
 }
@@ -275,8 +277,7 @@ async fn an_interrupted_upgrade_ends_with_one_version_and_all_rows() {
     let Some(mut cluster) = two_members_with_rows().await else { return };
     interrupt(&mut cluster, &LINKING).await;
     interrupt(&mut cluster, &REPLACED).await;
-    let is_completed =
-        async || (0..2).any(|i| cluster.count_in_log(i, "which an earlier agent has left, is over") == 1);
+    let is_completed = async || !cluster.run_ctl(&["show-config", "e2e"]).contains("later:");
     cluster.until("the work after the upgrade", LONG, is_completed).await;
 
     assert!(stdout(&cluster.ctl(&["doctor", "e2e", "-f", "json"])).contains("has kept the data from before"));

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::harness::{AgentKind, Cluster, Store, stderr, stdout};
+use crate::harness::{AgentKind, Cluster, PASSWORD, Store, stderr, stdout};
 use crate::many_objects::{create_shop, differences, dump, value_in};
 use crate::upgrade::{install, wait_for_version};
 use crate::versions::programs;
 
 const LONG: Duration = Duration::from_secs(90);
 
-const UPGRADE: [&str; 5] = ["upgrade", "--to", "18", "--confirm", "e2e"];
+pub const UPGRADE: [&str; 5] = ["upgrade", "--to", "18", "--confirm", "e2e"];
 
 /// Indexes that must be rebuilt. That of `slow` takes longer than the agent's usual statements may, and that of
 /// `changed` has a function whose results have changed.
@@ -43,12 +43,12 @@ async fn started(members: usize, old: u32) -> Option<(Cluster, usize)> {
 }
 
 /// The exit code and the words of `pgherdctl`.
-fn run(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String) {
+pub fn run(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String) {
     let output = cluster.ctl(args);
     (output.status.code(), stdout(&output) + &stderr(&output))
 }
 
-fn assert_says((code, said): &(Option<i32>, String), expected: i32, parts: &[&str]) {
+pub fn assert_says((code, said): &(Option<i32>, String), expected: i32, parts: &[&str]) {
     assert_eq!(*code, Some(expected), "{said}");
     for part in parts {
         assert!(said.contains(part), "{part}: {said}");
@@ -149,6 +149,7 @@ async fn what_would_fail_or_be_lost_is_named_before_the_stop() {
     cluster.sql(leader, invalid).await.unwrap();
     let lost = ["not take along index public.\"v i\"", "--accept-loss 'public.\"v i\"'", "replication origin feed"];
     assert_says(&run(&cluster, &rehearse), 1, &lost);
+    assert_says(&run(&cluster, &unrehearsed), 1, &lost);
     let accepted = ["--accept-loss", "public.\"v i\"", "--accept-loss", "feed"];
     assert_says(&run(&cluster, &[rehearse.as_slice(), &accepted].concat()), 0, &[]);
 
@@ -166,7 +167,12 @@ async fn what_would_fail_or_be_lost_is_named_before_the_stop() {
     fs::remove_file(history).unwrap();
     assert_eq!(cluster.sql(leader, started_at).await.unwrap(), start, "the server was never stopped");
 
-    failed_work_is_named_and_the_way_back_needs_no_server(&mut cluster, leader, &unrehearsed).await;
+    failed_work_is_named_and_the_way_back_needs_no_server(
+        &mut cluster,
+        leader,
+        &[&unrehearsed, &accepted[..]].concat(),
+    )
+    .await;
 }
 
 async fn failed_work_is_named_and_the_way_back_needs_no_server(cluster: &mut Cluster, leader: usize, upgrade: &[&str]) {
@@ -180,8 +186,13 @@ async fn failed_work_is_named_and_the_way_back_needs_no_server(cluster: &mut Clu
     let repeat = "REINDEX INDEX CONCURRENTLY public.first";
     assert_says(&run(cluster, upgrade), 9, &["index public.first may give wrong answers", repeat, "are rebuilt: 1"]);
     assert_eq!(value_in(cluster, leader, "postgres", "SELECT count(*) FROM pg_index WHERE NOT indisvalid").await, "0");
+    let advice = format!("pgherdctl query e2e -d postgres -c '{repeat}'");
+    assert_says(&run(cluster, &["list", "e2e"]), 0, &["rebuilt: public.first in postgres.", &advice]);
+    assert!(run(cluster, &["doctor", "e2e", "-f", "json"]).1.contains(&advice));
     cluster.sql(leader, "DELETE FROM names WHERE t = 'A'").await.unwrap();
-    cluster.sql(leader, repeat).await.unwrap();
+    let mut query = cluster.ctl_command(&["query", "e2e", "-d", "postgres", "-c", repeat]);
+    assert!(query.env("PGUSER", "postgres").env("PGPASSWORD", PASSWORD).output().unwrap().status.success());
+    cluster.until("no warning", LONG, async || !run(cluster, &["list", "e2e"]).1.contains("wrong answers")).await;
 
     // The replica, which has the old data, cannot start any more.
     let replica = 1 - leader;

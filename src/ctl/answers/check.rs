@@ -46,7 +46,7 @@ pub fn member_findings(mut view: MembersView, name: &str, limits: &CheckLimits, 
         return vec![finding.value(0.0).next("start its agent, or see its log")];
     };
     let is_about = |finding: &HealthFinding| match finding.topic.as_str() {
-        "leader" => leads,
+        "leader" => leads || checked(&view).any(|row| row.is_second_primary),
         "lag" => !leads,
         // The leader of a standby cluster replicates, too.
         "replication" => !leads || finding.severity != Severity::Ok,

@@ -49,6 +49,8 @@ pub fn findings(survey: &Survey, view: &MembersView, latency: Latency, now: i64)
     findings.extend(watchdog(survey));
     findings.extend(witnesses(survey));
     findings.push(api(view));
+    let outdated = view.parts.iter().filter_map(|part| view.outdated_indexes(part));
+    findings.extend(outdated.map(|it| HealthFinding::new("indexes", Severity::Warning, it.text).next(it.next)));
     if !findings.iter().any(|finding| finding.topic == "backup") {
         let text = "no member makes backups; whether something else does is not known";
         findings.push(

@@ -8,7 +8,8 @@ use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::member_request::{MemberRequest, RequestOutcome};
 use crate::ctl::plan::Refusal;
-use crate::ctl::view::ClusterTiming;
+use crate::ctl::plan::commits::Intent;
+use crate::ctl::view::{ClusterTiming, Demand};
 use crate::ctl::waiter::Look;
 use crate::ctl::{Context, CtlError, Exit};
 
@@ -157,6 +158,11 @@ async fn change(
     let session = ClusterSession::new(context, cluster, context.default_group(None))?;
     let view = session.load_known().await?;
     let leader = find_leader(&view, direction)?;
+    if section.is_null() {
+        let mut document = view.config_document().cloned().unwrap_or_default();
+        document.shift_remove("standby_cluster");
+        session.check_commits(&view, &[Intent::Configure(&Demand::of(Some(&document)))], is_forced).await?;
+    }
     session.show_before_question(&view, is_forced)?;
     if !session.is_confirmed(is_forced) {
         confirm(&session, direction, &format!("Turn cluster {cluster} into {}?", direction.result)).await?;

@@ -16,7 +16,7 @@ use crate::ctl::features::{Completion, Features};
 use crate::ctl::follow::Follower;
 use crate::ctl::gather::server_health;
 use crate::ctl::member_request::MemberRequest;
-use crate::ctl::plan::upgrade::{UpgradeInput, failover_to_old_version, refusals};
+use crate::ctl::plan::upgrade::{UpgradeInput, refusals};
 use crate::ctl::pooler::{PoolerArgs, Poolers, during_pause};
 use crate::ctl::view::{bytes, copied, find, pause, server_version};
 use crate::ctl::waiter::{Look, Waiter};
@@ -92,7 +92,7 @@ pub struct UpgradeArgs {
     /// PgBouncers whose clients wait.
     #[command(flatten)]
     pub poolers: PoolerArgs,
-    /// Cancel the running rehearsal
+    /// Cancel the running rehearsal, or the work after the upgrade
     #[arg(long, conflicts_with_all = ["to", "rehearse", "drop_extensions", "drop_slots", "confirm"])]
     pub cancel: bool,
 }
@@ -291,7 +291,7 @@ impl Upgrade<'_> {
             session.result(&format!("No server accepted writes for {} at most", pause(ms)))?;
         }
         follower.report(session, &session.load().await?)?;
-        let behind = replicas::until_upgraded(session, view, version / 10_000).await?;
+        let behind = replicas::until_followed(session, view, version / 10_000).await?;
         if behind.is_empty() {
             follower.until_whole(session).await?;
         }
@@ -300,10 +300,7 @@ impl Upgrade<'_> {
                 .message(&format!("To go back: pgherdctl upgrade {name} --back. To delete the old data: --finish"))?;
         }
         print_obstacles(session, "Still to be done:", &ended.remaining)?;
-        for member in &behind {
-            let why = format!("{member} does not stream with the new version");
-            session.member_problem(member, Exit::Partly, &why, Some(&format!("pgherdctl explain {name} {member}")))?;
-        }
+        replicas::report_behind(session, &behind, "new")?;
         Ok(if ended.remaining.is_empty() && behind.is_empty() { Exit::Done } else { Exit::Partly })
     }
 
@@ -356,7 +353,7 @@ impl Upgrade<'_> {
                 if state.is_replaced {
                     let error =
                         CtlError::new(format!("{leader} has the new version, and the cluster accepts no writes"));
-                    let back = failover_to_old_version(session.cluster, self.view, Some(leader));
+                    let back = format!("pgherdctl upgrade {} --back", session.cluster);
                     let next = format!(
                         "correct the cause on {leader}, which then completes the upgrade; for the old version: {back}"
                     );

@@ -1,5 +1,6 @@
 //! Asks members which standbys stream from them, where the keys do not say it: a replica that runs an old version of
-//! Patroni does not publish it, and a server without an agent publishes nothing.
+//! Patroni does not publish it, and a server without an agent publishes nothing. Also asks a member whose key says that
+//! it is a second primary.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::api::Client;
 use crate::ctl::Context;
-use crate::ctl::view::{MembersView, Part, Sender};
+use crate::ctl::view::{MembersView, Part, Row, Sender};
 
 /// Time limit for all upstreams together: `list` must not wait for one that is gone.
 const LIMIT: Duration = Duration::from_secs(1);
@@ -18,7 +19,8 @@ const LIMIT: Duration = Duration::from_secs(1);
 /// member does not answer stays unknown.
 pub(crate) async fn add(context: &Context<'_>, views: &mut [MembersView]) {
     let parts = || views.iter().flat_map(|view| &view.parts);
-    if !parts().any(|part| part.needs_senders() || part.rows.iter().any(|row| row.is_replication_unknown)) {
+    let is_open = |row: &Row| row.is_replication_unknown || row.claims_primary;
+    if !parts().any(|part| part.needs_senders() || part.rows.iter().any(is_open)) {
         return;
     }
     // Wrong settings of the REST client are no reason to show nothing.
@@ -38,11 +40,19 @@ pub(crate) async fn add(context: &Context<'_>, views: &mut [MembersView]) {
         if part.needs_senders() {
             part.senders = of_leader(&client, part).await;
         }
+        for row in part.rows.iter_mut().filter(|row| row.claims_primary) {
+            row.is_second_primary = of_primary(&client, row).await.is_some();
+        }
     }
 }
 
 /// The standbys that stream from the leader; `None` if it does not say.
 pub(crate) async fn of_leader(client: &Client, part: &Part) -> Option<Vec<Sender>> {
-    let status = timeout(LIMIT, client.node_status(part.primary()?.api_url.as_ref()?)).await.ok()?.ok()?;
+    of_primary(client, part.primary()?).await
+}
+
+/// `None`: the member has not answered as a primary.
+async fn of_primary(client: &Client, member: &Row) -> Option<Vec<Sender>> {
+    let status = timeout(LIMIT, client.node_status(member.api_url.as_ref()?)).await.ok()?.ok()?;
     Sender::all_of(&status.data)
 }

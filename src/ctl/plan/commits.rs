@@ -22,7 +22,7 @@ pub(crate) enum Intent<'a> {
 /// What a command does to commits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// They will wait, but only for seconds, or they do not succeed now either.
+    /// They will wait, but they do not succeed now either.
     Warn(String),
     /// The command would stop them, which needs `--force`.
     Stop(Refusal),
@@ -42,7 +42,9 @@ pub(crate) fn effect(view: &MembersView, part: &Part, intent: Intent<'_>) -> Opt
         Intent::Leave(name) => {
             (format!("without {name}"), part.stops_commits(Change { away: &[name], ..Change::default() })?)
         }
-        Intent::Absence(names) | Intent::Restart(names) => (format!("without {}", names.join(", ")), without(names)?),
+        Intent::Absence(names) => (format!("without {}", names.join(", ")), without(names)?),
+        // Mostly for seconds, but the server may not start again.
+        Intent::Restart(names) => (format!("during the restart of {}", names.join(", ")), without(names)?),
         Intent::Handover(candidate) => ("after the change of the leader".to_owned(), after_handover(candidate, &[])?),
         Intent::Configure(demand) => {
             let change = Change { demand: Some(demand), ..Change::default() };
@@ -53,12 +55,7 @@ pub(crate) fn effect(view: &MembersView, part: &Part, intent: Intent<'_>) -> Opt
     if part.primary().is_none() || view.waiting_commits(part).is_some() || without(&[]).is_some() {
         return Some(Effect::Warn(format!("commits will wait until a standby confirms them: {why}")));
     }
-    // After its restart, a delayed standby streams only when it has replayed the WAL that it has.
-    let is_delayed = |name: &&str| part.rows.iter().any(|row| row.name == *name && row.is_delayed());
     let other_way = match intent {
-        Intent::Restart(names) if !names.iter().any(is_delayed) => {
-            return Some(Effect::Warn(format!("commits wait during the restart of {}: {why}", names.join(", "))));
-        }
         Intent::Configure(_) => None,
         Intent::Leave(_) | Intent::Absence(_) | Intent::Restart(_) | Intent::Handover(_) => {
             view.way_without_standbys(part, &part.demand)
@@ -111,6 +108,12 @@ mod tests {
             let mut by_replay = strict(&mode);
             by_replay["postgresql"] = json!({"parameters": {"synchronous_commit": "remote_apply"}});
             let replay = Demand::of(by_replay.as_object());
+            let late = |mut config: Value, delay: Value| {
+                config["postgresql"]["recovery_conf"] = json!({"recovery_min_apply_delay": delay});
+                Demand::of(config.as_object())
+            };
+            let (all_late, none_late) = (late(by_replay.clone(), json!("1h")), late(by_replay.clone(), json!(0)));
+            let late_by_flush = late(strict(&mode), json!("1h"));
             for (case, cluster, intent, expected) in [
                 ("the last standby leaves", two(), Leave("b"), "refuses"),
                 ("the leader of two leaves", two(), Leave("a"), "refuses"),
@@ -125,6 +128,9 @@ mod tests {
                 ("it would have to replay", delayed(cluster(&["a", "b", "c"], by_replay), "c"), Leave("b"), "refuses"),
                 ("it would have to follow the successor", only_b(delayed(three(), "c")), Leave("a"), "refuses"),
                 ("remote_apply is set for a delayed one", delayed(two(), "b"), Configure(&replay), "refuses"),
+                ("remote_apply and a delay are set for all", three(), Configure(&all_late), "refuses"),
+                ("the delay is zero", three(), Configure(&none_late), "runs"),
+                ("a delay is set without remote_apply", three(), Configure(&late_by_flush), "runs"),
                 ("the other reads the archive", tagged(three(), "c", json!({"nostream": true})), Leave("b"), "refuses"),
                 (
                     "the other has a namesake",
@@ -137,7 +143,9 @@ mod tests {
                 ("both are cloned", three(), Absence(&["b", "c"]), "refuses"),
                 ("one of two is cloned", three(), Absence(&["b"]), "runs"),
                 ("the broken standby is cloned", down(two(), "b"), Absence(&["b"]), "warns"),
-                ("the only standby restarts", two(), Restart(&["b"]), "warns"),
+                ("the only standby restarts", two(), Restart(&["b"]), "refuses"),
+                ("the broken standby restarts", down(two(), "b"), Restart(&["b"]), "warns"),
+                ("both restart at one time", three(), Restart(&["b", "c"]), "refuses"),
                 ("one of two restarts", three(), Restart(&["b"]), "runs"),
                 ("the leader restarts", two(), Restart(&["a"]), "runs"),
                 ("a delayed only standby restarts", delayed(two(), "b"), Restart(&["b"]), "refuses"),

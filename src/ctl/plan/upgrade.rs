@@ -3,7 +3,7 @@
 use jiff::{Timestamp, Zoned};
 
 use crate::cluster::upgrade::{UpgradeOrder, UpgradeOutcome, UpgradeRecord, UpgradeState};
-use crate::cluster::{ClusterView, Member, MemberName};
+use crate::cluster::{ClusterView, Member, MemberName, Role};
 use crate::config::Dynamic;
 use crate::config::backup::shell_quote;
 use crate::ctl::error::CtlError;
@@ -144,16 +144,18 @@ fn rehearsal_problem(input: &UpgradeInput<'_>) -> Option<String> {
     is_old.then(|| "the last rehearsal is more than a week old".to_owned())
 }
 
+/// The record of the last upgrade, whatever has become of it.
+pub(crate) fn record(view: &ClusterView) -> Option<UpgradeRecord> {
+    Dynamic::from_document(view.config_document()?).0.upgrade
+}
+
 /// The upgrade that has made the present data.
 pub(crate) fn last_upgrade(cluster: &str, view: &ClusterView) -> Result<UpgradeRecord, CtlError> {
-    let upgrade = view.config_document().and_then(|document| Dynamic::from_document(document).0.upgrade);
-    let why = match upgrade {
+    let why = match record(view) {
         Some(upgrade) if view.system_id().as_ref() == Some(&upgrade.to_id) => return Ok(upgrade),
-        Some(upgrade) if upgrade.back_to.is_none() && view.leader_name().is_none() => {
-            let error = CtlError::new(format!(
-                "no member of {cluster} has led with the new version, so the replicas still have the old one"
-            ));
-            return Err(error.next(failover_to_old_version(cluster, view, None)));
+        Some(_) if stranded_upgrade(view).is_some() => {
+            let error = CtlError::new(format!("no member of {cluster} has led with the new version"));
+            return Err(error.next(format!("pgherdctl explain {cluster}")));
         }
         Some(_) => "has the version from before its last upgrade",
         None => "was not upgraded by pgherd",
@@ -161,14 +163,28 @@ pub(crate) fn last_upgrade(cluster: &str, view: &ClusterView) -> Result<UpgradeR
     Err(CtlError::new(format!("cluster {cluster} {why}")).next(format!("pgherdctl version {cluster}")))
 }
 
-/// The command that lets a replica lead with the old version while no member has led with the new one.
-pub(crate) fn failover_to_old_version(cluster: &str, view: &ClusterView, upgraded: Option<&MemberName>) -> String {
-    let replicas =
-        view.members.iter().filter(|it| it.is_running() && Some(&it.name) != upgraded && !it.tags().nofailover());
-    match replicas.max_by_key(|replica| replica.xlog_location()) {
-        Some(replica) => format!("pgherdctl failover {cluster} --candidate {} --force", replica.name),
-        None => format!("pgherdctl explain {cluster}"),
-    }
+/// The upgrade whose leader has stopped the old version and does not lead with the new one. `/sync` then bars the
+/// replicas, which still have the old version.
+pub(crate) fn stranded_upgrade(view: &ClusterView) -> Option<UpgradeRecord> {
+    let is_led = view.leader_member().is_some_and(|it| it.is_running() && it.role() == Some(Role::Primary));
+    let is_barred = view.sync.leader.is_some() && view.sync.voters.is_empty();
+    record(view).filter(|upgrade| view.system_id().as_ref() == Some(&upgrade.from_id) && is_barred && !is_led)
+}
+
+/// Chooses the replica that leads with the old version after a [`stranded_upgrade`].
+pub(crate) fn way_out(cluster: &str, view: &ClusterView) -> Result<WayBack, CtlError> {
+    let is_replica = |it: &&Member| it.is_running() && view.sync.leader.as_ref() != Some(&it.name);
+    let replicas = view.members.iter().filter(is_replica).filter(|it| !it.tags().nofailover());
+    let Some(replica) = replicas.max_by_key(|replica| replica.xlog_location()) else {
+        let error = CtlError::new("no replica that may lead runs with the old version");
+        return Err(error.next(format!("pgherdctl explain {cluster}")));
+    };
+    let state = match view.last_lsn().bytes_since(replica.xlog_location().unwrap_or_default()) {
+        0 => "has all WAL that the leader has published".to_owned(),
+        lacking => format!("lacks at least {} of the leader's WAL, which will be lost", bytes(lacking)),
+    };
+    let home = replica.name.clone();
+    Ok(WayBack { cost: format!("The new version has not led. {home} will lead with the old one, and {state}."), home })
 }
 
 /// How a cluster returns to its old version.

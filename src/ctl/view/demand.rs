@@ -4,8 +4,9 @@ use serde_json::{Map, Value};
 
 use crate::cluster::StandbyNames;
 use crate::cluster::tags::as_boolish;
+use crate::config::parameters::units;
 
-use super::Mode;
+use super::{Mode, Row, cell_text};
 
 pub(super) const STANDBY_NAMES: &str = "synchronous_standby_names";
 
@@ -17,16 +18,38 @@ pub enum Demand {
     Nothing,
     /// Any one standby (`synchronous_mode_strict`). The leader lowers `synchronous_node_count` to those that it has.
     Strict {
-        /// A standby confirms a commit only when it has replayed it (`synchronous_commit: remote_apply`).
-        by_replay: bool,
+        /// When a standby confirms a commit.
+        confirmation: Confirmation,
     },
     /// Those of the parameter `synchronous_standby_names`, which counts only without `synchronous_mode`.
     Names {
         /// The parameter.
         wanted: StandbyNames,
         /// As in strict mode.
-        by_replay: bool,
+        confirmation: Confirmation,
     },
+}
+
+/// When a standby confirms a commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Confirmation {
+    /// When it has received it.
+    Receipt,
+    /// When it has replayed it (`synchronous_commit: remote_apply`).
+    Replay,
+    /// The same, and the configuration gives every standby a `recovery_min_apply_delay`.
+    DelayedReplay,
+}
+
+impl Confirmation {
+    /// Whether this standby confirms without a delay.
+    pub(super) fn is_prompt(self, standby: &Row) -> bool {
+        match self {
+            Self::Receipt => true,
+            Self::Replay => !standby.is_delayed(),
+            Self::DelayedReplay => false,
+        }
+    }
 }
 
 impl Demand {
@@ -38,13 +61,19 @@ impl Demand {
         if mode.is_standby_cluster || parameter("synchronous_commit").is_some_and(is_local) {
             return Self::Nothing;
         }
-        let by_replay = parameter("synchronous_commit").is_some_and(|value| value == "remote_apply");
+        let delay = || document?.get("postgresql")?.get("recovery_conf")?.get("recovery_min_apply_delay");
+        let is_delay = |value: &Value| units::integer(&cell_text(&Some(value.clone())), Some("ms")) > Some(0);
+        let confirmation = match parameter("synchronous_commit").is_some_and(|value| value == "remote_apply") {
+            false => Confirmation::Receipt,
+            true if delay().is_some_and(is_delay) => Confirmation::DelayedReplay,
+            true => Confirmation::Replay,
+        };
         if mode.is_synchronous {
             let is_strict = document.and_then(|document| as_boolish(document.get("synchronous_mode_strict")?));
-            return if is_strict == Some(true) { Self::Strict { by_replay } } else { Self::Nothing };
+            return if is_strict == Some(true) { Self::Strict { confirmation } } else { Self::Nothing };
         }
         let wanted = StandbyNames::parse(parameter(STANDBY_NAMES).and_then(Value::as_str).unwrap_or_default());
-        if wanted.number == 0 { Self::Nothing } else { Self::Names { wanted, by_replay } }
+        if wanted.number == 0 { Self::Nothing } else { Self::Names { wanted, confirmation } }
     }
 
     /// Whether it is that of strict mode.

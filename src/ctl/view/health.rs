@@ -199,6 +199,10 @@ fn member_problem(row: &Row, leader: Option<&Row>, lag_limit: u64) -> Option<Pro
             Topic::Leader.problem(format!("{name} accepts no writes while it is upgraded to PostgreSQL {version}")),
         );
     }
+    if row.is_second_primary {
+        let text = format!("{name} is a primary, too, without the leader key: what clients write there will be lost");
+        return Some(Topic::Leader.problem(text));
+    }
     // It may still replay WAL from the archive.
     if row.report.connecting_since.is_some() && matches!(row.state.as_str(), "running" | "in archive recovery") {
         return Some(Topic::Replication.problem(format!("{name} cannot connect to its upstream{}", why(row))));

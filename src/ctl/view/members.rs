@@ -7,8 +7,9 @@ use serde_json::{Map, Value};
 
 use crate::cluster::member::PGHERD_VERSION;
 use crate::cluster::tags::is_truthy;
+use crate::cluster::upgrade::LaterWork;
 use crate::cluster::wal_on_disk::surplus;
-use crate::cluster::{ClusterView, Lag, Lsn, Member, MemberName, MemberReport, Session};
+use crate::cluster::{ClusterView, Lag, Lsn, Member, MemberName, MemberReport, Role, Session};
 
 use super::{
     ClusterTiming, Demand, Groups, Mode, Sender, ShownRole, ViewSource, cell_text, is_replication_unknown, lag_limit,
@@ -63,6 +64,8 @@ pub struct Part {
     pub demand: Demand,
     /// The standbys that stream from the leader; only known if the command has asked it.
     pub senders: Option<Vec<Sender>>,
+    /// What remains of an upgrade.
+    pub later_work: Option<LaterWork>,
     /// The members, sorted by name.
     pub rows: Vec<Row>,
     /// Expected members without a member key.
@@ -129,6 +132,10 @@ pub struct Row {
     pub report: MemberReport,
     /// Whether the server of the leader is in recovery, so that it accepts no writes.
     pub is_read_only: bool,
+    /// Whether its key says that it runs a primary, although another member leads. A key can be outdated.
+    pub claims_primary: bool,
+    /// Whether it has confirmed that; only known if the command has asked it.
+    pub is_second_primary: bool,
     /// How much more WAL the stopped server has than every running one, in bytes.
     pub surplus_wal: Option<u64>,
     /// The settings that wait for a restart: name, old and new value.
@@ -235,6 +242,7 @@ pub fn part(group: i64, cluster: &ClusterView) -> Part {
         sync,
         demand: Demand::of(cluster.config_document()),
         senders: None,
+        later_work: super::outdated::later_work(cluster),
         rows,
         missing,
     }
@@ -302,6 +310,11 @@ fn row(member: &Member, cluster: &ClusterView, mode: Mode) -> Row {
         agent: agent(&member.data),
         // Only servers in recovery have a replayed position.
         is_read_only: role == ShownRole::Leader && server_state == "running" && member.replay_lsn().is_some(),
+        claims_primary: !role.is_leader()
+            && !cluster.is_unlocked()
+            && member.role() == Some(Role::Primary)
+            && member.is_running(),
+        is_second_primary: false,
         surplus_wal: surplus(cluster, member),
         is_pending_restart: member.data.get("pending_restart").is_some_and(is_truthy),
         pending_reasons: pending_reasons(&member.data),

@@ -12,6 +12,7 @@ mod members;
 mod mode;
 mod old_replicas;
 mod operations;
+mod outdated;
 mod progress;
 mod role;
 mod source;
@@ -21,7 +22,7 @@ mod text;
 #[cfg(test)]
 pub(super) use commits::tests as commit_tests;
 pub use commits::{Change, WaitingCommits};
-pub use demand::{Demand, Sender};
+pub use demand::{Confirmation, Demand, Sender};
 pub use endpoints::{Endpoint, endpoints, identifier, is_plain_host};
 pub use groups::{Groups, find, parts};
 pub use health::{Problem, Topic};

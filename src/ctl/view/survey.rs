@@ -55,6 +55,9 @@ impl Survey {
                 leader.report.commit_wait = Some(wait);
             }
         }
+        for row in view.parts.iter_mut().flat_map(|part| &mut part.rows).filter(|row| row.claims_primary) {
+            row.is_second_primary = self.status(&row.name).is_some_and(|status| Sender::all_of(&status.data).is_some());
+        }
         view
     }
 

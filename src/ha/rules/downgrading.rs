@@ -4,6 +4,9 @@
 //! member that kept the old data then bars all others in `/sync`, and puts these data in place. From there on they are
 //! like restored ones: see [`super::unfinished`]. When the key `initialize` names them, the others copy them: see
 //! [`super::upgraded`].
+//!
+//! If the new data have never led, the replicas still have the old ones. The member with the new data then only stays
+//! down, and a manual failover does the rest.
 
 use serde_json::json;
 
@@ -32,8 +35,10 @@ pub(in crate::ha) fn downgrading(cx: &mut Context<'_>, view: &ClusterView) -> Ru
     if has_new {
         stop_leading(cx)?;
     }
-    let is_ready = own == Some(&upgrade.from_id) && cx.instance().unfinished == Some(UnfinishedJob::Restored);
-    if view.system_id().as_ref() != Some(&upgrade.to_id) || is_ready {
+    let is_next_leader = cx.instance().unfinished == Some(UnfinishedJob::Restored);
+    let is_ready = own == Some(&upgrade.from_id) && is_next_leader;
+    let would_lead = has_new && is_next_leader && view.is_unlocked();
+    if (view.system_id().as_ref() != Some(&upgrade.to_id) && !would_lead) || is_ready {
         return PASS;
     }
     if has_new && view.is_unlocked() && is_requested_candidate(cx) {

@@ -57,6 +57,10 @@ pub(in crate::ha) fn unfinished(cx: &mut Context<'_>, view: &ClusterView) -> Rul
 /// leading, so this must be completed, even by an agent that knows nothing else about it, unless an operator has made
 /// another member the leader.
 fn restored(cx: &mut Context<'_>, view: &ClusterView, what: UnfinishedJob) -> RuleResult {
+    if cx.other_leader().is_some() && super::upgraded::is_ahead(cx, view) {
+        // The member follows as after any way back, with its own files.
+        return PASS;
+    }
     let other_leader = cx.other_leader().map(|leader| format!("{leader} has become its leader"));
     if let Some(why) = other_leader.or_else(|| is_return_given_up(cx, view).then(|| "that was given up".to_owned())) {
         if cx.is_paused() {

@@ -15,9 +15,8 @@ pub(in crate::ha) fn upgraded(cx: &mut Context<'_>, view: &ClusterView) -> RuleR
     let (Some(known), Some(own)) = (view.system_id(), cx.instance().system_id.clone()) else { return PASS };
     let Some(upgrade) = &cx.settings().upgrade else { return PASS };
     let is_behind = upgrade.from_id == own && upgrade.to_id == known;
-    let is_ahead = upgrade.to_id == own && upgrade.from_id == known && upgrade.back_to.is_some();
     let is_next_leader = cx.instance().unfinished == Some(UnfinishedJob::Restored);
-    if !(is_behind || is_ahead) || is_next_leader || cx.has_lock() || cx.is_paused() {
+    if !((is_behind && !is_next_leader) || is_ahead(cx, view)) || cx.has_lock() || cx.is_paused() {
         return PASS;
     }
     if is_behind && view.is_unlocked() && is_requested_candidate(cx) {
@@ -45,6 +44,14 @@ pub(in crate::ha) fn upgraded(cx: &mut Context<'_>, view: &ClusterView) -> RuleR
             Flow::end(Reason::TryingToClone { from })
         }
     }
+}
+
+/// Whether the local data have the new version, and the cluster has the old one because an operator has ordered that.
+pub(super) fn is_ahead(cx: &Context<'_>, view: &ClusterView) -> bool {
+    cx.settings().upgrade.as_ref().is_some_and(|upgrade| {
+        let has_new = cx.instance().system_id.as_ref() == Some(&upgrade.to_id);
+        has_new && upgrade.back_to.is_some() && view.system_id().as_ref() == Some(&upgrade.from_id)
+    })
 }
 
 /// A replica that is the way back copies all data and keeps the old ones. The others use their own files.

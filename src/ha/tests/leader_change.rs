@@ -214,6 +214,20 @@ fn end(value: serde_json::Value) -> impl Fn(ClusterBuilder) -> ClusterBuilder {
 }
 
 #[test]
+fn the_outage_of_a_server_that_hung_begins_with_its_last_commit() {
+    let noticed = 20_000 + 14 + 300;
+    for (has_hung, commit_ago_ms, expected) in
+        [(true, 29_000, 29_000), (true, 5_000, noticed), (true, 3_600_000, noticed), (false, 29_000, noticed)]
+    {
+        let report = json!({"timeline": 1, "cause": "server", "released_after_ms": 20_000, "has_hung": has_hung});
+        let mut leads = takeover(cluster(), end(report));
+        leads.memory.leader_change.takeover.as_mut().unwrap().last_commit_ms = Some(leads.seen.wall_ms - commit_ago_ms);
+        let change = recorded(&leads.play(&[kept, history_read])).unwrap().clone();
+        assert_eq!((change.pause_ms, change.is_pause_estimated), (Some(expected), has_hung), "{commit_ago_ms}");
+    }
+}
+
+#[test]
 fn the_new_leader_adds_what_both_have_measured() {
     let measured = json!({"timeline": 1, "cause": "shutdown", "at_ms": 5, "released_after_ms": 120, "wal_end": 1040});
     let mut leads = takeover(cluster(), end(measured));

@@ -1,4 +1,5 @@
--- The indexes that may give wrong answers with the new version: OID, name, and whether it can be rebuilt concurrently.
+-- The indexes that may give wrong answers with the new version: OID, name, whether it can be rebuilt
+-- concurrently, and file.
 -- $1, $2: names and versions of the predefined collations on the old server; initdb creates them anew, with the present
 -- versions. $3: text search has changed, as in databases without libc from PostgreSQL 18 on. $4: further indexes.
 -- $5: the collation of the database, whose OID is 100, has changed.
@@ -11,7 +12,8 @@ WITH database AS (
         AND coalesce(version, collversion) <> pg_collation_actual_version(c.oid)
     UNION SELECT 100 WHERE $5::bool
 )
-SELECT indexrelid, indexrelid::regclass::text, NOT indisexclusion FROM pg_index i JOIN pg_class c ON c.oid = indexrelid
+SELECT indexrelid, indexrelid::regclass::text, NOT indisexclusion, relfilenode
+FROM pg_index i JOIN pg_class c ON c.oid = indexrelid
 WHERE indexrelid >= 16384 AND relkind = 'i' AND indisvalid AND relpersistence <> 't' AND (
     indexrelid = ANY ($4::oid[])
     OR indcollation::oid[] && ARRAY(TABLE changed)

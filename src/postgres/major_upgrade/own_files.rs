@@ -20,7 +20,6 @@ use crate::postgres::data_dir_removal::{check_movable, link_target, remove_data_
 use crate::postgres::installation::Installation;
 use crate::postgres::{PgError, blocking, clone, restored_copy, unfinished};
 
-use super::completion::FACTS_FILE;
 use super::{PLAN_FILE, configuration};
 
 /// The package in the leader's data directory. Backups and `pg_rewind` leave out names that begin with `pgsql_tmp`.
@@ -30,8 +29,7 @@ const PACKAGE: &str = "pgsql_tmp.pgherd-upgrade";
 const PACKAGE_TIME: Duration = Duration::from_secs(600);
 
 /// Files of the leader's server that a replica does not need.
-const LEFT_OUT: [&str; 6] =
-    [PLAN_FILE, PACKAGE, FACTS_FILE, "postmaster.pid", "postmaster.opts", "pg_upgrade_output.d"];
+const LEFT_OUT: [&str; 5] = [PLAN_FILE, PACKAGE, "postmaster.pid", "postmaster.opts", "pg_upgrade_output.d"];
 
 /// The size of one read.
 const CHUNK: i64 = 8 << 20;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::as_ms;
-use crate::cluster::upgrade::{Rehearsal, UpgradeChange, UpgradeObstacle, UpgradeOrder};
+use crate::cluster::upgrade::{FaultyIndex, LaterWork, Rehearsal, UpgradeChange, UpgradeObstacle, UpgradeOrder};
 use crate::config::parameters;
 use crate::postgres::backup_job::NICENESS;
 use crate::postgres::connection::PgSession;
@@ -21,11 +21,11 @@ use crate::postgres::programs::{Program, ProgramOutput};
 use crate::postgres::restored_copy::{self, CHECK_QUERY};
 use crate::postgres::{PgError, pgbackrest, version};
 
-use super::completion::{Completion, OldFacts, Refresh, faulty_indexes};
 use super::conversion::{ClusterProperties, Conversion, missing_library};
 use super::inventory::Inventory;
 use super::obstacles::{findings, remove, report_files};
-use super::{KEEPS_STATISTICS, databases, failed, losses, obstacles_of_member};
+use super::refresh::{Completion, Refresh, faulty_indexes};
+use super::{KEEPS_STATISTICS, databases, failed, later_work, losses, obstacles_of_member};
 
 /// How often the copy is checked again after an obstacle was removed from it.
 const MAX_CHECKS: usize = 20;
@@ -59,7 +59,7 @@ pub async fn rehearse(
             runtime_dir: server.runtime_dir.clone(),
             missing_libraries: Vec::new(),
         };
-        let old = OldFacts::read(installation).await?;
+        let old = later_work(installation, &[]).await?;
         let mut trial = Trial { order, server, conversion, old, found: Rehearsal::default() };
         trial.run(&done, cancel).await?;
         Ok(trial.found)
@@ -115,7 +115,7 @@ struct Trial<'a> {
     /// The copy, with the programs of the old version.
     server: IsolatedServer<'a>,
     conversion: Conversion<'a>,
-    old: OldFacts,
+    old: LaterWork,
     found: Rehearsal,
 }
 
@@ -132,7 +132,7 @@ impl Trial<'_> {
         self.conversion.create(&properties, cancel).await?;
         self.check(&properties.user, cancel).await?;
         done("pg_upgrade has checked the copy".to_owned());
-        let take = async |session: PgSession| Inventory::take(&self.server, &session).await;
+        let take = async |session: PgSession| Inventory::of_copy(&self.server, &session).await;
         let before = self.server.run(&[], take, cancel).await?;
         // Only this part and the start interrupt writes.
         let began = Instant::now();
@@ -214,18 +214,22 @@ impl Trial<'_> {
         let began = Instant::now();
         let look = async |session: PgSession| {
             let started = began.elapsed();
-            let (mut completion, mut old, mut is_checked) = (Completion::default(), self.old.clone(), true);
-            let after = Inventory::take(&server, &session).await?;
+            let (mut completion, mut all_faulty, mut is_checked) = (Completion::default(), Vec::new(), true);
+            let after = Inventory::of_copy(&server, &session).await?;
             completion.remaining = before.losses(&after, &self.order.accepted_losses);
             for database in &databases(&session).await? {
                 let session = &server.connect(Some(database)).await?;
                 session.batch_execute(CHECK_QUERY).await.map_err(failed)?;
-                let faulty = faulty_indexes(session, database).await?;
+                let faulty = faulty_indexes(session).await?;
                 is_checked &= faulty.is_some();
-                old.faulty.extend(faulty.into_iter().flatten());
-                Refresh { session, database, old: &old, to: *to, has_clients: false }.run(&mut completion).await?;
+                let mut old = self.old.databases.get(database).cloned().unwrap_or_default();
+                old.faulty = faulty.unwrap_or_default();
+                all_faulty.extend(old.faulty.iter().map(|oid| FaultyIndex { database: database.clone(), oid: *oid }));
+                let versions = (self.old.from_version, *to);
+                let refresh = Refresh { session, database, old: &old, versions, has_clients: false };
+                refresh.run(&mut completion, cancel).await?;
             }
-            Ok((started, completion, old.faulty, is_checked))
+            Ok((started, completion, all_faulty, is_checked))
         };
         let (started, completion, faulty, is_checked) = server.run(&[], look, cancel).await?;
         self.found.changes.extend(completion.changes);

@@ -1,15 +1,16 @@
 //! The part of the replicas in an upgrade: whether the new version would run on their hosts, and whether it does.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{POLL_INTERVAL, SILENCE_LIMIT, request, state};
 use crate::api::Client;
 use crate::cluster::upgrade::{AcceptedUpgrade, UpgradeObstacle, UpgradeOrder, UpgradeOutcome};
-use crate::cluster::{ClusterView, Member, MemberName, PostgresState};
-use crate::ctl::CtlError;
+use crate::cluster::{ClusterView, Member, MemberName, MemberReport};
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::view::ClusterTiming;
 use crate::ctl::waiter::{Look, Waiter};
+use crate::ctl::{CtlError, Exit};
 
 /// How much longer than `ttl` a replica that copies no data may take to stream.
 const START_MARGIN: Duration = Duration::from_secs(60);
@@ -70,21 +71,17 @@ async fn try_start(
     Waiter::every(POLL_INTERVAL).until(SILENCE_LIMIT, look).await
 }
 
-/// Waits until the replicas of `before` stream from the leader with the major version `to`, for as long as one copies
-/// data. Returns those that do not.
-pub(super) async fn until_upgraded(
+/// Waits until the replicas of `before` stream from the leader with the major version `to`, for as long as the copy
+/// of one gets further. Returns those that do not.
+pub(super) async fn until_followed(
     session: &ClusterSession<'_>,
     before: &ClusterView,
     to: u32,
 ) -> Result<Vec<MemberName>, CtlError> {
-    let _progress = session.progress("waiting until the replicas have the new version");
+    let _progress = session.progress(&format!("waiting until the replicas have PostgreSQL {to}"));
     let client = session.client()?;
-    let has_version = async |member: &Member| {
-        let Ok(status) = client.get(member.api_url().unwrap_or_default(), None).await else { return false };
-        let status: serde_json::Value = serde_json::from_str(&status.text).unwrap_or_default();
-        status["server_version"].as_u64().is_some_and(|version| version / 10_000 == u64::from(to))
-            && (status["replication_state"] == "streaming" || status["role"] == "primary")
-    };
+    // A copy that fails and begins again is no progress.
+    let mut furthest = BTreeMap::new();
     let look = async || {
         let view = match session.load().await {
             Ok(view) => view,
@@ -92,9 +89,13 @@ pub(super) async fn until_upgraded(
         };
         let (mut behind, mut is_copying) = (Vec::new(), false);
         for member in &before.members {
-            if !has_version(member).await {
+            if working_version(&client, member).await != Some(to) {
                 behind.push(member.name.clone());
-                is_copying |= view.member(&member.name).and_then(Member::state) == Some(PostgresState::CreatingReplica);
+                let copying = view.member(&member.name).and_then(|now| MemberReport::of(&now.data).copying);
+                let (now, known) =
+                    (copying.map(|it| (it.percent, it.bytes)), furthest.entry(&member.name).or_default());
+                is_copying |= now > *known;
+                *known = now.max(*known);
             }
         }
         Ok(match (behind.is_empty(), is_copying) {
@@ -104,4 +105,21 @@ pub(super) async fn until_upgraded(
         })
     };
     session.waiter().until(ClusterTiming::of(before).ttl + START_MARGIN, look).await
+}
+
+/// Names the replicas that have not followed to the `new` or the `old` version.
+pub(super) fn report_behind(session: &ClusterSession<'_>, behind: &[MemberName], which: &str) -> Result<(), CtlError> {
+    behind.iter().try_for_each(|member| {
+        let why = format!("{member} does not stream with the {which} version");
+        let next = format!("pgherdctl explain {} {member}", session.cluster);
+        session.member_problem(member, Exit::Partly, &why, Some(&next))
+    })
+}
+
+/// The major version of the member's server, such as 18, if that leads or streams.
+pub(super) async fn working_version(client: &Client, member: &Member) -> Option<u32> {
+    let status = client.get(member.api_url()?, None).await.ok()?;
+    let status: serde_json::Value = serde_json::from_str(&status.text).ok()?;
+    let works = status["replication_state"] == "streaming" || status["role"] == "primary";
+    u32::try_from(status["server_version"].as_u64().filter(|_| works)? / 10_000).ok()
 }

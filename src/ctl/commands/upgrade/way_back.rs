@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::{UpgradeArgs, request};
+use super::{UpgradeArgs, replicas, request};
 use crate::api::server_health::ServerHealth;
 use crate::cluster::upgrade::{UPGRADE, UpgradeOrder, UpgradeRecord};
-use crate::cluster::{ClusterView, MemberName, Role};
+use crate::cluster::{ClusterView, FailoverKey, MemberName, Role};
 use crate::config::generate::map_at;
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::confirm::confirm_by_name;
 use crate::ctl::follow::Follower;
 use crate::ctl::gather::server_health;
-use crate::ctl::plan::upgrade::{WayBack, last_upgrade, way_back};
+use crate::ctl::plan::upgrade::{WayBack, last_upgrade, record, stranded_upgrade, way_back, way_out};
 use crate::ctl::plan::{Prompt, PromptAnswer};
 use crate::ctl::view::{ClusterTiming, Mode, ServerReport, ServerReports};
 use crate::ctl::{Context, CtlError, Exit};
@@ -28,41 +28,78 @@ pub(super) async fn back(
     session: &ClusterSession<'_>,
     view: &ClusterView,
 ) -> Result<Exit, CtlError> {
-    let (cluster, upgrade) = (session.cluster, last_upgrade(session.cluster, view)?);
+    let (cluster, stranded) = (session.cluster, stranded_upgrade(view));
+    let upgrade = match &stranded {
+        // No subscription has run with the new version.
+        Some(upgrade) => UpgradeRecord { subscriptions: Vec::new(), ..upgrade.clone() },
+        None => last_upgrade(cluster, view)?,
+    };
     let confirmed = context.typed_name(args.cluster.as_deref(), args.confirm.as_deref())?;
-    let mut follower = Follower::new(session, view);
+    let follower = Follower::new(session, view);
     if Mode::of(view.config_document()).is_paused {
         let error = CtlError::new("in maintenance mode, no agent stops or starts its PostgreSQL");
         return Err(error.next(format!("pgherdctl resume {cluster}")));
     }
-    let home = match upgrade.back_to.clone() {
+    let home = match upgrade.back_to.clone().filter(|_| stranded.is_none()) {
         Some(home) => home,
         None => {
-            let (reports, now) = (old_data(context, session, view).await?, context.ui.now());
-            let WayBack { home, cost } = way_back(cluster, view, &upgrade, &reports, &now)?;
+            let WayBack { home, cost } = match stranded {
+                Some(_) => way_out(cluster, view)?,
+                None => way_back(cluster, view, &upgrade, &old_data(context, session, view).await?, &context.ui.now())?,
+            };
             session.message(&cost)?;
             if context.extended.dry_run {
                 session.result(&format!("Would let {home} lead with the data from before the upgrade"))?;
                 return Ok(Exit::Done);
             }
             confirm_by_name(context, cluster, confirmed, "downgrade").await?;
-            order(session, &upgrade, &home).await?;
+            order(session, view, &upgrade, &home).await?;
             home
         }
     };
+    if stranded.is_some() {
+        fail_over(session, view, &home).await?;
+    }
+    conclude(session, (view, follower), &upgrade, &home).await
+}
+
+const UNKNOWN: &str = "the way back is ordered, and it is not known how far the members have come";
+
+/// Lets a replica with the old version take over, when the member with the new one has given the leader key up.
+async fn fail_over(session: &ClusterSession<'_>, view: &ClusterView, home: &MemberName) -> Result<(), CtlError> {
+    session.until(ClusterTiming::of(view).ttl + START_MARGIN, UNKNOWN, ClusterView::is_unlocked).await?;
+    let request = FailoverKey { candidate: Some(home.clone()), ..FailoverKey::default() };
+    let error = || CtlError::new("the request for the failover could not be written").next("repeat this command");
+    session.write_failover(&request).await?.then_some(()).ok_or_else(error)
+}
+
+/// Waits until all members of `before` have the old version.
+async fn conclude(
+    session: &ClusterSession<'_>,
+    (before, mut follower): (&ClusterView, Follower),
+    upgrade: &UpgradeRecord,
+    home: &MemberName,
+) -> Result<Exit, CtlError> {
+    let (cluster, limit) = (session.cluster, ClusterTiming::of(before).ttl + START_MARGIN);
     let leads = |view: &ClusterView| {
         let is_writable = view.leader_member().is_some_and(|it| it.is_running() && it.role() == Some(Role::Primary));
         is_writable && view.system_id().as_ref() == Some(&upgrade.from_id)
     };
-    let unknown = "the way back is ordered, and it is not known how far the members have come";
-    let waiting = session.until(ClusterTiming::of(view).ttl + START_MARGIN, unknown, leads);
-    if !leads(&follower.during(session, waiting).await?) {
+    let after = follower.during(session, session.until(limit, UNKNOWN, leads)).await?;
+    let version = match after.leader_member().filter(|_| leads(&after)) {
+        Some(leader) => replicas::working_version(&session.client()?, &leader).await,
+        None => None,
+    };
+    let Some(version) = version else {
         let error = CtlError::new(format!("the way back is ordered, but {home} does not lead yet"));
         return Err(error.with_exit(Exit::Unknown).next(format!("pgherdctl explain {cluster}")));
-    }
+    };
     session.completed(ORDER);
     session.result(&format!("Cluster {cluster} has the data and the version from before its upgrade"))?;
-    follower.until_whole(session).await?;
+    let behind = replicas::until_followed(session, before, version).await?;
+    if behind.is_empty() {
+        follower.until_whole(session).await?;
+    }
     if !upgrade.subscriptions.is_empty() {
         session.warn(&format!(
             "no subscription runs. Empty their tables and create them again ({}); then: pgherdctl edit-config {cluster} \
@@ -70,7 +107,8 @@ pub(super) async fn back(
             upgrade.subscriptions.join(", ")
         ))?;
     }
-    Ok(Exit::Done)
+    replicas::report_behind(session, &behind, "old")?;
+    Ok(if behind.is_empty() { Exit::Done } else { Exit::Partly })
 }
 
 /// With 0, no subscription runs.
@@ -99,12 +137,19 @@ async fn old_data(
 const ORDER: &str = "return to the old version";
 
 /// Names the member with the old data in the dynamic configuration.
-async fn order(session: &ClusterSession<'_>, upgrade: &UpgradeRecord, home: &MemberName) -> Result<(), CtlError> {
+async fn order(
+    session: &ClusterSession<'_>,
+    before: &ClusterView,
+    upgrade: &UpgradeRecord,
+    home: &MemberName,
+) -> Result<(), CtlError> {
     // The operator may have taken long to answer.
     let view = session.load().await?;
-    let is_same = last_upgrade(session.cluster, &view)? == *upgrade;
+    let state = |view: &ClusterView| (view.system_id(), record(view).map(|it| (it.to_id, it.back_to)));
+    let (is_same, later) = (state(&view) == state(before), record(&view).and_then(|it| it.later));
     if let Some((version, mut document)) = view.config.and_then(|key| Some((key.version, key.document?))) {
-        document.insert(UPGRADE.to_owned(), json!(UpgradeRecord { back_to: Some(home.clone()), ..upgrade.clone() }));
+        document
+            .insert(UPGRADE.to_owned(), json!(UpgradeRecord { back_to: Some(home.clone()), later, ..upgrade.clone() }));
         if !upgrade.subscriptions.is_empty() {
             // The old data cannot be changed before they lead, and then their subscriptions would go on at once.
             map_at(&mut document, &["postgresql", "parameters"]).insert(SUBSCRIPTION_WORKERS.to_owned(), json!(0));

@@ -357,6 +357,9 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
     remarks.extend(idle_replicas(view, part));
     remarks.extend(failed_servers(view, part));
     remarks.extend(part.namesake_texts().map(|text| format!("{text}.")));
+    if let Some(indexes) = view.outdated_indexes(part) {
+        remarks.extend([format!("Warning: {}.", indexes.text), format!("  -> {}", indexes.next)]);
+    }
     let names_of = |has_problem: fn(&&Row) -> bool| {
         let names: Vec<&str> = part.rows.iter().filter(has_problem).map(|row| row.name.as_str()).collect();
         (!names.is_empty()).then(|| names.join(", "))
@@ -414,7 +417,7 @@ fn missing_members(view: &MembersView, part: &Part, now: i64) -> Vec<String> {
 
 /// Servers that do not do their work although they run, and the reasons of those that have ended.
 fn failed_servers(view: &MembersView, part: &Part) -> Vec<String> {
-    let has_failed = |row: &Row| row.report.failure.is_some() || row.is_read_only;
+    let has_failed = |row: &Row| row.report.failure.is_some() || row.is_read_only || row.is_second_primary;
     let failed: Vec<&Row> = part.rows.iter().filter(|row| has_failed(row)).collect();
     let Some(first) = failed.first() else { return Vec::new() };
     let is_one = |member: &Option<String>| failed.iter().any(|row| Some(&row.name) == member.as_ref());
