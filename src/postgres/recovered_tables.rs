@@ -229,7 +229,7 @@ async fn copy_schema(transfer: &Transfer<'_>) -> Result<RecoveredTables, PgError
         Err(error) => error,
     };
     if let Err(left) = reset().await.and(gone_roles::drop_unused(&live, &gone).await) {
-        tracing::warn!("the schema {INCOMPLETE_SCHEMA} may be left, and the next attempt replaces it: {left}");
+        return Err(with_leftover(&error, &format!("schema {INCOMPLETE_SCHEMA}"), &left));
     }
     match error.to_string() {
         why if why.contains("does not exist") => {
@@ -237,6 +237,11 @@ async fn copy_schema(transfer: &Transfer<'_>) -> Result<RecoveredTables, PgError
         }
         _ => Err(error),
     }
+}
+
+/// The error of a recovery that could not remove `what` it has created either.
+fn with_leftover(error: &PgError, what: &str, why: &PgError) -> PgError {
+    refused(format!("{error}; the incomplete {what} may be left ({why}), and the next attempt replaces it"))
 }
 
 /// Leaves half of the lock table to the clients: if it is full, their statements fail.

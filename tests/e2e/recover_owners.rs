@@ -30,7 +30,12 @@ const AWKWARD: &str = "
     INSERT INTO words VALUES ('Ärger');
     CREATE INDEX words_plain ON words (plain(word));
     CREATE FUNCTION whoami() RETURNS name SECURITY DEFINER LANGUAGE sql AS $$ SELECT current_user $$;
-    ALTER FUNCTION whoami OWNER TO temp";
+    ALTER FUNCTION whoami OWNER TO temp;
+    CREATE TABLE keys (id int PRIMARY KEY); INSERT INTO keys VALUES (1);
+    CREATE INDEX ON keys ((id + checked(0))); ALTER TABLE keys OWNER TO app;
+    CREATE TABLE of_superuser (id int PRIMARY KEY CONSTRAINT to_keys REFERENCES keys); INSERT INTO of_superuser VALUES (1);
+    CREATE INDEX computed ON of_superuser (checked(id));
+    CREATE MATERIALIZED VIEW computed_rows AS SELECT checked(id) FROM of_superuser";
 
 async fn value(cluster: &Cluster, query: &str) -> String {
     value_in(cluster, 0, "shop", query).await
@@ -78,14 +83,21 @@ async fn everybody_gets_back_what_they_had_and_no_more() {
 
     value(&cluster, "DROP OWNED BY temp; DROP ROLE temp").await;
     let (said, _) = recover(&cluster, &["--to-name", "awkward", "--database", "shop", "--into", "later"]);
-    for part in ["role temp is gone", "INDEX public words_plain (function unaccent", "check words_word_check of words"]
-    {
+    for part in [
+        "role temp is gone",
+        "INDEX public words_plain (function unaccent",
+        "check words_word_check of words",
+        "INDEX public computed (it belongs to a superuser",
+        "to_keys (it belongs to a superuser",
+        "computed_rows (it belongs to a superuser",
+    ] {
         assert!(said.contains(part), "{part}: {said}");
     }
     for (query, expected) in [
         ("SELECT simple FROM words", "Arger"),
         ("SELECT rolsuper OR rolcanlogin FROM pg_roles WHERE rolname = whoami()", "f"),
         ("SELECT hr.raise()", "hr"),
+        ("SELECT count(*) FROM of_superuser, pg_indexes WHERE tablename IN ('keys', 'of_superuser')", "3"),
         ("SELECT has_function_privilege('analyst', 'hr.raise()', 'EXECUTE')", "f"),
         ("SELECT has_table_privilege('analyst', 'orders', 'SELECT')", "t"),
         ("SELECT count(*) FROM pg_roles WHERE rolname LIKE 'pgherd%'", "1"),
@@ -119,7 +131,7 @@ async fn tables_return_to_their_place(cluster: &Cluster) {
         ("SELECT sum(double) FROM customers", "5150"),
         ("INSERT INTO customers (name) VALUES ('new') RETURNING id", "101"),
         ("INSERT INTO logs_1 DEFAULT VALUES RETURNING i", "1"),
-        ("SELECT confrelid::regclass FROM pg_constraint WHERE contype = 'f'", "customers"),
+        ("SELECT confrelid::regclass FROM pg_constraint WHERE contype = 'f' AND conname <> 'to_keys'", "customers"),
         (
             "SELECT concat((SELECT polname FROM pg_policy), (SELECT tgname FROM pg_trigger WHERE NOT tgisinternal))",
             "owntouch",

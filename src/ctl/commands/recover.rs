@@ -132,10 +132,13 @@ pub(super) async fn run(context: &Context<'_>, args: &RecoverArgs) -> Result<Exi
             recovered.warnings.iter().try_for_each(|warning| session.warn(warning))?;
             Ok(Exit::Done)
         }
-        (why, _) => {
-            let error = CtlError::new("no table was copied, and the cluster is unchanged");
-            let error = error.because(why.unwrap_or_else(|| "the result is not known".to_owned()));
+        (Some(why), _) => {
+            let error = CtlError::new("no table was copied").because(why);
             Err(error.next(format!("correct the cause and try again; the log of {leader} has the details")))
+        }
+        (None, None) => {
+            let error = CtlError::new("it is not known whether the tables were copied").with_exit(Exit::Unknown);
+            Err(error.next(format!("see the log of {leader}")))
         }
     }
 }

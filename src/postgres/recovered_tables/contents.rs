@@ -51,7 +51,7 @@ impl TocEntry {
         self.text.rsplit_once(' ').map_or(&self.text, |(name, _)| name)
     }
 
-    fn key(&self) -> String {
+    pub(super) fn key(&self) -> String {
         key(&match self.oids {
             (0, table) if self.text.starts_with("TABLE DATA ") => format!("TABLE DATA {table}"),
             (0, _) => self.text.clone(),

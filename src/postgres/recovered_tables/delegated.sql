@@ -2,6 +2,7 @@
 -- that PostgreSQL evaluates while it reads a definition. $1: the names of the cluster's superusers.
 --
 -- Columns: the entry as contents::TocEntry::key, the owner unless that is a superuser, and the permissions that it needs.
+-- These are NULL if only a superuser could load it, so that it is left out.
 WITH RECURSIVE trusted AS (
     SELECT oid FROM pg_roles WHERE rolname::text = ANY ($1::text[])
 ), edges (from_class, from_id, to_class, to_id) AS MATERIALIZED (
@@ -36,6 +37,18 @@ WITH RECURSIVE trusted AS (
     ) AS parts (class, id, relation) ON c.oid = relation
 ), definitions AS (
     SELECT * FROM objects JOIN code USING (class, id) WHERE owner NOT IN (TABLE trusted)
+), computed (index, relation) AS (
+    SELECT indexrelid, indrelid FROM pg_index WHERE (indexprs IS NOT NULL OR indpred IS NOT NULL) AND EXISTS (
+        SELECT FROM pg_depend WHERE (classid, objid) = ('pg_class'::regclass, indexrelid)
+        AND refclassid <> 'pg_class'::regclass AND (refclassid, refobjid) IN (TABLE code))
+), held (key, relation) AS (
+    SELECT concat_ws(' ', 'pg_class'::regclass::oid, index), relation FROM computed
+    -- The check of a foreign key plans a query, for which the planner evaluates the expressions of indexes.
+    UNION ALL SELECT concat_ws(' ', 'pg_constraint'::regclass::oid, oid), conrelid FROM pg_constraint JOIN computed
+        ON (contype = 'x' AND conindid = index) OR (contype = 'f' AND confrelid = relation)
+    UNION ALL SELECT concat_ws(' ', 'MATERIALIZED VIEW DATA', nspname, relname, pg_get_userbyid(relowner)), c.oid
+        FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+        WHERE relkind = 'm' AND ('pg_class'::regclass::oid, c.oid) IN (TABLE code)
 ), entries (key, owner, class, id, relation, is_data) AS (
     SELECT concat_ws(' ', class, id), owner, class, id, relation, false FROM definitions
     UNION ALL SELECT concat_ws(' ', CASE WHEN relkind IN ('i', 'I') THEN 'INDEX' ELSE 'TABLE' END, 'ATTACH', nspname, relname,
@@ -64,3 +77,4 @@ SELECT key, CASE WHEN owner NOT IN (TABLE trusted) THEN pg_get_userbyid(owner)::
         JOIN pg_depend d ON (d.classid, d.objid) = (c, i), pg_identify_object(d.refclassid, d.refobjid, 0) o
         WHERE d.refobjid >= 16384 AND o.schema IS NOT NULL)
 FROM entries
+UNION ALL SELECT key, NULL, NULL FROM held JOIN pg_class c ON c.oid = relation WHERE relowner IN (TABLE trusted)

@@ -21,6 +21,9 @@ pub(super) const LOADER: &str = "pgherd_recover";
 
 const EXISTS: &str = "SELECT FROM pg_roles WHERE rolname = $1";
 
+/// It logs in at once. If the agent is killed, the role stays until the next recovery.
+const END_OF_LOGINS: &str = "SELECT quote_literal(now() + interval '10 minutes')";
+
 /// The other databases in which it has something, after its agent was killed.
 const DATABASES: &str = "SELECT DISTINCT datname::text FROM pg_shdepend JOIN pg_database d ON d.oid = dbid \
                          WHERE refobjid = $1::text::regrole AND datname <> current_database()";
@@ -36,8 +39,9 @@ pub(super) async fn create(
     let password = crate::io::random::password().map_err(|error| refused(format!("no random password: {error}")))?;
     let verifier = escape_literal(&scram_sha_256(password.as_bytes()));
     let member = owner.map(|owner| format!("IN ROLE {}", quoted(owner))).unwrap_or_default();
+    let end: String = session.query_one(END_OF_LOGINS, &[]).await.map_err(failed)?.get(0);
     let create = format!(
-        "CREATE ROLE {LOADER} LOGIN PASSWORD {verifier} {member}; GRANT CONNECT ON DATABASE {} TO {LOADER}; \
+        "CREATE ROLE {LOADER} LOGIN PASSWORD {verifier} VALID UNTIL {end} {member}; GRANT CONNECT ON DATABASE {} TO {LOADER}; \
          ALTER ROLE {LOADER} SET session_replication_role = replica",
         quoted(dbname)
     );

@@ -3,7 +3,7 @@
 //! A superuser restores most entries. The [`loader`] restores those that can call user-defined functions, with the
 //! privileges of the object's owner.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
 
 use crate::postgres::connection::PgSession;
@@ -82,12 +82,15 @@ async fn attempt(
 ) -> Result<Vec<String>, PgError> {
     let target = connect(transfer.installation, into).await?;
     let superusers = texts(&target.query(SUPERUSERS, &[]).await.map_err(failed)?);
-    let mut delegated = HashMap::new();
+    let (mut delegated, mut held) = (HashMap::new(), HashSet::new());
     for row in transfer.copy.query(DELEGATED, &[&superusers]).await.map_err(failed)? {
-        let delegation = Delegation { owner: row.get(1), grants: row.get::<_, Vec<String>>(2).into_iter().collect() };
-        delegated.insert(contents::key(row.get(0)), delegation);
+        let key = contents::key(row.get(0));
+        match row.get::<_, Option<Vec<String>>>(2).map(|grants| grants.into_iter().collect()) {
+            Some(grants) => drop(delegated.insert(key, Delegation { owner: row.get(1), grants })),
+            None => drop(held.insert(key)),
+        }
     }
-    let mut loading = Loading { transfer, into, target, delegated, left_out: Vec::new() };
+    let mut loading = Loading { transfer, into, target, delegated, held, left_out: Vec::new() };
     user_code::while_enabled(transfer.copy, loading.dump(schema)).await?;
     loader::remove(transfer.installation, &loading.target, None).await?;
     let (permissions, definitions) = loading.list("pre-data").await?.into_iter().partition(TocEntry::is_permission);
@@ -113,6 +116,8 @@ struct Loading<'a> {
     target: PgSession,
     /// By [`contents::key`].
     delegated: HashMap<String, Delegation>,
+    /// The keys of the entries that would run a user's code, and that only a superuser could load.
+    held: HashSet<String>,
     left_out: Vec<String>,
 }
 
@@ -146,6 +151,9 @@ impl Loading<'_> {
     }
 
     async fn restore(&mut self, entries: Vec<TocEntry>, is_ordered: bool) -> Result<(), PgError> {
+        let (held, entries): (Vec<_>, _) = entries.into_iter().partition(|entry| self.held.contains(&entry.key()));
+        let why = "it belongs to a superuser, and would run the code of another role";
+        self.left_out.extend(held.iter().map(|entry| format!("{} ({why})", entry.name())));
         for run in contents::runs(entries, &self.delegated, is_ordered) {
             self.run(&run).await?;
         }

@@ -9,7 +9,7 @@ use crate::postgres::connection::PgSession;
 
 use super::gone_roles::{self, GoneRole, STAND_IN};
 use super::separation::{Separated, separate};
-use super::{SESSION, Transfer, connect, failed, loading, quoted, refused, run_each, texts, unlogged};
+use super::{SESSION, Transfer, connect, failed, loading, quoted, refused, run_each, texts, unlogged, with_leftover};
 
 const INCOMPLETE: &str = "incomplete: pgherdctl recover fills this database";
 
@@ -75,10 +75,10 @@ pub(super) async fn copy(transfer: &Transfer<'_>, name: &str) -> Result<Recovere
     check_name(&cluster, name).await?;
     let gone = gone_roles::replace(transfer.copy, &cluster).await?;
     let filled = fill(transfer, &cluster, name, &gone).await;
-    if filled.is_err() {
+    if let Err(error) = &filled {
         let removed = remove_incomplete(&cluster, name).await;
         if let Err(left) = removed.and(gone_roles::drop_unused(&cluster, &gone).await) {
-            tracing::warn!("the incomplete database {name} may be left, and the next attempt replaces it: {left}");
+            return Err(with_leftover(error, &format!("database {name}"), &left));
         }
     }
     filled
