@@ -19,7 +19,7 @@ use crate::cluster::upgrade::{
     AcceptedUpgrade, FaultyIndex, OldEnd, Rehearsal, UPGRADE, UpgradeOrder, UpgradeOutcome, UpgradeRecord,
     UpgradeState, UpgradeStep,
 };
-use crate::cluster::{SystemId, as_ms};
+use crate::cluster::{SystemId, Timeline, as_ms};
 use crate::dcs::Dcs;
 use crate::ha::{Reply, RequestKind};
 use crate::io::clock::{Clock, SystemClock};
@@ -122,7 +122,9 @@ impl Upgrades {
         };
         let Ok(turn) = tokio::time::timeout(TURN_LIMIT, self.server.installation().copies().lock_owned()).await else {
             return CommandReply::Refused(
-                "a backup is being restored or tested, or another upgrade is running; wait for its end".to_owned(),
+                "a backup is being restored or tested, or another upgrade is running; wait for its end, or cancel an \
+                 upgrade with --cancel"
+                    .to_owned(),
             );
         };
         let cancel = self.stop.child_token();
@@ -294,17 +296,19 @@ impl Upgrades {
             let (keepers, subscriptions) = (order.keepers.clone(), major_upgrade::subscriptions(installation).await?);
             let faulty = self.last.lock().as_ref().map(|last| last.faulty.clone()).unwrap_or_default();
             let later = Some(major_upgrade::later_work(installation, &faulty).await?);
-            let record = UpgradeRecord { keepers, subscriptions, later, ..UpgradeRecord::new(old, new, order.to) };
+            let (record, prepared_ms) = (UpgradeRecord::new(old, new, order.to), Some(SystemClock.now_ms()));
+            let record = UpgradeRecord { keepers, prepared_ms, subscriptions, later, ..record };
             record::replace(&*self.dcs, Some(&record)).await?;
             let inventory = Inventory::of_cluster(installation).await?;
             done("everything is prepared");
             self.wait_for_go(cancel).await?;
             major_upgrade::refuse(&major_upgrade::lost_replication(installation, order).await?)?;
             major_upgrade::drop_unneeded(installation, order).await?;
-            let begun = (SystemClock.now_ms(), Instant::now());
+            let timeline = self.shared.read(|state| state.instance.monitor.as_ref()?.timeline);
+            let begun = ((SystemClock.now_ms(), timeline), Instant::now());
             self.replace_data(order).await.map(|()| (record, inventory, begun))
         };
-        let (record, inventory, (stopped_ms, stopped)) = match prepared.await {
+        let (record, inventory, (old_end, stopped)) = match prepared.await {
             Ok(replaced) => replaced,
             Err(error) => {
                 if let Err(error) = restored_copy::discard(installation).await {
@@ -329,7 +333,7 @@ impl Upgrades {
         done(&format!("this member accepts writes with PostgreSQL {}", order.to));
         self.update(|state| (state.pause_ms, state.outcome) = (Some(as_ms(stopped.elapsed())), None));
         let missing = inventory.missing_now(installation, order).await;
-        self.leave_old_data(&record.to_id, stopped_ms).await;
+        self.leave_old_data(&record.to_id, old_end).await;
         let work = record.later.unwrap_or_default();
         let Completion { changes, mut remaining } = self.later_worker().run(&record.to_id, work, cancel).await;
         remaining.extend(missing);
@@ -380,11 +384,11 @@ impl Upgrades {
     }
 
     /// Records where the old data end, and deletes those of this member, which share their files with the new ones.
-    async fn leave_old_data(&self, to_id: &SystemId, at_ms: i64) {
+    async fn leave_old_data(&self, to_id: &SystemId, (at_ms, timeline): (i64, Option<Timeline>)) {
         let data_dir = self.server.installation().data_dir();
         let here = data_dir.clone();
         if let Ok(Some(checkpoint)) = spawn::blocking(move || major_upgrade::last_old_checkpoint(&here)).await
-            && let old_end = Some(OldEnd { at_ms, checkpoint })
+            && let old_end = Some(OldEnd { at_ms, checkpoint, timeline })
             && let Err(error) = record::change(&*self.dcs, to_id, |record| UpgradeRecord { old_end, ..record }).await
         {
             warn!("the end of the old data is not recorded, so `upgrade --back` cannot say what it costs: {error}");

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::copying::CopyProgress;
 use super::lsn::Lsn;
 use super::names::{MemberName, SystemId};
+use super::timeline::Timeline;
 
 /// The setting of the dynamic configuration that contains an [`UpgradeRecord`]. Patroni ignores it.
 pub const UPGRADE: &str = "upgrade";
@@ -26,6 +27,9 @@ pub struct UpgradeRecord {
     /// [`ClusterView::last_replica`](super::ClusterView::last_replica).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keepers: Option<Vec<MemberName>>,
+    /// When the upgrade was prepared; `None`: not recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prepared_ms: Option<i64>,
     /// The end of the old data. `None`: the agent ended before it had recorded that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_end: Option<OldEnd>,
@@ -43,8 +47,13 @@ pub struct UpgradeRecord {
 impl UpgradeRecord {
     /// The record of an upgrade that is prepared.
     pub fn new(from_id: SystemId, to_id: SystemId, version: u32) -> Self {
-        let subscriptions = Vec::new();
-        Self { from_id, to_id, version, keepers: None, old_end: None, subscriptions, back_to: None, later: None }
+        let (keepers, prepared_ms, old_end, subscriptions) = (None, None, None, Vec::new());
+        Self { from_id, to_id, version, keepers, prepared_ms, old_end, subscriptions, back_to: None, later: None }
+    }
+
+    /// The latest time at which the old version is known to have run.
+    pub fn old_until_ms(&self) -> Option<i64> {
+        self.old_end.map(|end| end.at_ms).or(self.prepared_ms)
     }
 }
 
@@ -117,6 +126,9 @@ pub struct OldEnd {
     pub at_ms: i64,
     /// Its last checkpoint.
     pub checkpoint: Lsn,
+    /// Its last timeline; `None`: not recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<Timeline>,
 }
 
 /// Data from before the last upgrade, on a member's host.

@@ -174,7 +174,7 @@ impl MemberRequest {
             Self::Reinitialize(_) => format!("start of the reinitialization of {member}"),
             Self::Backup(_) => format!("work in the backups of cluster {cluster}"),
             Self::CancelBackup => format!("end of that work in cluster {cluster}"),
-            Self::Upgrade(_) => format!("upgrade of cluster {cluster}"),
+            Self::Upgrade(_) => format!("request to {member} about the upgrade of cluster {cluster}"),
             Self::CancelUpgrade => format!("end of the upgrade of cluster {cluster}"),
             Self::PatchConfig(_) => format!("change of the configuration of cluster {cluster}"),
             Self::Leave => format!("shutdown of {member}"),

@@ -7,6 +7,7 @@ use crate::cluster::backup::{
     Backup, BackupKind, BackupServer, BackupStandby, BackupState, BackupWork, EndedWork, FailedBackups,
 };
 use crate::cluster::restore::{Branch, RestoreOrder, RestorePoint, RestoreTarget};
+use crate::cluster::upgrade::OldEnd;
 use crate::cluster::{ClusterView, Lag, Member, SystemId, Timeline};
 use crate::config::BackupPolicy;
 use crate::config::backup::{BackupTarget, crontab};
@@ -247,7 +248,7 @@ pub fn restore_base<'a>(
 pub fn base_before_upgrade<'a>(
     backups: &'a [Backup],
     order: &RestoreOrder,
-    own: Option<&SystemId>,
+    (own, old_end): (Option<&SystemId>, Option<OldEnd>),
 ) -> Option<(&'a Backup, Timeline)> {
     let point = |backup: &'a Backup| {
         backup.points.iter().find(|point| matches!(&order.target, RestoreTarget::Name(name) if *name == point.name))
@@ -264,7 +265,10 @@ pub fn base_before_upgrade<'a>(
     // An upgrade begins with a restore point, so each time before it has a later one here.
     let by_time = known.filter(|(at, _)| time.is_some_and(|time| *at >= time)).min().map(|(_, timeline)| timeline);
     let found = same().find_map(point).map(|point| point.timeline).or(by_time);
-    let found = found.or(base.timeline().filter(|_| order.backup.is_some()))?;
+    // The operator's commands may list no timelines, and only one member knows the restore points.
+    let is_before = |end: &OldEnd| order.backup.is_some() || time.is_some_and(|time| time <= end.at_ms / 1000);
+    let last = || old_end.filter(is_before)?.timeline;
+    let found = found.or(base.timeline().filter(|_| order.backup.is_some())).or_else(last)?;
     Some((base, order.timeline.unwrap_or(found)))
 }
 
@@ -468,12 +472,19 @@ mod tests {
         backups[1].points.push(RestorePoint { name: "last".into(), at: 3_000, timeline: Timeline(5), lsn: Lsn(9) });
         let found = |target, backup: Option<&str>| {
             let order = RestoreOrder { target, timeline: None, backup: backup.map(str::to_owned) };
-            base_before_upgrade(&backups, &order, new.as_ref()).map(|(backup, timeline)| (backup.ended, timeline.0))
+            base_before_upgrade(&backups, &order, (new.as_ref(), None))
+                .map(|(backup, timeline)| (backup.ended, timeline.0))
         };
         let time = |second| RestoreTarget::Time(jiff::Timestamp::from_second(second).unwrap());
         let by_time = [500, 1_500, 2_500, 3_500, 4_500].map(|second| found(time(second), None));
         assert_eq!(by_time, [None, Some((1_000, 3)), Some((2_000, 5)), None, None]);
         assert_eq!(found(RestoreTarget::Name("last".into()), None), Some((2_000, 5)));
+        let end = Some(OldEnd { at_ms: 3_600_000, checkpoint: Lsn(9), timeline: Some(Timeline(6)) });
+        let by_record = [3_500, 3_700].map(|second| {
+            let order = RestoreOrder { target: time(second), timeline: None, backup: None };
+            base_before_upgrade(&backups, &order, (new.as_ref(), end)).map(|(_, timeline)| timeline.0)
+        });
+        assert_eq!(by_record, [Some(6), None]);
         assert_eq!(found(RestoreTarget::Name("last".into()), Some("1000")), Some((1_000, 5)));
         assert_eq!(found(RestoreTarget::Immediate, Some("1000")), Some((1_000, 2)));
         assert_eq!((found(RestoreTarget::End, None), found(RestoreTarget::Lsn(Lsn(1)), None)), (None, None));

@@ -121,9 +121,9 @@ impl<'a> Commands<'a> {
         let mut backups = read.map_err(|why| refused(format!("backup.commands.list: {}", printable::line(&why))))?;
         let config = self.installation.config();
         // A list need not have identifiers, but what ended before an upgrade is of the old version.
-        if let Some((upgrade, end)) = config.upgrade.as_ref().and_then(|upgrade| Some((upgrade, upgrade.old_end?))) {
+        if let Some((upgrade, end_ms)) = config.upgrade.as_ref().and_then(|it| Some((it, it.old_until_ms()?))) {
             let is_own = config.backup.as_ref().is_some_and(|own| own.stanza == self.backup.stanza);
-            for backup in backups.iter_mut().filter(|backup| is_own && backup.ended <= end.at_ms / 1000) {
+            for backup in backups.iter_mut().filter(|backup| is_own && backup.ended <= end_ms / 1000) {
                 backup.system_id.get_or_insert_with(|| upgrade.from_id.clone());
             }
         }
@@ -277,8 +277,20 @@ pub(super) async fn restore(
     let program = commands.program(&commands.templates.restore, &values, Some(&job.place)).await?;
     commands.run("restore", program, cancel).await?;
     let command = commands.backup.command_line(&installation.config().data_dir).replace('%', "%%");
-    let recovery = target.map(|target| recovery_settings(&command, &target, job.timeline.as_deref()));
-    blocking(move || complete(&directory, recovery.as_deref())).await
+    let timeline = job.timeline.clone();
+    blocking(move || {
+        // PostgreSQL demands the history of a timeline with a number, which an archive lacks that began on this one.
+        let timeline = timeline.map(|it| if begins_on(&directory, &it) { "current".to_owned() } else { it });
+        let recovery = target.map(|target| recovery_settings(&command, &target, timeline.as_deref()));
+        complete(&directory, recovery.as_deref())
+    })
+    .await
+}
+
+/// Whether the restored backup began on the timeline with this number. Blocks.
+fn begins_on(directory: &Path, timeline: &str) -> bool {
+    let label = fs::read_to_string(directory.join("backup_label")).unwrap_or_default();
+    label.lines().any(|line| line.strip_prefix("START TIMELINE: ") == Some(timeline))
 }
 
 /// The name of the last backup from which the target can be reached.

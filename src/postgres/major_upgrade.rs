@@ -101,7 +101,6 @@ pub async fn prepare(
     cancel: &CancellationToken,
 ) -> Result<SystemId, PgError> {
     let mut obstacles = obstacles_of_member(installation, order, (programs, true), cancel).await?;
-    obstacles.extend(losses::shared_archive(installation, cancel).await?);
     obstacles.extend(lost_replication(installation, order).await?);
     obstacles.extend(inventory::known_losses(installation, &order.accepted_losses).await?);
     refuse(&obstacles)?;
@@ -141,8 +140,7 @@ pub async fn drop_unneeded(installation: &Installation, order: &UpgradeOrder) ->
     }
     let session = installation.connect(&installation.superuser_params()).await?;
     for database in databases(&session).await? {
-        let here = installation.connect_local(Some(&database), "pgherd", CONNECT_LIMIT).await?;
-        rehearsal::drop_extensions(&here, &order.drop_extensions).await?;
+        rehearsal::drop_extensions(&connect(installation, &database).await?, &database, &order.drop_extensions).await?;
     }
     for slot in &order.drop_slots {
         session.query("SELECT pg_catalog.pg_drop_replication_slot($1::text::name)", &[slot]).await.map_err(failed)?;

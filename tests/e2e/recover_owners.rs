@@ -1,11 +1,12 @@
 //! `pgherdctl recover` restores the owners and privileges of a database with several roles, and grants no others.
 
+use std::fs;
 use std::time::Duration;
 
 use serde_json::json;
 
 use crate::backup::backups;
-use crate::harness::{AgentKind, Cluster, Store};
+use crate::harness::{AgentKind, Cluster, Store, stderr};
 use crate::many_objects::{create_shop, differences, dump, try_in, value_in};
 use crate::versions::programs;
 
@@ -31,6 +32,7 @@ const AWKWARD: &str = "
     CREATE INDEX words_plain ON words (plain(word));
     CREATE FUNCTION whoami() RETURNS name SECURITY DEFINER LANGUAGE sql AS $$ SELECT current_user $$;
     ALTER FUNCTION whoami OWNER TO temp;
+    CREATE TABLE notes (id int CONSTRAINT to_orders REFERENCES orders);
     CREATE TABLE keys (id int PRIMARY KEY); INSERT INTO keys VALUES (1);
     CREATE INDEX ON keys ((id + checked(0))); ALTER TABLE keys OWNER TO app;
     CREATE TABLE of_superuser (id int PRIMARY KEY CONSTRAINT to_keys REFERENCES keys); INSERT INTO of_superuser VALUES (1);
@@ -70,6 +72,7 @@ async fn everybody_gets_back_what_they_had_and_no_more() {
     value(&cluster, AWKWARD).await;
     cluster.run_ctl(&["restore-point", "awkward"]);
 
+    the_named_access_rule_is_added(&cluster).await;
     tables_return_to_their_place(&cluster).await;
 
     cluster.sql(0, "DROP DATABASE shop WITH (FORCE)").await.unwrap();
@@ -106,6 +109,20 @@ async fn everybody_gets_back_what_they_had_and_no_more() {
     }
 }
 
+/// Leaves only the rule that `recover` names for its temporary role.
+async fn the_named_access_rule_is_added(cluster: &Cluster) {
+    let prepend = async |rule: &str| {
+        cluster.reconfigure(0, |config| config["postgresql"]["pg_hba"].as_array_mut().unwrap().insert(0, json!(rule)));
+        cluster.run_ctl(&["reload", "e2e", "--yes"]);
+        let is_written = async || fs::read_to_string(cluster.path("data-n0/pg_hba.conf")).unwrap().contains(rule);
+        cluster.until(rule, LONG, is_written).await;
+    };
+    prepend("host all pgherd_recover all reject").await;
+    prepend("local all pgherd_recover reject").await;
+    let refused = stderr(&cluster.ctl(&["recover", "e2e", "--to-name", "awkward", "--table", "customers"]));
+    prepend(refused.lines().find_map(|line| line.split_once("of pg_hba: ")).expect(&refused).1).await;
+}
+
 /// The printed statements put everything back, so that the new schema can be dropped.
 async fn tables_return_to_their_place(cluster: &Cluster) {
     let lose =
@@ -131,7 +148,10 @@ async fn tables_return_to_their_place(cluster: &Cluster) {
         ("SELECT sum(double) FROM customers", "5150"),
         ("INSERT INTO customers (name) VALUES ('new') RETURNING id", "101"),
         ("INSERT INTO logs_1 DEFAULT VALUES RETURNING i", "1"),
-        ("SELECT confrelid::regclass FROM pg_constraint WHERE contype = 'f' AND conname <> 'to_keys'", "customers"),
+        (
+            "SELECT string_agg(confrelid::regclass::text, ' ' ORDER BY conname) FROM pg_constraint WHERE contype = 'f'",
+            "customers keys orders",
+        ),
         (
             "SELECT concat((SELECT polname FROM pg_policy), (SELECT tgname FROM pg_trigger WHERE NOT tgisinternal))",
             "owntouch",

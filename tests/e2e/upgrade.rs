@@ -82,7 +82,7 @@ async fn a_rehearsal_names_all_obstacles_of_an_upgrade() {
     // An extension is not dropped together with the objects that need it.
     cluster.sql(0, "CREATE VIEW calls AS SELECT calls FROM pg_stat_statements").await.unwrap();
     let needed = cluster.ctl(&["upgrade", "--to", "18", "--rehearse", "--drop-extension", "pg_stat_statements"]);
-    assert!(stderr(&needed).contains("other objects depend on it"), "{}{}", stdout(&needed), stderr(&needed));
+    assert!(stderr(&needed).contains("other objects depend on it; view "), "{}{}", stdout(&needed), stderr(&needed));
     cluster.sql(0, "DROP VIEW calls").await.unwrap();
     let solved = ["upgrade", "--to", "18", "--rehearse", "--drop-extension", "adminpack", "--drop-slot", "cdc"];
     let out = cluster.run_ctl(&solved);

@@ -61,6 +61,8 @@ async fn the_way_back_works_if_the_new_server_never_starts() {
     let failed = run(&cluster, &unrehearsed(&["--keep-old-data", "none"]));
     assert_says(&failed, 9, &["the cluster accepts no writes", "lost.crt", "pgherdctl upgrade e2e --back"]);
 
+    let is_explained = async || run(&cluster, &["explain", "e2e"]).1.contains("pgherdctl upgrade e2e --back");
+    cluster.until("the way back in `explain`", LONG, is_explained).await;
     let back = run(&cluster, &["upgrade", "e2e", "--back", "--confirm", "e2e"]);
     assert_eq!(back.0, Some(0), "{}\n{}", back.1, cluster.dump());
     assert_says(&back, 0, &[&format!("n{} will lead with the old one", 1 - leader)]);
@@ -75,11 +77,12 @@ async fn the_way_back_works_if_the_new_server_never_starts() {
     fs::remove_file(cluster.path(NO_START)).unwrap();
     let vanishing = "CREATE EXTENSION unaccent; CREATE TABLE victim ();
         CREATE FUNCTION f() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN DROP TABLE IF EXISTS public.victim; END $$;
-        CREATE EVENT TRIGGER e ON ddl_command_end WHEN TAG IN ('DROP EXTENSION') EXECUTE FUNCTION f()";
+        CREATE EVENT TRIGGER e ON ddl_command_end WHEN TAG IN ('DROP EXTENSION') EXECUTE FUNCTION f();
+        ALTER EVENT TRIGGER e ENABLE ALWAYS";
     cluster.sql(1 - leader, vanishing).await.unwrap();
     let upgraded = run(&cluster, &unrehearsed(&["--drop-extension", "unaccent"]));
     assert_says(&upgraded, 9, &["postgres: table public.victim is gone"]);
-    assert!(!upgraded.1.contains("unaccent"), "{}", upgraded.1);
+    assert!(!upgraded.1.contains("unaccent is gone"), "{}", upgraded.1);
     wait_for_version(&cluster, 18).await;
 }
 

@@ -16,8 +16,8 @@ const LONG: Duration = Duration::from_secs(90);
 
 pub const UPGRADE: [&str; 5] = ["upgrade", "--to", "18", "--confirm", "e2e"];
 
-/// Indexes that must be rebuilt. That of `slow` takes longer than the agent's usual statements may, and that of
-/// `changed` has a function whose results have changed.
+/// Indexes that must be rebuilt. That of `slow` takes longer than the agent's usual statements may, and those of
+/// `changed` and `reversed` have functions whose results have changed.
 const INDEXES: &str = "
     CREATE TABLE texts (t text); INSERT INTO texts VALUES ('Ärger');
     CREATE INDEX ON texts USING gin (to_tsvector('simple', t));
@@ -30,7 +30,11 @@ const INDEXES: &str = "
     CREATE FUNCTION shifted(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN $1; END $$;
     CREATE TABLE changed AS SELECT 1 AS i;
     CREATE INDEX ON changed (shifted(i));
-    CREATE OR REPLACE FUNCTION shifted(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN $1 + 1; END $$";
+    CREATE OR REPLACE FUNCTION shifted(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN $1 + 1; END $$;
+    CREATE FUNCTION compared(int, int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT btint4cmp($2, $1)';
+    CREATE OPERATOR CLASS own_ops FOR TYPE int USING btree AS OPERATOR 3 =, FUNCTION 1 compared(int, int);
+    CREATE TABLE reversed AS SELECT generate_series(1, 10) AS i; CREATE INDEX ON reversed (i own_ops);
+    CREATE OR REPLACE FUNCTION compared(int, int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT btint4cmp($1, $2)'";
 
 async fn started(members: usize, old: u32) -> Option<(Cluster, usize)> {
     let settings = json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 5});
@@ -70,8 +74,8 @@ async fn each_member_keeps_its_files_and_gives_the_same_answers() {
     let before = dump(&cluster, leader, &new_programs, "shop");
     let file = "SELECT pg_relation_filenode('slow_index')";
     let old_file = value_in(&cluster, leader, "shop", file).await;
-    assert_says(&run(&cluster, &["upgrade", "--to", "18", "--rehearse"]), 0, &["are rebuilt: 4"]);
-    assert_says(&run(&cluster, &UPGRADE), 0, &["are rebuilt: 4", "extensions, indexes and statistics are complete"]);
+    assert_says(&run(&cluster, &["upgrade", "--to", "18", "--rehearse"]), 0, &["are rebuilt: 5"]);
+    assert_says(&run(&cluster, &UPGRADE), 0, &["are rebuilt: 5", "extensions, indexes and statistics are complete"]);
 
     assert_ne!(value_in(&cluster, leader, "shop", file).await, old_file);
     let end = value_in(&cluster, leader, "shop", "SELECT pg_current_wal_lsn()").await;
@@ -153,6 +157,11 @@ async fn what_would_fail_or_be_lost_is_named_before_the_stop() {
     let accepted = ["--accept-loss", "public.\"v i\"", "--accept-loss", "feed"];
     assert_says(&run(&cluster, &[rehearse.as_slice(), &accepted].concat()), 0, &[]);
 
+    cluster.sql(leader, "REVOKE SELECT ON information_schema.tables FROM PUBLIC").await.unwrap();
+    let revoked = ["permissions of information_schema.tables", "--accept-loss information_schema"];
+    assert_says(&run(&cluster, &[rehearse.as_slice(), &accepted].concat()), 1, &revoked);
+    cluster.sql(leader, "GRANT SELECT ON information_schema.tables TO PUBLIC").await.unwrap();
+
     cluster.make_dir("archive");
     let command =
         format!("postgresql.recovery_conf.restore_command=cp {}/%f $PWD/%p", cluster.path("archive").display());
@@ -188,6 +197,7 @@ async fn failed_work_is_named_and_the_way_back_needs_no_server(cluster: &mut Clu
     assert_eq!(value_in(cluster, leader, "postgres", "SELECT count(*) FROM pg_index WHERE NOT indisvalid").await, "0");
     let advice = format!("pgherdctl query e2e -d postgres -c '{repeat}'");
     assert_says(&run(cluster, &["list", "e2e"]), 0, &["rebuilt: public.first in postgres.", &advice]);
+    assert_says(&run(cluster, &["list", "e2e", "--check"]), 1, &[]);
     assert!(run(cluster, &["doctor", "e2e", "-f", "json"]).1.contains(&advice));
     cluster.sql(leader, "DELETE FROM names WHERE t = 'A'").await.unwrap();
     let mut query = cluster.ctl_command(&["query", "e2e", "-d", "postgres", "-c", repeat]);

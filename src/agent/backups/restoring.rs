@@ -223,7 +223,8 @@ impl Backups {
             return Err(refused(why.unwrap_or_else(|| "the repository could not be read yet; try again".to_owned())));
         };
         let was_upgraded = self.server.installation().config().upgrade.is_some();
-        let may_be_earlier = purpose == Purpose::Clone || (was_upgraded && purpose != Purpose::Test);
+        let is_drill = purpose == Purpose::Test && order.target == RestoreTarget::End;
+        let may_be_earlier = purpose == Purpose::Clone || (was_upgraded && !is_drill);
         let earlier = if may_be_earlier { self.base_before_upgrade(order).await } else { Ok(None) };
         if let (Ok(Some((backup, _))), false) = (&earlier, purpose == Purpose::Clone) {
             return Err(refused(format!(
@@ -263,7 +264,8 @@ impl Backups {
         let all = backup_engine::backups_of(self.server.installation(), None, &CancellationToken::new()).await;
         let all = all.map_err(|error| format!("the repository could not be read: {error}"))?;
         let own = self.shared.read(|state| state.instance.system_id.clone());
-        let found = ha::backup::base_before_upgrade(&all, order, own.as_ref());
+        let old_end = self.server.installation().config().upgrade.as_ref().and_then(|upgrade| upgrade.old_end);
+        let found = ha::backup::base_before_upgrade(&all, order, (own.as_ref(), old_end));
         Ok(found.map(|(backup, timeline)| (backup.clone(), timeline)))
     }
 

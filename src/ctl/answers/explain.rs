@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use crate::cluster::{ClusterView, Event, EventKind, Member, MemberName, Operations, PeerAnswer, event};
 use crate::config::Dynamic;
 use crate::ctl::documents::{ChanceWord, Explanation, MemberChance, RequirementWord};
+use crate::ctl::plan::upgrade::stranded_upgrade;
 use crate::ctl::view::{
     MembersView, Mode, NO_ANSWER, Part, Row, ShownRole, Survey, WaitingCommits, bytes, cause, copied, fast_failover,
     in_state, pause, shown_role, span,
@@ -264,6 +265,13 @@ impl Facts<'_> {
         } else if self.survey.settings.pause {
             explanation.answer = format!("cluster {cluster} has no leader, and maintenance mode keeps it so");
             explanation.next.push(format!("pgherdctl resume {cluster}"));
+        } else if let Some(upgrade) = stranded_upgrade(&self.survey.view) {
+            let (member, to) = (self.survey.view.sync.leader.clone().unwrap_or_default(), upgrade.version);
+            explanation.answer = format!(
+                "cluster {cluster} has no leader: {member} was being upgraded to PostgreSQL {to}, and does not lead"
+            );
+            explanation.next.push(format!("pgherdctl explain {cluster} {member}"));
+            explanation.next.push(format!("pgherdctl upgrade {cluster} --back   (continues with the old version)"));
         } else if self.next.is_empty() {
             explanation.answer = format!("cluster {cluster} has no leader, and no member can take over by itself");
             explanation.next.extend(self.way_out());

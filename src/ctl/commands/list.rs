@@ -193,7 +193,8 @@ fn check_views(context: &Context<'_>, views: &[MembersView]) -> Result<Exit, Ctl
     }
     for view in views {
         let is_silent = (!view.source.is_dcs()).then(|| "the DCS does not answer".to_owned());
-        for problem in view.problem_texts().into_iter().chain(view.missing_texts()).chain(is_silent) {
+        let indexes = view.parts.iter().filter_map(|part| Some(view.outdated_indexes(part)?.text));
+        for problem in view.problem_texts().into_iter().chain(view.missing_texts()).chain(indexes).chain(is_silent) {
             context.ui.labelled(Tone::Bad, "error:", &format!("cluster {}: {problem}", view.cluster))?;
             end = if end == Exit::NotFound { end } else { Exit::Failed };
         }

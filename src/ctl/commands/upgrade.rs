@@ -16,12 +16,13 @@ use crate::ctl::features::{Completion, Features};
 use crate::ctl::follow::Follower;
 use crate::ctl::gather::server_health;
 use crate::ctl::member_request::MemberRequest;
-use crate::ctl::plan::upgrade::{UpgradeInput, refusals};
+use crate::ctl::plan::upgrade::{UpgradeInput, refusals, side_effects};
 use crate::ctl::pooler::{PoolerArgs, Poolers, during_pause};
 use crate::ctl::view::{bytes, copied, find, pause, server_version};
 use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 
+mod first_backup;
 mod replicas;
 mod way_back;
 
@@ -164,6 +165,17 @@ enum Milestone {
     End,
 }
 
+impl Milestone {
+    /// What leads to it, for the message after Ctrl-C.
+    fn work(self) -> &'static str {
+        match self {
+            Self::Prepared => "the preparation (alone, it ends after a minute with the old version)",
+            Self::Writable => "the change of the version",
+            Self::End => "the work after the upgrade",
+        }
+    }
+}
+
 struct Upgrade<'a> {
     context: &'a Context<'a>,
     args: &'a UpgradeArgs,
@@ -246,6 +258,7 @@ impl Upgrade<'_> {
             Some(UpgradeOutcome::Upgraded | UpgradeOutcome::Failed(_)) | None => None,
         });
         session.message(&announcement(name, order.to, expected, keepers.first()))?;
+        side_effects(view, &order).iter().try_for_each(|effect| session.warn(effect))?;
         let poolers = self.args.poolers.addresses(view);
         // Fails before anything has changed if a PgBouncer cannot be paused.
         Poolers::find(context, session, view, &poolers).await?;
@@ -295,19 +308,29 @@ impl Upgrade<'_> {
         if behind.is_empty() {
             follower.until_whole(session).await?;
         }
+        let mut remaining = ended.remaining.clone();
+        if self.has_backups() {
+            // The first step is the end of the preparation.
+            let after_ms = ended.steps.first().map_or(0, |step| step.after_ms);
+            let stopped_ms = ended.accepted.accepted_ms.saturating_add_unsigned(after_ms);
+            remaining.extend(first_backup::wait(session, &self.client, stopped_ms / 1000).await?);
+        }
         if has_way_back {
             session
                 .message(&format!("To go back: pgherdctl upgrade {name} --back. To delete the old data: --finish"))?;
         }
-        print_obstacles(session, "Still to be done:", &ended.remaining)?;
+        print_obstacles(session, "Still to be done:", &remaining)?;
         replicas::report_behind(session, &behind, "new")?;
-        Ok(if ended.remaining.is_empty() && behind.is_empty() { Exit::Done } else { Exit::Partly })
+        Ok(if remaining.is_empty() && behind.is_empty() { Exit::Done } else { Exit::Partly })
+    }
+
+    fn has_backups(&self) -> bool {
+        find(self.view, self.leader).and_then(|leader| BackupSummary::of(&leader.data)).is_some()
     }
 
     /// With backups, the cluster can be restored to the moment before the upgrade.
     async fn create_restore_point(&self, to: u32) -> Result<(), CtlError> {
-        let leader = find(self.view, self.leader);
-        if leader.and_then(|leader| BackupSummary::of(&leader.data)).is_none() {
+        if !self.has_backups() {
             return Ok(());
         }
         let time = self.context.ui.timestamp().strftime("%Y%m%dT%H%M%SZ").to_string();
@@ -329,7 +352,8 @@ impl Upgrade<'_> {
     ) -> Result<UpgradeState, CtlError> {
         let Self { session, leader, .. } = self;
         let what = if self.args.rehearse { "rehearsal" } else { "upgrade" };
-        session.begin(what);
+        let part = if self.args.rehearse { what } else { until.work() };
+        session.begin(part);
         let progress = session.progress(&format!("{leader}: {what}"));
         let look = async || {
             let state = match state(&self.client, self.view, leader).await {
@@ -349,7 +373,7 @@ impl Upgrade<'_> {
                 progress.set(&format!("{leader} copies its data: {}", copied(copying)));
             }
             if let Some(UpgradeOutcome::Failed(why)) = &state.outcome {
-                session.completed(what);
+                session.completed(part);
                 if state.is_replaced {
                     let error =
                         CtlError::new(format!("{leader} has the new version, and the cluster accepts no writes"));
@@ -370,7 +394,7 @@ impl Upgrade<'_> {
             };
             Ok(if is_reached { Look::Done(state) } else { Look::Progress })
         };
-        Waiter::every(POLL_INTERVAL).until(SILENCE_LIMIT, look).await.inspect(|_| session.completed(what))
+        Waiter::every(POLL_INTERVAL).until(SILENCE_LIMIT, look).await.inspect(|_| session.completed(part))
     }
 }
 

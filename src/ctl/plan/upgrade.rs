@@ -3,7 +3,7 @@
 use jiff::{Timestamp, Zoned};
 
 use crate::cluster::upgrade::{UpgradeOrder, UpgradeOutcome, UpgradeRecord, UpgradeState};
-use crate::cluster::{ClusterView, Member, MemberName, Role};
+use crate::cluster::{ClusterView, Member, MemberName, MemberReport, Role};
 use crate::config::Dynamic;
 use crate::config::backup::shell_quote;
 use crate::ctl::error::CtlError;
@@ -101,7 +101,10 @@ fn member_refusals(input: &UpgradeInput<'_>, member: &Member, add: &mut impl FnM
     let health = match input.reports.get(name) {
         Some(Ok(report)) => &report.health,
         Some(Err(why)) => {
-            return add(format!("{name} does not say what is installed: {why}"), "update its agent".into());
+            return add(
+                format!("{name} does not say what is installed: {why}"),
+                "start its agent, or update it".into(),
+            );
         }
         None => return add(format!("{name} does not answer"), format!("pgherdctl explain {cluster} {name}")),
     };
@@ -119,13 +122,30 @@ fn member_refusals(input: &UpgradeInput<'_>, member: &Member, add: &mut impl FnM
     }
     let size = input.rehearsal.map(|rehearsal| rehearsal.accepted.size_bytes);
     let is_keeper = input.order.keepers.iter().flatten().any(|keeper| keeper == name);
-    if let (true, Some(size), Some(free)) = (is_keeper, size, health.free_bytes)
+    if let (true, Some(size), Some(free)) = (is_keeper || is_delayed(member), size, health.free_bytes)
         && free < size.saturating_add(LEAST_FREE)
     {
         let why =
             format!("{name} keeps its old data beside the new ones ({}), and {} are free", bytes(size), bytes(free));
         add(why, "make room on this host, or choose another replica with --keep-old-data".to_owned());
     }
+}
+
+/// What the operator should know before the upgrade, although it is no obstacle.
+pub(crate) fn side_effects(view: &ClusterView, order: &UpgradeOrder) -> Vec<String> {
+    let is_keeper = |member: &Member| order.keepers.iter().flatten().any(|keeper| *keeper == member.name);
+    let delayed = view.members.iter().filter(|member| is_delayed(member) && !is_keeper(member));
+    let delayed =
+        delayed.map(|it| format!("{} replays late, so it will copy all data and set its old ones aside", it.name));
+    let dropped = [order.drop_extensions.as_slice(), &order.drop_slots].concat().join(", ");
+    let dropped = (!dropped.is_empty())
+        .then(|| format!("these are dropped first, with their data, and stay so if the upgrade fails: {dropped}"));
+    delayed.chain(dropped).collect()
+}
+
+/// A replica with a delay has not replayed the end of the old version, so it cannot follow with its own files.
+fn is_delayed(member: &Member) -> bool {
+    MemberReport::of(&member.data).apply_delay_ms.is_some()
 }
 
 /// Why the last rehearsal does not count.
@@ -298,7 +318,7 @@ mod tests {
         };
         assert!(back(&upgrade, [None, None]).starts_with("no member that answers has"));
         assert!(back(&upgrade, [None, Some(1)]).contains("not known whether they have the last rows"));
-        upgrade.old_end = Some(OldEnd { at_ms: 0, checkpoint: Lsn(1 << 20) });
+        upgrade.old_end = Some(OldEnd { at_ms: 0, checkpoint: Lsn(1 << 20), timeline: None });
         let whole = back(&upgrade, [Some(1 << 20), Some(5)]);
         assert!(whole.starts_with("a will lead") && whole.contains("all rows of 1970-01-01 00:00:00 UTC"), "{whole}");
         assert!(whole.contains(&format!("(42 min, about {} of WAL)", bytes(8 << 20))), "{whole}");

@@ -14,6 +14,7 @@ use crate::cluster::upgrade::{UPGRADE, UpgradeRecord};
 use crate::cluster::{ClusterView, Role, StopMode, UnfinishedJob, as_ms};
 use crate::ha::context::{Context, Flow, PASS, RuleResult};
 use crate::ha::decision::{Step, Task};
+use crate::ha::leader_health::LeaderHealth;
 use crate::ha::memory::{DemoteMode, RewindState};
 use crate::ha::reason::{Line, Reason};
 use crate::ha::sync;
@@ -56,6 +57,8 @@ pub(in crate::ha) fn downgrading(cx: &mut Context<'_>, view: &ClusterView) -> Ru
     // What is known of timelines is about the new data.
     (cx.memory.cluster.timeline_owner, cx.memory.promotion.recorded_timeline) = (None, None);
     cx.memory.rewind = RewindState::Initial;
+    // So are failed starts.
+    (cx.memory.start.hold_until_ms, cx.memory.leader_health) = (None, LeaderHealth::default());
     cx.memory.start.is_fresh_clone = true;
     cx.wake_within(RETRY_MS);
     Flow::end(Line::ReturningToOldData)

@@ -151,8 +151,10 @@ pub async fn collect_statistics(
         return;
     }
     if let Err(error) = analyze(installation, present_version(installation), cancel).await {
-        let (what, solution) =
-            (format!("the planner's statistics are not complete: {error}"), "vacuumdb --all --analyze-only");
+        let (what, solution) = (
+            format!("the planner's statistics are not complete: {error}"),
+            "correct that; then ANALYZE in each database",
+        );
         completion.remaining.push(UpgradeObstacle { database: None, what, solution: Some(solution.to_owned()) });
         work.lacks_statistics = databases_of(installation).await.is_err();
     }

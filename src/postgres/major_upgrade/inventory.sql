@@ -22,6 +22,13 @@ UNION ALL SELECT identity, format(CASE deptype WHEN 'o' THEN 'the owner %I of %s
                                   pg_get_userbyid(refobjid), type, identity)
     FROM named JOIN pg_shdepend ON (classid, objid) = (class, id) AND deptype IN ('o', 'a')
     AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+-- The new cluster has this schema from initdb, with the usual permissions. PUBLIC cannot read the excepted relations.
+UNION ALL SELECT 'information_schema', format('the changed permissions of %s', object) FROM (
+    SELECT 'schema information_schema', nspacl, nspowner FROM pg_namespace WHERE nspname = 'information_schema'
+    UNION ALL SELECT 'information_schema.' || relname, relacl, relowner FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+        WHERE nspname = 'information_schema' AND c.oid < 16384 AND relkind IN ('r', 'v') AND relname !~ '^(_pg_|sql_parts$|transforms$)'
+) AS standard (object, acl, owner)
+    WHERE ARRAY(SELECT grantee FROM aclexplode(acl) WHERE grantee <> owner) <> ARRAY[0::oid]
 UNION ALL SELECT 'large objects', format('some of %s large objects', count(*)) FROM pg_largeobject_metadata
 UNION ALL SELECT * FROM (
     SELECT rolname::text, format('role %I', rolname) FROM pg_roles WHERE oid >= 16384

@@ -76,11 +76,11 @@ pub(super) async fn shared_archive(
     cancel: &CancellationToken,
 ) -> Result<Option<UpgradeObstacle>, PgError> {
     let config = installation.config();
-    let has_pgbackrest = config.backup.as_ref().is_some_and(|backup| backup.pgbackrest().is_some());
-    let command = config.recovery_conf.get("restore_command");
-    let Some(command) = command.filter(|command| !has_pgbackrest && !command.contains("pgbackrest")) else {
+    let Some(command) = config.recovery_conf.get("restore_command") else { return Ok(None) };
+    // The script of `engine: command` has that word in its path, too.
+    if config.backup.as_ref().map_or(command.contains("pgbackrest"), |backup| backup.pgbackrest().is_some()) {
         return Ok(None);
-    };
+    }
     let own = installation.control_data().await?.checkpoint_timeline.map_or(1, |timeline| timeline.0);
     // The archive may have begun later, and a restore may have left later timelines.
     let timelines = BTreeSet::from([2, own.saturating_sub(1).max(2), own.max(2), own.saturating_add(1)]);

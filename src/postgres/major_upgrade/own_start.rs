@@ -14,7 +14,7 @@ use crate::postgres::isolated_server::IsolatedServer;
 use crate::postgres::{PgError, blocking, restored_copy, version};
 
 use super::conversion::ClusterProperties;
-use super::{configuration, conversion, databases, failed};
+use super::{configuration, conversion, databases, failed, losses};
 
 /// The libraries of a database's functions, except those of the extensions `$1`.
 const LIBRARIES: &str = "SELECT DISTINCT probin FROM pg_proc p WHERE oid >= 16384 AND probin IS NOT NULL AND NOT EXISTS ( \
@@ -36,7 +36,9 @@ pub async fn obstacles_of_member(
     restored_copy::discard(installation).await?;
     let found = try_start(installation, order, (programs, with_libraries), cancel).await;
     let removed = restored_copy::discard(installation).await;
-    found.and_then(|found| removed.map(|()| found))
+    let mut found = found.and_then(|found| removed.map(|()| found))?;
+    found.extend(losses::shared_archive(installation, cancel).await?);
+    Ok(found)
 }
 
 async fn try_start(

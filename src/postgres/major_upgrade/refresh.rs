@@ -38,12 +38,13 @@ const LEFTOVERS: &str = "SELECT format('DROP INDEX CONCURRENTLY %s', c.oid::regc
      JOIN pg_class c ON c.oid = i.indexrelid JOIN pg_index original ON original.indrelid = i.indrelid \
      WHERE original.indexrelid = $1 AND NOT i.indisvalid AND relname ~ '_cc(new|old)[0-9]*$'";
 
-/// The statement that checks an index, for each B-tree whose content depends on a collation or an expression.
-const CHECKS: &str = "SELECT indexrelid, format('SELECT %s.bt_index_check(%L::regclass, true)', \
-     (SELECT extnamespace::regnamespace FROM pg_extension WHERE extname = 'amcheck'), indexrelid) \
+/// The statement that checks the order of each B-tree. One whose content depends on a collation or an expression is also
+/// compared with its table.
+const CHECKS: &str = "SELECT indexrelid, format('SELECT %s.bt_index_check(%L::regclass, %L)', \
+     (SELECT extnamespace::regnamespace FROM pg_extension WHERE extname = 'amcheck'), indexrelid, \
+     indexprs IS NOT NULL OR indpred IS NOT NULL OR NOT indcollation::oid[] <@ ARRAY[0, 950, 951]::oid[]) \
      FROM pg_index JOIN pg_class c ON c.oid = indexrelid JOIN pg_am a ON a.oid = relam \
-     WHERE indexrelid >= 16384 AND amname = 'btree' AND relkind = 'i' AND indisvalid AND relpersistence <> 't' \
-     AND (indexprs IS NOT NULL OR indpred IS NOT NULL OR NOT indcollation::oid[] <@ ARRAY[0, 950, 951]::oid[])";
+     WHERE indexrelid >= 16384 AND amname = 'btree' AND relkind = 'i' AND indisvalid AND relpersistence <> 't'";
 
 /// What was done, and what has failed.
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use crate::cluster::as_ms;
 use crate::cluster::upgrade::{FaultyIndex, LaterWork, Rehearsal, UpgradeChange, UpgradeObstacle, UpgradeOrder};
 use crate::config::parameters;
 use crate::postgres::backup_job::NICENESS;
-use crate::postgres::connection::PgSession;
+use crate::postgres::connection::{PgSession, describe};
 use crate::postgres::copy_meter::CopyMeter;
 use crate::postgres::installation::Installation;
 use crate::postgres::isolated_server::{IsolatedServer, write_runtime_files};
@@ -29,6 +29,9 @@ use super::{KEEPS_STATISTICS, databases, failed, later_work, losses, obstacles_o
 
 /// How often the copy is checked again after an obstacle was removed from it.
 const MAX_CHECKS: usize = 20;
+
+/// So many objects are named that need an extension.
+const MAX_USERS: usize = 10;
 
 /// Upgrades a copy of the running server's data, which is then deleted. Calls `done` after each step. `programs`: the
 /// directory with the programs of the new version.
@@ -70,7 +73,6 @@ pub async fn rehearse(
     removed?;
     done("the copy is removed".to_owned());
     rehearsal.obstacles.extend(obstacles_of_member(installation, order, (programs, false), cancel).await?);
-    rehearsal.obstacles.extend(losses::shared_archive(installation, cancel).await?);
     rehearsal.obstacles.extend(losses::lost_replication(installation, order).await?);
     rehearsal.changes.extend(unknown_parameters(installation, order.to * 10_000)?);
     rehearsal.obstacles.sort();
@@ -123,8 +125,8 @@ impl Trial<'_> {
     async fn run(&mut self, done: &(impl Fn(String) + Sync), cancel: &CancellationToken) -> Result<(), PgError> {
         let read = async |session: PgSession| {
             for database in databases(&session).await? {
-                drop_extensions(&connect_to_change(&self.server, &database).await?, &self.order.drop_extensions)
-                    .await?;
+                let session = connect_to_change(&self.server, &database).await?;
+                drop_extensions(&session, &database, &self.order.drop_extensions).await?;
             }
             ClusterProperties::read(&session).await
         };
@@ -158,7 +160,7 @@ impl Trial<'_> {
                 return Ok(());
             }
             if let Some(name) = self.conversion.find_missing_library() {
-                let solution = "install it for this version on every member, or remove it from the setting".to_owned();
+                let solution = "install it for this version on every member, or drop its extension and then remove it from the setting".to_owned();
                 let (database, what) = (None, missing_library(&name, to));
                 self.found.obstacles.push(UpgradeObstacle { database, what, solution: Some(solution) });
                 continue;
@@ -254,11 +256,19 @@ async fn connect_to_change(server: &IsolatedServer<'_>, database: &str) -> Resul
     Ok(session)
 }
 
-/// Drops the extensions that the operator does not need any more. Fails if a table, view or function needs one.
-pub(super) async fn drop_extensions(session: &PgSession, names: &[String]) -> Result<(), PgError> {
+/// Drops the extensions that the operator does not need any more. Fails if a table, view or function needs one. Event
+/// triggers do not fire, as in the copy.
+pub(super) async fn drop_extensions(session: &PgSession, database: &str, names: &[String]) -> Result<(), PgError> {
     for name in names {
-        let statement = format!("SET lock_timeout = '10s'; DROP EXTENSION IF EXISTS {}", escape_identifier(name));
-        session.batch_execute(&statement).await.map_err(failed)?;
+        let statement = format!(
+            "SET session_replication_role = replica; SET lock_timeout = '10s'; DROP EXTENSION IF EXISTS {}",
+            escape_identifier(name)
+        );
+        if let Err(error) = session.batch_execute(&statement).await {
+            let users = error.as_db_error().and_then(|error| error.detail()).unwrap_or_default();
+            let why = std::iter::once(describe(&error)).chain(users.lines().take(MAX_USERS).map(str::to_owned));
+            return Err(PgError::Refused(format!("database {database}: {}", why.collect::<Vec<_>>().join("; "))));
+        }
     }
     Ok(())
 }

@@ -52,12 +52,14 @@ pub(super) async fn create(
             tracing::info!("{LOADER} does not get {grant}: {}", failed(error));
         }
     }
-    let mut params = ConnParams { dbname: Some(dbname.to_owned()), ..installation.superuser_params() };
-    (params.credentials.username, params.credentials.password) = (Some(LOADER.to_owned()), Some(Secret::new(password)));
-    let address = local_host(&installation.config().listen_addresses).to_owned();
+    let host = Some(local_host(&installation.config().listen_addresses).to_owned());
     let mut why = String::new();
-    for host in [Some(address), installation.superuser_params_on_socket().host] {
-        params.host = host;
+    for mut params in
+        [ConnParams { host, ..installation.superuser_params() }, installation.superuser_params_on_socket()]
+    {
+        params.dbname = Some(dbname.to_owned());
+        params.credentials.username = Some(LOADER.to_owned());
+        params.credentials.password = Some(Secret::new(password.clone()));
         match installation.connect(&params).await {
             Ok(_) => return Ok(params),
             Err(error) => why = error.to_string(),

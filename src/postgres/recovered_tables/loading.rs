@@ -138,6 +138,8 @@ impl Loading<'_> {
         let Transfer { server, dbname, cancel, .. } = self.transfer;
         let program = self.program("pg_dump", Some(&server.params(Some(dbname))))?;
         let program = program.args(["--format=custom", "--compress=1", "--no-publications", "--no-subscriptions"]);
+        // No backup has the rows, and an unlogged sequence that only the WAL has created cannot be read.
+        let program = program.arg("--no-unlogged-table-data");
         let program = program.args(schema.map(|name| format!("--schema={}", super::quoted(name))));
         program.args(["--file", &self.file("tables")]).run_ok(cancel).await.map(drop)
     }

@@ -19,11 +19,14 @@ const MOVES: &str = "
            AS moved(kind, name, schema, id) JOIN pg_namespace n ON n.oid = schema ORDER BY id";
 
 /// The statements that create what is not copied. A foreign key to another copy also has that table, because it must
-/// refer to the original if this still exists.
+/// refer to the original if this still exists. So has the foreign key of another table, which `DROP … CASCADE` removes.
 const DEFINITIONS: &str = "
     SELECT format('ALTER TABLE %1$s DROP CONSTRAINT IF EXISTS %2$I, ADD CONSTRAINT %2$I %3$s', conrelid::regclass, conname,
                   pg_get_constraintdef(oid)), CASE WHEN confrelid IN (TABLE taken) THEN confrelid::regclass::text END
       FROM pg_constraint JOIN tree ON conrelid = part WHERE contype = 'f' AND conparentid = 0
+    UNION ALL SELECT format('ALTER TABLE %1$s DROP CONSTRAINT IF EXISTS %2$I, ADD CONSTRAINT %2$I %3$s', conrelid::regclass, conname,
+                  pg_get_constraintdef(oid)), conrelid::regclass::text
+      FROM pg_constraint JOIN tree ON confrelid = part WHERE conparentid = 0 AND conrelid NOT IN (TABLE taken)
     UNION ALL SELECT format('ALTER TABLE ONLY %s ALTER %I SET DEFAULT %s', adrelid::regclass, attname, pg_get_expr(adbin, adrelid)), NULL
       FROM pg_attrdef d JOIN tree ON adrelid = part JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum)
      WHERE d.oid IN (TABLE outer_defaults)
