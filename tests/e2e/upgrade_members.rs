@@ -148,19 +148,7 @@ async fn what_would_fail_or_be_lost_is_named_before_the_stop() {
         cluster.sql(leader, remove).await.unwrap();
     }
 
-    let invalid = "CREATE TABLE v (i int); CREATE INDEX \"v i\" ON v (i); SELECT pg_replication_origin_create('feed');
-                   UPDATE pg_index SET indisvalid = false WHERE indrelid = 'v'::regclass";
-    cluster.sql(leader, invalid).await.unwrap();
-    let lost = ["not take along index public.\"v i\"", "--accept-loss 'public.\"v i\"'", "replication origin feed"];
-    assert_says(&run(&cluster, &rehearse), 1, &lost);
-    assert_says(&run(&cluster, &unrehearsed), 1, &lost);
-    let accepted = ["--accept-loss", "public.\"v i\"", "--accept-loss", "feed"];
-    assert_says(&run(&cluster, &[rehearse.as_slice(), &accepted].concat()), 0, &[]);
-
-    cluster.sql(leader, "REVOKE SELECT ON information_schema.tables FROM PUBLIC").await.unwrap();
-    let revoked = ["permissions of information_schema.tables", "--accept-loss information_schema"];
-    assert_says(&run(&cluster, &[rehearse.as_slice(), &accepted].concat()), 1, &revoked);
-    cluster.sql(leader, "GRANT SELECT ON information_schema.tables TO PUBLIC").await.unwrap();
+    what_pg_upgrade_leaves_out_is_accepted_by_name(&cluster, leader, (&rehearse, &unrehearsed)).await;
 
     cluster.make_dir("archive");
     let command =
@@ -179,9 +167,30 @@ async fn what_would_fail_or_be_lost_is_named_before_the_stop() {
     failed_work_is_named_and_the_way_back_needs_no_server(
         &mut cluster,
         leader,
-        &[&unrehearsed, &accepted[..]].concat(),
+        &[&unrehearsed, &ACCEPTED[..]].concat(),
     )
     .await;
+}
+
+const ACCEPTED: [&str; 4] = ["--accept-loss", "public.\"v i\"", "--accept-loss", "feed"];
+
+async fn what_pg_upgrade_leaves_out_is_accepted_by_name(
+    cluster: &Cluster,
+    leader: usize,
+    (rehearse, upgrade): (&[&str], &[&str]),
+) {
+    let invalid = "CREATE TABLE v (i int); CREATE INDEX \"v i\" ON v (i); SELECT pg_replication_origin_create('feed');
+                   UPDATE pg_index SET indisvalid = false WHERE indrelid = 'v'::regclass";
+    cluster.sql(leader, invalid).await.unwrap();
+    let lost = ["not take along index public.\"v i\"", "--accept-loss 'public.\"v i\"'", "replication origin feed"];
+    assert_says(&run(cluster, rehearse), 1, &lost);
+    assert_says(&run(cluster, upgrade), 1, &lost);
+    assert_says(&run(cluster, &[rehearse, &ACCEPTED].concat()), 0, &[]);
+
+    cluster.sql(leader, "REVOKE SELECT ON information_schema.tables FROM PUBLIC").await.unwrap();
+    let revoked = ["permissions of information_schema.tables", "--accept-loss information_schema"];
+    assert_says(&run(cluster, &[rehearse, &ACCEPTED].concat()), 1, &revoked);
+    cluster.sql(leader, "GRANT SELECT ON information_schema.tables TO PUBLIC").await.unwrap();
 }
 
 async fn failed_work_is_named_and_the_way_back_needs_no_server(cluster: &mut Cluster, leader: usize, upgrade: &[&str]) {

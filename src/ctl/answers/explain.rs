@@ -6,10 +6,9 @@ use std::collections::BTreeMap;
 use crate::cluster::{ClusterView, Event, EventKind, Member, MemberName, Operations, PeerAnswer, event};
 use crate::config::Dynamic;
 use crate::ctl::documents::{ChanceWord, Explanation, MemberChance, RequirementWord};
-use crate::ctl::plan::upgrade::stranded_upgrade;
 use crate::ctl::view::{
     MembersView, Mode, NO_ANSWER, Part, Row, ShownRole, Survey, WaitingCommits, bytes, cause, copied, fast_failover,
-    in_state, pause, shown_role, span,
+    in_state, pause, shown_role, span, stranded_upgrade,
 };
 use crate::ha::forecast::{ForecastInput, MemberForecast};
 

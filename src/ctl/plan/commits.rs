@@ -108,12 +108,6 @@ mod tests {
             let mut by_replay = strict(&mode);
             by_replay["postgresql"] = json!({"parameters": {"synchronous_commit": "remote_apply"}});
             let replay = Demand::of(by_replay.as_object());
-            let late = |mut config: Value, delay: Value| {
-                config["postgresql"]["recovery_conf"] = json!({"recovery_min_apply_delay": delay});
-                Demand::of(config.as_object())
-            };
-            let (all_late, none_late) = (late(by_replay.clone(), json!("1h")), late(by_replay.clone(), json!(0)));
-            let late_by_flush = late(strict(&mode), json!("1h"));
             for (case, cluster, intent, expected) in [
                 ("the last standby leaves", two(), Leave("b"), "refuses"),
                 ("the leader of two leaves", two(), Leave("a"), "refuses"),
@@ -128,9 +122,6 @@ mod tests {
                 ("it would have to replay", delayed(cluster(&["a", "b", "c"], by_replay), "c"), Leave("b"), "refuses"),
                 ("it would have to follow the successor", only_b(delayed(three(), "c")), Leave("a"), "refuses"),
                 ("remote_apply is set for a delayed one", delayed(two(), "b"), Configure(&replay), "refuses"),
-                ("remote_apply and a delay are set for all", three(), Configure(&all_late), "refuses"),
-                ("the delay is zero", three(), Configure(&none_late), "runs"),
-                ("a delay is set without remote_apply", three(), Configure(&late_by_flush), "runs"),
                 ("the other reads the archive", tagged(three(), "c", json!({"nostream": true})), Leave("b"), "refuses"),
                 (
                     "the other has a namesake",
@@ -160,6 +151,23 @@ mod tests {
             }
             let lost = with_senders(shown(three()), &["b"]);
             assert_eq!(outcome(&lost, Leave("b")), "refuses", "the key of c has not expired yet");
+        }
+    }
+
+    #[test]
+    fn a_delay_of_all_standbys_stops_commits_that_wait_for_the_replay() {
+        let view = shown(cluster(&["a", "b", "c"], json!({})));
+        for config in [strict(&json!(true)), strict(&json!("quorum")), named("b")] {
+            for (level, delay, expected) in [
+                ("remote_apply", json!("1h"), "refuses"),
+                ("remote_apply", json!(0), "runs"),
+                ("on", json!("1h"), "runs"),
+            ] {
+                let mut config = config.clone();
+                config["postgresql"]["parameters"]["synchronous_commit"] = json!(level);
+                config["postgresql"]["recovery_conf"] = json!({"recovery_min_apply_delay": delay});
+                assert_eq!(outcome(&view, Intent::Configure(&Demand::of(config.as_object()))), expected, "{config}");
+            }
         }
     }
 

@@ -3,11 +3,10 @@
 use jiff::{Timestamp, Zoned};
 
 use crate::cluster::upgrade::{UpgradeOrder, UpgradeOutcome, UpgradeRecord, UpgradeState};
-use crate::cluster::{ClusterView, Member, MemberName, MemberReport, Role};
-use crate::config::Dynamic;
+use crate::cluster::{ClusterView, Member, MemberName, MemberReport};
 use crate::config::backup::shell_quote;
 use crate::ctl::error::CtlError;
-use crate::ctl::view::{Groups, Mode, ServerReports, bytes, members, span};
+use crate::ctl::view::{Groups, Mode, ServerReports, bytes, members, span, stranded_upgrade, upgrade_record};
 
 use super::commits::{Effect, Intent, effect};
 
@@ -164,14 +163,9 @@ fn rehearsal_problem(input: &UpgradeInput<'_>) -> Option<String> {
     is_old.then(|| "the last rehearsal is more than a week old".to_owned())
 }
 
-/// The record of the last upgrade, whatever has become of it.
-pub(crate) fn record(view: &ClusterView) -> Option<UpgradeRecord> {
-    Dynamic::from_document(view.config_document()?).0.upgrade
-}
-
 /// The upgrade that has made the present data.
 pub(crate) fn last_upgrade(cluster: &str, view: &ClusterView) -> Result<UpgradeRecord, CtlError> {
-    let why = match record(view) {
+    let why = match upgrade_record(view) {
         Some(upgrade) if view.system_id().as_ref() == Some(&upgrade.to_id) => return Ok(upgrade),
         Some(_) if stranded_upgrade(view).is_some() => {
             let error = CtlError::new(format!("no member of {cluster} has led with the new version"));
@@ -181,14 +175,6 @@ pub(crate) fn last_upgrade(cluster: &str, view: &ClusterView) -> Result<UpgradeR
         None => "was not upgraded by pgherd",
     };
     Err(CtlError::new(format!("cluster {cluster} {why}")).next(format!("pgherdctl version {cluster}")))
-}
-
-/// The upgrade whose leader has stopped the old version and does not lead with the new one. `/sync` then bars the
-/// replicas, which still have the old version.
-pub(crate) fn stranded_upgrade(view: &ClusterView) -> Option<UpgradeRecord> {
-    let is_led = view.leader_member().is_some_and(|it| it.is_running() && it.role() == Some(Role::Primary));
-    let is_barred = view.sync.leader.is_some() && view.sync.voters.is_empty();
-    record(view).filter(|upgrade| view.system_id().as_ref() == Some(&upgrade.from_id) && is_barred && !is_led)
 }
 
 /// Chooses the replica that leads with the old version after a [`stranded_upgrade`].

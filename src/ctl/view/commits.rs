@@ -173,16 +173,16 @@ impl Part {
         let standbys = self.rows.iter().filter(|row| self.would_stream(row, leader, change.away));
         match change.demand.unwrap_or(&self.demand) {
             Demand::Nothing => None,
-            Demand::Strict { confirmation } => {
-                (standbys.filter(|row| confirmation.is_prompt(row) && self.may_be_synchronous(row)).count() == 0).then(
-                    || format!("synchronous_mode_strict is on, and {leader} would have no standby to confirm them"),
-                )
-            }
+            Demand::Strict { confirmation } => (standbys
+                .filter(|row| confirmation.is_prompt(row.is_delayed()) && self.may_be_synchronous(row))
+                .count()
+                == 0)
+                .then(|| format!("synchronous_mode_strict is on, and {leader} would have no standby to confirm them")),
             Demand::Names { wanted, confirmation } => {
                 // Standbys that are no members, such as `pg_receivewal`, are only known to follow the present leader.
                 let is_foreign = |name: &&str| self.rows.iter().all(|row| !row.name.eq_ignore_ascii_case(name));
                 let senders = self.senders.iter().flatten().map(|sender| sender.name.as_str());
-                let standbys = standbys.filter(|row| confirmation.is_prompt(row));
+                let standbys = standbys.filter(|row| confirmation.is_prompt(row.is_delayed()));
                 let names = standbys.map(|row| row.name.as_str()).chain(senders.filter(is_foreign));
                 let found = names.filter(|name| wanted.blocks || wanted.names.contains(&name.to_lowercase())).count();
                 let listed: Vec<&str> = wanted.names.iter().map(String::as_str).collect();

@@ -6,7 +6,7 @@ use crate::cluster::StandbyNames;
 use crate::cluster::tags::as_boolish;
 use crate::config::parameters::units;
 
-use super::{Mode, Row, cell_text};
+use super::{Mode, cell_text};
 
 pub(super) const STANDBY_NAMES: &str = "synchronous_standby_names";
 
@@ -42,11 +42,11 @@ pub enum Confirmation {
 }
 
 impl Confirmation {
-    /// Whether this standby confirms without a delay.
-    pub(super) fn is_prompt(self, standby: &Row) -> bool {
+    /// Whether a standby confirms at once. `is_delayed`: it has a delay now.
+    pub(super) fn is_prompt(self, is_delayed: bool) -> bool {
         match self {
             Self::Receipt => true,
-            Self::Replay => !standby.is_delayed(),
+            Self::Replay => !is_delayed,
             Self::DelayedReplay => false,
         }
     }

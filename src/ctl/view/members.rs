@@ -242,7 +242,7 @@ pub fn part(group: i64, cluster: &ClusterView) -> Part {
         sync,
         demand: Demand::of(cluster.config_document()),
         senders: None,
-        later_work: super::outdated::later_work(cluster),
+        later_work: super::upgrade::later_work(cluster),
         rows,
         missing,
     }

@@ -18,6 +18,7 @@ mod role;
 mod source;
 mod survey;
 mod text;
+mod upgrade;
 
 #[cfg(test)]
 pub(super) use commits::tests as commit_tests;
@@ -41,3 +42,4 @@ pub use role::{RoleFilter, ShownRole, shown_role};
 pub use source::{NO_ANSWER, ViewSource};
 pub use survey::{ServerReport, ServerReports, Survey};
 pub use text::{Cell, bytes, cell_text, copied, counted, fast_failover, in_state, pause, server_version, span};
+pub use upgrade::{stranded_upgrade, upgrade_record};

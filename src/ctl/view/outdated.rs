@@ -1,9 +1,5 @@
 //! The indexes that may give wrong answers after an upgrade. Pure.
 
-use serde::Deserialize as _;
-
-use crate::cluster::ClusterView;
-use crate::cluster::upgrade::{LaterWork, UPGRADE, UpgradeRecord};
 use crate::config::backup::shell_quote;
 
 use super::{MembersView, Part};
@@ -17,12 +13,6 @@ pub struct OutdatedIndexes {
     pub text: String,
     /// What to do.
     pub next: String,
-}
-
-/// What remains of the upgrade that has made the present data.
-pub(super) fn later_work(cluster: &ClusterView) -> Option<LaterWork> {
-    let record = UpgradeRecord::deserialize(cluster.config_document()?.get(UPGRADE)?).ok()?;
-    record.later.filter(|_| cluster.system_id() == Some(record.to_id))
 }
 
 impl MembersView {

@@ -1,5 +1,5 @@
-//! The work after an upgrade on the cluster's server, while clients use it. Each step takes from a [`LaterWork`] what it
-//! has done, so that any leader can go on with the rest.
+//! The work after an upgrade on the cluster's server, while clients use it. Each step takes from a [`LaterWork`] what
+//! it has done, so that any leader can go on with the rest.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -94,7 +94,8 @@ async fn still_outdated(
     Ok(known.iter().filter(|index| files.contains(&index.file)).cloned().collect())
 }
 
-/// Updates the extensions and rebuilds the indexes. `cancel` ends the running statement, and gives up the other indexes.
+/// Updates the extensions and rebuilds the indexes. `cancel` ends the running statement, and gives up the other
+/// indexes.
 pub async fn refresh_databases(
     installation: &Installation,
     work: &mut LaterWork,

@@ -38,8 +38,8 @@ const LEFTOVERS: &str = "SELECT format('DROP INDEX CONCURRENTLY %s', c.oid::regc
      JOIN pg_class c ON c.oid = i.indexrelid JOIN pg_index original ON original.indrelid = i.indrelid \
      WHERE original.indexrelid = $1 AND NOT i.indisvalid AND relname ~ '_cc(new|old)[0-9]*$'";
 
-/// The statement that checks the order of each B-tree. One whose content depends on a collation or an expression is also
-/// compared with its table.
+/// The statement that checks the order of each B-tree. One whose content depends on a collation or an expression is
+/// also compared with its table.
 const CHECKS: &str = "SELECT indexrelid, format('SELECT %s.bt_index_check(%L::regclass, %L)', \
      (SELECT extnamespace::regnamespace FROM pg_extension WHERE extname = 'amcheck'), indexrelid, \
      indexprs IS NOT NULL OR indpred IS NOT NULL OR NOT indcollation::oid[] <@ ARRAY[0, 950, 951]::oid[]) \
@@ -201,8 +201,8 @@ impl Refresh<'_> {
     }
 }
 
-/// Compares the indexes of a copy's database with their tables. Returns the OIDs of those with faults; `None`: `amcheck` is not
-/// installed.
+/// Compares the indexes of a copy's database with their tables. Returns the OIDs of those with faults; `None`:
+/// `amcheck` is not installed.
 pub(super) async fn faulty_indexes(session: &PgSession) -> Result<Option<Vec<u32>>, PgError> {
     session.batch_execute(SESSION).await.map_err(failed)?;
     let create = "SET session_replication_role = replica; CREATE EXTENSION IF NOT EXISTS amcheck SCHEMA pg_catalog; \

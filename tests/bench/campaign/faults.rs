@@ -149,7 +149,8 @@ impl Fault {
             // a record reports that its lease has ended.
             Self::AgentFrozen | Self::BothFrozen => &["agent", "host", "lease"],
             Self::PostmasterKilled | Self::ServerFrozen | Self::DiskFull => &["server"],
-            // A host that continues before its key has expired has a guard that finds the agent late, and releases the key.
+            // A host that continues before its key has expired has a guard that finds the agent late, and releases the
+            // key.
             Self::Suspended | Self::ResumedIsolated => &["host", "lease", "dcs", "agent"],
             // The kernel of the test goes on, and refuses connections.
             Self::PowerCut | Self::PowerFailure => &["host", "agent"],

@@ -13,9 +13,9 @@ use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::confirm::confirm_by_name;
 use crate::ctl::follow::Follower;
 use crate::ctl::gather::server_health;
-use crate::ctl::plan::upgrade::{WayBack, last_upgrade, record, stranded_upgrade, way_back, way_out};
+use crate::ctl::plan::upgrade::{WayBack, last_upgrade, way_back, way_out};
 use crate::ctl::plan::{Prompt, PromptAnswer};
-use crate::ctl::view::{ClusterTiming, Mode, ServerReport, ServerReports};
+use crate::ctl::view::{ClusterTiming, Mode, ServerReport, ServerReports, stranded_upgrade, upgrade_record};
 use crate::ctl::{Context, CtlError, Exit};
 
 /// How much longer than `ttl` the old version may take to accept writes.
@@ -67,7 +67,11 @@ const UNKNOWN: &str = "the way back is ordered, and it is not known how far the 
 
 /// Lets a replica with the old version take over, when the member with the new one has given the leader key up.
 async fn fail_over(session: &ClusterSession<'_>, view: &ClusterView, home: &MemberName) -> Result<(), CtlError> {
-    session.until(ClusterTiming::of(view).ttl + START_MARGIN, UNKNOWN, ClusterView::is_unlocked).await?;
+    // If `pg_upgrade` is still running and fails, the same member leads with the old version again.
+    let is_decided = |view: &ClusterView| view.is_unlocked() || stranded_upgrade(view).is_none();
+    if !session.until(ClusterTiming::of(view).ttl + START_MARGIN, UNKNOWN, is_decided).await?.is_unlocked() {
+        return Ok(());
+    }
     let request = FailoverKey { candidate: Some(home.clone()), ..FailoverKey::default() };
     let error = || CtlError::new("the request for the failover could not be written").next("repeat this command");
     session.write_failover(&request).await?.then_some(()).ok_or_else(error)
@@ -87,7 +91,7 @@ async fn conclude(
     };
     let after = follower.during(session, session.until(limit, UNKNOWN, leads)).await?;
     let version = match after.leader_member().filter(|_| leads(&after)) {
-        Some(leader) => replicas::working_version(&session.client()?, &leader).await,
+        Some(leader) => replicas::working_version(&session.client()?, leader).await,
         None => None,
     };
     let Some(version) = version else {
@@ -145,8 +149,8 @@ async fn order(
 ) -> Result<(), CtlError> {
     // The operator may have taken long to answer.
     let view = session.load().await?;
-    let state = |view: &ClusterView| (view.system_id(), record(view).map(|it| (it.to_id, it.back_to)));
-    let (is_same, later) = (state(&view) == state(before), record(&view).and_then(|it| it.later));
+    let state = |view: &ClusterView| (view.system_id(), upgrade_record(view).map(|it| (it.to_id, it.back_to)));
+    let (is_same, later) = (state(&view) == state(before), upgrade_record(&view).and_then(|it| it.later));
     if let Some((version, mut document)) = view.config.and_then(|key| Some((key.version, key.document?))) {
         document
             .insert(UPGRADE.to_owned(), json!(UpgradeRecord { back_to: Some(home.clone()), later, ..upgrade.clone() }));
