@@ -190,7 +190,10 @@ pub(crate) fn way_out(cluster: &str, view: &ClusterView) -> Result<WayBack, CtlE
         lacking => format!("lacks at least {} of the leader's WAL, which will be lost", bytes(lacking)),
     };
     let home = replica.name.clone();
-    Ok(WayBack { cost: format!("The new version has not led. {home} will lead with the old one, and {state}."), home })
+    Ok(WayBack {
+        cost: format!("Any write to the new version is lost. {home} will lead with the old one, and {state}."),
+        home,
+    })
 }
 
 /// How a cluster returns to its old version.
