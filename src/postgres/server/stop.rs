@@ -164,17 +164,18 @@ async fn stop_named(
         inner.installation.set_state(PostgresState::Stopping);
     }
     before_stop(inner, plan.mode, postmaster, cancel).await?;
+    // While the server is starting, the control file may still say `shut down`.
+    let must_report = plan.mode == StopMode::Fast
+        && matches!(cluster_state(inner).await, Some(ClusterState::Production | ClusterState::CrashRecovery));
     // A stop without a checkpoint is not planned: another member may have become the leader.
     if plan.mode == StopMode::Fast && !plan.checkpoint {
         shutdown_slot::create(inner).await;
+        // Nothing slow may follow before the signal: a standby that connects meanwhile ends the wait.
         let waited =
             inner.run_query(COMMIT_WAIT_LIMIT, |client| Box::pin(crate::postgres::query::commit_wait_ms(client)));
         *inner.installation.commit_wait_ms.lock() = waited.await.ok().flatten();
     }
     end_sessions(inner, plan.mode).await;
-    // While the server is starting, the control file may still say `shut down`.
-    let must_report = plan.mode == StopMode::Fast
-        && matches!(cluster_state(inner).await, Some(ClusterState::Production | ClusterState::CrashRecovery));
     let mut stopping = ServerStop { inner, postmaster, must_report, progress };
     stopping.signal(if plan.mode == StopMode::Fast { Signal::SIGINT } else { Signal::SIGQUIT })?;
     stopping.wait(plan, cancel).await?;
