@@ -5,7 +5,7 @@ use serde::Deserialize as _;
 use crate::cluster::upgrade::{LaterWork, UPGRADE, UpgradeRecord};
 use crate::cluster::{ClusterView, Role};
 
-/// The record of the last upgrade, whatever has become of it.
+/// Reads the record of the last upgrade. That upgrade may have failed, or an operator may have taken it back.
 pub fn upgrade_record(view: &ClusterView) -> Option<UpgradeRecord> {
     UpgradeRecord::deserialize(view.config_document()?.get(UPGRADE)?).ok()
 }

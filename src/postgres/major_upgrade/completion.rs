@@ -134,9 +134,12 @@ async fn interrupt(installation: &Installation, pid: i32, cancel: &CancellationT
     cancel.cancelled().await;
     loop {
         tokio::time::sleep(CANCEL_INTERVAL).await;
-        // If that fails, the statement has ended with its server, or is cancelled next time.
-        if let Ok(session) = installation.connect(&installation.superuser_params()).await {
-            let _ = session.execute("SELECT pg_catalog.pg_cancel_backend($1)", &[&pid]).await;
+        let cancelled = async {
+            let session = installation.connect(&installation.superuser_params()).await?;
+            session.execute("SELECT pg_catalog.pg_cancel_backend($1)", &[&pid]).await.map_err(failed)
+        };
+        if let Err(error) = cancelled.await {
+            tracing::warn!("the statement of backend {pid} was not cancelled; the agent tries again: {error}");
         }
     }
 }

@@ -170,7 +170,7 @@ async fn stop_named(
     // A stop without a checkpoint is not planned: another member may have become the leader.
     if plan.mode == StopMode::Fast && !plan.checkpoint {
         shutdown_slot::create(inner).await;
-        // Nothing slow may follow before the signal: a standby that connects meanwhile ends the wait.
+        // This query runs shortly before the signal, because a standby that connects in between confirms the commits.
         let waited =
             inner.run_query(COMMIT_WAIT_LIMIT, |client| Box::pin(crate::postgres::query::commit_wait_ms(client)));
         *inner.installation.commit_wait_ms.lock() = waited.await.ok().flatten();

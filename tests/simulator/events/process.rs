@@ -22,7 +22,7 @@ pub(crate) enum Process {
     SuspendServer(MemberIndex),
     SuspendMachine(MemberIndex),
     PowerOff(MemberIndex),
-    /// An image of the member's disk is taken, whatever its server does.
+    /// The simulation takes an image of the member's disk. Its server may be in any state.
     TakeImage(MemberIndex),
     /// The member loses power, and its disk returns to its last image. Does nothing without an image.
     ReturnFromImage(MemberIndex),
