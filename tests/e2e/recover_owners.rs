@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::backup::backups;
 use crate::harness::{AgentKind, Cluster, Store, stderr};
-use crate::many_objects::{create_shop, differences, dump, try_in, value_in};
+use crate::many_objects::{assert_sound, create_shop, differences, dump, try_in, value_in};
 use crate::versions::programs;
 
 const LONG: Duration = Duration::from_secs(90);
@@ -38,6 +38,44 @@ const AWKWARD: &str = "
     CREATE TABLE of_superuser (id int PRIMARY KEY CONSTRAINT to_keys REFERENCES keys); INSERT INTO of_superuser VALUES (1);
     CREATE INDEX computed ON of_superuser (checked(id));
     CREATE MATERIALIZED VIEW computed_rows AS SELECT checked(id) FROM of_superuser";
+
+/// Definitions that only a superuser can load, and that make PostgreSQL run the code of `app` while it does.
+const EVALUATED: &str = "
+    CREATE TABLE su_generated (i int, g int GENERATED ALWAYS AS (i + checked(1)) STORED); INSERT INTO su_generated VALUES (1);
+    CREATE TABLE su_constants (parts amount[] DEFAULT '{1}' CONSTRAINT no_seven CHECK (parts <> '{7}'));
+    CREATE TABLE mixed (i int CONSTRAINT positive CHECK (i > checked(0))) PARTITION BY RANGE (i);
+    CREATE TABLE mixed_1 PARTITION OF mixed FOR VALUES FROM (1) TO (9); INSERT INTO mixed VALUES (1);
+    CREATE INDEX mixed_index ON mixed ((i + checked(1))); ALTER TABLE mixed OWNER TO app; ALTER TABLE mixed_1 OWNER TO hr;
+    CREATE TABLE parent (i int, g int GENERATED ALWAYS AS (i + checked(1)) STORED); CREATE TABLE child () INHERITS (parent);
+    INSERT INTO child VALUES (1); ALTER TABLE parent OWNER TO app; ALTER TABLE child OWNER TO hr;
+    CREATE TABLE counted (id int PRIMARY KEY); CREATE STATISTICS of_app ON (id + checked(1)) FROM counted;
+    ALTER TABLE counted OWNER TO app; ALTER STATISTICS of_app OWNER TO app;
+    CREATE TABLE su_counted (id int CONSTRAINT to_counted REFERENCES counted);
+    CREATE STATISTICS su_statistics ON (id + checked(1)) FROM su_counted";
+
+/// What `recover` names of [`AWKWARD`] and [`EVALUATED`], because only a superuser could load it.
+const HELD: [&str; 11] = [
+    "INDEX public computed",
+    "to_keys",
+    "computed_rows",
+    "expression of column g of public.su_generated",
+    "default of column parts of public.su_constants",
+    "check no_seven of public.su_constants",
+    "check positive of public.mixed",
+    "INDEX public mixed_index",
+    "expression of column g of public.parent",
+    "to_counted",
+    "su_statistics",
+];
+
+/// Such definitions that cannot be left out, and a function of a superuser whose name `app` will take.
+const INDISPENSABLE: &str = "
+    CREATE TABLE su_key (i int) PARTITION BY RANGE ((i + checked(0)));
+    CREATE TABLE su_key_1 PARTITION OF su_key DEFAULT; INSERT INTO su_key VALUES (1);
+    CREATE TABLE su_bound (i amount) PARTITION BY LIST (i); CREATE TABLE su_bound_1 PARTITION OF su_bound FOR VALUES IN (1);
+    CREATE VIEW su_view AS SELECT '{1}'::amount[];
+    CREATE FUNCTION taken(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1';
+    CREATE TABLE su_taken (g int GENERATED ALWAYS AS (taken(1)) STORED)";
 
 async fn value(cluster: &Cluster, query: &str) -> String {
     value_in(cluster, 0, "shop", query).await
@@ -70,9 +108,13 @@ async fn everybody_gets_back_what_they_had_and_no_more() {
     cluster.run_ctl(&["restore-point", "whole"]);
     value(&cluster, "CREATE PUBLICATION sold FOR TABLE orders").await;
     value(&cluster, AWKWARD).await;
+    value(&cluster, EVALUATED).await;
     cluster.run_ctl(&["restore-point", "awkward"]);
+    value(&cluster, INDISPENSABLE).await;
+    cluster.run_ctl(&["restore-point", "indispensable"]);
 
     the_named_access_rule_is_added(&cluster).await;
+    what_cannot_be_left_out_is_refused(&cluster).await;
     tables_return_to_their_place(&cluster).await;
 
     cluster.sql(0, "DROP DATABASE shop WITH (FORCE)").await.unwrap();
@@ -82,22 +124,19 @@ async fn everybody_gets_back_what_they_had_and_no_more() {
         cluster.sql(0, statement).await.unwrap();
     }
     assert_eq!(differences(&original, &dump(&cluster, 0, &programs, "shop")), [""; 0], "{said}");
+    assert_sound(&cluster, 0, &programs, "shop").await;
     assert_eq!(value(&cluster, "SELECT has_database_privilege('analyst', 'shop', 'CONNECT')").await, "t");
 
     value(&cluster, "DROP OWNED BY temp; DROP ROLE temp").await;
     let (said, _) = recover(&cluster, &["--to-name", "awkward", "--database", "shop", "--into", "later"]);
-    for part in [
-        "role temp is gone",
-        "INDEX public words_plain (function unaccent",
-        "check words_word_check of words",
-        "INDEX public computed (it belongs to a superuser",
-        "to_keys (it belongs to a superuser",
-        "computed_rows (it belongs to a superuser",
-    ] {
-        assert!(said.contains(part), "{part}: {said}");
+    let others =
+        ["role temp is gone", "INDEX public words_plain (function unaccent", "check words_word_check of words"];
+    for part in HELD.map(|what| format!("{what} (only a superuser")).into_iter().chain(others.map(str::to_owned)) {
+        assert!(said.contains(&part), "{part}: {said}");
     }
     for (query, expected) in [
         ("SELECT simple FROM words", "Arger"),
+        ("SELECT concat(s.g, m.i, p.g) FROM su_generated s, mixed m, parent p", "212"),
         ("SELECT rolsuper OR rolcanlogin FROM pg_roles WHERE rolname = whoami()", "f"),
         ("SELECT hr.raise()", "hr"),
         ("SELECT count(*) FROM of_superuser, pg_indexes WHERE tablename IN ('keys', 'of_superuser')", "3"),
@@ -107,6 +146,27 @@ async fn everybody_gets_back_what_they_had_and_no_more() {
     ] {
         assert_eq!(value_in(&cluster, 0, "later", query).await, expected, "{query}");
     }
+    assert_eq!(cluster.count_in_log(0, "a superuser runs this"), 0, "{}", cluster.dump());
+}
+
+async fn what_cannot_be_left_out_is_refused(cluster: &Cluster) {
+    let at = ["--to-name", "indispensable"];
+    for (selection, what) in [
+        (["--table", "su_key"], "the partition key of su_key"),
+        (["--table", "su_bound"], "the partition key of su_bound"),
+        (["--database", "shop"], "rule _RETURN on view public.su_view"),
+    ] {
+        let said = stderr(&cluster.ctl(&[["recover", "e2e"], at, selection].concat()));
+        assert!(said.contains(what) && said.contains("--table copies other tables and single partitions"), "{said}");
+    }
+    let take = "DROP FUNCTION taken CASCADE; SET ROLE app;
+                CREATE FUNCTION taken(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT public.checked($1)'";
+    value(cluster, take).await;
+    let (said, _) = recover(cluster, &[at, ["--table", "su_key_1"], ["--table", "su_taken"]].concat());
+    for part in ["recovered.su_key_1: 1 row", "expression of column g of recovered.su_taken (only a superuser"] {
+        assert!(said.contains(part), "{part}: {said}");
+    }
+    value(cluster, "DROP SCHEMA recovered CASCADE; DROP TABLE su_counted").await;
 }
 
 /// Leaves only the rule that `recover` names for its temporary role.
@@ -158,7 +218,7 @@ async fn tables_return_to_their_place(cluster: &Cluster) {
         ),
         ("SELECT tablename FROM pg_publication_tables", "orders"),
         ("SELECT has_table_privilege('analyst', 'orders', 'UPDATE')", "t"),
-        ("SELECT count(*) FROM pg_statistic_ext", "1"),
+        ("SELECT count(*) FROM pg_statistic_ext WHERE stxrelid = 'orders'::regclass", "1"),
         ("SELECT count(*) FROM pg_indexes WHERE tablename LIKE 'Odd%' OR tablename = 'orders'", "5"),
         (
             "SELECT string_agg(tableowner, ' ' ORDER BY tablename) FROM pg_tables WHERE tablename IN ('logs_1', 'orders', 'salary')",

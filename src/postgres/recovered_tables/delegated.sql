@@ -1,25 +1,8 @@
--- The entries of a dump that may run the code of a database user: a check, a generated column, a domain, or a function
--- that PostgreSQL evaluates while it reads a definition. $1: the names of the cluster's superusers.
+-- Follows user_code.sql: the entries of a dump that may run the code of a database user.
 --
 -- Columns: the entry as contents::TocEntry::key, the owner unless that is a superuser, and the permissions that it needs.
 -- These are NULL if only a superuser could load it, so that it is left out.
-WITH RECURSIVE trusted AS (
-    SELECT oid FROM pg_roles WHERE rolname::text = ANY ($1::text[])
-), edges (from_class, from_id, to_class, to_id) AS MATERIALIZED (
-    SELECT refclassid, refobjid, classid, objid FROM pg_depend WHERE objid >= 16384 AND deptype <> 'e'
-    -- The code of a part runs when the whole is used.
-    UNION ALL SELECT 'pg_constraint'::regclass, oid, 'pg_type'::regclass, contypid FROM pg_constraint WHERE contypid <> 0
-    UNION ALL SELECT 'pg_constraint'::regclass, oid, 'pg_class'::regclass, conrelid FROM pg_constraint WHERE contype = 'c'
-    UNION ALL SELECT 'pg_attrdef'::regclass, oid, 'pg_class'::regclass, adrelid FROM pg_attrdef
-    UNION ALL SELECT 'pg_rewrite'::regclass, oid, 'pg_class'::regclass, ev_class FROM pg_rewrite
-    UNION ALL SELECT 'pg_statistic_ext'::regclass, oid, 'pg_class'::regclass, stxrelid FROM pg_statistic_ext
-    UNION ALL SELECT 'pg_class'::regclass, indexrelid, 'pg_class'::regclass, indrelid FROM pg_index
-    UNION ALL SELECT 'pg_class'::regclass, oid, 'pg_type'::regclass, reltype FROM pg_class WHERE relkind = 'c'
-), code (class, id) AS (
-    SELECT 'pg_proc'::regclass::oid, oid FROM pg_proc WHERE proowner NOT IN (TABLE trusted)
-    UNION SELECT 'pg_type'::regclass, oid FROM pg_type WHERE typtype = 'd' AND typowner NOT IN (TABLE trusted)
-    UNION SELECT to_class, to_id FROM code JOIN edges ON (from_class, from_id) = (class, id)
-), objects (class, id, owner, relation) AS (
+, objects (class, id, owner, relation) AS (
     -- Only the owner of both may join a table to its parent.
     SELECT 'pg_class'::regclass::oid, oid, relowner, oid FROM pg_class c WHERE relkind <> 'c' AND NOT EXISTS (
         SELECT FROM pg_inherits JOIN pg_class p ON p.oid = inhparent WHERE inhrelid = c.oid AND p.relowner <> c.relowner)
@@ -41,11 +24,19 @@ WITH RECURSIVE trusted AS (
     SELECT indexrelid, indrelid FROM pg_index WHERE (indexprs IS NOT NULL OR indpred IS NOT NULL) AND EXISTS (
         SELECT FROM pg_depend WHERE (classid, objid) = ('pg_class'::regclass, indexrelid)
         AND refclassid <> 'pg_class'::regclass AND (refclassid, refobjid) IN (TABLE code))
+), planned (relation) AS (
+    -- The planner evaluates the expressions of a table's indexes and statistics.
+    SELECT root FROM trees WHERE member IN (
+        SELECT relation FROM computed
+        UNION ALL SELECT stxrelid FROM pg_statistic_ext WHERE ('pg_statistic_ext'::regclass::oid, oid, 0) IN (TABLE callers))
 ), held (key, relation) AS (
     SELECT concat_ws(' ', 'pg_class'::regclass::oid, index), relation FROM computed
-    -- The check of a foreign key plans a query, for which the planner evaluates the expressions of indexes.
-    UNION ALL SELECT concat_ws(' ', 'pg_constraint'::regclass::oid, oid), conrelid FROM pg_constraint JOIN computed
-        ON (contype = 'x' AND conindid = index) OR (contype = 'f' AND confrelid = relation)
+    UNION ALL SELECT concat_ws(' ', 'pg_statistic_ext'::regclass::oid, oid), stxrelid FROM pg_statistic_ext
+        WHERE ('pg_statistic_ext'::regclass::oid, oid, 0) IN (TABLE callers)
+    -- A foreign key plans a query. A check has an entry of its own if it is added to the rows later.
+    UNION ALL SELECT concat_ws(' ', 'pg_constraint'::regclass::oid, oid), conrelid FROM pg_constraint
+        WHERE contype = 'x' AND conindid IN (SELECT index FROM computed) OR contype = 'f' AND confrelid IN (TABLE planned)
+           OR contype = 'c' AND convalidated AND ('pg_constraint'::regclass::oid, oid, 0) IN (TABLE callers)
     UNION ALL SELECT concat_ws(' ', 'MATERIALIZED VIEW DATA', nspname, relname, pg_get_userbyid(relowner)), c.oid
         FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
         WHERE relkind = 'm' AND ('pg_class'::regclass::oid, c.oid) IN (TABLE code)
@@ -77,4 +68,4 @@ SELECT key, CASE WHEN owner NOT IN (TABLE trusted) THEN pg_get_userbyid(owner)::
         JOIN pg_depend d ON (d.classid, d.objid) = (c, i), pg_identify_object(d.refclassid, d.refobjid, 0) o
         WHERE d.refobjid >= 16384 AND o.schema IS NOT NULL)
 FROM entries
-UNION ALL SELECT key, NULL, NULL FROM held JOIN pg_class c ON c.oid = relation WHERE relowner IN (TABLE trusted)
+UNION ALL SELECT key, NULL, NULL FROM held WHERE relation IN (TABLE by_superuser)

@@ -13,11 +13,8 @@ use crate::postgres::programs::Program;
 use crate::postgres::{PgError, blocking};
 
 use super::contents::{self, Delegation, Run, TocEntry};
+use super::user_code::{Distrust, HELD};
 use super::{Transfer, connect, failed, loader, refused, texts, user_code};
-
-const DELEGATED: &str = include_str!("delegated.sql");
-
-const SUPERUSERS: &str = "SELECT rolname::text FROM pg_roles WHERE rolsuper";
 
 /// The tables that hold rows, in the schema `$1` or in all.
 const TABLES: &str = "SELECT format('%I.%I', nspname, relname) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
@@ -49,12 +46,13 @@ pub(super) async fn load(
     schema: Option<&str>,
     reset: impl Future<Output = Result<(), PgError>>,
 ) -> Result<Loaded, PgError> {
-    let mut rows = BTreeMap::new();
+    let distrust = Distrust::read(&connect(transfer.installation, into).await?).await?;
+    let (mut rows, mut left_out) = (BTreeMap::new(), distrust.remove_evaluated(transfer.copy, schema).await?);
     for table in texts(&transfer.copy.query(TABLES, &[&schema]).await.map_err(failed)?) {
         rows.insert(table.clone(), count(transfer.copy, &table).await?);
     }
-    let why = match attempt(transfer, into, schema, &rows).await {
-        Ok(left_out) => return Ok(Loaded { rows, left_out }),
+    let why = match attempt(transfer, (into, &distrust), schema, &rows).await {
+        Ok(more) => return Ok(Loaded { rows, left_out: [left_out, more].concat() }),
         Err(error @ PgError::Program { .. }) => error,
         Err(error) => return Err(error),
     };
@@ -64,9 +62,9 @@ pub(super) async fn load(
     }
     tracing::warn!("the tables are copied again, without {}: {why}", removed.join(", "));
     reset.await?;
-    let left_out = attempt(transfer, into, schema, &rows).await?;
-    let removed = removed.into_iter().map(|what| format!("{what} (the tables could not be loaded with it)"));
-    Ok(Loaded { rows, left_out: removed.chain(left_out).collect() })
+    left_out.extend(removed.into_iter().map(|what| format!("{what} (the tables could not be loaded with it)")));
+    left_out.extend(attempt(transfer, (into, &distrust), schema, &rows).await?);
+    Ok(Loaded { rows, left_out })
 }
 
 async fn count(session: &PgSession, table: &str) -> Result<i64, PgError> {
@@ -76,14 +74,13 @@ async fn count(session: &PgSession, table: &str) -> Result<i64, PgError> {
 /// Returns what was left out.
 async fn attempt(
     transfer: &Transfer<'_>,
-    into: &str,
+    (into, distrust): (&str, &Distrust),
     schema: Option<&str>,
     rows: &BTreeMap<String, i64>,
 ) -> Result<Vec<String>, PgError> {
     let target = connect(transfer.installation, into).await?;
-    let superusers = texts(&target.query(SUPERUSERS, &[]).await.map_err(failed)?);
     let (mut delegated, mut held) = (HashMap::new(), HashSet::new());
-    for row in transfer.copy.query(DELEGATED, &[&superusers]).await.map_err(failed)? {
+    for row in distrust.delegated(transfer.copy).await? {
         let key = contents::key(row.get(0));
         match row.get::<_, Option<Vec<String>>>(2).map(|grants| grants.into_iter().collect()) {
             Some(grants) => drop(delegated.insert(key, Delegation { owner: row.get(1), grants })),
@@ -154,8 +151,7 @@ impl Loading<'_> {
 
     async fn restore(&mut self, entries: Vec<TocEntry>, is_ordered: bool) -> Result<(), PgError> {
         let (held, entries): (Vec<_>, _) = entries.into_iter().partition(|entry| self.held.contains(&entry.key()));
-        let why = "it belongs to a superuser, and would run the code of another role";
-        self.left_out.extend(held.iter().map(|entry| format!("{} ({why})", entry.name())));
+        self.left_out.extend(held.iter().map(|entry| format!("{} ({HELD})", entry.name())));
         for run in contents::runs(entries, &self.delegated, is_ordered) {
             self.run(&run).await?;
         }
@@ -181,8 +177,8 @@ impl Loading<'_> {
             let program = self.program("pg_restore", Some(&params))?;
             // PostGIS refuses to be created while pgaudit logs.
             let has_postgis = run.entries.iter().any(|entry| entry.name().starts_with("EXTENSION - postgis"));
-            let options =
-                format!("-c session_replication_role=replica{}", if has_postgis { " -c pgaudit.log=none" } else { "" });
+            let audit = if has_postgis { " -c pgaudit.log=none" } else { "" };
+            let options = format!("-c session_replication_role=replica -c constraint_exclusion=off{audit}");
             return self.execute(run, program.env("PGOPTIONS", options)).await;
         };
         let loaded = async {

@@ -1,9 +1,25 @@
-//! Keeps the code of database users from running in the restored copy, which a superuser changes and reads.
+//! Keeps the code of database users from running with a superuser's rights: in the restored copy, which a superuser
+//! changes and reads, and in the database that is filled.
+
+use tokio_postgres::Row;
 
 use crate::postgres::PgError;
 use crate::postgres::connection::PgSession;
 
-use super::{failed, run_each};
+use super::{failed, refused, run_each, texts};
+
+const DELEGATED: &str = concat!(include_str!("user_code.sql"), include_str!("delegated.sql"));
+const EVALUATED: &str = concat!(include_str!("user_code.sql"), include_str!("evaluated.sql"));
+
+const SUPERUSERS: &str = "SELECT rolname::text FROM pg_roles WHERE rolsuper";
+
+/// The functions and domains of the other roles. One may have taken a name that was a superuser's in the backup.
+const OF_USERS: &str = "
+    SELECT p.oid::regproc::text FROM pg_proc p JOIN pg_roles r ON r.oid = proowner WHERE NOT rolsuper UNION
+    SELECT t.oid::regtype::text FROM pg_type t JOIN pg_roles r ON r.oid = typowner WHERE NOT rolsuper AND typtype = 'd'";
+
+/// Why an object is not copied.
+pub(super) const HELD: &str = "only a superuser could load it, and it would run the code of another role";
 
 /// The planner calls immutable and stable functions, for example those in the predicate of an index. It also parses the
 /// body of a function in SQL, which checks the domains of its constants, unless that is `SECURITY DEFINER`.
@@ -56,4 +72,40 @@ pub(super) async fn while_enabled(
 /// Removes the expressions that run when a row is loaded. Generated columns keep their values. Returns what they were.
 pub(super) async fn remove_from_tables(copy: &PgSession, schema: Option<&str>) -> Result<Vec<String>, PgError> {
     run_each(copy, &copy.query(EXPRESSIONS, &[&schema]).await.map_err(failed)?).await
+}
+
+/// Whose code a superuser must not run in the database that is filled: the parameters of `user_code.sql`.
+pub(super) struct Distrust {
+    superusers: Vec<String>,
+    of_users: Vec<String>,
+}
+
+impl Distrust {
+    pub(super) async fn read(target: &PgSession) -> Result<Self, PgError> {
+        let superusers = texts(&target.query(SUPERUSERS, &[]).await.map_err(failed)?);
+        Ok(Self { superusers, of_users: texts(&target.query(OF_USERS, &[]).await.map_err(failed)?) })
+    }
+
+    /// The rows of `delegated.sql`.
+    pub(super) async fn delegated(&self, copy: &PgSession) -> Result<Vec<Row>, PgError> {
+        copy.query(DELEGATED, &[&self.superusers, &self.of_users]).await.map_err(failed)
+    }
+
+    /// Removes the definitions of `evaluated.sql` from the copy, and returns their descriptions. Generated columns keep
+    /// their values. Fails if one cannot be removed.
+    pub(super) async fn remove_evaluated(
+        &self,
+        copy: &PgSession,
+        schema: Option<&str>,
+    ) -> Result<Vec<String>, PgError> {
+        let rows = copy.query(EVALUATED, &[&self.superusers, &self.of_users, &schema]).await.map_err(failed)?;
+        let needed = rows.iter().filter(|row| row.get::<_, Option<&str>>(0).is_none());
+        if let Some(what) = needed.map(|row| row.get::<_, String>(1)).reduce(|all, one| format!("{all}, {one}")) {
+            return Err(refused(format!(
+                "this cannot be copied, because {HELD}: {what}. --table copies other tables and single partitions; \
+                 pgherdctl clone restores everything in a new cluster"
+            )));
+        }
+        Ok(run_each(copy, &rows).await?.iter().map(|what| format!("{what} ({HELD})")).collect())
+    }
 }
