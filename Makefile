@@ -29,7 +29,7 @@ help:
 	@echo
 	@echo 'make test-witnesses    faults of a leader with `fast_failover`, with times (needs root; takes hours, or give ROUNDS=5)'
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
-	@echo 'make test-upgrade      major upgrades of six pairs of versions under load, with times, and agents killed at each step'
+	@echo 'make test-upgrade      major upgrades between all versions, some under load with times, and agents killed at each step'
 	@echo 'make test-large        roll, recover and upgrade with 8 GB under load, with times (needs 50 GB in /tmp)'
 	@echo 'make test-install      runs the demo after `cargo install --git` of the last commit, and from its package'
 	@echo 'make test-container    runs three members from the container image (needs root)'
@@ -120,7 +120,7 @@ test-witnesses: setup-test
 
 test-upgrade: export PGHERD_TEST_NO_SKIP := 1
 test-upgrade: setup-test
-	$(CARGO) test --test e2e -- --ignored --nocapture --test-threads 1 upgrade:: upgrade_versions::
+	$(CARGO) test --test e2e -- --ignored --nocapture --test-threads 1 upgrade:: upgrade_members:: upgrade_versions::
 
 test-large: export PGHERD_TEST_NO_SKIP := 1
 test-large: setup-test

@@ -302,7 +302,7 @@ impl Upgrades {
             let inventory = Inventory::of_cluster(installation).await?;
             done("everything is prepared");
             self.wait_for_go(cancel).await?;
-            major_upgrade::refuse(&major_upgrade::lost_replication(installation, order).await?)?;
+            major_upgrade::refuse(&major_upgrade::losses_of_server(installation, order).await?)?;
             major_upgrade::drop_unneeded(installation, order).await?;
             let timeline = self.shared.read(|state| state.instance.monitor.as_ref()?.timeline);
             let begun = ((SystemClock.now_ms(), timeline), Instant::now());

@@ -22,6 +22,11 @@ use super::pgpass::ConnParams;
 use super::programs::{Program, ProgramOutput};
 use super::{PgError, blocking, conf, shared_tablespaces, version};
 
+const PORT: u16 = 5432;
+
+/// Only the server's own user can reach the socket.
+const TRUST: &str = "local all all trust\nlocal replication all trust\n";
+
 /// How often a connection to the server is tried.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -41,6 +46,8 @@ pub(super) struct IsolatedServer<'a> {
     pub(super) runtime_dir: PathBuf,
     /// The programs of another major version than the cluster's.
     programs: Option<PathBuf>,
+    /// The number in the name of its socket.
+    port: u16,
     args: Vec<String>,
     /// Recovery needs the configured libraries.
     needs_libraries: AtomicBool,
@@ -59,7 +66,7 @@ impl<'a> IsolatedServer<'a> {
         let here = data_dir.clone();
         blocking(move || shared_tablespaces::forbid_new(&here)).await?;
         let (programs, needs_libraries) = (None, AtomicBool::new(false));
-        Ok(Self { installation, data_dir, runtime_dir, programs, args, needs_libraries })
+        Ok(Self { installation, data_dir, runtime_dir, programs, port: PORT, args, needs_libraries })
     }
 
     /// Uses the programs in this directory.
@@ -95,29 +102,51 @@ impl<'a> IsolatedServer<'a> {
         self
     }
 
-    /// Starts the server of a new cluster, calls `ask` with a connection of `user` if the access rules allow one, and
-    /// stops the server. `is_trusted`: with rules that do. The inner error is what the server said instead of starting.
+    /// Makes this server a standby of `primary`, to which it logs in as `user`. It reads no archive, and has no delay.
+    pub(super) fn following(mut self, primary: &Self, user: &str) -> Self {
+        self.port = primary.port + 1;
+        let mut params = primary.params_of(user);
+        // Those for TLS would need secrets, and have no effect on a socket.
+        params.credentials.options.clear();
+        let own = [format!("port={}", self.port), format!("primary_conninfo={}", params.text())];
+        let settings = ["hot_standby=on", "restore_command=", "recovery_min_apply_delay=0"].map(str::to_owned);
+        self.args.extend(settings.into_iter().chain(own).flat_map(|setting| ["-c".to_owned(), setting]));
+        self
+    }
+
+    /// Starts the server of a new cluster, calls `ask` with the outcome of a login of `user`, and shuts the server
+    /// down. `is_trusted`: with access rules that allow the login. The inner error is what the server said instead of
+    /// starting, or its first complaint if `ask` has no answer.
     pub(super) async fn try_start<T>(
         &self,
         user: &str,
         is_trusted: bool,
-        ask: impl AsyncFnOnce(Option<PgSession>) -> Result<T, PgError>,
+        ask: impl AsyncFnOnce(Result<PgSession, PgError>) -> Result<Option<T>, PgError>,
         cancel: &CancellationToken,
     ) -> Result<Result<T, String>, PgError> {
         let trust = format!("hba_file={}", self.runtime_dir.join("pg_hba.conf").display());
-        let (program, stop) = (self.program(&[trust.as_str()][..usize::from(is_trusted)]), cancel.child_token());
-        let mut params = self.params(Some("postgres"));
-        params.credentials.username = Some(user.to_owned());
-        let mut running = std::pin::pin!(program.run(&stop));
+        let (program, params) = (self.program(&[trust.as_str()][..usize::from(is_trusted)]), self.params_of(user));
+        let mut running = std::pin::pin!(program.run(cancel));
         let answer = tokio::select! {
             biased;
             ended = &mut running => return Ok(Err(last_words(&ended?))),
-            answer = async { ask(connect_when_ready(&params).await.ok()).await } => answer,
+            answer = async { ask(connect_when_ready(&params).await).await } => answer,
         };
-        stop.cancel();
-        // The program reports the cancellation as an error. The caller kills what is left when it discards the data.
-        let _ = running.await;
-        answer.map(Ok)
+        let ended = self.shut_down(running, cancel).await;
+        let (answer, ended) = (answer?, ended?);
+        Ok(answer.ok_or_else(|| first_complaint(&ended)))
+    }
+
+    async fn shut_down(
+        &self,
+        running: impl Future<Output = Result<ProgramOutput, PgError>>,
+        cancel: &CancellationToken,
+    ) -> Result<ProgramOutput, PgError> {
+        let data_dir = self.data_dir.display().to_string();
+        let stop = Program::new(self.program_path("pg_ctl"));
+        let stop = stop.args(["stop", "-m", "fast", "-w", "-t", "86400", "-D", &data_dir]);
+        // If `pg_ctl` fails, the server is killed.
+        Ok(tokio::try_join!(stop.run_ok(cancel), running)?.1)
     }
 
     /// The path of a program for the version of the data.
@@ -151,14 +180,8 @@ impl<'a> IsolatedServer<'a> {
             ended = &mut running => return Err(exit_error(&ended?)),
             answer = ask(session) => answer,
         };
-        let data_dir = self.data_dir.display().to_string();
-        let stop = Program::new(self.program_path("pg_ctl"));
-        let stop = stop.args(["stop", "-m", "fast", "-w", "-t", "86400", "-D", &data_dir]);
-        let (stopped, ended) = tokio::join!(stop.run_ok(cancel), running);
-        let answer = answer?;
-        stopped?;
-        ended?;
-        Ok(answer)
+        let ended = self.shut_down(running, cancel).await;
+        answer.and_then(|answer| ended.map(|_| answer))
     }
 
     fn program(&self, more: &[&str]) -> Program {
@@ -183,8 +206,15 @@ impl<'a> IsolatedServer<'a> {
     /// The parameters of a connection to a database; `None`: to the configured one.
     pub(super) fn params(&self, database: Option<&str>) -> ConnParams {
         let mut params = self.installation.superuser_params_on_socket();
-        (params.host, params.port) = (Some(self.runtime_dir.display().to_string()), Some(5432));
+        (params.host, params.port) = (Some(self.runtime_dir.display().to_string()), Some(self.port));
         params.dbname = database.map(str::to_owned).or(params.dbname);
+        params
+    }
+
+    /// The same for a new cluster, which has only the user that `initdb` has created.
+    fn params_of(&self, user: &str) -> ConnParams {
+        let mut params = self.params(Some("postgres"));
+        params.credentials.username = Some(user.to_owned());
         params
     }
 }
@@ -213,13 +243,19 @@ fn last_words(ended: &ProgramOutput) -> String {
     words.take(6).map(str::to_owned).reduce(|all, one| format!("{all}; {one}")).unwrap_or_else(|| ended.detail())
 }
 
+/// The first error of a server that has run, except those of its start and its shutdown.
+fn first_complaint(ended: &ProgramOutput) -> String {
+    let errors = ended.stderr.lines().filter_map(|line| line.split_once("FATAL:").or(line.split_once("ERROR:")));
+    let is_usual = |words: &&str| words.starts_with("the database system is") || words.starts_with("terminating");
+    errors.map(|(_, words)| words.trim()).find(|words| !is_usual(words)).unwrap_or("it has logged no error").to_owned()
+}
+
 /// Creates the directory for the sockets and the configuration of isolated servers. Returns its path.
 pub(super) async fn write_runtime_files(installation: &Installation) -> Result<PathBuf, PgError> {
     let runtime_dir = Path::new(&BackupConfig::directory(&installation.config().data_dir)).join("beside");
     blocking(move || {
         runtime_dir.parent().into_iter().chain([runtime_dir.as_path()]).try_for_each(create_own_directory)?;
-        // Only the server's own user can reach the socket.
-        for (name, text) in [("pg_hba.conf", "local all all trust\n"), ("pg_ident.conf", ""), ("postgresql.conf", "")] {
+        for (name, text) in [("pg_hba.conf", TRUST), ("pg_ident.conf", ""), ("postgresql.conf", "")] {
             conf::write::replace(&runtime_dir.join(name), text, 0o600)?;
         }
         Ok(runtime_dir)
@@ -244,7 +280,7 @@ fn arguments(config: &PostgresConfig, data_dir: &Path, runtime_dir: &Path, repla
         ("unix_socket_directories", runtime_dir.display().to_string()),
         ("unix_socket_permissions", "0700".to_owned()),
         ("listen_addresses", String::new()),
-        ("port", "5432".to_owned()),
+        ("port", PORT.to_string()),
         ("ssl", "off".to_owned()),
         // With `on`, finished segments are marked as ready, and the cluster's server archives them later.
         ("archive_mode", if replaces_data_dir { "on" } else { "off" }.to_owned()),

@@ -36,7 +36,7 @@ mod rehearsal;
 pub use completion::{collect_statistics, commit, find_outdated, later_work, refresh_databases};
 use conversion::{ClusterProperties, Conversion, missing_library};
 pub use inventory::Inventory;
-pub use losses::{lost_replication, subscriptions};
+pub use losses::{losses_of_server, subscriptions};
 pub use old_data::{delete_old_data, find_old_data};
 pub(super) use old_data::{keep as keep_old_data, put_back as put_back_old_data, take_own_files_along};
 pub(super) use own_files::follow;
@@ -101,7 +101,7 @@ pub async fn prepare(
     cancel: &CancellationToken,
 ) -> Result<SystemId, PgError> {
     let mut obstacles = obstacles_of_member(installation, order, (programs, true), cancel).await?;
-    obstacles.extend(lost_replication(installation, order).await?);
+    obstacles.extend(losses_of_server(installation, order).await?);
     obstacles.extend(inventory::known_losses(installation, &order.accepted_losses).await?);
     refuse(&obstacles)?;
     let session = installation.connect(&installation.superuser_params()).await?;

@@ -98,6 +98,7 @@ mod synchronous;
 mod tls;
 mod unusable_server;
 mod upgrade;
+mod upgrade_advice;
 mod upgrade_backups;
 mod upgrade_failures;
 mod upgrade_members;

@@ -27,6 +27,11 @@ pub fn install(cluster: &Cluster, versions: &[u32]) -> Option<()> {
     Some(())
 }
 
+/// Whether a series of upgrades has this pair of versions. `PGHERD_UPGRADE=13-18,14-15` leaves only these.
+pub fn is_selected(from: u32, to: u32) -> bool {
+    std::env::var("PGHERD_UPGRADE").map_or(true, |pairs| pairs.contains(&format!("{from}-{to}")))
+}
+
 /// What is beside the data directory.
 fn directories(cluster: &Cluster) -> Vec<String> {
     let names = std::fs::read_dir(cluster.path("")).unwrap().map(|entry| entry.unwrap().file_name());

@@ -12,13 +12,17 @@ use crate::upgrade_members::{UPGRADE, assert_says, run};
 
 const LONG: Duration = Duration::from_secs(90);
 
+/// While this file exists, backups fail.
+pub const NO_BACKUP: &str = "no-backup";
+
 /// Its list has neither timelines nor system identifiers.
 const SCRIPT: &str = r#"
 set -e
 mkdir -p "$ROOT/repository/$STANZA/wal"
 cd "$ROOT/repository/$STANZA"
 case "$1" in
-create) "$ROOT/pg$(cat "$2/PG_VERSION")/bin/pg_basebackup" -X none -c fast -D "copy$$"
+create) test ! -e "$ROOT/no-backup"
+        "$ROOT/pg$(cat "$2/PG_VERSION")/bin/pg_basebackup" -X none -c fast -D "copy$$"
         echo "{\"name\": \"copy$$\", \"ended\": $(date +%s)}" >>list ;;
 list) touch list; cat list ;;
 restore) cp -a "$2/." "$3" ;;
@@ -27,7 +31,8 @@ get) cp "wal/$2" "$3" ;;
 esac
 "#;
 
-fn section(cluster: &Cluster) -> Value {
+/// The section `backup` for the script, with the directory `repository`.
+pub fn section(cluster: &Cluster) -> Value {
     let script = cluster.write_script("backup.sh", SCRIPT);
     let command = |args: &str| format!("sh {} {args}", script.display());
     json!({

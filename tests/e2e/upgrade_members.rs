@@ -8,25 +8,26 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::harness::{AgentKind, Cluster, PASSWORD, Store, stderr, stdout};
-use crate::many_objects::{create_shop, differences, dump, value_in};
-use crate::upgrade::{install, wait_for_version};
+use crate::many_objects::{assert_sound, create_shop, differences, dump, has_icu, value_in};
+use crate::upgrade::{install, is_selected, wait_for_version};
 use crate::versions::programs;
 
 const LONG: Duration = Duration::from_secs(90);
 
 pub const UPGRADE: [&str; 5] = ["upgrade", "--to", "18", "--confirm", "e2e"];
 
-/// Indexes that must be rebuilt. That of `slow` takes longer than the agent's usual statements may, and those of
-/// `changed` and `reversed` have functions whose results have changed.
-const INDEXES: &str = "
-    CREATE TABLE texts (t text); INSERT INTO texts VALUES ('Ärger');
-    CREATE INDEX ON texts USING gin (to_tsvector('simple', t));
+/// Two indexes whose collations have changed. That of `slow` takes longer than the agent's usual statements may.
+const COLLATED: &str = "
     CREATE FUNCTION slowly(text) RETURNS text IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN $1; END $$;
     CREATE TABLE slow (t text COLLATE \"und-x-icu\"); INSERT INTO slow VALUES ('a');
     CREATE INDEX slow_index ON slow (slowly(t));
     CREATE OR REPLACE FUNCTION slowly(text) RETURNS text IMMUTABLE LANGUAGE plpgsql
       AS $$ BEGIN PERFORM pg_catalog.pg_sleep(2.5); RETURN $1; END $$;
-    UPDATE pg_collation SET collversion = '1' WHERE collname IN ('und-x-icu', 'own');
+    UPDATE pg_collation SET collversion = '1' WHERE collname IN ('und-x-icu', 'own')";
+
+/// Two indexes with functions whose results have changed, and a kind of object that `recover` does not copy.
+const INDEXES: &str = "
+    CREATE PUBLICATION sold FOR TABLE orders;
     CREATE FUNCTION shifted(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN $1; END $$;
     CREATE TABLE changed AS SELECT 1 AS i;
     CREATE INDEX ON changed (shifted(i));
@@ -36,10 +37,10 @@ const INDEXES: &str = "
     CREATE TABLE reversed AS SELECT generate_series(1, 10) AS i; CREATE INDEX ON reversed (i own_ops);
     CREATE OR REPLACE FUNCTION compared(int, int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT btint4cmp($1, $2)'";
 
-async fn started(members: usize, old: u32) -> Option<(Cluster, usize)> {
+async fn started(members: usize, old: u32, new: u32) -> Option<(Cluster, usize)> {
     let settings = json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 5});
     let mut cluster = Cluster::new(Store::Etcd, &vec![AgentKind::Pgherd; members], settings);
-    install(&cluster, &[old, 18])?;
+    install(&cluster, &[old, new])?;
     (0..members).for_each(|i| cluster.start(i));
     cluster.wait_healthy(LONG).await;
     let leader = cluster.settled_leader(LONG).await;
@@ -61,35 +62,57 @@ pub fn assert_says((code, said): &(Option<i32>, String), expected: i32, parts: &
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_member_keeps_its_files_and_gives_the_same_answers() {
-    let Some((cluster, leader)) = started(3, 15).await else { return };
+    upgrade_the_shop(15, 18).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "`make test-upgrade` runs it"]
+async fn each_pair_of_versions_gives_the_same_answers() {
+    for (from, to) in (13..18).flat_map(|from| (from + 1..=18).map(move |to| (from, to))) {
+        if is_selected(from, to) {
+            upgrade_the_shop(from, to).await;
+        }
+    }
+}
+
+async fn upgrade_the_shop(from: u32, to: u32) {
+    let Some((cluster, leader)) = started(3, from, to).await else { return };
     create_shop(&cluster, leader).await;
-    value_in(&cluster, leader, "shop", INDEXES).await;
+    if from < 14 {
+        // `pg_upgrade` refuses it.
+        value_in(&cluster, leader, "shop", "DROP CONVERSION own").await;
+    }
+    let has_icu = has_icu(&cluster, leader).await;
+    value_in(&cluster, leader, "shop", &format!("{INDEXES}; {}", if has_icu { COLLATED } else { "" })).await;
     for i in 0..3 {
         cluster.make_dir(&format!("data-n{i}/certs"));
         fs::write(cluster.path(&format!("data-n{i}/certs/own.key")), format!("key {i}")).unwrap();
         symlink("certs/own.key", cluster.path(&format!("data-n{i}/current.key"))).unwrap();
         cluster.sql(i, &format!("ALTER SYSTEM SET work_mem = '{}MB'", 11 + i)).await.unwrap();
     }
-    let new_programs = programs(18).unwrap();
+    let new_programs = programs(to).unwrap();
     let before = dump(&cluster, leader, &new_programs, "shop");
-    let file = "SELECT pg_relation_filenode('slow_index')";
-    let old_file = value_in(&cluster, leader, "shop", file).await;
-    assert_says(&run(&cluster, &["upgrade", "--to", "18", "--rehearse"]), 0, &["are rebuilt: 5"]);
-    assert_says(&run(&cluster, &UPGRADE), 0, &["are rebuilt: 5", "extensions, indexes and statistics are complete"]);
+    let files = "SELECT string_agg(relfilenode::text, ' ') FROM pg_class \
+                 WHERE relname IN ('slow_index', 'changed_shifted_idx', 'reversed_i_idx')";
+    let (old_files, version) = (value_in(&cluster, leader, "shop", files).await, to.to_string());
+    assert_says(&run(&cluster, &["upgrade", "--to", &version, "--rehearse"]), 0, &["are rebuilt: "]);
+    let upgraded = run(&cluster, &["upgrade", "--to", &version, "--confirm", "e2e"]);
+    assert_says(&upgraded, 0, &["are rebuilt: ", "extensions, indexes and statistics are complete"]);
 
-    assert_ne!(value_in(&cluster, leader, "shop", file).await, old_file);
-    let end = value_in(&cluster, leader, "shop", "SELECT pg_current_wal_lsn()").await;
+    let new_files = value_in(&cluster, leader, "shop", files).await;
+    assert!(old_files.split(' ').all(|file| !new_files.contains(file)), "{old_files}, {new_files}");
     for i in 0..3 {
-        let replayed = format!("SELECT coalesce(pg_last_wal_replay_lsn() >= '{end}', true)");
-        cluster.until("the replay", LONG, async || value_in(&cluster, i, "shop", &replayed).await == "t").await;
+        wait_for_replay(&cluster, leader, i).await;
         let link = cluster.path(&format!("data-n{i}/current.key"));
         assert_eq!((link.is_symlink(), fs::read_to_string(&link).unwrap()), (true, format!("key {i}")));
         for (query, expected) in [
             ("SHOW work_mem", format!("{}MB", 11 + i).as_str()),
-            ("SELECT count(*) FROM texts WHERE to_tsvector('simple', t) @@ to_tsquery('simple', 'Ärger')", "1"),
             ("SELECT count(*) FROM changed WHERE shifted(i) = 2", "1"),
             ("SELECT count(*) FROM pg_index WHERE NOT indisvalid", "0"),
-            ("SELECT collversion = pg_collation_actual_version(oid) FROM pg_collation WHERE collname = 'own'", "t"),
+            (
+                "SELECT collversion IS NOT DISTINCT FROM pg_collation_actual_version(oid) FROM pg_collation WHERE collname = 'own'",
+                "t",
+            ),
         ] {
             assert_eq!(
                 value_in(&cluster, i, "shop", &format!("SET enable_seqscan = off; {query}")).await,
@@ -97,14 +120,58 @@ async fn each_member_keeps_its_files_and_gives_the_same_answers() {
                 "n{i}: {query}"
             );
         }
-        assert_eq!(differences(&before, &dump(&cluster, i, &new_programs, "shop")), [""; 0], "n{i}");
+        assert_eq!(differences(&before, &dump(&cluster, i, &new_programs, "shop")), [""; 0], "{from} to {to}, n{i}");
         assert_eq!(cluster.count_in_log(i, "all data are copied"), 0, "{}", cluster.dump());
     }
+    // Its function would only take time.
+    value_in(
+        &cluster,
+        leader,
+        "shop",
+        "CREATE OR REPLACE FUNCTION slowly(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT $1'",
+    )
+    .await;
+    for i in (leader..leader + 3).map(|i| i % 3) {
+        wait_for_replay(&cluster, leader, i).await;
+        assert_sound(&cluster, i, &new_programs, "shop").await;
+    }
+}
+
+async fn wait_for_replay(cluster: &Cluster, leader: usize, member: usize) {
+    let end = value_in(cluster, leader, "postgres", "SELECT pg_current_wal_lsn()").await;
+    let replayed = format!("SELECT NOT pg_is_in_recovery() OR pg_last_wal_replay_lsn() >= '{end}'");
+    cluster.until("the replay", LONG, async || value_in(cluster, member, "postgres", &replayed).await == "t").await;
+}
+
+/// Only a login and a standby load these libraries. PostgreSQL 18 has no `adminpack`.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_new_version_must_accept_a_login_and_follow_as_a_standby() {
+    let Some((cluster, leader)) = started(2, 15, 18).await else { return };
+    let (replica, unrehearsed) = (1 - leader, [UPGRADE.as_slice(), &["--without-rehearsal"]].concat());
+    cluster.sql(leader, "CREATE ROLE \"R r\"").await.unwrap();
+    for (member, object, words) in [
+        (replica, "SYSTEM", format!("on n{replica}, PostgreSQL 18 accepts no login")),
+        (leader, "SYSTEM", "PostgreSQL 18 accepts no login".to_owned()),
+        (leader, "ROLE \"R r\"", "PostgreSQL 18 cannot load adminpack".to_owned()),
+        (leader, "ROLE ALL IN DATABASE template1", "PostgreSQL 18 cannot load adminpack".to_owned()),
+    ] {
+        let set = format!("ALTER {object} SET session_preload_libraries = auto_explain, adminpack");
+        cluster.sql(member, &set).await.unwrap();
+        wait_for_replay(&cluster, leader, replica).await;
+        let (refused, reset) = (run(&cluster, &unrehearsed), format!("ALTER {object} RESET session_preload_libraries"));
+        assert_says(&refused, 1, &[&words, "adminpack", if object == "SYSTEM" { "" } else { &reset }]);
+        cluster.sql(member, &reset).await.unwrap();
+    }
+
+    // The WAL receiver is a library, too.
+    cluster.sql(leader, "ALTER SYSTEM SET dynamic_library_path = '/opt/postgresql/15'").await.unwrap();
+    let words = ["PostgreSQL 18 does not follow as a standby", "libpqwalreceiver"];
+    assert_says(&run(&cluster, &["upgrade", "--to", "18", "--rehearse"]), 1, &words);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_would_fail_or_be_lost_is_named_before_the_stop() {
-    let Some((mut cluster, leader)) = started(2, 15).await else { return };
+    let Some((mut cluster, leader)) = started(2, 15, 18).await else { return };
     let (replica, rehearse) = (1 - leader, ["upgrade", "--to", "18", "--rehearse"]);
     let unrehearsed = [UPGRADE.as_slice(), &["--without-rehearsal"]].concat();
     let started_at = "SELECT pg_postmaster_start_time()";
@@ -228,7 +295,7 @@ async fn failed_work_is_named_and_the_way_back_needs_no_server(cluster: &mut Clu
 /// No publisher sends the rows again that the new version has received.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_way_back_stops_the_subscriptions() {
-    let Some((cluster, leader)) = started(2, 17).await else { return };
+    let Some((cluster, leader)) = started(2, 17, 18).await else { return };
     let subscribe = "CREATE SUBSCRIPTION feed CONNECTION 'host=/nonexistent' PUBLICATION p WITH (connect = false)";
     cluster.sql(leader, subscribe).await.unwrap();
     cluster.sql(leader, "ALTER SUBSCRIPTION feed ENABLE").await.unwrap();

@@ -12,7 +12,7 @@ use crate::consumers::Consumer;
 use crate::harness::{AgentKind, Cluster, Store, stderr, stdout};
 use crate::pgbench::Pgbench;
 use crate::pooler_chain::{PoolerChain, as_pooler_admin};
-use crate::upgrade::{install, wait_for_version};
+use crate::upgrade::{install, is_selected, wait_for_version};
 
 const LONG: Duration = Duration::from_secs(600);
 
@@ -58,12 +58,7 @@ const AMCHECK: &str = "SELECT count(bt_index_check(indexrelid, true)) FROM pg_in
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "`make test-upgrade` runs it"]
 async fn each_version_is_upgraded_and_taken_back() {
-    // `PGHERD_UPGRADE=13-18` selects a case.
-    let wanted = std::env::var("PGHERD_UPGRADE").ok();
-    for case in CASES
-        .into_iter()
-        .filter(|it| wanted.as_ref().is_none_or(|text| text.contains(&format!("{}-{}", it.from, it.to))))
-    {
+    for case in CASES.into_iter().filter(|it| is_selected(it.from, it.to)) {
         let Some(cluster) = create(case).await else { return };
         let pooler = PoolerChain::start(&cluster).await.unwrap();
         let before = if case.has_backups { Some(moment_after_the_backups(&cluster).await) } else { None };

@@ -72,7 +72,7 @@ pub struct UpgradeArgs {
     /// Drop this logical replication slot first; repeatable
     #[arg(long = "drop-slot", value_name = "NAME")]
     pub drop_slots: Vec<String>,
-    /// Accept that pg_upgrade leaves out this object, which a rehearsal has named; repeatable
+    /// Accept the loss of this object or setting, which a rehearsal has named; repeatable
     #[arg(long = "accept-loss", value_name = "NAME", requires = "to")]
     pub accepted_losses: Vec<String>,
     /// Upgrade although that was not rehearsed

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, symlink};
 use std::path::Path;
 
 use crate::config::dynamic::CACHE_FILE;
@@ -62,6 +62,20 @@ pub(super) fn copy(old: &Path, new: &Path, to: u32) -> Result<(), PgError> {
 pub(super) fn copy_operators_files(old: &Path, new: &Path) -> Result<(), PgError> {
     let is_agents = |name: &OsStr| name == CACHE_FILE || name.to_string_lossy().starts_with("pgherd.");
     copy_except(old, new, version::of_data_dir(new).unwrap_or_default(), is_agents)
+}
+
+/// Creates the data directory of a standby from that of a stopped server, without the operator's files.
+pub(super) fn copy_for_standby(primary: &Path, standby: &Path) -> Result<(), PgError> {
+    fn copy_all(from: &Path, to: &Path, is_wanted: fn(&OsStr) -> bool) -> Result<(), PgError> {
+        if !from.is_dir() {
+            return fs::copy(from, to).map(drop).map_err(failed(to));
+        }
+        fs::DirBuilder::new().mode(0o700).create(to).map_err(failed(to))?;
+        let mut names = names_in(from)?.into_iter().filter(|name| is_wanted(name));
+        names.try_for_each(|name| copy_all(&from.join(&name), &to.join(&name), |_| true))
+    }
+    copy_all(primary, standby, is_servers_own)?;
+    fs::write(standby.join("standby.signal"), "").map_err(failed(standby))
 }
 
 fn copy_except(old: &Path, new: &Path, to: u32, is_left_out: impl Fn(&OsStr) -> bool) -> Result<(), PgError> {

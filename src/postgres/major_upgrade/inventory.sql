@@ -9,7 +9,9 @@ WITH objects (class, id) AS (
     UNION SELECT 'pg_publication'::regclass, oid FROM pg_publication
     EXCEPT SELECT classid, objid FROM pg_depend WHERE deptype IN ('e', 'i', 'P', 'S') AND objsubid = 0
 ), named AS (
-    SELECT class, id, type, identity FROM objects, pg_identify_object(class, id, 0)
+    -- Version 18 has changed the identity of a transform.
+    SELECT class, id, type, CASE type WHEN 'transform' THEN replace(identity, ' on language ', ' language ') ELSE identity END AS identity
+    FROM objects, pg_identify_object(class, id, 0)
     WHERE class NOT IN ('pg_largeobject'::regclass, 'pg_amop'::regclass, 'pg_amproc'::regclass)
     AND identity !~ '(^| )pg_(toast|temp)' AND type NOT IN ('default value', 'table constraint')
     -- The names of a child's inherited constraints may change.

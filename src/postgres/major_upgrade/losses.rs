@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
+use crate::config::backup::shell_quote;
 use crate::postgres::installation::Installation;
 use crate::postgres::programs::Program;
 use crate::postgres::{PgError, blocking, version};
@@ -17,6 +18,11 @@ use super::failed;
 
 /// The first version from which `pg_upgrade` takes along logical slots, and the tables and positions of subscriptions.
 const KEEPS_REPLICATION: u32 = 170_000;
+
+/// The first version whose lock table has half the room for the same [`LOCKS`].
+const HALVES_LOCKS: u32 = 190_000;
+
+const LOCKS: &str = "max_locks_per_transaction";
 
 const SLOTS: &str = "SELECT slot_name::text, active FROM pg_replication_slots \
      WHERE slot_type = 'logical' AND NOT temporary ORDER BY 1";
@@ -29,8 +35,8 @@ const FETCHED: &str = "pgsql_tmp.pgherd-history";
 
 const ARCHIVE_LIMIT: Duration = Duration::from_secs(60);
 
-/// The logical slots and the subscriptions of the running server that the upgrade cannot take along.
-pub async fn lost_replication(
+/// What the upgrade cannot take along from the running server: logical slots, subscriptions, and room for locks.
+pub async fn losses_of_server(
     installation: &Installation,
     order: &UpgradeOrder,
 ) -> Result<Vec<UpgradeObstacle>, PgError> {
@@ -46,7 +52,25 @@ pub async fn lost_replication(
         let rows = session.query(SUBSCRIPTIONS, &[]).await.map_err(failed)?;
         found.extend(rows.iter().map(|row| lost_subscription(row.get(0), row.get(1), from)));
     }
+    if !order.accepted_losses.iter().any(|name| name == LOCKS) {
+        let running = session.query_one("SELECT current_setting($1)::int8", &[&LOCKS]).await.map_err(failed)?.get(0);
+        let config = installation.config();
+        let configured = config.parameters.get(LOCKS).and_then(|value| value.parse().ok()).unwrap_or(running);
+        found.extend(lost_locks(&config.scope, (from, order.to * 10_000), (running, configured)));
+    }
     Ok(found)
+}
+
+/// The upgrade restarts the servers, so a `configured` value that waits for a restart is enough.
+fn lost_locks(cluster: &str, (from, to): (u32, u32), (running, configured): (i64, i64)) -> Option<UpgradeObstacle> {
+    let (needed, cluster) = (2 * running, shell_quote(cluster));
+    (from < HALVES_LOCKS && to >= HALVES_LOCKS && configured < needed).then(|| UpgradeObstacle {
+        database: None,
+        what: format!("PostgreSQL {} has room for only half as many locks with {LOCKS} {running}", version::show(to)),
+        solution: Some(format!(
+            "--accept-loss {LOCKS}, or without a restart: pgherdctl edit-config {cluster} -p {LOCKS}={needed}"
+        )),
+    })
 }
 
 fn lost_slot(name: &str, from: u32) -> UpgradeObstacle {
@@ -123,6 +147,22 @@ pub async fn subscriptions(installation: &Installation) -> Result<Vec<String>, P
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_setting_for_locks_must_be_doubled_for_19() {
+        for (versions, values, advised) in [
+            ((180_000, 190_000), (64, 64), Some("128")),
+            ((150_000, 200_000), (256, 300), Some("512")),
+            ((180_000, 190_000), (64, 128), None),
+            ((170_000, 180_000), (64, 64), None),
+            ((190_000, 200_000), (64, 64), None),
+        ] {
+            let solution = lost_locks("demo", versions, values).and_then(|obstacle| obstacle.solution);
+            let value =
+                solution.as_ref().and_then(|it| it.split_once("edit-config demo -p max_locks_per_transaction="));
+            assert_eq!(value.map(|(_, value)| value), advised, "{versions:?} {values:?}");
+        }
+    }
 
     #[test]
     fn slots_are_lost_before_17_and_without_a_consumer() {

@@ -108,6 +108,10 @@ const COLUMN: &str = "SELECT pg_catalog.format('%I.%I', n.nspname, c.relname), p
      JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
      WHERE n.nspname || '.' || c.relname || '.' || a.attname = $1::text AND NOT a.attisdropped";
 
+/// Marks such a column as `NOT NULL`, whatever its rows have. An inherited one cannot be dropped.
+const FORBID_NULLS: &str = "UPDATE pg_attribute SET attnotnull = true FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+     WHERE c.oid = attrelid AND nspname || '.' || relname || '.' || attname = $1::text";
+
 /// The extensions and other functions that use a library: the name, the statement that removes it, and whether it is an
 /// extension.
 const LIBRARY_USERS: &str = "SELECT DISTINCT coalesce(e.extname::text, p.oid::regprocedure::text), \
@@ -166,11 +170,11 @@ pub(super) async fn remove(session: &PgSession, found: &Finding, to: u32) -> Res
         }
         Finding::Nullable { database, name } => {
             for row in session.query(COLUMN, &[name]).await.map_err(failed)? {
-                let [table, column, statement] = [0, 1, 5].map(|i| row.get::<_, String>(i));
+                let [table, column] = [0, 1].map(|i| row.get::<_, String>(i));
                 let solution = format!("ALTER TABLE {table} ALTER {column} SET NOT NULL");
                 add(Some(database), format!("column {table}.{column} allows nulls, and its parent does not"), solution);
-                statements.push(statement);
             }
+            session.execute(FORBID_NULLS, &[name]).await.map_err(failed)?;
         }
         Finding::Library { database, name } => {
             for row in session.query(LIBRARY_USERS, &[name]).await.map_err(failed)? {

@@ -73,7 +73,7 @@ pub async fn rehearse(
     removed?;
     done("the copy is removed".to_owned());
     rehearsal.obstacles.extend(obstacles_of_member(installation, order, (programs, false), cancel).await?);
-    rehearsal.obstacles.extend(losses::lost_replication(installation, order).await?);
+    rehearsal.obstacles.extend(losses::losses_of_server(installation, order).await?);
     rehearsal.changes.extend(unknown_parameters(installation, order.to * 10_000)?);
     rehearsal.obstacles.sort();
     rehearsal.obstacles.dedup();
@@ -179,7 +179,8 @@ impl Trial<'_> {
                 Ok(removed)
             };
             let removed = server.run(&[], remove_all, cancel).await?;
-            if removed.is_empty() {
+            // What was found before could not be removed.
+            if removed.iter().all(|obstacle| self.found.obstacles.contains(obstacle)) {
                 return Err(self.unknown_failure(&checked));
             }
             self.found.obstacles.extend(removed);
