@@ -201,11 +201,6 @@ impl Backups {
         self.server.installation().config().backup.is_some()
     }
 
-    /// Whether this member holds the leader key and its server accepts writes.
-    fn leads(&self) -> bool {
-        self.shared.leads() && self.shared.role_changes().borrow().is_primary == Some(true)
-    }
-
     /// Returns what is known of the backups; `None` if none are configured.
     pub(super) fn state(&self) -> Option<BackupState> {
         let mut state = self.is_configured().then(|| self.state.lock().published.clone())?;
@@ -265,7 +260,7 @@ impl Backups {
         if !self.shared.leads() {
             return Err("this member is not the leader; send the request to the leader, which makes the backups");
         }
-        if !self.leads() {
+        if !self.shared.leads_as_primary() {
             return Err(match self.shared.read(|state| state.settings.is_standby_cluster()) {
                 true => "this is a standby cluster; the cluster that it follows makes the backups",
                 false => {
@@ -325,7 +320,7 @@ impl Backups {
     }
 
     async fn run_due_work(&self, stop: &CancellationToken) {
-        let (leads, config) = (self.leads(), self.server.installation().config());
+        let (leads, config) = (self.shared.leads_as_primary(), self.server.installation().config());
         self.state.lock().begin_round(leads, config.backup.clone());
         if leads && !self.state.lock().checks.is_prepared {
             let prepared = backup_engine::prepare(self.server.installation(), stop).await;
@@ -403,7 +398,7 @@ impl Backups {
     }
 
     async fn read(&self, stop: &CancellationToken) {
-        let leads = self.leads();
+        let leads = self.shared.leads_as_primary();
         let found = backup_engine::backups(self.server.installation(), stop).await;
         if stop.is_cancelled() {
             return;
@@ -513,7 +508,7 @@ impl Backups {
         let has_commands =
             self.server.installation().config().backup.as_ref().is_some_and(|it| it.commands().is_some());
         let (mut percent, mut since) = (None, Instant::now());
-        while self.leads() {
+        while self.shared.leads_as_primary() {
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
             // While the engine hangs, the last backup may become too old, which the summary must show.
             self.publish();

@@ -264,6 +264,11 @@ impl SharedState {
         self.lease.leads()
     }
 
+    /// Whether it also has a server that accepts writes.
+    pub fn leads_as_primary(&self) -> bool {
+        self.leads() && self.role_changes().borrow().is_primary == Some(true)
+    }
+
     /// Notifies the load balancers that wait if the member's role has changed. `is_primary`: whether the local server
     /// is a primary; `None`: it does not answer.
     pub(super) fn publish_role(&self, is_primary: Option<bool>) {

@@ -62,6 +62,7 @@ pub(super) struct Upgrades {
     helpers: Handle,
     stop: CancellationToken,
     last: Mutex<Option<LastUpgrade>>,
+    later: LaterWorker,
 }
 
 /// The running upgrade, or the last one.
@@ -85,15 +86,15 @@ impl Upgrades {
         stop: &CancellationToken,
     ) -> Self {
         spawn::task_on(helpers, clean_up(Arc::clone(&server), stop.clone()));
-        let (helpers, stop) = (helpers.clone(), stop.clone());
-        let this = Self { server, shared, dcs, helpers, stop, last: Mutex::default() };
-        spawn::task_on(&this.helpers, this.later_worker().carry_on());
-        this
-    }
-
-    fn later_worker(&self) -> LaterWorker {
-        let (server, shared, dcs) = (Arc::clone(&self.server), Arc::clone(&self.shared), Arc::clone(&self.dcs));
-        LaterWorker { server, shared, dcs, stop: self.stop.clone() }
+        let later = LaterWorker {
+            server: Arc::clone(&server),
+            shared: Arc::clone(&shared),
+            dcs: Arc::clone(&dcs),
+            stop: stop.clone(),
+            running: Arc::default(),
+        };
+        spawn::task_on(helpers, later.clone().carry_on());
+        Self { server, shared, dcs, helpers: helpers.clone(), stop: stop.clone(), last: Mutex::default(), later }
     }
 
     /// The running upgrade or the result of the last one; `None`: there was none since this agent started.
@@ -335,7 +336,7 @@ impl Upgrades {
         let missing = inventory.missing_now(installation, order).await;
         self.leave_old_data(&record.to_id, old_end).await;
         let work = record.later.unwrap_or_default();
-        let Completion { changes, mut remaining } = self.later_worker().run(&record.to_id, work, cancel).await;
+        let Completion { changes, mut remaining } = self.later.run(&record.to_id, work, cancel).await;
         remaining.extend(missing);
         changes.iter().for_each(|it| done(&format!("{}: {}", it.database.as_deref().unwrap_or("-"), it.what)));
         remaining.iter().for_each(|it| done(&format!("not done: {it}")));
@@ -350,7 +351,7 @@ impl Upgrades {
     /// completed if an operator repairs the server.
     async fn wait_for_writes(&self, record: &UpgradeRecord, cancel: &CancellationToken) -> Result<(), PgError> {
         let began = Instant::now();
-        while !(self.shared.leads() && self.shared.role_changes().borrow().is_primary == Some(true)) {
+        while !self.shared.leads_as_primary() {
             if began.elapsed() < COMPLETION_LIMIT {
                 self.shared.wake_loop();
                 tokio::time::sleep(COMPLETION_POLL).await;
@@ -461,6 +462,7 @@ impl Upgrades {
                 last.cancel.cancel();
                 CommandReply::Ok("cancelled".to_owned())
             }
+            Some(_) | None if self.later.cancel() => CommandReply::Ok("cancelled".to_owned()),
             Some(_) | None => CommandReply::Refused("no upgrade is running that could be cancelled".to_owned()),
         }
     }

@@ -107,6 +107,15 @@ async fn begin_held_upgrade(cluster: &Cluster, leader: usize) -> Child {
     command
 }
 
+/// Makes `next` the leader, which ends the command that follows the upgrade.
+async fn switch_during(cluster: &Cluster, next: usize, command: Child) {
+    let may_switch = async || run(cluster, &["switchover", "e2e", "--yes", "--dry-run"]).0 == Some(0);
+    cluster.until("a synchronous standby", LONG, may_switch).await;
+    cluster.switch_to(next, LONG).await;
+    let ended = command.wait_with_output().unwrap();
+    assert_eq!(ended.status.code(), Some(9), "{}{}", stdout(&ended), stderr(&ended));
+}
+
 async fn invalid_indexes(cluster: &Cluster, member: usize) -> String {
     value_in(cluster, member, "postgres", "SELECT count(*) FROM pg_index WHERE NOT indisvalid").await
 }
@@ -118,11 +127,7 @@ async fn the_next_leader_rebuilds_the_indexes() {
     let (next, files) =
         (1 - leader, "SELECT string_agg(relfilenode::text, ' ') FROM pg_class WHERE relname ~ '^(held|later)_index$'");
     let before = value_in(&cluster, leader, "postgres", files).await;
-    let may_switch = async || run(&cluster, &["switchover", "e2e", "--yes", "--dry-run"]).0 == Some(0);
-    cluster.until("a synchronous standby", LONG, may_switch).await;
-    cluster.switch_to(next, LONG).await;
-    let ended = command.wait_with_output().unwrap();
-    assert_eq!(ended.status.code(), Some(9), "{}{}", stdout(&ended), stderr(&ended));
+    switch_during(&cluster, next, command).await;
     assert!(run(&cluster, &["doctor", "e2e", "-f", "json"]).1.contains("public.held_index in postgres"));
 
     fs::remove_file(cluster.path(HOLD)).unwrap();
@@ -132,6 +137,20 @@ async fn the_next_leader_rebuilds_the_indexes() {
     assert!(before.split(' ').all(|file| !after.contains(file)), "{before}, {after}");
     assert_eq!(invalid_indexes(&cluster, next).await, "0");
     assert!(!run(&cluster, &["list", "e2e"]).1.contains("wrong answers"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rebuild_of_the_next_leader_can_be_cancelled() {
+    let Some((cluster, leader)) = started().await else { return };
+    let (command, next) = (begin_held_upgrade(&cluster, leader).await, 1 - leader);
+    switch_during(&cluster, next, command).await;
+    let rebuilds =
+        async || value_in(&cluster, next, "postgres", "SELECT count(*) FROM pg_stat_progress_create_index").await;
+    cluster.until("the rebuild", LONG, async || rebuilds().await == "1").await;
+    cluster.run_ctl(&["upgrade", "--cancel"]);
+    let is_left = async || run(&cluster, &["list", "e2e"]).1.contains("REINDEX INDEX CONCURRENTLY public.held_index");
+    cluster.until("the advice", LONG, is_left).await;
+    assert_eq!([rebuilds().await, invalid_indexes(&cluster, next).await], ["0", "0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -80,7 +80,7 @@ impl Backups {
     /// session of a leader whose host has failed holds pgBackRest's lock for half an hour. The next leader could not
     /// make backups during that time if its server continued to run.
     async fn server_input(&self) -> Option<ServerInput> {
-        if self.leads() {
+        if self.shared.leads_as_primary() {
             return None;
         }
         let backup = self.server.installation().config().backup.clone()?;

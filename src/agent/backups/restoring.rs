@@ -338,7 +338,7 @@ impl Backups {
         let data_dir = self.server.installation().data_dir();
         check_replaced(reply, restored_copy::exists(&data_dir))?;
         let is_complete = async {
-            while !self.leads() || restored_copy::is_replacing_data_dir(&data_dir) {
+            while !self.shared.leads_as_primary() || restored_copy::is_replacing_data_dir(&data_dir) {
                 self.shared.wake_loop();
                 tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
             }
@@ -506,7 +506,7 @@ impl Backups {
         let own = self.shared.read(|state| state.node.name.clone());
         let leader = self.shared.snapshot().and_then(|view| view.leader_name().cloned());
         let done = match leader.filter(|leader| *leader != own) {
-            _ if self.leads() => Ok(None),
+            _ if self.shared.leads_as_primary() => Ok(None),
             // In maintenance mode, the loop does not discard them yet.
             Some(other) if !restored_copy::is_replacing_data_dir(&self.server.installation().data_dir()) => {
                 Err(refused(format!("{other} has become the leader, so the restored data were discarded")))

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -24,6 +25,8 @@ pub(super) struct LaterWorker {
     pub shared: Arc<SharedState>,
     pub dcs: Arc<dyn Dcs>,
     pub stop: CancellationToken,
+    /// Cancels the present attempt of [`Self::carry_on`].
+    pub running: Arc<Mutex<Option<CancellationToken>>>,
 }
 
 impl LaterWorker {
@@ -31,7 +34,7 @@ impl LaterWorker {
     pub(super) async fn run(&self, to_id: &SystemId, mut work: LaterWork, cancel: &CancellationToken) -> Completion {
         let (installation, mut completion) = (self.server.installation(), Completion::default());
         // Without a server, the next step fails, too, and says so.
-        if major_upgrade::find_outdated(installation, &mut work).await.is_ok() {
+        if major_upgrade::find_outdated(installation, &mut work, &mut completion).await.is_ok() {
             self.store(to_id, &work).await;
         }
         major_upgrade::refresh_databases(installation, &mut work, &mut completion, cancel).await;
@@ -43,7 +46,7 @@ impl LaterWorker {
 
     /// What has failed because the agent or its leadership ends is left to the next leader.
     async fn store(&self, to_id: &SystemId, work: &LaterWork) {
-        if self.stop.is_cancelled() || !self.is_primary() {
+        if self.stop.is_cancelled() || !self.shared.leads_as_primary() {
             return;
         }
         let later = || (!work.is_over()).then(|| work.clone());
@@ -52,8 +55,10 @@ impl LaterWorker {
         }
     }
 
-    fn is_primary(&self) -> bool {
-        self.shared.leads() && self.shared.role_changes().borrow().is_primary == Some(true)
+    /// Ends the work that [`Self::carry_on`] does now, as the cancellation of an upgrade does. Returns whether there
+    /// is any.
+    pub(super) fn cancel(&self) -> bool {
+        self.running.lock().as_ref().map(CancellationToken::cancel).is_some()
     }
 
     /// Goes on with the work that an earlier leader or attempt has left, whenever this member leads.
@@ -67,14 +72,17 @@ impl LaterWorker {
                 Ok(()) = roles.changed() => {}
                 () = tokio::time::sleep(RETRY_INTERVAL), if is_left() => {}
             }
-            if !is_left() || !self.is_primary() {
+            if !is_left() || !self.shared.leads_as_primary() {
                 continue;
             }
             // The upgrade itself holds it until it has tried everything once.
             let _turn = self.server.installation().copies().lock_owned().await;
-            let record = record::read(&*self.dcs).await.filter(|record| is_open(record) && self.is_primary());
+            let record =
+                record::read(&*self.dcs).await.filter(|record| is_open(record) && self.shared.leads_as_primary());
             let Some(UpgradeRecord { to_id, later: Some(work), .. }) = record else { continue };
-            let Completion { changes, remaining } = self.run(&to_id, work, &self.stop).await;
+            let cancel = self.running.lock().insert(self.stop.child_token()).clone();
+            let Completion { changes, remaining } = self.run(&to_id, work, &cancel).await;
+            self.running.lock().take();
             for change in changes {
                 info!("after the upgrade, in {}: {}", change.database.unwrap_or_default(), change.what);
             }

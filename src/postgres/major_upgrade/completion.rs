@@ -54,7 +54,11 @@ pub async fn commit(installation: &Installation) -> Result<(), PgError> {
 /// # Errors
 ///
 /// Fails if the server does not answer. What is known of a database that does not answer stays.
-pub async fn find_outdated(installation: &Installation, work: &mut LaterWork) -> Result<(), PgError> {
+pub async fn find_outdated(
+    installation: &Installation,
+    work: &mut LaterWork,
+    completion: &mut Completion,
+) -> Result<(), PgError> {
     let present = databases_of(installation).await?;
     work.databases.retain(|name, _| present.contains(name));
     let versions = (work.from_version, present_version(installation));
@@ -62,7 +66,11 @@ pub async fn find_outdated(installation: &Installation, work: &mut LaterWork) ->
     let with_given_up: BTreeSet<&String> = work.given_up().map(|index| &index.database).collect();
     for database in with_given_up.into_iter().filter(|name| present.contains(name)) {
         let known: Vec<OutdatedIndex> = work.given_up().filter(|it| it.database == *database).cloned().collect();
-        outdated.extend(still_outdated(installation, (database, versions), &known).await.unwrap_or(known));
+        let still = still_outdated(installation, (database, versions), &known).await;
+        if let Err(error) = &still {
+            completion.remaining.push(unknown_state(database, error));
+        }
+        outdated.extend(still.unwrap_or(known));
     }
     let mut waiting = Vec::new();
     for (database, old) in &work.databases {
@@ -75,6 +83,12 @@ pub async fn find_outdated(installation: &Installation, work: &mut LaterWork) ->
     outdated.extend(waiting.into_iter().take(MAX_NAMED));
     work.outdated = outdated;
     Ok(())
+}
+
+fn unknown_state(database: &str, error: &PgError) -> UpgradeObstacle {
+    let what = format!("it is not known whether its extensions and indexes are up to date: {error}");
+    let solution = Some("correct that; the leader tries again by itself".to_owned());
+    UpgradeObstacle { database: Some(database.to_owned()), what, solution }
 }
 
 /// Those of `known` that still have their files.
@@ -119,11 +133,7 @@ pub async fn refresh_databases(
                 work.outdated.retain(|index| index.database != *database);
                 work.outdated.extend(left);
             }
-            Err(error) => {
-                let what = format!("it is not known whether its extensions and indexes are up to date: {error}");
-                let solution = Some("correct that; the leader tries again by itself".to_owned());
-                completion.remaining.push(UpgradeObstacle { database: Some(database.clone()), what, solution });
-            }
+            Err(error) => completion.remaining.push(unknown_state(database, &error)),
         }
     }
     work.unnamed = 0;
