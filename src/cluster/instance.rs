@@ -309,6 +309,9 @@ pub struct InstanceState {
     /// For how long the server has accepted writes since its agent promoted it, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writable_ms: Option<u64>,
+    /// How long before the observation the probe has ended, in milliseconds; `None`: just then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age_ms: Option<u64>,
     /// Start time of the postmaster, `YYYY-MM-DD HH:MM:SS.ffffff+HH:MM`.
     pub postmaster_start_time: Option<String>,
     /// The result of the monitoring query; `None` when the server is down, is starting, or did not answer in time.
@@ -393,6 +396,7 @@ impl InstanceState {
         for duration in [&mut self.down_ms, &mut self.writable_ms].into_iter().flatten() {
             *duration = duration.saturating_add(ms);
         }
+        self.age_ms = (ms > 0).then_some(ms);
         self
     }
 

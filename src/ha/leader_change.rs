@@ -98,7 +98,9 @@ pub(super) fn update(cx: &mut Context<'_>) {
     // A leader that is cut off from its standbys has acknowledged nothing since. An older wait is another outage.
     let waited_ms = cx.instance().commit_wait_ms.unwrap_or(0).min(as_ms(cx.settings().ttl));
     let commits = cx.monitor().map(|monitor| (lacks_standbys(monitor), !monitor.waiting_commits.is_empty()));
+    let (replayed, monitored_ms) = (last_commit_ms(cx), now.saturating_sub(cx.instance().age_ms.unwrap_or(0)));
     let memory = &mut cx.memory.leader_change;
+    memory.seen_commits = replayed.map(|last| (last, commit_before(memory.seen_commits, Some(last))));
     if let (Some(end), Some(StopProgress::ShutDown { .. })) = (&mut memory.end, progress) {
         end.is_clean = true;
     }
@@ -110,7 +112,7 @@ pub(super) fn update(cx: &mut Context<'_>) {
         let (since_ms, _) = *takeover.writable.get_or_insert(since);
         match commits.filter(|_| !takeover.had_standbys) {
             Some((false, _)) => takeover.had_standbys = true,
-            Some((true, true)) => takeover.commit_wait_ms = now.saturating_sub(since_ms),
+            Some((true, true)) => takeover.commit_wait_ms = monitored_ms.saturating_sub(since_ms),
             Some((true, false)) | None => {}
         }
     }
@@ -127,6 +129,17 @@ pub(super) fn update(cx: &mut Context<'_>) {
         end.at_ms = Some(wall_ms.saturating_sub_unsigned(down_ms));
         end.cause = if has_crashed { Cause::Server } else { end.cause };
     }
+}
+
+/// When the last commit that this member's server has replayed was made, in milliseconds since the epoch.
+fn last_commit_ms(cx: &Context<'_>) -> Option<i64> {
+    Some(cx.monitor()?.replayed_timestamp.as_ref()?.parse::<jiff::Timestamp>().ok()?.as_millisecond())
+}
+
+/// The later of the `seen` commits that is not the `last` one.
+fn commit_before(seen: Option<(i64, Option<i64>)>, last: Option<i64>) -> Option<i64> {
+    let (later, earlier) = seen?;
+    if Some(later) == last { earlier } else { Some(later) }
 }
 
 /// The leader's server has stopped without an order. If it is a primary again on the same timeline, this is forgotten.
@@ -200,7 +213,7 @@ pub(super) fn dcs_lost(cx: &mut Context<'_>) {
 
 /// This member has created the leader key.
 pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
-    let LeaderChangeMemory { end: own_end, takeover: earlier, may_lack_record, .. } = begin_anew(cx);
+    let LeaderChangeMemory { end: own_end, takeover: earlier, may_lack_record, seen_commits, .. } = begin_anew(cx);
     if cx.is_primary() || cx.in_standby_cluster() {
         // This member begins no new timeline.
         cx.memory.leader_change.may_lack_record = may_lack_record;
@@ -224,7 +237,6 @@ pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
         Some(PeerAnswer::Unreachable(why)) => why.contains("refused"),
         None => false,
     };
-    let last_commit = cx.monitor().and_then(|monitor| monitor.replayed_timestamp.as_ref());
     let published = from.as_ref().and_then(|from| cx.memory.cluster.members.get(from)?.xlog_location());
     cx.memory.leader_change.takeover = Some(Takeover {
         own_end: own_end.filter(|_| is_own),
@@ -234,7 +246,8 @@ pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
         is_deposed: from.is_some() && cx.seen.fenced == from,
         is_resumed: false,
         unlocked_ms,
-        last_commit_ms: last_commit.and_then(|at| Some(at.parse::<jiff::Timestamp>().ok()?.as_millisecond())),
+        last_commit_ms: last_commit_ms(cx),
+        earlier_commit_ms: commit_before(seen_commits, last_commit_ms(cx)),
         last_lsn: view.last_lsn().max(published.unwrap_or_default()),
         old_key: from.as_ref().and_then(|from| view.member(from)).cloned(),
         from,
@@ -272,7 +285,6 @@ pub(super) fn promoted_again(cx: &mut Context<'_>, view: &ClusterView) {
     }
     let owner = cx.memory.cluster.timeline_owner.as_ref().map(|(_, owner)| owner.clone());
     let own_end = begin_anew(cx).end;
-    let last_commit = cx.monitor().and_then(|monitor| monitor.replayed_timestamp.as_ref());
     // Without a report, the agent was restarted, perhaps after an election.
     let is_resumed = own_end.is_none();
     let reporter = || Some(last_leader_of(view, cx.timeline()?)?.0.clone());
@@ -285,7 +297,8 @@ pub(super) fn promoted_again(cx: &mut Context<'_>, view: &ClusterView) {
         cause_by_answer: None,
         is_deposed: false,
         unlocked_ms: cx.now(),
-        last_commit_ms: last_commit.and_then(|at| Some(at.parse::<jiff::Timestamp>().ok()?.as_millisecond())),
+        last_commit_ms: last_commit_ms(cx),
+        earlier_commit_ms: None,
         last_lsn: view.last_lsn(),
         old_key: None,
         writable: None,
@@ -480,8 +493,9 @@ impl Takeover {
 
     /// Extends a pause that ends at `at_ms` back to the last replayed commit, unless the clients were idle.
     fn since_last_commit(&self, pause_ms: u64, at_ms: i64, ttl_ms: i64) -> u64 {
-        let since = self.last_commit_ms.and_then(|commit| u64::try_from(at_ms.saturating_sub(commit)).ok());
-        since.filter(|ms| (pause_ms..=pause_ms.saturating_add_signed(ttl_ms)).contains(ms)).unwrap_or(pause_ms)
+        let commits = [self.last_commit_ms, self.earlier_commit_ms].into_iter().flatten();
+        let mut since = commits.filter_map(|commit| u64::try_from(at_ms.saturating_sub(commit)).ok());
+        since.find(|ms| (pause_ms..=pause_ms.saturating_add_signed(ttl_ms)).contains(ms)).unwrap_or(pause_ms)
     }
 
     /// How long there were no writes, in milliseconds, if the old leader has not reported it. The last replayed commit

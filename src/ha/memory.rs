@@ -199,6 +199,10 @@ pub struct LeaderChangeMemory {
     /// This agent found its server running, and no other member has led since. The agent before it may have ended
     /// between a promotion and its record.
     pub may_lack_record: bool,
+    /// The last replayed commit as a cycle saw it, and the one that an earlier cycle saw; as
+    /// [`Takeover::last_commit_ms`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seen_commits: Option<(i64, Option<i64>)>,
 }
 
 /// How this member became the leader.
@@ -228,6 +232,9 @@ pub struct Takeover {
     pub unlocked_ms: u64,
     /// The last commit that this member has replayed, in milliseconds since the epoch by the old leader's clock.
     pub last_commit_ms: Option<i64>,
+    /// The last one that an earlier cycle saw. A server that hung may have woken up for some commits before its stop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_commit_ms: Option<i64>,
     /// The last WAL position that the old leader published.
     pub last_lsn: Lsn,
     /// When this member's server accepted writes: monotonic, and in milliseconds since the epoch.

@@ -523,10 +523,22 @@ fn a_key_that_arrives_without_an_answer_is_a_takeover_too() {
 }
 
 #[test]
+fn commits_of_a_hung_server_just_before_its_stop_do_not_shorten_the_outage() {
+    let report = json!({"timeline": 1, "cause": "server", "released_after_ms": 20_000, "has_hung": true});
+    let mut leads = takeover(cluster(), end(report));
+    let [last, earlier] = [500, 29_000].map(|ago_ms| Some(leads.seen.wall_ms - ago_ms));
+    let remembered = leads.memory.leader_change.takeover.as_mut().unwrap();
+    (remembered.last_commit_ms, remembered.earlier_commit_ms) = (last, earlier);
+    assert_eq!(recorded(&leads.play(&[kept, history_read])).unwrap().pause_ms, Some(29_000));
+}
+
+#[test]
 fn the_outage_lasts_until_the_first_commits_have_a_standby() {
     let measured = json!({"timeline": 1, "cause": "server", "at_ms": 5, "released_after_ms": 120});
-    for report in [measured, json!(null)] {
+    // The DCS may answer long after the server.
+    for (report, age_ms) in [(measured.clone(), 0), (measured, 600), (json!(null), 0)] {
         let mut leads = takeover(cluster(), end(report.clone()));
+        leads.seen.instance.age_ms = Some(age_ms);
         let mut cycle = |names: &str, do_commits_wait: bool| {
             let monitor = leads.seen.instance.monitor.as_mut().unwrap();
             monitor.synchronous_standby_names = names.to_owned();
@@ -541,7 +553,7 @@ fn the_outage_lasts_until_the_first_commits_have_a_standby() {
         assert_eq!(first.is_pause_estimated, report.is_null());
         assert_eq!(cycle("ANY 1 (a)", true), None, "no write in every cycle");
         let added_ms = cycle("", false).unwrap().pause_ms.unwrap() - first.pause_ms.unwrap();
-        assert!((1_000..1_100).contains(&added_ms), "{added_ms}");
+        assert!((1_000..1_100).contains(&(added_ms + age_ms)), "{added_ms}");
         assert_eq!((cycle("ANY 1 (a)", true), cycle("", false)), (None, None), "a later wait is another outage");
     }
 }
