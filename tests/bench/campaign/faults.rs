@@ -114,7 +114,9 @@ impl Fault {
             | Self::CablePulled
             | Self::NoIncoming
             | Self::NoOutgoing
-            | Self::PacketLoss => true,
+            | Self::PacketLoss
+            // The suspended backend may be the client's.
+            | Self::SwitchoverFromFrozen => true,
             Self::AgentKilled
             | Self::AgentFrozen
             | Self::PostmasterKilled
@@ -136,8 +138,7 @@ impl Fault {
             | Self::KilledInPromotion
             | Self::KilledInRestart
             | Self::Switchover
-            | Self::SwitchoverToCutOff
-            | Self::SwitchoverFromFrozen => false,
+            | Self::SwitchoverToCutOff => false,
         }
     }
 
@@ -148,7 +149,9 @@ impl Fault {
             // The other members get no answer, as from a host that has failed. An agent that continues before they have
             // a record reports that its lease has ended.
             Self::AgentFrozen | Self::BothFrozen => &["agent", "host", "lease"],
-            Self::PostmasterKilled | Self::ServerFrozen | Self::DiskFull => &["server"],
+            Self::PostmasterKilled | Self::ServerFrozen => &["server"],
+            // The writes that fill it keep the machine busy on which etcd runs, too.
+            Self::DiskFull => &["server", "dcs"],
             // A host that continues before its key has expired has a guard that finds the agent late, and releases the
             // key.
             Self::Suspended | Self::ResumedIsolated => &["host", "lease", "dcs", "agent"],

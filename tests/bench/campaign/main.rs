@@ -13,7 +13,7 @@
 //! | `WITNESSES` | 1: with `fast_failover`, and without Patroni | 0 |
 //! | `TTLS` | list of values for `ttl`, in seconds; Patroni has no runs below 20 | `20,5` |
 //! | `FAULTS` | number of faults for each row of the table | 300 |
-//! | `CLUSTERS` | number of clusters that run at the same time; each needs about 1 GB of memory | 8 |
+//! | `CLUSTERS` | number of clusters that run at the same time; each needs about 1 GB of memory | 2 for each core, at most 8 |
 //! | `MINUTES` | no fault begins later than this | no limit |
 //! | `SEED` | seed of the random faults, which are the same for both programs | 1 |
 //! | `FIRST` | number of the first fault | 1 |
