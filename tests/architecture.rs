@@ -45,7 +45,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     // From its neighbours the demo uses the command line, and the pure part of `topology`.
-    ("demo", &["cluster", "config", "io", "dcs", "agent::cli", "ctl::view", "ctl::render"]),
+    ("demo", &["cluster", "config", "io", "dcs", "postgres::installation", "agent::cli", "ctl::view", "ctl::render"]),
     // From the layer `postgres` the CLI uses the connection to a server, for the queries of an operator; from `ha` the
     // forecast of what the members would do without a leader.
     (

@@ -6,17 +6,15 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::io::distribution::Software;
 use crate::io::failure::Failure;
+use crate::postgres::installation::installed_versions;
 
 /// The programs that an agent runs. All must be in one directory. Debian's /usr/bin contains only some of them.
 const NEEDED: [&str; 6] = ["postgres", "initdb", "pg_ctl", "pg_basebackup", "pg_rewind", "pg_controldata"];
 
 /// The program that makes the backups.
 const ENGINE: &str = "pgbackrest";
-
-/// Directories with one subdirectory per major version: the parent, the prefix of the version number, and the directory
-/// of the programs below it. Debian uses `/usr/lib/postgresql/15/bin`, the PGDG packages for RHEL `/usr/pgsql-15/bin`.
-const VERSIONED: [(&str, &str, &str); 2] = [("/usr/lib/postgresql", "", "bin"), ("/usr", "pgsql-", "bin")];
 
 /// One installation of PostgreSQL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,19 +38,20 @@ impl Programs {
         }
         let on_path = || path.map(std::env::split_paths).into_iter().flatten();
         if !on_path().any(|dir| dir.join(ENGINE).is_file()) {
-            return Err(Failure::new(format!(
-                "{ENGINE}, which makes the backups, is not on PATH; install it (Debian, Ubuntu: apt-get install {ENGINE})"
-            )));
+            let advice = Software::Pgbackrest.advice();
+            return Err(Failure::new(format!("{ENGINE}, which makes the backups, is not on PATH; {advice}")));
         }
         if let Some(dir) = given {
             return Self::in_dir(dir);
         }
-        let dir = on_path().filter(|dir| dir.is_absolute()).chain(versioned()).find(|dir| missing_in(dir).is_empty());
+        let versioned = installed_versions("postgres").into_iter().rev().map(|(_, dir)| dir);
+        let dir = on_path().filter(|dir| dir.is_absolute()).chain(versioned).find(|dir| missing_in(dir).is_empty());
         let dir = dir.ok_or_else(|| {
-            Failure::new(
-                "PostgreSQL's server programs are neither on PATH nor in /usr/lib/postgresql/VERSION/bin; install them \
-                 (Debian, Ubuntu: apt-get install postgresql) or name their directory with --bin-dir",
-            )
+            Failure::new(format!(
+                "PostgreSQL's server programs are neither on PATH nor where distributions install them; name their \
+                 directory with --bin-dir, or {}",
+                Software::Postgres(None).advice()
+            ))
         })?;
         Self::in_dir(&dir)
     }
@@ -81,20 +80,6 @@ fn missing_in(dir: &Path) -> Vec<&'static str> {
 fn is_program(path: &Path) -> bool {
     let mut start = [0; 2];
     fs::File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok() && &start != b"#!"
-}
-
-/// The installation directories that exist, newest version first.
-fn versioned() -> Vec<PathBuf> {
-    let mut found: Vec<(u32, PathBuf)> = Vec::new();
-    for (parent, before, below) in VERSIONED {
-        for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
-            let name = entry.file_name();
-            let number = name.to_str().and_then(|name| name.strip_prefix(before)).and_then(|rest| rest.parse().ok());
-            found.extend(number.map(|number| (number, entry.path().join(below))));
-        }
-    }
-    found.sort_by(|a, b| b.cmp(a));
-    found.into_iter().map(|(_, dir)| dir).collect()
 }
 
 #[cfg(test)]
@@ -130,6 +115,6 @@ mod tests {
             fs::write(dir.path().join(name), "\x7fELF").unwrap();
         }
         let error = Programs::find(Some(dir.path()), Some(dir.path().as_os_str())).unwrap_err().to_string();
-        assert!(error.contains("apt-get install pgbackrest"), "{error}");
+        assert!(error.contains("pgbackrest, which makes the backups"), "{error}");
     }
 }

@@ -23,7 +23,8 @@ use super::copy_meter::CopyMeter;
 use super::pgpass::ConnParams;
 use super::process::{self, KnownPostmaster, PidFileOwner};
 use super::programs::{self, Program};
-use super::version_paths::{self, VERSIONED};
+use super::version_paths;
+pub use super::version_paths::installed as installed_versions;
 use super::{PgError, libpq, version};
 
 /// Time limit for tools that only read files.
@@ -32,6 +33,9 @@ const READ_LIMIT: Duration = Duration::from_secs(10);
 /// Time limit for the search for the programs, which runs one of them to get its version. The caller's thread waits for
 /// it, and may belong to the runtime.
 const SEARCH_LIMIT: Duration = Duration::from_secs(5);
+
+/// The `PATH` that systemd gives a service.
+const SERVICE_PATH: [&str; 4] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin"];
 
 /// Which statements `pg_stat_statements` counts. Without that extension the setting has no effect.
 const TRACK: &str = "pg_stat_statements.track";
@@ -241,7 +245,7 @@ impl Installation {
     /// The directory of the programs that this agent uses when the data have this later major version (`180000`).
     pub fn programs_for(&self, major: u32) -> Option<PathBuf> {
         match self.config().bin_dir.as_str() {
-            "" => Some(version_paths::usual_programs(major)).filter(|directory| directory.is_dir()),
+            "" => version_paths::usual_programs(major),
             configured => version_paths::programs_beside(Path::new(configured), major),
         }
     }
@@ -251,7 +255,7 @@ impl Installation {
     fn bin_dir(&self) -> Option<PathBuf> {
         let (major, name) = (self.data_major(), self.program_name("postgres"));
         let mut search = self.bin_dir_search.lock();
-        search.result(major, SEARCH_LIMIT, move || find_bin_dir(&name, major, Path::new(VERSIONED)))
+        search.result(major, SEARCH_LIMIT, move || find_bin_dir(major, on_path(&name), installed_versions(&name)))
     }
 
     /// One of PostgreSQL's programs, without arguments.
@@ -489,13 +493,19 @@ pub(super) fn socket_directory(config: &PostgresConfig) -> Option<&str> {
 /// The path of a program if neither `bin_dir` nor a data directory says which version: from PATH, else from the newest
 /// versioned directory.
 pub fn find_program(name: &str) -> Option<PathBuf> {
-    let newest = || versioned_directories(Path::new(VERSIONED), name).pop().map(|(_, directory)| directory.join(name));
+    let newest = || installed_versions(name).pop().map(|(_, directory)| directory.join(name));
     on_path(name).next().or_else(newest)
 }
 
 /// The directory of the server's programs of this major version; if there is none, that of another one.
 pub fn server_programs(major: u32) -> Option<PathBuf> {
-    find_bin_dir("postgres", Some(major), Path::new(VERSIONED))
+    find_bin_dir(Some(major), on_path("postgres"), installed_versions("postgres"))
+}
+
+/// The directory of the programs with which an agent that systemd has started creates data, without a `bin_dir`.
+pub fn service_programs() -> Option<PathBuf> {
+    let on_path = SERVICE_PATH.into_iter().map(|directory| Path::new(directory).join("postgres"));
+    find_bin_dir(None, on_path, installed_versions("postgres"))
 }
 
 fn on_path(name: &str) -> impl Iterator<Item = PathBuf> + use<> {
@@ -508,13 +518,16 @@ fn on_path(name: &str) -> impl Iterator<Item = PathBuf> + use<> {
 /// The directory of the server's program: the one in PATH if it is a compiled program of the wanted major version; else
 /// the versioned directory for that version; else the one in PATH or the newest. Wrapper scripts are ignored, because
 /// they choose a version by their own rules.
-fn find_bin_dir(name: &str, major: Option<u32>, versioned: &Path) -> Option<PathBuf> {
+fn find_bin_dir(
+    major: Option<u32>,
+    mut on_path: impl Iterator<Item = PathBuf>,
+    directories: Vec<(u32, PathBuf)>,
+) -> Option<PathBuf> {
     let real = |path: &PathBuf| std::fs::canonicalize(path).ok().filter(|path| is_program(path));
-    let first = on_path(name).find_map(|path| {
+    let first = on_path.find_map(|path| {
         let path = real(&path)?;
         Some((program_major(&path)?, path.parent()?.to_owned()))
     });
-    let directories = versioned_directories(versioned, name);
     let fits = |found: &u32| major.is_none_or(|major| major == *found);
     match first {
         Some((found, directory)) if fits(&found) => Some(directory),
@@ -536,19 +549,6 @@ fn is_program(path: &Path) -> bool {
 fn program_major(path: &Path) -> Option<u32> {
     let output = std::process::Command::new(path).arg("--version").stdin(std::process::Stdio::null()).output().ok()?;
     version::parse(&String::from_utf8_lossy(&output.stdout)).map(version::major)
-}
-
-/// The versioned directories that contain the program, oldest version first.
-fn versioned_directories(root: &Path, name: &str) -> Vec<(u32, PathBuf)> {
-    let mut found: Vec<(u32, PathBuf)> = std::fs::read_dir(root)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|entry| Some((version::parse(entry.file_name().to_str()?)?, entry.path().join("bin"))))
-        .filter(|(_, directory)| directory.join(name).is_file())
-        .collect();
-    found.sort();
-    found
 }
 
 #[cfg(test)]
@@ -636,17 +636,19 @@ mod tests {
     #[test]
     fn the_data_directory_decides_the_program_version() {
         let root = tempfile::tempdir().unwrap();
-        let bin = |version: &str| root.path().join(version).join("bin");
+        let bin = |version: &str| root.path().join("usr/lib/postgresql").join(version).join("bin");
         for version in ["9.6", "15", "100", "x"] {
             std::fs::create_dir_all(bin(version)).unwrap();
             std::fs::write(bin(version).join("no-such-server"), "").unwrap();
         }
-        let find = |major| find_bin_dir("no-such-server", major, root.path());
+        let find = |major| {
+            find_bin_dir(major, std::iter::empty(), version_paths::installed_below(root.path(), "no-such-server"))
+        };
         assert_eq!(find(None), Some(bin("100")));
         assert_eq!(find(Some(150_000)), Some(bin("15")));
         assert_eq!(find(Some(90_600)), Some(bin("9.6")));
         assert_eq!(find(Some(140_000)), Some(bin("100")));
-        assert_eq!(find_bin_dir("neither", None, root.path()), None);
+        assert_eq!(find_bin_dir(None, std::iter::empty(), Vec::new()), None);
         assert!(!is_program(&bin("15").join("no-such-server")));
         assert!(is_program(&std::env::current_exe().unwrap()));
     }

@@ -7,20 +7,42 @@ use super::version;
 /// Numbers in a path that can be major versions.
 const MAJORS: std::ops::Range<u32> = 10..60;
 
-/// Where Debian installs the programs of each major version.
-pub(super) const VERSIONED: &str = "/usr/lib/postgresql";
+/// Where distributions install each major version: a directory, and the beginning of the name before the version.
+/// Debian has `/usr/lib/postgresql/17/bin`, PGDG's packages for RHEL `/usr/pgsql-17/bin`, and SUSE
+/// `/usr/lib/postgresql17/bin`.
+const LAYOUTS: [(&str, &str); 3] = [("usr/lib/postgresql", ""), ("usr", "pgsql-"), ("usr/lib", "postgresql")];
+
+/// The directories of the distributions that contain this program, with their major versions (`180000`), oldest first.
+pub fn installed(program: &str) -> Vec<(u32, PathBuf)> {
+    installed_below(Path::new("/"), program)
+}
+
+pub(super) fn installed_below(root: &Path, program: &str) -> Vec<(u32, PathBuf)> {
+    let mut found = Vec::new();
+    for (parent, prefix) in LAYOUTS {
+        for entry in std::fs::read_dir(root.join(parent)).into_iter().flatten().flatten() {
+            let (name, directory) = (entry.file_name(), entry.path().join("bin"));
+            let Some(number) = name.to_str().and_then(|name| name.strip_prefix(prefix)) else { continue };
+            // SUSE writes 9.6 as `96`.
+            let major = version::parse(if number == "96" { "9.6" } else { number });
+            found.extend(major.filter(|_| directory.join(program).is_file()).map(|major| (major, directory)));
+        }
+    }
+    found.sort();
+    found
+}
 
 /// The directory of the programs for this major version (`180000`), if `configured` is that of another version: beside
-/// it, or Debian's. `None`: the path contains this version or none at all, or there is no such directory.
+/// it, or a distribution's. `None`: the path contains this version or none at all, or there is no such directory.
 pub(super) fn programs_beside(configured: &Path, major: u32) -> Option<PathBuf> {
     let (number, _) = version_number(configured.to_str()?)?;
     let other = with_version(configured, number * 10_000, major).filter(|_| number * 10_000 != major)?;
-    [other, usual_programs(major)].into_iter().find(|directory| directory.join("postgres").is_file())
+    Some(other).filter(|directory| directory.join("postgres").is_file()).or_else(|| usual_programs(major))
 }
 
-/// Debian's directory of the programs for this major version.
-pub(super) fn usual_programs(major: u32) -> PathBuf {
-    Path::new(VERSIONED).join(version::show(major)).join("bin")
+/// A distribution's directory of the programs for this major version.
+pub(super) fn usual_programs(major: u32) -> Option<PathBuf> {
+    installed("postgres").into_iter().find_map(|(found, directory)| (found == major).then_some(directory))
 }
 
 /// The last number in a path that can be a major version, and its position.
@@ -46,6 +68,29 @@ fn with_version(directory: &Path, from: u32, to: u32) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_versions_of_all_distributions_are_found() {
+        let root = tempfile::tempdir().unwrap();
+        let versions = [
+            (Some(90_600), "usr/lib/postgresql96"),
+            (Some(150_000), "usr/pgsql-15"),
+            (Some(160_000), "usr/lib/postgresql/16"),
+            (Some(170_000), "usr/lib/postgresql17"),
+            (None, "usr/lib/postgresql"),
+            (None, "usr/pgsql-old"),
+            (None, "usr/18"),
+        ]
+        .map(|(major, path)| (major, root.path().join(path).join("bin")));
+        for (_, directory) in &versions {
+            std::fs::create_dir_all(directory).unwrap();
+            std::fs::write(directory.join("postgres"), "").unwrap();
+        }
+        // Only the client of this version is installed.
+        std::fs::create_dir_all(root.path().join("usr/pgsql-18/bin")).unwrap();
+        let expected: Vec<_> = versions.into_iter().filter_map(|(major, path)| Some((major?, path))).collect();
+        assert_eq!(installed_below(root.path(), "postgres"), expected);
+    }
 
     #[test]
     fn the_directory_of_another_version_has_its_number() {

@@ -12,13 +12,11 @@ use crate::config::LocalConfig;
 use crate::config::address::split_host_port;
 use crate::config::new_member::HostSettings;
 use crate::etcd::settings::EtcdSettings;
+use crate::io::distribution::Software;
 use crate::io::failure::{Failure, FailureKind};
 use crate::postgres::installation;
 
-use super::places::Places;
-
-/// The user that runs PostgreSQL, etcd and the agent as services.
-pub(super) const SERVICE_USER: &str = "postgres";
+use super::places::{Places, SERVICE_USER};
 
 /// `server_version_num` of a major version: 150018 is 15.18.
 pub(super) const MAJOR: u32 = 10_000;
@@ -236,26 +234,20 @@ fn free_port(address: IpAddr, default: u16, count: u16) -> Result<u16, Failure> 
 impl Programs {
     /// Finds the programs of this major version; `None`: those that the agent would use.
     pub(super) fn find(major: Option<u32>) -> Result<Self, Failure> {
-        let missing = |wanted: String| {
-            let package = major.map_or_else(|| "postgresql".to_owned(), |major| format!("postgresql-{major}"));
-            Failure::new(format!("{wanted}; on Debian and Ubuntu: apt install {package}"))
-        };
+        let missing = |wanted: String| Failure::new(format!("{wanted}; {}", Software::Postgres(major).advice()));
         let usual = server_version("postgres", None).ok().map(|found| found / MAJOR);
-        let Some(major) = major else {
-            let major = usual.ok_or_else(|| missing("PostgreSQL is not installed".to_owned()))?;
-            return Ok(Self { major, bin_dir: None });
-        };
-        if usual == Some(major) {
-            return Ok(Self { major, bin_dir: None });
-        }
+        let major = major.or(usual).ok_or_else(|| missing("PostgreSQL is not installed".to_owned()))?;
         let dir = installation::server_programs(major * MAJOR).filter(|dir| {
             let found = server_version("postgres", dir.to_str());
             found.is_ok_and(|found| found / MAJOR == major)
         });
-        let has = usual.map_or_else(|| "none".to_owned(), |found| found.to_string());
-        let dir =
-            dir.ok_or_else(|| missing(format!("the cluster needs PostgreSQL {major}, and this host has {has}")))?;
-        Ok(Self { major, bin_dir: Some(dir) })
+        if dir.is_none() && usual != Some(major) {
+            let has = usual.map_or_else(|| "none".to_owned(), |found| found.to_string());
+            return Err(missing(format!("the cluster needs PostgreSQL {major}, and this host has {has}")));
+        }
+        // The agent of a service does not have the `PATH` of this command.
+        let is_found = usual == Some(major) && dir == installation::service_programs();
+        Ok(Self { major, bin_dir: dir.filter(|_| !is_found) })
     }
 
     /// The path of one of them.
@@ -281,7 +273,8 @@ pub(super) fn user(places: &Places) -> Result<Option<User>, Failure> {
         (None, true) => match User::from_name(SERVICE_USER) {
             Ok(Some(user)) => Ok(Some(user)),
             Ok(None) | Err(_) => Err(Failure::new(format!(
-                "there is no user {SERVICE_USER}; install PostgreSQL, on Debian and Ubuntu: apt install postgresql"
+                "there is no user {SERVICE_USER}, whom the package of PostgreSQL creates; {}",
+                Software::Postgres(None).advice()
             ))),
         },
         (None, false) => {

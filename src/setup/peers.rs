@@ -11,6 +11,7 @@ use crate::api::invitation::{JoinAnswer, JoinService};
 use crate::config::address::join_host_port;
 use crate::ctl::view::bytes;
 use crate::etcd;
+use crate::io::distribution::Software;
 use crate::io::failure::{Failure, FailureKind};
 use crate::io::files;
 use crate::io::reach::reach;
@@ -92,8 +93,8 @@ fn system_id(data_dir: &Path) -> Option<u64> {
 pub(super) fn check_locale(name: &str) -> Result<(), Failure> {
     match Command::new("locale").env("LC_ALL", name).output() {
         Ok(output) if !output.stderr.is_empty() => Err(Failure::new(format!(
-            "the databases need the locale {name:?}, which this host does not have; on Debian and Ubuntu: \
-             dpkg-reconfigure locales"
+            "the databases need the locale {name:?}, which this host does not have; {}",
+            Software::Locales.advice()
         ))),
         Ok(_) | Err(_) => Ok(()),
     }

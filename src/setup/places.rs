@@ -2,11 +2,19 @@
 
 use std::path::{Path, PathBuf};
 
+use nix::unistd::User;
+
 use crate::config::etcd_servers::ServerList;
 use crate::config::new_member::{ETCD_SETTINGS, WITNESS_SETTINGS};
 use crate::io::failure::Failure;
 
 use super::files::has_content;
+
+/// The user that runs PostgreSQL, etcd and the agent as services.
+pub(super) const SERVICE_USER: &str = "postgres";
+
+/// Its home directory on Debian, and on RHEL and SUSE. The volume for data is usually mounted there.
+const HOMES: [&str; 2] = ["/var/lib/postgresql", "/var/lib/pgsql"];
 
 /// The places of one host's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,7 +95,11 @@ impl Places {
     pub(super) fn data(&self, cluster: &str, major: u32) -> PathBuf {
         match &self.dir {
             Some(dir) => dir.join("data"),
-            None => Path::new("/var/lib/postgresql").join(major.to_string()).join(cluster),
+            None => {
+                let home = User::from_name(SERVICE_USER).ok().flatten().map(|user| user.dir);
+                let home = home.filter(|home| HOMES.iter().any(|usual| home == Path::new(usual)));
+                home.unwrap_or_else(|| HOMES[0].into()).join(major.to_string()).join(cluster)
+            }
         }
     }
 
