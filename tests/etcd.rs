@@ -303,7 +303,7 @@ async fn three_hosts_get_three_servers_which_repair_themselves() {
     servers_are_updated_one_after_the_other(&mut cluster).await;
 }
 
-/// All hosts get etcd 3.5 at once. Then one gets a 3.6, which must not follow that version.
+/// All hosts get etcd 3.5 at once. Then one gets programs that cannot follow that version.
 async fn servers_are_updated_one_after_the_other(cluster: &mut Cluster) {
     let newer = Some(cache().join("etcd")).filter(|file| file.is_file());
     let Some(newer) = found_or_skip(newer, "etcd 3.5", "nothing; run .ci/setup test") else { return };
@@ -321,19 +321,39 @@ async fn servers_are_updated_one_after_the_other(cluster: &mut Cluster) {
         assert_eq!(cluster.connect(host).await.status().await.unwrap().version(), "3.5.16");
     }
 
-    let (false_one, started) = (cluster.dir.path().join("etcd-3.6"), cluster.dir.path().join("started"));
-    let script = format!("#!/bin/sh\n[ $1 = --version ] || touch {}\necho etcd Version: 3.6.1\n", started.display());
-    fs::write(&false_one, script).unwrap();
-    fs::set_permissions(&false_one, fs::Permissions::from_mode(0o755)).unwrap();
-    cluster.hosts[0].install(&false_one);
-    for consequence in ["do not restart this host", "this host's server stays down"] {
-        let text = format!("install 3.5.26 or a later version of 3.5 on all hosts first. Until then, {consequence}");
-        let refused = async || cluster.hosts[0].log().contains(&text).then_some(());
-        assert!(wait_for(refused).await.is_some(), "{}", cluster.logs());
-        cluster.host("a").kill();
-        cluster.host("a").start();
+    let older = program("etcd", "etcd-server").unwrap();
+    let ids = cluster.ids().await;
+    for (installed, words) in [
+        (cluster.false_program("3.6.1"), "install 3.5.26 or a later version of 3.5 on all hosts first"),
+        (older, "cannot follow 3.5.16; install 3.5 on this host again"),
+        (cluster.false_program("3.5.99"), "etcd 3.5.99 has ended at its start"),
+    ] {
+        // The service names it while its server runs, and again after a restart.
+        cluster.hosts[2].install(&installed);
+        for _ in 0..2 {
+            cluster.expect_unchanged_until(&ids, words, 1).await;
+            cluster.expect_last_to_run("3.5.16").await;
+            cluster.stop_last().await.start();
+        }
     }
-    assert!(!started.exists());
+    assert!(!cluster.dir.path().join("started-3.6.1").exists());
+
+    for installed in [PathBuf::from("/bin/false"), cluster.false_program("3.6.1")] {
+        let host = cluster.stop_last().await;
+        host.install(&installed);
+        host.start();
+        cluster.expect_unchanged_until(&ids, "this host's server goes on with 3.5.16", 1).await;
+        cluster.expect_last_to_run("3.5.16").await;
+    }
+    let host = cluster.stop_last().await;
+    fs::remove_file(host.settings.directory.join("program")).unwrap();
+    host.start();
+    cluster.expect_unchanged_until(&ids, "this host's server stays down", 1).await;
+    let failing = cluster.false_program("3.5.99");
+    let host = cluster.stop_last().await;
+    host.install(&failing);
+    host.start();
+    cluster.expect_unchanged_until(&ids, "etcd has ended", 5).await;
 }
 
 #[tokio::test]
@@ -357,15 +377,33 @@ async fn a_removed_host_stops_and_another_one_takes_its_place() {
 }
 
 #[tokio::test]
-async fn etcd_accepts_writes_again_after_its_space_was_used_up() {
-    let Some(cluster) = cluster_of_one().await else { return };
+async fn lost_servers_neither_keep_etcd_full_nor_keep_their_seats() {
+    let Some(mut cluster) = cluster_of_one().await else { return };
+    cluster.add("b");
+    cluster.add("c");
+    cluster.expect_voters(&["a", "b", "c"]).await;
+    let status = async |cluster: &Cluster, host: usize| cluster.connect(&cluster.hosts[host]).await.status().await;
+    let lost = status(&cluster, 2).await.unwrap().header().unwrap().member_id();
+    cluster.stop_last().await;
     let mut client = cluster.connect(&cluster.hosts[0]).await;
-    let mut server = AlarmOptions::new();
-    server.with_member(client.status().await.unwrap().header().unwrap().member_id());
-    client.alarm(AlarmAction::Activate, AlarmType::Nospace, Some(server)).await.unwrap();
-    let freed = async || cluster.hosts[0].log().contains("etcd had used up its space").then_some(());
-    assert!(wait_for(freed).await.is_some(), "{}", cluster.logs());
-    client.put("key", "value", None).await.unwrap();
+    // The second one is that of a server that was removed since.
+    for id in [lost, 1] {
+        let mut server = AlarmOptions::new();
+        server.with_member(id);
+        let raise = async || client.alarm(AlarmAction::Activate, AlarmType::Nospace, Some(server.clone())).await.ok();
+        wait_for(raise).await.unwrap();
+    }
+    assert!(wait_for(async || client.put("key", "value", None).await.ok()).await.is_some(), "{}", cluster.logs());
+
+    cluster.add("d");
+    cluster.expect_voters(&["a", "b", "d"]).await;
+
+    // A server without a majority begins no term that would depose the leader of the others.
+    cluster.hosts.iter_mut().skip(1).for_each(Host::kill);
+    let attempts = |cluster: &Cluster| cluster.hosts[0].log().matches("is starting a new election").count();
+    let (term, before) = (status(&cluster, 0).await.unwrap().raft_term(), attempts(&cluster));
+    assert!(wait_for(async || (attempts(&cluster) > before + 1).then_some(())).await.is_some());
+    assert_eq!(status(&cluster, 0).await.unwrap().raft_term(), term);
 }
 
 impl Cluster {
@@ -381,6 +419,24 @@ impl Cluster {
         let is_decided = async || (host.log().matches(text).count() >= times || self.ids().await != *ids).then_some(());
         assert!(wait_for(is_decided).await.is_some(), "no `{text}`\n{}", self.logs());
         assert_eq!(self.ids().await, *ids, "before `{text}`\n{}", self.logs());
+    }
+
+    /// Waits until the server of the last host answers with this version.
+    async fn expect_last_to_run(&self, version: &str) {
+        let status = async || self.connect(self.hosts.last().unwrap()).await.status().await.ok();
+        let status = wait_for(status).await.unwrap_or_else(|| panic!("it does not answer\n{}", self.logs()));
+        assert_eq!(status.version(), version);
+    }
+
+    /// A program that tells this version and ends. A start leaves the file `started-VERSION`.
+    fn false_program(&self, version: &str) -> PathBuf {
+        let [file, started] = ["etcd", "started"].map(|name| self.dir.path().join(format!("{name}-{version}")));
+        if !file.exists() {
+            let start = format!("[ $1 = --version ] || touch {}", started.display());
+            fs::write(&file, format!("#!/bin/sh\n{start}\necho etcd Version: {version}\n")).unwrap();
+            fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).unwrap();
+        }
+        file
     }
 
     /// Stops the service of the last host, and empties its log.
@@ -429,6 +485,8 @@ async fn a_server_is_replaced_only_because_of_its_data() {
 
     let host = cluster.stop_last().await;
     host.install(Path::new("/bin/false"));
+    // The service keeps a program only when its server has answered.
+    let _ = fs::remove_file(settings.directory.join("program"));
     host.start();
     cluster.expect_unchanged_until(&ids, "etcd has ended", 5).await;
     cluster.expect_unchanged_until(&ids, "the program etcd does not run", 1).await;

@@ -290,9 +290,9 @@ impl Connections {
         .await
     }
 
-    /// Frees the space of old revisions in all servers, and lets etcd accept writes again. `own` is the server that
+    /// Frees the space of old revisions in these servers, and lets etcd accept writes again. `own` is the server that
     /// leads. It is the last, because a server answers nothing while it writes its data anew.
-    pub(super) async fn free_space(&self, own: &str, view: &View) -> Result<(), String> {
+    pub(super) async fn free_space(&self, own: &str, mut urls: Vec<&String>) -> Result<(), String> {
         let status = self.ask(own, async |client| client.status().await).await?;
         let revision = status.header().map_or(0, ResponseHeader::revision);
         let options = CompactionOptions::new().with_physical();
@@ -302,14 +302,16 @@ impl Connections {
         {
             return Err(problem);
         }
-        let mut urls: Vec<&String> = view.members.iter().filter_map(|member| member.client_urls.first()).collect();
         urls.sort_by_key(|url| *url == own);
         for url in urls {
             self.ask_within(REWRITE_LIMIT, url, async |client| client.defragment().await).await?;
         }
-        for member in &view.members {
+        // The alarm of a server outlasts its removal.
+        let raised =
+            self.ask(own, async |client| client.alarm(AlarmAction::Get, AlarmType::Nospace, None).await).await?;
+        for alarm in raised.alarms() {
             let mut options = AlarmOptions::new();
-            options.with_member(member.id);
+            options.with_member(alarm.member_id());
             let (action, kind) = (AlarmAction::Deactivate, AlarmType::Nospace);
             self.ask(own, async |client| client.alarm(action, kind, Some(options)).await).await?;
         }

@@ -9,9 +9,10 @@ use tokio::time::{Instant, sleep};
 
 use super::client::{ClientFiles, Connections, View};
 use super::settings::recovery_file;
-use super::version::InstalledVersion;
+use super::version::ProgramVersion;
 use crate::config::DcsConfig;
 use crate::config::etcd_servers::ServerList;
+use crate::io::distribution::Software;
 use crate::io::files;
 
 /// How long etcd may refuse to remove a server.
@@ -116,8 +117,9 @@ impl OwnEtcd {
 /// Checks whether the installed etcd can join these servers; without any, whether it is installed. `tls` is a directory
 /// with `ca.pem`, `node.pem` and `node.key`.
 pub async fn check_program(servers: &[String], tls: &Path) -> Result<(), String> {
-    let installed = InstalledVersion::default().read().await;
-    let installed = installed.ok_or("etcd is not installed; on Debian and Ubuntu: apt install etcd-server")?;
+    let installed = ProgramVersion::default().read_installed().await;
+    let installed = installed.ok_or_else(|| format!("etcd is not installed; {}", Software::Etcd.advice()))?;
+    installed.obstacle_to_run().map_or(Ok(()), Err)?;
     let files = ClientFiles { ca: tls.join("ca.pem"), cert: tls.join("node.pem"), key: tls.join("node.key") };
     let connections = Connections::new(files);
     let answers = join_all(servers.iter().map(|url| connections.status(url))).await;

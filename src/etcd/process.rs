@@ -41,8 +41,8 @@ pub(super) struct EtcdProcess {
 
 impl EtcdProcess {
     /// Starts etcd. It ends together with this process.
-    pub(super) fn start(settings: &EtcdSettings, start_as: &StartAs) -> io::Result<Self> {
-        let mut command = supervisor::command(Path::new(PROGRAM)).unwrap_or_else(|| Command::new(PROGRAM));
+    pub(super) fn start(program: &Path, settings: &EtcdSettings, start_as: &StartAs) -> io::Result<Self> {
+        let mut command = supervisor::command(program).unwrap_or_else(|| Command::new(program));
         command.args(arguments(settings, start_as)).process_group(0).env_remove("NOTIFY_SOCKET");
         // Variables of etcd would have priority over its defaults.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
@@ -87,6 +87,8 @@ fn arguments(settings: &EtcdSettings, start_as: &StartAs) -> Vec<String> {
     add("initial-advertise-peer-urls", &peer);
     add("auto-compaction-retention", "1");
     add("logger", "zap");
+    // The default only from 3.5 on. Without it, a server that returns deposes etcd's leader.
+    add("pre-vote", "true");
     for prefix in ["", "peer-"] {
         add(&format!("{prefix}trusted-ca-file"), &settings.ca_file.display().to_string());
         add(&format!("{prefix}cert-file"), &settings.cert_file.display().to_string());

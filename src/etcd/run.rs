@@ -18,10 +18,12 @@ use super::settings::{EtcdSettings, SettingsError};
 use crate::agent::notify::{self, Notify};
 use crate::cluster::printable;
 use crate::config::etcd_servers::ServerList;
+use crate::io::distribution::Software;
 use crate::io::{files, random, tls};
 
 mod comparison;
 mod lead;
+mod program;
 mod recovery;
 mod update;
 
@@ -61,7 +63,7 @@ pub enum EtcdError {
         cause: io::Error,
     },
     /// etcd cannot be started.
-    #[error("etcd cannot be started: {0}. Install it, for example with `apt install etcd-server`")]
+    #[error("etcd cannot be started: {0}; {advice}", advice = Software::Etcd.advice())]
     Program(io::Error),
     /// The signal handlers cannot be installed.
     #[error("cannot handle signals: {0}")]
@@ -110,7 +112,8 @@ struct Service {
     rests_until: Option<Instant>,
     /// By server: whether it answers, and since when. For the service beside etcd's leader.
     contacts: BTreeMap<u64, (bool, Instant)>,
-    last_waiting: Instant,
+    /// When the number of voters was last odd, or could become so.
+    last_hope: Instant,
     /// When etcd's space was last freed.
     freed: Option<Instant>,
     /// When the keys of this host's server were last compared with the others'.
@@ -119,6 +122,7 @@ struct Service {
     asked_generation: Option<Instant>,
     /// etcd was started as [`StartAs::Survivor`], and has not answered yet.
     is_forced: bool,
+    programs: program::Programs,
     update: update::Update,
     started: Instant,
     notify: Notify,
@@ -143,11 +147,12 @@ impl Service {
             resigned: None,
             rests_until: None,
             contacts: BTreeMap::new(),
-            last_waiting: Instant::now(),
+            last_hope: Instant::now(),
             freed: None,
             compared: None,
             asked_generation: None,
             is_forced: false,
+            programs: program::Programs::default(),
             update: update::Update::default(),
             started: Instant::now(),
             notify: Notify::new(notify::socket_name(&environment).as_deref()),
@@ -253,8 +258,11 @@ impl Service {
     fn note_end(&mut self) -> Result<(), EtcdError> {
         let Some((status, duration)) = self.process.as_mut().and_then(EtcdProcess::ended) else { return Ok(()) };
         self.process = None;
-        self.early_ends = if duration < EARLY { self.early_ends + 1 } else { 0 };
         tracing::warn!("etcd has ended after {duration:.1?}: {status}");
+        if self.programs.may_be_at_fault() {
+            return Ok(());
+        }
+        self.early_ends = if duration < EARLY { self.early_ends + 1 } else { 0 };
         if std::mem::take(&mut self.is_forced) {
             tracing::warn!("etcd cannot be recovered from the data of this host, and begins without any");
             move_data_aside(&self.settings).map_err(at(&self.settings.directory))?;
@@ -355,6 +363,7 @@ impl Service {
 
     async fn do_duty(&mut self, duty: Duty, view: Option<&View>) -> Result<(), EtcdError> {
         match duty {
+            Duty::Run if self.process.is_none() && self.is_forced => self.start(&StartAs::Survivor).await,
             Duty::Run if self.process.is_none() => self.start(&StartAs::Member).await,
             Duty::Run | Duty::Leave | Duty::AskAgain => Ok(()),
             // Without a token of its own, the new cluster would have the ID of an earlier one of this host.
@@ -393,9 +402,7 @@ impl Service {
     }
 
     async fn start(&mut self, start_as: &StartAs) -> Result<(), EtcdError> {
-        if !self.may_start().await {
-            return Ok(());
-        }
+        let Some(program) = self.choose_program().await else { return Ok(()) };
         self.is_forced = matches!(start_as, StartAs::Survivor);
         match start_as {
             StartAs::Founder(_) => tracing::info!("etcd starts with a new cluster"),
@@ -403,7 +410,7 @@ impl Service {
             StartAs::Member => tracing::info!("etcd starts with its data"),
             StartAs::Survivor => tracing::info!("etcd starts with its data, as the only server"),
         }
-        self.process = Some(EtcdProcess::start(&self.settings, start_as).map_err(EtcdError::Program)?);
+        self.process = Some(EtcdProcess::start(&program, &self.settings, start_as).map_err(EtcdError::Program)?);
         Ok(())
     }
 

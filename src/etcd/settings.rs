@@ -134,6 +134,11 @@ impl EtcdSettings {
     pub(super) fn version_file(&self) -> PathBuf {
         self.directory.join("version")
     }
+
+    /// The copy of that version's program.
+    pub(super) fn kept_program(&self) -> PathBuf {
+        self.directory.join("program")
+    }
 }
 
 /// The file beside the list of servers with which `pgherdctl dcs recover` makes its request.

@@ -10,8 +10,9 @@ use std::time::Duration;
 /// A learner that has not answered for this time is removed: its host has failed while it joined.
 const LEARNER_LIMIT: Duration = Duration::from_secs(60);
 
-/// A voter that has not answered for this time loses its place to a host that waits.
-const VOTER_LIMIT: Duration = Duration::from_secs(600);
+/// A voter that has not answered for this time loses its place to a host that waits. A restart of etcd takes less, and
+/// machines that are replaced one by one follow each other in half a minute.
+const VOTER_LIMIT: Duration = Duration::from_secs(15);
 
 /// etcd accepts a further server only when all voters have been connected for 5 s. A learner that makes the number of
 /// voters even is connected for longer before it becomes one, so the next one can follow at once.
@@ -29,8 +30,8 @@ pub(super) struct Servers {
     pub(super) hosts: usize,
     /// The hosts that run but have no server.
     pub(super) waiting: Vec<String>,
-    /// For how long no host has waited.
-    pub(super) not_waited: Duration,
+    /// For how long [`Self::stays_even`] has been true.
+    pub(super) even_for: Duration,
 }
 
 /// One etcd server.
@@ -99,6 +100,11 @@ impl Servers {
         self.list.iter().filter(|server| !server.is_learner && server.host.is_some()).count()
     }
 
+    /// Whether the number of voters is even, and no host is there to change that.
+    pub(super) fn stays_even(&self) -> bool {
+        self.voters().is_multiple_of(2) && self.waiting.is_empty() && !self.list.iter().any(|server| server.is_learner)
+    }
+
     fn wanted(&self) -> usize {
         wanted_voters(self.hosts)
     }
@@ -115,8 +121,7 @@ impl Servers {
 
     /// Removes a voter that is too many, or one that another host can replace.
     fn shrink(&self) -> Option<Step> {
-        let is_even = self.voters().is_multiple_of(2) && !self.list.iter().any(|server| server.is_learner);
-        if self.voters() > self.wanted() || (is_even && self.not_waited >= EVEN_LIMIT) {
+        if self.voters() > self.wanted() || self.even_for >= EVEN_LIMIT {
             return self.remove_one(|server| !server.is_leader);
         }
         let is_replaceable = !self.waiting.is_empty();
@@ -181,14 +186,14 @@ mod tests {
         hosts: Vec<Host>,
         now: u64,
         leader: usize,
-        last_waiting: u64,
+        last_hope: u64,
     }
 
     impl Model {
         fn new() -> Self {
             let mut hosts = vec![Host::default(); 8];
             hosts[0] = Host { is_in_cluster: true, server: Some((0, true)), ..Host::default() };
-            Self { hosts, now: 0, leader: 0, last_waiting: 0 }
+            Self { hosts, now: 0, leader: 0, last_hope: 0 }
         }
 
         fn voters(&self) -> Vec<usize> {
@@ -239,10 +244,10 @@ mod tests {
                     contact,
                 });
             }
-            if !servers.waiting.is_empty() {
-                self.last_waiting = self.now;
+            if !servers.stays_even() {
+                self.last_hope = self.now;
             }
-            servers.not_waited = Duration::from_secs(self.now - self.last_waiting);
+            servers.even_for = Duration::from_secs(self.now - self.last_hope);
             servers
         }
 
@@ -337,14 +342,25 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_waits_replaces_a_lost_voter_after_ten_minutes() {
+    fn a_host_that_waits_replaces_a_lost_voter_within_half_a_minute() {
         let mut model = Model::new();
         (1..4).for_each(|host| model.apply(Event::Join(host)));
         (0..30).for_each(|_| drop(model.tick()));
         assert_eq!(model.voters(), [0, 1, 2]);
         model.apply(Event::Crash(1));
-        (0..590).for_each(|_| assert_eq!(model.tick(), None));
-        (0..20).for_each(|_| drop(model.tick()));
+        (0..14).for_each(|_| assert_eq!(model.tick(), None));
+        (0..10).for_each(|_| drop(model.tick()));
         assert_eq!(model.voters(), [0, 2, 3]);
+    }
+
+    #[test]
+    fn two_servers_wait_for_the_host_whose_server_has_resigned() {
+        let mut model = Model::new();
+        (1..3).for_each(|host| model.apply(Event::Join(host)));
+        (0..60).for_each(|_| drop(model.tick()));
+        model.apply(Event::Crash(1));
+        model.hosts[1].server = None;
+        (0..14).for_each(|_| assert_eq!(model.tick(), None));
+        assert_eq!(model.tick(), Some(Step::Remove(2)));
     }
 }

@@ -23,17 +23,18 @@ impl Service {
         };
         let Some(status) = status.filter(|status| status.id == status.leader) else {
             self.contacts.clear();
-            self.last_waiting = Instant::now();
+            self.last_hope = Instant::now();
             return;
         };
-        if status.is_full {
-            self.free_space(&own, view).await;
-        }
         let asked = view.members.iter().map(async |member| match member.client_urls.first() {
             Some(url) => self.servers.status(url).await.is_ok_and(|status| status.id == member.id),
             None => false,
         });
         let answers = join_all(asked).await;
+        if status.is_full {
+            let voters = view.members.iter().zip(&answers).filter(|(member, answers)| **answers && !member.is_learner);
+            self.free_space(&own, voters.filter_map(|(member, _)| member.client_urls.first()).collect()).await;
+        }
         let leader = view.member_at(&self.settings.peer_url()).map(|member| member.id);
         let seen = self.observe(view, &answers, leader);
         let Some(step) = step::step(&seen) else { return };
@@ -63,13 +64,13 @@ impl Service {
         }
     }
 
-    async fn free_space(&mut self, own: &str, view: &View) {
+    async fn free_space(&mut self, own: &str, urls: Vec<&String>) {
         // If the space is used up again at once, the keys themselves are too many.
         if self.freed.is_some_and(|at| at.elapsed() < SPACE_PAUSE) {
             return;
         }
         self.freed = Some(Instant::now());
-        match self.servers.free_space(own, view).await {
+        match self.servers.free_space(own, urls).await {
             Ok(()) => tracing::warn!("etcd had used up its space; old revisions of the keys were removed"),
             Err(problem) => self.report(format!("etcd has used up its space, and none could be freed: {problem}")),
         }
@@ -96,10 +97,11 @@ impl Service {
         }
         let has_no_server = |host: &&HostKey| view.member_at(&host.peer_url).is_none();
         let waiting = view.waiting.iter().filter_map(|name| view.hosts.get(name)).filter(has_no_server);
-        let waiting: Vec<String> = waiting.map(|host| host.name.clone()).collect();
-        if !waiting.is_empty() {
-            self.last_waiting = now;
+        let waiting = waiting.map(|host| host.name.clone()).collect();
+        let seen = step::Servers { list, hosts: view.hosts.len(), waiting, even_for: Duration::ZERO };
+        if !seen.stays_even() {
+            self.last_hope = now;
         }
-        step::Servers { list, hosts: view.hosts.len(), waiting, not_waited: now - self.last_waiting }
+        step::Servers { even_for: now - self.last_hope, ..seen }
     }
 }

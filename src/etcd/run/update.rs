@@ -5,79 +5,48 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::{EtcdError, Service, at};
+use super::{EtcdError, Service};
 use crate::etcd::client::View;
-use crate::etcd::process::has_data;
 use crate::etcd::step::wanted_voters;
-use crate::etcd::version::{EtcdVersion, InstalledVersion};
-use crate::io::files;
+use crate::etcd::version::EtcdVersion;
 
 /// How long etcd's leader lets the other servers go first, so that the leadership changes only once.
 const LEADER_DELAY: Duration = Duration::from_secs(15);
 
+const DO_NOT_RESTART: &str = "do not restart this host";
+
 /// The state of updates on this host.
 #[derive(Default)]
 pub(super) struct Update {
-    installed: InstalledVersion,
-    /// The version that this service has started, until the server has answered.
-    starting: Option<EtcdVersion>,
     /// Since when a later version is installed than the one that runs.
     noticed: Option<Instant>,
     /// The lease of the key that lets this host restart its server.
     turn: Option<i64>,
-    /// The last obstacle in the log.
-    obstacle: Option<String>,
 }
 
 impl Service {
-    /// The version that has last worked with this host's data.
-    fn last_version(&self) -> Option<EtcdVersion> {
-        EtcdVersion::parse(&files::read_small(&self.settings.version_file()).ok()?)
-    }
-
-    /// Whether the installed program tells its version.
-    pub(super) async fn has_program(&mut self) -> bool {
-        self.update.installed.read().await.is_some()
-    }
-
-    /// Whether the installed program may start now. If so, the caller starts it.
-    pub(super) async fn may_start(&mut self) -> bool {
-        let installed = self.update.installed.read().await;
-        let before = self.last_version().filter(|_| has_data(&self.settings));
-        let obstacle = installed.zip(before).and_then(|(installed, before)| installed.obstacle(before));
-        self.update.starting = installed;
-        !self.is_blocked(obstacle.map(|why| format!("{why}. Until then, this host's server stays down")))
-    }
-
-    /// Logs an obstacle once. Returns whether there is one.
-    fn is_blocked(&mut self, obstacle: Option<String>) -> bool {
-        if let Some(why) = obstacle.as_ref().filter(|_| obstacle != self.update.obstacle) {
-            tracing::error!("{why}");
-        }
-        self.update.obstacle = obstacle;
-        self.update.obstacle.is_some()
-    }
-
     /// Stops the server if a later version is installed and the cluster can spare it. The loop then starts that
     /// version.
     pub(super) async fn update(&mut self, view: &View) -> Result<(), EtcdError> {
         if self.process.is_none() {
             return Ok(());
         }
-        if let Some(version) = self.update.starting {
+        if let Some(version) = self.programs.starting {
             return self.complete_start(version, view).await;
         }
-        let (Some(installed), Some(running)) = (self.update.installed.read().await, self.last_version()) else {
+        let (Some(installed), Some(running)) = (self.programs.installed().await, self.last_version()) else {
             return Ok(());
         };
-        if installed <= running {
+        let obstacle = self.programs.obstacle(installed, running);
+        if obstacle.is_some() || installed <= running {
+            self.is_blocked(obstacle, DO_NOT_RESTART).await;
             self.update.noticed = None;
             return Ok(());
         }
         let waited = self.update.noticed.get_or_insert_with(Instant::now).elapsed();
         let Some((oldest, leads)) = self.versions_of_whole(view).await else { return Ok(()) };
-        let obstacle = installed.obstacle(oldest).map(|why| format!("{why}. Until then, do not restart this host"));
-        if self.is_blocked(obstacle) || (leads && view.members.len() > 1 && waited < LEADER_DELAY) {
+        let is_blocked = self.is_blocked(installed.obstacle(oldest), DO_NOT_RESTART).await;
+        if is_blocked || (leads && view.members.len() > 1 && waited < LEADER_DELAY) {
             return Ok(());
         }
         let Ok(Some(lease)) = self.servers.take_turn(&view.source).await else { return Ok(()) };
@@ -97,9 +66,7 @@ impl Service {
         if view.source != self.settings.client_url() {
             return Ok(());
         }
-        let file = self.settings.version_file();
-        files::replace(&file, version.to_string().as_bytes(), 0o600).map_err(at(&file))?;
-        self.update.starting = None;
+        self.keep_program(version).await?;
         if let Some(lease) = self.update.turn.take() {
             // Otherwise it expires.
             let _ = self.servers.revoke(&view.source, lease).await;
