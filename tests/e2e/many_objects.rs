@@ -22,9 +22,8 @@ const INDEXED: [&str; 7] = [
 ];
 
 /// Creates the roles and the database `shop`.
-pub async fn create_shop(cluster: &Cluster, leader: usize) {
+pub async fn create_shop(cluster: &Cluster, leader: usize, has_icu: bool) {
     cluster.sql(leader, "CREATE ROLE app; CREATE ROLE hr; CREATE ROLE analyst; CREATE ROLE temp").await.unwrap();
-    let has_icu = has_icu(cluster, leader).await;
     let version: u32 = value_in(cluster, leader, "postgres", "SHOW server_version_num").await.parse().unwrap();
     let provider = if has_icu && version >= 150_000 { "LOCALE_PROVIDER icu ICU_LOCALE 'de'" } else { "" };
     let create = format!("CREATE DATABASE shop OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C' {provider}");
@@ -33,9 +32,15 @@ pub async fn create_shop(cluster: &Cluster, leader: usize) {
     value_in(cluster, leader, "shop", &objects.replace(icu, if has_icu { icu } else { "LOCALE = 'C'" })).await;
 }
 
-/// Some builds of old versions lack it.
-pub async fn has_icu(cluster: &Cluster, member: usize) -> bool {
-    value_in(cluster, member, "postgres", "SELECT bool_or(collprovider = 'i') FROM pg_collation").await == "t"
+/// Whether these programs were built with ICU. The others contain their refusal.
+pub fn has_icu(programs: &Path) -> bool {
+    let mut search = Command::new("grep");
+    !search
+        .args(["-qF", "ICU is not supported in this build"])
+        .arg(programs.join("postgres"))
+        .status()
+        .unwrap()
+        .success()
 }
 
 /// The first value that the statements return in this database, or the server's error.
@@ -61,8 +66,10 @@ pub fn dump(cluster: &Cluster, member: usize, programs: &Path, database: &str) -
     assert!(output.status.success(), "{}", stderr(&output));
     // From PostgreSQL 16 on, the columns of a view on one table are written without it.
     let without_table = |line: &str| line.replace("(orders.", "(").replace(" orders.", " ");
+    // From 14 on, parameters of procedures are written with their mode, and a range has a multirange.
+    let text = stdout(&output).replace("(IN ", "(").replace(",\n    multirange_type_name = public.span_multirange", "");
     let is_noise = |line: &&str| line.is_empty() || NOISE.iter().any(|it| line.starts_with(it));
-    stdout(&output).lines().filter(|line| !is_noise(line)).map(without_table).collect()
+    text.lines().filter(|line| !is_noise(line)).map(without_table).collect()
 }
 
 /// Asserts that `pg_amcheck` finds no fault in the tables and B-trees, and that the indexes give the answers of the

@@ -102,7 +102,7 @@ async fn everybody_gets_back_what_they_had_and_no_more() {
     cluster.start(0);
     cluster.wait_leader(LONG, |_| true).await;
     cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
-    create_shop(&cluster, 0).await;
+    create_shop(&cluster, 0, true).await;
     value(&cluster, TRIPWIRE).await;
     let original = dump(&cluster, 0, &programs, "shop");
     cluster.run_ctl(&["restore-point", "whole"]);

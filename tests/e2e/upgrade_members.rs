@@ -77,12 +77,12 @@ async fn each_pair_of_versions_gives_the_same_answers() {
 
 async fn upgrade_the_shop(from: u32, to: u32) {
     let Some((cluster, leader)) = started(3, from, to).await else { return };
-    create_shop(&cluster, leader).await;
+    let has_icu = [from, to].into_iter().all(|version| has_icu(&programs(version).unwrap()));
+    create_shop(&cluster, leader, has_icu).await;
     if from < 14 {
         // `pg_upgrade` refuses it.
         value_in(&cluster, leader, "shop", "DROP CONVERSION own").await;
     }
-    let has_icu = has_icu(&cluster, leader).await;
     value_in(&cluster, leader, "shop", &format!("{INDEXES}; {}", if has_icu { COLLATED } else { "" })).await;
     for i in 0..3 {
         cluster.make_dir(&format!("data-n{i}/certs"));
