@@ -6,8 +6,11 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use tokio_postgres::error::SqlState;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::SystemId;
@@ -51,6 +54,10 @@ const KEEPS_STATISTICS: u32 = 180_000;
 
 /// The file in a new cluster that `pg_upgrade` has not filled yet.
 const PLAN_FILE: &str = "pgherd.upgrade";
+
+/// How long the consumer of a slot that is dropped may take to go.
+const DISCONNECT_LIMIT: Duration = Duration::from_secs(10);
+const DISCONNECT_POLL: Duration = Duration::from_millis(20);
 
 const DATABASES: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn ORDER BY 1";
 
@@ -143,9 +150,24 @@ pub async fn drop_unneeded(installation: &Installation, order: &UpgradeOrder) ->
         rehearsal::drop_extensions(&connect(installation, &database).await?, &database, &order.drop_extensions).await?;
     }
     for slot in &order.drop_slots {
-        session.query("SELECT pg_catalog.pg_drop_replication_slot($1::text::name)", &[slot]).await.map_err(failed)?;
+        drop_slot(&session, slot).await?;
     }
     Ok(())
+}
+
+/// Disconnects the slot's consumer, as often as it comes back first. An earlier attempt may have dropped the slot.
+async fn drop_slot(session: &PgSession, slot: &str) -> Result<(), PgError> {
+    let call = |function: &str| format!("SELECT {function} FROM pg_replication_slots WHERE slot_name = $1::text");
+    let began = Instant::now();
+    loop {
+        session.execute(&call("pg_terminate_backend(active_pid)"), &[&slot]).await.map_err(failed)?;
+        match session.execute(&call("pg_drop_replication_slot(slot_name)"), &[&slot]).await {
+            Err(error) if error.code() == Some(&SqlState::OBJECT_IN_USE) && began.elapsed() < DISCONNECT_LIMIT => {
+                tokio::time::sleep(DISCONNECT_POLL).await;
+            }
+            dropped => return dropped.map(drop).map_err(failed),
+        }
+    }
 }
 
 async fn conversion<'a>(installation: &'a Installation, programs: &Path, to: u32) -> Result<Conversion<'a>, PgError> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::harness::{AgentKind, Cluster, Store, pg_bin, stderr, stdout};
+use crate::harness::{AgentKind, Cluster, Store, pg_bin, signal, stderr, stdout};
 use crate::slots::wait_true;
 
 const LONG: Duration = Duration::from_secs(90);
@@ -20,6 +20,11 @@ impl Consumer {
         let consumer = Self(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap());
         wait_true(cluster, i, &format!("SELECT active FROM pg_replication_slots WHERE slot_name = '{slot}'")).await;
         consumer
+    }
+
+    /// It stays connected, and confirms nothing any more.
+    pub fn suspend(&self) {
+        signal(self.0.id(), "STOP");
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::backup::backups;
+use crate::consumers::Consumer;
 use crate::harness::{AgentKind, Cluster, Store};
 use crate::many_objects::value_in;
 use crate::upgrade::install;
@@ -98,4 +99,27 @@ async fn the_printed_statements_solve_what_they_are_printed_for() {
     cluster.run_ctl(&create.split(' ').skip(1).collect::<Vec<_>>());
     assert_eq!(value(statistics).await, "1");
     assert!(!backups(&cluster, 0).await.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_that_stands_still_costs_no_rows_and_its_slot_can_be_dropped() {
+    let settings = json!({"ttl": 20, "loop_wait": 1, "retry_timeout": 5, "ignore_slots": [{"name": "feed"}],
+                          "postgresql": {"parameters": {"wal_level": "logical"}}});
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], settings);
+    let Some(()) = install(&cluster, &[17, 18]) else { return };
+    cluster.start(0);
+    cluster.wait_leader(LONG, |_| true).await;
+    let value = async |query: &str| value_in(&cluster, 0, "postgres", query).await;
+    value("SELECT pg_create_logical_replication_slot('feed', 'test_decoding')").await;
+    let consumer = Consumer::connect(&cluster, 0, "feed").await;
+    consumer.suspend();
+    value("CREATE UNLOGGED TABLE cache AS SELECT 1; CREATE TABLE t AS SELECT 1").await;
+    let unrehearsed = [UPGRADE.as_slice(), &["--without-rehearsal"]].concat();
+    assert_says(&run(&cluster, &unrehearsed), 1, &["the cluster has the old version", "\"feed\" has not consumed"]);
+    cluster.wait_healthy(LONG).await;
+    cluster.assert_rows(value("SELECT count(*) FROM cache").await, "1");
+
+    let _connected = Consumer::connect(&cluster, 0, "feed").await;
+    assert_says(&run(&cluster, &[&unrehearsed, ["--drop-slot", "feed"].as_slice()].concat()), 0, &[]);
+    cluster.assert_rows(value("SELECT concat((TABLE cache), count(*)) FROM pg_replication_slots").await, "10");
 }

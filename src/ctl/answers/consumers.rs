@@ -14,8 +14,8 @@ use super::all_of;
 pub const TOPIC: &str = "consumers";
 
 /// How a slot gets to the standbys.
-pub const ADVICE: &str = "add the slot to the setting `slots`; or, from PostgreSQL 17 on, give it the option \
-                          `failover` and set sync_replication_slots";
+pub const ADVICE: &str = "add the slot to the setting `slots`; if it has the option `failover` of PostgreSQL 17, \
+                          set sync_replication_slots instead";
 
 /// The logical slots of the leader, and what the other members report about their copies.
 pub struct Consumers<'a> {

@@ -242,8 +242,8 @@ pub(crate) fn way_back(
     };
     let cost = format!(
         "{home} will lead with the old version and the data in {}: {state} is lost for the applications. Unlogged \
-         tables will be empty, and dropped extensions stay dropped. The members keep their present data beside the data \
-         directory, and copy the old ones.",
+         tables will be empty, dropped extensions stay dropped, and logical slots outside of the setting `slots` are \
+         lost. The members keep their present data beside the data directory, and copy the old ones.",
         old.path
     );
     let cost = match upgrade.subscriptions.join(", ") {

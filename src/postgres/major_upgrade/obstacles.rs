@@ -172,7 +172,11 @@ pub(super) async fn remove(session: &PgSession, found: &Finding, to: u32) -> Res
             for row in session.query(COLUMN, &[name]).await.map_err(failed)? {
                 let [table, column] = [0, 1].map(|i| row.get::<_, String>(i));
                 let solution = format!("ALTER TABLE {table} ALTER {column} SET NOT NULL");
-                add(Some(database), format!("column {table}.{column} allows nulls, and its parent does not"), solution);
+                add(
+                    Some(database),
+                    format!("column {table}.{column} allows nulls, and its parent does not; fill in those that it has"),
+                    solution,
+                );
             }
             session.execute(FORBID_NULLS, &[name]).await.map_err(failed)?;
         }

@@ -115,12 +115,25 @@ impl ShutdownWatch {
         let may_wake = still >= limit / 2 && process_tree::is_stopped(self.postmaster.pid) != Some(true);
         if may_wake && !std::mem::replace(&mut self.is_woken, true) {
             // Suspended processes can then exit in an orderly way.
-            for (pid, _) in &self.last.processes {
+            for (pid, title) in &self.last.processes {
                 process_tree::signal(*pid, Signal::SIGCONT);
+                if serves_a_consumer(title) {
+                    tracing::warn!(
+                        "the shutdown waits for a consumer, which is disconnected: {}",
+                        title.trim().escape_debug()
+                    );
+                    process_tree::signal(*pid, Signal::SIGTERM);
+                }
             }
         }
         (still >= limit).then(|| self.last.describe(self.postmaster))
     }
+}
+
+/// Whether this is the title of a WAL sender for a logical consumer or a backup; that of a standby shows `streaming`.
+/// The shutdown checkpoint waits for it, and without that checkpoint, unlogged tables lose their rows.
+fn serves_a_consumer(title: &str) -> bool {
+    title.contains(" walsender ") && !title.contains(" streaming ")
 }
 
 /// Waits until the checkpoint before a shutdown makes no progress, and describes the checkpointer. `wal` returns the
