@@ -46,6 +46,9 @@ const EVALUATED: &str = "
     CREATE TABLE mixed (i int CONSTRAINT positive CHECK (i > checked(0))) PARTITION BY RANGE (i);
     CREATE TABLE mixed_1 PARTITION OF mixed FOR VALUES FROM (1) TO (9); INSERT INTO mixed VALUES (1);
     CREATE INDEX mixed_index ON mixed ((i + checked(1))); ALTER TABLE mixed OWNER TO app; ALTER TABLE mixed_1 OWNER TO hr;
+    CREATE TABLE su_parts (i int CONSTRAINT positive CHECK (i > checked(0))) PARTITION BY RANGE (i);
+    CREATE TABLE su_parts_1 PARTITION OF su_parts DEFAULT; CREATE INDEX su_parts_index ON su_parts ((i + checked(1)));
+    CREATE VIEW su_lonely AS SELECT '{1}'::amount[];
     CREATE TABLE parent (i int, g int GENERATED ALWAYS AS (i + checked(1)) STORED); CREATE TABLE child () INHERITS (parent);
     INSERT INTO child VALUES (1); ALTER TABLE parent OWNER TO app; ALTER TABLE child OWNER TO hr;
     CREATE TABLE counted (id int PRIMARY KEY); CREATE STATISTICS of_app ON (id + checked(1)) FROM counted;
@@ -54,15 +57,16 @@ const EVALUATED: &str = "
     CREATE STATISTICS su_statistics ON (id + checked(1)) FROM su_counted";
 
 /// What `recover` names of [`AWKWARD`] and [`EVALUATED`], because only a superuser could load it.
-const HELD: [&str; 11] = [
+const HELD: [&str; 12] = [
     "INDEX public computed",
     "to_keys",
     "computed_rows",
     "expression of column g of public.su_generated",
     "default of column parts of public.su_constants",
     "check no_seven of public.su_constants",
-    "check positive of public.mixed",
-    "INDEX public mixed_index",
+    "check positive of public.su_parts",
+    "INDEX public su_parts_index",
+    "view public.su_lonely",
     "expression of column g of public.parent",
     "to_counted",
     "su_statistics",
@@ -73,7 +77,7 @@ const INDISPENSABLE: &str = "
     CREATE TABLE su_key (i int) PARTITION BY RANGE ((i + checked(0)));
     CREATE TABLE su_key_1 PARTITION OF su_key DEFAULT; INSERT INTO su_key VALUES (1);
     CREATE TABLE su_bound (i amount) PARTITION BY LIST (i); CREATE TABLE su_bound_1 PARTITION OF su_bound FOR VALUES IN (1);
-    CREATE VIEW su_view AS SELECT '{1}'::amount[];
+    CREATE VIEW su_view AS SELECT '{1}'::amount[]; CREATE VIEW su_above AS SELECT count(*) FROM su_view;
     CREATE FUNCTION taken(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1';
     CREATE TABLE su_taken (g int GENERATED ALWAYS AS (taken(1)) STORED)";
 
@@ -129,8 +133,12 @@ async fn everybody_gets_back_what_they_had_and_no_more() {
 
     value(&cluster, "DROP OWNED BY temp; DROP ROLE temp").await;
     let (said, _) = recover(&cluster, &["--to-name", "awkward", "--database", "shop", "--into", "later"]);
-    let others =
-        ["role temp is gone", "INDEX public words_plain (function unaccent", "check words_word_check of words"];
+    let others = [
+        "role temp is gone",
+        "INDEX public words_plain (function unaccent",
+        "check words_word_check of words",
+        "the owner hr of the partition public.mixed_1",
+    ];
     for part in HELD.map(|what| format!("{what} (only a superuser")).into_iter().chain(others.map(str::to_owned)) {
         assert!(said.contains(&part), "{part}: {said}");
     }
@@ -146,6 +154,14 @@ async fn everybody_gets_back_what_they_had_and_no_more() {
     ] {
         assert_eq!(value_in(&cluster, 0, "later", query).await, expected, "{query}");
     }
+    let definitions = said.lines().filter_map(|line| Some(line.split_once("If you trust that code: ")?.1));
+    for statement in definitions.filter(|it| !it.starts_with("GENERATED")) {
+        value_in(&cluster, 0, "later", statement).await;
+    }
+    let complete = "SELECT concat((SELECT count(*) FROM pg_constraint WHERE conname IN ('positive', 'no_seven', 'to_keys')), \
+                    (SELECT count(*) FROM pg_indexes WHERE tablename ~ '^(mixed|su_parts)'), (TABLE su_lonely), (TABLE computed_rows))";
+    assert_eq!(value_in(&cluster, 0, "later", complete).await, "44{1}1", "{said}");
+    assert!(!said.contains("ATTACH"), "{said}");
     assert_eq!(cluster.count_in_log(0, "a superuser runs this"), 0, "{}", cluster.dump());
 }
 
@@ -154,7 +170,7 @@ async fn what_cannot_be_left_out_is_refused(cluster: &Cluster) {
     for (selection, what) in [
         (["--table", "su_key"], "the partition key of su_key"),
         (["--table", "su_bound"], "the partition key of su_bound"),
-        (["--database", "shop"], "rule _RETURN on view public.su_view"),
+        (["--database", "shop"], "view public.su_view"),
     ] {
         let said = stderr(&cluster.ctl(&[["recover", "e2e"], at, selection].concat()));
         assert!(said.contains(what) && said.contains("--table copies other tables and single partitions"), "{said}");
@@ -185,8 +201,7 @@ async fn the_named_access_rule_is_added(cluster: &Cluster) {
 
 /// The printed statements put everything back, so that the new schema can be dropped.
 async fn tables_return_to_their_place(cluster: &Cluster) {
-    let lose =
-        "DROP TABLE orders, \"Odd; name\", logs CASCADE; DROP SCHEMA hr CASCADE; TRUNCATE customers RESTART IDENTITY";
+    let lose = "DROP TABLE orders, \"Odd; name\", logs CASCADE; DROP SEQUENCE numbers; DROP SCHEMA hr CASCADE; TRUNCATE customers RESTART IDENTITY";
     value(cluster, lose).await;
     let tables = ["orders", "\"Odd; name\"", "logs", "hr.salary", "customers", "cache", "audit.amounts"];
     let args: Vec<&str> = tables.into_iter().flat_map(|table| ["--table", table]).collect();
@@ -207,7 +222,8 @@ async fn tables_return_to_their_place(cluster: &Cluster) {
         ("SELECT count(*) FROM \"Odd; name\"", "100"),
         ("SELECT sum(double) FROM customers", "5150"),
         ("INSERT INTO customers (name) VALUES ('new') RETURNING id", "101"),
-        ("INSERT INTO logs_1 DEFAULT VALUES RETURNING i", "1"),
+        ("SET ROLE app; INSERT INTO logs_1 DEFAULT VALUES RETURNING i", "42"),
+        ("SELECT has_sequence_privilege('hr', 'numbers', 'USAGE')", "t"),
         (
             "SELECT string_agg(confrelid::regclass::text, ' ' ORDER BY conname) FROM pg_constraint WHERE contype = 'f'",
             "customers keys orders",

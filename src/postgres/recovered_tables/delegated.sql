@@ -1,7 +1,8 @@
 -- Follows user_code.sql: the entries of a dump that may run the code of a database user.
 --
 -- Columns: the entry as contents::TocEntry::key, the owner unless that is a superuser, and the permissions that it needs.
--- These are NULL if only a superuser could load it, so that it is left out.
+-- These are NULL if only a superuser could load it, so that it is left out. The last column then has the statement that
+-- creates it, or NULL if that of its parent does.
 , objects (class, id, owner, relation) AS (
     -- Only the owner of both may join a table to its parent.
     SELECT 'pg_class'::regclass::oid, oid, relowner, oid FROM pg_class c WHERE relkind <> 'c' AND NOT EXISTS (
@@ -29,15 +30,21 @@
     SELECT root FROM trees WHERE member IN (
         SELECT relation FROM computed
         UNION ALL SELECT stxrelid FROM pg_statistic_ext WHERE ('pg_statistic_ext'::regclass::oid, oid, 0) IN (TABLE callers))
-), held (key, relation) AS (
-    SELECT concat_ws(' ', 'pg_class'::regclass::oid, index), relation FROM computed
-    UNION ALL SELECT concat_ws(' ', 'pg_statistic_ext'::regclass::oid, oid), stxrelid FROM pg_statistic_ext
+), held (key, relation, again) AS (
+    SELECT concat_ws(' ', 'pg_class'::regclass::oid, index), relation,
+           CASE WHEN NOT relispartition THEN replace(pg_get_indexdef(index), ' ON ONLY ', ' ON ') END
+        FROM computed JOIN pg_class ON oid = index
+    UNION ALL SELECT concat_ws(' ', 'INDEX ATTACH', nspname, relname, pg_get_userbyid(relowner)), relation, NULL
+        FROM computed JOIN pg_class c ON c.oid = index JOIN pg_namespace n ON n.oid = relnamespace
+    UNION ALL SELECT concat_ws(' ', 'pg_statistic_ext'::regclass::oid, oid), stxrelid, pg_get_statisticsobjdef(oid) FROM pg_statistic_ext
         WHERE ('pg_statistic_ext'::regclass::oid, oid, 0) IN (TABLE callers)
     -- A foreign key plans a query. A check has an entry of its own if it is added to the rows later.
-    UNION ALL SELECT concat_ws(' ', 'pg_constraint'::regclass::oid, oid), conrelid FROM pg_constraint
+    UNION ALL SELECT concat_ws(' ', 'pg_constraint'::regclass::oid, oid), conrelid,
+           format('ALTER TABLE %s ADD CONSTRAINT %I %s', conrelid::regclass, conname, pg_get_constraintdef(oid)) FROM pg_constraint
         WHERE contype = 'x' AND conindid IN (SELECT index FROM computed) OR contype = 'f' AND confrelid IN (TABLE planned)
            OR contype = 'c' AND convalidated AND ('pg_constraint'::regclass::oid, oid, 0) IN (TABLE callers)
-    UNION ALL SELECT concat_ws(' ', 'MATERIALIZED VIEW DATA', nspname, relname, pg_get_userbyid(relowner)), c.oid
+    UNION ALL SELECT concat_ws(' ', 'MATERIALIZED VIEW DATA', nspname, relname, pg_get_userbyid(relowner)), c.oid,
+           format('REFRESH MATERIALIZED VIEW %s', c.oid::regclass)
         FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
         WHERE relkind = 'm' AND ('pg_class'::regclass::oid, c.oid) IN (TABLE code)
 ), entries (key, owner, class, id, relation, is_data) AS (
@@ -66,6 +73,6 @@ SELECT key, CASE WHEN owner NOT IN (TABLE trusted) THEN pg_get_userbyid(owner)::
               UNION SELECT classid, objid FROM pg_depend WHERE (refclassid, refobjid) = (class, id) AND deptype IN ('a', 'i')
                   AND classid IN ('pg_constraint'::regclass, 'pg_attrdef'::regclass, 'pg_rewrite'::regclass)) AS parts (c, i)
         JOIN pg_depend d ON (d.classid, d.objid) = (c, i), pg_identify_object(d.refclassid, d.refobjid, 0) o
-        WHERE d.refobjid >= 16384 AND o.schema IS NOT NULL)
+        WHERE d.refobjid >= 16384 AND o.schema IS NOT NULL), NULL
 FROM entries
-UNION ALL SELECT key, NULL, NULL FROM held WHERE relation IN (TABLE by_superuser)
+UNION ALL SELECT key, NULL, NULL, again FROM held WHERE relation IN (TABLE by_superuser)

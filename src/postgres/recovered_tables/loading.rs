@@ -3,7 +3,7 @@
 //! A superuser restores most entries. The [`loader`] restores those that can call user-defined functions, with the
 //! privileges of the object's owner.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::fs;
 
 use crate::postgres::connection::PgSession;
@@ -13,7 +13,7 @@ use crate::postgres::programs::Program;
 use crate::postgres::{PgError, blocking};
 
 use super::contents::{self, Delegation, Run, TocEntry};
-use super::user_code::{Distrust, HELD};
+use super::user_code::Distrust;
 use super::{Transfer, connect, failed, loader, refused, texts, user_code};
 
 /// The tables that hold rows, in the schema `$1` or in all.
@@ -79,12 +79,12 @@ async fn attempt(
     rows: &BTreeMap<String, i64>,
 ) -> Result<Vec<String>, PgError> {
     let target = connect(transfer.installation, into).await?;
-    let (mut delegated, mut held) = (HashMap::new(), HashSet::new());
+    let (mut delegated, mut held) = (HashMap::new(), HashMap::new());
     for row in distrust.delegated(transfer.copy).await? {
         let key = contents::key(row.get(0));
         match row.get::<_, Option<Vec<String>>>(2).map(|grants| grants.into_iter().collect()) {
             Some(grants) => drop(delegated.insert(key, Delegation { owner: row.get(1), grants })),
-            None => drop(held.insert(key)),
+            None => drop(held.insert(key, row.get(3))),
         }
     }
     let mut loading = Loading { transfer, into, target, delegated, held, left_out: Vec::new() };
@@ -113,8 +113,9 @@ struct Loading<'a> {
     target: PgSession,
     /// By [`contents::key`].
     delegated: HashMap<String, Delegation>,
-    /// The keys of the entries that would run a user's code, and that only a superuser could load.
-    held: HashSet<String>,
+    /// The entries that would run a user's code, and that only a superuser could load, with their definitions. A
+    /// partition's part of an index has none.
+    held: HashMap<String, Option<String>>,
     left_out: Vec<String>,
 }
 
@@ -150,8 +151,9 @@ impl Loading<'_> {
     }
 
     async fn restore(&mut self, entries: Vec<TocEntry>, is_ordered: bool) -> Result<(), PgError> {
-        let (held, entries): (Vec<_>, _) = entries.into_iter().partition(|entry| self.held.contains(&entry.key()));
-        self.left_out.extend(held.iter().map(|entry| format!("{} ({HELD})", entry.name())));
+        let (held, entries): (Vec<_>, _) = entries.into_iter().partition(|entry| self.held.contains_key(&entry.key()));
+        self.left_out
+            .extend(held.iter().filter_map(|it| Some(user_code::held(it.name(), self.held[&it.key()].as_ref()?))));
         for run in contents::runs(entries, &self.delegated, is_ordered) {
             self.run(&run).await?;
         }

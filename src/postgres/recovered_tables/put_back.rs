@@ -40,6 +40,23 @@ const DEFINITIONS: &str = "
       FROM pg_publication_rel r JOIN tree ON prrelid = part JOIN pg_publication p ON p.oid = prpubid
      WHERE to_jsonb(r)->>'prqual' IS NULL AND to_jsonb(r)->>'prattrs' IS NULL";
 
+/// The sequences that their defaults use and that belong to no copied table, each with the statements that create it as
+/// it was. No backup has the value of an unlogged one.
+const OUTER_SEQUENCES: &str = "
+    SELECT DISTINCT s::text, ARRAY[
+           format('CREATE SEQUENCE %s AS %s INCREMENT %s MINVALUE %s MAXVALUE %s START %s CACHE %s%s', s, seqtypid::regtype,
+                  seqincrement, seqmin, seqmax, seqstart, seqcache, CASE WHEN seqcycle THEN ' CYCLE' END),
+           format('ALTER SEQUENCE %s OWNER TO %s', s, relowner::regrole)]
+        || ARRAY(SELECT format('GRANT %s ON SEQUENCE %s TO %s', privilege_type, s, coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'))
+                   FROM aclexplode(relacl) WHERE grantee <> relowner)
+        || ARRAY(SELECT format('SELECT setval(%L, %s)', s, last)
+                   FROM coalesce(CASE relpersistence WHEN 'p' THEN pg_sequence_last_value(s) END) AS last WHERE last IS NOT NULL)
+      FROM pg_attrdef d JOIN tree ON adrelid = part
+      JOIN pg_depend ON (classid, objid, refclassid) = ('pg_attrdef'::regclass, d.oid, 'pg_class'::regclass)
+      JOIN pg_sequence ON seqrelid = refobjid JOIN pg_class c ON c.oid = seqrelid, CAST(seqrelid AS regclass) AS s
+     WHERE d.oid IN (TABLE outer_defaults) AND NOT EXISTS (SELECT FROM pg_depend o WHERE o.refobjid IN (TABLE taken)
+           AND (o.classid, o.objid) = ('pg_class'::regclass, seqrelid))";
+
 /// The parents of the table `$1`, each with the statement that joins it again.
 const PARENTS: &str = "
     SELECT inhparent::regclass::text, format(CASE WHEN relispartition THEN 'ALTER TABLE %1$s ATTACH PARTITION %2$s %3$s'
@@ -95,6 +112,11 @@ pub(super) async fn moves(copy: &PgSession, live: &PgSession, table: u32, into: 
 /// Gives a table that was put back what refers to the outside.
 pub(super) async fn definitions(copy: &PgSession, live: &PgSession, table: u32) -> Result<Vec<String>, PgError> {
     let mut statements = Vec::new();
+    for row in copy.query(&format!("{TREE} {OUTER_SEQUENCES}"), &[&table]).await.map_err(failed)? {
+        if !exists(Some(live), row.get(0), None).await? {
+            statements.extend(row.get::<_, Vec<String>>(1));
+        }
+    }
     for row in copy.query(&format!("{TREE} {DEFINITIONS}"), &[&table]).await.map_err(failed)? {
         let is_needed = match row.get::<_, Option<&str>>(1) {
             Some(other) => exists(Some(live), other, None).await?,

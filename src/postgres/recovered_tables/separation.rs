@@ -92,8 +92,8 @@ const MOVES: &str = "SELECT format('ALTER TABLE %s SET SCHEMA %I', t::regclass, 
                      SELECT format('ALTER STATISTICS %s.%I SET SCHEMA %I', stxnamespace::regnamespace, stxname, $1::text) \
                      FROM pg_statistic_ext WHERE stxrelid IN (TABLE taken)";
 
-/// The views and foreign keys outside of the tables that depend on them: a description, the relation, and the name of
-/// the key.
+/// The views and foreign keys outside of the tables that depend on them, and the sequences of their schemas that belong
+/// to no table: a description, the relation, and the name of the key.
 const DEPENDENTS: &str = "
     SELECT DISTINCT format('view %s', r.ev_class::regclass), r.ev_class::regclass::text, NULL
       FROM pg_depend d JOIN pg_rewrite r ON d.classid = 'pg_rewrite'::regclass AND r.oid = d.objid
@@ -102,6 +102,10 @@ const DEPENDENTS: &str = "
     SELECT format('foreign key %I of %s', conname, conrelid::regclass), conrelid::regclass::text, conname::text
       FROM pg_constraint WHERE contype = 'f' AND conparentid = 0
        AND confrelid IN (SELECT t FROM taken) AND conrelid NOT IN (SELECT t FROM taken)
+    UNION ALL
+    SELECT format('sequence %s', s.oid::regclass), s.oid::regclass::text, NULL FROM pg_class s
+     WHERE relkind = 'S' AND relnamespace IN (SELECT relnamespace FROM pg_class JOIN taken ON oid = t) AND NOT EXISTS (
+           SELECT FROM pg_depend WHERE (classid, objid, refclassid) = ('pg_class'::regclass, s.oid, 'pg_class'::regclass))
      ORDER BY 1";
 
 /// The columns that probably refer to large objects, which are no part of a table.
@@ -151,7 +155,10 @@ pub(super) async fn separate(
         let statements = match live {
             Some(_) if exists => put_back::add_rows(session, oid, &copy).await?,
             Some(live) => {
-                found.definitions.extend(put_back::definitions(session, live, oid).await?);
+                let mut definitions = put_back::definitions(session, live, oid).await?;
+                // Tables may share a sequence.
+                definitions.retain(|statement| !found.definitions.contains(statement));
+                found.definitions.extend(definitions);
                 put_back::moves(session, live, oid, into).await?
             }
             None => Vec::new(),

@@ -9,6 +9,7 @@ use crate::postgres::connection::PgSession;
 use super::{failed, refused, run_each, texts};
 
 const DELEGATED: &str = concat!(include_str!("user_code.sql"), include_str!("delegated.sql"));
+const ADOPTED: &str = concat!(include_str!("user_code.sql"), include_str!("adopted.sql"));
 const EVALUATED: &str = concat!(include_str!("user_code.sql"), include_str!("evaluated.sql"));
 
 const SUPERUSERS: &str = "SELECT rolname::text FROM pg_roles WHERE rolsuper";
@@ -19,7 +20,13 @@ const OF_USERS: &str = "
     SELECT t.oid::regtype::text FROM pg_type t JOIN pg_roles r ON r.oid = typowner WHERE NOT rolsuper AND typtype = 'd'";
 
 /// Why an object is not copied.
-pub(super) const HELD: &str = "only a superuser could load it, and it would run the code of another role";
+const HELD: &str = "only a superuser could load it, and it would run the code of another role";
+
+/// Describes such an object, with the definition that the operator may use.
+pub(super) fn held(what: &str, definition: &str) -> String {
+    let lines: Vec<&str> = definition.lines().map(str::trim).collect();
+    format!("{what} ({HELD}). If you trust that code: {}", lines.join(" "))
+}
 
 /// The planner calls immutable and stable functions, for example those in the predicate of an index. It also parses the
 /// body of a function in SQL, which checks the domains of its constants, unless that is `SECURITY DEFINER`.
@@ -41,12 +48,12 @@ const EXPRESSIONS: &str = "
       SELECT classid, objid, objsubid FROM pg_depend d WHERE refclassid = 'pg_proc'::regclass AND refobjid >= 16384
          AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (d.refclassid, d.refobjid, 'e')))
     SELECT statement, what FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, LATERAL (
-      SELECT format('ALTER TABLE %s DROP CONSTRAINT %I', c.oid::regclass, conname), format('check %I of %I', conname, relname)
+      SELECT format('ALTER TABLE %s DROP CONSTRAINT %I', c.oid::regclass, conname), format('check %I of %I, %s', conname, relname, pg_get_constraintdef(k.oid))
         FROM pg_constraint k WHERE conrelid = c.oid AND contype = 'c' AND coninhcount = 0
          AND ('pg_constraint'::regclass::oid, k.oid, 0) IN (TABLE callers)
       UNION ALL
       SELECT format('ALTER TABLE %s ALTER %I DROP EXPRESSION', c.oid::regclass, attname),
-             format('expression of column %I of %I', attname, relname)
+             format('expression of column %I of %I, %s', attname, relname, pg_get_expr(adbin, adrelid))
         FROM pg_attribute JOIN pg_attrdef e ON (adrelid, adnum) = (attrelid, attnum)
        WHERE attrelid = c.oid AND attgenerated = 's' AND attinhcount = 0
          AND (('pg_attrdef'::regclass::oid, e.oid, 0) IN (TABLE callers)
@@ -91,14 +98,16 @@ impl Distrust {
         copy.query(DELEGATED, &[&self.superusers, &self.of_users]).await.map_err(failed)
     }
 
-    /// Removes the definitions of `evaluated.sql` from the copy, and returns their descriptions. Generated columns keep
-    /// their values. Fails if one cannot be removed.
+    /// Changes the copy by `adopted.sql` and `evaluated.sql`, and returns what it has lost by that. Generated columns
+    /// keep their values. Fails if a definition cannot be removed.
     pub(super) async fn remove_evaluated(
         &self,
         copy: &PgSession,
         schema: Option<&str>,
     ) -> Result<Vec<String>, PgError> {
-        let rows = copy.query(EVALUATED, &[&self.superusers, &self.of_users, &schema]).await.map_err(failed)?;
+        let find = async |query| copy.query(query, &[&self.superusers, &self.of_users, &schema]).await.map_err(failed);
+        let mut lost = run_each(copy, &find(ADOPTED).await?).await?;
+        let rows = find(EVALUATED).await?;
         let needed = rows.iter().filter(|row| row.get::<_, Option<&str>>(0).is_none());
         if let Some(what) = needed.map(|row| row.get::<_, String>(1)).reduce(|all, one| format!("{all}, {one}")) {
             return Err(refused(format!(
@@ -106,6 +115,7 @@ impl Distrust {
                  pgherdctl clone restores everything in a new cluster"
             )));
         }
-        Ok(run_each(copy, &rows).await?.iter().map(|what| format!("{what} ({HELD})")).collect())
+        lost.extend(run_each(copy, &rows).await?.iter().zip(&rows).map(|(what, row)| held(what, row.get(2))));
+        Ok(lost)
     }
 }
