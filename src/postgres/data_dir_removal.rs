@@ -107,7 +107,14 @@ fn empty(directory: &Path) -> io::Result<()> {
             // This directory belongs to the file system.
             continue;
         }
-        if entry.file_type()?.is_dir() { fs::remove_dir_all(entry.path())? } else { fs::remove_file(entry.path())? }
+        let remove = |kind: fs::FileType| {
+            if kind.is_dir() { fs::remove_dir_all(entry.path()) } else { fs::remove_file(entry.path()) }
+        };
+        match entry.file_type().and_then(remove) {
+            // The agent replaces its own files there through temporary ones.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            removed => removed?,
+        }
     }
     Ok(())
 }

@@ -307,7 +307,8 @@ async fn an_agent_is_killed_at_each_step() {
         replica(BACK, ".unfinished", &[17]),
         replica(UPGRADE, ".before-upgrade", &[18]),
         replica(BACK, ".failed-", &[17]),
-        replica(WITH_OWN_FILES, ".restored", &[18]),
+        replica(WITH_OWN_FILES, ".restored.upgraded/postmaster.pid", &[17]),
+        replica(WITH_OWN_FILES, ".restored/pgsql_tmp.pgherd-upgrade", &[18]),
     ] {
         if at.args != BACK && versions(&cluster).await == Some(vec![18; 2]) {
             cluster.run_ctl(&BACK.split(' ').collect::<Vec<_>>());

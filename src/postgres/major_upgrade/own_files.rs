@@ -179,12 +179,15 @@ pub(in crate::postgres) async fn follow(
         return Err(error);
     }
     blocking(move || {
-        let failed = |source| PgError::Io { path: new.display().to_string(), source };
         // From here on, an interruption leads to a copy of all data.
         unfinished::write_marker(&data_dir, UnfinishedJob::Clone);
         // The old files are linked, so nothing that the new data need is lost.
-        remove_data_dir(&data_dir)?;
-        fs::rename(&new, link_target(&data_dir)).map_err(failed)?;
+        let replace = || {
+            remove_data_dir(&data_dir)?;
+            fs::rename(&new, link_target(&data_dir)).map_err(|source| io_error(&new, source))
+        };
+        // The agent may have stored the dynamic configuration there in between.
+        replace().or_else(|_| replace())?;
         unfinished::remove_marker(&data_dir)
     })
     .await?;
