@@ -493,7 +493,9 @@ impl Takeover {
 
     /// Extends a pause that ends at `at_ms` back to the last replayed commit, unless the clients were idle.
     fn since_last_commit(&self, pause_ms: u64, at_ms: i64, ttl_ms: i64) -> u64 {
-        let commits = [self.last_commit_ms, self.earlier_commit_ms].into_iter().flatten();
+        // A shorter gap lies between any two cycles.
+        let has_woken = |earlier: &i64| self.last_commit_ms.is_some_and(|last| last.saturating_sub(*earlier) >= ttl_ms);
+        let commits = [self.last_commit_ms, self.earlier_commit_ms.filter(has_woken)].into_iter().flatten();
         let mut since = commits.filter_map(|commit| u64::try_from(at_ms.saturating_sub(commit)).ok());
         since.find(|ms| (pause_ms..=pause_ms.saturating_add_signed(ttl_ms)).contains(ms)).unwrap_or(pause_ms)
     }

@@ -524,12 +524,16 @@ fn a_key_that_arrives_without_an_answer_is_a_takeover_too() {
 
 #[test]
 fn commits_of_a_hung_server_just_before_its_stop_do_not_shorten_the_outage() {
-    let report = json!({"timeline": 1, "cause": "server", "released_after_ms": 20_000, "has_hung": true});
-    let mut leads = takeover(cluster(), end(report));
-    let [last, earlier] = [500, 29_000].map(|ago_ms| Some(leads.seen.wall_ms - ago_ms));
-    let remembered = leads.memory.leader_change.takeover.as_mut().unwrap();
-    (remembered.last_commit_ms, remembered.earlier_commit_ms) = (last, earlier);
-    assert_eq!(recorded(&leads.play(&[kept, history_read])).unwrap().pause_ms, Some(29_000));
+    // In the second case, only the agent's own connection hung.
+    for (released_after_ms, earlier_ago_ms, expected) in [(20_000, 39_000, 39_000), (1_000, 5_000, 1_000 + 14 + 300)] {
+        let report =
+            json!({"timeline": 1, "cause": "server", "released_after_ms": released_after_ms, "has_hung": true});
+        let mut leads = takeover(cluster(), end(report));
+        let [last, earlier] = [500, earlier_ago_ms].map(|ago_ms| Some(leads.seen.wall_ms - ago_ms));
+        let remembered = leads.memory.leader_change.takeover.as_mut().unwrap();
+        (remembered.last_commit_ms, remembered.earlier_commit_ms) = (last, earlier);
+        assert_eq!(recorded(&leads.play(&[kept, history_read])).unwrap().pause_ms, Some(expected));
+    }
 }
 
 #[test]
