@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! settings  the file that describes this host
-//! run       the loop: reads the state, does the duty of this host, and leads the others; recovery; the program; updates
+//! run       the loop: reads the state, does the duty of this host, leads the others; recovery; programs; updates
 //! duty      what this host has to do (pure)
 //! obstacle  what keeps etcd from running on this host, apart from its data
 //! step      the next change of the list of servers (pure); for the service beside etcd's leader

@@ -122,7 +122,7 @@ struct Service {
     asked_generation: Option<Instant>,
     /// etcd was started as [`StartAs::Survivor`], and has not answered yet.
     is_forced: bool,
-    programs: program::Programs,
+    programs: program::ProgramChoice,
     update: update::Update,
     started: Instant,
     notify: Notify,
@@ -152,7 +152,7 @@ impl Service {
             compared: None,
             asked_generation: None,
             is_forced: false,
-            programs: program::Programs::default(),
+            programs: program::ProgramChoice::default(),
             update: update::Update::default(),
             started: Instant::now(),
             notify: Notify::new(notify::socket_name(&environment).as_deref()),

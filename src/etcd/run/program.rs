@@ -11,7 +11,7 @@ use crate::io::files;
 
 /// What is known of both programs.
 #[derive(Default)]
-pub(super) struct Programs {
+pub(super) struct ProgramChoice {
     installed: ProgramVersion,
     kept: ProgramVersion,
     /// The version that this service has started, until the server has answered.
@@ -24,7 +24,7 @@ pub(super) struct Programs {
     obstacle: Option<String>,
 }
 
-impl Programs {
+impl ProgramChoice {
     /// Notes that etcd has ended. Returns whether that says nothing about the data, because its version was new. The
     /// two versions take turns until one answers: the new one may have converted the data already.
     pub(super) fn may_be_at_fault(&mut self) -> bool {
