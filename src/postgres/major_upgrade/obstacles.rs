@@ -205,13 +205,17 @@ pub(super) async fn remove(session: &PgSession, found: &Finding, to: u32) -> Res
             }
         }
     }
+    try_each(session, &statements).await;
+    Ok(obstacles)
+}
+
+/// The object of a statement may have gone with an earlier one. What is left is found by the next check.
+async fn try_each(session: &PgSession, statements: &[String]) {
     for statement in statements {
-        // It may have gone with an earlier one. What is left is found by the next check.
-        if let Err(error) = session.batch_execute(&statement).await {
+        if let Err(error) = session.batch_execute(statement).await {
             tracing::debug!("{statement}: {}", describe(&error));
         }
     }
-    Ok(obstacles)
 }
 
 impl Finding {
