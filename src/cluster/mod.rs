@@ -11,6 +11,7 @@ pub mod builder;
 mod commit_wait;
 pub mod config_change;
 pub mod copying;
+pub mod etcd_state;
 pub mod event;
 mod instance;
 pub mod leader_change;

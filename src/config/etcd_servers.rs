@@ -1,10 +1,14 @@
 //! The file in which `pgherd etcd` lists the servers of a cluster's own etcd. It is the `etcd3.hosts_file` of the
 //! member, so everything except the servers is in comments.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::Etcd3Config;
+use crate::cluster::printable;
+
+/// The directory of the file if systemd runs the service.
+pub const STATE_DIRECTORY: &str = "/var/lib/pgherd";
 
 /// The content of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,6 +22,10 @@ pub struct ServerList {
     pub own_host: Option<String>,
     /// All hosts of the cluster, with the client URL that their server has or would have.
     pub hosts: BTreeMap<String, String>,
+    /// The hosts whose server joins, and has no vote yet.
+    pub learners: BTreeSet<String>,
+    /// By host: what its service reports as an obstacle.
+    pub problems: BTreeMap<String, String>,
     /// This host was removed from the cluster, so its agents must not run.
     pub is_removed: bool,
 }
@@ -31,6 +39,8 @@ impl ServerList {
                 ["#", "generation", number] => list.generation = number.parse().unwrap_or_default(),
                 ["#", "this-host", name] => list.own_host = Some(name.to_owned()),
                 ["#", "host", name, url] => drop(list.hosts.insert(name.to_owned(), url.to_owned())),
+                ["#", "learner", name] => drop(list.learners.insert(name.to_owned())),
+                ["#", "problem", name, ref words @ ..] => drop(list.problems.insert(name.to_owned(), words.join(" "))),
                 ["#", "removed"] => list.is_removed = true,
                 _ => {}
             }
@@ -59,6 +69,9 @@ impl fmt::Display for ServerList {
         if self.is_removed {
             writeln!(f, "# removed")?;
         }
+        self.learners.iter().filter(is_word).try_for_each(|name| writeln!(f, "# learner {name}"))?;
+        let mut problems = self.problems.iter().filter(|(name, _)| is_word(name));
+        problems.try_for_each(|(name, text)| writeln!(f, "# problem {name} {}", printable::line(text)))?;
         let mut hosts = self.hosts.iter().filter(|(name, url)| is_word(name) && is_word(url));
         hosts.try_for_each(|(name, url)| writeln!(f, "# host {name} {url}"))
     }
@@ -73,7 +86,9 @@ mod tests {
         let (a, b) = ("https://10.0.0.1:2379".to_owned(), "https://[fd00::2]:2379".to_owned());
         let hosts = BTreeMap::from([("a".to_owned(), a.clone()), ("b".to_owned(), b.clone())]);
         let own_host = Some("b".to_owned());
-        let mut list = ServerList { servers: vec![a.clone()], generation: 7, own_host, hosts, is_removed: true };
+        let (learners, problems) = (["b".to_owned()].into(), [("a".to_owned(), "no space, 2 MB".to_owned())].into());
+        let servers = vec![a.clone()];
+        let mut list = ServerList { servers, generation: 7, own_host, hosts, learners, problems, is_removed: true };
         let text = list.to_string();
         assert_eq!(ServerList::read(&text), list);
         assert_eq!(ServerList::read(&format!("\u{feff}{}", text.replace('\n', " \r\n"))), list);

@@ -20,13 +20,15 @@ pub enum ErrorKind {
     ClosedPipe,
 }
 
-/// The cluster or member that an error concerns.
+/// What an error concerns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ErrorSubject {
     /// The DCS has no keys of this cluster: its name may be misspelt.
     UnknownCluster(String),
     /// One of several members that the command works on.
     Member(String),
+    /// The DCS does not answer.
+    SilentDcs,
 }
 
 /// Why a command stopped.
@@ -140,7 +142,13 @@ impl CtlError {
             DcsError::Refused { .. } => Exit::Failed,
             DcsError::Config(_) => Exit::Usage,
         };
-        Self::new(what).because(error).next(hint).with_exit(exit)
+        let about = (exit == Exit::Unreachable).then(|| Box::new(ErrorSubject::SilentDcs));
+        Self { about, ..Self::new(what).because(error).next(hint).with_exit(exit) }
+    }
+
+    /// Whether nothing was done, because the DCS does not answer.
+    pub fn is_about_silent_dcs(&self) -> bool {
+        self.about.as_deref() == Some(&ErrorSubject::SilentDcs) && self.exit() == Exit::Unreachable
     }
 
     /// Adds a message that pgherdctl prints instead of patronictl's.

@@ -275,7 +275,7 @@ async fn run_as_pgherdctl(context: &mut Context<'_>, cli: &mut Cli) -> Result<Ex
     }
     if let Some(words) = command.targets() {
         if let Err(error) = omitted_cluster::complete(context, words).await {
-            return Err(context.with_suggestion(error).await);
+            return Err(with_advice(context, error).await);
         }
         invoked.cluster = command.targets().and_then(|words| words.cluster.clone());
     }
@@ -287,15 +287,20 @@ async fn run_as_pgherdctl(context: &mut Context<'_>, cli: &mut Cli) -> Result<Ex
     }
     let result = tokio::select! {
         biased;
-        result = commands::run(context, command) => result,
+        result = Box::pin(commands::run(context, command)) => result,
         // With `-f json` and the like, the document must say what the interrupted command has done.
         () = context.ui.wait_for_interrupt(), if is_change => Err(interrupt::error(&context.log)),
     };
     record::end(context, &result).await?;
     match result {
-        Err(error) if error.unknown_cluster().is_some() => Err(context.with_suggestion(error).await),
+        Err(error) => Err(with_advice(context, error).await),
         result => result,
     }
+}
+
+/// Adds what takes further requests to find out: a similar cluster, or why the DCS does not answer.
+async fn with_advice(context: &Context<'_>, error: CtlError) -> CtlError {
+    gather::own_etcd::with_way_out(context, context.with_suggestion(error).await).await
 }
 
 /// Reports that the configuration cannot be used, also as a document if one was requested.

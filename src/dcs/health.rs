@@ -29,7 +29,7 @@ pub struct RequiredPermission {
 /// The result of a health check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreHealth {
-    /// The known servers.
+    /// The known servers that count for the majority.
     pub servers: Vec<StoreServer>,
     /// The permissions that members need.
     pub permissions: Vec<RequiredPermission>,

@@ -32,6 +32,7 @@ const TURN_TTL: i64 = 60;
 const PREFIX: &str = "/pgherd/";
 const HOSTS: &str = "/pgherd/hosts/";
 const WAITING: &str = "/pgherd/waiting/";
+const PROBLEMS: &str = "/pgherd/problems/";
 const GENERATION: &str = "/pgherd/generation";
 const TURN: &str = "/pgherd/turn";
 
@@ -84,6 +85,8 @@ pub(super) struct View {
     pub(super) members: Vec<EtcdMember>,
     pub(super) hosts: BTreeMap<String, HostKey>,
     pub(super) waiting: BTreeSet<String>,
+    /// By host: what its service reports as an obstacle.
+    pub(super) problems: BTreeMap<String, String>,
     /// The URL of the server that has answered.
     pub(super) source: String,
 }
@@ -127,6 +130,12 @@ pub(super) struct Connections {
 impl Connections {
     pub(super) fn new(files: ClientFiles) -> Self {
         Self { files, connections: Mutex::default() }
+    }
+
+    /// Fails if this user cannot read the certificates.
+    pub(super) fn check_files(&self) -> Result<(), String> {
+        let open = |path: &PathBuf| fs::File::open(path).map_err(|error| format!("{}: {error}", path.display()));
+        [&self.files.ca, &self.files.cert, &self.files.key].into_iter().try_for_each(|path| open(path).map(drop))
     }
 
     /// Reads the certificates again for each new connection, because they are renewed while the service runs.
@@ -206,6 +215,8 @@ impl Connections {
                 view.generation = String::from_utf8_lossy(pair.value()).parse().unwrap_or_default();
             } else if let Some(name) = key.strip_prefix(WAITING) {
                 view.waiting.insert(name.to_owned());
+            } else if let Some(name) = key.strip_prefix(PROBLEMS) {
+                view.problems.insert(name.to_owned(), String::from_utf8_lossy(pair.value()).into_owned());
             } else if let Some(name) = key.strip_prefix(HOSTS)
                 && let Ok(host) = serde_json::from_slice(pair.value())
             {
@@ -241,6 +252,16 @@ impl Connections {
     pub(super) async fn register(&self, url: &str, host: &HostKey) -> Result<(), String> {
         let value = serde_json::to_vec(host).unwrap_or_default();
         self.ask(url, async |client| client.put(format!("{HOSTS}{}", host.name), value, None).await).await.map(drop)
+    }
+
+    /// Tells the other hosts what keeps etcd from running as it should on this one.
+    pub(super) async fn set_problem(&self, url: &str, name: &str, problem: Option<&str>) -> Result<(), String> {
+        let key = format!("{PROBLEMS}{name}");
+        self.ask(url, async |client| match problem {
+            Some(problem) => client.put(key, problem, None).await.map(drop),
+            None => client.delete(key, None).await.map(drop),
+        })
+        .await
     }
 
     /// Whether any cluster in this etcd has a member with this name.
@@ -322,6 +343,11 @@ impl Connections {
     pub(super) async fn add(&self, url: &str, peer_url: &str) -> Result<(), String> {
         let options = MemberAddOptions::new().with_is_learner();
         self.ask(url, async |client| client.member_add([peer_url], Some(options)).await).await.map(drop)
+    }
+
+    /// Changes the URL at which the other servers reach this one.
+    pub(super) async fn move_to(&self, url: &str, id: u64, peer_url: &str) -> Result<(), String> {
+        self.ask(url, async |client| client.member_update(id, [peer_url.to_owned()]).await).await.map(drop)
     }
 
     pub(super) async fn promote(&self, url: &str, id: u64) -> Result<(), String> {

@@ -14,8 +14,8 @@
 //! ```
 //!
 //! The hosts of a cluster are the keys `/pgherd/hosts/NAME`. A host without a server holds the key
-//! `/pgherd/waiting/NAME` while its service runs. `/pgherd/generation` exists after a recovery, and `/pgherd/turn`
-//! while a host restarts its server for an update.
+//! `/pgherd/waiting/NAME` while its service runs, and one with an obstacle has `/pgherd/problems/NAME`.
+//! `/pgherd/generation` exists after a recovery, and `/pgherd/turn` while a host restarts its server for an update.
 
 mod client;
 mod duty;

@@ -15,7 +15,8 @@ const NEEDED_BYTES: u64 = 128 << 20;
 pub(super) enum Obstacle {
     #[error(
         "the address {0} is not on this host, so this service changes nothing until it is. If this host is a copy of \
-         another one, stop the service here; if its address has changed, use pgherdctl forget and pgherd join"
+         another one, stop the service here; if its address has changed, repeat its `pgherd init` or `pgherd join` \
+         with --address"
     )]
     ForeignAddress(IpAddr),
     #[error("etcd cannot listen at {0}: {1}. This service changes nothing until the program that uses it has ended")]

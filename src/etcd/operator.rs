@@ -1,17 +1,19 @@
 //! What `pgherdctl` does with the cluster's own etcd: it removes hosts, replaces a server, and orders a recovery.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use futures::future::{OptionFuture, join_all};
+use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::client::{ClientFiles, Connections, View};
 use super::settings::recovery_file;
 use super::version::ProgramVersion;
+use crate::cluster::etcd_state::{EtcdHost, EtcdSeat, EtcdState, wanted_voters};
 use crate::config::DcsConfig;
-use crate::config::etcd_servers::ServerList;
+use crate::config::etcd_servers::{STATE_DIRECTORY, ServerList};
 use crate::io::distribution::Software;
 use crate::io::files;
 
@@ -48,22 +50,77 @@ impl OwnEtcd {
         self.view().await.is_ok()
     }
 
-    /// Asks each voter for its own state, which needs no majority. Returns their hosts, and whether each one has
-    /// answered. The file lags behind a change of the voters, so the list of this host's server is preferred.
-    pub async fn voters(&self) -> Vec<(String, bool)> {
-        let own = self.list.own_host.as_ref().and_then(|name| self.list.hosts.get(name));
-        let known = OptionFuture::from(own.map(|url| self.connections.known_voters(url))).await;
-        let urls = known.and_then(Result::ok).unwrap_or_else(|| self.list.servers.clone());
-        let answers = join_all(urls.iter().map(|url| self.connections.status(url))).await;
-        let hosts = urls.iter().map(|url| self.list.host_of(url).to_owned());
-        hosts.zip(answers.iter().map(Result::is_ok)).collect()
+    /// Asks each server for its own state, which needs no majority.
+    ///
+    /// # Errors
+    ///
+    /// Nothing is known, because the certificates of this host cannot be read or are not accepted.
+    pub async fn state(&self) -> Result<EtcdState, String> {
+        let list = &read(&self.file)?;
+        self.connections.check_files()?;
+        let own = list.own_host.as_ref().and_then(|name| list.hosts.get(name));
+        let mut urls: Vec<&String> = own.into_iter().chain(&list.servers).chain(list.hosts.values()).collect();
+        let mut seen = BTreeSet::new();
+        urls.retain(|url| seen.insert(*url));
+        let ask = async |url: &&String| tokio::join!(self.connections.status(url), self.connections.known_voters(url));
+        let (statuses, lists): (Vec<_>, Vec<_>) = join_all(urls.iter().map(ask)).await.into_iter().unzip();
+        // The file lags behind a change of the voters, so the list of a server is preferred, that of this host first.
+        let voters = lists.into_iter().find_map(Result::ok).unwrap_or_else(|| list.servers.clone());
+        let mut problems = statuses.iter().filter_map(|status| status.as_ref().err());
+        if statuses.iter().all(Result::is_err)
+            && let Some(problem) = problems.find(|problem| problem.contains("certificate"))
+        {
+            return Err(problem.clone());
+        }
+        let status = |url: &String| statuses[urls.iter().position(|asked| *asked == url)?].as_ref().ok();
+        let host = |url: &String| {
+            let name = list.host_of(url);
+            let seat = match (voters.contains(url), list.learners.contains(name)) {
+                (true, _) => EtcdSeat::Voter,
+                (false, true) => EtcdSeat::Learner,
+                (false, false) => EtcdSeat::Waiting,
+            };
+            let version = status(url).and_then(|status| status.version).map(|version| version.to_string());
+            let problem = list.problems.get(name).cloned();
+            EtcdHost { name: name.to_owned(), seat, answers: status(url).is_some(), version, problem }
+        };
+        let all: BTreeSet<&String> = list.hosts.values().chain(&voters).collect();
+        let mut hosts: Vec<EtcdHost> = all.into_iter().map(host).collect();
+        hosts.sort_by(|one, other| one.name.cmp(&other.name));
+        let answering: Vec<String> = voters.iter().filter(|url| status(url).is_some()).cloned().collect();
+        let has_leader = answering.iter().filter_map(status).any(|status| status.leader != 0);
+        // A server names a lost leader for some seconds.
+        let has_majority =
+            has_leader && (2 * answering.len() > voters.len() || self.connections.view(&answering).await.is_ok());
+        Ok(EtcdState {
+            has_majority,
+            hosts,
+            own_host: list.own_host.clone(),
+            has_units: self.file.starts_with(STATE_DIRECTORY),
+        })
     }
 
-    /// Deletes the key of a host: the services of the other hosts then remove its server. A host stays while it runs a
-    /// member of another cluster.
-    pub async fn remove_host(&self, name: &str) -> Result<(), String> {
+    /// The hosts of the voters, and whether each one has answered.
+    pub async fn voters(&self) -> Result<Vec<(String, bool)>, String> {
+        Ok(self.state().await?.voters().map(|host| (host.name.clone(), host.answers)).collect())
+    }
+
+    /// Deletes the key of a host: the services of the other hosts then remove its server. `false`: the host stays,
+    /// because it runs a member of another cluster.
+    pub async fn remove_host(&self, name: &str) -> Result<bool, String> {
         let url = self.view().await?.source;
-        if self.connections.has_member(&url, name).await? { Ok(()) } else { self.connections.forget(&url, name).await }
+        if self.connections.has_member(&url, name).await? {
+            return Ok(false);
+        }
+        self.connections.forget(&url, name).await.map(|()| true)
+    }
+
+    /// Whether each server belongs to a host of the cluster, and there are not more than these hosts should have.
+    pub async fn has_no_surplus(&self) -> bool {
+        self.view().await.is_ok_and(|view| {
+            let has_hosts = view.members.iter().all(|member| view.host_of(member).is_some());
+            has_hosts && view.members.len() <= wanted_voters(view.hosts.len())
+        })
     }
 
     /// Removes the server of a host. Its service then moves the data aside, and waits for a new one.

@@ -41,9 +41,14 @@ pub(super) struct EtcdProcess {
 
 impl EtcdProcess {
     /// Starts etcd. It ends together with this process.
-    pub(super) fn start(program: &Path, settings: &EtcdSettings, start_as: &StartAs) -> io::Result<Self> {
+    pub(super) fn start(
+        program: &Path,
+        settings: &EtcdSettings,
+        start_as: &StartAs,
+        options: &[&str],
+    ) -> io::Result<Self> {
         let mut command = supervisor::command(program).unwrap_or_else(|| Command::new(program));
-        command.args(arguments(settings, start_as)).process_group(0).env_remove("NOTIFY_SOCKET");
+        command.args(arguments(settings, start_as)).args(options).process_group(0).env_remove("NOTIFY_SOCKET");
         // Variables of etcd would have priority over its defaults.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
             command.env_remove(name);

@@ -10,17 +10,19 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
-use super::client::{ClientFiles, Connections, EtcdMember, HostKey, View, voter_urls};
-use super::duty::{Duty, OwnState, despite, duty, is_listed, is_removed};
+use super::client::{ClientFiles, Connections, EtcdMember, View, voter_urls};
+use super::duty::{Duty, OwnState, despite, duty, is_listed};
 use super::obstacle::{self, Obstacle};
 use super::process::{EtcdProcess, StartAs, has_data, move_data_aside};
 use super::settings::{EtcdSettings, SettingsError};
+use super::version::EtcdVersion;
 use crate::agent::notify::{self, Notify};
 use crate::cluster::printable;
 use crate::config::etcd_servers::ServerList;
 use crate::io::distribution::Software;
 use crate::io::{files, random, tls};
 
+mod announcement;
 mod comparison;
 mod lead;
 mod program;
@@ -176,8 +178,9 @@ impl Service {
                 successor => successor,
             };
             if let Some(view) = &view
-                && self.give_up_if_diverged(view).await?
+                && (self.follow_address(view).await || self.give_up_if_diverged(view).await?)
             {
+                sleep(SHORT_PAUSE).await;
                 continue;
             }
             self.check_host().await;
@@ -205,6 +208,7 @@ impl Service {
             }
             if let Some(view) = view.as_ref().filter(|_| !self.is_kept_out()) {
                 self.register(own, view).await?;
+                self.publish_problem(view).await;
             }
             self.do_duty(duty, view.as_ref()).await?;
             let has_learner = view.as_ref().is_some_and(|view| view.members.iter().any(|member| member.is_learner));
@@ -312,14 +316,22 @@ impl Service {
 
     fn write_servers(&self, view: &View) -> Result<(), EtcdError> {
         let known = self.server_list();
+        let learners = view.members.iter().filter(|member| member.is_learner).filter_map(|it| view.host_of(it));
+        let problems = view.problems.iter().filter(|(name, _)| view.hosts.contains_key(*name));
         let list = ServerList {
+            learners: learners.map(|host| host.name.clone()).collect(),
+            problems: problems.map(|(name, text)| (name.clone(), text.clone())).collect(),
             servers: voter_urls(&view.members),
             generation: view.generation.max(known.generation),
             own_host: Some(self.settings.name.clone()),
             hosts: view.hosts.values().map(|host| (host.name.clone(), host.client_url.clone())).collect(),
             is_removed: known.is_removed && !is_listed(&self.settings, view),
         };
-        if list.servers.is_empty() || list == known { Ok(()) } else { self.write_server_list(&list) }
+        if list.servers.is_empty() || ServerList::read(&list.to_string()) == known {
+            Ok(())
+        } else {
+            self.write_server_list(&list)
+        }
     }
 
     fn write_server_list(&self, list: &ServerList) -> Result<(), EtcdError> {
@@ -341,24 +353,6 @@ impl Service {
             registered,
             is_alone: self.server_list().servers == [self.settings.client_url()],
         })
-    }
-
-    /// Adds this host to the list of hosts, once for each etcd cluster, and remembers that.
-    async fn register(&mut self, own: OwnState, view: &View) -> Result<(), EtcdError> {
-        if own.registered == Some(view.cluster) || is_removed(&self.settings, own, view) {
-            return Ok(());
-        }
-        if !is_listed(&self.settings, view) {
-            let EtcdSettings { name, .. } = &self.settings;
-            let (peer_url, client_url) = (self.settings.peer_url(), self.settings.client_url());
-            let host = HostKey { name: name.clone(), peer_url, client_url };
-            if let Err(problem) = self.servers.register(&view.source, &host).await {
-                self.report(format!("this host could not be added to the cluster: {problem}"));
-                return Ok(());
-            }
-        }
-        let file = self.settings.registration_file();
-        files::replace(&file, view.cluster.to_string().as_bytes(), 0o600).map_err(at(&file))
     }
 
     async fn do_duty(&mut self, duty: Duty, view: Option<&View>) -> Result<(), EtcdError> {
@@ -410,7 +404,9 @@ impl Service {
             StartAs::Member => tracing::info!("etcd starts with its data"),
             StartAs::Survivor => tracing::info!("etcd starts with its data, as the only server"),
         }
-        self.process = Some(EtcdProcess::start(&program, &self.settings, start_as).map_err(EtcdError::Program)?);
+        let options = Vec::from_iter(self.programs.starting.map(EtcdVersion::any_source_option));
+        let started = EtcdProcess::start(&program, &self.settings, start_as, &options);
+        self.process = Some(started.map_err(EtcdError::Program)?);
         Ok(())
     }
 

@@ -7,6 +7,8 @@
 
 use std::time::Duration;
 
+use crate::cluster::etcd_state::wanted_voters;
+
 /// A learner that has not answered for this time is removed: its host has failed while it joined.
 const LEARNER_LIMIT: Duration = Duration::from_secs(60);
 
@@ -83,15 +85,6 @@ impl Server {
 pub(super) fn step(servers: &Servers) -> Option<Step> {
     let foreign = || servers.remove_one(|server| server.host.is_none());
     foreign().or_else(|| servers.promote_or_remove_learner()).or_else(|| servers.shrink()).or_else(|| servers.grow())
-}
-
-/// The number of voters for this number of hosts.
-pub(super) fn wanted_voters(hosts: usize) -> usize {
-    match hosts {
-        0..=2 => 1,
-        3 | 4 => 3,
-        _ => 5,
-    }
 }
 
 impl Servers {

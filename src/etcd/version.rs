@@ -32,6 +32,15 @@ impl EtcdVersion {
         Some(Self(numbers.next()??, numbers.next()??, numbers.next()??))
     }
 
+    /// The option with which this version accepts a peer from any address, as long as its certificate is of the CA. A
+    /// host may send from another address than that at which it listens.
+    pub(super) fn any_source_option(self) -> &'static str {
+        match self < Self(3, 6, 0) {
+            true => "--experimental-peer-skip-client-san-verification",
+            false => "--peer-skip-client-san-verification",
+        }
+    }
+
     /// Why the service cannot use this version at all.
     pub(super) fn obstacle_to_run(self) -> Option<String> {
         (self < OLDEST).then(|| format!("etcd {self} is too old; install {}.{} or a later version", OLDEST.0, OLDEST.1))

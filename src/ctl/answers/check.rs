@@ -3,6 +3,8 @@
 use crate::ctl::documents::{HealthFinding, Severity};
 use crate::ctl::view::{MembersView, NO_ANSWER, Part, Problem, Row, Topic, bytes, counted, span};
 
+use super::own_etcd;
+
 /// Limits from the command line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CheckLimits {
@@ -32,7 +34,8 @@ pub fn findings(view: &MembersView, limits: &CheckLimits, now: i64) -> Vec<Healt
     findings.extend([pause(view), restart(view), scheduled(view, limits)]);
     findings.extend(archive(view, now));
     findings.extend(backup(view, now));
-    findings.push(dcs(view));
+    // Without a majority of etcd, the other problems are its consequences.
+    findings.insert(if view.etcd_outage().is_some() { 0 } else { findings.len() }, dcs(view));
     findings
 }
 
@@ -245,13 +248,15 @@ fn backup(view: &MembersView, now: i64) -> Option<HealthFinding> {
 
 fn dcs(view: &MembersView) -> HealthFinding {
     let has_answered = view.source.is_dcs();
-    let finding = match has_answered {
-        true => HealthFinding::new("dcs", Severity::Ok, "the DCS answers"),
-        false => {
-            HealthFinding::new("dcs", Severity::Critical, "the DCS does not answer; the members were asked instead")
-                .next(format!("pgherdctl dcs check {}", view.cluster))
-        }
-    };
+    let finding =
+        match (view.etcd.as_ref().and_then(|etcd| own_etcd::problem("dcs", etcd, &view.cluster)), has_answered) {
+            (Some(finding), _) if has_answered || finding.severity == Severity::Critical => finding,
+            (_, true) => HealthFinding::new("dcs", Severity::Ok, "the DCS answers"),
+            (_, false) => {
+                HealthFinding::new("dcs", Severity::Critical, "the DCS does not answer; the members were asked instead")
+                    .next(format!("pgherdctl dcs check {}", view.cluster))
+            }
+        };
     finding.value(f64::from(u8::from(has_answered)))
 }
 

@@ -47,7 +47,7 @@ pub fn findings(survey: &Survey, view: &MembersView, latency: Latency, now: i64)
     findings.extend(secrets(survey));
     findings.extend(candidates(survey));
     findings.extend(watchdog(survey));
-    findings.extend(witnesses(survey));
+    findings.extend(witnesses(survey).filter(|it| it.severity != Severity::Ok || survey.etcd_obstacle().is_none()));
     findings.push(api(view));
     let outdated = view.parts.iter().filter_map(|part| view.outdated_indexes(part));
     findings.extend(outdated.map(|it| HealthFinding::new("indexes", Severity::Warning, it.text).next(it.next)));
@@ -277,9 +277,18 @@ fn takeover(survey: &Survey) -> HealthFinding {
         survey.view.members.len().saturating_sub(forecast.excluded.len() + usize::from(forecast.leader.is_some()));
     let why: Vec<String> = forecast.excluded.iter().map(|one| format!("{}: {}", one.name, one.why)).collect();
     let finding = match forecast.successors.first() {
-        Some(next) => {
-            HealthFinding::new("takeover", Severity::Ok, format!("{} would take over from the leader", any_of(next)))
-        }
+        Some(next) => match &forecast.etcd_obstacle {
+            Some(why) => {
+                let text =
+                    format!("{} would take over, but not after the loss of the leader's host: {why}", any_of(next));
+                HealthFinding::new("takeover", Severity::Warning, text)
+            }
+            None => HealthFinding::new(
+                "takeover",
+                Severity::Ok,
+                format!("{} would take over from the leader", any_of(next)),
+            ),
+        },
         None if why.is_empty() => {
             HealthFinding::new("takeover", Severity::Critical, "there is no other member to take over")
         }

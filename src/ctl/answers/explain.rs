@@ -107,6 +107,9 @@ pub fn explain(survey: &Survey, question: &Question, decisions: &BTreeMap<String
         Question::Switchover => facts.switchover(&mut explanation),
         Question::Member(name) => facts.member(name, &mut explanation),
     }
+    if matches!(question, Question::Leader | Question::Failover) {
+        facts.own_etcd(&mut explanation);
+    }
     if let Some(commits) = &explanation.commit_wait {
         if !explanation.answer.ends_with(&commits.why) {
             explanation.reasons.insert(0, commits.text());
@@ -249,10 +252,21 @@ impl Facts<'_> {
     }
 
     fn failover_text(&self, leader: &str) -> String {
-        match self.next.is_empty() {
-            true => format!("no member could take over if {leader} were lost now"),
-            false => format!("{} would take over if {leader} were lost now", any_of(&self.next)),
+        match (self.next.is_empty(), self.survey.etcd_obstacle()) {
+            (_, Some(why)) => format!("no member could take over if the host of {leader} were lost now: {why}"),
+            (true, None) => format!("no member could take over if {leader} were lost now"),
+            (false, None) => format!("{} would take over if {leader} were lost now", any_of(&self.next)),
         }
+    }
+
+    /// Adds what is wrong with the cluster's own etcd, and which hosts it needs apart from the leader's.
+    fn own_etcd(&self, explanation: &mut Explanation) {
+        for problem in self.members.etcd_problems() {
+            explanation.reasons.push(problem.text);
+            explanation.next.extend(problem.next);
+        }
+        let etcd = self.survey.etcd.as_ref().filter(|_| self.survey.etcd_obstacle().is_none());
+        explanation.reasons.extend(etcd.and_then(|etcd| etcd.dependence()));
     }
 
     fn no_leader(&self, explanation: &mut Explanation) {
@@ -325,9 +339,8 @@ impl Facts<'_> {
             None => return self.no_leader(explanation),
         };
         explanation.reasons = self.obstacles();
-        explanation
-            .reasons
-            .extend(self.survey.fast_failover().map(|it| format!("fast failover is {}", fast_failover(&it))));
+        let witnesses = self.survey.fast_failover().filter(|_| self.survey.etcd_obstacle().is_none());
+        explanation.reasons.extend(witnesses.map(|it| format!("fast failover is {}", fast_failover(&it))));
         explanation.next.push(format!("pgherdctl forecast {}", self.survey.cluster));
     }
 
@@ -448,7 +461,10 @@ impl Facts<'_> {
             Some(MemberForecast::Waits(others)) => {
                 reasons.push(format!("{} would take over before it", any_of(others)))
             }
-            Some(MemberForecast::Races) => reasons.push("it would take over if the leader were lost now".to_owned()),
+            Some(MemberForecast::Races) => reasons.push(match self.survey.etcd_obstacle() {
+                Some(why) => format!("it could not take over if the leader's host were lost now: {why}"),
+                None => "it would take over if the leader were lost now".to_owned(),
+            }),
             None => {}
         }
     }

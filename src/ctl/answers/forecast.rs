@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::api::NodeStatus;
+use crate::cluster::etcd_state::EtcdState;
 use crate::cluster::{MemberName, PeerAnswer};
 use crate::ctl::documents::{Excluded, FaultCost, FaultWord, Forecast};
 use crate::ctl::view::{Change, Part, Survey, in_state};
@@ -25,14 +26,36 @@ pub fn forecast(survey: &Survey) -> Forecast {
     let faults = situation.faults(survey.leader_lsn(), successors.first().map(Vec::as_slice).unwrap_or_default());
     let members = survey.members();
     let costs = leader.into_iter().flat_map(|leader| faults.iter().map(move |fault| (cost(fault, leader), leader)));
+    let etcd_obstacle = survey.etcd_obstacle();
+    let costs = costs.map(|(cost, leader)| match (cost.fault, &etcd_obstacle) {
+        (FaultWord::Host, Some(_)) => without_majority(cost, &survey.cluster),
+        (FaultWord::Host, None) | (FaultWord::Server | FaultWord::Agent, _) => {
+            with_waiting_commits(cost, leader, &members.parts)
+        }
+    });
+    let needs_others = |etcd: &&EtcdState| etcd.needed_hosts().iter().any(|host| leader.is_none_or(|it| it != *host));
     Forecast {
         cluster: survey.cluster.clone(),
         leader: leader.map(ToString::to_string),
         successors: successors.iter().map(|turn| names(turn)).collect(),
         excluded: excluded.collect(),
-        faults: costs.map(|(cost, leader)| with_waiting_commits(cost, leader, &members.parts)).collect(),
+        faults: costs.collect(),
         commit_wait: members.first_waiting_commits(),
         consumers: Vec::new(),
+        needed_hosts: survey.etcd.as_ref().filter(needs_others).and_then(EtcdState::dependence),
+        etcd_obstacle,
+    }
+}
+
+/// The loss of a host without which the cluster's own etcd has no majority.
+fn without_majority(cost: FaultCost, cluster: &str) -> FaultCost {
+    FaultCost {
+        leader: Vec::new(),
+        pause_seconds: None,
+        pause_least_seconds: None,
+        pause_most_seconds: None,
+        remark: Some(format!("writes stop until it returns, or until you run `pgherdctl dcs recover {cluster}`")),
+        ..cost
     }
 }
 

@@ -14,6 +14,7 @@ pub mod explain;
 pub mod forecast;
 pub mod incident;
 pub mod migration;
+pub mod own_etcd;
 pub mod past;
 mod requirements;
 pub mod servers;

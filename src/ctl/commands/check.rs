@@ -3,7 +3,7 @@
 use crate::config::parameters::units;
 use crate::ctl::answers::check::{CheckLimits, findings, member_findings};
 use crate::ctl::answers::consumers::{self, Consumers};
-use crate::ctl::answers::{servers, worst};
+use crate::ctl::answers::{own_etcd, servers, worst};
 use crate::ctl::documents::{Check, HealthFinding, Severity};
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::render::answers;
@@ -67,7 +67,15 @@ fn size(text: &str) -> Result<u64, String> {
 /// Runs `check`.
 pub(super) async fn run(context: &Context<'_>, args: &CheckArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?.to_owned();
-    let mut views = gather::clusters(context, std::slice::from_ref(&cluster), context.groups(None), false).await?;
+    let views = gather::clusters(context, std::slice::from_ref(&cluster), context.groups(None), false);
+    let mut views = match gather::own_etcd::beside(context, views).await {
+        Err(error) if error.is_about_silent_dcs() => {
+            let etcd = gather::own_etcd::read(context).await.filter(|etcd| !etcd.has_majority);
+            let outage = etcd.and_then(|etcd| own_etcd::problem("dcs", &etcd, &cluster)).ok_or(error)?;
+            return report(context, cluster, vec![outage]);
+        }
+        views => views?,
+    };
     gather::senders::add(context, &mut views).await;
     let limits = CheckLimits {
         members: args.members,
@@ -90,6 +98,10 @@ pub(super) async fn run(context: &Context<'_>, args: &CheckArgs) -> Result<Exit,
         let missing: Vec<_> = args.only.iter().filter(is_missing).map(|topic| missing(topic, &cluster, args)).collect();
         findings.extend(missing);
     }
+    report(context, cluster, findings)
+}
+
+fn report(context: &Context<'_>, cluster: String, findings: Vec<HealthFinding>) -> Result<Exit, CtlError> {
     let check = Check { cluster, severity: worst(&findings), findings };
     context.ui.data(&answers::check(&check, context.extended.format.unwrap_or_default()))?;
     Ok(match check.severity {
@@ -127,7 +139,8 @@ async fn of_servers(
     let view = context.load(cluster, context.default_group(None)).await?;
     let reports = gather::server_health::ask(context, &view).await?;
     let consumers = Consumers::of(&view, &reports).map(|consumers| consumers.finding(&view));
-    Ok(servers::different_settings(&reports).into_iter().chain(consumers).collect())
+    let settings = servers::different_settings(&reports);
+    Ok(settings.into_iter().chain(consumers).collect())
 }
 
 #[cfg(test)]

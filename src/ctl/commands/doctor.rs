@@ -9,7 +9,7 @@ use crate::config::DcsConfig;
 use crate::config::pooler::configured_poolers;
 use crate::ctl::answers::check::{self, CheckLimits};
 use crate::ctl::answers::doctor::{Latency, findings, quorum, token};
-use crate::ctl::answers::{servers, worst};
+use crate::ctl::answers::{own_etcd, servers, worst};
 use crate::ctl::documents::{Diagnosis, HealthFinding, Severity};
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::{self, latency::measure, server_health, survey::survey};
@@ -36,7 +36,8 @@ pub struct DoctorArgs {
 pub(super) async fn run(context: &Context<'_>, args: &DoctorArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let groups = context.default_group(None);
-    let mut views = gather::clusters(context, &[name.to_owned()], groups, false).await?;
+    let names = [name.to_owned()];
+    let mut views = gather::own_etcd::beside(context, gather::clusters(context, &names, groups, false)).await?;
     gather::senders::add(context, &mut views).await;
     let now = context.ui.timestamp().as_second();
     let mut findings = match views.iter().find(|view| !view.source.is_dcs()) {
@@ -61,7 +62,8 @@ async fn from_dcs(
     views: &[MembersView],
     now: i64,
 ) -> Result<Vec<HealthFinding>, CtlError> {
-    let survey = survey(context, name, groups).await?;
+    let etcd = views.first().and_then(|view| view.etcd.clone());
+    let survey = Survey { etcd, ..survey(context, name, groups).await? };
     let (reads, writes) = measure(context, name, groups, SAMPLES).await?;
     let latency = latency(&reads, &writes);
     let mut found: Vec<_> = views.iter().flat_map(|view| findings(&survey, view, latency, now)).collect();
@@ -88,7 +90,11 @@ async fn store(context: &Context<'_>, survey: &Survey, groups: Groups, now: i64)
         return Vec::new();
     }
     match context.check_health(&survey.cluster, groups, survey.settings.ttl).await {
-        Ok(health) => quorum(&health).into_iter().chain(token(&health, now)).collect(),
+        Ok(health) => {
+            let own = survey.etcd.as_ref().filter(|_| health.diverged.is_empty());
+            let own = own.map(|etcd| own_etcd::quorum(etcd, &survey.cluster));
+            own.or_else(|| quorum(&health)).into_iter().chain(token(&health, now)).collect()
+        }
         Err(error) => {
             let text = format!("the servers of the DCS are not known: {error}");
             let next = format!("pgherdctl dcs check {}", survey.cluster);

@@ -6,16 +6,19 @@ use std::time::Duration;
 use futures::future::join_all;
 use jiff::Timestamp;
 
+use crate::cluster::etcd_state::EtcdState;
 use crate::cluster::{Member, MemberReport};
 use crate::ctl::answers::consumers::Consumers;
 use crate::ctl::answers::explain::{Question, explain, missing_stream, takeover};
+use crate::ctl::answers::own_etcd::explain_outage;
 use crate::ctl::answers::past::explain_past;
 use crate::ctl::event_reader::EventReader;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::members_fallback;
 use crate::ctl::gather::operations;
+use crate::ctl::gather::own_etcd;
 use crate::ctl::gather::server_health;
-use crate::ctl::gather::survey::survey;
+use crate::ctl::gather::survey::survey_with_etcd;
 use crate::ctl::plan::{past_time, targets};
 use crate::ctl::render::{answers, past};
 use crate::ctl::view::Survey;
@@ -47,8 +50,21 @@ pub struct ExplainArgs {
 
 /// Runs `explain`.
 pub(super) async fn run(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlError> {
-    match answer(context, args).await {
+    let mut answer = Box::pin(answer(context, args));
+    let answer = tokio::select! {
+        biased;
+        answer = &mut answer => answer,
+        // Without enough servers, the DCS is not waited for.
+        Some(etcd) = own_etcd::read(context), if args.at.is_none() => match etcd.lacks_servers() {
+            true => return explain_etcd(context, args, &etcd).await,
+            false => answer.await,
+        },
+    };
+    match answer {
         Err(error) if error.exit() == Exit::Unreachable && args.at.is_none() => {
+            if let Some(etcd) = own_etcd::read(context).await.filter(|etcd| !etcd.has_majority) {
+                return explain_etcd(context, args, &etcd).await;
+            }
             // The events of the members say what happens now, too. Their addresses are those of the last `list`. The
             // DCS is not asked again, so the first word counts as the name of the cluster.
             let cluster = args.cluster.as_ref().or(context.settings.scope.as_ref());
@@ -72,6 +88,19 @@ pub(super) async fn run(context: &Context<'_>, args: &ExplainArgs) -> Result<Exi
     }
 }
 
+/// Explains that the cluster's own etcd has no majority, whatever the question is.
+async fn explain_etcd(context: &Context<'_>, args: &ExplainArgs, etcd: &EtcdState) -> Result<Exit, CtlError> {
+    // A single word may be a question, and only the DCS knows the other clusters.
+    let cluster = context.cluster_name(args.cluster.as_deref().filter(|_| args.what.is_some()))?;
+    let members = members_fallback::from_members(context, cluster, context.default_group(None)).await;
+    if let Some(outage) = etcd.outage(cluster) {
+        let explanation = explain_outage(cluster, outage, members.as_ref());
+        let format = context.extended.format.unwrap_or_default();
+        pager::styled(context, &answers::explanation(&explanation, format, context.ui.stdout_style()))?;
+    }
+    Ok(Exit::Unreachable)
+}
+
 /// Without the DCS, a leader cannot leave out a standby that confirms nothing. Only its status says that commits wait.
 async fn warn_about_commits(context: &Context<'_>, cluster: &str) -> Result<(), CtlError> {
     let view = members_fallback::from_members(context, cluster, context.default_group(None)).await;
@@ -84,7 +113,7 @@ async fn answer(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlEr
     if let Some(at) = &args.at {
         return explain_time(context, &cluster, &question, at).await;
     }
-    let survey = survey(context, &cluster, context.default_group(None)).await?;
+    let survey = survey_with_etcd(context, &cluster, context.default_group(None)).await?;
     let decisions = decisions(context, &survey).await?;
     let now = context.ui.timestamp();
     let mut explanation = explain(&survey, &question, &decisions, now.as_second());

@@ -4,7 +4,7 @@ use crate::ctl::answers::consumers::Consumers;
 use crate::ctl::answers::forecast::forecast;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::server_health;
-use crate::ctl::gather::survey::survey;
+use crate::ctl::gather::survey::survey_with_etcd;
 use crate::ctl::render::answers;
 use crate::ctl::{Context, CtlError, Exit, pager};
 
@@ -24,7 +24,7 @@ pub struct ForecastArgs {
 /// Runs `forecast`.
 pub(super) async fn run(context: &Context<'_>, args: &ForecastArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
-    let survey = survey(context, name, context.default_group(None)).await?;
+    let survey = survey_with_etcd(context, name, context.default_group(None)).await?;
     let mut forecast = forecast(&survey);
     let reports = server_health::ask_for_consumers(context, &survey.view).await?;
     if let (Some(consumers), Some(next)) = (Consumers::of(&survey.view, &reports), forecast.successors.first()) {
@@ -32,5 +32,5 @@ pub(super) async fn run(context: &Context<'_>, args: &ForecastArgs) -> Result<Ex
     }
     let format = context.extended.format.unwrap_or_default();
     pager::styled(context, &answers::forecast(&forecast, format, context.ui.stdout_style()))?;
-    Ok(if forecast.successors.is_empty() { Exit::NoCandidate } else { Exit::Done })
+    Ok(if forecast.has_successor() { Exit::Done } else { Exit::NoCandidate })
 }

@@ -24,6 +24,8 @@ use crate::ctl::waiter::Look;
 use crate::ctl::{Context, CtlError, Exit};
 use crate::etcd::OwnEtcd;
 
+mod own_etcd;
+
 /// How long a member may take to stop: the last checkpoint can be large.
 const STOP_LIMIT: Duration = Duration::from_secs(900);
 
@@ -37,9 +39,9 @@ const LEASE_MARGIN: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(allow_missing_positional = true)]
 #[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
-The data of the member are kept. It returns when an operator deletes a file that
-the command names. A leader first hands over. If the command is interrupted,
-repeat it. If commits would wait without the member, it needs --force.
+The data of the member are kept. The command says how it can return. A leader
+first hands over. If the command is interrupted, repeat it.
+If commits would wait without the member, it needs --force.
 
 Examples:
   pgherdctl leave demo node3")]
@@ -108,6 +110,7 @@ pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit,
         return Err(removal.silent(&view));
     }
     removal.session.check_commits(&view, &[Intent::Leave(&removal.name)], args.force).await?;
+    removal.check_etcd().await?;
     removal.leave(&view, args).await
 }
 
@@ -145,11 +148,15 @@ impl<'a> Removal<'a> {
         matches!(self.context.settings.dcs, DcsConfig::Kubernetes(_))
     }
 
+    /// Whether the member answers at its address. Another one may have got that by now.
     async fn answers(&self, api_url: Option<&str>) -> bool {
-        match api_url {
-            Some(api_url) => self.client.get(api_url, Some("/liveness")).await.is_ok(),
-            None => false,
+        let Some(api_url) = api_url else { return false };
+        if self.client.get(api_url, Some("/liveness")).await.is_err() {
+            return false;
         }
+        let status = self.client.get(api_url, Some("/patroni")).await.ok().and_then(|answer| answer.json());
+        let name = status.as_ref().and_then(|status| status["patroni"]["name"].as_str());
+        name.is_none_or(|name| self.name.matches(name))
     }
 
     /// Waits until the key of a member that does not answer has ended with its lease, and until there is a leader.
@@ -260,7 +267,8 @@ impl<'a> Removal<'a> {
             _ => return session.report_refusal("departure", name, &answer),
         }
         self.wait_until_stopped().await?;
-        session.result(&format!("{name} has stopped. {}", printable::line(&answer.text)))?;
+        let way_back = self.way_back_by_invitation().filter(|_| view.members.len() > 1);
+        session.result(&format!("{name} has stopped. {}", printable::line(&way_back.unwrap_or(answer.text))))?;
         if view.members.len() == 1 {
             session.result(&format!("Cluster {cluster} has no members now; `remove {cluster}` deletes its keys"))?;
             return Ok(Exit::Done);
@@ -297,6 +305,10 @@ impl<'a> Removal<'a> {
     async fn forget_absent(&self, view: &ClusterView) -> Result<Exit, CtlError> {
         let (name, session) = (&self.name, &self.session);
         let cluster = session.cluster;
+        // Some of the keys ignore the case of names.
+        if view.members.iter().any(|member| name.matches(&member.name)) {
+            return Err(self.unknown(view));
+        }
         let cached = self.cache.load().into_iter().find(|member| name.matches(&member.name));
         if !is_expected(view, name) {
             return self.forget_rest(view, cached.is_some()).await;
@@ -339,6 +351,7 @@ impl<'a> Removal<'a> {
             return Ok(Exit::Done);
         }
         if is_host && !was_removed {
+            self.check_etcd().await?;
             self.confirm(
                 view,
                 format!("{name} has no PostgreSQL in cluster {cluster}. Remove it with its etcd server?"),
@@ -393,22 +406,6 @@ impl<'a> Removal<'a> {
             None => self.wait_until_whole(before).await?,
         }
         Ok(Exit::Done)
-    }
-
-    /// If the hosts of the cluster run their own etcd, the others replace or remove the server of this one.
-    async fn remove_etcd_server(&self) -> Result<(), CtlError> {
-        let removed = match OwnEtcd::open(&self.context.settings.dcs) {
-            Ok(Some(etcd)) => etcd.remove_host(self.name.as_str()).await,
-            opened => opened.map(drop),
-        };
-        match removed {
-            Ok(()) => Ok(()),
-            Err(problem) => self.session.warn(&format!(
-                "{} is still in the list of hosts with an etcd server, so repeat this command: {}",
-                self.name,
-                printable::line(&problem)
-            )),
-        }
     }
 
     /// Waits until the cluster has no new problem: if the member was the synchronous standby, another one takes its

@@ -133,7 +133,8 @@ async fn show_once(context: &Context<'_>, options: &ListOptions<'_>, clusters: &
     let ui = context.ui;
     let (groups, is_extended) = (context.groups(options.group), options.is_extended);
     let with_ages = is_extended || context.extended.check || options.watch.period().is_some();
-    let mut views = gather::clusters_with_ages(context, clusters, groups, is_extended, with_ages).await?;
+    let views = gather::clusters_with_ages(context, clusters, groups, is_extended, with_ages);
+    let mut views = gather::own_etcd::beside(context, views).await?;
     views.iter_mut().for_each(|view| view.show_only(context.extended.role, &context.extended.members));
     gather::lag_times::add(context, &mut views).await;
     gather::senders::add(context, &mut views).await;
@@ -194,7 +195,8 @@ fn check_views(context: &Context<'_>, views: &[MembersView]) -> Result<Exit, Ctl
     for view in views {
         let is_silent = (!view.source.is_dcs()).then(|| "the DCS does not answer".to_owned());
         let indexes = view.parts.iter().filter_map(|part| Some(view.outdated_indexes(part)?.text));
-        for problem in view.problem_texts().into_iter().chain(view.missing_texts()).chain(indexes).chain(is_silent) {
+        let of_dcs = view.etcd_problems().into_iter().map(|problem| problem.text).chain(is_silent);
+        for problem in view.problem_texts().into_iter().chain(view.missing_texts()).chain(indexes).chain(of_dcs) {
             context.ui.labelled(Tone::Bad, "error:", &format!("cluster {}: {problem}", view.cluster))?;
             end = if end == Exit::NotFound { end } else { Exit::Failed };
         }

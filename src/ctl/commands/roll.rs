@@ -15,7 +15,7 @@ use crate::ctl::advice::{after_failed_restart, next_step};
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::server_health;
-use crate::ctl::gather::survey::survey;
+use crate::ctl::gather::survey::{survey, survey_with_etcd};
 use crate::ctl::handover::{ConsumerArgs, hand_over};
 use crate::ctl::log::CommandEvent;
 use crate::ctl::member_request::MemberRequest;
@@ -161,7 +161,12 @@ impl Roll<'_> {
     }
 
     async fn survey(&self) -> Result<Survey, CtlError> {
-        survey(self.context, self.session.cluster, self.session.groups()).await
+        let (cluster, groups) = (self.session.cluster, self.session.groups());
+        match self.reboot {
+            // The etcd server of a host goes down with it.
+            Some(_) => survey_with_etcd(self.context, cluster, groups).await,
+            None => survey(self.context, cluster, groups).await,
+        }
     }
 
     /// Shows what is to be done, and asks. `false`: there is nothing to do, or the operator wanted to see only this.
@@ -181,6 +186,7 @@ impl Roll<'_> {
         }
         state.summary().iter().try_for_each(|line| session.message(line))?;
         self.check_commits(&state).await?;
+        state.etcd_warnings().iter().try_for_each(|line| session.warn(line))?;
         // Fails before anything has changed if a PgBouncer cannot be paused.
         let poolers = self.args.poolers.addresses(&survey.view);
         Poolers::find(self.context, session, &survey.view, &poolers).await?;

@@ -276,6 +276,17 @@ pub struct Forecast {
     pub commit_wait: Option<WaitingCommits>,
     /// The slots of logical consumers that would not work on a next leader, as sentences.
     pub consumers: Vec<String>,
+    /// Why no member takes over if the leader's whole host is lost: the cluster's own etcd needs it. Else null.
+    pub etcd_obstacle: Option<String>,
+    /// The other hosts that the cluster's own etcd needs, as a sentence; null if there are none.
+    pub needed_hosts: Option<String>,
+}
+
+impl Forecast {
+    /// Whether a member takes over, however the leader is lost.
+    pub fn has_successor(&self) -> bool {
+        !self.successors.is_empty() && self.etcd_obstacle.is_none()
+    }
 }
 
 impl Document for Forecast {

@@ -3,6 +3,7 @@
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+use crate::cluster::etcd_state::EtcdState;
 use crate::ctl::view::{MissingMember, ShownRole, Sync, WaitingCommits};
 
 use super::Document;
@@ -58,6 +59,8 @@ pub struct Cluster {
     pub members: Vec<Member>,
     /// Expected members without a member key in the DCS.
     pub missing_members: Vec<MissingMember>,
+    /// The etcd servers that the cluster's hosts run; null with another DCS, and on other computers.
+    pub etcd: Option<EtcdState>,
 }
 
 /// The source of the data.

@@ -4,15 +4,19 @@
 //! response is shown. A member that can still reach the DCS returns the whole cluster (`GET /cluster`). The others
 //! return at least their own status (`GET /patroni`), and members that do not answer are shown as such.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
 use serde_json::Value;
 
 use crate::api::Client;
+use crate::cluster::member::parse_conn_url;
 use crate::cluster::{ClusterView, Lag};
+use crate::config::address::{join_host_port, split_host_port};
 use crate::ctl::view::{self, Groups, MembersView, NO_ANSWER, Part, ViewSource};
 use crate::ctl::{Context, CtlError, ErrorKind, Exit};
+use crate::etcd::OwnEtcd;
 
 use super::member_cache::{CachedMember, MemberCache};
 use super::member_responses::{FallbackTarget, MemberResponse, keys, leading_role};
@@ -136,6 +140,9 @@ fn targets(context: &Context<'_>, cache: &MemberCache, groups: Groups) -> Vec<Fa
         address: member.address,
     };
     let mut targets: Vec<FallbackTarget> = cache.load().into_iter().filter(is_wanted).map(cached).collect();
+    if targets.is_empty() {
+        targets = on_etcd_hosts(context, default_group).unwrap_or_default();
+    }
     for url in &context.extended.member_urls {
         let api_url = complete_url(url);
         if targets.iter().all(|target| target.api_url != api_url) {
@@ -143,6 +150,18 @@ fn targets(context: &Context<'_>, cache: &MemberCache, groups: Groups) -> Vec<Fa
         }
     }
     targets
+}
+
+/// The members that the hosts of the cluster's own etcd have, if their REST APIs have the port of this host's.
+fn on_etcd_hosts(context: &Context<'_>, group: i64) -> Option<Vec<FallbackTarget>> {
+    let etcd = OwnEtcd::open(&context.settings.dcs).ok()??;
+    let (_, port) = split_host_port(context.settings.document.get("restapi")?.get("connect_address")?.as_str()?, 8008)?;
+    let hosts: BTreeSet<String> = etcd.list.hosts.values().filter_map(|url| Some(parse_conn_url(url)?.0)).collect();
+    let target = |host: String| {
+        let api_url = format!("https://{}/patroni", join_host_port(&host, port));
+        FallbackTarget { name: None, group, api_url, address: None }
+    };
+    Some(hosts.into_iter().map(target).collect())
 }
 
 /// Completes `host:8008` and `http://host:8008` to the form that members publish, `http://host:8008/patroni`.
@@ -195,7 +214,7 @@ fn assemble(
     let reported_by = valid.iter().find(|answer| answer.cluster.is_some()).map(|answer| answer.name().to_owned());
     let source = ViewSource::Members { why: why.to_owned(), asked: answers.len(), answered, reported_by };
     let (cluster, is_unknown, is_out_of_reach) = (cluster.to_owned(), false, false);
-    Some(MembersView { cluster, groups, is_extended, is_unknown, source, is_out_of_reach, parts })
+    Some(MembersView { cluster, groups, is_extended, is_unknown, source, is_out_of_reach, etcd: None, parts })
 }
 
 /// One group, without what only the DCS knows.

@@ -14,6 +14,7 @@ pub(super) mod member_cache;
 mod member_responses;
 pub(super) mod members_fallback;
 pub(super) mod operations;
+pub(super) mod own_etcd;
 pub(super) mod pause_origins;
 pub(super) mod senders;
 pub(super) mod server_health;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use crate::api::{ClientError, NodeStatus};
+use crate::cluster::etcd_state::EtcdState;
 use crate::ctl::view::{Groups, Survey, counted};
 use crate::ctl::{Context, CtlError};
 
@@ -45,4 +46,11 @@ pub(crate) async fn survey(context: &Context<'_>, cluster: &str, groups: Groups)
     let replies = replies.into_iter();
     let statuses = replies.map(|reply| (reply.member.as_str().into(), reply.status.map_err(|error| error.to_string())));
     Ok(Survey::new(cluster, view, statuses.collect()))
+}
+
+/// As [`survey`], with the state of the cluster's own etcd.
+pub(crate) async fn survey_with_etcd(context: &Context<'_>, cluster: &str, groups: Groups) -> Result<Survey, CtlError> {
+    let (survey, etcd) = tokio::join!(Box::pin(survey(context, cluster, groups)), super::own_etcd::read(context));
+    // The answer of the DCS proves a majority.
+    Ok(Survey { etcd: etcd.map(|etcd| EtcdState { has_majority: true, ..etcd }), ..survey? })
 }

@@ -218,7 +218,21 @@ impl<'a> RollState<'a> {
         let cluster = members(&self.survey.cluster, Groups::Plain, &self.survey.view, false);
         let mut problems = cluster.problems().into_iter();
         let general = problems.find(|problem| matches!(problem.topic, Topic::Leader | Topic::Sync));
-        general.map(|problem| problem.text).or_else(|| self.expected.iter().find_map(|name| self.not_ready(name)))
+        let member = || self.expected.iter().find_map(|name| self.not_ready(name));
+        general.map(|problem| problem.text).or_else(member).or_else(|| self.etcd_obstacle())
+    }
+
+    /// Why the cluster's own etcd cannot spare the next host, although it could if all its servers answered.
+    fn etcd_obstacle(&self) -> Option<String> {
+        let etcd = self.survey.etcd.as_ref().filter(|etcd| !etcd.silent_voters().is_empty())?;
+        self.selected.iter().filter(|name| self.needs_restart(name)).find_map(|name| etcd.need_of(name))
+    }
+
+    /// A sentence for each host whose restart takes the majority of the cluster's own etcd away.
+    pub(crate) fn etcd_warnings(&self) -> Vec<String> {
+        let Some(etcd) = self.survey.etcd.as_ref().filter(|_| self.expected.len() > 1) else { return Vec::new() };
+        let warning = |name: &MemberName| Some(format!("writes stop while {name} restarts: {}", etcd.need_of(name)?));
+        self.selected.iter().filter_map(warning).collect()
     }
 
     /// Why this member does not work as before.

@@ -317,18 +317,26 @@ fn requirement_text(check: &RequirementCheck) -> String {
     format!("{mark:<2} {}", check.text).trim_end().to_owned()
 }
 
-/// Says that commits wait, and what helps. Each step stays on one line, so that its command can be copied.
+/// Says that commits wait, and what helps.
 pub(super) fn waiting_commits(commits: &WaitingCommits, style: TermStyle) -> Vec<String> {
     let waited = commits.since_epoch_seconds.map(|since| style.now.saturating_sub(since)).filter(|waited| *waited > 0);
     let waited = waited.map(|waited| format!(" (for {})", span(waited))).unwrap_or_default();
-    let text = wrapped("", &format!("Commits wait on {}{waited}: {}.", commits.leader, commits.why), 2, style);
+    alarm(&format!("Commits wait on {}{waited}: {}.", commits.leader, commits.why), &commits.next, style)
+}
+
+/// An outage, and what helps. Each step stays on one line, so that its command can be copied.
+pub(super) fn alarm(text: &str, next: &[String], style: TermStyle) -> Vec<String> {
+    let text = wrapped("", text, 2, style);
     let text = text.lines().map(|line| pgherdctl::styled(line, Shade::Bad, style));
-    text.chain(commits.next.iter().map(|step| format!("  -> {}", printable::line(step)))).collect()
+    text.chain(next.iter().map(|step| format!("  -> {}", printable::line(step)))).collect()
 }
 
 /// Says who takes over if the leader is lost now.
 pub fn successors(forecast: &Forecast) -> String {
     let any_of = |names: &Vec<String>| names.join(" or ");
+    if let (Some(leader), Some(why)) = (&forecast.leader, &forecast.etcd_obstacle) {
+        return format!("If the host of {leader} is lost now, no member takes over: {why}.");
+    }
     match (&forecast.leader, forecast.successors.as_slice()) {
         (Some(leader), []) => {
             format!(
@@ -358,7 +366,7 @@ pub fn outage(cost: &FaultCost) -> Option<String> {
 
 /// Renders `forecast`: the successors of the leader, the cost of each fault, and the members that would not take over.
 pub fn forecast(forecast: &Forecast, format: Format, style: TermStyle) -> String {
-    let tone = if forecast.successors.is_empty() { Shade::Bad } else { Shade::Strong };
+    let tone = if forecast.has_successor() { Shade::Strong } else { Shade::Bad };
     let mut lines = forecast.commit_wait.as_ref().map(|it| waiting_commits(it, style)).unwrap_or_default();
     lines.push(pgherdctl::styled(&printable::line(&successors(forecast)), tone, style));
     if !forecast.faults.is_empty() {
@@ -368,6 +376,7 @@ pub fn forecast(forecast: &Forecast, format: Format, style: TermStyle) -> String
     lines.extend(remarks.map(|(fault, remark)| wrapped("", &format!("{fault}: {remark}."), 2, style)));
     let excluded = forecast.excluded.iter().map(|one| format!("{} would not take over: {}.", one.name, one.why));
     lines.extend(excluded.map(|line| wrapped("", &line, 2, style)));
+    lines.extend(forecast.needed_hosts.iter().map(|line| wrapped("", &format!("Note: {line}."), 2, style)));
     lines.extend(forecast.consumers.iter().map(|line| wrapped("", &format!("Logical consumers: {line}."), 2, style)));
     let line = |it: &FaultCost| {
         let seconds = optional(it.pause_seconds);

@@ -1,6 +1,7 @@
 //! Finds the problems of a cluster, and selects the members to show. Pure.
 
 use crate::cluster::backup::BackupSummary;
+use crate::cluster::etcd_state::EtcdProblem;
 
 use super::{KnownFrom, MembersView, Part, RoleFilter, Row, ShownRole, bytes, in_state};
 
@@ -32,7 +33,17 @@ impl MembersView {
                  written to the DCS"
             )
         });
-        silence.or_else(|| self.source.remark(cluster))
+        silence.or_else(|| self.source.remark(cluster).filter(|_| self.etcd_outage().is_none()))
+    }
+
+    /// That the cluster's own etcd has no majority, and the way out.
+    pub fn etcd_outage(&self) -> Option<EtcdProblem> {
+        self.etcd.as_ref()?.outage(&self.cluster)
+    }
+
+    /// What is wrong with the cluster's own etcd while it has a majority.
+    pub fn etcd_problems(&self) -> Vec<EtcdProblem> {
+        self.etcd.iter().filter(|etcd| etcd.has_majority).flat_map(|etcd| etcd.problems(&self.cluster)).collect()
     }
 
     /// The text of each problem.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+use crate::cluster::etcd_state::EtcdState;
 use crate::cluster::member::PGHERD_VERSION;
 use crate::cluster::tags::is_truthy;
 use crate::cluster::upgrade::LaterWork;
@@ -31,6 +32,8 @@ pub struct MembersView {
     pub source: ViewSource,
     /// Whether the data are from the DCS, and no member has answered this computer.
     pub is_out_of_reach: bool,
+    /// The cluster's own etcd; only known on its hosts, and if the command has asked it.
+    pub etcd: Option<EtcdState>,
     /// One part without Citus, else one per Citus group in the order of their numbers.
     pub parts: Vec<Part>,
 }
@@ -207,7 +210,7 @@ pub fn members(name: &str, groups: Groups, cluster: &ClusterView, is_extended: b
     }
     let is_unknown = *cluster == ClusterView::default();
     let (cluster, source) = (name.to_owned(), ViewSource::Dcs);
-    MembersView { cluster, groups, is_extended, is_unknown, source, is_out_of_reach: false, parts }
+    MembersView { cluster, groups, is_extended, is_unknown, source, is_out_of_reach: false, etcd: None, parts }
 }
 
 /// Builds the view of one Citus group, or of a cluster without Citus.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::api::NodeStatus;
 use crate::api::server_health::ServerHealth;
+use crate::cluster::etcd_state::EtcdState;
 use crate::cluster::{ClusterView, Lsn, Member, MemberName, MemberReport, PeerAnswer};
 use crate::config::{Dynamic, TimingLimits};
 
@@ -20,12 +21,19 @@ pub struct Survey {
     pub settings: Dynamic,
     /// The status of each member, or why it did not answer.
     pub statuses: BTreeMap<MemberName, Result<NodeStatus, String>>,
+    /// The cluster's own etcd; only known on its hosts, and if the command has asked it.
+    pub etcd: Option<EtcdState>,
 }
 
 impl Survey {
     /// What the leader reports of its witnesses; `None`: the settings ask for none, or its agent knows none.
     pub fn fast_failover(&self) -> Option<String> {
         MemberReport::of(&self.view.leader_member()?.data).fast_failover
+    }
+
+    /// Why nobody can take over after the loss of the leader's host, whichever members are fit.
+    pub fn etcd_obstacle(&self) -> Option<String> {
+        self.etcd.as_ref()?.need_of(self.view.leader_name()?)
     }
 
     /// Combines the cluster and the statuses.
@@ -35,7 +43,7 @@ impl Survey {
             if view.members.iter().all(Member::runs_pgherd) { TimingLimits::Pgherd } else { TimingLimits::Patroni };
         let before = Dynamic { limits, ..Dynamic::default() };
         let settings = view.config_document().map_or(before.clone(), |document| before.after(document).0);
-        Self { cluster: cluster.to_owned(), view, settings, statuses }
+        Self { cluster: cluster.to_owned(), view, settings, statuses, etcd: None }
     }
 
     /// The status of a member, if it answered.
@@ -46,6 +54,7 @@ impl Survey {
     /// The cluster as `list` shows it, with what the leader's status says about commits.
     pub fn members(&self) -> MembersView {
         let mut view = members(&self.cluster, Groups::Plain, &self.view, false);
+        view.etcd.clone_from(&self.etcd);
         let status = self.view.leader_name().and_then(|leader| self.status(leader));
         for (part, status) in view.parts.iter_mut().zip(status) {
             part.senders = Sender::all_of(&status.data);

@@ -41,7 +41,10 @@ impl HealthCheck for Etcd3 {
     async fn check_health(&self) -> Result<StoreHealth, DcsError> {
         let operation = self.operation("looking at the servers", true);
         let members = self.call(&PbMemberListRequest { linearizable: true }, &operation).await?.response.members;
-        let requests = members.iter().map(|member| async move {
+        let (learners, voters): (Vec<&PbMember>, Vec<&PbMember>) = members.iter().partition(|it| it.is_learner);
+        let learner = |member: &PbMember| format!("The learner at {} has no vote.", member.peer_ur_ls.join(", "));
+        let remarks = learners.into_iter().map(learner).collect();
+        let requests = voters.into_iter().map(|member| async move {
             let Some(url) = member.client_ur_ls.first() else {
                 let state = Err("it has no address for clients".to_owned());
                 return StoreServer { address: member.name.clone(), state };
@@ -65,6 +68,7 @@ impl HealthCheck for Etcd3 {
         let ttl = i64::try_from(self.timing.borrow().ttl.as_secs()).unwrap_or(i64::MAX);
         let granted = self.call(&PbLeaseGrantRequest { ttl, id: 0 }, &operation).await?.response.ttl;
         let lease_duration = Duration::from_secs(granted.unsigned_abs());
-        Ok(StoreHealth { servers, permissions: vec![permission], lease_duration, diverged, ..StoreHealth::default() })
+        let permissions = vec![permission];
+        Ok(StoreHealth { servers, permissions, lease_duration, diverged, remarks, ..StoreHealth::default() })
     }
 }

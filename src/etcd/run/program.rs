@@ -21,7 +21,7 @@ pub(super) struct ProgramChoice {
     /// A new version that has ended before it answered.
     failed: Option<EtcdVersion>,
     /// The last obstacle in the log.
-    obstacle: Option<String>,
+    pub(super) obstacle: Option<String>,
 }
 
 impl ProgramChoice {

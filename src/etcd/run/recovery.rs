@@ -65,7 +65,7 @@ impl Service {
         }
         // The time distinguishes the generations that operators begin on two hosts at once.
         let generation = as_ms(SystemClock.since_epoch()).max(list.generation.saturating_add(1));
-        self.write_server_list(&ServerList { servers: vec![own], generation, ..list })?;
+        self.write_server_list(&ServerList { servers: vec![own], generation, learners: [].into(), ..list })?;
         tracing::warn!("an operator has given the other etcd servers up: this host begins generation {generation}");
         self.early_ends = 0;
         if is_usable { self.start(&StartAs::Survivor).await } else { Ok(()) }

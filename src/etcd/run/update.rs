@@ -6,8 +6,8 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::{EtcdError, Service};
+use crate::cluster::etcd_state::wanted_voters;
 use crate::etcd::client::View;
-use crate::etcd::step::wanted_voters;
 use crate::etcd::version::EtcdVersion;
 
 /// How long etcd's leader lets the other servers go first, so that the leadership changes only once.

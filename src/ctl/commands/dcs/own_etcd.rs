@@ -69,11 +69,15 @@ fn open(context: &Context<'_>) -> Result<(OwnEtcd, String), CtlError> {
     })
 }
 
+fn unknown_servers(why: String) -> CtlError {
+    CtlError::new("the etcd servers cannot be asked").because(why).next("run this command as root")
+}
+
 /// Runs `dcs replace`.
 pub(super) async fn replace(context: &Context<'_>, args: &ReplaceArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let (etcd, own) = open(context)?;
-    let (host, voters) = (args.host.clone().unwrap_or(own), etcd.voters().await);
+    let (host, voters) = (args.host.clone().unwrap_or(own), etcd.voters().await.map_err(unknown_servers)?);
     let names = |wanted: &dyn Fn(&str, bool) -> bool| {
         let found = voters.iter().filter(|(name, answers)| wanted(name, *answers));
         found.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
@@ -119,6 +123,7 @@ pub(super) async fn recover(context: &Context<'_>, args: &RecoverStoreArgs) -> R
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let (etcd, own) = open(context)?;
     let (has_majority, voters) = tokio::join!(etcd.has_majority(), etcd.voters());
+    let voters = voters.map_err(unknown_servers)?;
     let answering = voters.iter().filter(|(_, answers)| *answers).count();
     if has_majority {
         let error = CtlError::new("a majority of the etcd servers answers, so there is nothing to recover");

@@ -11,7 +11,7 @@ use crate::ctl::documents::{
     Archiving, BackupHealth, Cluster, ClusterList, Copying, Member, PendingReason, ScheduledRestart,
     ScheduledSwitchover, SourceWord, Synchronous,
 };
-use crate::ctl::render::answers::waiting_commits;
+use crate::ctl::render::answers::{alarm, waiting_commits};
 use crate::ctl::render::pgherdctl::{self, Shade};
 use crate::ctl::render::tree::tree;
 use crate::ctl::render::{Format, TermStyle};
@@ -75,6 +75,7 @@ fn cluster_document(view: &MembersView, part: &Part, is_tree: bool) -> Cluster {
         scheduled_switchover: part.switchover.clone().map(|s| ScheduledSwitchover { at: s.at, from: s.from, to: s.to }),
         members: in_order(part, is_tree, Row::real_upstream).iter().map(member).collect(),
         missing_members: part.missing.clone(),
+        etcd: view.etcd.clone(),
     }
 }
 
@@ -207,7 +208,8 @@ fn pretty(view: &MembersView, is_tree: bool, style: TermStyle) -> String {
     let timeline = table::common_timeline(view).map(|timeline| format!(", timeline {timeline}"));
     let heading = heading(view) + &timeline.unwrap_or_default();
     let commits = view.parts.iter().filter_map(|part| view.waiting_commits(part));
-    let mut lines: Vec<String> = commits.flat_map(|commits| waiting_commits(&commits, style)).collect();
+    let mut lines = view.etcd_outage().map(|it| alarm(&format!("{}.", it.text), &it.next, style)).unwrap_or_default();
+    lines.extend(commits.flat_map(|commits| waiting_commits(&commits, style)));
     lines.push(printable::line(&heading).into_owned());
     lines.extend(table::table(view, is_tree, style));
     for part in &view.parts {
@@ -333,6 +335,22 @@ fn missing_member_text(missing: &MissingMember, now: i64) -> String {
     format!("{} ({age}{why})", missing.name)
 }
 
+/// What the cluster's own etcd and fast failover mean for the loss of a host. `witnesses`: as the leader reports them.
+fn takeover_remarks(view: &MembersView, part: &Part, witnesses: Option<&str>) -> Vec<String> {
+    let mut remarks = Vec::new();
+    for problem in view.etcd_problems() {
+        remarks.push(format!("Warning: {}.", problem.text));
+        remarks.extend(problem.next.iter().map(|step| format!("  -> {step}")));
+    }
+    let etcd = view.etcd.as_ref();
+    let dependence = etcd.filter(|etcd| etcd.has_majority).and_then(|etcd| etcd.dependence());
+    remarks.extend(dependence.map(|text| format!("Note: {text}.")));
+    let needs_leader = etcd.zip(part.leader.as_ref()).is_some_and(|(etcd, leader)| etcd.need_of(leader).is_some());
+    let witnesses = witnesses.filter(|_| !needs_leader && view.etcd_outage().is_none());
+    remarks.extend(witnesses.map(|state| format!("Fast failover is {}.", fast_failover(state))));
+    remarks
+}
+
 /// Messages below the table.
 fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<String> {
     let mut remarks = Vec::new();
@@ -365,7 +383,7 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
         (!names.is_empty()).then(|| names.join(", "))
     };
     let witnesses = part.rows.iter().find_map(|row| row.report.fast_failover.as_deref());
-    remarks.extend(witnesses.map(|state| format!("Fast failover is {}.", fast_failover(state))));
+    remarks.extend(takeover_remarks(view, part, witnesses));
     if let Some(names) = names_of(|row| row.report.is_guard_missing) {
         remarks.push(format!(
             "Without a guard, so that a primary continues to run when its agent dies (see the agent's log): {names}."

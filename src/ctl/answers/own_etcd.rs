@@ -1,0 +1,114 @@
+//! What the cluster's own etcd adds to the answers of `check`, `doctor` and `explain`.
+
+use std::collections::BTreeSet;
+
+use crate::cluster::etcd_state::{EtcdProblem, EtcdState};
+use crate::ctl::documents::{Explanation, HealthFinding, Severity};
+use crate::ctl::view::MembersView;
+
+use super::all_of;
+
+/// What is wrong with etcd, as a finding of this topic. `None`: nothing.
+pub fn problem(topic: &str, etcd: &EtcdState, cluster: &str) -> Option<HealthFinding> {
+    let (severity, problems) = match etcd.outage(cluster) {
+        Some(outage) => (Severity::Critical, vec![outage]),
+        None => (Severity::Warning, etcd.problems(cluster)),
+    };
+    let next = problems.first()?.next.join("; ");
+    let dependence = etcd.dependence().filter(|_| etcd.has_majority);
+    let texts: Vec<String> = problems.into_iter().map(|problem| problem.text).chain(dependence).collect();
+    Some(HealthFinding::new(topic, severity, texts.join("; ")).next(next))
+}
+
+/// The finding of `doctor`: whether etcd survives the loss of a host.
+pub fn quorum(etcd: &EtcdState, cluster: &str) -> HealthFinding {
+    let (names, silent) = (Vec::from_iter(etcd.voters().map(|host| host.name.as_str())), etcd.silent_voters());
+    let finding = match (problem("quorum", etcd, cluster), etcd.needed_hosts().first()) {
+        (Some(finding), Some(_)) if !silent.is_empty() => HealthFinding { severity: Severity::Critical, ..finding },
+        (Some(finding), _) => finding,
+        (None, Some(host)) => {
+            let text = etcd.dependence().or_else(|| etcd.need_of(host)).unwrap_or_default();
+            let next = format!("use three hosts, if need be one with --witness: pgherdctl invite {cluster}");
+            HealthFinding::new("quorum", Severity::Warning, text).next(next)
+        }
+        (None, None) => {
+            let versions: BTreeSet<&str> = etcd.voters().filter_map(|host| host.version.as_deref()).collect();
+            let is_old = versions.iter().any(|version| version.starts_with("3.4."));
+            let age = if is_old { "; its makers have not mended 3.4 since June 2026" } else { "" };
+            let versions = Vec::from_iter(versions).join(", ");
+            let text = format!("the etcd servers of {} answer ({versions}){age}", all_of(&names));
+            HealthFinding::new("quorum", Severity::Ok, text)
+        }
+    };
+    finding.value((names.len() - silent.len()) as f64)
+}
+
+/// The answer of `explain` while etcd has no majority. `members`: the cluster as they report it, if any answers.
+pub fn explain_outage(cluster: &str, outage: EtcdProblem, members: Option<&MembersView>) -> Explanation {
+    let writers = members.iter().flat_map(|view| view.rows()).filter(|row| row.role.is_leader() && row.serves());
+    let writers: Vec<&str> = writers.map(|row| row.name.as_str()).collect();
+    let writes = match (members, writers.as_slice()) {
+        (None, _) => "it is not known whether a member accepts writes: none answers this computer".into(),
+        (Some(_), []) => "no member that answers accepts writes, and none can take over".to_owned(),
+        (Some(_), _) => {
+            format!("{} still leads, but only as long as it reaches all members (failsafe mode)", all_of(&writers))
+        }
+    };
+    let commit_wait = members.and_then(MembersView::first_waiting_commits);
+    Explanation {
+        cluster: cluster.to_owned(),
+        about: "leader".to_owned(),
+        answer: outage.text,
+        reasons: std::iter::once(writes).chain(commit_wait.as_ref().map(|commits| commits.text())).collect(),
+        next: outage.next,
+        members: Vec::new(),
+        commit_wait,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::super::explain::{Question, explain};
+    use super::super::forecast::forecast;
+    use super::super::forecast::tests::{pgherd_cluster, survey};
+    use super::super::tests::assert_next_step;
+    use super::super::{check, worst};
+    use super::*;
+    use crate::cluster::etcd_state::tests::state;
+    use crate::ctl::view::Survey;
+
+    /// The member `a` leads.
+    #[test]
+    fn no_answer_promises_a_takeover_that_needs_the_lost_host() {
+        for (seats, takes_over, in_check, in_doctor) in [
+            ("VVV", true, Severity::Ok, Severity::Ok),
+            ("V-", false, Severity::Ok, Severity::Warning),
+            ("-V", true, Severity::Ok, Severity::Warning),
+            ("Vl-", false, Severity::Warning, Severity::Warning),
+            ("VVL", false, Severity::Warning, Severity::Warning),
+            ("VVv", false, Severity::Warning, Severity::Critical),
+            ("vVV", true, Severity::Warning, Severity::Critical),
+            ("VVVVv", true, Severity::Warning, Severity::Warning),
+        ] {
+            let etcd = state(seats);
+            let survey = Survey { etcd: Some(etcd.clone()), ..survey([("b", 1000), ("c", 900)], pgherd_cluster()) };
+            let forecast = forecast(&survey);
+            let host = &forecast.faults[2];
+            assert_eq!([!host.leader.is_empty(), host.pause_seconds.is_some()], [takes_over; 2], "{seats}");
+            assert_eq!(forecast.etcd_obstacle.is_none(), takes_over, "{seats}");
+            for question in [Question::Leader, Question::Failover] {
+                let said = explain(&survey, &question, &BTreeMap::new(), 0);
+                let said = format!("{}; {}", said.answer, said.reasons.join("; "));
+                assert_eq!(said.contains("b would take over if a were lost now"), takes_over, "{seats}: {said}");
+                assert_eq!(said.contains("etcd"), seats != "VVV", "{seats}: {said}");
+            }
+            let mut found = check::findings(&survey.members(), &check::CheckLimits::default(), 0);
+            found.retain(|finding| finding.topic == "dcs");
+            found.push(quorum(&etcd, "demo"));
+            assert_eq!((worst(&found[..1]), found[1].severity), (in_check, in_doctor), "{seats}");
+            found.iter().filter(|finding| finding.severity != Severity::Ok).for_each(assert_next_step);
+        }
+    }
+}

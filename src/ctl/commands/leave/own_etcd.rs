@@ -1,0 +1,56 @@
+//! The etcd server of a host that leaves, if the hosts of the cluster run their own etcd.
+
+use std::time::Duration;
+
+use super::Removal;
+use crate::ctl::gather::own_etcd;
+use crate::ctl::waiter::Waiter;
+use crate::ctl::{CtlError, Exit};
+use crate::etcd::OwnEtcd;
+
+/// How long the other hosts may take to remove the server. If it is the only one, they first start another.
+const REMOVAL_LIMIT: Duration = Duration::from_secs(60);
+
+impl Removal<'_> {
+    /// Refuses if etcd needs the host because other servers do not answer: it would keep its server.
+    pub(super) async fn check_etcd(&self) -> Result<(), CtlError> {
+        let Some(etcd) = own_etcd::read(self.context).await.filter(|etcd| !etcd.silent_voters().is_empty()) else {
+            return Ok(());
+        };
+        let Some(why) = etcd.need_of(&self.name) else { return Ok(()) };
+        let next = etcd.problems(self.session.cluster).into_iter().flat_map(|problem| problem.next);
+        Err(CtlError::new(format!("{} cannot leave: {why}", self.name)).next(Vec::from_iter(next).join("; ")))
+    }
+
+    /// How the member can return if its host leaves etcd, too. A start of its agent is not sufficient then.
+    pub(super) fn way_back_by_invitation(&self) -> Option<String> {
+        let etcd = OwnEtcd::open(&self.context.settings.dcs).ok()??;
+        etcd.list.hosts.contains_key(self.name.as_str()).then(|| {
+            let cluster = self.session.cluster;
+            format!("Its data are kept. To let it return, run there the line of: pgherdctl invite {cluster}")
+        })
+    }
+
+    /// Lets the other hosts replace or remove the server, and waits for that. Then the host may be switched off.
+    pub(super) async fn remove_etcd_server(&self) -> Result<(), CtlError> {
+        let (name, session) = (&self.name, &self.session);
+        let unfinished = |why: String| {
+            let error = CtlError::new(format!("{name} may still have an etcd server; if its host runs, leave it on"));
+            let next = format!("pgherdctl list {}; then repeat this command", session.cluster);
+            error.because(why).with_exit(Exit::Partly).next(next)
+        };
+        let Some(etcd) = OwnEtcd::open(&self.context.settings.dcs).map_err(unfinished)? else { return Ok(()) };
+        // A file of servers that the operator keeps.
+        if etcd.list.own_host.is_none() || !etcd.remove_host(name).await.map_err(unfinished)? {
+            return Ok(());
+        }
+        let _progress = session.progress("waiting until etcd does without this host");
+        if !Waiter::default().until_true(REMOVAL_LIMIT, async || etcd.has_no_surplus().await).await {
+            return Err(unfinished(format!("the other hosts have not removed it in {} s", REMOVAL_LIMIT.as_secs())));
+        }
+        let Some(mut state) = own_etcd::read(self.context).await else { return Ok(()) };
+        state.hosts.retain(|host| *name != host.name.as_str());
+        // With more hosts, another one is about to get a server.
+        state.dependence().filter(|_| state.hosts.len() == 2).map_or(Ok(()), |text| session.warn(&text))
+    }
+}
