@@ -56,6 +56,28 @@ impl OperatorConfig {
         Ok((config, findings))
     }
 
+    /// The section `postgresql.authentication.superuser`, with its password. Empty if these are no member's settings.
+    pub fn superuser(
+        files: &[(String, String)],
+        environment: &BTreeMap<String, String>,
+        read: SecretReader<'_>,
+    ) -> Result<Map<String, Value>, ConfigError> {
+        const PATH: [&str; 3] = ["postgresql", "authentication", "superuser"];
+        let mut merged = match overlay::assemble(files, environment) {
+            Err(ConfigError::Empty) => MergedConfig::default(),
+            other => other?,
+        };
+        let mut section = &mut merged.document;
+        for key in PATH {
+            section.retain(|other, _| other == key);
+            let Some(inner) = section.get_mut(key).and_then(Value::as_object_mut) else { return Ok(Map::new()) };
+            section = inner;
+        }
+        merged.read_secrets(&outside_of_unit(environment), read)?;
+        let section = PATH.iter().try_fold(&merged.document, |section, key| section.get(*key)?.as_object());
+        Ok(section.cloned().unwrap_or_default())
+    }
+
     /// Reads a merged document.
     pub fn from_document(document: Map<String, Value>) -> (Self, Vec<Finding>) {
         let findings = Findings::default();
@@ -79,6 +101,11 @@ fn take_dcs_url(document: &mut Map<String, Value>, text: &str) -> Result<(), Con
     let invalid =
         |message: &str| ConfigError::Invalid { path: format!("--dcs-url {text}"), message: message.to_owned() };
     let url = Url::parse(text).ok_or_else(|| invalid("the port is not a number up to 65535"))?;
+    if url.host.contains(',') {
+        return Err(invalid(
+            "a URL names one host; write several into the DCS section of a file, and name that with -c",
+        ));
+    }
     let scheme = match url.scheme.as_str() {
         "" => URL_SCHEMES.iter().find(|(_, port)| url.port == Some(*port)).map_or("etcd", |(scheme, _)| scheme),
         scheme => scheme,
@@ -143,6 +170,7 @@ mod tests {
         assert_eq!([section("h:2379"), section("h"), section("h:8500")], ["etcd", "etcd", "consul"]);
         assert_eq!([section("h:2181"), section("h:8181"), section("etcd3://h")], ["zookeeper", "exhibitor", "etcd3"]);
         assert_eq!(kind("redis://h").unwrap_err().to_string(), "Unknown dcs scheme: redis");
+        assert!(kind("etcd3://a:2379,b:2379").unwrap_err().to_string().contains("a URL names one host"));
         assert!(kind("etcd3://h:123456").unwrap_err().to_string().contains("--dcs-url etcd3://h:123456"));
     }
 

@@ -11,7 +11,7 @@ const TASKS: [(&str, &[&str]); 10] = [
     ("Add and remove members", &["invite", "leave", "forget"]),
     ("Configure the cluster", &["edit-config", "rotate"]),
     ("Back up and restore", &["backup", "recover", "restore", "restore-point", "clone"]),
-    ("Connect, monitor, and wait in scripts", &["dsn", "query", "generate", "check", "wait"]),
+    ("Connect, monitor, and wait in scripts", &["dsn", "psql", "query", "generate", "check", "wait"]),
     ("Change to another program, DCS or site", &["migrate", "dcs", "demote-cluster", "promote-cluster"]),
     ("Clean up", &["remove"]),
 ];

@@ -46,6 +46,7 @@ pub mod libpq;
 mod live;
 mod log;
 mod member_events;
+mod member_login;
 mod member_request;
 mod omitted_cluster;
 mod pager;

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use serde_json::{Map, Value};
+
 use crate::config::new_member::{ETCD_SETTINGS, HEADING, WITNESS_SETTINGS};
 use crate::config::secret_files::FileSetting;
 use crate::config::{ConfigError, Finding, OperatorConfig};
@@ -12,6 +14,7 @@ use crate::io::secret_file;
 
 use super::contexts;
 use super::error::CtlError;
+use super::ui::Ui;
 use super::{GlobalArgs, Personality};
 
 type Environment = BTreeMap<String, String>;
@@ -55,6 +58,24 @@ pub(super) fn read(
     findings.extend(unread);
     config.ctl.insecure |= global.insecure;
     Ok((config, findings))
+}
+
+/// The settings of the superuser in a member's configuration; empty if it is none. patronictl does not use them.
+pub(super) fn superuser(
+    ui: &Ui,
+    global: &GlobalArgs,
+    environment: &Environment,
+) -> Result<Map<String, Value>, CtlError> {
+    if !ui.personality().has_extensions() {
+        return Ok(Map::new());
+    }
+    let files = contexts::select(files(global, environment, ui.personality())?, global, environment)?;
+    let mut unread = Vec::new();
+    let mut read = |file: &FileSetting| Ok(read_secret(file).map_err(|finding| unread.push(finding)).ok());
+    let superuser = OperatorConfig::superuser(&files, environment, &mut read);
+    let superuser = superuser.map_err(|error| CtlError::usage("the configuration cannot be used").because(error))?;
+    unread.iter().try_for_each(|finding| ui.warn(&finding.to_string()))?;
+    Ok(superuser)
 }
 
 /// Reads a secret. A file that the operator may not read is only a warning: many commands need no password.

@@ -31,6 +31,12 @@ pub struct DsnArgs {
     /// Print a URI with the addresses of all members, from which the client selects one with this role
     #[arg(long, conflicts_with = "member", add = PgherdctlOnly)]
     pub uri: bool,
+    /// The user in the URI
+    #[arg(long, value_name = "NAME", requires = "uri", add = PgherdctlOnly)]
+    pub user: Option<String>,
+    /// The database in the URI [default: postgres]
+    #[arg(long, value_name = "NAME", requires = "uri", add = PgherdctlOnly)]
+    pub database: Option<String>,
 }
 
 /// Runs `dsn`.
@@ -48,7 +54,7 @@ pub(super) async fn run(context: &Context<'_>, args: &DsnArgs) -> Result<Exit, C
         return Err(CtlError::new(text).next("correct postgresql.connect_address of this member"));
     }
     let dsn = match args.uri {
-        true => uri(&view, args.role).ok_or_else(|| targets::no_address(&found.name))?,
+        true => uri(&view, args).ok_or_else(|| targets::no_address(&found.name))?,
         false => format!("host={host} port={port}"),
     };
     let text = match context.extended.format {
@@ -71,19 +77,29 @@ pub(super) async fn run(context: &Context<'_>, args: &DsnArgs) -> Result<Exit, C
 
 /// A URI with the addresses of all members. The client connects to the one that accepts writes or, for a replica, to a
 /// standby, and to the leader if there is none. `None`: no member has a valid address.
-fn uri(view: &ClusterView, role: Option<RoleFilter>) -> Option<String> {
+fn uri(view: &ClusterView, args: &DsnArgs) -> Option<String> {
     let address = |(host, port): (String, u16)| match host.contains(':') {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),
     };
     let valid = view.members.iter().filter_map(Member::address).filter(|(host, _)| is_plain_host(host));
     let hosts: Vec<String> = valid.map(address).collect();
-    let wanted = match role {
+    let wanted = match args.role {
         None | Some(RoleFilter::Leader | RoleFilter::Primary) => "read-write",
         Some(RoleFilter::StandbyLeader | RoleFilter::Replica | RoleFilter::Standby) => "prefer-standby",
         Some(RoleFilter::Any) => "any",
     };
+    let user = args.user.as_deref().map(|user| encoded(user) + "@").unwrap_or_default();
+    let (addresses, database) = (hosts.join(","), encoded(args.database.as_deref().unwrap_or("postgres")));
     // Without a time limit, the client waits long for a host that is lost.
-    let uri = || format!("postgresql://{}/postgres?connect_timeout=3&target_session_attrs={wanted}", hosts.join(","));
+    let uri = || format!("postgresql://{user}{addresses}/{database}?connect_timeout=3&target_session_attrs={wanted}");
     (!hosts.is_empty()).then(uri)
+}
+
+/// A name as a part of a URI.
+fn encoded(name: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
+    name.bytes()
+        .map(|byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
+        .collect()
 }

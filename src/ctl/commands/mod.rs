@@ -26,6 +26,7 @@ pub(super) mod list;
 mod migrate;
 mod op;
 pub(super) mod pause;
+mod psql;
 pub(super) mod query;
 mod recover;
 pub(super) mod reinit;
@@ -101,6 +102,8 @@ pub enum Command {
     Pause(pause::PauseArgs),
     /// Turn a standby cluster into a standalone one
     PromoteCluster(demote_cluster::PromoteClusterArgs),
+    /// Run psql, connected to the leader or another member
+    Psql(psql::PsqlArgs),
     /// Run SQL on a member
     Query(query::QueryArgs),
     /// Delete a replica's data and clone it again
@@ -174,6 +177,7 @@ impl Command {
             | Self::Op(_)
             | Self::Pause(_)
             | Self::PromoteCluster(_)
+            | Self::Psql(_)
             | Self::Query(_)
             | Self::Recover(_)
             | Self::Remove(_)
@@ -245,6 +249,7 @@ pub(super) async fn run(context: &Context<'_>, command: &Command) -> Result<Exit
         Command::Op(args) => op::run(context, args).await,
         Command::Pause(args) => pause::run(context, args).await,
         Command::PromoteCluster(args) => demote_cluster::promote(context, args).await,
+        Command::Psql(args) => psql::run(context, args).await,
         Command::Query(args) => query::run(context, args).await,
         Command::Reinit(args) => reinit::run(context, args).await,
         Command::Reload(args) => reload::run(context, args).await,

@@ -6,6 +6,7 @@ use crate::cluster::ClusterView;
 use crate::ctl::documents::{QueryResults, StatementResult};
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::libpq::{self, LoginArgs};
+use crate::ctl::member_login::member_login;
 use crate::ctl::plan::targets;
 use crate::ctl::render::{Format, pgherdctl, rows};
 use crate::ctl::sql::{QueryConnection, SqlError, SqlOutput};
@@ -152,13 +153,22 @@ async fn ask(job: &QueryJob<'_>) -> Result<QueryReply, QueryFailure> {
     };
     let found = found.ok_or_else(no_member)?;
     let (host, port) = found.address.ok_or_else(|| QueryFailure::Error(targets::no_address(&found.name)))?;
-    let login =
+    let mut login =
         libpq::login(&host, port, &job.given, &job.context.postgres_environment()).map_err(QueryFailure::Login)?;
     if let Some(warning) = &login.warning {
         job.context.ui.warn(warning).map_err(QueryFailure::Error)?;
     }
     let sql_error = |sql_error| QueryFailure::SqlError(found.name.to_string(), sql_error);
-    let mut session = QueryConnection::open(&login).await.map_err(sql_error)?;
+    let mut opened = QueryConnection::open(&login).await;
+    // A user whom the server lets in without a password stays that user.
+    if matches!(&opened, Err(SqlError::Connection { code: Some(code), .. }) if code.starts_with("28"))
+        && login.target.password.is_none()
+        && let Some(environment) = member_login(job.context, args.username.as_deref()).map_err(QueryFailure::Login)?
+    {
+        login = libpq::login(&host, port, &job.given, &environment).map_err(QueryFailure::Login)?;
+        opened = QueryConnection::open(&login).await;
+    }
+    let mut session = opened.map_err(sql_error)?;
     if let Some(wanted) = &login.session_attrs {
         session.check(wanted, &login).await.map_err(sql_error)?;
     }
@@ -189,7 +199,7 @@ fn report(job: &QueryJob<'_>, result: Result<QueryReply, QueryFailure>) -> Resul
     };
     if answers.iter().any(|answer| matches!(answer, SqlOutput::Copy)) {
         let error = CtlError::new("COPY from or to this program is not possible");
-        return Err(error.next("use psql instead; `dsn` prints the connection parameters"));
+        return Err(error.next("use `pgherdctl psql` instead"));
     }
     let format = Format::of(&job.args.format).unwrap_or(Format::Tsv);
     if format.is_document() {

@@ -269,6 +269,8 @@ mod tests {
         "into_database",
         "database",
         "lost",
+        "user",
+        "options",
     ];
 
     /// Every argument needs a completion source, a list of possible values, or an entry in `FREE` (free text).
