@@ -224,6 +224,7 @@ impl api::RestBackend for AgentNode {
                 slot.is_unready = unready_slots.contains(&slot.name) || broken_slots.contains(&slot.name);
             }
         });
+        health.overrides.extend(super::server_health::own_overrides(&self.files.local(), self.files.path()));
         let installed_agent = self.program.replaced_version().await;
         Ok(ServerHealth {
             installed_agent,

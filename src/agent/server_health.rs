@@ -7,11 +7,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use serde_json::{Map, Value};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::api::server_health::{ServerHealth, WalSlot};
+use crate::api::server_health::{ServerHealth, SettingOverride, WalSlot};
+use crate::config::LocalConfig;
+use crate::config::parameters::is_controlled;
+use crate::config::postgresql::LOCAL_ONLY;
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::files::free_bytes;
 use crate::io::spawn;
@@ -53,9 +57,19 @@ impl ServerHealthReader {
         let session = session.map_err(|failure| failure.message().to_owned())?;
         let health = query::server_health(&session).await.map_err(|error| error.to_string())?;
         let trusting_rules = query::trusting_rules(&session).await.ok();
+        let overridden = query::overridden_parameters(&session).await.unwrap_or_default();
+        let changed_collations = query::changed_collations(&session).await.unwrap_or_default();
+        let (access_digest, access_errors) = query::access_file(&session).await.ok().unzip();
         drop(session);
         let mut health: ServerHealth = serde_json::from_value(health).map_err(|error| error.to_string())?;
-        health.trusting_rules = trusting_rules;
+        (health.trusting_rules, health.changed_collations) = (trusting_rules, changed_collations);
+        (health.access_digest, health.access_errors) = (access_digest, access_errors.unwrap_or_default());
+        let of_server = |[name, origin, removal]: [String; 3]| SettingOverride {
+            setting: format!("postgresql.parameters.{}", name.to_lowercase()),
+            origin,
+            removal: Some(removal),
+        };
+        health.overrides = overridden.into_iter().map(of_server).collect();
         let (server, slots) = (Arc::clone(&self.server), std::mem::take(&mut health.slots));
         let unmeasured = slots.clone();
         let measured = spawn::blocking(move || {
@@ -80,6 +94,24 @@ impl ServerHealthReader {
         health.now_ms = SystemClock.now_ms();
         Ok(health)
     }
+}
+
+/// The settings of the member's own configuration that have priority over the dynamic one. `path`: of that file.
+pub(super) fn own_overrides(local: &LocalConfig, path: Option<&Path>) -> Vec<SettingOverride> {
+    let section = local.document.get("postgresql");
+    let names = |section: Option<&Value>| {
+        Vec::from_iter(section.and_then(Value::as_object).into_iter().flat_map(Map::keys).cloned())
+    };
+    let settings =
+        names(section).into_iter().filter(|name| name != "parameters" && !LOCAL_ONLY.contains(&name.as_str()));
+    let parameters = names(section.and_then(|it| it.get("parameters"))).into_iter().filter(|name| !is_controlled(name));
+    let origin = path.map_or_else(|| "the agent's environment".to_owned(), |path| path.display().to_string());
+    let of_file = |name: String| SettingOverride {
+        setting: format!("postgresql.{}", name.to_lowercase()),
+        origin: origin.clone(),
+        removal: None,
+    };
+    settings.chain(parameters.map(|name| format!("parameters.{name}"))).map(of_file).collect()
 }
 
 /// When the segment was last written. Before the last promotion, it had the number of an earlier timeline in its name.

@@ -54,8 +54,31 @@ pub struct ServerHealth {
     /// Whether every user of the host may send commands to the REST API.
     #[serde(default)]
     pub is_api_open_to_host: bool,
+    /// A digest of `pg_hba.conf`; `None`: unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access_digest: Option<String>,
+    /// The errors that PostgreSQL finds in that file.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub access_errors: Vec<String>,
+    /// What has priority over the dynamic configuration on this member.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overrides: Vec<SettingOverride>,
+    /// The databases whose default collation has another version than at their creation. Known from PostgreSQL 15 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub changed_collations: Vec<String>,
     /// The parameters from the configuration that should be the same on all members.
     pub settings: BTreeMap<String, String>,
+}
+
+/// Another origin of a setting than the dynamic configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingOverride {
+    /// Its path in the configuration, in lower case.
+    pub setting: String,
+    /// The file, `ALTER SYSTEM`, or the role or database, in words.
+    pub origin: String,
+    /// The statement that removes it; `None`: it is in a file.
+    pub removal: Option<String>,
 }
 
 /// The slot of a logical consumer, or its copy on a standby.

@@ -423,6 +423,44 @@ pub async fn trusting_rules(client: &Client) -> Result<Vec<String>, Error> {
     client.query_typed(QUERY, &[]).await?.iter().map(|row| row.try_get(0)).collect()
 }
 
+/// Returns the parameters that `ALTER SYSTEM`, a role or a database sets: name, origin, and the statement that removes
+/// it. The command line has priority over `ALTER SYSTEM`.
+pub async fn overridden_parameters(client: &Client) -> Result<Vec<[String; 3]>, Error> {
+    const QUERY: &str = "SELECT f.name, 'ALTER SYSTEM', \
+           pg_catalog.format('ALTER SYSTEM RESET %s', f.name) \
+         FROM pg_catalog.pg_file_settings f WHERE f.sourcefile LIKE '%/postgresql.auto.conf' AND f.name IS NOT NULL \
+           AND f.name NOT IN (SELECT c.name FROM pg_catalog.pg_settings c WHERE c.source = 'command line') \
+         UNION ALL SELECT name, target, pg_catalog.format('%s RESET %s', target, name) \
+         FROM pg_catalog.pg_db_role_setting s LEFT JOIN pg_catalog.pg_roles r ON r.oid = s.setrole \
+           LEFT JOIN pg_catalog.pg_database d ON d.oid = s.setdatabase, \
+           pg_catalog.unnest(s.setconfig) item, pg_catalog.split_part(item, '=', 1) name, \
+           pg_catalog.concat('ALTER ROLE ', COALESCE(pg_catalog.quote_ident(r.rolname), 'ALL'), \
+             ' IN DATABASE ' || pg_catalog.quote_ident(d.datname)) target LIMIT 1000";
+    let rows = client.query_typed(QUERY, &[]).await?;
+    rows.iter().map(|row| Ok([row.try_get(0)?, row.try_get(1)?, row.try_get(2)?])).collect()
+}
+
+/// Returns a digest of `pg_hba.conf`, and its errors. With one, a reload ignores the file, and a start fails.
+pub async fn access_file(client: &Client) -> Result<(String, Vec<String>), Error> {
+    const QUERY: &str = "SELECT pg_catalog.encode(pg_catalog.sha256(\
+           pg_catalog.pg_read_binary_file(pg_catalog.current_setting('hba_file'))), 'hex'), \
+         ARRAY(SELECT pg_catalog.format('line %s: %s', r.line_number, r.error) FROM pg_catalog.pg_hba_file_rules r \
+           WHERE r.error IS NOT NULL LIMIT 5)";
+    let row = client.query_one(QUERY, &[]).await?;
+    Ok((row.try_get(0)?, row.try_get(1)?))
+}
+
+/// Returns the databases whose default collation has another version now. PostgreSQL records it from 15 on.
+pub async fn changed_collations(client: &Client) -> Result<Vec<String>, Error> {
+    const IS_RECORDED: &str = "SELECT WHERE pg_catalog.current_setting('server_version_num')::int >= 150000";
+    const QUERY: &str = "SELECT d.datname::text FROM pg_catalog.pg_database d WHERE d.datallowconn \
+         AND d.datcollversion <> pg_catalog.pg_database_collation_actual_version(d.oid) ORDER BY 1 LIMIT 20";
+    if client.query_typed(IS_RECORDED, &[]).await?.is_empty() {
+        return Ok(Vec::new());
+    }
+    client.query_typed(QUERY, &[]).await?.iter().map(|row| row.try_get(0)).collect()
+}
+
 /// Returns the size of all databases in bytes, and the locales of the C library that they use.
 pub async fn databases(client: &Client) -> Result<(u64, Vec<String>), Error> {
     const QUERY: &str = "SELECT (SELECT pg_catalog.sum(pg_catalog.pg_database_size(d.oid))::int8 \

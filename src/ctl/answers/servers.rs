@@ -51,6 +51,9 @@ pub fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFinding> 
     findings.extend(trusting_rules(&known, cluster));
     findings.extend(watchdogs(survey, &known));
     findings.extend(old_data(survey, &known));
+    findings.extend(collations(&known));
+    findings.extend(wrong_access_rules(cluster, reports));
+    findings.extend(unconfirmed_commits(survey, &known));
     findings
 }
 
@@ -68,6 +71,46 @@ fn missing(survey: &Survey, reports: &ServerReports) -> Option<HealthFinding> {
     (!all.is_empty()).then(|| {
         let text = format!("clock, settings, WAL and checksums are not known of {}", all_of(&all));
         HealthFinding::new("servers", Severity::Unknown, text).next("check these members yourself")
+    })
+}
+
+/// Reports the first error in a `pg_hba.conf`; `None` if none is known.
+pub fn wrong_access_rules(cluster: &str, reports: &ServerReports) -> Option<HealthFinding> {
+    let errors =
+        reports.iter().filter_map(|(name, it)| Some((name.as_str(), it.as_ref().ok()?.health.access_errors.first()?)));
+    let (names, errors): (Vec<&str>, Vec<&String>) = errors.unzip();
+    let text = format!(
+        "the access rules of {} are not in force, and PostgreSQL would not start with them: pg_hba.conf, {}",
+        all_of(&names),
+        errors.first()?
+    );
+    let next = format!("correct postgresql.pg_hba; if it was the last change: pgherdctl edit-config {cluster} --undo");
+    Some(HealthFinding::new("settings", Severity::Critical, text).next(next))
+}
+
+/// An update of the system's libraries may change the order of texts.
+fn collations(known: &Known<'_>) -> Option<HealthFinding> {
+    let changed = known.iter().filter(|(_, report)| !report.health.changed_collations.is_empty());
+    let changed = changed.map(|(name, report)| format!("{} on {name}", report.health.changed_collations.join(", ")));
+    let changed = Some(changed.collect::<Vec<_>>()).filter(|changed| !changed.is_empty())?.join("; ");
+    let text = format!("indexes may give wrong answers, because the collation has another version now: {changed}");
+    let next =
+        "give all hosts the same libraries; then run REINDEX DATABASE and ALTER DATABASE … REFRESH COLLATION VERSION";
+    Some(HealthFinding::new("collation", Severity::Warning, text).next(next))
+}
+
+/// In synchronous mode, `synchronous_commit` still decides whether a commit waits.
+fn unconfirmed_commits(survey: &Survey, known: &Known<'_>) -> Option<HealthFinding> {
+    let value = |report: &ServerReport| report.health.settings.get("synchronous_commit").cloned().unwrap_or_default();
+    let members = known.iter().filter(|(_, report)| ["off", "local"].contains(&value(report).as_str()));
+    let members: Vec<&str> = members.map(|(name, _)| name.as_str()).collect();
+    (survey.settings.is_synchronous() && !members.is_empty()).then(|| {
+        let text = format!(
+            "by synchronous_commit, commits on {} wait for no standby: a failover loses rows",
+            all_of(&members)
+        );
+        let next = format!("pgherdctl edit-config {} -p synchronous_commit=on", survey.cluster);
+        HealthFinding::new("sync", Severity::Warning, text).next(next)
     })
 }
 
@@ -105,7 +148,7 @@ fn settings(known: &Known<'_>) -> HealthFinding {
     let named = different.iter().take(NAMED_SETTINGS).copied().collect::<Vec<_>>().join(", ");
     HealthFinding::new("settings", Severity::Warning, format!("settings differ between the members: {named}{more}"))
         .value(different.len() as f64)
-        .next("set them with `pgherdctl edit-config`, and remove them from the members' files")
+        .next("set them with `pgherdctl edit-config`, which names the file or ALTER SYSTEM that overrides them")
 }
 
 /// Reports the slot that keeps the most WAL, if that is more than usual. One that will soon fill its disk goes first.

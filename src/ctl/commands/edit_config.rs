@@ -7,17 +7,20 @@ use crate::config::yaml::{self as yaml_text, YamlError};
 use crate::config::{TimingLimits, merge};
 use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features, PgherdctlOnly};
+use crate::ctl::gather::server_health;
 use crate::ctl::log::{CommandEvent, record};
 use crate::ctl::plan::commits::Intent;
 use crate::ctl::plan::configuration::{
     effects, missing_setting, rejected_by_patroni, unknown_settings, unusable_settings, with_setting,
 };
+use crate::ctl::plan::overrides;
 use crate::ctl::render::{diff, yaml};
 use crate::ctl::report::report;
 use crate::ctl::ui::questions::EditedAnswer;
 use crate::ctl::view::{Demand, Groups};
 use crate::ctl::{Context, CtlError, Exit, pager};
 
+mod access_rules;
 pub(in crate::ctl) mod editor;
 mod lockout;
 mod undo;
@@ -109,7 +112,10 @@ pub(super) async fn run(context: &Context<'_>, args: &EditConfigArgs) -> Result<
     }
     loop {
         change = match editing.review(&change).await? {
-            Verdict::Store => return store(context, name, groups, &key, &change).await,
+            Verdict::Store => {
+                let store = Box::pin(store(context, name, groups, &key, &change));
+                return access_rules::verified(context, (name, &cluster), &change, store).await;
+            }
             Verdict::Edit => editing.edit(change).await?,
             Verdict::End(exit) => return Ok(exit),
         };
@@ -158,7 +164,8 @@ impl Editing<'_> {
             let error = error.next("correct the settings, or store them with --force");
             return Err(change.keep_edited(error));
         }
-        show_effects(context, name, args, change)?;
+        let is_overridden = self.warn_about_overrides(change).await?;
+        show_effects(context, name, args, change, is_overridden)?;
         if args.dry_run {
             return Ok(Verdict::End(Exit::Done));
         }
@@ -167,6 +174,22 @@ impl Editing<'_> {
             return Ok(Verdict::End(Exit::Failed));
         }
         if is_confirmed { Ok(Verdict::Store) } else { ask(context, change).await }
+    }
+
+    /// Names what has priority over the change on a member. That may be intended, so it needs no `--force`.
+    async fn warn_about_overrides(&self, change: &ConfigChange) -> Result<bool, CtlError> {
+        let changed = overrides::overridable(&change.before, &change.after);
+        if changed.is_empty() {
+            return Ok(false);
+        }
+        // Wrong settings of the REST client must not prevent a change.
+        let reports = server_health::ask(self.context, self.view).await.unwrap_or_default();
+        let warnings = overrides::warnings(self.name, &changed, &reports);
+        warnings.iter().try_for_each(|warning| self.context.ui.warn(warning))?;
+        for (member, why) in reports.iter().filter_map(|(member, report)| Some((member, report.as_ref().err()?))) {
+            self.context.ui.message(&format!("It is not known whether {member} overrides the change: {why}"))?;
+        }
+        Ok(!warnings.is_empty())
     }
 
     /// Refuses a configuration that needs standbys which the leader does not have.
@@ -356,12 +379,14 @@ fn show_effects(
     cluster: &str,
     args: &EditConfigArgs,
     change: &ConfigChange,
+    is_overridden: bool,
 ) -> Result<(), CtlError> {
     if args.quiet {
         return Ok(());
     }
     let effects = effects(cluster, &change.before, &change.after);
-    effects.iter().try_for_each(|effect| context.ui.message(effect))
+    let exception = if is_overridden { " (except where it is overridden)" } else { "" };
+    effects.iter().try_for_each(|effect| context.ui.message(&format!("{effect}{exception}")))
 }
 
 /// Prints all warnings about a change, `more` at the end. Returns whether there are any.

@@ -63,7 +63,9 @@ pub(in crate::ctl) async fn end(context: &Context<'_>, result: &Result<Exit, Ctl
         Err(error) if error.exit() == Exit::Unknown || error.kind == ErrorKind::Interrupted => return Ok(()),
         Err(error) => Some(error.pgherdctl_message.as_ref().unwrap_or(&error.message).clone()),
     };
-    let result = if failure.is_none() { OperationResult::Done } else { OperationResult::Failed };
+    // A configuration that the servers reject is stored nevertheless, so `--undo` must find it.
+    let is_stored = operation.config.is_some() && result.as_ref().is_err_and(|error| error.exit() == Exit::Partly);
+    let result = if failure.is_none() || is_stored { OperationResult::Done } else { OperationResult::Failed };
     let at_ms = context.ui.timestamp().as_millisecond();
     operation.outcome = Some(OperationOutcome { at_ms, result, message: failure });
     write(context, &dcs, &operation).await

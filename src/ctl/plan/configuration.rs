@@ -155,7 +155,15 @@ fn unknown_in(
     let Some(after) = after.as_object() else { return Vec::new() };
     let names: Vec<String> = known.iter().map(|name| (*name).to_owned()).collect();
     let is_new = |name: &str| before.get(name).is_none() && !known.contains(&name);
-    let similar = |name: &str| close_match(name, &names).map(|similar| format!("{prefix}{similar}"));
+    let similar = |name: &str| {
+        let is_parameter = || {
+            MAJOR_VERSIONS.flat_map(|major| parameters::known(major * 10_000)).any(|it| it.eq_ignore_ascii_case(name))
+        };
+        match ["", "postgresql."].contains(&prefix) && is_parameter() {
+            true => Some(format!("postgresql.parameters.{name}")),
+            false => close_match(name, &names).map(|similar| format!("{prefix}{similar}")),
+        }
+    };
     let new =
         after.iter().filter(|(name, _)| is_new(name)).map(|(name, value)| (name, value.is_object(), similar(name)));
     let reported = new.filter(|(_, is_section, similar)| is_complete || (!is_section && similar.is_some()));
