@@ -440,7 +440,11 @@ impl LogConfig {
             is_json: kind == "json",
             level,
             is_traced_in_debug: traced_from == "DEBUG",
-            format: section.value("format").cloned().unwrap_or_else(|| Value::from(LOG_FORMAT)),
+            format: section
+                .value("format")
+                .filter(|format| *format != "")
+                .cloned()
+                .unwrap_or_else(|| Value::from(LOG_FORMAT)),
             dateformat: section.text("dateformat"),
             static_fields: section.section("static_fields").map().cloned().unwrap_or_default(),
             dir: section.text("dir"),

@@ -298,10 +298,9 @@ pub(super) fn scan_color(args: &[OsString]) -> Option<ColorChoice> {
     scan_value(args, &["--color"]).and_then(|word| ColorChoice::from_str(word, true).ok())
 }
 
-/// Parses a positive number of seconds, such as `2`, `0.5` or `5s`.
+/// Parses a positive time, such as `2`, `0.5` or `1min`.
 fn seconds(text: &str) -> Result<Duration, String> {
-    let seconds: Option<f64> = text.strip_suffix('s').unwrap_or(text).trim().parse().ok();
-    let duration = seconds.filter(|seconds| *seconds > 0.0).and_then(|s| Duration::try_from_secs_f64(s).ok());
+    let duration = super::plan::duration::or_seconds(text).filter(|time| !time.is_zero());
     duration.map(|time| time.min(LONGEST)).ok_or_else(|| "is not a positive number of seconds".to_owned())
 }
 

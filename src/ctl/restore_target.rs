@@ -6,13 +6,14 @@ use crate::cluster::restore::RestoreTarget;
 
 use super::CtlError;
 use super::cluster_session::ClusterSession;
+use super::plan::past_time;
 use super::plan::schedule::Schedule;
 
 /// Restore target of `restore`, `recover` and `clone`.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(required = true, multiple = true)]
 pub struct TargetArgs {
-    /// Restore to this time (2026-01-31 12:00; local time, unless an offset is given)
+    /// Restore to this time (2026-01-31 12:00, in local time unless an offset is given; or 10 minutes ago)
     #[arg(long = "to", value_name = "TIME", conflicts_with_all = ["to_name", "to_lsn", "to_xid", "to_end"])]
     pub time: Option<String>,
     /// Restore to this restore point
@@ -40,6 +41,10 @@ impl TargetArgs {
     pub(super) fn body(&self, session: &ClusterSession<'_>) -> Result<(Map<String, Value>, String), CtlError> {
         let mut body = Map::new();
         if let Some(text) = &self.time {
+            // Without `ago`, `2h` is a time of day.
+            let ago = text.trim_end().ends_with("ago").then(|| past_time::parse(text, &session.now()));
+            let ago = ago.transpose().map_err(|why| CtlError::usage(format!("--to: {why}")))?;
+            let text = &ago.map_or_else(|| text.clone(), |at| at.strftime("%Y-%m-%d %H:%M:%S+00:00").to_string());
             let at = Schedule::parse(text, &session.now()).ok().flatten();
             let invalid = || CtlError::usage(format!("--to: '{text}' is not a valid time"));
             let at = at.ok_or_else(|| invalid().next("write it like \"2026-01-31 03:10\""))?;

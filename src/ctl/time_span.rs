@@ -2,30 +2,55 @@
 
 use std::time::Duration;
 
-use crate::config::parameters::units;
+use super::plan::duration::{or_seconds, with_unit};
 
 /// Maximum time for `--for`.
 const LONGEST: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Parses a time span: a number with a unit as in PostgreSQL, or with `m` for minutes.
+/// Parses a time span, which needs its unit.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    let has_unit = text.ends_with(|c: char| c.is_ascii_alphabetic());
-    let text = text.strip_suffix('m').map_or_else(|| text.to_owned(), |number| format!("{number}min"));
-    let seconds = units::real(&text, Some("s")).filter(|seconds| has_unit && *seconds >= 1.0);
-    let time = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    time.filter(|time| *time <= LONGEST).ok_or_else(|| "write it like 90s, 30m or 2h; at most 30d".to_owned())
+    let time = with_unit(text).filter(|time| (Duration::from_secs(1)..=LONGEST).contains(time));
+    time.ok_or_else(|| "write it like 90s, 30m or 2h; at most 30d".to_owned())
 }
 
-/// Parses a time limit: `30`, `90s` or `5min`.
+/// Parses a time limit. Without a unit, it is in seconds.
 pub(super) fn time_limit(text: &str) -> Result<Duration, String> {
-    let seconds = units::real(text, Some("s")).filter(|seconds| *seconds >= 0.0);
-    let time = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    time.ok_or_else(|| "write it like 30, 90s or 5min".to_owned())
+    or_seconds(text).ok_or_else(|| "write it like 30, 90s or 5min".to_owned())
+}
+
+/// The same in whole seconds, up to a week.
+pub(super) fn seconds_of_a_week(text: &str) -> Result<u64, String> {
+    Some(time_limit(text)?.as_secs()).filter(|seconds| *seconds <= 604_800).ok_or_else(|| "at most 7d".to_owned())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_option_reads_the_same_spellings() {
+        let options = [
+            "pause --for",
+            "invite --for",
+            "wait --for leader --timeout",
+            "roll --timeout",
+            "list --timeout",
+            "rotate replication --generate new.txt --within",
+        ];
+        let spellings = ["5400s", "90min", "90m", "90 min", "1h30m", "1H 30M", "1.5h", "90 minutes", " 90m "];
+        for option in options {
+            let read = |value: &str| {
+                let words = std::iter::once("pgherdctl").chain(option.split(' ')).chain([value]);
+                crate::ctl::usage::read(&Vec::from_iter(words.map(Into::into))).ok().map(|cli| format!("{cli:?}"))
+            };
+            for text in spellings {
+                assert!(read(text).is_some_and(|cli| cli.contains("5400")), "{option} {text}");
+            }
+            for text in ["", "m", "-5m", "5m ago", "1 month", "5MB"] {
+                assert_eq!(read(text), None, "{option} {text}");
+            }
+        }
+    }
 
     #[test]
     fn durations_are_parsed_with_units() {

@@ -166,6 +166,9 @@ fn connect_address(value: &Value) -> CheckResult {
         let names = OWN_ADDRESSES.map(|name| format!("\"{name}\"")).join(", ");
         return Err(format!("must not contain {names}"));
     }
+    if host.contains(|c: char| c.is_whitespace() || c == ',') {
+        return Err("must be a single address".to_owned());
+    }
     // A cluster on one machine may use several loopback addresses.
     if is_of_every_host(&host) && !host.starts_with("127.") {
         return Err("must be an address that other hosts reach".to_owned());

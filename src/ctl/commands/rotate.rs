@@ -7,8 +7,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::value_parser;
-
 use crate::api::Client;
 use crate::api::login::{DatabaseUser, LoginResult};
 use crate::cluster::{ClusterView, MemberName, Operation};
@@ -17,6 +15,7 @@ use crate::ctl::cluster_session::ClusterSession;
 use crate::ctl::features::{Completion, Features};
 use crate::ctl::log::{CommandEvent, record};
 use crate::ctl::plan::{Prompt, PromptAnswer};
+use crate::ctl::time_span::seconds_of_a_week;
 use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 
@@ -81,7 +80,7 @@ pub struct RotateArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "new_password_file", add = Completion::Files)]
     pub generate_into: Option<PathBuf>,
     /// How long to wait until all members have the new password
-    #[arg(long, value_name = "SECONDS", default_value_t = 150, value_parser = value_parser!(u64).range(..=604_800))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 150, value_parser = seconds_of_a_week)]
     pub within: u64,
     /// Do not ask for confirmation at any point
     #[arg(long)]
