@@ -88,6 +88,8 @@ pub(super) async fn run(context: &Context<'_>, args: &TopArgs) -> Result<Exit, C
                         result = &mut command => break result?,
                         // The histories continue in the background.
                         update = feed.next() => live.update(stopwatch.now(ui), update),
+                        _ = hangup.recv() => return Ok(Exit::Done),
+                        _ = terminate.recv() => return Ok(Exit::Done),
                     }
                 }
             }
