@@ -43,6 +43,12 @@ bootstrap:
     postgresql:
       # A former primary follows the new one without a new copy of all data.
       use_pg_rewind: true
+      # `hostssl` refuses connections without TLS.
+      pg_hba:
+        - local all postgres peer
+        - local all all scram-sha-256
+        - hostssl all all all scram-sha-256
+        - hostssl replication replicator all scram-sha-256
   # With checksums, PostgreSQL reports damaged pages instead of returning them. C.UTF-8 sorts in the same way on every
   # host, so that no index depends on the version of the C library.
   initdb: [data-checksums, {encoding: UTF8}, {locale: C.UTF-8}]
@@ -69,12 +75,6 @@ postgresql:
       password_file: secrets/rewind
       sslmode: verify-ca
       sslrootcert: /etc/pgherd/tls/ca.pem
-  # `hostssl` refuses connections without TLS.
-  pg_hba:
-    - local all postgres peer
-    - local all all scram-sha-256
-    - hostssl all all all scram-sha-256
-    - hostssl replication replicator all scram-sha-256
   parameters:
     ssl: "on"
     ssl_cert_file: /etc/pgherd/tls/node.pem

@@ -10,6 +10,8 @@ mod fast_failover;
 mod faults;
 #[path = "hosts/lab.rs"]
 mod lab;
+#[path = "hosts/life.rs"]
+mod life;
 #[path = "support/network.rs"]
 mod network;
 #[path = "support/prerequisites.rs"]

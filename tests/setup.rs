@@ -111,9 +111,8 @@ impl Machine {
     fn ctl(&self, member: usize, args: &[&str]) -> Output {
         let config = self.dir(member).join("demo.yml");
         let ctl = Path::new(env!("CARGO_BIN_EXE_pgherdctl"));
-        let password = fs::read_to_string(self.dir(member).join("secrets/demo/superuser")).unwrap();
         let mut command = Command::new(ctl);
-        command.arg("-c").arg(config).args(args).env("PGPASSWORD", password).stdin(Stdio::null()).output().unwrap()
+        command.arg("-c").arg(config).args(args).stdin(Stdio::null()).output().unwrap()
     }
 
     fn succeeds(&self, member: usize, args: &[&str]) -> String {
@@ -190,7 +189,10 @@ fn three_members() {
     }
     machine.members[2].wait_for("etcd has 3 servers");
     machine.succeeds(1, &["wait", "demo", "--for", "healthy"]);
-    machine.succeeds(3, &["query", "demo", "-U", "postgres", "-c", "CREATE TABLE kept AS SELECT 1 AS one"]);
+    machine.succeeds(3, &["query", "-c", "CREATE TABLE kept AS SELECT 1 AS one"]);
+    let uri = follow_steps_for_an_application(&output);
+
+    overrides_are_named(&machine);
 
     // A host is lost: the others elect a leader, because two of three etcd servers are left.
     kill_processes_of(&machine.dir(1));
@@ -200,6 +202,13 @@ fn three_members() {
     while !machine.ctl(2, &insert).status.success() {
         assert!(began.elapsed() < LIMIT, "{}", text(&machine.ctl(2, &insert)));
     }
+
+    let mut psql = Command::new(prerequisites::postgres_programs().unwrap().join("psql"));
+    let uri = format!("{uri}&sslmode=verify-full&sslrootcert={}", machine.dir(1).join("tls/ca.pem").display());
+    let written = psql.args([&uri, "-Xc", "CREATE TABLE orders ()"]).env("PGPASSWORD", "secret").output().unwrap();
+    assert!(written.status.success(), "{}", text(&written));
+    let other_user = machine.ctl(2, &["query", "-U", "app", "-c", "SELECT 1"]);
+    assert!(text(&other_user).contains("no password supplied"), "{}", text(&other_user));
 
     // The same commands start the members again; those that have joined need no token.
     machine.members.iter_mut().for_each(Member::stop);
@@ -216,6 +225,53 @@ fn three_members() {
         .succeeds(1, &["query", "demo", "-U", "postgres", "-c", "SELECT count(*) FROM kept", "--format", "json"]);
     let rows: Value = serde_json::from_str(&rows).unwrap();
     assert!(rows.to_string().contains('2'), "{rows}");
+}
+
+/// `edit-config` says what keeps a setting from being in force, and its advice ends that.
+fn overrides_are_named(machine: &Machine) {
+    let sql = |statement: &str| machine.succeeds(1, &["psql", "--", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c", statement]);
+    let edit = |setting: &str| text(&machine.ctl(1, &["edit-config", "-s", setting, "--dry-run"]));
+    for (statement, parameter, origin) in [
+        ("ALTER SYSTEM SET work_mem = '5MB'", "work_mem=9MB", "on node1 by ALTER SYSTEM"),
+        ("ALTER ROLE app SET timezone = 'UTC'", "TimeZone=CET", "node3 by ALTER ROLE app;"),
+        ("ALTER DATABASE app SET jit = off", "jit=on", "by ALTER ROLE ALL IN DATABASE app;"),
+        ("ALTER ROLE app IN DATABASE app SET my.flag = 1", "my.flag=2", "by ALTER ROLE app IN DATABASE app;"),
+    ] {
+        let setting = format!("postgresql.parameters.{parameter}");
+        let until = |is_done: &dyn Fn(&str) -> bool| {
+            let found = (0..100).map(|_| edit(&setting)).find(|said| is_done(said));
+            found.unwrap_or_else(|| panic!("{statement}: {}", edit(&setting)))
+        };
+        sql(statement);
+        let said = until(&|said| said.contains(origin));
+        let (_, removal) = said.lines().find_map(|line| line.split_once("to remove that: ")).unwrap();
+        shell(&format!("export PATRONICTL_CONFIG_FILE={}; {removal}", machine.dir(1).join("demo.yml").display()));
+        until(&|said| !said.contains("overrid"));
+    }
+    let of_file = edit("postgresql.parameters.password_encryption=md5");
+    assert!(of_file.contains("on node2 by /") && of_file.contains("demo.yml; delete it there"), "{of_file}");
+    assert!(edit("postgresql.max_connections=300").contains("did you mean `postgresql.parameters.max_connections`"));
+    let rules = "[local all all scram-sha-256, hostssl all all 10.0.0.0/33 reject]";
+    let wrong = machine.ctl(1, &["edit-config", "-s", &format!("postgresql.pg_hba={rules}"), "--force"]);
+    assert!(wrong.status.code() == Some(9) && text(&wrong).contains("invalid CIDR mask"), "{}", text(&wrong));
+    assert_eq!(machine.ctl(1, &["check", "--only", "settings"]).status.code(), Some(2));
+    machine.succeeds(1, &["edit-config", "--undo", "--yes"]);
+    machine.succeeds(1, &["check", "--only", "settings"]);
+}
+
+/// Runs the commands that `init` has printed, with the password `secret`. Returns the output of the last one.
+fn follow_steps_for_an_application(output: &str) -> String {
+    let steps: Vec<&str> = output.lines().filter(|line| line.starts_with("pgherdctl ")).collect();
+    shell(&format!("yes secret | {}", steps.join("\n"))).lines().last().unwrap().to_owned()
+}
+
+/// Runs a script without a terminal, so that psql reads a password from its input.
+fn shell(script: &str) -> String {
+    let programs = Path::new(env!("CARGO_BIN_EXE_pgherdctl")).parent().unwrap();
+    let script = format!("PATH={}:$PATH; {script}", programs.display());
+    let ran = Command::new("setsid").args(["--wait", "sh", "-ec", &script]).stdin(Stdio::null()).output().unwrap();
+    assert!(ran.status.success(), "{script}: {}", text(&ran));
+    String::from_utf8(ran.stdout).unwrap()
 }
 
 /// The address and the token in the line that invites other hosts.
@@ -271,6 +327,16 @@ fn with_another_dcs() {
     machine.succeeds(3, &["switchover", "demo", "--candidate", "node3", "--yes"]);
     machine.succeeds(3, &["backup", "create", "demo"]);
     assert!(backups.join("backup/demo/latest").exists());
+    assert_eq!(machine.succeeds(2, &["psql", "--", "-XAtc", "SHOW archive_timeout"]), "1min\n");
+    assert!(
+        refusal(&["init", "demo", "--backup", backups.to_str().unwrap()]).contains("has backups of another cluster")
+    );
+    assert!(refusal(&["init", "demo", "--backup", "/usr"]).contains("cannot write there"));
+    machine.succeeds(2, &["edit-config", "-p", "synchronous_commit=local", "--yes"]);
+    let outdated = "CREATE DATABASE shop TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'en' COLLATION_VERSION '1'";
+    machine.succeeds(2, &["query", "-c", outdated]);
+    let is_named = |found: String| found.contains("by synchronous_commit") && found.contains("now: shop on node1");
+    assert!((0..30).any(|_| is_named(text(&machine.ctl(2, &["doctor"])))), "{}", text(&machine.ctl(2, &["doctor"])));
 }
 
 #[test]
@@ -290,9 +356,11 @@ fn a_server_that_was_started_by_hand_is_taken_over() {
         let options = format!("-p {port} -k '' -c work_mem=9MB -c max_prepared_transactions=3");
         run("pg_ctl", &["start", "-o", &options, "-l", data.join("log").to_str().unwrap()]);
         sql("CREATE TABLE kept AS SELECT 7 AS id; BEGIN; CREATE TABLE prepared (); PREPARE TRANSACTION 'open'");
+        sql("ALTER SYSTEM SET synchronous_standby_names = 'made_by_hand'");
 
         let init = ["init", "demo", "--yes", "--data-dir", data.to_str().unwrap(), &api_port, &etcd_port];
         machine.start(1, &init).wait_for(RUNS);
+        assert_eq!(sql("SHOW synchronous_standby_names"), "\n");
         sql("COMMIT PREPARED 'open'");
         assert_eq!(sql("SELECT id, current_setting('work_mem') FROM kept"), "7|9MB\n");
         assert!(fs::read_to_string(data.join("postgresql.conf.before-pgherd")).unwrap().contains("#work_mem"));

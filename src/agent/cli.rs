@@ -73,6 +73,11 @@ pub enum Command {
     /// `pgherdctl invite` prints this command with a token. The same command continues after a failure, and starts the
     /// member again.
     Join(JoinArgs),
+    /// Take from this host what `init` or `join` has set up, to start over
+    ///
+    /// It lists the data, certificates, passwords and configuration, asks, stops PostgreSQL and etcd, and renames these
+    /// files. It deletes nothing.
+    Reset(ResetArgs),
     /// Run the etcd server of this host, and keep the number of servers of the cluster right
     ///
     /// The service `pgherd-etcd` runs this on each host whose cluster has its own etcd. Of three or four hosts, three
@@ -98,8 +103,9 @@ pub enum Command {
 /// What `init` and `join` need to know of this host.
 #[derive(Clone, Debug, Default, Args)]
 pub struct HostArgs {
-    /// Address of this host that the others reach; by default that of the way to other hosts
-    #[arg(long, value_name = "IP")]
+    /// Address of this host that the others reach; by default that of the way to other hosts. A host that is set up
+    /// moves to it
+    #[arg(long, value_name = "IP", value_parser = address)]
     pub address: Option<IpAddr>,
     /// Name of the member; by default the host name without its domain
     #[arg(long, value_name = "NAME")]
@@ -173,6 +179,28 @@ pub struct JoinArgs {
     /// This host
     #[command(flatten)]
     pub host: HostArgs,
+}
+
+/// Arguments of `reset`.
+#[derive(Clone, Debug, Args)]
+pub struct ResetArgs {
+    /// The directory that `init` or `join` has got with --dir
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+    /// Only list the files
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Also while other hosts of the cluster run, which then lack this one
+    #[arg(long)]
+    pub force: bool,
+}
+
+/// An IP address, also in brackets as in a URL.
+fn address(text: &str) -> Result<IpAddr, std::net::AddrParseError> {
+    text.trim().trim_matches(['[', ']']).parse::<IpAddr>().map(|address| address.to_canonical())
 }
 
 /// Arguments of `etcd`.

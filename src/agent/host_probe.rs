@@ -79,7 +79,7 @@ pub(super) fn source_address(destination: IpAddr) -> std::io::Result<IpAddr> {
 }
 
 /// The addresses of this host's interfaces that others may reach.
-pub(super) fn interface_addresses() -> Vec<IpAddr> {
+pub(crate) fn interface_addresses() -> Vec<IpAddr> {
     let addresses = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|interface| {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));

@@ -88,7 +88,13 @@ pub fn new_member(
         })
     };
     let mut dynamic = dynamic_settings(&object(json!({"etcd3": {}})));
-    dynamic.insert("postgresql".to_owned(), json!({"use_pg_rewind": true}));
+    let rules = [
+        "local all postgres peer",
+        "local all all scram-sha-256",
+        "hostssl all all all scram-sha-256",
+        "hostssl replication replicator all scram-sha-256",
+    ];
+    dynamic.insert("postgresql".to_owned(), json!({"use_pg_rewind": true, "pg_hba": rules}));
     let mut document = object(json!({
         "scope": scope,
         "restapi": {
@@ -109,12 +115,6 @@ pub fn new_member(
                 "replication": user("replicator", "replication"),
                 "rewind": user("rewind_user", "rewind"),
             },
-            "pg_hba": [
-                "local all postgres peer",
-                "local all all scram-sha-256",
-                "hostssl all all all scram-sha-256",
-                "hostssl replication replicator all scram-sha-256",
-            ],
             "parameters": {
                 "ssl": "on",
                 "ssl_cert_file": file("node.pem"),
@@ -161,7 +161,7 @@ pub fn inherit(document: &mut Map<String, Value>, old: &Inheritance) {
         let roles = if database == "all" { roles.join(",") } else { roles[1].to_owned() };
         [format!("local {database} {roles} scram-sha-256"), format!("hostssl {database} {roles} all scram-sha-256")]
     });
-    let section = map_at(document, &["postgresql"]);
+    let section = map_at(document, &["bootstrap", "dcs", "postgresql"]);
     section.insert("pg_hba".to_owned(), ours.chain(old.access_rules.iter().cloned()).collect());
     if !old.user_maps.is_empty() {
         section.insert("pg_ident".to_owned(), old.user_maps.clone().into());
@@ -185,8 +185,10 @@ pub fn replace_dcs(document: &mut Map<String, Value>, settings: Map<String, Valu
     document.extend(settings);
 }
 
-/// Adds backups in this directory, with the usual schedule and a test each month.
+/// Adds backups in this directory, with the usual schedule and a test each month. The archive lacks at most the last
+/// minute.
 pub fn add_backups(document: &mut Map<String, Value>, directory: &str) {
+    map_at(document, &["bootstrap", "dcs", "postgresql", "parameters"]).insert("archive_timeout".to_owned(), 60.into());
     document.insert("backup".to_owned(), json!({"engine": "pgbackrest", "repository": directory}));
     let usual = BackupPolicy::default().schedule.into_iter().map(|line| (line.cron, line.kind.as_str()));
     let lines = usual.chain([("H 4 1 * *".to_owned(), "test")]).map(|(cron, kind)| json!({"cron": cron, "type": kind}));
@@ -272,7 +274,7 @@ mod tests {
             ..Inheritance::default()
         };
         inherit(&mut document, &old);
-        let rules = document["postgresql"]["pg_hba"].as_array().unwrap();
+        let rules = document["bootstrap"]["dcs"]["postgresql"]["pg_hba"].as_array().unwrap();
         let (theirs, ours) = rules.split_last().unwrap();
         assert!(theirs == "host all all all reject" && ours.iter().all(|it| it.to_string().contains(" pgherd")));
         assert_eq!(document["postgresql"]["authentication"]["superuser"]["username"], "pgherd");

@@ -234,6 +234,12 @@ pub fn common_name(path: &str) -> Result<Option<String>, TlsError> {
     certificate::common_name(&chain[0]).map_err(|source| TlsError::Unusable { path: path.to_owned(), source })
 }
 
+/// Whether a server's certificate is valid for this name or address.
+pub(crate) fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    let name = rustls::pki_types::ServerName::try_from(host);
+    name.is_ok_and(|name| certificate::check_name(certificate, &name).is_ok())
+}
+
 /// Whether the CA certificates in `ca` verify the server certificate in `cert`. Any name is accepted.
 pub fn ca_verifies(ca: &str, cert: &str) -> Result<bool, TlsError> {
     Ok(ServerTrust::file(ca)?.for_any_name().accepts(&read_certificates(cert)?))

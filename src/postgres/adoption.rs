@@ -13,7 +13,7 @@ use super::bootstrap::REWIND_FUNCTIONS;
 use super::conf::postgresql::line;
 
 /// Parameters that the agent sets, or that name places of the former configuration.
-const REPLACED: [&str; 10] = [
+const REPLACED: [&str; 11] = [
     "config_file",
     "data_directory",
     "external_pid_file",
@@ -24,10 +24,19 @@ const REPLACED: [&str; 10] = [
     "ssl_key_file",
     "ssl_passphrase_command",
     "stats_temp_directory",
+    "synchronous_standby_names",
 ];
 
 /// Those of them that `ALTER SYSTEM` may have set, which would take precedence over the agent's values.
-const RESET: [&str; 6] = ["hba_file", "ident_file", "ssl", "ssl_cert_file", "ssl_key_file", "ssl_passphrase_command"];
+const RESET: [&str; 7] = [
+    "hba_file",
+    "ident_file",
+    "ssl",
+    "ssl_cert_file",
+    "ssl_key_file",
+    "ssl_passphrase_command",
+    "synchronous_standby_names",
+];
 
 /// Precedes the result in the output of the script.
 const MARK: &str = "settings:";

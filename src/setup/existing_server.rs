@@ -2,12 +2,11 @@
 //!
 //! Everything in the server's directories is read and written as its user, who could otherwise lead root to any file.
 
-use std::io::IsTerminal as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::config::new_member::{Inheritance, OWN_ROLES};
-use crate::io::failure::{Failure, FailureKind};
+use crate::io::failure::Failure;
 use crate::io::secret_file;
 use crate::postgres::adoption::{self, OldSettings};
 use crate::postgres::data_dir::is_recovery_configured;
@@ -16,7 +15,7 @@ use crate::postgres::version;
 use super::debian::DebianServer;
 use super::files::Writer;
 use super::host::{MAJOR, Programs};
-use super::{output, say};
+use super::{confirm, output, say};
 
 /// The ending of the copies of files in the data directory that are replaced.
 const KEPT: &str = "before-pgherd";
@@ -135,19 +134,8 @@ impl<'a> ExistingServer<'a> {
         say("The server in this directory becomes the first member. Its data, users, access");
         say("rules and settings stay. It gets the roles pgherd, pgherd_replicator and");
         say("pgherd_rewind, and a new certificate, and it listens for the other hosts.");
-        if is_confirmed || self.writer.is_dry_run {
-            return Ok(());
-        }
-        if !std::io::stdin().is_terminal() {
-            let failure = Failure::new("nothing was changed; to take the server over with a restart, add --yes");
-            return Err(failure.of_kind(FailureKind::Usage));
-        }
-        say(if self.is_running { "Restart it now? [y/N]" } else { "Start it now? [y/N]" });
-        let answer = std::io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
-        match answer.trim().to_lowercase().as_str() {
-            "y" | "yes" => Ok(()),
-            _ => Err(Failure::new("not confirmed: nothing was changed")),
-        }
+        let question = if self.is_running { "Restart it now?" } else { "Start it now?" };
+        confirm(is_confirmed || self.writer.is_dry_run, question, "to take the server over with a restart")
     }
 
     /// Stops the server, creates the roles with the passwords in `secrets`, and moves its settings into the data
@@ -180,6 +168,9 @@ impl<'a> ExistingServer<'a> {
         match &self.debian {
             Some(debian) => say(&format!("Debian no longer starts its server {}: the agent does", debian.title())),
             None => say("If a service starts this server at boot, disable it: the agent does that now"),
+        }
+        if settings.effective.iter().any(|(name, value)| name == "synchronous_standby_names" && !value.is_empty()) {
+            say("synchronous_standby_names was removed: commits wait for the members that join");
         }
         for (name, value) in settings.kept().filter(|(name, it)| it.contains('/') && names_file(name)) {
             say(&format!("Each further host needs what {name} names: {value}"));

@@ -14,6 +14,7 @@ use crate::config::new_member::HostSettings;
 use crate::etcd::settings::EtcdSettings;
 use crate::io::distribution::Software;
 use crate::io::failure::{Failure, FailureKind};
+use crate::io::interfaces::is_own;
 use crate::postgres::installation;
 
 use super::places::{Places, SERVICE_USER};
@@ -78,15 +79,7 @@ impl Host {
                     .of_kind(FailureKind::Usage)
             })?,
         };
-        if address.is_loopback() && !is_dir {
-            return Err(Failure::new(format!(
-                "{address} is only valid on this host; name an address that the others reach with --address"
-            )));
-        }
-        TcpListener::bind((address, 0)).map_err(|error| {
-            Failure::new(format!("{address} is no address of this host; choose another one with --address"))
-                .because(error)
-        })?;
+        check_address(address, is_dir)?;
         let name = args.name.clone().unwrap_or_else(|| short(&found.name));
         check_name("name", &name).map_err(|error| match args.name {
             Some(_) => error,
@@ -149,7 +142,6 @@ impl Host {
         let is_other_dir = |dir: &PathBuf| std::path::absolute(dir).is_ok_and(|dir| dir != data_dir(local));
         let options = [
             ("--name", args.name.as_ref().is_some_and(|name| *name != host.name)),
-            ("--address", args.address.is_some_and(|address| address != host.address)),
             ("--port", args.port.is_some_and(|port| port != host.port)),
             ("--api-port", args.api_port.is_some_and(|port| port != host.api_port)),
             ("--etcd-port", host.kind == HostKind::Both && args.etcd_port.is_some_and(|port| port != host.etcd_port)),
@@ -188,8 +180,23 @@ impl Host {
     }
 }
 
+/// Checks that the other hosts can reach this one at this address. `is_dir`: they may be on this machine.
+pub(super) fn check_address(address: IpAddr, is_dir: bool) -> Result<(), Failure> {
+    if address.is_loopback() && !is_dir {
+        return Err(Failure::new(format!(
+            "{address} is only valid on this host; name an address that the others reach with --address"
+        )));
+    }
+    let foreign = || Failure::new(format!("{address} is no address of this host; choose another one with --address"));
+    // 0.0.0.0 can be bound, and with `ip_nonlocal_bind` every address.
+    if !is_own(address) {
+        return Err(foreign());
+    }
+    TcpListener::bind((address, 0)).map(drop).map_err(|error| foreign().because(error))
+}
+
 /// Where PostgreSQL and the REST API listen. A cluster on one machine is not open to others.
-fn listen_address(address: IpAddr) -> IpAddr {
+pub(super) fn listen_address(address: IpAddr) -> IpAddr {
     match address {
         address if address.is_loopback() => address,
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),

@@ -4,6 +4,7 @@
 //! Every host has the CA's key, and signs its own certificate. The certificate is valid as long as the CA. A shorter
 //! time would not protect the cluster, because a thief of the key can sign new certificates.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use jiff::{Timestamp, ToSpan as _, Zoned, tz::TimeZone};
@@ -12,6 +13,7 @@ use rcgen::{
     SanType, date_time_ymd,
 };
 
+use crate::agent::host_probe::interface_addresses;
 use crate::io::failure::Failure;
 
 /// How long the certificates are valid.
@@ -60,10 +62,12 @@ pub(super) fn for_host(ca: &KeyedCertificate, name: &str, address: IpAddr) -> Re
     })?;
     let issuer = Issuer::from_ca_cert_pem(&ca.certificate, ca_key).map_err(failed)?;
     let mut parameters = parameters(name)?;
-    let mut addresses = vec![address, Ipv4Addr::LOCALHOST.into()];
-    addresses.dedup();
+    // A name in DNS may lead to another address of this host.
+    let addresses: BTreeSet<IpAddr> =
+        interface_addresses().into_iter().chain([address, Ipv4Addr::LOCALHOST.into()]).collect();
     parameters.subject_alt_names = addresses.into_iter().map(SanType::IpAddress).collect();
-    for host in [name, "localhost"] {
+    let full_name = nix::unistd::gethostname().unwrap_or_default();
+    for host in BTreeSet::from([name, full_name.to_str().filter(|it| !it.is_empty()).unwrap_or(name), "localhost"]) {
         // A name that is valid for a member need not be one in DNS.
         parameters.subject_alt_names.extend(host.try_into().ok().map(SanType::DnsName));
     }

@@ -9,6 +9,7 @@ use crate::api::invitation::Authority;
 use crate::cluster::operations::invitations::{USUAL_SECONDS, USUAL_USES};
 use crate::cluster::{Operation, Operations};
 use crate::config::LocalConfig;
+use crate::config::backup::shell_quote;
 use crate::config::generate::{allow_usual_locks, map_at};
 use crate::config::new_member::{
     ETCD_SETTINGS, PASSWORDS, WITNESS_SETTINGS, add_backups, inherit, new_member, replace_dcs,
@@ -16,9 +17,11 @@ use crate::config::new_member::{
 use crate::dcs::update_operations;
 use crate::etcd;
 use crate::io::clock::{Clock as _, SystemClock};
+use crate::io::distribution::Software;
 use crate::io::failure::{Failure, FailureKind};
 use crate::io::random;
 use crate::io::stop_request::StopRequest;
+use crate::postgres::version;
 
 use super::debian::DebianServer;
 use super::existing_server::ExistingServer;
@@ -26,8 +29,8 @@ use super::files::{Access, Writer};
 use super::host::{self, Host, HostKind, MAJOR, Programs, USUAL_PORT, check_name};
 use super::places::Places;
 use super::{
-    existing, external_dcs, identity, introduce, peers, say, say_ports, services, write_etcd, write_identity,
-    write_member, write_witness, written,
+    existing, external_dcs, identity, introduce, leftovers, new_address, output, peers, say, say_ports, services,
+    write_etcd, write_identity, write_member, write_witness, written,
 };
 
 /// Creates a cluster, or starts the member that an earlier call has created.
@@ -45,11 +48,12 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
         let text = format!("the cluster cannot have the name {cluster}, because {} has another use", file.display());
         return Err(Failure::new(text));
     }
+    let has_moved = new_address::follow(&args.host, &places, &writer).await?;
     if args.witness {
         return init_witness(args, &places, &writer).await;
     }
     match existing(&places, cluster)? {
-        Some(local) => Host::check_repeated(&args.host, &local, &places)?,
+        Some(local) => check_repeated(args, &local, &places)?,
         None => write(args, &places, &writer).await?,
     }
     if writer.is_dry_run {
@@ -58,9 +62,59 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
     let local = written(&places, cluster)?;
     services::run(&places, &local, &StopRequest::listen()?, async || {
         say(&format!("See: pgherdctl -c {} list", file.display()));
+        if has_moved {
+            new_address::wait_for_etcd(&local).await;
+        } else {
+            say_next_steps(&places, cluster);
+        }
         invite(&places, &local, "").await
     })
     .await
+}
+
+/// Refuses options that differ from the configuration of an earlier call, because they would have no effect.
+fn check_repeated(args: &InitArgs, local: &LocalConfig, places: &Places) -> Result<(), Failure> {
+    Host::check_repeated(&args.host, local, places)?;
+    let document = Value::Object(local.document.clone());
+    let repository = document["backup"]["repository"].as_str().map(PathBuf::from);
+    let locale = document["bootstrap"]["initdb"].as_array().into_iter().flatten().find_map(|it| it["locale"].as_str());
+    let major = version::of_data_dir(host::data_dir(local)).map(|version| version / MAJOR);
+    let is_other_dcs = |source: &str| {
+        let config = external_dcs::read(source).ok();
+        config.is_none_or(|it| it.document.get(it.dcs.section()) != local.document.get(it.dcs.section()))
+    };
+    let (file, reset) = (places.member(&local.scope).display().to_string(), places.reset_command());
+    let options = [
+        (
+            "--backup",
+            args.backup.as_ref().is_some_and(|dir| std::path::absolute(dir).ok() != repository),
+            format!("add the section `backup` to {file} on each host"),
+        ),
+        ("--dcs", args.dcs.as_deref().is_some_and(is_other_dcs), "see: pgherdctl dcs migrate --help".to_owned()),
+        (
+            "--pg-version",
+            args.pg_version.zip(major).is_some_and(|(new, old)| new != old),
+            "see: pgherdctl upgrade --help".to_owned(),
+        ),
+        ("--locale", args.locale.is_some() && args.locale.as_deref() != locale, format!("start over: {reset}")),
+    ];
+    let Some((option, _, way)) = options.into_iter().find(|(_, differs, _)| *differs) else { return Ok(()) };
+    let text = format!("this host is set up without this {option}; leave the option out, or {way}");
+    Err(Failure::new(text).of_kind(FailureKind::Usage))
+}
+
+/// The way to an application's first query.
+fn say_next_steps(places: &Places, cluster: &str) {
+    let file = places
+        .dir
+        .as_ref()
+        .map(|_| format!(" -c {}", shell_quote(&places.member(cluster).to_string_lossy())))
+        .unwrap_or_default();
+    say("\nA user with a database, and when all hosts have joined, its URI:");
+    say(&format!("pgherdctl{file} psql -- -c 'CREATE USER app' -c '\\password app'"));
+    say(&format!("pgherdctl{file} psql -- -c 'CREATE DATABASE app OWNER app'"));
+    say(&format!("pgherdctl{file} dsn --uri --user app --database app"));
+    say(&format!("Applications verify the servers with {}", places.ca().display()));
 }
 
 /// Starts the first etcd server for a cluster that runs with another DCS.
@@ -114,12 +168,18 @@ async fn invite(places: &Places, local: &LocalConfig, option: &str) -> Result<()
 
 /// Checks this host, and then writes all files of the first member.
 async fn write(args: &InitArgs, places: &Places, writer: &Writer) -> Result<(), Failure> {
+    leftovers::check_without_ca(places)?;
     let dcs = match &args.dcs {
         Some(source) => Some(external_dcs::settings(source, &args.cluster).await?),
         None => etcd::check_program(&[], &places.tls()).await.map(|()| None).map_err(Failure::new)?,
     };
-    let repository = args.backup.as_deref().map(repository).transpose()?;
+    let repository = args.backup.as_deref().map(|directory| repository(directory, writer)).transpose()?;
     let FirstMember { host, programs, data_dir, server, unused } = FirstMember::find(args, places, writer)?;
+    if let Some(repository) = &repository {
+        let info = repository.join("backup").join(&args.cluster).join("backup.info");
+        let info = output(writer.command(Path::new("cat")).arg(info), "").unwrap_or_default();
+        leftovers::check_backups(repository, &args.cluster, &info, peers::system_id(&data_dir))?;
+    }
     introduce(&host, dcs.is_none(), programs.major, &data_dir);
     server.iter().try_for_each(|server| server.confirm(args.yes))?;
     unused.iter().try_for_each(|server| server.give_way(writer))?;
@@ -193,7 +253,8 @@ impl<'a> FirstMember<'a> {
 fn adapt_new_server(document: &mut Map<String, Value>, args: &InitArgs) {
     if args.host.dir.is_some() {
         // The agent is not the user postgres here, so it needs its password also at the socket.
-        let rules = map_at(document, &["postgresql"]).get_mut("pg_hba").and_then(Value::as_array_mut);
+        let rules =
+            map_at(document, &["bootstrap", "dcs", "postgresql"]).get_mut("pg_hba").and_then(Value::as_array_mut);
         rules
             .into_iter()
             .for_each(|rules| rules.retain(|rule| !rule.as_str().is_some_and(|rule| rule.ends_with(" peer"))));
@@ -206,12 +267,21 @@ fn adapt_new_server(document: &mut Map<String, Value>, args: &InitArgs) {
 }
 
 /// The directory for backups. It is not created: a missing one may be a file system that is not mounted.
-fn repository(directory: &Path) -> Result<PathBuf, Failure> {
+fn repository(directory: &Path, writer: &Writer) -> Result<PathBuf, Failure> {
     let failed = || Failure::new(format!("--backup {} cannot be used", directory.display()));
     let path = std::path::absolute(directory).map_err(|error| failed().because(error))?;
     if !path.is_dir() {
         return Err(failed().because("it is no directory; create or mount it, for the user that runs PostgreSQL"));
     }
+    const WRITE: &str = r#"file=$(mktemp -p "$1") && rm "$file""#;
+    output(writer.command(Path::new("sh")).args(["-c", WRITE, "sh"]).arg(&path), "").map_err(|_| {
+        let user = writer.user.as_ref().map_or("$USER", |user| &user.name);
+        failed().because(format!(
+            "the user of PostgreSQL cannot write there; run: chown {user}: {}",
+            shell_quote(&path.to_string_lossy())
+        ))
+    })?;
     let ran = std::process::Command::new("pgbackrest").arg("version").output();
-    ran.map(|_| path).map_err(|error| failed().because(format!("pgbackrest: {error}; install the package pgbackrest")))
+    ran.map(|_| path)
+        .map_err(|error| failed().because(format!("pgbackrest: {error}; {}", Software::Pgbackrest.advice())))
 }

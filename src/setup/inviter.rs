@@ -14,7 +14,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::agent::cli::JoinArgs;
 use crate::api::HttpResponse;
-use crate::api::invitation::{Invitation, JoinAnswer, JoinRequest};
+use crate::api::invitation::{Invitation, JoinAnswer, JoinRequest, JoinService};
 use crate::config::address::{join_host_port, split_host_port};
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::failure::{Failure, FailureKind};
@@ -23,7 +23,8 @@ use crate::io::terminal::read_password;
 use crate::io::tls::{self, Trust};
 
 use super::host::{self, Host};
-use super::{client, peers};
+use super::places::Places;
+use super::{client, leftovers, peers};
 
 /// The port of the REST API, if the address names none.
 const API_PORT: u16 = 8008;
@@ -54,14 +55,11 @@ pub(super) struct Inviter<'a> {
 
 impl<'a> Inviter<'a> {
     /// Connects to the member, and compares its CA with the token. Nothing is sent to another server.
-    pub(super) async fn begin(args: &'a JoinArgs) -> Result<Self, Failure> {
-        let text = read_token(args).await?;
-        let invitation: Invitation =
-            text.parse().map_err(|error| Failure::new("the token cannot be used").because(error))?;
-        let target = split_host_port(&args.member, API_PORT);
+    pub(super) async fn begin(args: &'a JoinArgs, invitation: Invitation) -> Result<Self, Failure> {
+        let target = member_address(&args.member);
         let (host, port) = target.ok_or_else(|| Failure::new(format!("{:?} is no address", args.member)))?;
         let shown = join_host_port(&host, port);
-        let (chain, address) = presented(&host, port).await.map_err(|error| {
+        let (chain, address, peer) = presented(&host, port).await.map_err(|error| {
             Failure::new(format!("{shown} does not answer like a member"))
                 .because(error)
                 .of_kind(FailureKind::Unreachable)
@@ -75,7 +73,10 @@ impl<'a> Inviter<'a> {
         let failed = |error: std::io::Error| Failure::new("cannot write a temporary file").because(error);
         let file = tempfile::NamedTempFile::new().map_err(failed)?;
         std::fs::write(file.path(), pem(ca)).map_err(failed)?;
-        Ok(Self { args, invitation, api_url: format!("https://{shown}"), ca: file, address })
+        // The token has proved the cluster, whose certificates need not have the name that DNS has for the member.
+        let is_named = chain.first().is_some_and(|certificate| tls::is_for(certificate, &host));
+        let api_url = format!("https://{}", if is_named { shown } else { join_host_port(&peer.to_string(), port) });
+        Ok(Self { args, invitation, api_url, ca: file, address })
     }
 
     /// The member's cluster; `None`: it does not say.
@@ -89,7 +90,10 @@ impl<'a> Inviter<'a> {
     pub(super) async fn check(&self, host: &mut Host) -> Result<JoinAnswer, Failure> {
         let mut attempt = 1;
         loop {
-            let answer = self.ask(host, true).await?;
+            let mut answer = self.ask(host, true).await?;
+            // With the address of a lost host, the member has taken the listeners of `ask` for that one's programs.
+            let is_own = |it: &JoinService| it.host.parse() == Ok(host.address) && host.ports().contains(&it.port);
+            answer.services.retain(|service| !is_own(service));
             match peers::check(&answer, SystemClock.now_ms()).await {
                 Ok(()) => return Ok(answer),
                 Err(error) if attempt == CHECKS => return Err(error),
@@ -138,6 +142,19 @@ impl<'a> Inviter<'a> {
     }
 }
 
+/// Host and port of a member, also from an IPv6 address without brackets, or from the URL of its REST API.
+fn member_address(text: &str) -> Option<(String, u16)> {
+    let text = text.split_once("://").map_or(text, |(_, rest)| rest).split('/').next()?.trim();
+    if text.parse::<IpAddr>().is_ok() { Some((text.to_owned(), API_PORT)) } else { split_host_port(text, API_PORT) }
+}
+
+/// The invitation of the token, if it fits the files that this host has.
+pub(super) async fn invitation(args: &JoinArgs, places: &Places) -> Result<Invitation, Failure> {
+    let invitation = read_token(args).await?.parse();
+    let invitation = invitation.map_err(|error| Failure::new("the token cannot be used").because(error))?;
+    leftovers::check_invitation(places, &invitation).map(|()| invitation)
+}
+
 /// Explains a refusal and the next step.
 fn refused(status: u16, text: &str) -> Failure {
     let next = match status {
@@ -172,18 +189,18 @@ async fn read_token(args: &JoinArgs) -> Result<String, Failure> {
     read_password("Token: ").await.map_err(|error| Failure::new("the token cannot be read").because(error))
 }
 
-/// The certificates that a server presents, and the own address of the connection.
-async fn presented(host: &str, port: u16) -> Result<(Vec<CertificateDer<'static>>, IpAddr), Failure> {
+/// The certificates that a server presents, and the own and the other address of the connection.
+async fn presented(host: &str, port: u16) -> Result<(Vec<CertificateDer<'static>>, IpAddr, IpAddr), Failure> {
     let failed = |error: std::io::Error| Failure::new("no connection with TLS").because(error);
     let config = tls::client_config(Trust::Insecure, None).map_err(|error| Failure::new("no TLS").because(error))?;
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
     let name = name.map_err(|error| Failure::new("no valid host name").because(error))?;
     let connect = async {
         let stream = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
-        let address = stream.local_addr()?.ip().to_canonical();
+        let (address, peer) = (stream.local_addr()?.ip().to_canonical(), stream.peer_addr()?.ip().to_canonical());
         let session = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
         let chain = session.get_ref().1.peer_certificates().unwrap_or_default();
-        Ok((chain.iter().map(|certificate| certificate.clone().into_owned()).collect(), address))
+        Ok((chain.iter().map(|certificate| certificate.clone().into_owned()).collect(), address, peer))
     };
     timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| Failure::new("no answer in time"))?.map_err(failed)
 }
@@ -192,4 +209,24 @@ fn pem(certificate: &CertificateDer<'_>) -> String {
     let text = BASE64.encode(certificate);
     let lines: Vec<&str> = (0..text.len()).step_by(64).map(|at| &text[at..text.len().min(at + 64)]).collect();
     format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_is_named_as_people_write_it() {
+        for (text, host, port) in [
+            ("10.0.0.1", "10.0.0.1", 8008),
+            ("db1.example.com:8009", "db1.example.com", 8009),
+            ("fd00::1", "fd00::1", 8008),
+            ("[fd00::1]", "fd00::1", 8008),
+            ("https://[fd00::1]:8009", "fd00::1", 8009),
+            ("https://db1/patroni", "db1", 8008),
+        ] {
+            assert_eq!(member_address(text), Some((host.to_owned(), port)), "{text}");
+        }
+        assert_eq!([member_address(""), member_address("db1:port")], [None, None]);
+    }
 }

@@ -3,25 +3,27 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
 
 use crate::agent::cli::JoinArgs;
 use crate::agent::departure;
-use crate::api::invitation::JoinAnswer;
+use crate::api::invitation::{Invitation, JoinAnswer};
 use crate::config::etcd_servers::ServerList;
 use crate::config::{LocalConfig, merge};
 use crate::etcd::settings::{EtcdSettings, forget_removal};
-use crate::io::failure::Failure;
+use crate::io::failure::{Failure, FailureKind};
 use crate::io::stop_request::StopRequest;
 
 use super::debian::DebianServer;
 use super::files::{Access, Writer, has_content};
 use super::host::{self, Host, HostKind, Programs, USUAL_PORT};
-use super::inviter::Inviter;
+use super::inviter::{Inviter, invitation};
 use super::places::Places;
 use super::{
-    introduce, peers, say, say_ports, services, write_etcd, write_identity, write_member, write_witness, written,
+    introduce, new_address, peers, say, say_ports, services, write_etcd, write_identity, write_member, write_witness,
+    written,
 };
 
 /// How long three etcd servers may take to work together.
@@ -40,7 +42,13 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
     let writer = Writer { user: host::user(&places)?, is_dry_run: args.host.dry_run };
     let (stop, joining) = (StopRequest::listen()?, Joining { args, places: &places, writer: &writer });
     let is_witness = args.witness || (has_content(&places.witness()) && places.members().is_empty());
-    let prepare = async { if is_witness { joining.witness().await.map(|()| None) } else { joining.member().await } };
+    let mut has_moved = false;
+    let prepare = async {
+        let invitation =
+            OptionFuture::from(joining.has_token().then(|| invitation(args, &places))).await.transpose()?;
+        has_moved = new_address::follow(&args.host, &places, &writer).await?;
+        if is_witness { joining.witness(invitation).await.map(|()| None) } else { joining.member(invitation).await }
+    };
     let local = tokio::select! {
         () = stop.requested() => Err(services::interrupted()),
         prepared = prepare => prepared,
@@ -49,7 +57,8 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
         return Ok(());
     }
     let report = async || {
-        report_etcd(&places).await;
+        OptionFuture::from(local.as_ref().filter(|_| has_moved).map(new_address::wait_for_etcd)).await;
+        report_etcd(&places).await?;
         let file = local.as_ref().map_or_else(|| places.witness(), |local| places.member(&local.scope));
         say(&format!("See: pgherdctl -c {} list", file.display()));
         Ok(())
@@ -72,16 +81,24 @@ impl Joining<'_> {
         self.args.token.is_some() || self.args.token_file.is_some()
     }
 
+    /// Connects to the member. Without an invitation, a terminal asks for its token.
+    async fn inviter(&self, given: Option<Invitation>) -> Result<Inviter<'_>, Failure> {
+        match given {
+            Some(invitation) => Inviter::begin(self.args, invitation).await,
+            None => Inviter::begin(self.args, invitation(self.args, self.places).await?).await,
+        }
+    }
+
     /// Writes the files of the member, unless they exist. Returns its configuration; `None`: this is a dry run.
-    async fn member(&self) -> Result<Option<LocalConfig>, Failure> {
+    async fn member(&self, invitation: Option<Invitation>) -> Result<Option<LocalConfig>, Failure> {
         let members = self.places.members();
         let inviter = match (self.has_token(), members.as_slice()) {
             // An earlier call has done everything that needs the token.
             (false, [cluster]) => return self.continue_with(cluster, None).await,
             (true, [cluster]) if self.places.dir.is_some() => {
-                return self.continue_with(cluster, Some(Inviter::begin(self.args).await)).await;
+                return self.continue_with(cluster, Some(self.inviter(invitation).await)).await;
             }
-            _ => Inviter::begin(self.args).await?,
+            _ => self.inviter(invitation).await?,
         };
         if let Some(cluster) = inviter.cluster().await.filter(|cluster| members.contains(cluster)) {
             return self.continue_with(&cluster, Some(Ok(inviter))).await;
@@ -156,8 +173,9 @@ impl Joining<'_> {
             answer = inviter.ask(&mut host, false).await?;
         }
         introduce(&host, answer.etcd_servers.is_some(), programs.major, &data_dir);
-        for file in &answer.other_files {
-            say(&format!("Copy {file} from {}: it is outside of {}", answer.name, answer.directory));
+        // The service of etcd writes its list of servers.
+        for file in answer.other_files.iter().filter(|file| Path::new(file) != places.servers()) {
+            say(&format!("This host needs {file}, too: copy it from {}", answer.name));
         }
         unused.iter().try_for_each(|server| server.give_way(writer))?;
         write_files(&answer, |_| true, (writer, places, &host))?;
@@ -170,7 +188,7 @@ impl Joining<'_> {
 
     /// Writes the certificates, the settings of etcd, and those of `pgherdctl`, unless they exist. A witness stores no
     /// passwords.
-    async fn witness(&self) -> Result<(), Failure> {
+    async fn witness(&self, invitation: Option<Invitation>) -> Result<(), Failure> {
         let Self { args, places, writer } = *self;
         let (is_set_up, is_removed) = (has_content(&places.witness()), places.server_list().is_removed);
         let member = places.members().first().map(|cluster| written(places, cluster)).transpose()?;
@@ -184,7 +202,7 @@ impl Joining<'_> {
         if !is_set_up && member.is_some() && places.server_list().is_registered() {
             return Err(Failure::new("this host has a member with the service for etcd, so it cannot be a witness"));
         }
-        let inviter = Inviter::begin(args).await?;
+        let inviter = self.inviter(invitation).await?;
         let mut host = match &member {
             Some(local) => Host::beside(&args.host, local, places)?,
             None => Host::choose(&args.host, Some(inviter.address), HostKind::Witness, None)?,
@@ -259,9 +277,9 @@ fn moved(answer: &JoinAnswer, places: &Places) -> Map<String, Value> {
 
 /// Says which loss the cluster survives: that depends on the number of etcd servers. Three servers need some seconds to
 /// work together.
-async fn report_etcd(places: &Places) {
+async fn report_etcd(places: &Places) -> Result<(), Failure> {
     if !places.etcd().exists() {
-        return;
+        return Ok(());
     }
     // Two hosts have one server.
     let is_complete = |list: ServerList| list.is_registered() && (list.hosts.len() < 3 || list.servers.len() >= 3);
@@ -274,10 +292,19 @@ async fn report_etcd(places: &Places) {
         servers @ [_, _, _, ..] => {
             say(&format!("etcd has {} servers: the cluster survives the loss of any one host", servers.len()));
         }
+        // Under `--dir`, a failure would stop the member.
+        servers if list.hosts.len() >= 3 => {
+            let text = format!("etcd has only {} of 3 servers; `pgherdctl list` names the cause", servers.len());
+            if places.dir.is_none() {
+                return Err(Failure::new(format!("this host runs, but {text}")).of_kind(FailureKind::Unfinished));
+            }
+            say(&text);
+        }
         servers => say(&format!(
             "If {} is lost, nobody takes over, because etcd needs it. Join a third\nhost, with --witness if it shall have \
              no data",
             servers.iter().map(|url| list.host_of(url)).collect::<Vec<_>>().join(" or ")
         )),
     }
+    Ok(())
 }

@@ -1,6 +1,6 @@
 //! `pgherd init` creates a cluster on this host, `pgherd join` adds a host to one. Both write the files of a new member
 //! and start its programs. Every step is recognised by the files that it leaves, so that the same command continues
-//! after a failure.
+//! after a failure. `pgherd reset` sets these files aside.
 
 mod debian;
 mod existing_server;
@@ -11,12 +11,16 @@ mod identity;
 mod init;
 mod inviter;
 mod join;
+mod leftovers;
 mod mounts;
+mod new_address;
 mod peers;
 mod places;
+mod reset;
 mod services;
 
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
+use std::net::IpAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -27,7 +31,7 @@ use crate::config::generate::layout;
 use crate::config::new_member::{HEADING, etcd_section};
 use crate::config::{CtlConfig, LocalConfig, yaml};
 use crate::etcd::settings::EtcdSettings;
-use crate::io::failure::Failure;
+use crate::io::failure::{Failure, FailureKind};
 use crate::io::terminal::print_line;
 
 use files::{Access, Writer};
@@ -37,12 +41,29 @@ use places::Places;
 
 pub use init::init;
 pub use join::join;
+pub use reset::reset;
 
 /// How long the REST API of this or another member may take to answer.
 const API_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 fn say(text: &str) {
     print_line(text);
+}
+
+/// Asks a question, unless `is_confirmed`. `purpose`: of `--yes`, for a call without a terminal.
+fn confirm(is_confirmed: bool, question: &str, purpose: &str) -> Result<(), Failure> {
+    if is_confirmed {
+        return Ok(());
+    }
+    if !std::io::stdin().is_terminal() {
+        return Err(Failure::new(format!("nothing was changed; {purpose}, add --yes")).of_kind(FailureKind::Usage));
+    }
+    say(&format!("{question} [y/N]"));
+    let answer = std::io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Failure::new("not confirmed: nothing was changed")),
+    }
 }
 
 /// Runs a program with this input, which must fit into a pipe, and returns what it prints. The error contains its
@@ -71,18 +92,20 @@ fn client(ca: &Path) -> Result<Client, Failure> {
     Client::new(&config, API_TIMEOUT).map_err(|error| Failure::new("cannot ask members").because(error))
 }
 
-/// Makes the certificate of this host with the CA that is already here.
-fn write_identity(writer: &Writer, places: &Places, host: &Host) -> Result<(), Failure> {
-    let tls = places.tls();
-    let read = |name: &str| {
-        let path = tls.join(name);
+/// Makes a certificate for this host with the CA that is already here.
+fn certify(places: &Places, name: &str, address: IpAddr) -> Result<KeyedCertificate, Failure> {
+    let read = |file: &str| {
+        let path = places.tls().join(file);
         std::fs::read_to_string(&path)
             .map_err(|error| Failure::new(format!("cannot read {}", path.display())).because(error))
     };
-    writer.identity(&tls.join("node.pem"), &tls.join("node.key"), || {
-        let ca = KeyedCertificate { certificate: read("ca.pem")?, key: read("ca.key")? };
-        identity::for_host(&ca, &host.name, host.address)
-    })
+    identity::for_host(&KeyedCertificate { certificate: read("ca.pem")?, key: read("ca.key")? }, name, address)
+}
+
+/// Writes that certificate, unless the host has one.
+fn write_identity(writer: &Writer, places: &Places, host: &Host) -> Result<(), Failure> {
+    let tls = places.tls();
+    writer.identity(&tls.join("node.pem"), &tls.join("node.key"), || certify(places, &host.name, host.address))
 }
 
 /// Writes the configuration of the member.

@@ -7,16 +7,21 @@ use crate::config::LocalConfig;
 use crate::io::failure::Failure;
 use crate::io::files;
 
+/// The drop-in for the member of this cluster.
+pub(super) fn drop_in_file(cluster: &str) -> PathBuf {
+    format!("/etc/systemd/system/pgherd@{cluster}.service.d/mounts.conf").into()
+}
+
 /// Writes the drop-in for the unit of this member. `true`: it has changed, so systemd must read it again.
 pub(super) fn write_drop_in(local: &LocalConfig) -> Result<bool, Failure> {
     let setting = |section: &str, key: &str| Some(Path::new(local.document.get(section)?.get(key)?.as_str()?));
     let text = drop_in(setting("postgresql", "data_dir"), setting("backup", "repository"));
-    let directory = PathBuf::from(format!("/etc/systemd/system/pgherd@{}.service.d", local.scope));
-    let path = directory.join("mounts.conf");
+    let path = drop_in_file(&local.scope);
     if std::fs::read_to_string(&path).is_ok_and(|present| present == text) {
         return Ok(false);
     }
-    let written = std::fs::create_dir_all(&directory).and_then(|()| files::replace(&path, text.as_bytes(), 0o644));
+    let written = std::fs::create_dir_all(files::directory_of(&path))
+        .and_then(|()| files::replace(&path, text.as_bytes(), 0o644));
     written.map_err(|error| Failure::new(format!("cannot write {}", path.display())).because(error))?;
     Ok(true)
 }

@@ -83,7 +83,7 @@ pub(super) fn check_data_dir(answer: &JoinAnswer, data_dir: &Path) -> Result<(),
 }
 
 /// The system identifier of a data directory, with which its control file begins.
-fn system_id(data_dir: &Path) -> Option<u64> {
+pub(super) fn system_id(data_dir: &Path) -> Option<u64> {
     let mut start = [0; 8];
     std::fs::File::open(data_dir.join("global/pg_control")).ok()?.read_exact(&mut start).ok()?;
     Some(u64::from_ne_bytes(start))

@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::User;
 
-use crate::config::etcd_servers::ServerList;
+use crate::config::backup::shell_quote;
+use crate::config::etcd_servers::{STATE_DIRECTORY, ServerList};
 use crate::config::new_member::{ETCD_SETTINGS, WITNESS_SETTINGS};
 use crate::io::failure::Failure;
 
@@ -33,8 +34,14 @@ impl Places {
         let dir = dir.map(std::path::absolute).transpose();
         Ok(match dir.map_err(|error| Failure::new("--dir is no usable path").because(error))? {
             Some(dir) => Self { config: dir.clone(), state: dir.clone(), dir: Some(dir) },
-            None => Self { config: "/etc/pgherd".into(), state: "/var/lib/pgherd".into(), dir: None },
+            None => Self { config: "/etc/pgherd".into(), state: STATE_DIRECTORY.into(), dir: None },
         })
+    }
+
+    /// The command line that sets these files aside.
+    pub(super) fn reset_command(&self) -> String {
+        let dir = self.dir.as_ref().map(|dir| format!(" --dir {}", shell_quote(&dir.to_string_lossy())));
+        format!("pgherd reset{}", dir.unwrap_or_default())
     }
 
     /// The configuration of the member.

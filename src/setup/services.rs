@@ -1,6 +1,7 @@
 //! Runs the programs of a member: as services of systemd, or as child processes of this command.
 
 use std::ffi::OsString;
+use std::fs::{File, TryLockError};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -57,7 +58,12 @@ pub(super) async fn run(
         output(Command::new("systemctl").arg("daemon-reload"), "")?;
     }
     let start = async |services: &mut Services| {
-        let does = match services.wait_until_ready(&client, &api_url).await? {
+        let ready = services.wait_until_ready(&client, &api_url).await;
+        if ready.as_ref().is_err_and(|failure| failure.code() == FailureKind::Unfinished as u8) {
+            say(&format!("To find the cause: pgherdctl -c {} explain", places.member(cluster).display()));
+            say(&format!("To start over: {}", places.reset_command()));
+        }
+        let does = match ready? {
             Role::Primary => "leads",
             Role::Replica => "follows the leader of",
         };
@@ -93,6 +99,8 @@ async fn run_services(
     stop: &StopRequest,
     start: impl AsyncFnOnce(&mut Services) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    // `init --witness` runs beside the command of the member.
+    let _lock = places.dir.as_ref().and_then(|_| lock(places).ok());
     let mut services = Services::new(places, cluster)?;
     let started = tokio::select! {
         () = stop.requested() => Err(interrupted()),
@@ -105,6 +113,32 @@ async fn run_services(
             stop_all(children, stop).await;
             Err(error)
         }
+    }
+}
+
+/// Stops the agents of these members, which hand over, and then etcd. `verb`: `stop`, or `disable` to keep them from
+/// starting at a boot. Child processes belong to another command, so they must have ended already.
+pub(super) fn stop(places: &Places, members: &[LocalConfig], verb: &str) -> Result<(), Failure> {
+    if places.dir.is_some() {
+        return match lock(places)? {
+            Some(_) => Ok(()),
+            None => Err(Failure::new("the member of this directory runs; end its command with Ctrl-C first")),
+        };
+    }
+    let agents = members.iter().map(|local| format!("pgherd@{}.service", local.scope));
+    agents
+        .chain([ETCD_UNIT.to_owned()])
+        .try_for_each(|unit| output(Command::new("systemctl").args([verb, "--now", &unit]), "").map(drop))
+}
+
+/// Locks the directory for the command that runs its programs. `None`: another command has done that.
+fn lock(places: &Places) -> Result<Option<File>, Failure> {
+    let failed = |error| Failure::new(format!("cannot lock {}", places.config.display())).because(error);
+    let directory = File::open(&places.config).map_err(failed)?;
+    match directory.try_lock() {
+        Ok(()) => Ok(Some(directory)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(failed(error)),
     }
 }
 

@@ -211,7 +211,7 @@ impl Lab {
 
     fn ctl_command(&self, host: usize, args: &[&str]) -> Command {
         let (file, mut command) = (self.dir(host).join(format!("{CLUSTER}.yml")), self.on(host, "pgherdctl"));
-        command.arg("-c").arg(file).args(args).env("PGPASSWORD", self.password(host));
+        command.arg("-c").arg(file).args(args);
         command
     }
 

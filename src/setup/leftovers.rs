@@ -1,0 +1,88 @@
+//! Files of an earlier cluster on this host, or in the directory of the backups. A new cluster must not mix with them.
+
+use std::path::Path;
+
+use crate::api::invitation::Invitation;
+use crate::io::failure::Failure;
+use crate::io::tls;
+
+use super::files::has_content;
+use super::places::Places;
+
+/// Refuses an invitation of another authority than the one that this host has.
+pub(super) fn check_invitation(places: &Places, invitation: &Invitation) -> Result<(), Failure> {
+    let Ok(own) = tls::read_certificates(&places.ca().display().to_string()) else { return check_without_ca(places) };
+    if own.iter().any(|certificate| invitation.is_from(certificate)) {
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "this host has the files of another cluster than that of the token ({}), so nothing was started. To set them \
+         aside, run this, and then join again: {}",
+        places.ca().display(),
+        places.reset_command()
+    )))
+}
+
+/// Refuses files that belong to an authority which is gone: neither etcd nor the others would accept a new one.
+pub(super) fn check_without_ca(places: &Places) -> Result<(), Failure> {
+    let paths = [places.etcd_data(), places.servers(), places.etcd(), places.tls().join("node.pem")];
+    let Some(path) = paths.iter().find(|path| has_content(path)).filter(|_| !has_content(&places.ca())) else {
+        return Ok(());
+    };
+    Err(Failure::new(format!(
+        "{} is left of an earlier cluster. To set its files aside, run this, and then repeat the command: {}",
+        path.display(),
+        places.reset_command()
+    )))
+}
+
+/// Refuses a repository with backups of a cluster of this name, unless they are those of the server with `system_id`.
+/// `info`: the file `backup.info` of that stanza.
+pub(super) fn check_backups(
+    repository: &Path,
+    cluster: &str,
+    info: &str,
+    system_id: Option<u64>,
+) -> Result<(), Failure> {
+    let owner = info.lines().find_map(|line| line.strip_prefix("db-system-id="));
+    if owner.is_none_or(|owner| system_id.is_some_and(|id| id.to_string() == owner.trim())) {
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "{} has backups of another cluster {cluster}, so no new one is created beside them. Choose another name or \
+         directory. To bring that cluster back, see \"Create a new cluster from a backup\" in the guide",
+        repository.display()
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_file_of_a_lost_authority_is_refused() {
+        for file in ["etcd/data/member/wal/0", "servers", "etcd.yml", "tls/node.pem"] {
+            let dir = tempfile::tempdir().unwrap();
+            let places = Places::new(Some(dir.path())).unwrap();
+            let write = |name: &str| {
+                std::fs::create_dir_all(dir.path().join(name).parent().unwrap()).unwrap();
+                std::fs::write(dir.path().join(name), "x").unwrap();
+            };
+            assert!(check_without_ca(&places).is_ok());
+            write(file);
+            assert!(check_without_ca(&places).unwrap_err().to_string().contains("pgherd reset --dir /"), "{file}");
+            write("tls/ca.pem");
+            assert!(check_without_ca(&places).is_ok(), "{file}: an interrupted call continues");
+        }
+    }
+
+    #[test]
+    fn only_the_server_of_the_backups_may_use_their_stanza() {
+        let info = "[db]\ndb-id=1\ndb-system-id=7\n";
+        for (info, system_id, is_accepted) in
+            [("", None, true), (info, Some(7), true), (info, Some(8), false), (info, None, false)]
+        {
+            assert_eq!(check_backups(Path::new("/b"), "demo", info, system_id).is_ok(), is_accepted, "{system_id:?}");
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! A repeated `init` or `join` with another `--address` moves the host, with its data.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::agent::cli::HostArgs;
+use crate::config::address::{join_host_port, split_host_port};
+use crate::config::{LocalConfig, yaml};
+use crate::etcd::OwnEtcd;
+use crate::etcd::settings::{EtcdSettings, forget_removal};
+use crate::io::failure::{Failure, FailureKind};
+use crate::io::files;
+use crate::io::interfaces::is_own;
+
+use super::files::Writer;
+use super::host::{self, Host, listen_address};
+use super::places::Places;
+use super::{certify, client, say, services, written};
+
+/// How long the other hosts may take to replace a server.
+const ETCD_PATIENCE: Duration = Duration::from_secs(40);
+
+/// Writes the address of `--address` into all files of a host that is set up. An interrupted call can be repeated.
+/// Returns whether the host has moved.
+///
+/// # Errors
+///
+/// Without the option, the host has lost its address.
+pub(super) async fn follow(args: &HostArgs, places: &Places, writer: &Writer) -> Result<bool, Failure> {
+    let members = places.members().iter().map(|cluster| written(places, cluster)).collect::<Result<Vec<_>, _>>()?;
+    let etcd = EtcdSettings::read(&places.etcd()).ok();
+    let of_members = members.iter().filter_map(|local| Host::configured(local, places));
+    let mut known =
+        etcd.iter().map(|it| (it.name.clone(), it.address)).chain(of_members.map(|it| (it.name, it.address)));
+    let Some((name, old)) = known.find(|(_, old)| args.address.map_or(!is_own(*old), |new| new != *old)) else {
+        return Ok(false);
+    };
+    let Some(new) = args.address else {
+        let text = format!("this host no longer has its address {old}; to move it, add --address with the new one");
+        return Err(Failure::new(text).of_kind(FailureKind::Usage));
+    };
+    host::check_address(new, places.dir.is_some())?;
+    for local in &members {
+        check_original(local, places, old).await?;
+    }
+    if writer.is_dry_run {
+        say(&format!("would move {name} from {old} to {new}"));
+        return Ok(false);
+    }
+    let identity = certify(places, &name, new)?;
+    services::stop(places, &members, "stop")?;
+    replace(&places.tls().join("node.key"), &identity.key)?;
+    replace(&places.tls().join("node.pem"), &identity.certificate)?;
+    if let Some(etcd) = etcd {
+        move_etcd(etcd, new, places, writer)?;
+    }
+    for local in &members {
+        let path = places.member(&local.scope);
+        let text = std::fs::read_to_string(&path);
+        let text = text.map_err(|error| Failure::new(format!("cannot read {}", path.display())).because(error))?;
+        replace(&path, &with_address(&text, old, new))?;
+    }
+    say(&format!("{name} has moved from {old} to {new}"));
+    Ok(true)
+}
+
+/// Waits until the other hosts have replaced the etcd server at the old address. They cannot while another one is
+/// silent, which this says.
+pub(super) async fn wait_for_etcd(local: &LocalConfig) {
+    let Ok(Some(etcd)) = OwnEtcd::open(&local.dcs) else { return };
+    let began = Instant::now();
+    while let Ok(state) = etcd.state().await
+        && let Some(problem) = state.outage(&local.scope).or_else(|| state.problems(&local.scope).into_iter().next())
+    {
+        if began.elapsed() > ETCD_PATIENCE {
+            return say(&format!("Warning: {}; {}", problem.text, problem.next.join("; ")));
+        }
+        sleep(ETCD_PATIENCE / 100).await;
+    }
+}
+
+/// Refuses if the member still runs at its old address on another host: this one is then a copy of it.
+async fn check_original(local: &LocalConfig, places: &Places, old: IpAddr) -> Result<(), Failure> {
+    const LIMIT: Duration = Duration::from_secs(3);
+    let (client, url) =
+        (client(&places.ca())?.with_timeout(LIMIT), format!("https://{}", local.restapi.connect_address));
+    let status = client.get(&url, Some("/patroni")).await.ok().and_then(|answer| answer.json());
+    if is_own(old) || status.is_none_or(|status| status["patroni"]["name"] != local.name.as_str()) {
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "{} runs at {old}, so this host is a copy of it. To make it another member, run this, and then join: {} --force",
+        local.name,
+        places.reset_command()
+    )))
+}
+
+fn move_etcd(old: EtcdSettings, address: IpAddr, places: &Places, writer: &Writer) -> Result<(), Failure> {
+    let (new, mut list) = (EtcdSettings { address, ..old.clone() }, places.server_list());
+    // Otherwise the service would take itself for removed, because the list of hosts has the old address.
+    if !list.is_removed {
+        forget_removal(&old).map_err(|error| Failure::new("this host cannot move").because(error))?;
+    }
+    let urls = list.servers.iter_mut().chain(list.hosts.values_mut());
+    urls.filter(|url| **url == old.client_url()).for_each(|url| *url = new.client_url());
+    writer.replace_as_user(&places.servers(), &list.to_string(), "022")?;
+    replace(&places.etcd(), &new.to_yaml())
+}
+
+fn replace(path: &Path, text: &str) -> Result<(), Failure> {
+    let replaced = files::replace_content(path, text.as_bytes());
+    replaced.map_err(|error| Failure::new(format!("cannot write {}", path.display())).because(error))
+}
+
+/// A member's configuration with another address. Comments and all other lines stay.
+fn with_address(text: &str, old: IpAddr, new: IpAddr) -> String {
+    let moved = |line: &str| {
+        let setting = yaml::read(line.trim_start()).ok()?;
+        let (key, value) = setting.as_object()?.iter().next()?;
+        let (host, port) = split_host_port(value.as_str()?, 0)?;
+        let host: IpAddr = host.parse().ok()?;
+        let address = match key.as_str() {
+            "listen" if host == listen_address(old) => listen_address(new),
+            "listen" | "connect_address" if host == old => new,
+            _ => return None,
+        };
+        let setting = yaml::write(&json!({key: join_host_port(&address.to_string(), port)}), false);
+        Some(format!("{}{setting}", &line[..line.len() - line.trim_start().len()]))
+    };
+    text.split_inclusive('\n').map(|line| moved(line).unwrap_or_else(|| line.to_owned())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_addresses_of_this_host_change() {
+        let text = "# 10.0.0.1\nrestapi:\n  listen: 0.0.0.0:8008\n  connect_address: '10.0.0.1:8008'\r\netcd3:\n  \
+                    host: 10.0.0.1:2379\npostgresql:\n    listen: 10.0.0.1:5432\n    connect_address: 10.0.0.10:5432\n";
+        let moved = with_address(text, [10, 0, 0, 1].into(), "fd00::1".parse().unwrap());
+        let expected = json!({
+            "restapi": {"listen": "[::]:8008", "connect_address": "[fd00::1]:8008"},
+            "etcd3": {"host": "10.0.0.1:2379"},
+            "postgresql": {"listen": "[fd00::1]:5432", "connect_address": "10.0.0.10:5432"},
+        });
+        assert!(moved.starts_with("# 10.0.0.1\n"), "{moved}");
+        assert_eq!(yaml::read(&moved).unwrap(), expected);
+    }
+}
