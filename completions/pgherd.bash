@@ -43,6 +43,9 @@ _pgherd() {
             pgherd,replay)
                 cmd="pgherd__subcmd__replay"
                 ;;
+            pgherd,reset)
+                cmd="pgherd__subcmd__reset"
+                ;;
             pgherd,rules)
                 cmd="pgherd__subcmd__rules"
                 ;;
@@ -76,6 +79,9 @@ _pgherd() {
             pgherd__subcmd__help,replay)
                 cmd="pgherd__subcmd__help__subcmd__replay"
                 ;;
+            pgherd__subcmd__help,reset)
+                cmd="pgherd__subcmd__help__subcmd__reset"
+                ;;
             pgherd__subcmd__help,rules)
                 cmd="pgherd__subcmd__help__subcmd__rules"
                 ;;
@@ -89,7 +95,7 @@ _pgherd() {
 
     case "${cmd}" in
         pgherd)
-            opts="-i -p -h -V --validate-config --generate-sample-config --generate-config --spilo-config --dsn --ignore-listen-port --print --help --version container dcs demo init join etcd rules replay guard supervise help"
+            opts="-i -p -h -V --validate-config --generate-sample-config --generate-config --spilo-config --dsn --ignore-listen-port --print --help --version container dcs demo init join reset etcd rules replay guard supervise help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 1 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -225,7 +231,7 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__help)
-            opts="container dcs demo init join etcd rules replay guard supervise help"
+            opts="container dcs demo init join reset etcd rules replay guard supervise help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -351,6 +357,20 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__help__subcmd__replay)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__help__subcmd__reset)
             opts=""
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
@@ -507,6 +527,24 @@ _pgherd() {
                 return 0
             fi
             case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__reset)
+            opts="-y -h --dir --dry-run --yes --force --help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                --dir)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
                 *)
                     COMPREPLY=()
                     ;;

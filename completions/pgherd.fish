@@ -38,6 +38,7 @@ complete -c pgherd -n "__fish_pgherd_needs_command" -a "dcs" -d 'Serve the embed
 complete -c pgherd -n "__fish_pgherd_needs_command" -a "demo" -d 'Start the embedded store and a three-member cluster on this machine'
 complete -c pgherd -n "__fish_pgherd_needs_command" -a "init" -d 'Create a cluster on this host: PostgreSQL, etcd, certificates and passwords'
 complete -c pgherd -n "__fish_pgherd_needs_command" -a "join" -d 'Add this host to a cluster that `pgherd init` has created'
+complete -c pgherd -n "__fish_pgherd_needs_command" -a "reset" -d 'Take from this host what `init` or `join` has set up, to start over'
 complete -c pgherd -n "__fish_pgherd_needs_command" -a "etcd" -d 'Run the etcd server of this host, and keep the number of servers of the cluster right'
 complete -c pgherd -n "__fish_pgherd_needs_command" -a "rules" -d 'Print the rules by which the agent decides, in their order'
 complete -c pgherd -n "__fish_pgherd_needs_command" -a "replay" -d 'Replay the decisions of a journal, and show where this version decides differently'
@@ -62,7 +63,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l pg-version -d 'Ma
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l locale -d 'Locale of the databases; C.UTF-8 by default, which sorts in the same way on every host' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dcs -d 'Use this DCS instead of etcd servers on the members\' hosts: a URL such as etcd3://10.0.0.5:2379, or a YAML file with its section' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l backup -d 'Make backups with pgBackRest in this directory, which all hosts must share' -r -F
-complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l address -d 'Address of this host that the others reach; by default that of the way to other hosts' -r
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l address -d 'Address of this host that the others reach; by default that of the way to other hosts. A host that is set up moves to it' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l name -d 'Name of the member; by default the host name without its domain' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l port -d 'Port of PostgreSQL; 5432 by default' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l api-port -d 'Port of the REST API; 8008 by default' -r
@@ -75,7 +76,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dry-run -d 'Check
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -s h -l help -d 'Print help (see more with \'--help\')'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l token -d 'The token of the invitation; without it, a terminal asks for it' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l token-file -d 'A file with the token' -r -F
-complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l address -d 'Address of this host that the others reach; by default that of the way to other hosts' -r
+complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l address -d 'Address of this host that the others reach; by default that of the way to other hosts. A host that is set up moves to it' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l name -d 'Name of the member; by default the host name without its domain' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l port -d 'Port of PostgreSQL; 5432 by default' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l api-port -d 'Port of the REST API; 8008 by default' -r
@@ -85,6 +86,11 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l dir -d 'Write all
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l witness -d 'Run only etcd on this host, and no PostgreSQL: the third host for two with data, or after `init --witness`'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l dry-run -d 'Check everything and print what would be written'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -s h -l help -d 'Print help (see more with \'--help\')'
+complete -c pgherd -n "__fish_pgherd_using_subcommand reset" -l dir -d 'The directory that `init` or `join` has got with --dir' -r -F
+complete -c pgherd -n "__fish_pgherd_using_subcommand reset" -l dry-run -d 'Only list the files'
+complete -c pgherd -n "__fish_pgherd_using_subcommand reset" -s y -l yes -d 'Do not ask'
+complete -c pgherd -n "__fish_pgherd_using_subcommand reset" -l force -d 'Also while other hosts of the cluster run, which then lack this one'
+complete -c pgherd -n "__fish_pgherd_using_subcommand reset" -s h -l help -d 'Print help (see more with \'--help\')'
 complete -c pgherd -n "__fish_pgherd_using_subcommand etcd" -s h -l help -d 'Print help (see more with \'--help\')'
 complete -c pgherd -n "__fish_pgherd_using_subcommand rules" -l diagram -d 'Print a flow chart in Mermaid syntax instead'
 complete -c pgherd -n "__fish_pgherd_using_subcommand rules" -s h -l help -d 'Print help (see more with \'--help\')'
@@ -95,14 +101,15 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand guard" -l release -d 'Dele
 complete -c pgherd -n "__fish_pgherd_using_subcommand guard" -l renumber -d 'Write the leader key unchanged if it has this revision, print the new one, and exit: the agent is silent' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand guard" -s h -l help -d 'Print help'
 complete -c pgherd -n "__fish_pgherd_using_subcommand supervise" -s h -l help -d 'Print help'
-complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join etcd rules replay guard supervise help" -f -a "container" -d 'Run the agent in a container that is configured by Spilo\'s environment variables'
-complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join etcd rules replay guard supervise help" -f -a "dcs" -d 'Serve the embedded store: one process that speaks etcd\'s v3 API'
-complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join etcd rules replay guard supervise help" -f -a "demo" -d 'Start the embedded store and a three-member cluster on this machine'
-complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join etcd rules replay guard supervise help" -f -a "init" -d 'Create a cluster on this host: PostgreSQL, etcd, certificates and passwords'
-complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join etcd rules replay guard supervise help" -f -a "join" -d 'Add this host to a cluster that `pgherd init` has created'
-complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join etcd rules replay guard supervise help" -f -a "etcd" -d 'Run the etcd server of this host, and keep the number of servers of the cluster right'
-complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join etcd rules replay guard supervise help" -f -a "rules" -d 'Print the rules by which the agent decides, in their order'
-complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join etcd rules replay guard supervise help" -f -a "replay" -d 'Replay the decisions of a journal, and show where this version decides differently'
-complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join etcd rules replay guard supervise help" -f -a "guard" -d 'Stop PostgreSQL when the agent does not renew its lease in time; the agent starts this by itself'
-complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join etcd rules replay guard supervise help" -f -a "supervise" -d 'Run a program that must not outlive the agent; the agent starts this by itself'
-complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join etcd rules replay guard supervise help" -f -a "help" -d 'Print this message or the help of the given subcommand(s)'
+complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join reset etcd rules replay guard supervise help" -f -a "container" -d 'Run the agent in a container that is configured by Spilo\'s environment variables'
+complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join reset etcd rules replay guard supervise help" -f -a "dcs" -d 'Serve the embedded store: one process that speaks etcd\'s v3 API'
+complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join reset etcd rules replay guard supervise help" -f -a "demo" -d 'Start the embedded store and a three-member cluster on this machine'
+complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join reset etcd rules replay guard supervise help" -f -a "init" -d 'Create a cluster on this host: PostgreSQL, etcd, certificates and passwords'
+complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join reset etcd rules replay guard supervise help" -f -a "join" -d 'Add this host to a cluster that `pgherd init` has created'
+complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join reset etcd rules replay guard supervise help" -f -a "reset" -d 'Take from this host what `init` or `join` has set up, to start over'
+complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join reset etcd rules replay guard supervise help" -f -a "etcd" -d 'Run the etcd server of this host, and keep the number of servers of the cluster right'
+complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join reset etcd rules replay guard supervise help" -f -a "rules" -d 'Print the rules by which the agent decides, in their order'
+complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join reset etcd rules replay guard supervise help" -f -a "replay" -d 'Replay the decisions of a journal, and show where this version decides differently'
+complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join reset etcd rules replay guard supervise help" -f -a "guard" -d 'Stop PostgreSQL when the agent does not renew its lease in time; the agent starts this by itself'
+complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join reset etcd rules replay guard supervise help" -f -a "supervise" -d 'Run a program that must not outlive the agent; the agent starts this by itself'
+complete -c pgherd -n "__fish_pgherd_using_subcommand help; and not __fish_seen_subcommand_from container dcs demo init join reset etcd rules replay guard supervise help" -f -a "help" -d 'Print this message or the help of the given subcommand(s)'
