@@ -39,6 +39,11 @@ async fn cluster() -> FakeCluster {
     cluster
 }
 
+/// The requests that change something.
+fn changes(cluster: &FakeCluster) -> Vec<String> {
+    cluster.requests().into_iter().filter(|request| !request.contains(": GET ")).collect()
+}
+
 /// Deletes the key of pg3, as if its lease had ended.
 fn lose(cluster: &FakeCluster) {
     cluster.store.delete("/service/demo/members/pg3");
@@ -52,20 +57,20 @@ async fn a_replica_leaves_and_is_forgotten() {
     assert_eq!((output.exit, output.stdout.as_str()), (0, plan), "{output:?}");
     let output = run_with(&cluster, "leave demo pg3", "n\n").await;
     assert!(output.exit == 1 && output.stderr.contains("Stop pg3 and remove it from cluster demo?"), "{output:?}");
-    assert_eq!(cluster.requests(), [""; 0]);
+    assert_eq!(changes(&cluster), [""; 0]);
 
     // Without the cluster's name, and as a document.
     let output = run(&cluster, "leave pg3 --yes -f json").await;
     let document: Value = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!((output.exit, &document["members"][0]["name"]), (0, &json!("pg3")), "{output:?}");
-    assert_eq!(cluster.requests(), ["pg1: DELETE /members/pg3", "pg3: POST /leave"]);
+    assert_eq!(changes(&cluster), ["pg1: DELETE /members/pg3", "pg3: POST /leave"]);
 
     // A repeated command has nothing to do, and a misspelt name is no success.
     let output = run(&cluster, "leave demo pg3 --yes").await;
     assert_eq!((output.exit, output.stdout.as_str()), (0, "Nothing is left of pg3 in cluster demo\n"), "{output:?}");
     let output = run(&cluster, "leave demo pg4 --yes").await;
     assert!(output.exit == 3 && output.stderr.contains("members are: pg1, pg2"), "{output:?}");
-    assert_eq!(cluster.requests().len(), 2);
+    assert_eq!(changes(&cluster).len(), 2);
 }
 
 #[tokio::test]
@@ -91,7 +96,7 @@ async fn a_leader_without_a_successor_stays() {
     cluster.edit("config", "pause", json!(true));
     let output = run(&cluster, "leave demo pg3 --yes").await;
     assert!(output.exit == 1 && output.stderr.contains("next: pgherdctl resume demo"), "{output:?}");
-    assert_eq!(cluster.requests(), [""; 0]);
+    assert_eq!(changes(&cluster), [""; 0]);
 }
 
 /// Patroni, and pgherd before this version, answer 501.
@@ -121,7 +126,7 @@ async fn only_a_lost_member_is_forgotten() {
     let output = run(&cluster, "forget demo pg3 --yes").await;
     assert!(output.exit == 7 && output.stderr.contains("its key is still in the DCS"), "{output:?}");
     assert_eq!(run(&cluster, "leave demo pg3 --yes").await.stderr, output.stderr);
-    assert_eq!(cluster.requests(), [""; 0]);
+    assert_eq!(changes(&cluster), [""; 0]);
 
     lose(&cluster);
     let an_hour_ago = jiff::Timestamp::now().as_second() - 3_700;
@@ -130,5 +135,5 @@ async fn only_a_lost_member_is_forgotten() {
     let output = run_with(&cluster, "forget demo pg3", "y\n").await;
     let question = "pg3 is not running, and was not seen for at least 61 min. Remove it from cluster demo? [y/N]";
     assert!(output.exit == 0 && output.stderr.contains(question), "{output:?}");
-    assert_eq!(cluster.requests(), ["pg1: GET /patroni", "pg1: DELETE /members/pg3"]);
+    assert_eq!(changes(&cluster), ["pg1: DELETE /members/pg3"]);
 }

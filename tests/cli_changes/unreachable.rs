@@ -19,7 +19,7 @@ use crate::prerequisites::free_port;
 
 /// For each subcommand, the arguments with which `pgherdctl` and `patronictl` read the DCS. A subcommand without a line
 /// here fails the test.
-const COMMANDS: [(&str, &str, &str); 42] = [
+const COMMANDS: [(&str, &str, &str); 43] = [
     ("backup", "list demo", ""),
     ("check", "demo", ""),
     ("clone", "demo new --to-end", ""),
@@ -43,6 +43,7 @@ const COMMANDS: [(&str, &str, &str); 42] = [
     ("op", "list demo", ""),
     ("pause", "demo --wait", "demo --wait"),
     ("promote-cluster", "demo --force", "demo --force"),
+    ("psql", "demo", ""),
     ("query", "demo -c SELECT", "demo -c SELECT"),
     ("recover", "demo --table t --to-end", ""),
     ("reinit", "demo pg2 --force", "demo pg2 --force"),
