@@ -202,6 +202,10 @@ fn the_same_sources_give_the_same_package_and_archive() {
     run(install.env("ZSH_FUNCTIONS", "/usr/share/zsh/vendor-completions"));
     run(Command::new("dpkg-deb").arg("--extract").arg(&package).arg(path("unpacked")));
     run(Command::new("diff").arg("-r").arg(path("installed")).arg(path("unpacked")));
+
+    // So does the RPM, apart from the directory of zsh.
+    let unpack = "mkdir rpm; rpm2archive - <first/pgherd-*.rpm | tar -xzC rpm; diff -r -x zsh unpacked rpm";
+    run(Command::new("bash").args(["-ec", unpack]).current_dir(dir.path()));
 }
 
 #[test]
