@@ -150,6 +150,9 @@ pub struct InitArgs {
     /// Make backups with pgBackRest in this directory, which all hosts must share
     #[arg(long, value_name = "DIR")]
     pub backup: Option<PathBuf>,
+    /// Bring the cluster back from its backups in that directory, after the loss of all its hosts
+    #[arg(long, requires = "backup", conflicts_with_all = ["locale", "pg_version"])]
+    pub restore: bool,
     /// Only start etcd on this host, for a cluster that runs here with another DCS and shall move to servers of its own
     #[arg(long, conflicts_with_all = ["port", "api_port", "data_dir", "pg_version", "locale", "dcs", "backup"])]
     pub witness: bool,

@@ -18,7 +18,9 @@ use tracing::{debug, error, info, warn};
 
 use crate::api::FileStatus;
 use crate::cluster::MemberName;
-use crate::config::dynamic::CACHE_FILE;
+use crate::cluster::upgrade::UPGRADE;
+use crate::config::backup::BACKUP_METHOD;
+use crate::config::dynamic::{CACHE_FILE, PAUSE_UNTIL};
 use crate::config::overlay::{self, MergedConfig, is_consumed};
 use crate::config::pg_environment;
 use crate::config::secret_files::FileSetting;
@@ -158,6 +160,18 @@ impl ConfigFiles {
         let mut copy = cached_dynamic(&local);
         copy.iter_mut().for_each(|document| drop(document.shift_remove(STAMP)));
         copy.or_else(|| local.bootstrap.as_ref().map(|bootstrap| bootstrap.dcs.clone())).unwrap_or_default()
+    }
+
+    /// The copy in data that `bootstrap.method: backup` has restored from this cluster's own stanza, without what only
+    /// held for a time.
+    pub(super) fn restored_dynamic(&self) -> Option<Map<String, Value>> {
+        let local = self.local();
+        let bootstrap = local.bootstrap.as_ref().filter(|bootstrap| bootstrap.method == BACKUP_METHOD)?;
+        let stanza = |section: &Map<String, Value>| Some(section.get("backup")?.get("stanza")?.as_str()?.to_owned());
+        let own = stanza(&local.document).unwrap_or_else(|| local.scope.clone());
+        let mut copy = cached_dynamic(&local).filter(|_| stanza(&bootstrap.section).is_none_or(|it| it == own))?;
+        copy.retain(|key, _| ![STAMP, "pause", PAUSE_UNTIL, UPGRADE, "standby_cluster"].contains(&key.as_str()));
+        Some(copy)
     }
 
     /// Continues the record of what this member has promised in failsafe mode, and returns what is on it.

@@ -252,6 +252,9 @@ impl Executor {
             self.stored_urls = MemberUrls::default();
             self.settings.forget_copy();
         }
+        if *ended == Task::Bootstrap {
+            self.settings.take_restored(&self.ports, &mut self.jobs);
+        }
     }
 
     async fn check_source(&self, upstream: &Upstream) -> Result<(), String> {

@@ -284,8 +284,16 @@ fn create_node(
 /// Tells systemd that the loop works, as `GET /liveness` does. This runs on the loop's thread, so a blocked thread is
 /// noticed, too.
 fn keep_alive(notify: Arc<Notify>, node: Arc<AgentNode>) -> AbortOnDropHandle<()> {
-    let works = move || health::liveness(&node.facts(), Instant::now()).is_success();
-    AbortOnDropHandle::new(spawn::task(async move { notify.keep_alive(works).await }))
+    AbortOnDropHandle::new(spawn::task(async move {
+        let works = || health::liveness(&node.facts(), Instant::now()).is_success();
+        let status = || {
+            let facts = node.facts();
+            let state = facts.state.map_or_else(|| "unknown".to_owned(), |state| state.to_string());
+            let why = facts.report.failure.or(facts.advice).map(|why| format!(": {why}")).unwrap_or_default();
+            format!("{}, {state}{why}", facts.role.as_str())
+        };
+        tokio::join!(notify.keep_alive(works), notify.show_status(status));
+    }))
 }
 
 /// Reloads secrets and certificates when their files change. Ends the agent if one says that this host was removed.

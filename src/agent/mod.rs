@@ -42,7 +42,7 @@ mod postgres_log;
 mod promise;
 mod promise_record;
 mod reload;
-mod replacement;
+pub(crate) mod replacement;
 pub mod replay;
 mod requests;
 mod rest;

@@ -9,7 +9,11 @@ use std::time::Duration;
 use nix::time::{ClockId, clock_gettime};
 use tracing::{debug, warn};
 
+use crate::cluster::printable;
 use crate::config::overlay::EnvVars;
+
+/// Time between two updates of the status.
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The variable with the socket's name. Child processes must not inherit it: systemd expects messages from the agent
 /// only.
@@ -63,6 +67,14 @@ impl Notify {
             }
             // With the whole interval, one late cycle of the loop would be enough for systemd to kill the agent.
             tokio::time::sleep(if is_working { interval } else { interval / 10 }).await;
+        }
+    }
+
+    /// Keeps the line of `systemctl status` up to date. Returns at once if there is no systemd.
+    pub(super) async fn show_status(&self, status: impl Fn() -> String) {
+        while self.socket.is_some() {
+            tokio::time::sleep(STATUS_INTERVAL).await;
+            self.send(&format!("STATUS={}", printable::line(&status())));
         }
     }
 

@@ -81,6 +81,11 @@ pub trait ConfigSource: Send + Sync {
     /// not stored, for example because there are no data yet.
     fn cache_dynamic(&self, dynamic: &Map<String, Value>) -> bool;
 
+    /// The dynamic configuration that came with the data, if they were just restored from a backup of this cluster.
+    fn restored_dynamic(&self) -> Option<Map<String, Value>> {
+        None
+    }
+
     /// Stores the failsafe term of this primary for the next agent. `None` deletes it, because the DCS has answered
     /// again. `false`: a disk does not answer, so this will be done later.
     fn store_failsafe_term(&self, term: Option<&FailsafeTerm>) -> bool;

@@ -128,6 +128,11 @@ impl ConfigSource for ReloadableConfig {
         self.thread.run(FileJob::Copy, store, move |copy| late.lock().copy = copy).flatten().is_some()
     }
 
+    /// Waits for the disk, which has just taken the data. This member does not lead yet.
+    fn restored_dynamic(&self) -> Option<Map<String, Value>> {
+        self.settings.files.restored_dynamic()
+    }
+
     fn store_failsafe_term(&self, term: Option<&FailsafeTerm>) -> bool {
         let (files, term) = (Arc::clone(&self.settings.files), term.cloned());
         self.thread.run(FileJob::FailsafeTerm, move || files.store_failsafe_term(term.as_ref()), |()| {}).is_some()

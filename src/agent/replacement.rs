@@ -18,7 +18,7 @@ const VERSION_LIMIT: Duration = Duration::from_secs(3);
 const RUNNING: &str = "/proc/self/exe";
 
 /// The program file of this agent.
-pub(super) struct AgentProgram {
+pub(crate) struct AgentProgram {
     /// `None`: the system does not tell it.
     path: Option<PathBuf>,
     /// SIGTERM and SIGINT cancel it.
@@ -29,13 +29,13 @@ pub(super) struct AgentProgram {
 }
 
 impl AgentProgram {
-    pub(super) fn new(signalled: &CancellationToken) -> Self {
+    pub(crate) fn new(signalled: &CancellationToken) -> Self {
         let (path, stop) = (std::env::current_exe().ok(), signalled.child_token());
         Self { path, signalled: signalled.clone(), stop, is_requested: AtomicBool::new(false) }
     }
 
     /// The version of the file, if it is another program than the running one and works.
-    pub(super) async fn replaced_version(&self) -> Option<String> {
+    pub(crate) async fn replaced_version(&self) -> Option<String> {
         let file = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
         let is_replaced = file(self.path.as_ref()?)? != file(Path::new(RUNNING))?;
         if is_replaced { self.version().await.ok() } else { None }
@@ -50,7 +50,7 @@ impl AgentProgram {
     }
 
     /// Ends the agent as SIGTERM does, to run the file afterwards. Returns its version.
-    pub(super) async fn restart(&self) -> Result<String, String> {
+    pub(crate) async fn restart(&self) -> Result<String, String> {
         let version = self.version().await?;
         self.is_requested.store(true, Ordering::SeqCst);
         self.stop.cancel();
@@ -58,7 +58,7 @@ impl AgentProgram {
     }
 
     /// The file to run when the agent has ended. A signal in the meantime has priority.
-    pub(super) fn next(&self) -> Option<&Path> {
+    pub(crate) fn next(&self) -> Option<&Path> {
         self.path.as_deref().filter(|_| self.is_requested.load(Ordering::SeqCst) && !self.signalled.is_cancelled())
     }
 }

@@ -60,10 +60,12 @@ impl ServerHealthReader {
         let overridden = query::overridden_parameters(&session).await.unwrap_or_default();
         let changed_collations = query::changed_collations(&session).await.unwrap_or_default();
         let (access_digest, access_errors) = query::access_file(&session).await.ok().unzip();
+        let (loaded, rejected) = query::file_parameters(&session).await.unwrap_or_default();
         drop(session);
         let mut health: ServerHealth = serde_json::from_value(health).map_err(|error| error.to_string())?;
         (health.trusting_rules, health.changed_collations) = (trusting_rules, changed_collations);
         (health.access_digest, health.access_errors) = (access_digest, access_errors.unwrap_or_default());
+        (health.loaded_parameters, health.rejected_parameters) = (loaded, rejected);
         let of_server = |[name, origin, removal]: [String; 3]| SettingOverride {
             setting: format!("postgresql.parameters.{}", name.to_lowercase()),
             origin,

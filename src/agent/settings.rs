@@ -91,6 +91,14 @@ impl Settings {
         self.address_problems = problems;
     }
 
+    /// A cluster that returns from its backups continues with the settings in them, unless the DCS still has some.
+    pub(super) fn take_restored(&mut self, ports: &Ports, jobs: &mut Jobs) {
+        if let Some(document) = ports.config_source.restored_dynamic().filter(|_| self.version.is_none()) {
+            info!("the dynamic configuration is that of the backup, instead of bootstrap.dcs");
+            self.apply(&document, false, ports, jobs);
+        }
+    }
+
     /// The copy was replaced with the other data.
     pub(super) fn forget_copy(&mut self) {
         self.cached_copy = None;

@@ -14,7 +14,7 @@ use crate::config::secret_files::{is_in_unknown_directory, outside_of_unit};
 use crate::config::{Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, yaml};
 use crate::dcs;
 use crate::io::secret_file;
-use crate::postgres::libpq;
+use crate::postgres::{libpq, option_check};
 
 use super::cli::Cli;
 use super::host_probe::HostProbe;
@@ -57,12 +57,14 @@ fn check_document(
 ) -> ValidationReport {
     // Written before the secrets are read, so that it names their files instead.
     let merged = yaml::write(&assembled.document.clone().into(), true);
+    let is_local = is_of_one_machine(&assembled.document);
     let in_words = |finding: &Finding| finding.to_string();
     let mut errors: Vec<String> = read_secrets(&mut assembled, environment).iter().map(in_words).collect();
     let MergedConfig { mut document, origins, findings } = assembled;
     pg_environment::apply(&mut document, environment);
     placeholders(&Value::Object(document.clone()), &mut String::new(), &origins, &mut errors);
-    let problems = schema::check(&document, &HostProbe, strictness);
+    let mut problems = schema::check(&document, &HostProbe, strictness);
+    problems.retain(|problem| !(is_local && problem.path.ends_with(".connect_address")));
     let mut warnings: Vec<String> = findings.iter().map(in_words).collect();
     errors.extend(problems.iter().map(|problem| line(problem, &origins)));
     let misspelt: Vec<String> = schema::misspelt_sections(&document)
@@ -82,6 +84,17 @@ fn check_document(
     let lines = if errors.is_empty() { &mut warnings } else { &mut errors };
     lines.extend(misspelt);
     ValidationReport { errors, warnings, merged }
+}
+
+/// Whether the member listens at 127.0.0.1 only, and publishes that address, as after `pgherd init --dir`. Patroni rejects
+/// that, but cannot run a member whose password is in a file.
+fn is_of_one_machine(document: &serde_json::Map<String, Value>) -> bool {
+    let is_local = |name: &str| {
+        let address = |key: &str| document.get(name)?.get(key)?.as_str().filter(|it| it.starts_with("127.0.0.1:"));
+        address("listen").is_some() && address("listen") == address("connect_address")
+    };
+    let password = document.get("postgresql").and_then(|it| it.pointer("/authentication/superuser/password_file"));
+    is_local("restapi") && is_local("postgresql") && password.is_some()
 }
 
 /// Reports each value of a generated file that the operator has not filled in. `path`: keys joined by dots.
@@ -182,7 +195,7 @@ fn check_local(
         return Err(Finding::error("restapi.ciphers", problem).located(origins));
     }
     let dynamic = local.bootstrap.as_ref().map(|bootstrap| bootstrap.dcs.clone()).unwrap_or_default();
-    let (config, more) = PostgresConfig::build(local, &dynamic)
+    let (config, mut more) = PostgresConfig::build(local, &dynamic)
         .map_err(|error| Finding::error("postgresql", chain(&error.located(origins))))?;
     let (settings, timing) = Dynamic::from_document(&dynamic);
     let connections = connection_check::check_endpoints(local).into_iter().chain(connection_check::check_users(
@@ -190,7 +203,10 @@ fn check_local(
         libpq::agent_environment(),
         false,
     ));
-    let (fatal, connections): (Vec<_>, Vec<_>) = connections.partition(|finding| finding.severity == Severity::Error);
+    let (mut fatal, connections): (Vec<_>, Vec<_>) = connections.partition(|it| it.severity == Severity::Error);
+    for finding in option_check::findings(local.bootstrap.as_ref(), &config) {
+        if finding.severity == Severity::Error { &mut fatal } else { &mut more }.push(finding);
+    }
     // The other warnings are about certificates and keys that are missing.
     let connections = connections.into_iter().filter(|found| has_files || found.path == "postgresql.krbsrvname");
     let weaknesses = recommended::weaknesses(local, &config, &settings);

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::archiving::Archiving;
 use super::commit_wait::Commits;
 use super::copying::CopyProgress;
+use super::faulty_setting::FaultySetting;
 use super::leader_change::LostCommits;
 use super::lsn::Lsn;
 use super::names::SystemId;
@@ -306,6 +307,9 @@ pub struct InstanceState {
     /// For how long before that its commits had waited for standbys, in milliseconds; known after an unplanned stop.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit_wait_ms: Option<u64>,
+    /// The server did not answer just before that stop, so its writes may have ended earlier.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_silent_at_stop: bool,
     /// For how long the server has accepted writes since its agent promoted it, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writable_ms: Option<u64>,
@@ -371,6 +375,9 @@ pub struct InstanceState {
     /// Why the server has ended, did not start or could not be promoted, in its own words.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
+    /// The parameter that `failure` is about.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub faulty_setting: Option<FaultySetting>,
     /// The state of WAL archiving as it was last measured; `None` when the server does not archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archiving: Option<Archiving>,

@@ -13,6 +13,7 @@ pub mod config_change;
 pub mod copying;
 pub mod etcd_state;
 pub mod event;
+pub mod faulty_setting;
 mod instance;
 pub mod leader_change;
 mod lsn;

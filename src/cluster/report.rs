@@ -9,6 +9,7 @@ use super::archiving::Archiving;
 use super::backup::BackupSummary;
 use super::commit_wait::CommitWait;
 use super::copying::CopyProgress;
+use super::faulty_setting::FaultySetting;
 use super::instance::InstanceState;
 
 /// The value of [`MemberReport::fast_failover`] while the leader has witnesses.
@@ -31,6 +32,8 @@ pub struct MemberReport {
     /// Why its server has ended, did not start or could not be promoted, in PostgreSQL's words.
     #[serde(rename = "server_failure")]
     pub failure: Option<String>,
+    /// The parameter that `failure` is about.
+    pub faulty_setting: Option<FaultySetting>,
     /// The progress of the copy that it makes, of another member or from a backup.
     pub copying: Option<CopyProgress>,
     /// The state of the cluster's backups, from the member that makes them.
@@ -60,6 +63,7 @@ impl MemberReport {
         Self {
             turns_away: instance.turns_away.clone(),
             failure: instance.failure.clone(),
+            faulty_setting: instance.faulty_setting.clone(),
             copying: instance.copying,
             archiving: instance.archiving,
             commit_wait: instance.commits.wait.clone(),

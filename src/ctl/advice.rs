@@ -5,10 +5,7 @@ use crate::api::client::PASSWORD_WITHHELD;
 /// What the operator can do next; `None` if nothing obvious helps.
 pub(super) fn next_step(status: u16, body: &str) -> Option<&'static str> {
     const BY_TEXT: [(&str, &str); 22] = [
-        (
-            "could not start again",
-            "correct that cause; `edit-config --undo` takes back the last change of the settings",
-        ),
+        ("could not start again", "correct that with `edit-config`, or in the member's file if it is set there"),
         ("there is no backup yet", "make one with `backup create`, or wait for the first one"),
         ("status unknown", "see `list`: it may still be running"),
         ("no good candidates", "see in `list` which members are running, and which of them have the tag nofailover"),
@@ -43,10 +40,7 @@ pub(super) fn next_step(status: u16, body: &str) -> Option<&'static str> {
 
 /// What helps after a member was not restarted.
 pub(super) fn after_failed_restart(cluster: &str, member: &str) -> String {
-    format!(
-        "pgherdctl explain {cluster} {member} has the reason; pgherdctl edit-config {cluster} --undo takes back the last \
-         change of the settings"
-    )
+    format!("pgherdctl explain {cluster} {member}   (has the reason, and names a wrong setting with its origin)")
 }
 
 fn contains(body: &str, words: &str) -> bool {

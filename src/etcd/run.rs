@@ -67,6 +67,9 @@ pub enum EtcdError {
     /// etcd cannot be started.
     #[error("etcd cannot be started: {0}; {advice}", advice = Software::Etcd.advice())]
     Program(io::Error),
+    /// The new program of pgherd cannot be run.
+    #[error("the new program of pgherd cannot be run: {0}")]
+    OwnProgram(io::Error),
     /// The signal handlers cannot be installed.
     #[error("cannot handle signals: {0}")]
     Signals(io::Error),
@@ -91,9 +94,10 @@ pub async fn run(file: &Path) -> Result<(), EtcdError> {
     tls::install_provider();
     let mut service = Service::new(settings);
     let outcome = tokio::select! {
+        biased;
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
-        outcome = service.work() => outcome,
+        outcome = service.work() => outcome.and_then(|()| service.update.run_new_program()),
     };
     service.notify.send("STOPPING=1\nSTATUS=stopping etcd");
     service.stop().await;
@@ -155,7 +159,7 @@ impl Service {
             asked_generation: None,
             is_forced: false,
             programs: program::ProgramChoice::default(),
-            update: update::Update::default(),
+            update: update::Update::new(),
             started: Instant::now(),
             notify: Notify::new(notify::socket_name(&environment).as_deref()),
             is_ready: false,
@@ -163,7 +167,7 @@ impl Service {
         }
     }
 
-    /// Returns when this host was removed from the cluster.
+    /// Returns when this host was removed from the cluster, or etcd has stopped for a new program of pgherd.
     async fn work(&mut self) -> Result<(), EtcdError> {
         self.find_successor().await?.map_or(Ok(()), |view| self.write_servers(&view))?;
         // With data, etcd starts before a majority is known: the other hosts may be waiting for this server.
@@ -215,6 +219,9 @@ impl Service {
             if let Some(view) = &view {
                 self.lead(view).await;
                 self.update(view).await?;
+            }
+            if self.update.is_due() {
+                return Ok(());
             }
             self.report_ready(view.is_some());
             let is_changing = has_learner || duty != Duty::Run || !self.is_ready;

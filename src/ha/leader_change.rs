@@ -94,7 +94,7 @@ pub(super) fn update(cx: &mut Context<'_>) {
     if cx.other_leader().is_some() {
         (cx.memory.leader_change.may_lack_record, cx.memory.leader_change.from_another) = (false, None);
     }
-    let has_crashed = has_crashed_before_demotion(cx);
+    let (has_crashed, was_silent) = (has_crashed_before_demotion(cx), cx.instance().was_silent_at_stop);
     // A leader that is cut off from its standbys has acknowledged nothing since. An older wait is another outage.
     let waited_ms = cx.instance().commit_wait_ms.unwrap_or(0).min(as_ms(cx.settings().ttl));
     let commits = cx.monitor().map(|monitor| (lacks_standbys(monitor), !monitor.waiting_commits.is_empty()));
@@ -127,6 +127,7 @@ pub(super) fn update(cx: &mut Context<'_>) {
     if let (Some(end), None, Some(down_ms)) = (&mut memory.end, memory.stopped_ms, down_ms) {
         memory.stopped_ms = Some(now.saturating_sub(down_ms));
         end.at_ms = Some(wall_ms.saturating_sub_unsigned(down_ms));
+        end.has_hung |= was_silent;
         end.cause = if has_crashed { Cause::Server } else { end.cause };
     }
 }

@@ -28,7 +28,7 @@ mod inherited;
 pub(super) mod subscriptions;
 
 /// Options of `initdb` that the agent sets itself, or that make no sense here.
-const INITDB_FORBIDDEN: [&str; 5] = ["pgdata", "nosync", "pwfile", "sync-only", "version"];
+pub(super) const INITDB_FORBIDDEN: [&str; 5] = ["pgdata", "nosync", "pwfile", "sync-only", "version"];
 
 /// Keys in the section of a custom method that are not passed to its command as arguments.
 const RESERVED: [&str; 6] =

@@ -11,8 +11,9 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::tags::is_truthy;
 use crate::cluster::{PostgresState, UnfinishedJob, Upstream};
 use crate::config::backup::BACKUP_METHOD;
+use crate::config::places::base_file_name;
 
-use super::conf::write;
+use super::conf::{postgresql, write};
 use super::connection::in_time;
 use super::copy_meter::CopyMeter;
 use super::data_dir_removal::{self, remove_data_dir};
@@ -26,7 +27,7 @@ use super::{ClonePlan, PgError, backup_engine, blocking, major_upgrade, rewind, 
 const BASEBACKUP: &str = "basebackup";
 
 /// Options of `pg_basebackup` that the agent sets itself, or that would not produce a data directory.
-const BASEBACKUP_FORBIDDEN: [&str; 11] = [
+pub(super) const BASEBACKUP_FORBIDDEN: [&str; 11] = [
     "pgdata",
     "format",
     "wal-method",
@@ -408,9 +409,15 @@ async fn run_on_data_dir(installation: &Installation, work: fn(&Path) -> Result<
 /// Restores configuration files that are outside of the data directory and therefore missing in the backup. Every
 /// successful start copies them into the data directory.
 pub(super) fn restore_configuration(installation: &Installation) -> Result<(), PgError> {
-    for path in write::configuration_files(&installation.config()) {
-        let copy = write::copy_of(&path, &installation.data_dir());
-        let restored = match (path.is_file(), copy.is_file()) {
+    let (config, data_dir) = (installation.config(), installation.data_dir());
+    let (config_dir, base) = (Path::new(&config.config_dir), base_file_name(&config.config_base_name));
+    // This host's own `postgresql.conf` becomes the base file at the first start.
+    let main = fs::read(config_dir.join(format!("{}.conf", config.config_base_name)));
+    let is_hosts = |text: Vec<u8>| postgresql::settings_beside_base(&String::from_utf8_lossy(&text), &base).is_none();
+    let has_own = !config_dir.starts_with(&data_dir) && main.is_ok_and(is_hosts);
+    for path in write::configuration_files(&config) {
+        let copy = write::copy_of(&path, &data_dir);
+        let restored = match (path.is_file() || (has_own && path.ends_with(&base)), copy.is_file()) {
             (true, _) => Ok(()),
             (false, true) => fs::copy(&copy, &path).map(drop),
             (false, false) if path.ends_with("pg_ident.conf") => fs::write(&path, ""),

@@ -43,6 +43,14 @@ const TRACK: &str = "pg_stat_statements.track";
 /// A path and the modification time of the file.
 type Stamped = (PathBuf, Option<SystemTime>);
 
+/// How the server was just before an unplanned stop.
+#[derive(Clone, Copy, Default)]
+pub(super) struct BeforeStop {
+    /// For how long its commits had waited for standbys, in milliseconds.
+    pub(super) commit_wait_ms: Option<u64>,
+    pub(super) is_silent: bool,
+}
+
 /// One server on this machine, running or not.
 pub struct Installation {
     config: RwLock<Arc<PostgresConfig>>,
@@ -50,8 +58,7 @@ pub struct Installation {
     /// Since when the server has accepted no writes: it was told to stop, or was found dead. `None`: it runs, or has
     /// not run since this agent started.
     down_since: Mutex<Option<Instant>>,
-    /// For how long its commits had waited for standbys then, in milliseconds.
-    pub(super) commit_wait_ms: Mutex<Option<u64>>,
+    pub(super) before_stop: Mutex<BeforeStop>,
     /// The postmaster last seen.
     pub(super) postmaster: KnownPostmaster,
     /// The settings that the running server listens by. Changed settings apply from its next start.
@@ -78,7 +85,7 @@ impl Installation {
             config: RwLock::new(config),
             state: Mutex::new((PostgresState::Stopped, Instant::now())),
             down_since: Mutex::new(None),
-            commit_wait_ms: Mutex::new(None),
+            before_stop: Mutex::default(),
             postmaster: KnownPostmaster::default(),
             address: RwLock::new(None),
             private_socket: RwLock::new(None),
@@ -134,7 +141,7 @@ impl Installation {
             |state| matches!(state, PostgresState::Running | PostgresState::Stopping | PostgresState::Restarting);
         if state == PostgresState::Running {
             *self.down_since.lock() = None;
-            *self.commit_wait_ms.lock() = None;
+            *self.before_stop.lock() = BeforeStop::default();
         } else if may_serve(held.0) && !may_serve(state) {
             self.begin_downtime();
         }

@@ -32,6 +32,7 @@ pub mod libpq;
 pub mod major_upgrade;
 mod mounts;
 mod new_access;
+pub mod option_check;
 pub mod orphans;
 mod pgbackrest;
 pub mod pgpass;

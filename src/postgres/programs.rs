@@ -427,6 +427,7 @@ pub fn options(tool: &str, configured: &Value, forbidden: &[&str]) -> (Vec<Strin
         }
     };
     let mut wrong = Vec::new();
+    ignored_options(tool, configured).iter().for_each(|text| tracing::warn!("{text}"));
     match configured {
         Value::Null => {}
         Value::Object(map) => {
@@ -445,7 +446,7 @@ pub fn options(tool: &str, configured: &Value, forbidden: &[&str]) -> (Vec<Strin
                         }
                         _ => wrong.push(format!(
                             "Error when parsing {tool} key-value option {item}: only one key-value is allowed and \
-                             value should be a string"
+                             value should be a string; an option without a value is only its name"
                         )),
                     },
                     _ => wrong.push(format!(
@@ -459,6 +460,12 @@ pub fn options(tool: &str, configured: &Value, forbidden: &[&str]) -> (Vec<Strin
     }
     refused.extend(wrong);
     (args, refused)
+}
+
+/// A sentence for each option in a map that [`options`] leaves out, because it has no value.
+pub fn ignored_options(tool: &str, configured: &Value) -> Vec<String> {
+    let names = configured.as_object().into_iter().flatten().filter(|(_, value)| value.is_null());
+    names.map(|(name, _)| format!("the option {name} of {tool} is ignored; to set it, write `{name}: true`")).collect()
 }
 
 /// Removes shell quotes. A value that is not properly quoted stays as it is.

@@ -450,6 +450,34 @@ pub async fn access_file(client: &Client) -> Result<(String, Vec<String>), Error
     Ok((row.try_get(0)?, row.try_get(1)?))
 }
 
+/// The value and the file of each parameter, by its name.
+pub type FileParameters = BTreeMap<String, (String, String)>;
+
+/// Returns the parameters of `postgresql.conf` if the server has loaded that file, and those in any file that it rejects.
+pub async fn file_parameters(client: &Client) -> Result<(Option<BTreeMap<String, String>>, FileParameters), Error> {
+    const IS_LOADED: &str = "SELECT WHERE pg_catalog.pg_conf_load_time() >= \
+         (pg_catalog.pg_stat_file(pg_catalog.current_setting('config_file'))).modification";
+    // A change that needs a restart has the same error as a wrong value, and a removed parameter has no value.
+    const QUERY: &str = "SELECT pg_catalog.lower(f.name), f.setting, f.sourcefile, \
+           f.sourcefile = pg_catalog.current_setting('config_file'), \
+           f.error IS NOT NULL AND NOT EXISTS (SELECT FROM pg_catalog.pg_settings s \
+             WHERE pg_catalog.lower(s.name) = pg_catalog.lower(f.name) AND s.context = 'postmaster') \
+         FROM pg_catalog.pg_file_settings f \
+         WHERE f.setting IS NOT NULL AND f.sourcefile IS NOT NULL AND f.name NOT LIKE '%conninfo' ORDER BY f.seqno";
+    let (mut loaded, mut rejected) = (BTreeMap::new(), BTreeMap::new());
+    for row in client.query_typed(QUERY, &[]).await? {
+        let (name, value): (String, String) = (row.try_get(0)?, row.try_get(1)?);
+        if row.try_get(4)? {
+            rejected.insert(name.clone(), (value.clone(), row.try_get(2)?));
+        }
+        if row.try_get(3)? {
+            loaded.insert(name, value);
+        }
+    }
+    let is_loaded = !client.query_typed(IS_LOADED, &[]).await?.is_empty();
+    Ok((is_loaded.then_some(loaded), rejected))
+}
+
 /// Returns the databases whose default collation has another version now. PostgreSQL records it from 15 on.
 pub async fn changed_collations(client: &Client) -> Result<Vec<String>, Error> {
     const IS_RECORDED: &str = "SELECT WHERE pg_catalog.current_setting('server_version_num')::int >= 150000";

@@ -50,7 +50,7 @@ const SHORTAGES: [&str; 4] =
     ["No space left on device", "Disk quota exceeded", "Cannot allocate memory", "Too many open files"];
 
 /// Options of `pg_rewind` that the agent sets itself, or that make no sense here.
-const FORBIDDEN: [&str; 10] = [
+pub(super) const FORBIDDEN: [&str; 10] = [
     "target-pgdata",
     "source-pgdata",
     "source-server",

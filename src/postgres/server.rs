@@ -40,6 +40,7 @@ use tokio_postgres::Client;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::cluster::faulty_setting::FaultySetting;
 use crate::cluster::{
     Archiving, ControlData, HistoryLine, InstanceState, Lsn, PendingValue, PostgresState, Role, SlotCopyUpdate,
     Timeline, UnfinishedJob, Upstream, WalOnDisk,
@@ -172,6 +173,7 @@ struct ServerFacts {
     obstacle: Option<Obstacle>,
     /// Why the server has ended, did not start, or receives no WAL.
     failure: Option<String>,
+    faulty_setting: Option<FaultySetting>,
     /// Which of the server's file systems has no space left.
     full_disk: Option<String>,
 }

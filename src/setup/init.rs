@@ -9,7 +9,7 @@ use crate::api::invitation::Authority;
 use crate::cluster::operations::invitations::{USUAL_SECONDS, USUAL_USES};
 use crate::cluster::{Operation, Operations};
 use crate::config::LocalConfig;
-use crate::config::backup::shell_quote;
+use crate::config::backup::{BACKUP_METHOD, shell_quote};
 use crate::config::generate::{allow_usual_locks, map_at};
 use crate::config::new_member::{
     ETCD_SETTINGS, PASSWORDS, WITNESS_SETTINGS, add_backups, inherit, new_member, replace_dcs,
@@ -23,6 +23,7 @@ use crate::io::random;
 use crate::io::stop_request::StopRequest;
 use crate::postgres::version;
 
+use super::backups::Backups;
 use super::debian::DebianServer;
 use super::existing_server::ExistingServer;
 use super::files::{Access, Writer};
@@ -97,6 +98,7 @@ fn check_repeated(args: &InitArgs, local: &LocalConfig, places: &Places) -> Resu
             "see: pgherdctl upgrade --help".to_owned(),
         ),
         ("--locale", args.locale.is_some() && args.locale.as_deref() != locale, format!("start over: {reset}")),
+        ("--restore", args.restore && document["bootstrap"]["method"] != BACKUP_METHOD, format!("start over: {reset}")),
     ];
     let Some((option, _, way)) = options.into_iter().find(|(_, differs, _)| *differs) else { return Ok(()) };
     let text = format!("this host is set up without this {option}; leave the option out, or {way}");
@@ -174,12 +176,11 @@ async fn write(args: &InitArgs, places: &Places, writer: &Writer) -> Result<(), 
         None => etcd::check_program(&[], &places.tls()).await.map(|()| None).map_err(Failure::new)?,
     };
     let repository = args.backup.as_deref().map(|directory| repository(directory, writer)).transpose()?;
-    let FirstMember { host, programs, data_dir, server, unused } = FirstMember::find(args, places, writer)?;
-    if let Some(repository) = &repository {
-        let info = repository.join("backup").join(&args.cluster).join("backup.info");
-        let info = output(writer.command(Path::new("cat")).arg(info), "").unwrap_or_default();
-        leftovers::check_backups(repository, &args.cluster, &info, peers::system_id(&data_dir))?;
-    }
+    let backups = repository.as_deref().map(|repository| Backups::read(repository, &args.cluster, writer));
+    let restored = backups.as_ref().filter(|_| args.restore).map(Backups::major).transpose()?;
+    let FirstMember { host, programs, data_dir, server, unused } =
+        FirstMember::find(args, restored.or(args.pg_version), places, writer)?;
+    backups.iter().filter(|_| !args.restore).try_for_each(|it| it.check_owner(peers::system_id(&data_dir)))?;
     introduce(&host, dcs.is_none(), programs.major, &data_dir);
     server.iter().try_for_each(|server| server.confirm(args.yes))?;
     unused.iter().try_for_each(|server| server.give_way(writer))?;
@@ -221,13 +222,17 @@ struct FirstMember<'a> {
 }
 
 impl<'a> FirstMember<'a> {
-    fn find(args: &InitArgs, places: &Places, writer: &'a Writer) -> Result<Self, Failure> {
+    fn find(args: &InitArgs, major: Option<u32>, places: &Places, writer: &'a Writer) -> Result<Self, Failure> {
         let kind = if args.dcs.is_some() { HostKind::Member } else { HostKind::Both };
         let named = args.host.data_dir.as_deref().map(std::path::absolute).transpose();
         let named = named.map_err(|error| Failure::new("--data-dir is no usable path").because(error))?;
         let server = named.as_deref().map(|dir| ExistingServer::find(dir, writer)).transpose()?.flatten();
         if let (Some(server), Some(data_dir)) = (server, named.clone()) {
             let programs = server.programs.clone();
+            if args.restore {
+                let text = format!("--restore needs an empty directory, and {} has a server", data_dir.display());
+                return Err(Failure::new(text).of_kind(FailureKind::Usage));
+            }
             if args.locale.is_some() || args.pg_version.is_some_and(|major| major != programs.major) {
                 let text = "an existing server keeps its locale and version; leave out --locale and --pg-version";
                 return Err(Failure::new(text).of_kind(FailureKind::Usage));
@@ -236,7 +241,7 @@ impl<'a> FirstMember<'a> {
             let host = Host::choose(&options, None, kind, server.is_running.then_some(server.port))?;
             return Ok(Self { host, programs, data_dir, server: Some(server), unused: None });
         }
-        let programs = Programs::find(args.pg_version)?;
+        let programs = Programs::find(major)?;
         let data_dir = named.unwrap_or_else(|| places.data(&args.cluster, programs.major));
         if std::fs::read_dir(&data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
             let dir = data_dir.display();
@@ -258,6 +263,9 @@ fn adapt_new_server(document: &mut Map<String, Value>, args: &InitArgs) {
         rules
             .into_iter()
             .for_each(|rules| rules.retain(|rule| !rule.as_str().is_some_and(|rule| rule.ends_with(" peer"))));
+    }
+    if args.restore {
+        map_at(document, &["bootstrap"]).insert("method".to_owned(), BACKUP_METHOD.into());
     }
     if let Some(locale) = &args.locale {
         let initdb = map_at(document, &["bootstrap"]).get_mut("initdb").and_then(Value::as_array_mut);

@@ -1,6 +1,4 @@
-//! Files of an earlier cluster on this host, or in the directory of the backups. A new cluster must not mix with them.
-
-use std::path::Path;
+//! Files of an earlier cluster on this host. A new cluster must not mix with them.
 
 use crate::api::invitation::Invitation;
 use crate::io::failure::Failure;
@@ -36,25 +34,6 @@ pub(super) fn check_without_ca(places: &Places) -> Result<(), Failure> {
     )))
 }
 
-/// Refuses a repository with backups of a cluster of this name, unless they are those of the server with `system_id`.
-/// `info`: the file `backup.info` of that stanza.
-pub(super) fn check_backups(
-    repository: &Path,
-    cluster: &str,
-    info: &str,
-    system_id: Option<u64>,
-) -> Result<(), Failure> {
-    let owner = info.lines().find_map(|line| line.strip_prefix("db-system-id="));
-    if owner.is_none_or(|owner| system_id.is_some_and(|id| id.to_string() == owner.trim())) {
-        return Ok(());
-    }
-    Err(Failure::new(format!(
-        "{} has backups of another cluster {cluster}, so no new one is created beside them. Choose another name or \
-         directory. To bring that cluster back, see \"Create a new cluster from a backup\" in the guide",
-        repository.display()
-    )))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -73,16 +52,6 @@ mod tests {
             assert!(check_without_ca(&places).unwrap_err().to_string().contains("pgherd reset --dir /"), "{file}");
             write("tls/ca.pem");
             assert!(check_without_ca(&places).is_ok(), "{file}: an interrupted call continues");
-        }
-    }
-
-    #[test]
-    fn only_the_server_of_the_backups_may_use_their_stanza() {
-        let info = "[db]\ndb-id=1\ndb-system-id=7\n";
-        for (info, system_id, is_accepted) in
-            [("", None, true), (info, Some(7), true), (info, Some(8), false), (info, None, false)]
-        {
-            assert_eq!(check_backups(Path::new("/b"), "demo", info, system_id).is_ok(), is_accepted, "{system_id:?}");
         }
     }
 }

@@ -2,6 +2,7 @@
 //! and start its programs. Every step is recognised by the files that it leaves, so that the same command continues
 //! after a failure. `pgherd reset` sets these files aside.
 
+mod backups;
 mod debian;
 mod existing_server;
 mod external_dcs;
@@ -112,7 +113,7 @@ fn write_identity(writer: &Writer, places: &Places, host: &Host) -> Result<(), F
 fn write_member(writer: &Writer, places: &Places, cluster: &str, document: &Map<String, Value>) -> Result<(), Failure> {
     let path = places.member(cluster);
     let text = format!(
-        "{HEADING} {cluster}. `pgherd --validate-config {}` checks changes.\n{}\n",
+        "{HEADING} {cluster}. `pgherd --validate-config -i {}` checks changes.\n{}\n",
         path.display(),
         layout(document)
     );

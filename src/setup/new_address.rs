@@ -33,7 +33,8 @@ const ETCD_PATIENCE: Duration = Duration::from_secs(40);
 pub(super) async fn follow(args: &HostArgs, places: &Places, writer: &Writer) -> Result<bool, Failure> {
     let members = places.members().iter().map(|cluster| written(places, cluster)).collect::<Result<Vec<_>, _>>()?;
     let etcd = EtcdSettings::read(&places.etcd()).ok();
-    let of_members = members.iter().filter_map(|local| Host::configured(local, places));
+    // A `connect_address` may be that of a router, so only etcd's shows that the host has lost its address.
+    let of_members = members.iter().filter(|_| args.address.is_some()).filter_map(|it| Host::configured(it, places));
     let mut known =
         etcd.iter().map(|it| (it.name.clone(), it.address)).chain(of_members.map(|it| (it.name, it.address)));
     let Some((name, old)) = known.find(|(_, old)| args.address.map_or(!is_own(*old), |new| new != *old)) else {

@@ -211,8 +211,8 @@ fn scheduled(view: &MembersView, limits: &CheckLimits) -> HealthFinding {
 
 /// `None` if no member reports the state of its archive.
 fn archive(view: &MembersView, now: i64) -> Option<HealthFinding> {
-    let archiving =
-        checked(view).filter_map(|row| row.report.archiving).max_by_key(|archiving| archiving.ready_segments)?;
+    let reports = checked(view).filter_map(|row| Some((&row.name, row.report.archiving?)));
+    let (member, archiving) = reports.max_by_key(|(_, archiving)| archiving.ready_segments)?;
     let found = problems(view, Topic::Archive);
     let waiting = archiving.ready_segments;
     let is_urgent = archiving.full_in_seconds.is_some_and(|seconds| seconds < CRITICAL_SECONDS_UNTIL_FULL);
@@ -228,8 +228,7 @@ fn archive(view: &MembersView, now: i64) -> Option<HealthFinding> {
         }
         (false, _) => HealthFinding::new("archive", Severity::Warning, found.join("; ")),
     };
-    let next = format!("pgherdctl incident {} --since 10min; PostgreSQL's log says why archiving fails", view.cluster);
-    Some(finding.value(waiting as f64).next(next))
+    Some(finding.value(waiting as f64).next(view.archive_advice(member)))
 }
 
 /// `None` if no agent makes backups.

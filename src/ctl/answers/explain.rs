@@ -1,7 +1,7 @@
 //! The explanations of `explain`: the state of a cluster or a member, and the reasons for it. Whether a member could
 //! lead follows from the rules that the agents use ([`crate::ha::forecast`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::{ClusterView, Event, EventKind, Member, MemberName, Operations, PeerAnswer, event};
 use crate::config::Dynamic;
@@ -15,6 +15,8 @@ use crate::ha::forecast::{ForecastInput, MemberForecast};
 use super::forecast::{advice, is_guarded, server_problem, succession};
 use super::requirements::{has_promised, requirements};
 use super::{all_of, any_of};
+
+mod repairs;
 
 /// The beginning of the warning in which an agent says why its standby receives no WAL.
 const NO_STREAM: &str = "No WAL has come from";
@@ -119,6 +121,8 @@ pub fn explain(survey: &Survey, question: &Question, decisions: &BTreeMap<String
         explanation.next.retain(|step| !commits.next.iter().any(|remedy| remedy.ends_with(step)));
         explanation.next.splice(..0, commits.next.iter().filter(|step| !step.ends_with(&this)).cloned());
     }
+    let mut said = BTreeSet::new();
+    explanation.next.retain(|step| said.insert(step.clone()));
     explanation
 }
 
@@ -183,18 +187,14 @@ impl Facts<'_> {
             let ttl = self.survey.settings.ttl.as_secs();
             explanation.reasons.push(format!("its REST API: {why}"));
             explanation.reasons.push(format!("if its agent has failed, its lease ends within {ttl} s"));
-            explanation.next.push(format!("pgherdctl explain {cluster} {leader}"));
         } else if problem.is_some() {
             let failure = self.row(leader).and_then(|row| row.report.failure.as_ref());
             explanation.reasons.extend(failure.map(|why| format!("PostgreSQL says: {why}")));
             let is_full = self.row(leader).is_some_and(|row| row.full_disk().is_some());
-            if is_full {
-                explanation.next.push(format!("free space on {leader}; writes then go on by themselves"));
-            } else {
-                explanation.reasons.extend(self.decision(leader));
-            }
-            explanation.next.push(format!("pgherdctl explain {cluster} {leader}"));
+            explanation.reasons.extend(self.decision(leader).filter(|_| !is_full));
         }
+        explanation.next.extend(self.repairs(leader));
+        explanation.next.extend(problem.map(|_| format!("pgherdctl explain {cluster} {leader}")));
         let streams = self.members.rows().filter(|row| !row.role.is_leader() && row.state == "streaming");
         let streams: Vec<&str> = streams.map(|row| row.name.as_str()).collect();
         if !streams.is_empty() {
@@ -210,15 +210,20 @@ impl Facts<'_> {
         let is_said = |problem: &String| states.iter().any(|state| !state.is_empty() && problem.starts_with(state));
         for problem in members.problems().into_iter().filter(|problem| !is_said(&problem.text)) {
             if let Some(member) = problem.member.filter(|member| leader != member.as_str()) {
+                explanation.next.extend(self.repairs(&member));
                 explanation.next.push(format!("pgherdctl explain {cluster} {member}"));
             }
             explanation.reasons.push(problem.text);
+        }
+        for row in members.rows() {
+            let Some(reason) = self.replay_reason(row) else { continue };
+            explanation.reasons.push(reason);
+            explanation.next.extend(self.repairs(&row.name));
         }
         explanation.reasons.extend(members.missing_texts());
         explanation
             .next
             .extend(members.parts.iter().flat_map(Part::expected).map(|name| members.advice_for_missing(name)));
-        explanation.next.dedup();
     }
 
     /// The cluster as `list` shows it, in which members that do not answer are called so. If none answers, the reason
@@ -287,6 +292,7 @@ impl Facts<'_> {
             explanation.next.push(format!("pgherdctl upgrade {cluster} --back   (continues with the old version)"));
         } else if self.next.is_empty() {
             explanation.answer = format!("cluster {cluster} has no leader, and no member can take over by itself");
+            explanation.next.extend(self.members.rows().flat_map(|row| self.repairs(&row.name)));
             explanation.next.extend(self.way_out());
         } else {
             explanation.answer =
@@ -420,10 +426,7 @@ impl Facts<'_> {
         explanation.answer = self.member_state(row, lag);
         let reasons = &mut explanation.reasons;
         match (self.survey.statuses.get(name), self.survey.view.member(name).is_some_and(Member::runs_pgherd)) {
-            (Some(Err(why)), _) => {
-                reasons.push(format!("its agent does not answer: {why}"));
-                explanation.next.push(format!("see whether the agent of {name} runs, and start it"));
-            }
+            (Some(Err(why)), _) => reasons.push(format!("its agent does not answer: {why}")),
             (None, _) => reasons.push("its agent publishes no address of its REST API".to_owned()),
             (Some(Ok(_)), true) => reasons.extend(self.decision(name).filter(|_| !row.serves())),
             (Some(Ok(_)), false) if !row.serves() => {
@@ -432,28 +435,14 @@ impl Facts<'_> {
             _ => {}
         }
         reasons.extend(reported_reasons(row));
+        reasons.extend(self.replay_reason(row));
         let next = &mut explanation.next;
-        if row.is_pending_restart && row.serves() {
-            next.push(format!("pgherdctl restart {cluster} {name}"));
-        }
-        if row.report.failure.is_some() && !row.serves() {
-            next.push(format!(
-                "correct that cause; if a setting is wrong: pgherdctl edit-config {cluster} --undo   (takes back the last \
-                 change)"
-            ));
-        }
+        next.extend(self.repairs(name));
         if let Some(since) = row.report.connecting_since.filter(|_| row.report.failure.is_none()) {
             let minutes = self.now.saturating_sub(since) / 60 + 1;
             next.push(format!(
                 "pgherdctl events {cluster} --since {minutes}min   (a warning of {name} has the reason)"
             ));
-        }
-        if self.survey.settings.pause && row.state == "stopped" {
-            next.push(format!("pgherdctl resume {cluster}   (in maintenance mode, no agent starts a server)"));
-        }
-        let needs_reinit = self.decisions.get(name).is_some_and(|reason| reason.contains("reinitialize"));
-        if needs_reinit && !row.serves() {
-            next.push(format!("pgherdctl reinit {cluster} {name}   (deletes its data and copies the leader's)"));
         }
         match self.chances.get(name) {
             Some(MemberForecast::Unfit(why)) if explanation.answer.ends_with(why.as_str()) => {}

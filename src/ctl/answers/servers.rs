@@ -52,7 +52,7 @@ pub fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFinding> 
     findings.extend(watchdogs(survey, &known));
     findings.extend(old_data(survey, &known));
     findings.extend(collations(&known));
-    findings.extend(wrong_access_rules(cluster, reports));
+    findings.extend(rejected_settings(cluster, reports));
     findings.extend(unconfirmed_commits(survey, &known));
     findings
 }
@@ -72,6 +72,33 @@ fn missing(survey: &Survey, reports: &ServerReports) -> Option<HealthFinding> {
         let text = format!("clock, settings, WAL and checksums are not known of {}", all_of(&all));
         HealthFinding::new("servers", Severity::Unknown, text).next("check these members yourself")
     })
+}
+
+/// Reports a setting with which a server would not start again; `None` if none is known.
+pub fn rejected_settings(cluster: &str, reports: &ServerReports) -> Option<HealthFinding> {
+    wrong_access_rules(cluster, reports).or_else(|| wrong_parameters(cluster, reports, |_| true))
+}
+
+/// Reports the first of the `selected` parameters that a server rejects; `None` if none is known.
+pub fn wrong_parameters(
+    cluster: &str,
+    reports: &ServerReports,
+    selected: impl Fn(&str) -> bool,
+) -> Option<HealthFinding> {
+    let known = || reports.iter().filter_map(|(name, report)| Some((name.as_str(), &report.as_ref().ok()?.health)));
+    let mut all = known().flat_map(|(_, health)| health.rejected_parameters.iter().map(move |one| (health, one)));
+    let (health, (name, (value, file))) = all.find(|(_, (name, _))| selected(name))?;
+    let members = known().filter(|(_, health)| health.rejected_parameters.contains_key(name));
+    let members = all_of(&members.map(|(member, _)| member).collect::<Vec<_>>());
+    let text = format!("PostgreSQL of {members} rejects {name} = '{value}', and would not start with it");
+    let own = health.overrides.iter().find(|it| it.setting.strip_prefix("postgresql.parameters.") == Some(name));
+    let is_agents = health.loaded_parameters.as_ref().is_none_or(|loaded| loaded.get(name) == Some(value));
+    let next = match own.filter(|it| it.removal.is_none()) {
+        _ if !is_agents => format!("correct it in {file}"),
+        Some(own) => format!("correct it in {}, and run: pgherdctl reload {cluster}", own.origin),
+        None => format!("correct it; if it was the last change: pgherdctl edit-config {cluster} --undo"),
+    };
+    Some(HealthFinding::new("settings", Severity::Critical, text).next(next))
 }
 
 /// Reports the first error in a `pg_hba.conf`; `None` if none is known.

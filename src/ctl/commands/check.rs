@@ -139,7 +139,7 @@ async fn of_servers(
     let view = context.load(cluster, context.default_group(None)).await?;
     let reports = gather::server_health::ask(context, &view).await?;
     let consumers = Consumers::of(&view, &reports).map(|consumers| consumers.finding(&view));
-    let settings = servers::wrong_access_rules(cluster, &reports).or_else(|| servers::different_settings(&reports));
+    let settings = servers::rejected_settings(cluster, &reports).or_else(|| servers::different_settings(&reports));
     Ok(settings.into_iter().chain(consumers).collect())
 }
 

@@ -20,8 +20,8 @@ use crate::ctl::ui::questions::EditedAnswer;
 use crate::ctl::view::{Demand, Groups};
 use crate::ctl::{Context, CtlError, Exit, pager};
 
-mod access_rules;
 pub(in crate::ctl) mod editor;
+mod in_force;
 mod lockout;
 mod undo;
 
@@ -114,7 +114,7 @@ pub(super) async fn run(context: &Context<'_>, args: &EditConfigArgs) -> Result<
         change = match editing.review(&change).await? {
             Verdict::Store => {
                 let store = Box::pin(store(context, name, groups, &key, &change));
-                return access_rules::verified(context, (name, &cluster), &change, store).await;
+                return in_force::verified(context, (name, &cluster), &change, store).await;
             }
             Verdict::Edit => editing.edit(change).await?,
             Verdict::End(exit) => return Ok(exit),

@@ -1,6 +1,7 @@
 //! `roll`: restarts PostgreSQL wherever that is necessary, one member after the other, with one switchover.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::ToSocketAddrs as _;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
@@ -30,6 +31,7 @@ use crate::ctl::time_span::time_limit;
 use crate::ctl::view::{ClusterTiming, Groups, Mode, RoleFilter, ServerReport, Survey, find, is_plain_host};
 use crate::ctl::waiter::Look;
 use crate::ctl::{Context, CtlError, Exit};
+use crate::io::interfaces::is_own;
 
 /// After this time, the command says for whom it waits.
 const SILENCE: Duration = Duration::from_secs(5);
@@ -105,11 +107,24 @@ pub(super) async fn run(context: &Context<'_>, args: &RollArgs) -> Result<Exit, 
         installed: BTreeMap::new(),
         new_agents: BTreeMap::new(),
         in_progress: None,
+        own_host: args.reboot.as_ref().and_then(|_| own_member(&view)),
         began: Instant::now(),
         session,
     };
     roll.read_installed(&view).await?;
     if roll.confirm().await? { roll.run().await } else { Ok(Exit::Done) }
+}
+
+/// The only member on this host, if others run elsewhere.
+fn own_member(view: &ClusterView) -> Option<MemberName> {
+    let is_here = |member: &&Member| {
+        let addresses = member.address().and_then(|(host, _)| (host.as_str(), 0).to_socket_addrs().ok());
+        addresses.into_iter().flatten().any(|address| is_own(address.ip()))
+    };
+    match view.members.iter().filter(is_here).collect::<Vec<_>>()[..] {
+        [own] if view.members.len() > 1 => Some(own.name.clone()),
+        _ => None,
+    }
 }
 
 struct Roll<'a> {
@@ -126,6 +141,8 @@ struct Roll<'a> {
     new_agents: BTreeMap<MemberName, String>,
     /// The member that was restarted last, until all members work again.
     in_progress: Option<MemberName>,
+    /// The member whose reboot ends this command.
+    own_host: Option<MemberName>,
     began: Instant,
 }
 
@@ -140,6 +157,7 @@ impl Roll<'_> {
             installed: &self.installed,
             new_agents: &self.new_agents,
             candidate: self.args.candidate.as_deref(),
+            own_host: self.own_host.as_ref(),
             elapsed: self.began.elapsed(),
         }
     }
@@ -190,7 +208,18 @@ impl Roll<'_> {
         // Fails before anything has changed if a PgBouncer cannot be paused.
         let poolers = self.args.poolers.addresses(&survey.view);
         Poolers::find(self.context, session, &survey.view, &poolers).await?;
-        let order = state.outline().join(", ");
+        let steps = state.outline();
+        if let Some(own) = self.own_host.as_ref().filter(|own| self.selected.contains(*own)) {
+            let rest =
+                steps.iter().skip_while(|step| own != step.as_str()).skip(1).filter(|step| *step != "switchover");
+            let next = match rest.cloned().collect::<Vec<_>>().join(" ").as_str() {
+                "" => format!("pgherdctl wait {cluster} --for healthy"),
+                rest => format!("repeat it for the rest, as `pgherdctl roll {cluster} {rest} --reboot …`"),
+            };
+            session
+                .message(&format!("This command ends with the reboot of {own}, its own host. After that: {next}"))?;
+        }
+        let order = steps.join(", ");
         if self.context.extended.dry_run {
             session.result(&format!("Would restart one after the other: {order}"))?;
             return Ok(false);
@@ -391,7 +420,7 @@ impl Roll<'_> {
         self.note(survey, leader, 0);
         let options = HandoverOptions {
             leader: Some(leader.to_string()),
-            candidate: self.args.candidate.clone(),
+            candidate: self.state(survey).successor().map(str::to_owned),
             scheduled: None,
         };
         let session = ClusterSession::new(self.context, self.session.cluster, self.session.groups())?;

@@ -16,6 +16,7 @@ use crate::ctl::view::{
     server_version,
 };
 
+use super::switchover::candidates;
 use super::targets::listed;
 
 /// Maximum number of restarts of one member. What still needs a restart then is not solved by restarts.
@@ -52,6 +53,8 @@ pub(crate) struct RollState<'a> {
     pub new_agents: &'a BTreeMap<MemberName, String>,
     /// The next leader. It is restarted last of all replicas, so that its cache is warm.
     pub candidate: Option<&'a str>,
+    /// The member on this host, if its restart ends the command. It is the last of all, so it never becomes the leader.
+    pub own_host: Option<&'a MemberName>,
     /// Time since the beginning of the command.
     pub elapsed: Duration,
 }
@@ -79,7 +82,7 @@ impl<'a> RollState<'a> {
         if let Some(why) = self.obstacle() {
             return RollStep::Wait(why);
         }
-        let replica = self.replicas().into_iter().find(|name| self.needs_restart(name));
+        let replica = self.replicas_to_restart().into_iter().find(|name| !self.follows_leader(name));
         let Some(name) = replica.or_else(|| self.leader_to_restart()) else { return RollStep::Finished };
         if self.restarted.get(name).is_some_and(|done| done.count >= MAX_RESTARTS) {
             return RollStep::GiveUp(name.clone());
@@ -93,7 +96,9 @@ impl<'a> RollState<'a> {
 
     /// The steps as they are expected now, in words: `node2`, `switchover`, `node1`.
     pub(crate) fn outline(&self) -> Vec<String> {
-        let mut steps: Vec<String> = self.replicas_to_restart().into_iter().map(ToString::to_string).collect();
+        let (last, first): (Vec<_>, Vec<_>) =
+            self.replicas_to_restart().into_iter().partition(|name| self.follows_leader(name));
+        let mut steps: Vec<String> = first.into_iter().map(ToString::to_string).collect();
         let Some(leader) = self.leader_to_restart() else { return steps };
         if self.restarts_in_place(leader) {
             steps.push(leader.to_string());
@@ -103,10 +108,26 @@ impl<'a> RollState<'a> {
             steps.push("switchover".to_owned());
             steps.push(leader.to_string());
         }
+        steps.extend(last.into_iter().map(ToString::to_string));
         steps
     }
 
-    /// The replicas that are restarted before the leader.
+    /// Whether this replica waits for the restart of the leader, because its own ends the command. It does not if it
+    /// has to take over; the command is then repeated for the rest.
+    fn follows_leader(&self, name: &MemberName) -> bool {
+        self.own_host == Some(name)
+            && self.leader_to_restart().is_some()
+            && self.successor().is_some_and(|it| name != it)
+    }
+
+    /// The next leader: the operator's choice, or another one than a replica on this host that is still to be restarted.
+    pub(crate) fn successor(&self) -> Option<&'a str> {
+        let own = self.own_host.filter(|own| self.leader() != Some(own) && self.needs_restart(own));
+        self.candidate
+            .or_else(|| candidates(&self.survey.view).into_iter().find(|name| own.is_some_and(|it| it != name)))
+    }
+
+    /// The replicas that need a restart now.
     pub(crate) fn replicas_to_restart(&self) -> Vec<&'a MemberName> {
         self.replicas().into_iter().filter(|name| self.needs_restart(name)).collect()
     }
@@ -205,7 +226,7 @@ impl<'a> RollState<'a> {
     /// The selected replicas in the order of their restarts.
     fn replicas(&self) -> Vec<&'a MemberName> {
         let mut replicas: Vec<&MemberName> = self.selected.iter().filter(|name| Some(*name) != self.leader()).collect();
-        replicas.sort_by_key(|name| self.candidate == Some(name.as_str()));
+        replicas.sort_by_key(|name| (self.own_host == Some(name), self.candidate == Some(name.as_str())));
         replicas
     }
 
@@ -384,6 +405,7 @@ mod tests {
         loop {
             let survey = model.survey();
             let state = RollState {
+                own_host: None,
                 survey: &survey,
                 expected: &names,
                 selected: &names,
@@ -479,6 +501,7 @@ mod tests {
             set("c", &json!({"apply_delay_ms": 3_600_000}));
             set("c", &fields);
             let state = RollState {
+                own_host: None,
                 survey: &survey,
                 expected: &names,
                 selected: &names,
@@ -504,6 +527,7 @@ mod tests {
             let (expected, selected, restarted) = (&names, &names, &restarted);
             let elapsed = Duration::from_secs(100);
             let state = RollState {
+                own_host: None,
                 survey: &survey,
                 expected,
                 selected,

@@ -77,7 +77,33 @@ impl MembersView {
     /// What to do about a missing member.
     pub fn advice_for_missing(&self, name: &str) -> String {
         let cluster = &self.cluster;
-        format!("start the agent of {name}, or see its log; if its host is gone: pgherdctl forget {cluster} {name}")
+        format!("{}; if its host is gone: pgherdctl forget {cluster} {name}", self.start_advice(name))
+    }
+
+    /// How to start the agent of a member.
+    pub fn start_advice(&self, name: &str) -> String {
+        match self.unit() {
+            Some(unit) => format!("on {name}: systemctl start {unit}"),
+            None => format!("start the agent of {name}, or see its log"),
+        }
+    }
+
+    /// How to read the log of a member's agent and server. `filter` is appended to the command.
+    pub fn log_advice(&self, name: &str, filter: &str) -> String {
+        match self.unit() {
+            Some(unit) => format!("on {name}: journalctl -u {unit} --since -10min{filter}"),
+            None => format!("see the logs of the agent and of PostgreSQL on {name}"),
+        }
+    }
+
+    /// How to learn why a member does not archive its WAL.
+    pub fn archive_advice(&self, name: &str) -> String {
+        format!("{}   (says why archiving fails)", self.log_advice(name, " | grep -B4 'archive command failed'"))
+    }
+
+    /// The unit of the agents. It is known only on hosts that `pgherd init` and `join` have set up with their etcd.
+    fn unit(&self) -> Option<String> {
+        self.etcd.as_ref().filter(|etcd| etcd.has_units).map(|_| format!("pgherd@{}", self.cluster))
     }
 }
 

@@ -37,8 +37,8 @@ impl Service {
         let peer_url = self.settings.peer_url();
         let voters: Vec<_> = view.members.iter().filter(|member| !member.is_learner).collect();
         let [own] = voters[..] else { return false };
-        // A learner does not answer, so the server that has answered is that voter.
-        if view.source != self.settings.client_url() || own.peer_urls.contains(&peer_url) {
+        let is_own = view.source == self.settings.client_url() && own.name == self.settings.name;
+        if !is_own || own.peer_urls.contains(&peer_url) {
             return false;
         }
         match self.servers.move_to(&view.source, own.id, &peer_url).await {

@@ -1,11 +1,15 @@
-//! After an update of etcd's program, the servers restart one after the other.
+//! After an update of etcd's program or of pgherd, the servers restart one after the other.
 
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
 use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::{EtcdError, Service};
+use crate::agent::replacement::AgentProgram;
 use crate::cluster::etcd_state::wanted_voters;
 use crate::etcd::client::View;
 use crate::etcd::version::EtcdVersion;
@@ -15,13 +19,36 @@ const LEADER_DELAY: Duration = Duration::from_secs(15);
 
 const DO_NOT_RESTART: &str = "do not restart this host";
 
+/// The variable in which the service passes its turn on to its new program.
+const TURN: &str = "PGHERD_ETCD_TURN";
+
 /// The state of updates on this host.
-#[derive(Default)]
 pub(super) struct Update {
+    /// The program of this service.
+    own: AgentProgram,
     /// Since when a later version is installed than the one that runs.
     noticed: Option<Instant>,
     /// The lease of the key that lets this host restart its server.
     turn: Option<i64>,
+}
+
+impl Update {
+    pub(super) fn new() -> Self {
+        let turn = std::env::var(TURN).ok().and_then(|lease| lease.parse().ok());
+        Self { own: AgentProgram::new(&CancellationToken::new()), noticed: None, turn }
+    }
+
+    /// Whether the service ends, to run its new program.
+    pub(super) fn is_due(&self) -> bool {
+        self.own.next().is_some()
+    }
+
+    /// Runs the new program in this process, if that is due. Otherwise, and after a failure, this returns.
+    pub(super) fn run_new_program(&self) -> Result<(), EtcdError> {
+        let Some(path) = self.own.next() else { return Ok(()) };
+        let turn = self.turn.map(|lease| lease.to_string()).unwrap_or_default();
+        Err(EtcdError::OwnProgram(Command::new(path).args(std::env::args_os().skip(1)).env(TURN, turn).exec()))
+    }
 }
 
 impl Service {
@@ -29,6 +56,9 @@ impl Service {
     /// version.
     pub(super) async fn update(&mut self, view: &View) -> Result<(), EtcdError> {
         if self.process.is_none() {
+            if self.update.own.replaced_version().await.is_some() {
+                let _ = self.update.own.restart().await;
+            }
             return Ok(());
         }
         if let Some(version) = self.programs.starting {
@@ -38,7 +68,8 @@ impl Service {
             return Ok(());
         };
         let obstacle = self.programs.obstacle(installed, running);
-        if obstacle.is_some() || installed <= running {
+        let new_pgherd = self.update.own.replaced_version().await;
+        if obstacle.is_some() || (installed <= running && new_pgherd.is_none()) {
             self.is_blocked(obstacle, DO_NOT_RESTART).await;
             self.update.noticed = None;
             return Ok(());
@@ -55,7 +86,14 @@ impl Service {
             let _ = self.servers.revoke(&view.source, lease).await;
             return Ok(());
         }
-        tracing::info!("etcd restarts, because version {installed} is installed and {running} runs");
+        match new_pgherd {
+            Some(version) if self.update.own.restart().await.is_ok() => {
+                tracing::info!("the service restarts, because a new program of pgherd is installed, {version}");
+            }
+            Some(_) | None => {
+                tracing::info!("etcd restarts, because version {installed} is installed and {running} runs")
+            }
+        }
         self.update.turn = Some(lease);
         self.stop().await;
         Ok(())

@@ -44,7 +44,7 @@ pub(super) fn disable(config: &PostgresConfig, keeps_recovery: bool) -> Result<(
         let mut changed = Vec::new();
         // Comments may have any encoding.
         for line in bytes.split_inclusive(|byte| *byte == b'\n') {
-            let (name, value) = setting(&String::from_utf8_lossy(line));
+            let (name, value) = postgresql::setting(&String::from_utf8_lossy(line));
             files.extend(included(&path, &name, &value));
             let is_originals = match name.as_str() {
                 // Without a command, the server would keep all WAL.
@@ -71,19 +71,6 @@ pub(super) fn disable(config: &PostgresConfig, keeps_recovery: bool) -> Result<(
         }
     }
     Ok(())
-}
-
-/// The lower-case name and the value in a line of a configuration file. The name is empty if it has no setting.
-fn setting(line: &str) -> (String, String) {
-    let line = line.trim_start();
-    let (name, rest) = line.split_at(line.find(|c: char| c.is_whitespace() || "=#'".contains(c)).unwrap_or(line.len()));
-    let rest = rest.trim_start().trim_start_matches('=').trim_start();
-    let value = match rest.strip_prefix('\'') {
-        // A doubled quote is part of the value.
-        Some(quoted) => quoted.replace("''", "\0").split('\'').next().unwrap_or_default().replace('\0', "'"),
-        None => rest.split('#').next().unwrap_or_default().trim().to_owned(),
-    };
-    (name.to_lowercase(), value)
 }
 
 /// The files that this setting in `file` includes.

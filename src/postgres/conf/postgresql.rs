@@ -135,6 +135,19 @@ pub fn without(text: &str, is_unwanted: impl Fn(&str) -> bool) -> Option<String>
     Some(text.lines().filter(|line| !is_removed(line)).map(|line| format!("{line}\n")).collect())
 }
 
+/// The lower-case name and the value in a line of a configuration file. The name is empty if it has no setting.
+pub fn setting(line: &str) -> (String, String) {
+    let line = line.trim_start();
+    let (name, rest) = line.split_at(line.find(|c: char| c.is_whitespace() || "=#'".contains(c)).unwrap_or(line.len()));
+    let rest = rest.trim_start().trim_start_matches('=').trim_start();
+    let value = match rest.strip_prefix('\'') {
+        // A doubled quote is part of the value.
+        Some(quoted) => quoted.replace("''", "\0").split('\'').next().unwrap_or_default().replace('\0', "'"),
+        None => rest.split('#').next().unwrap_or_default().trim().to_owned(),
+    };
+    (name.to_lowercase(), value)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,14 +1,19 @@
 //! Why the server has ended or did not start, in its own words. They are in its log, or nowhere: before PostgreSQL
 //! opens its log files, it writes to the log of the agent's service. Then the same check is repeated.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::cluster::faulty_setting::{FaultySetting, is_named};
+use crate::config::PostgresConfig;
+use crate::config::places::base_file_name;
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::spawn;
+use crate::postgres::conf::postgresql;
 use crate::postgres::server_log::LogFiles;
 
 use super::{ServerInner, blocking, disk_space, file_check};
@@ -50,7 +55,11 @@ pub(super) fn find(inner: &Arc<ServerInner>) {
         sleep(DELAY).await;
         if let Ok(Some(reason)) = timeout(LIMIT, reason(&inner)).await {
             tracing::warn!("PostgreSQL ended or did not start: {reason}");
-            inner.known.lock().failure = Some(reason);
+            let (config, message) = (inner.installation.config(), reason.clone());
+            let setting = timeout(LIMIT, blocking(move || Ok(faulty_setting(&config, &message)))).await;
+            let mut known = inner.known.lock();
+            (known.failure, known.faulty_setting) = (Some(reason), setting.ok().and_then(Result::ok).flatten());
+            drop(known);
             inner.events.notify_one();
         }
     });
@@ -65,6 +74,24 @@ async fn reason(inner: &Arc<ServerInner>) -> Option<String> {
         return Some(full);
     }
     file_check::present_obstacle(inner, &CancellationToken::new()).await
+}
+
+/// The setting that the message is about, looked for in the order of priority. Blocks.
+fn faulty_setting(config: &PostgresConfig, message: &str) -> Option<FaultySetting> {
+    let in_file = |path: PathBuf| {
+        let text = String::from_utf8_lossy(&std::fs::read(&path).ok()?).into_owned();
+        let mut settings = text.lines().map(postgresql::setting);
+        let (name, _) = settings.rfind(|(name, value)| !name.is_empty() && is_named(message, name, value))?;
+        Some(FaultySetting { name, file: Some(path.display().to_string()) })
+    };
+    let of_agent = || {
+        let (name, _) = config.parameters.iter().find(|(name, value)| is_named(message, name, value))?;
+        Some(FaultySetting { name: name.clone(), file: None })
+    };
+    let base = config.custom_conf.clone().unwrap_or_else(|| base_file_name(&config.config_base_name));
+    in_file(Path::new(&config.data_dir).join("postgresql.auto.conf"))
+        .or_else(of_agent)
+        .or_else(|| in_file(Path::new(&config.config_dir).join(base)))
 }
 
 /// The last message in the server's log that explains its end.

@@ -117,7 +117,11 @@ async fn early_failure(
     // The configuration may name the real directory. This value is known only after the libraries are loaded.
     let program = program.args(["-c", &format!("data_directory={data_dir}"), "-C", "shared_memory_size"]);
     let finished = program.limit(LIMIT).run(cancel).await.ok()?;
-    let fatal = finished.stderr.lines().find_map(|line| line.split_once("FATAL:  "))?.1;
+    let message = |level: &str| Some(finished.stderr.lines().find_map(|line| line.split_once(level))?.1);
+    let fatal = message("FATAL:  ")?;
+    if let Some(error) = message("LOG:  ").filter(|_| fatal.ends_with("contains errors")) {
+        return Some(error.replace(&data_dir, &inner.installation.data_dir().display().to_string()));
+    }
     // The server may have written to the control file while it was copied.
     let is_about_copy = fatal.contains(&data_dir) || fatal.contains("control file");
     (!is_about_copy).then(|| fatal.to_owned())

@@ -184,6 +184,7 @@ pub(super) async fn repair_stream(inner: &ServerInner, upstream: &Upstream) -> S
         Err(_) => return format!("the cause was not found within {REPAIR_LIMIT:?}"),
     };
     inner.known.lock().failure = Some(cause.clone());
+    inner.known.lock().faulty_setting = None;
     inner.events.notify_one();
     cause
 }

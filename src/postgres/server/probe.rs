@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use crate::cluster::faulty_setting::FaultySetting;
 use crate::cluster::{
     ControlData, DataDir, InstanceState, Lsn, PostgresState, SystemId, Timeline, UnfinishedJob, as_ms,
 };
@@ -150,7 +151,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
         && (files.is_promotion_requested || known.is_promoted_by_others == Some(true))
         && found.is_primary() != Some(true);
     drop(known);
-    found.failure = present_failure(inner, &found);
+    (found.failure, found.faulty_setting) = present_failure(inner, &found);
     found.data_dir = files.data_dir;
     found.unfinished = files.unfinished;
     found.is_recovery_configured = files.is_recovery_configured;
@@ -160,8 +161,9 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     found.control_error = files.control_error;
     found.copy_idle_ms = files.copy_idle.map(as_ms);
     // At the end, because these durations count up to the observation.
-    (found.down_ms, found.commit_wait_ms) =
-        (inner.installation.down_for().map(as_ms), *inner.installation.commit_wait_ms.lock());
+    let stop = *inner.installation.before_stop.lock();
+    (found.commit_wait_ms, found.was_silent_at_stop) = (stop.commit_wait_ms, stop.is_silent);
+    found.down_ms = inner.installation.down_for().map(as_ms);
     found.writable_ms = inner.known.lock().writable_since.map(|since| as_ms(since.elapsed()));
     found
 }
@@ -290,12 +292,12 @@ async fn query_server(
 }
 
 /// Why the server does not work, which is forgotten when it streams or accepts writes, or that its disk is full.
-fn present_failure(inner: &ServerInner, found: &InstanceState) -> Option<String> {
+fn present_failure(inner: &ServerInner, found: &InstanceState) -> (Option<String>, Option<FaultySetting>) {
     let mut known = inner.known.lock();
     if found.monitor.as_ref().is_some_and(|monitor| !monitor.in_recovery || monitor.is_streaming()) {
-        known.failure = None;
+        (known.failure, known.faulty_setting) = (None, None);
     }
-    known.failure.clone().or_else(|| known.full_disk.clone())
+    (known.failure.clone().or_else(|| known.full_disk.clone()), known.faulty_setting.clone())
 }
 
 fn update_state(

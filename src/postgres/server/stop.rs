@@ -10,7 +10,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{Lsn, PostgresState};
+use crate::postgres::connection::ConnectionFailure;
 use crate::postgres::control_data::{ClusterState, read_control_head};
+use crate::postgres::installation::BeforeStop;
 use crate::postgres::process::{PidFileOwner, Postmaster};
 use crate::postgres::programs::Program;
 use crate::postgres::{PgError, StopMode, StopPlan, StopProgress, leftovers, orphans, process_tree, query, waldump};
@@ -20,6 +22,9 @@ use super::{CHECKPOINT_LIMIT, QUERY_LIMIT, ServerInner, blocking, shutdown_slot}
 
 /// How long the question for waiting commits, which belong to the outage, may delay an unplanned stop.
 const COMMIT_WAIT_LIMIT: Duration = Duration::from_millis(100);
+
+/// A server that has not answered for this long before an unplanned stop may have hung before.
+const SILENCE: Duration = Duration::from_millis(500);
 
 /// How often the control file is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -169,11 +174,14 @@ async fn stop_named(
         && matches!(cluster_state(inner).await, Some(ClusterState::Production | ClusterState::CrashRecovery));
     // A stop without a checkpoint is not planned: another member may have become the leader.
     if plan.mode == StopMode::Fast && !plan.checkpoint {
+        let began = Instant::now();
         shutdown_slot::create(inner).await;
         // This query runs shortly before the signal, because a standby that connects in between confirms the commits.
         let waited =
             inner.run_query(COMMIT_WAIT_LIMIT, |client| Box::pin(crate::postgres::query::commit_wait_ms(client)));
-        *inner.installation.commit_wait_ms.lock() = waited.await.ok().flatten();
+        let waited = waited.await;
+        let is_silent = matches!(waited, Err(ConnectionFailure::NoResponse(_))) && began.elapsed() >= SILENCE;
+        *inner.installation.before_stop.lock() = BeforeStop { commit_wait_ms: waited.ok().flatten(), is_silent };
     }
     end_sessions(inner, plan.mode).await;
     let mut stopping = ServerStop { inner, postmaster, must_report, progress };

@@ -325,6 +325,12 @@ impl Hosts {
         (mode == Mode::Off || !self.synchronous(leader).await.is_empty()) && self.is_etcd_whole()
     }
 
+    /// Whether the leader has read the DCS after this time, in seconds since the epoch.
+    pub async fn has_leader_read_dcs_after(&self, second: i64) -> bool {
+        let statuses = self.statuses().await;
+        leader_of(&statuses).is_some_and(|leader| statuses[leader]["dcs_last_seen"].as_i64() > Some(second))
+    }
+
     /// The current size of each log.
     pub fn log_lengths(&self) -> BTreeMap<PathBuf, u64> {
         let files = self.hosts.iter().flat_map(|host| ["agent.log", "etcd.log"].map(|name| host.dir.join(name)));

@@ -177,8 +177,16 @@ async fn run(shard: &Shard) {
         let lengths = hosts.log_lengths();
         let began = Instant::now();
         let note = injection.run(&mut Scene { hosts: &mut hosts, clients: &clients, leader, target, began }).await;
-        let ended = Instant::now();
-        let (whole, repairs) = wait_whole(&mut hosts, Some(&clients), shard).await;
+        let (ended, ended_second) = (Instant::now(), jiff::Timestamp::now().as_second());
+        let (mut whole, mut repairs) = wait_whole(&mut hosts, Some(&clients), shard).await;
+        // A request to the DCS that this fault has hit may still fail. That must not count for the next fault.
+        while injection.fault.causes().contains(&"dcs") && !hosts.has_leader_read_dcs_after(ended_second).await {
+            if !hosts.are_whole(shard.setup).await {
+                let (later, more) = wait_whole(&mut hosts, Some(&clients), shard).await;
+                (whole, repairs) = (later, repairs + more);
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
         let (recovery, gap) = (whole - ended, clients.longest_gap_since(began));
         let role = if target == leader { "the leader" } else { "a replica" };
         let note = format!("{}, {role}{note}", hosts.host(target).name);

@@ -1,0 +1,105 @@
+//! The steps that repair a member. A command for another host is written `on HOST: COMMAND`.
+
+use serde_json::Value;
+
+use crate::cluster::faulty_setting::{FaultySetting, is_named};
+use crate::cluster::tags::is_truthy;
+use crate::config::backup::shell_quote;
+use crate::config::merge::text;
+use crate::ctl::view::{Row, bytes};
+
+use super::Facts;
+
+impl Facts<'_> {
+    /// What repairs this member, the most direct step first. Empty: it works, or the cause is not known.
+    pub(super) fn repairs(&self, name: &str) -> Vec<String> {
+        let Some(row) = self.row(name) else { return Vec::new() };
+        let (cluster, member) = (&self.survey.cluster, shell_quote(name));
+        let mut next = Vec::new();
+        if self.silence(name).is_some() {
+            next.push(self.members.start_advice(name));
+        }
+        if self.survey.settings.pause && !row.serves() && row.state != "running" {
+            next.push(format!("pgherdctl resume {cluster}   (in maintenance mode, no agent starts a server)"));
+        }
+        if row.full_disk().is_some() {
+            next.push(format!("free space on {name}; it then goes on by itself"));
+        } else if let Some(failure) = row.report.failure.as_ref().filter(|_| !row.serves()) {
+            next.extend(self.repair_of_failure(row, failure));
+        }
+        if !row.serves() && self.decisions.get(name).is_some_and(|reason| reason.contains("reinitialize")) {
+            next.push(format!("pgherdctl reinit {cluster} {member}   (deletes its data and copies the leader's)"));
+        }
+        let sql = |statement: &str| format!("pgherdctl psql {cluster} -m {member} -- -c '{statement}'");
+        if self.is_replay_paused(name) {
+            next.push(sql("SELECT pg_wal_replay_resume()"));
+        } else if self.unreplayed(row).is_some() {
+            let queries = sql("SELECT pid, xact_start, query FROM pg_stat_activity WHERE backend_xmin IS NOT NULL");
+            next.push(format!("{queries}   (pg_terminate_backend ends one)"));
+        }
+        if row.report.archiving.is_some_and(|archiving| archiving.is_behind) {
+            next.push(self.members.archive_advice(name));
+        }
+        if row.is_pending_restart && row.serves() && !row.role.is_leader() {
+            next.push(format!("pgherdctl restart {cluster} {member}"));
+        } else if row.is_pending_restart && row.serves() {
+            next.push(format!("pgherdctl roll {cluster}"));
+        }
+        next
+    }
+
+    /// Why a standby has not replayed the WAL that it has. `None`: it keeps up, or waits on purpose.
+    pub(super) fn replay_reason(&self, row: &Row) -> Option<String> {
+        if self.is_replay_paused(&row.name) {
+            return Some(format!("the replay of WAL is paused on {}", row.name));
+        }
+        let waiting = bytes(self.unreplayed(row)?);
+        Some(format!("{} has not replayed {waiting} of its WAL: a query or its disk may hold that up", row.name))
+    }
+
+    fn xlog(&self, name: &str, field: &str) -> Option<&Value> {
+        self.survey.status(name)?.data.get("xlog")?.get(field)
+    }
+
+    fn is_replay_paused(&self, name: &str) -> bool {
+        self.xlog(name, "paused").is_some_and(is_truthy)
+    }
+
+    /// The WAL that the standby has received and not replayed, in bytes, if that is more than a leader may lack.
+    fn unreplayed(&self, row: &Row) -> Option<u64> {
+        let position = |field| self.xlog(&row.name, field)?.as_u64();
+        let waiting = position("received_location")?.checked_sub(position("replayed_location")?)?;
+        (waiting > self.survey.settings.maximum_lag_on_failover_bytes && !row.is_delayed()).then_some(waiting)
+    }
+
+    /// Where the cause of a failed start or a missing stream can be corrected.
+    fn repair_of_failure(&self, row: &Row, failure: &str) -> Option<String> {
+        let (cluster, name) = (&self.survey.cluster, &row.name);
+        let shared = self.survey.view.config_document().and_then(|document| document.get("postgresql"));
+        if failure.contains("pg_hba.conf") {
+            return Some(match shared.and_then(|section| section.get("pg_hba")) {
+                Some(_) => format!("pgherdctl edit-config {cluster} --undo   (if the last change was to pg_hba)"),
+                None => "correct postgresql.pg_hba in the members' files, or their pg_hba.conf".to_owned(),
+            });
+        }
+        let parameters = shared.and_then(|section| section.get("parameters")?.as_object());
+        let of_cluster = parameters.into_iter().flatten().find(|(key, value)| is_named(failure, key, &text(value)));
+        // The name comes from the DCS, and becomes part of a command.
+        let is_plain = |name: &str| name.chars().all(|it| it.is_ascii_alphanumeric() || "_.".contains(it));
+        match (row.report.faulty_setting.as_ref().filter(|it| is_plain(&it.name)), of_cluster) {
+            (Some(FaultySetting { name: key, file: Some(file) }), _) => {
+                Some(format!("on {name}: sed -i 's/^\\s*{key}\\b/# &/I' {}   (removes {key} there)", shell_quote(file)))
+            }
+            (_, Some((key, _))) => Some(format!(
+                "pgherdctl edit-config {cluster} -p {}   (removes it; or give it a correct value)",
+                shell_quote(&format!("{key}=null"))
+            )),
+            (Some(FaultySetting { name: key, file: None }), None) => Some(format!(
+                "correct postgresql.parameters.{key} in the file of {name}; then: pgherdctl reload {cluster} {}",
+                shell_quote(name)
+            )),
+            (None, None) if row.report.connecting_since.is_some() => None,
+            (None, None) => Some(self.members.log_advice(name, "")),
+        }
+    }
+}
