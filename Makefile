@@ -15,7 +15,7 @@ FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help build install package image demo test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-witnesses test-hosts test-install test-large test-upgrade setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help build install package image demo test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-witnesses test-hosts test-systemd test-install test-large test-upgrade setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
@@ -24,11 +24,12 @@ help:
 	@echo
 	@echo 'make build             the programs, in target/release'
 	@echo 'make install           installs the built programs below PREFIX (/usr/local); DESTDIR is for packages'
-	@echo 'make package           a Debian package and an archive, in target/package; with GLIBC=2.31 also for Debian 11 and Ubuntu 20.04'
+	@echo 'make package           a Debian package, an RPM and an archive, in target/package; with GLIBC=2.31 also for Debian 11 and Ubuntu 20.04'
 	@echo 'make image             a container image with podman, docker or buildah; IMAGE=name, PG_MAJORS="15 17"'
 	@echo
 	@echo 'make test-witnesses    faults of a leader with `fast_failover`, with times (needs root; takes hours, or give ROUNDS=5)'
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
+	@echo 'make test-systemd      the package on three hosts with systemd: their life, and emergencies with their repairs (needs root)'
 	@echo 'make test-upgrade      major upgrades between all versions, some under load with times, and agents killed at each step'
 	@echo 'make test-large        roll, recover and upgrade with 8 GB under load, with times (needs 50 GB in /tmp)'
 	@echo 'make test-install      runs the demo after `cargo install --git` of the last commit, and from its package'
@@ -110,7 +111,11 @@ test-container: setup-container $(if $(PROGRAMS),,build)
 
 test-hosts: export PGHERD_TEST_NO_SKIP := 1
 test-hosts: setup-test
-	$(CARGO) test --test hosts -- --ignored --nocapture --test-threads 1 --skip fast_failover
+	$(CARGO) test --test hosts -- --ignored --nocapture --test-threads 1 --skip fast_failover --skip systemd::
+
+test-systemd: export PGHERD_TEST_NO_SKIP := 1
+test-systemd: setup-test
+	$(CARGO) test --test hosts -- --include-ignored --nocapture --test-threads 1 systemd::
 
 test-witnesses: export PGHERD_TEST_NO_SKIP := 1
 test-witnesses: setup-test

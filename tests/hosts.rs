@@ -22,6 +22,8 @@ mod processes;
 mod services;
 #[path = "support/small_disk.rs"]
 mod small_disk;
+#[path = "hosts/systemd.rs"]
+mod systemd;
 #[path = "support/violations.rs"]
 mod violations;
 #[path = "hosts/writer.rs"]
