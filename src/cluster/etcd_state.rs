@@ -171,8 +171,8 @@ impl EtcdState {
             true if hosts.iter().all(|host| self.own_host.as_deref() == Some(host)) => {
                 "on this host: systemctl start pgherd-etcd; if it runs already: journalctl -u pgherd-etcd".to_owned()
             }
-            true => format!("boot {}, or run there: systemctl start pgherd-etcd", hosts.join(" and ")),
-            false => format!("repeat the `pgherd init` or `pgherd join` of {}", hosts.join(" and ")),
+            true => format!("boot {}, or run there: systemctl start pgherd-etcd", hosts.join(", ")),
+            false => format!("repeat the `pgherd init` or `pgherd join` of {}", hosts.join(", ")),
         }
     }
 }

@@ -229,7 +229,9 @@ fn write_files(
     (writer, places, host): (&Writer, &Places, &Host),
 ) -> Result<(), Failure> {
     writer.directory(&places.config, Access::All)?;
-    for file in &answer.files {
+    // The authority comes first: without it, the next call takes the other files for those of an earlier cluster.
+    let (first, others): (Vec<_>, Vec<_>) = answer.files.iter().partition(|it| places.ca().ends_with(&it.path));
+    for file in first.into_iter().chain(others) {
         let path = below(&places.config, &file.path)?;
         let access = match path.extension().and_then(|extension| extension.to_str()) {
             Some("pem" | "crt") => Access::All,

@@ -99,7 +99,7 @@ fn update_and_reboot(lab: &Lab, hosts: &Machines, writer: &Writer) {
 
 /// All hosts are lost, and new ones get the rows and the settings from the backups.
 fn restore(hosts: &mut Machines) {
-    hosts.succeeds(0, "pgherdctl edit-config -y -s loop_wait=1 -p work_mem=7MB; pgherdctl backup create --yes --wait");
+    hosts.succeeds(0, "pgherdctl edit-config -y -s loop_wait=1 -p work_mem=7MB; pgherdctl backup create");
     hosts.sql(0, "CREATE TABLE late AS SELECT 7");
     let segment = hosts.sql(0, "SELECT pg_walfile_name(pg_current_wal_lsn())");
     hosts.until(0, &format!("ls /mnt/shared/backups/archive/demo/*/*/{}-*", segment.trim()));
@@ -109,7 +109,7 @@ fn restore(hosts: &mut Machines) {
     assert!(refusal.contains("add --restore"), "{refusal}");
     create(hosts, "--backup /mnt/shared/backups --restore");
     assert_eq!(hosts.sql(2, "SELECT *, current_setting('work_mem') FROM late"), "7|7MB\n");
-    hosts.succeeds(2, "pgherdctl show-config | grep -x 'loop_wait: 1'; pgherdctl backup create --yes --wait");
+    hosts.succeeds(2, "pgherdctl show-config | grep -x 'loop_wait: 1'; pgherdctl backup create");
 }
 
 #[test]

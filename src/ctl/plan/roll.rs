@@ -396,8 +396,8 @@ mod tests {
         }
     }
 
-    /// Everything that `roll` does, in words.
-    fn play(mut model: Model, is_for_all: bool) -> (Vec<String>, Model) {
+    /// Everything that `roll` does, in words. Unless it runs on the host of a member, `b` is the candidate.
+    fn play(mut model: Model, is_for_all: bool, own_host: Option<&MemberName>) -> (Vec<String>, Model) {
         let names: BTreeSet<MemberName> = NAMES.iter().map(|name| (*name).into()).collect();
         let (mut restarted, mut steps): (BTreeMap<MemberName, RestartedMember>, _) = (BTreeMap::new(), Vec::new());
         let mut elapsed = Duration::ZERO;
@@ -405,7 +405,7 @@ mod tests {
         loop {
             let survey = model.survey();
             let state = RollState {
-                own_host: None,
+                own_host,
                 survey: &survey,
                 expected: &names,
                 selected: &names,
@@ -413,7 +413,7 @@ mod tests {
                 restarted: &restarted,
                 installed: &installed,
                 new_agents: &BTreeMap::new(),
-                candidate: Some("b"),
+                candidate: own_host.is_none().then_some("b"),
                 elapsed,
             };
             let step = state.next_step();
@@ -427,6 +427,7 @@ mod tests {
             steps.push(format!("{word}{name}"));
             assert!(steps.len() <= 7, "{steps:?}");
             let member = NAMES.iter().position(|other| name == other).unwrap();
+            let chosen = NAMES.iter().position(|other| state.successor() == Some(other) && name != other);
             let done = restarted.entry(name.clone()).or_default();
             *done = RestartedMember {
                 start_time: start_time(&model.status(member).data),
@@ -434,7 +435,7 @@ mod tests {
                 at: elapsed,
             };
             if matches!(step, RollStep::SwitchOver(_)) {
-                model.leader = if member == 1 { 2 } else { 1 };
+                model.leader = chosen.unwrap_or(if member == 1 { 2 } else { 1 });
             }
             model.start(member);
             elapsed += Duration::from_secs(60);
@@ -456,9 +457,17 @@ mod tests {
             ([60, 8, 150_018], [70, 4, 150_018], false, "c b leader a c b"),
             ([60, 8, 150_018], [60, 8, 150_018], true, "c b from a a"),
         ] {
-            let (steps, after) = play(model(running, wanted), is_for_all);
+            let (steps, after) = play(model(running, wanted), is_for_all, None);
             assert_eq!(steps.join(" "), expected, "{wanted:?}");
             assert!(after.running.iter().all(|now| now[..2] == wanted[..2]), "{after:?}");
+        }
+    }
+
+    #[test]
+    fn the_host_of_the_command_reboots_last() {
+        for (own, expected) in [("a", "b c from a a"), ("b", "c from a a b"), ("c", "b from a a c")] {
+            let (steps, _) = play(model([60, 8, 150_018], [60, 8, 150_018]), true, Some(&own.into()));
+            assert_eq!(steps.join(" "), expected, "{own}");
         }
     }
 
@@ -472,7 +481,7 @@ mod tests {
             let (first, second) = running[leader];
             let running = running.map(|(a, b)| [a.max(first), b.max(second), 150_018]);
             let model = Model { leader, running, wanted: [wanted.0, wanted.1, 150_018], starts: [0; 3] };
-            let (steps, after) = play(model.clone(), is_for_all);
+            let (steps, after) = play(model.clone(), is_for_all, None);
             prop_assert!(after.running.iter().all(|now| *now == model.wanted), "{steps:?} {after:?}");
         }
     }

@@ -506,8 +506,12 @@ fn a_leader_without_the_dcs_reports_what_stopped_its_writes() {
         down.seen.now_ms += 100;
         (down.seen.instance.down_ms, down.seen.instance.commit_wait_ms) = (Some(down_ms), commit_wait_ms);
         down.seen.leads_until_ms = Some(down.seen.now_ms + lease_ms);
-        let end = down.decide().memory.leader_change.end.unwrap();
-        assert_eq!((end.cause, end.at_ms), (cause, Some(down.seen.wall_ms - ago_ms)), "{down_ms} {lease_ms}");
+        for was_silent in [false, true] {
+            down.seen.instance.was_silent_at_stop = was_silent;
+            let end = down.decide().memory.leader_change.end.unwrap();
+            assert_eq!((end.cause, end.at_ms), (cause, Some(down.seen.wall_ms - ago_ms)), "{down_ms} {lease_ms}");
+            assert_eq!(end.has_hung, was_silent, "its successor then counts from the last commit");
+        }
     }
 }
 

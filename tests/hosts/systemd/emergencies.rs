@@ -134,6 +134,8 @@ fn follow(hosts: &Machines, command: &str, says: &str, words: &str) {
     let typed = format!(
         "cat >/run/advice <<'END'\n{advised}\nEND\necho {answer} | script -qec 'PAGER=cat sh /run/advice' /dev/null"
     );
+    // With 9, `dcs recover` leaves the choice of the leader to the next advice.
+    let typed = if advised.contains("dcs recover") { format!("{typed} || [ $? = 9 ]") } else { typed };
     places.into_iter().for_each(|host| print!("{}", hosts.succeeds(host, &typed)));
 }
 

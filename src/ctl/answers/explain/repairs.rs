@@ -27,8 +27,12 @@ impl Facts<'_> {
         } else if let Some(failure) = row.report.failure.as_ref().filter(|_| !row.serves()) {
             next.extend(self.repair_of_failure(row, failure));
         }
+        let reinit = format!("pgherdctl reinit {cluster} {member}   (deletes its data and copies the leader's)");
+        let has_source = self.members.rows().any(|it| it.role.is_leader() && it.serves());
         if !row.serves() && self.decisions.get(name).is_some_and(|reason| reason.contains("reinitialize")) {
-            next.push(format!("pgherdctl reinit {cluster} {member}   (deletes its data and copies the leader's)"));
+            next.push(reinit);
+        } else if has_source && next.contains(&self.members.log_advice(name, "")) {
+            next.push(format!("if its files are damaged: {reinit}"));
         }
         let sql = |statement: &str| format!("pgherdctl psql {cluster} -m {member} -- -c '{statement}'");
         if self.is_replay_paused(name) {

@@ -38,7 +38,9 @@ pub(super) async fn verified(
     change: &ConfigChange,
     store: impl Future<Output = Result<Exit, CtlError>>,
 ) -> Result<Exit, CtlError> {
-    let expected = Expected::of(&change.before, &change.after);
+    let mut expected = Expected::of(&change.before, &change.after);
+    // Scripts for `patronictl` expect it to end once the parameters are stored.
+    expected.parameters.retain(|_| context.personality().is_strict());
     if !expected.has_rules && expected.parameters.is_empty() {
         return store.await;
     }
