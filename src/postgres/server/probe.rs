@@ -161,11 +161,16 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     found.control_error = files.control_error;
     found.copy_idle_ms = files.copy_idle.map(as_ms);
     // At the end, because these durations count up to the observation.
+    add_durations(inner, &mut found);
+    found
+}
+
+/// For how long the server has accepted writes, or has not.
+fn add_durations(inner: &ServerInner, found: &mut InstanceState) {
     let stop = *inner.installation.before_stop.lock();
     (found.commit_wait_ms, found.was_silent_at_stop) = (stop.commit_wait_ms, stop.is_silent);
     found.down_ms = inner.installation.down_for().map(as_ms);
     found.writable_ms = inner.known.lock().writable_since.map(|since| as_ms(since.elapsed()));
-    found
 }
 
 /// While the disk does not answer, this returns the facts last read. Only the postmaster is current, because the

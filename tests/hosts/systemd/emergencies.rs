@@ -76,17 +76,20 @@ const EMERGENCIES: [(&str, &[Act]); 23] = [
         On(0, "pgherdctl edit-config --force -s 'postgresql.pg_hba=[local all all peer, hostssl all all all scram-sha-256]'"),
         On(1, RESTART_AGENT), Follow("explain", "pg_hba.conf", UNDO),
     ]),
-    ("the replay is paused", &[
-        On(1, "sql 'SELECT pg_wal_replay_pause()'"), On(0, WRITE_20_MB), Follow("explain", "is paused on host2", "pgherdctl psql"),
+    // At other times, the agent resumes it.
+    ("the replay is paused in maintenance mode", &[
+        On(0, "pgherdctl pause --wait"), On(1, "sql 'SELECT pg_wal_replay_pause()'"),
+        Follow("explain", "is paused on host2", "pgherdctl psql"),
+        On(1, "sql 'SELECT pg_is_wal_replay_paused()' | grep -x f; pgherdctl resume"),
     ]),
     ("the WAL that a replica needs is gone", &[
         On(0, "pgherdctl edit-config -y -p max_slot_wal_keep_size=1MB -p wal_keep_size=16MB"), On(1, STOP_AGENT),
         On(0, "for i in 1 2 3 4 5; do sql \"SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal()\"; sql CHECKPOINT; done"),
-        On(0, "pgherdctl edit-config -y --undo"), On(1, START_AGENT), Follow("explain", "host2", "pgherdctl reinit"),
+        On(0, "pgherdctl edit-config -y --undo"), On(1, START_AGENT), Follow("explain", "host2", "pgherdctl reinit demo"),
     ]),
     ("the files of a replica are damaged", &[
         On(1, STOP_AGENT), On(1, "rm $DATA/pg_wal/0*"), On(1, "rm $DATA/global/pg_filenode.map"), On(1, START_AGENT),
-        Follow("explain", "host2", "pgherdctl reinit"),
+        Follow("explain", "host2", "pgherdctl reinit demo"),
     ]),
     ("commits wait in strict mode", &[
         On(0, "pgherdctl edit-config -y -s synchronous_mode_strict=true"), On(1, STOP_AGENT), On(2, STOP_AGENT),

@@ -28,8 +28,10 @@ impl Facts<'_> {
             next.extend(self.repair_of_failure(row, failure));
         }
         let reinit = format!("pgherdctl reinit {cluster} {member}   (deletes its data and copies the leader's)");
-        let has_source = self.members.rows().any(|it| it.role.is_leader() && it.serves());
-        if !row.serves() && self.decisions.get(name).is_some_and(|reason| reason.contains("reinitialize")) {
+        // Without a leader, this member's data may be the best that are left.
+        let has_source = self.survey.view.leader_name().is_some_and(|leader| leader != name);
+        let mut said = self.decisions.get(name).into_iter().chain(&row.report.failure);
+        if has_source && !row.serves() && said.any(|reason| reason.contains("reinitialize")) {
             next.push(reinit);
         } else if has_source && next.contains(&self.members.log_advice(name, "")) {
             next.push(format!("if its files are damaged: {reinit}"));

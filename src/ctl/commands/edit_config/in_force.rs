@@ -38,9 +38,7 @@ pub(super) async fn verified(
     change: &ConfigChange,
     store: impl Future<Output = Result<Exit, CtlError>>,
 ) -> Result<Exit, CtlError> {
-    let mut expected = Expected::of(&change.before, &change.after);
-    // Scripts for `patronictl` expect it to end once the parameters are stored.
-    expected.parameters.retain(|_| context.personality().is_strict());
+    let expected = Expected::of(&change.before, &change.after);
     if !expected.has_rules && expected.parameters.is_empty() {
         return store.await;
     }
