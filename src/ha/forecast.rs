@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::cluster::{ClusterView, DataDir, InstanceState, Lsn, MemberName, Monitor, PeerAnswer, PostgresState, Role};
-use crate::config::Dynamic;
+use crate::config::{Dynamic, SynchronousMode};
 
 use super::context::Context;
 use super::decide;
@@ -115,10 +115,14 @@ impl ForecastInput<'_> {
         match others.is_empty() {
             false => MemberForecast::Waits(others),
             true if self.settings.pause => MemberForecast::Unfit("maintenance mode is on".to_owned()),
-            true => {
-                let why = decision.notes.first().map(|note| note.text.clone());
-                MemberForecast::Unfit(why.unwrap_or_else(|| decision.reason.to_string()))
-            }
+            true => MemberForecast::Unfit(match decision.notes.first() {
+                Some(note) => note.text.clone(),
+                // The rules note every other cause. The reason of the decision is about its next step.
+                None if self.settings.synchronous_mode == SynchronousMode::Quorum => {
+                    "too few quorum standbys answer to rule out later commits".to_owned()
+                }
+                None => decision.reason.to_string(),
+            }),
         }
     }
 

@@ -142,6 +142,13 @@ fn a_voter_meets_the_requirements_of_quorum_mode() {
     };
     assert_eq!(unmet(&view(&["b", "c"]), &quorum, &answers(1000, 1000), false), (vec![], 0));
     assert_eq!(unmet(&view(&["b"]), &quorum, &answers(1000, 1000), false), (vec![Requirement::Synchronous], 0));
+
+    let mut answers = answers(1000, 1000);
+    answers.insert("c".into(), PeerAnswer::Unreachable("refused".to_owned()));
+    let chances =
+        ForecastInput { view: &view(&["b", "c"]), settings: &quorum, answers: &answers }.member_forecasts(&gone());
+    let why = "too few quorum standbys answer to rule out later commits";
+    assert_eq!(chances["b"], MemberForecast::Unfit(why.to_owned()));
 }
 
 /// The reverse: the member in the forecast takes the leader key when the leader has really failed.
