@@ -20,8 +20,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("dcs", &["cluster", "config", "io"]),
     ("store", &["config", "io"]),
     ("agent", &["cluster", "config", "io", "ha", "api", "postgres", "dcs", "store"]),
-    // The service for etcd runs its server as the agent runs PostgreSQL.
-    ("etcd", &["cluster", "config", "io", "dcs", "postgres::supervisor", "agent::notify"]),
+    // The service for etcd runs its server as the agent runs PostgreSQL, and follows an update as the agent does.
+    ("etcd", &["cluster", "config", "io", "dcs", "postgres::supervisor", "agent::notify", "agent::replacement"]),
     // `init` and `join` probe the host as the agent does, and find PostgreSQL's programs as it does.
     (
         "setup",

@@ -86,8 +86,8 @@ fn check_document(
     ValidationReport { errors, warnings, merged }
 }
 
-/// Whether the member listens at 127.0.0.1 only, and publishes that address, as after `pgherd init --dir`. Patroni rejects
-/// that, but cannot run a member whose password is in a file.
+/// Whether the member listens at 127.0.0.1 only, and publishes that address, as after `pgherd init --dir`. Patroni
+/// rejects that, but cannot run a member whose password is in a file.
 fn is_of_one_machine(document: &serde_json::Map<String, Value>) -> bool {
     let is_local = |name: &str| {
         let address = |key: &str| document.get(name)?.get(key)?.as_str().filter(|it| it.starts_with("127.0.0.1:"));

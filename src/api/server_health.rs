@@ -60,8 +60,8 @@ pub struct ServerHealth {
     /// The errors that PostgreSQL finds in that file.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub access_errors: Vec<String>,
-    /// The parameters in the agent's `postgresql.conf`, by their names in lower case. `None`: unknown, or the server has
-    /// not loaded the present file.
+    /// The parameters in the agent's `postgresql.conf`, by their names in lower case. `None`: unknown, or the server
+    /// has not loaded the present file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loaded_parameters: Option<BTreeMap<String, String>>,
     /// The parameters in any of its files that PostgreSQL rejects, each with its value and that file.

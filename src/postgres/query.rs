@@ -453,7 +453,7 @@ pub async fn access_file(client: &Client) -> Result<(String, Vec<String>), Error
 /// The value and the file of each parameter, by its name.
 pub type FileParameters = BTreeMap<String, (String, String)>;
 
-/// Returns the parameters of `postgresql.conf` if the server has loaded that file, and those in any file that it rejects.
+/// Returns the parameters of `postgresql.conf` if the server has loaded it, and those in any file that it rejects.
 pub async fn file_parameters(client: &Client) -> Result<(Option<BTreeMap<String, String>>, FileParameters), Error> {
     const IS_LOADED: &str = "SELECT WHERE pg_catalog.pg_conf_load_time() >= \
          (pg_catalog.pg_stat_file(pg_catalog.current_setting('config_file'))).modification";

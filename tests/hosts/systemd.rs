@@ -25,7 +25,8 @@ fn create(hosts: &Machines, options: &str) -> String {
 /// Follows the printed steps on another host. Returns a command of an application that writes a row.
 fn connect_application(hosts: &Machines, said: &str) -> String {
     let steps = said.lines().filter(|line| line.starts_with("pgherdctl "));
-    let answers = steps.map(|step| hosts.succeeds(1, &format!("printf 'secret\\nsecret\\n' | setsid -w {step}")));
+    let answers: Vec<String> =
+        steps.map(|step| hosts.succeeds(1, &format!("printf 'secret\\nsecret\\n' | setsid -w {step}"))).collect();
     let uri = format!("{}&sslmode=verify-full&sslrootcert=/etc/pgherd/tls/ca.pem", answers.last().unwrap().trim());
     let write = format!(
         "PGPASSWORD=secret psql -Xq '{uri}' -c 'CREATE TABLE IF NOT EXISTS t (); INSERT INTO t DEFAULT VALUES'"

@@ -120,7 +120,7 @@ impl<'a> RollState<'a> {
             && self.successor().is_some_and(|it| name != it)
     }
 
-    /// The next leader: the operator's choice, or another one than a replica on this host that is still to be restarted.
+    /// The next leader: the operator's choice, or any but a replica on this host that is still to be restarted.
     pub(crate) fn successor(&self) -> Option<&'a str> {
         let own = self.own_host.filter(|own| self.leader() != Some(own) && self.needs_restart(own));
         self.candidate
