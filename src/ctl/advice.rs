@@ -40,7 +40,10 @@ pub(super) fn next_step(status: u16, body: &str) -> Option<&'static str> {
 
 /// What helps after a member was not restarted.
 pub(super) fn after_failed_restart(cluster: &str, member: &str) -> String {
-    format!("pgherdctl explain {cluster} {member}   (has the reason, and names a wrong setting with its origin)")
+    format!(
+        "pgherdctl explain {cluster} {member}; if the last change of the cluster's settings is the cause: pgherdctl \
+         edit-config {cluster} --undo"
+    )
 }
 
 fn contains(body: &str, words: &str) -> bool {

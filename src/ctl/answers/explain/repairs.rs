@@ -110,6 +110,10 @@ impl Facts<'_> {
                 shell_quote(name)
             )),
             (None, None) if row.report.connecting_since.is_some() => None,
+            // The message names none of the settings that add up to it.
+            (None, None) if failure.contains("shared memory") => {
+                Some(format!("pgherdctl edit-config {cluster} --undo   (if the last change needs that memory)"))
+            }
             (None, None) => Some(self.members.log_advice(name, "")),
         }
     }
