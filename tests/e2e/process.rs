@@ -28,7 +28,7 @@ impl FakeSystemd {
         Self(socket)
     }
 
-    /// Receives the next message, which must start with `start`. [`WORKS`] may come in between.
+    /// Receives the next message, which must start with `start`. [`WORKS`] and the status may come in between.
     fn expect_message(&self, start: &str) -> String {
         loop {
             let mut buffer = [0; 1024];
@@ -37,7 +37,7 @@ impl FakeSystemd {
             if message.starts_with(start) {
                 return message;
             }
-            assert_eq!(message, WORKS, "instead of {start}");
+            assert!(message == WORKS || message.starts_with("STATUS="), "{message} instead of {start}");
         }
     }
 }
