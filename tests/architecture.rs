@@ -40,6 +40,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "ctl::view",
             "postgres::adoption",
             "postgres::data_dir",
+            "postgres::data_dir_removal::failed_copies",
             "postgres::installation",
             "postgres::version",
         ],

@@ -21,8 +21,8 @@ mod left_places;
 pub(super) mod lost_wal;
 
 pub(super) use copy_aside::copy_aside;
-pub use failed_copies::newest_copy;
-pub(super) use failed_copies::{disk_usage, failed_copies, free_bytes};
+pub(super) use failed_copies::{disk_usage, free_bytes};
+pub use failed_copies::{failed_copies, newest_copy};
 pub(super) use left_places::{note as note_links, noted_places};
 
 /// How many copies of replaced data directories are kept.

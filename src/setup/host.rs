@@ -10,6 +10,7 @@ use crate::agent::generate::this_host;
 use crate::agent::host_probe::server_version;
 use crate::config::LocalConfig;
 use crate::config::address::split_host_port;
+use crate::config::backup::shell_quote;
 use crate::config::new_member::HostSettings;
 use crate::etcd::settings::EtcdSettings;
 use crate::io::distribution::Software;
@@ -17,6 +18,8 @@ use crate::io::failure::{Failure, FailureKind};
 use crate::io::interfaces::is_own;
 use crate::postgres::installation;
 
+use super::files::Writer;
+use super::output;
 use super::places::{Places, SERVICE_USER};
 
 /// `server_version_num` of a major version: 150018 is 15.18.
@@ -99,7 +102,7 @@ impl Host {
         };
         let all = listen_address(address);
         let is_witness = kind == HostKind::Witness;
-        Ok(Self {
+        let host = Self {
             port: if is_witness { 0 } else { port(all, args.port, USUAL_PORT, "--port", 1)? },
             api_port: if is_witness { 0 } else { port(all, args.api_port, 8008, "--api-port", 1)? },
             etcd_port: if kind == HostKind::Member {
@@ -110,7 +113,24 @@ impl Host {
             name,
             address,
             kind,
-        })
+        };
+        host.check_ports().map(|()| host)
+    }
+
+    /// Refuses ports that are free, and that the programs could not open all the same.
+    fn check_ports(&self) -> Result<(), Failure> {
+        let ports = self.ports();
+        let privileged = std::fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start").ok();
+        let first = privileged.and_then(|text| text.trim().parse().ok()).unwrap_or(1024).max(1);
+        let problem = |(index, port): (usize, &u16)| match port {
+            _ if *port < first => Some(format!("the programs do not run as root, so they cannot use port {port}")),
+            _ if ports[..index].contains(port) => Some(format!("two programs would use port {port}")),
+            _ => None,
+        };
+        let Some(problem) = ports.iter().enumerate().find_map(problem) else { return Ok(()) };
+        let text =
+            format!("{problem}; change --port, --api-port or --etcd-port, after which etcd uses the next port, too");
+        Err(Failure::new(text).of_kind(FailureKind::Usage))
     }
 
     /// The host as an earlier call has set it up. `None`: an operator has replaced its address by a name.
@@ -156,7 +176,7 @@ impl Host {
 
     /// The ports in the order of the options.
     pub(super) fn ports(&self) -> Vec<u16> {
-        let (member, etcd) = ([self.port, self.api_port], [self.etcd_port, self.etcd_port + 1]);
+        let (member, etcd) = ([self.port, self.api_port], [self.etcd_port, self.etcd_port.wrapping_add(1)]);
         match self.kind {
             HostKind::Both => [member, etcd].concat(),
             HostKind::Member => member.into(),
@@ -207,6 +227,21 @@ pub(super) fn listen_address(address: IpAddr) -> IpAddr {
 /// The data directory in a member's configuration.
 pub(super) fn data_dir(local: &LocalConfig) -> &Path {
     Path::new(local.document.get("postgresql").and_then(|it| it.get("data_dir")?.as_str()).unwrap_or_default())
+}
+
+/// Checks that the user of the services can create a data directory, or use the empty one that is there.
+pub(super) fn check_writable(data_dir: &Path, writer: &Writer) -> Result<(), Failure> {
+    let existing = data_dir.ancestors().find(|path| path.exists()).unwrap_or(data_dir);
+    let tested = output(writer.command(Path::new("test")).arg("-w").arg(existing).args(["-a", "-d"]).arg(existing), "");
+    tested.map(drop).map_err(|_| {
+        let user = writer.user.as_ref().map_or("$USER", |user| &user.name);
+        let parent = shell_quote(&data_dir.parent().unwrap_or(data_dir).to_string_lossy());
+        Failure::new(format!(
+            "the user of PostgreSQL cannot write to {}. Choose another --data-dir: one in a directory that this user \
+             reaches and owns, as after: install -d -o {user} {parent}",
+            existing.display()
+        ))
+    })
 }
 
 /// The host name without its domain.

@@ -247,6 +247,7 @@ impl<'a> FirstMember<'a> {
             let dir = data_dir.display();
             return Err(Failure::new(format!("{dir} is not empty; name it with --data-dir to take its server over")));
         }
+        host::check_writable(&data_dir, writer)?;
         args.locale.iter().try_for_each(|name| peers::check_locale(name))?;
         let unused = DebianServer::unused_at(args.host.port.unwrap_or(USUAL_PORT), writer)?;
         let host = Host::choose(&args.host, None, kind, unused.as_ref().map(|server| server.port))?;

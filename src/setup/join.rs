@@ -168,6 +168,7 @@ impl Joining<'_> {
         let data_dir = args.host.data_dir.as_deref().and_then(|dir| std::path::absolute(dir).ok());
         let data_dir = data_dir.unwrap_or_else(|| places.data(&answer.scope, programs.major));
         peers::check_data_dir(&answer, &data_dir)?;
+        host::check_writable(&data_dir, writer)?;
         peers::check_etcd(&answer, &host).await?;
         if !writer.is_dry_run {
             answer = inviter.ask(&mut host, false).await?;

@@ -11,6 +11,7 @@ use crate::config::LocalConfig;
 use crate::etcd::OwnEtcd;
 use crate::io::failure::Failure;
 use crate::io::files;
+use crate::postgres::data_dir_removal::failed_copies;
 use crate::postgres::version;
 
 use super::files::Writer;
@@ -30,8 +31,12 @@ pub async fn reset(args: &ResetArgs) -> Result<(), Failure> {
     let places = Places::new(args.dir.as_deref())?;
     let writer = Writer { user: host::user(&places)?, is_dry_run: args.dry_run };
     let members = places.members().iter().map(|cluster| written(&places, cluster)).collect::<Result<Vec<_>, _>>()?;
-    let (data, fixed): (Vec<PathBuf>, Vec<PathBuf>) = data(&members).into_iter().partition(|it| can_move(it));
-    let paths: Vec<PathBuf> = data.iter().cloned().chain(events(&members)).chain(own_files(&places)).collect();
+    let find = || {
+        let (data, fixed): (Vec<PathBuf>, Vec<PathBuf>) = data(&members).into_iter().partition(|it| can_move(it));
+        let paths = Vec::from_iter(data.iter().cloned().chain(events(&members)).chain(own_files(&places)));
+        (data, fixed, paths)
+    };
+    let (data, fixed, paths) = find();
     if paths.is_empty() {
         say("Nothing of `init` or `join` is on this host");
         return Ok(());
@@ -45,11 +50,16 @@ pub async fn reset(args: &ResetArgs) -> Result<(), Failure> {
     for path in fixed.iter().cloned().chain(data.iter().flat_map(|data_dir| linked(data_dir))) {
         say(&format!("This stays, and a new member needs it empty: {}", path.display()));
     }
+    for copy in members.iter().flat_map(|local| failed_copies(host::data_dir(local))) {
+        say(&format!("This copy of earlier data stays: {}", copy.display()));
+    }
     if args.dry_run {
         return Ok(());
     }
     confirm(args.yes, "Reset this host?", "to reset this host")?;
     services::stop(&places, &members, "disable")?;
+    // Until it has stopped, an agent may create its data directory, or set it aside.
+    let (data, fixed, paths) = find();
     data.iter().chain(&fixed).try_for_each(|data_dir| stop_server(data_dir, &writer))?;
     for path in &paths {
         let mut aside = path.clone().into_os_string();

@@ -1,5 +1,6 @@
 //! Runs the programs of a member: as services of systemd, or as child processes of this command.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{File, TryLockError};
 use std::os::linux::net::SocketAddrExt as _;
@@ -36,6 +37,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a new member may do nothing before the command reports a failure.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+/// How many lines at the end of a log are searched for the cause of a failure.
+const LOG_LINES: usize = 100;
 
 /// Pause before a program is started again that has ended by itself.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -211,7 +215,8 @@ impl Services {
     }
 
     async fn wait_until_ready(&mut self, client: &Client, api_url: &str) -> Result<Role, Failure> {
-        let (mut progress, mut changed) = (String::new(), Instant::now());
+        // A member that fails and begins again repeats its states, which is no progress.
+        let (mut seen, mut changed) = (BTreeSet::new(), Instant::now());
         // It is only drawn on a terminal.
         let spinner = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
         loop {
@@ -226,8 +231,8 @@ impl Services {
             let shown = copy.as_ref().map(|copy| format!("copying the data: {}", copied(copy)));
             spinner.set_message(shown.unwrap_or_else(|| printable::line(state).into_owned()));
             let now = format!("{state} {:?}", copy.map(|copy| (copy.percent, copy.bytes)));
-            if now != progress {
-                (progress, changed) = (now, Instant::now());
+            if seen.insert(now) {
+                changed = Instant::now();
             }
             self.check_children()?;
             if changed.elapsed() > PATIENCE {
@@ -249,14 +254,30 @@ impl Services {
 
     fn stuck(&self, state: &str) -> Failure {
         let state = format!("nothing has changed for {} s: {state}", PATIENCE.as_secs());
-        let logs = match self {
-            Self::Units { last } => format!("journalctl -u {last}"),
+        let (logs, end) = match self {
+            Self::Units { last } => {
+                let read = output(
+                    Command::new("journalctl").args(["-u", last, "-o", "cat", "-n", &LOG_LINES.to_string()]),
+                    "",
+                );
+                (format!("journalctl -u {last}"), read.unwrap_or_default())
+            }
             Self::Children(children) => {
-                children.iter().map(|child| child.log.display().to_string()).collect::<Vec<_>>().join(" ")
+                let logs = Vec::from_iter(children.iter().map(|child| child.log.display().to_string()));
+                (logs.join(" "), children.last().map(|child| child.tail(LOG_LINES)).unwrap_or_default())
             }
         };
-        Failure::new(format!("{state}. See: {logs}")).of_kind(FailureKind::Unfinished)
+        Failure::new(format!("{state}. See: {logs}{}", errors_in(&end))).of_kind(FailureKind::Unfinished)
     }
+}
+
+/// The last errors in the end of a log, each on a line of its own.
+fn errors_in(log: &str) -> String {
+    let errors =
+        Vec::from_iter(log.lines().filter(|line| ["ERROR", "FATAL", "PANIC"].iter().any(|it| line.contains(it))));
+    errors[errors.len().saturating_sub(3)..]
+        .iter()
+        .fold(String::new(), |text, line| text + "\n" + &printable::line(line))
 }
 
 /// A socket like the one on which systemd learns that a service is ready, and its name.

@@ -28,7 +28,7 @@ pub(super) fn is_dated(suffix: &str) -> bool {
 }
 
 /// The copies of a data directory, the oldest first.
-pub(in crate::postgres) fn failed_copies(data_dir: &Path) -> Vec<PathBuf> {
+pub fn failed_copies(data_dir: &Path) -> Vec<PathBuf> {
     let real = link_target(data_dir);
     let (Some(parent), Some(name)) = (real.parent(), real.file_name()) else { return Vec::new() };
     let name = name.to_string_lossy().into_owned();
@@ -47,11 +47,15 @@ pub(in crate::postgres) fn failed_copies(data_dir: &Path) -> Vec<PathBuf> {
 
 /// Deletes copies while there are too many, while they are too large, or while the free space is smaller than a new
 /// copy of the cluster: the oldest first, but those with lost commits last. Never deletes the newest one, or the only
-/// copy of lost commits. Works in the background.
+/// copy of lost commits. Works in the background, except for incomplete data: after a failed bootstrap the agent ends,
+/// and its service starts it again.
 pub(super) fn enforce_limits(data_dir: &Path, keep: RetentionLimits) {
     let mut older = failed_copies(data_dir);
     let Some(newest) = older.pop().filter(|_| !older.is_empty()) else { return };
     let work = move || delete_surplus(older, &newest, keep);
+    if keep.is_optional {
+        return work();
+    }
     if let Err(error) = std::thread::Builder::new().name("old-copies".into()).spawn(work) {
         tracing::warn!("the old copies of the data directory could not be checked: {error}");
     }
