@@ -422,7 +422,10 @@ impl Backups {
         let (began, installation) = (self.begin(work), self.server.installation());
         let run = async |cancel: &CancellationToken| match work {
             BackupWork::Create(kind) => self.back_up(kind, policy, cancel).await,
-            BackupWork::Verify => backup_engine::verify(installation, cancel).await,
+            BackupWork::Verify => {
+                backup_engine::verify(installation, cancel).await?;
+                self.verify_archive().await
+            }
             BackupWork::Expire => backup_engine::expire(installation, policy, cancel).await,
             BackupWork::Restore | BackupWork::Drill => {
                 Err(PgError::Refused("restores and backup tests are separate requests".to_owned()))

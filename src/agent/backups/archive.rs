@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use crate::cluster::Lsn;
 use crate::cluster::backup::Backup;
 use crate::cluster::restore::{Branch, RestoreOrder, RestorePlan, RestoreTarget};
+use crate::cluster::{Lsn, Timeline};
 use crate::ha::backup::restore_points;
 use crate::postgres::archive_gap::ArchiveGap;
 use crate::postgres::{PgError, Postgres as _, backup_engine};
@@ -44,7 +44,33 @@ impl Backups {
         self.state.lock().checks.is_wal_lost = Some(!gap.lost.is_empty());
     }
 
+    /// Fails if the archive certainly lacks WAL after the last backup, as after a time with another `archive_command`.
+    pub(super) async fn verify_archive(&self) -> Result<(), PgError> {
+        let missing = async {
+            let Some((last, Branch { timeline: Some(timeline), .. })) = self.last_usable().await? else {
+                return Ok(Vec::new());
+            };
+            self.missing_after(&last, &RestoreTarget::End, timeline).await
+        };
+        let missing =
+            missing.await.inspect_err(|error| debug!("the archive was not listed: {error}")).unwrap_or_default();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        Err(refused(format!(
+            "the archive lacks WAL after the last backup ({}), so nothing later can be restored; check \
+             archive_command, then run `pgherdctl backup create` and `pgherdctl backup verify`",
+            span(&missing)
+        )))
+    }
+
     async fn archive_gap(&self, stop: &CancellationToken) -> Result<ArchiveGap, PgError> {
+        let Some((last, branch)) = self.last_usable().await? else { return Ok(ArchiveGap::default()) };
+        backup_engine::complete_archive(self.server.installation(), last.end_lsn, &branch, stop).await
+    }
+
+    /// The last backup from which this server's present can be restored, and the server's timelines.
+    async fn last_usable(&self) -> Result<Option<(Backup, Branch)>, PgError> {
         let timeline = self.shared.read(|state| state.instance.monitor.as_ref().and_then(|monitor| monitor.timeline));
         let timeline = timeline.ok_or_else(|| refused("the server does not answer"))?;
         let (lines, _) = self.server.timeline_history(timeline).await?;
@@ -53,20 +79,13 @@ impl Backups {
         let backups = backups.ok_or_else(|| refused("the repository could not be read yet"))?;
         // Old versions of pgBackRest do not report the position of a backup.
         let is_usable = |backup: &&Backup| backup.is_intact() && backup.end_lsn > Lsn::ZERO && backup.is_on(&branch);
-        let last = backups.iter().filter(is_usable).max_by_key(|backup| backup.ended);
-        let Some(last) = last else { return Ok(ArchiveGap::default()) };
-        backup_engine::complete_archive(self.server.installation(), last.end_lsn, &branch, stop).await
+        let last = backups.iter().filter(is_usable).max_by_key(|backup| backup.ended).cloned();
+        Ok(last.map(|last| (last, branch)))
     }
 
     /// The WAL segments that the archive lacks for this restore. An error says why that is not known.
     pub(super) async fn missing_wal(&self, order: &RestoreOrder, plan: &RestorePlan) -> Result<Vec<String>, PgError> {
-        let (backups, is_completed) = {
-            let state = self.state.lock();
-            (state.published.backups.clone().unwrap_or_default(), state.checks.is_wal_lost.is_some())
-        };
-        if !is_completed {
-            return Err(refused("this leader has not completed the archive yet; try again"));
-        }
+        let backups = self.state.lock().published.backups.clone().unwrap_or_default();
         let backup = backups.iter().find(|backup| backup.name == plan.backup);
         let backup = backup.ok_or_else(|| refused("the backup has just been deleted"))?;
         let target = match &order.target {
@@ -78,13 +97,25 @@ impl Backups {
             RestoreTarget::End if order.timeline.is_some() => RestoreTarget::Immediate,
             target => target.clone(),
         };
+        self.missing_after(backup, &target, plan.timeline).await
+    }
+
+    async fn missing_after(
+        &self,
+        backup: &Backup,
+        target: &RestoreTarget,
+        timeline: Timeline,
+    ) -> Result<Vec<String>, PgError> {
+        if self.state.lock().checks.is_wal_lost.is_none() {
+            return Err(refused("this leader has not completed the archive yet; try again"));
+        }
         let present = self.shared.read(|state| state.instance.monitor.as_ref().map(|monitor| monitor.flush_lsn));
         let present = present.ok_or_else(|| refused("the server does not answer"))?;
-        let lines = self.history(plan.timeline).await?;
+        let lines = self.history(timeline).await?;
         let timelines = lines.iter().map(|line| (line.timeline, line.switch));
-        let timelines: Vec<_> = timelines.chain([(plan.timeline, present)]).collect();
+        let timelines: Vec<_> = timelines.chain([(timeline, present)]).collect();
         let (installation, cancel) = (self.server.installation(), CancellationToken::new());
-        let listed = backup_engine::missing_wal(installation, backup, &target, &timelines, &cancel);
+        let listed = backup_engine::missing_wal(installation, backup, target, &timelines, &cancel);
         let late = |_| Err(PgError::Timeout(LIST_LIMIT, "the repository did not list the archive".to_owned()));
         tokio::time::timeout(LIST_LIMIT, listed).await.unwrap_or_else(late)
     }
