@@ -98,6 +98,22 @@ pub(super) fn leading_role(member: &Member) -> Option<ShownRole> {
     is(Role::Primary).then_some(ShownRole::Leader).or(is(Role::StandbyLeader).then_some(ShownRole::StandbyLeader))
 }
 
+/// Drops the lists of members that are from the past. An agent also reads a server of the DCS that has lost the
+/// majority, so its list counts only while the members' own answers confirm it.
+pub(super) fn drop_outdated_lists(answers: &mut [MemberResponse]) {
+    let is_failsafe = answers.iter().any(|answer| answer.field("failsafe_mode_is_active").is_some_and(is_truthy));
+    let leads = |answer: &MemberResponse| (answer.name().to_owned(), leading_role(&answer.member()).is_some());
+    let own: Vec<(String, bool)> = answers.iter().map(leads).collect();
+    for answer in answers {
+        answer.cluster.take_if(|list| {
+            let mut entries = list["members"].as_array().into_iter().flatten();
+            let leader = entries.find(|entry| entry["role"] == "leader" || entry["role"] == "standby_leader");
+            is_failsafe
+                || leader.is_some_and(|leader| own.iter().any(|(name, leads)| leader["name"] == **name && !leads))
+        });
+    }
+}
+
 /// The keys of one cluster or Citus group: as a member that reaches the DCS lists them, else from the status of each
 /// member. There is a leader if exactly one member says that it leads.
 pub(super) fn keys(answers: &[&MemberResponse]) -> ClusterView {
@@ -156,4 +172,29 @@ fn modes(members: &[Member], whole: Option<&Value>) -> Map<String, Value> {
         ("standby_cluster", json!(is_standby.then(|| json!({"host": "unknown"})))),
     ];
     modes.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_counts_only_while_the_members_confirm_it() {
+        let list = json!({"members": [{"name": "a", "role": "leader"}, {"name": "b", "role": "replica"}]});
+        let answer = |name: &str, status: Option<Value>| MemberResponse {
+            target: FallbackTarget { name: Some(name.to_owned()), group: 0, api_url: String::new(), address: None },
+            cluster: status.is_some().then(|| list.clone()),
+            status: status.and_then(|status| NodeStatus::parse(&status.to_string())).ok_or_else(String::new),
+        };
+        let (primary, replica) =
+            (json!({"state": "running", "role": "primary"}), json!({"state": "running", "role": "replica"}));
+        let in_failsafe = json!({"state": "running", "role": "primary", "failsafe_mode_is_active": true});
+        for (leader, is_current) in
+            [(Some(primary), true), (Some(replica.clone()), false), (None, false), (Some(in_failsafe), false)]
+        {
+            let mut answers = [answer("a", leader.clone()), answer("b", Some(replica.clone()))];
+            drop_outdated_lists(&mut answers);
+            assert_eq!(answers.iter().any(|answer| answer.cluster.is_some()), is_current, "{leader:?}");
+        }
+    }
 }

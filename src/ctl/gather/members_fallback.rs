@@ -19,7 +19,7 @@ use crate::ctl::{Context, CtlError, ErrorKind, Exit};
 use crate::etcd::OwnEtcd;
 
 use super::member_cache::{CachedMember, MemberCache};
-use super::member_responses::{FallbackTarget, MemberResponse, keys, leading_role};
+use super::member_responses::{FallbackTarget, MemberResponse, drop_outdated_lists, keys, leading_role};
 
 /// If the DCS has not answered within this time, the members are asked, too.
 const HEAD_START: Duration = Duration::from_secs(1);
@@ -183,7 +183,9 @@ async fn ask(
         let (status, cluster) = tokio::join!(status.node_status(&target.api_url), cluster_of(&cluster, target));
         MemberResponse { target: target.clone(), status: status.map_err(|error| error.to_string()), cluster }
     });
-    Ok(join_all(requests).await)
+    let mut answers = join_all(requests).await;
+    drop_outdated_lists(&mut answers);
+    Ok(answers)
 }
 
 async fn cluster_of(client: &Client, target: &FallbackTarget) -> Option<Value> {
