@@ -138,7 +138,7 @@ pub struct InitArgs {
     /// Name of the new cluster
     pub cluster: String,
     /// Major version of PostgreSQL; by default the one on PATH, or the newest
-    #[arg(long, value_name = "VERSION")]
+    #[arg(long, value_name = "VERSION", value_parser = crate::config::parameters::major_of_option)]
     pub pg_version: Option<u32>,
     /// Locale of the databases; C.UTF-8 by default, which sorts in the same way on every host
     #[arg(long, value_name = "NAME")]

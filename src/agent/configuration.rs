@@ -25,7 +25,7 @@ use crate::config::overlay::{self, MergedConfig, is_consumed};
 use crate::config::pg_environment;
 use crate::config::secret_files::FileSetting;
 use crate::config::secret_settings::has_secret;
-use crate::config::{Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, yaml};
+use crate::config::{Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, ignored, yaml};
 use crate::ha::{NodeConfig, PastPromises};
 use crate::io::files;
 use crate::postgres::libpq;
@@ -246,6 +246,8 @@ pub(super) fn merge(path: Option<&Path>, environment: &BTreeMap<String, String>)
     let mut merged = overlay::assemble(&files, environment).map_err(|error| chain(&error))?;
     merged.findings.extend(files.iter().filter_map(|(name, text)| exposed_secrets(name, text)));
     merged.findings.extend(replaceable_data_dir(&merged.document));
+    merged.findings.extend(ignored::in_file(&merged.document).into_iter().map(|it| it.located(&merged.origins)));
+    merged.findings.extend(ignored::in_environment(environment, !files.is_empty()));
     Ok(merged)
 }
 
@@ -334,7 +336,8 @@ impl ConfigFiles {
     pub(super) fn combine(&self, dynamic: &Map<String, Value>, before: &Dynamic) -> EffectiveConfig {
         let local = self.local();
         let (settings, findings) = before.after(dynamic);
-        let mut warnings: Vec<String> = findings.iter().map(ToString::to_string).collect();
+        let mut warnings =
+            Vec::from_iter(findings.iter().chain(&ignored::in_dynamic(dynamic)).map(ToString::to_string));
         let origins = self.origins();
         let mut last = self.postgres.lock();
         let postgres = match PostgresConfig::build(&local, dynamic) {

@@ -46,7 +46,7 @@ impl LoginCheck {
             Ok::<(), PgError>(())
         };
         let problem = login.await.err().map(|error| error.to_string());
-        Ok(LoginResult { login: params.user(), problem })
+        Ok(LoginResult { login: params.user(), problem, host: params.host.clone() })
     }
 }
 

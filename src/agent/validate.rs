@@ -11,7 +11,7 @@ use crate::config::pg_environment;
 use crate::config::recommended;
 use crate::config::schema::{self, SchemaProblem, Strictness};
 use crate::config::secret_files::{is_in_unknown_directory, outside_of_unit};
-use crate::config::{Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, yaml};
+use crate::config::{Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, ignored, yaml};
 use crate::dcs;
 use crate::io::secret_file;
 use crate::postgres::{libpq, option_check};
@@ -65,12 +65,12 @@ fn check_document(
     placeholders(&Value::Object(document.clone()), &mut String::new(), &origins, &mut errors);
     let mut problems = schema::check(&document, &HostProbe, strictness);
     problems.retain(|problem| !(is_local && problem.path.ends_with(".connect_address")));
-    let mut warnings: Vec<String> = findings.iter().map(in_words).collect();
+    let is_section = |finding: &&Finding| {
+        document.get(&finding.path).is_some_and(Value::is_object) && schema::known_dcs().all(|it| it != finding.path)
+    };
+    let (sections, others): (Vec<&Finding>, Vec<&Finding>) = findings.iter().partition(is_section);
+    let mut warnings: Vec<String> = others.into_iter().map(in_words).collect();
     errors.extend(problems.iter().map(|problem| line(problem, &origins)));
-    let misspelt: Vec<String> = schema::misspelt_sections(&document)
-        .into_iter()
-        .map(|(name, meant)| origins.locate(name, &format!("{name}: this section is ignored; did you mean `{meant}`?")))
-        .collect();
     let found = read_as_agent(document, &origins, true);
     // A setting with an error needs no warning as well.
     let is_new = |finding: &&Finding| problems.iter().all(|problem| problem.path != finding.path);
@@ -80,9 +80,9 @@ fn check_document(
         let login = found.local.as_ref().map_or(Ok(()), LocalConfig::check_rest_login);
         errors.extend(login.err().map(|error| chain(&error.located(&origins))));
     }
-    // A wrong name may be the cause of an error.
+    // The wrong name of a section may be the cause of an error.
     let lines = if errors.is_empty() { &mut warnings } else { &mut errors };
-    lines.extend(misspelt);
+    lines.extend(sections.into_iter().map(in_words));
     ValidationReport { errors, warnings, merged }
 }
 
@@ -191,6 +191,7 @@ fn check_local(
     if let Err(error) = dcs::check_support(&local.dcs) {
         return Err(Finding::error(local.dcs.section(), chain(&error)).located(origins));
     }
+    local.restapi.listen_address().map_err(|problem| Finding::error("restapi.listen", problem).located(origins))?;
     if let Some(problem) = local.restapi.cipher_problem() {
         return Err(Finding::error("restapi.ciphers", problem).located(origins));
     }
@@ -210,8 +211,8 @@ fn check_local(
     // The other warnings are about certificates and keys that are missing.
     let connections = connections.into_iter().filter(|found| has_files || found.path == "postgresql.krbsrvname");
     let weaknesses = recommended::weaknesses(local, &config, &settings);
-    let shared =
-        timing.into_iter().map(|finding| Finding { path: format!("bootstrap.dcs.{}", finding.path), ..finding });
+    let shared = timing.into_iter().chain(ignored::in_dynamic(&dynamic));
+    let shared = shared.map(|finding| Finding { path: format!("bootstrap.dcs.{}", finding.path), ..finding });
     let warnings = findings.into_iter().chain(more).chain(connections).chain(weaknesses).chain(shared);
     Ok(AgentFindings {
         local: None,

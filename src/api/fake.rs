@@ -300,7 +300,7 @@ impl RestBackend for FakeNode {
     }
 
     async fn check_login(&self, user: DatabaseUser) -> Result<LoginResult, String> {
-        Ok(LoginResult { login: user.word().to_owned(), problem: None })
+        Ok(LoginResult { login: user.word().to_owned(), problem: None, host: None })
     }
 
     async fn server_health(&self) -> Result<ServerHealth, String> {

@@ -37,4 +37,7 @@ pub struct LoginResult {
     /// Why it cannot log in; `None`: it can.
     #[serde(default)]
     pub problem: Option<String>,
+    /// The host or the directory of the socket that was tried. Earlier agents do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
 }

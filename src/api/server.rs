@@ -106,9 +106,7 @@ pub async fn bind(config: &RestApiConfig) -> io::Result<TcpListener> {
         |what: &str| io::Error::new(io::ErrorKind::InvalidInput, format!("restapi.listen `{}` {what}", config.listen));
     let failed =
         |error: io::Error| io::Error::new(error.kind(), format!("cannot listen on {}: {error}", config.listen));
-    let (host, port) = config.listen.rsplit_once(':').ok_or_else(|| invalid("is not HOST:PORT"))?;
-    let port: u16 = port.parse().map_err(|_| invalid("has no valid port"))?;
-    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let (host, port) = config.listen_address().map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
     let backlog = config.request_queue_size.max(MIN_BACKLOG);
     if host.is_empty() || host == "*" {
         let any_v6 = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));

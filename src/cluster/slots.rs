@@ -3,11 +3,51 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::instance::SlotState;
 use super::lsn::Lsn;
 use super::server::WantedSlot;
+use super::tags::is_truthy;
 use super::upstream::Upstream;
+
+/// An entry of the permanent slots in the dynamic configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PermanentSlot {
+    /// A physical slot.
+    Physical,
+    /// A logical slot.
+    Logical {
+        /// Its database.
+        database: String,
+        /// Its output plugin.
+        plugin: String,
+    },
+    /// The entry describes no slot.
+    Invalid,
+}
+
+impl PermanentSlot {
+    /// Reads an entry as Patroni does.
+    pub fn read(value: &Value) -> Self {
+        if !is_truthy(value) {
+            return Self::Physical;
+        }
+        let Some(map) = value.as_object() else { return Self::Invalid };
+        let text = |key: &str| map.get(key).and_then(Value::as_str).filter(|text| !text.is_empty()).map(str::to_owned);
+        match (map.get("type").and_then(Value::as_str), text("database").zip(text("plugin"))) {
+            (Some("logical") | None, Some((database, plugin))) => Self::Logical { database, plugin },
+            (Some("physical") | None, _) => Self::Physical,
+            _ => Self::Invalid,
+        }
+    }
+
+    /// Whether PostgreSQL accepts this as the name of a slot.
+    pub fn is_valid_name(name: &str) -> bool {
+        let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
+        !name.is_empty() && name.len() <= 63 && name.bytes().all(is_plain)
+    }
+}
 
 /// What the plan depends on besides the two lists of slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,17 +1,47 @@
 //! `host:port` strings and URLs in configuration files.
 
+use core::net::Ipv6Addr;
+
 /// Splits a string at its last colon into host and port. Removes the brackets around IPv6 addresses and keeps several
-/// hosts (`a,b:5432`) in one string. `None` when the port is invalid or the host is missing.
+/// hosts (`a,b:5432`, also `a:5432,b:5432`) in one string. `None` when the port or a host is invalid, or there is none.
 pub fn split_host_port(text: &str, default_port: u16) -> Option<(String, u16)> {
     let text = text.trim();
-    let is_bare = !text.contains(':') || text.ends_with(']');
-    let (host, port) = match text.rsplit_once(':') {
-        Some((host, port)) if !is_bare => (host, port.trim().parse().ok()?),
-        _ => (text, default_port),
-    };
-    let hosts: Vec<_> = host.split(',').map(|host| host.trim().trim_matches(['[', ']'])).collect();
-    let host = hosts.join(",");
-    (!host.is_empty()).then_some((host, port))
+    let with_port = text.rsplit_once(':').filter(|_| !text.ends_with(']'));
+    let with_port = with_port.and_then(|(hosts, port)| {
+        let port = port.trim().parse().ok()?;
+        Some((read_hosts(hosts, port)?, port))
+    });
+    with_port.or_else(|| Some((read_hosts(text, default_port).filter(|_| !has_port(text))?, default_port)))
+}
+
+/// The same for one host.
+pub fn split_one_host_port(text: &str, default_port: u16) -> Option<(String, u16)> {
+    split_host_port(text, default_port).filter(|(host, _)| !host.contains(','))
+}
+
+/// The items of a list of addresses, which commas or blanks separate.
+pub(super) fn split_list(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| c == ',' || c.is_whitespace()).filter(|item| !item.is_empty())
+}
+
+/// Whether a text that is no IPv6 address ends with a port.
+fn has_port(text: &str) -> bool {
+    text.rsplit(',').next().is_some_and(|last| last.contains(':') && !is_host(last.trim().trim_matches(['[', ']'])))
+}
+
+fn read_hosts(text: &str, port: u16) -> Option<String> {
+    let suffix = format!(":{port}");
+    let hosts = text.split(',').map(|host| {
+        let spellings = [Some(host.trim()), host.trim().strip_suffix(&suffix)].into_iter().flatten();
+        spellings.map(|host| host.trim_matches(['[', ']'])).find(|host| is_host(host))
+    });
+    Some(hosts.collect::<Option<Vec<_>>>()?.join(",")).filter(|hosts| !hosts.is_empty())
+}
+
+/// Whether the text can be a host's name or address. An IPv6 address may end with its zone.
+fn is_host(text: &str) -> bool {
+    let is_name = !text.contains(|c: char| c.is_whitespace() || ":/@".contains(c));
+    is_name || text.split('%').next().is_some_and(|address| address.parse::<Ipv6Addr>().is_ok())
 }
 
 /// `host:port`, with brackets around an IPv6 address.
@@ -87,9 +117,14 @@ mod tests {
         assert_eq!(split("[::1]:1"), Some(("::1".into(), 1)));
         assert_eq!(split("[::1]"), Some(("::1".into(), 5432)));
         assert_eq!(split("127.0.0.1, [::1]:7"), Some(("127.0.0.1,::1".into(), 7)));
-        assert_eq!(split("a:b"), None);
-        assert_eq!(split("a:99999"), None);
-        assert_eq!(split(":1"), None);
+        assert_eq!(split("a:1, [::1]:1,b:1"), Some(("a,::1,b".into(), 1)));
+        assert_eq!(split("::1:7"), Some(("::1".into(), 7)));
+        assert_eq!(split("fd00::1"), Some(("fd00::1".into(), 5432)));
+        assert_eq!(split("[fe80::1%eth0]:7"), Some(("fe80::1%eth0".into(), 7)));
+        for wrong in ["a:b", "a:99999", ":1", "a:", "", "a:1,b:2", "a b:1", "a:1 b:1", "http://a:1", "u@a:1", "a/24:1"]
+        {
+            assert_eq!(split(wrong), None, "{wrong}");
+        }
         assert_eq!(join_host_port("::1", 5), "[::1]:5");
     }
 

@@ -314,23 +314,16 @@ impl BackupPolicy {
         let default = Self::default();
         let retention = section.section("retention");
         let number = |key: &str| retention.within(key, 1, 9_999_999).and_then(|number| u32::try_from(number).ok());
-        let amount = |key: &str, unit: &str| {
-            let amount = u64::try_from(section.integer(key, Some(unit))?).ok();
-            if amount.is_none() {
-                section.reject_value(key, "is less than 0; the default is used");
-            }
-            amount
-        };
         let (schedule, tests) = schedule(section).unwrap_or((default.schedule, default.tests));
         Self {
             schedule,
             tests,
-            untested_after: amount("untested_after", "s").map_or(default.untested_after, Duration::from_secs),
+            untested_after: section.duration("untested_after").unwrap_or(default.untested_after),
             keep_full: number("full").unwrap_or(default.keep_full),
             keep_days: number("days"),
-            stale_after: amount("stale_after", "s").map_or(default.stale_after, Duration::from_secs),
+            stale_after: section.duration("stale_after").unwrap_or(default.stale_after),
             target: target(section).unwrap_or(default.target),
-            maximum_lag_bytes: amount("maximum_lag", "B").unwrap_or(default.maximum_lag_bytes),
+            maximum_lag_bytes: section.amount("maximum_lag", "B").unwrap_or(default.maximum_lag_bytes),
         }
     }
 }

@@ -123,7 +123,7 @@ impl Etcd3Config {
             srv: section.text("srv").or_else(|| section.text("discovery_srv")).or_else(|| section.text("srv_domain")),
             srv_suffix: section.text("srv_suffix"),
             use_proxies: section.flag("use_proxies", false),
-            is_https: section.text("protocol").is_some_and(|protocol| protocol.eq_ignore_ascii_case("https")),
+            is_https: section.word("protocol", &["http", "https"]) == "https",
             username: section.text("username"),
             password: section.secret("password"),
             cacert: section.text("cacert"),
@@ -131,16 +131,14 @@ impl Etcd3Config {
             key: section.text("key"),
             ..Self::default()
         };
-        let default_port = section.integer("port", None).and_then(|port| u16::try_from(port).ok()).unwrap_or(ETCD_PORT);
+        let default_port = section.port("port").unwrap_or(ETCD_PORT);
         let proxy = section.text("proxy");
         config.use_proxies |= proxy.is_some();
         if let Some(url) = proxy.or_else(|| section.text("url")) {
             config.take_url(&url, section);
-        } else if let Some(hosts) = section.texts("hosts") {
-            let hosts = hosts.iter().flat_map(|host| host.split(','));
-            config.hosts = hosts.filter_map(|host| endpoint("hosts", host, default_port, section)).collect();
-        } else if let Some(host) = section.text("host") {
-            config.hosts = endpoint("host", &host, default_port, section).into_iter().collect();
+        } else if let Some((key, hosts)) = ["hosts", "host"].iter().find_map(|key| Some((key, section.addresses(key)?)))
+        {
+            config.hosts = hosts.iter().filter_map(|host| endpoint(key, host, default_port, section)).collect();
         }
         config
     }
@@ -174,10 +172,6 @@ impl Etcd3Config {
 }
 
 fn endpoint(key: &str, text: &str, default_port: u16, section: &Section<'_>) -> Option<String> {
-    let text = text.trim();
-    if text.is_empty() {
-        return None;
-    }
     if text.contains("://") {
         // Patroni does not document URLs in `hosts`, but the backend supports them. Split at the colon, this one would
         // become a host named `http`.

@@ -11,7 +11,7 @@ use crate::cluster::upgrade::{UPGRADE, UpgradeRecord};
 use super::backup::BackupPolicy;
 use super::finding::Finding;
 use super::merge::text;
-use super::reader::{Findings, Section};
+use super::reader::{Findings, Section, as_plain_number};
 
 /// File name of the copy of the dynamic configuration in the data directory. Patroni uses the same name, so that each
 /// of the two programs finds the other's copy.
@@ -89,6 +89,9 @@ pub struct Dynamic {
     /// The original document.
     pub document: Map<String, Value>,
 }
+
+/// The keys for permanent slots. The first one that is not empty counts.
+pub(super) const SLOT_KEYS: [&str; 3] = ["permanent_replication_slots", "permanent_slots", "slots"];
 
 /// Old names of settings. They apply when the new name is missing.
 const OLD_NAMES: [(&str, &str); 2] =
@@ -181,17 +184,17 @@ impl Dynamic {
         let defaults = Self::default();
         let standby_cluster = StandbyCluster::read(&top.section("standby_cluster"));
         let postgresql = top.map().and_then(|map| map.get("postgresql")?.as_object());
-        let lag = top.integer("maximum_lag_on_failover", None);
+        let lag = top.within("maximum_lag_on_failover", 0, i64::MAX);
         let sync_lag = top.integer("maximum_lag_on_syncnode", None).unwrap_or(-1);
-        let history = top.integer("max_timelines_history", None).unwrap_or(0);
+        let history = top.within("max_timelines_history", 0, i64::MAX).unwrap_or(0);
         Self {
-            maximum_lag_on_failover_bytes: lag.map_or(1_048_576, |lag| u64::try_from(lag).unwrap_or(0)),
+            maximum_lag_on_failover_bytes: lag.map_or(1_048_576, i64::unsigned_abs),
             maximum_lag_on_syncnode_bytes: u64::try_from(sync_lag).ok().filter(|lag| *lag > 0),
             max_timelines_history: usize::try_from(history).unwrap_or(0),
             check_timeline: top.flag("check_timeline", false),
             primary_start_timeout: seconds(top, "primary_start_timeout", 300),
             primary_stop_timeout: seconds(top, "primary_stop_timeout", 0),
-            stop_timeout: seconds(top, "stop_timeout", 0),
+            stop_timeout: top.duration("stop_timeout").unwrap_or_default().min(MAX_DURATION),
             primary_race_backoff: seconds(top, "primary_race_backoff", 0),
             // The primary of a standby cluster is a standby itself: it has no commits of its own that could wait.
             synchronous_mode: match standby_cluster {
@@ -200,10 +203,9 @@ impl Dynamic {
             },
             synchronous_mode_strict: top.flag("synchronous_mode_strict", false),
             synchronous_node_count: top
-                .integer("synchronous_node_count", None)
+                .within("synchronous_node_count", 1, i64::MAX)
                 .and_then(|count| usize::try_from(count).ok())
-                .unwrap_or(1)
-                .max(1),
+                .unwrap_or(1),
             failsafe_mode: top.flag("failsafe_mode", false),
             fast_failover: FastFailover::read(top),
             pause: top.flag("pause", false),
@@ -278,8 +280,8 @@ fn seconds(top: &Section<'_>, name: &str, default: u64) -> Duration {
     let old_name = OLD_NAMES.iter().find(|(new, _)| *new == name).map(|(_, old)| *old);
     let is_absent = !top.map().is_some_and(|map| map.contains_key(name));
     let name = old_name.filter(|_| is_absent).unwrap_or(name);
-    let number = top.integer(name, Some("s"));
-    Duration::from_secs(number.map_or(default, |number| u64::try_from(number).unwrap_or(0))).min(MAX_DURATION)
+    let number = top.integer(name, Some("s")).map(|number| top.clamped(name, number, 0, i64::MAX));
+    Duration::from_secs(number.map_or(default, i64::unsigned_abs)).min(MAX_DURATION)
 }
 
 /// Reads `use_slots` of the section `postgresql`. As in Patroni, a value that is not a boolean means no.
@@ -289,8 +291,7 @@ pub(super) fn uses_slots(postgresql: Option<&Map<String, Value>>) -> bool {
 
 /// Permanent replication slots: the first of three keys that is not empty.
 fn slots(top: &Section<'_>) -> Map<String, Value> {
-    let names = ["permanent_replication_slots", "permanent_slots", "slots"];
-    let Some(name) = names.into_iter().find(|name| top.value(name).is_some_and(is_truthy)) else {
+    let Some(name) = SLOT_KEYS.into_iter().find(|name| top.value(name).is_some_and(is_truthy)) else {
         return Map::new();
     };
     top.section(name).map().cloned().unwrap_or_default()
@@ -323,7 +324,10 @@ fn timing(
         let value = match document.get(name) {
             None => default,
             Some(value) => {
-                python_int(value).ok_or_else(|| (name, format!("{name}='{}' is not an integer", text(value))))?
+                let (text, number) = (text(value), python_int(value));
+                number.ok_or_else(|| {
+                    (name, format!("{name}='{text}' is not an integer{}", as_plain_number(&text, Some("s"))))
+                })?
             }
         };
         if value < minimum {
@@ -398,7 +402,7 @@ impl FastFailover {
     fn read(top: &Section<'_>) -> Self {
         // YAML reads `off` as `false`.
         match top.value("fast_failover").map(|value| super::merge::text(value).to_lowercase()).as_deref() {
-            Some("off" | "false") => Self::Off,
+            Some("off" | "false" | "no" | "0") => Self::Off,
             None | Some("auto") => Self::Auto,
             Some("always") => Self::Always,
             Some(_) => {
@@ -432,6 +436,10 @@ impl SynchronousMode {
     fn read(top: &Section<'_>) -> Self {
         match top.value("synchronous_mode") {
             Some(Value::String(text)) if text.eq_ignore_ascii_case("quorum") => Self::Quorum,
+            Some(value) if as_boolish(value).is_none() => {
+                top.reject_value("synchronous_mode", "is none of true, false and quorum; false is used");
+                Self::Off
+            }
             _ if top.flag("synchronous_mode", false) => Self::Priority,
             _ => Self::Off,
         }

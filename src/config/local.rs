@@ -8,7 +8,7 @@ use crate::cluster::standby_names::PLACEHOLDER;
 use crate::cluster::tags::{as_boolish, as_integer, is_truthy};
 use crate::cluster::{MemberName, Tags};
 
-use super::address::{join_host_port, split_host_port};
+use super::address::{join_host_port, split_host_port, split_one_host_port};
 use super::backup::BackupConfig;
 use super::ciphers;
 use super::dcs::DcsConfig;
@@ -402,7 +402,7 @@ fn basic_authentication(section: &Section<'_>) -> Option<(String, Secret)> {
     }
     let user = section.section("authentication");
     // Like Patroni, accepts empty ones.
-    let part = |key| user.text(key).or_else(|| user.value(key)?.as_str().map(str::to_owned));
+    let part = |key| user.text(key).or_else(|| user.is_empty(key).then(String::new));
     match (part("username"), part("password")) {
         (Some(name), Some(password)) => Some((name, Secret::new(password))),
         (None, None) => None,
@@ -440,11 +440,7 @@ impl LogConfig {
             is_json: kind == "json",
             level,
             is_traced_in_debug: traced_from == "DEBUG",
-            format: section
-                .value("format")
-                .filter(|format| *format != "")
-                .cloned()
-                .unwrap_or_else(|| Value::from(LOG_FORMAT)),
+            format: section.value("format").cloned().unwrap_or_else(|| Value::from(LOG_FORMAT)),
             dateformat: section.text("dateformat"),
             static_fields: section.section("static_fields").map().cloned().unwrap_or_default(),
             dir: section.text("dir"),
@@ -473,14 +469,7 @@ fn log_mode(section: &Section<'_>) -> Option<u32> {
 impl RestApiConfig {
     fn read(section: &Section<'_>) -> Self {
         let listen = section.text("listen").unwrap_or_default();
-        let connect_address = section.text("connect_address").unwrap_or_else(|| listen.clone());
-        let host = split_host_port(&connect_address, 0).map(|(host, _)| host).unwrap_or_default();
-        if ["", "*", "0.0.0.0", "::"].contains(&host.as_str()) {
-            let message = format!(
-                "other members cannot reach '{connect_address}'; set restapi.connect_address to this node's address"
-            );
-            section.warn("connect_address", message);
-        }
+        let connect_address = connect_address(section, &listen);
         let verify_client = match section.text("verify_client").map(|mode| mode.to_lowercase()).as_deref() {
             None | Some("none") => VerifyClient::None,
             Some("optional") => VerifyClient::Optional,
@@ -490,7 +479,6 @@ impl RestApiConfig {
                 VerifyClient::None
             }
         };
-        let tokens = section.text("server_tokens").map_or_else(|| "original".to_owned(), |text| text.to_lowercase());
         let queue = section.within("request_queue_size", 0, 4096).unwrap_or(5);
         if let Some(problem) = section.text("ciphers").and_then(|list| unusable_ciphers(&list)) {
             section.warn("ciphers", format!("{problem}; all of them are enabled instead"));
@@ -505,16 +493,12 @@ impl RestApiConfig {
             cafile: section.text("cafile"),
             ciphers: section.text("ciphers"),
             verify_client,
-            allowlist: section.texts("allowlist").unwrap_or_default(),
+            allowlist: allowlist(section),
             allowlist_include_members: section.flag("allowlist_include_members", false),
             http_extra_headers: section.text_map("http_extra_headers"),
             https_extra_headers: section.text_map("https_extra_headers"),
             request_queue_size: u32::try_from(queue).unwrap_or(5),
-            server_tokens: if ["minimal", "productonly"].contains(&tokens.as_str()) {
-                tokens
-            } else {
-                "original".into()
-            },
+            server_tokens: section.word("server_tokens", &["original", "productonly", "minimal"]).to_owned(),
         };
         if config.is_open() {
             let message = format!(
@@ -537,6 +521,35 @@ impl RestApiConfig {
     }
 }
 
+/// `restapi.connect_address`; by default the address to listen on.
+fn connect_address(section: &Section<'_>, listen: &str) -> String {
+    let address = section.text("connect_address").unwrap_or_else(|| listen.to_owned());
+    let (host, port) = split_one_host_port(&address, 0).unwrap_or_default();
+    // Without a port, the URL means that of HTTP or HTTPS.
+    let lacks_port = port == 0 && ![":80", ":443"].iter().any(|usual| listen.ends_with(usual));
+    if ["", "*", "0.0.0.0", "::"].contains(&host.as_str()) {
+        let message =
+            format!("other members cannot reach '{address}'; set restapi.connect_address to this node's address");
+        section.warn("connect_address", message);
+    } else if lacks_port {
+        section.reject_value("connect_address", "has no port, so other members use 80, or 443 with TLS");
+    }
+    address
+}
+
+/// An empty string may be an unset variable of a template, so it allows nobody instead of everybody.
+fn allowlist(section: &Section<'_>) -> Vec<String> {
+    let is_empty_list = section.value("allowlist").and_then(Value::as_array).is_some_and(Vec::is_empty);
+    match section.addresses("allowlist") {
+        Some(addresses) if !addresses.is_empty() || is_empty_list => addresses,
+        None if !section.is_empty("allowlist") => Vec::new(),
+        Some(_) | None => {
+            section.warn("allowlist", "restapi.allowlist names no address, so it allows none");
+            vec![String::new()]
+        }
+    }
+}
+
 /// The problem with a cipher list, if it leaves no supported suite.
 fn unusable_ciphers(list: &str) -> Option<String> {
     let is_empty = ciphers::allowed(list).is_none();
@@ -546,6 +559,18 @@ fn unusable_ciphers(list: &str) -> Option<String> {
 }
 
 impl RestApiConfig {
+    /// Host and port of `listen`. An empty host or `*` means all addresses.
+    ///
+    /// # Errors
+    ///
+    /// `listen` is not `HOST:PORT`; the error says so.
+    pub fn listen_address(&self) -> Result<(&str, u16), String> {
+        let invalid = |what: &str| format!("restapi.listen `{}` {what}", self.listen);
+        let (host, port) = self.listen.trim().rsplit_once(':').ok_or_else(|| invalid("is not HOST:PORT"))?;
+        let port = port.trim().parse().map_err(|_| invalid("has no valid port"))?;
+        Ok((host.trim().trim_matches(['[', ']']), port))
+    }
+
     /// The problem with `ciphers`, if it leaves no supported suite. `--validate-config` reports it as an error.
     pub fn cipher_problem(&self) -> Option<String> {
         self.ciphers.as_deref().and_then(unusable_ciphers)
@@ -640,6 +665,17 @@ fn read_tags(section: &Section<'_>) -> Tags {
                  Defaulting to {switch}: {flag}"
             );
             section.warn(switch, message);
+        }
+    }
+    for switch in ["nofailover", "nosync", "noloadbalance", "clonefrom"] {
+        if section.value(switch).is_some_and(|value| is_truthy(value) && as_boolish(value) != Some(true)) {
+            section.reject_value(switch, "counts as true, as every text does; write true or false, without quotes");
+        }
+    }
+    section.flag("nostream", false);
+    for priority in ["failover_priority", "sync_priority"] {
+        if section.value(priority).is_some_and(|value| as_integer(value).is_none()) {
+            section.reject_value(priority, "is not an integer; 1 is used");
         }
     }
     Tags(section.map().cloned().unwrap_or_default())

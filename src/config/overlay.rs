@@ -1,11 +1,12 @@
 //! Merges configuration files and `PATRONI_*` variables into one document.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
 use crate::cluster::tags::as_boolish;
 
+use super::dcs::DCS_SECTIONS;
 use super::finding::{ConfigError, Finding};
 use super::merge;
 use super::origin::Origins;
@@ -16,9 +17,9 @@ use super::yaml::{self, SourceMap};
 /// Environment variables by name.
 pub type EnvVars = BTreeMap<String, String>;
 
-const PREFIX: &str = "PATRONI_";
+pub(super) const PREFIX: &str = "PATRONI_";
 /// The variable that contains a whole configuration as YAML.
-const WHOLE: &str = "PATRONI_CONFIGURATION";
+pub(super) const WHOLE: &str = "PATRONI_CONFIGURATION";
 
 /// How the text of a variable is parsed.
 #[derive(Clone, Copy)]
@@ -95,9 +96,9 @@ const VARIABLES: &[(&str, &str, ValueType)] = &[
     ("CITUS_DATABASE", "citus.database", ValueType::Text),
 ];
 
-const PROGRAMS: [&str; 7] =
+pub(super) const PROGRAMS: [&str; 7] =
     ["pg_ctl", "initdb", "pg_controldata", "pg_basebackup", "postgres", "pg_isready", "pg_rewind"];
-const USERS: [&str; 3] = ["superuser", "replication", "rewind"];
+pub(super) const USERS: [&str; 3] = ["superuser", "replication", "rewind"];
 
 /// The valid keys in `postgresql.authentication.<user>`; others are removed.
 pub(super) const AUTHENTICATION_KEYS: [&str; 12] = [
@@ -164,6 +165,14 @@ const DCS_SUFFIXES: &[(&str, ValueType)] = &[
 pub fn from_environment(environment: &EnvVars) -> (Map<String, Value>, Vec<Finding>) {
     let overlay = Overlay::read(environment);
     (overlay.document, overlay.findings)
+}
+
+/// The names of the variables that are read in this environment, whether they are set or not.
+pub(super) fn variable_names(environment: &EnvVars) -> BTreeSet<String> {
+    let of_dcs = DCS_SECTIONS.iter().flat_map(|section| {
+        DCS_SUFFIXES.iter().map(|(suffix, _)| format!("{PREFIX}{}_{suffix}", section.to_uppercase()))
+    });
+    Overlay::read(environment).names.into_iter().chain(of_dcs).collect()
 }
 
 /// The merged configuration of a member.
@@ -243,11 +252,14 @@ struct Overlay<'a> {
     findings: Vec<Finding>,
     /// The path of each setting, and the variable that it comes from.
     origins: Vec<(String, String)>,
+    /// The variables that were looked up.
+    names: Vec<String>,
 }
 
 impl<'a> Overlay<'a> {
     fn read(environment: &'a EnvVars) -> Self {
-        let mut overlay = Self { environment, document: Map::new(), findings: Vec::new(), origins: Vec::new() };
+        let mut overlay =
+            Self { environment, document: Map::new(), findings: Vec::new(), origins: Vec::new(), names: Vec::new() };
         for (name, path, kind) in VARIABLES {
             overlay.read_setting(name, path, *kind);
         }
@@ -275,6 +287,7 @@ impl<'a> Overlay<'a> {
 
     fn read_variable(&mut self, name: &str, path: &str, kind: ValueType) {
         let name = format!("{PREFIX}{name}");
+        self.names.push(name.clone());
         let Some(text) = self.environment.get(&name).filter(|text| !text.is_empty()) else { return };
         match value(text, kind) {
             Ok(value) => {

@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::cluster::MemberName;
-use crate::cluster::tags::is_truthy;
+use crate::cluster::tags::{as_boolish, is_truthy};
 use crate::cluster::upgrade::UpgradeRecord;
 
-use super::address::{join_host_port, split_host_port};
+use super::address::{join_host_port, split_host_port, split_one_host_port};
 use super::backup::{BACKUP_METHOD, BackupConfig, shell_quote};
 use super::dynamic::{Dynamic, StandbyCluster, uses_slots};
 use super::finding::{ConfigError, Finding};
 use super::keepalive::Keepalive;
 use super::local::LocalConfig;
 use super::open_access::trusted;
-use super::parameters::{self, canonical_name, is_controlled, is_recovery_parameter};
+use super::parameters::{self, canonical_name, is_controlled, is_recovery_parameter, parameter_text, units};
 use super::places::Places;
 use super::reader::{Findings, Section};
 use super::secret::Secret;
@@ -137,7 +137,7 @@ impl FailedCopies {
     fn read(section: &Section<'_>) -> Self {
         let default = Self::default();
         let count = section.within("keep_failed_copies", 0, i64::MAX).and_then(|count| usize::try_from(count).ok());
-        let megabytes = section.integer("keep_failed_size", Some("MB")).and_then(|size| u64::try_from(size).ok());
+        let megabytes = section.amount("keep_failed_size", "MB");
         Self {
             count: count.unwrap_or(default.count),
             bytes: megabytes.map_or(default.bytes, |size| size.saturating_mul(1 << 20)),
@@ -237,8 +237,44 @@ impl PostgresConfig {
         }
         config.settle_places(shared_parameters, own_parameters, &section.section("parameters"));
         config.derive_parameters();
+        config.report_shared_only(own, own_parameters, &section);
         set_backup_defaults(&mut config, &section);
         Ok((config, findings.into_vec()))
+    }
+
+    /// The findings of [`Self::build`] about a dynamic configuration, as a member without settings of its own has them.
+    pub fn check_shared(dynamic: &Map<String, Value>) -> Vec<Finding> {
+        let user = json!({"username": "u"});
+        let users = json!({"superuser": user, "replication": user});
+        let postgresql = json!({"listen": "h", "data_dir": "/d", "authentication": users});
+        let file = json!({"scope": "s", "name": "n", "restapi": {"listen": "h:1"}, "postgresql": postgresql});
+        let local = LocalConfig::from_document(file.as_object().cloned().unwrap_or_default());
+        local.and_then(|(local, _)| Self::build(&local, dynamic)).map(|(_, findings)| findings).unwrap_or_default()
+    }
+
+    /// Reports the values in the member's file that only the dynamic configuration can set, and that are not in force.
+    fn report_shared_only(&self, own: &Map<String, Value>, own_parameters: &Map<String, Value>, section: &Section<'_>) {
+        let report = |key: &str| {
+            let path = section.path_of(key);
+            let why = "because all members share it: set it with `pgherdctl edit-config`";
+            section.warn(key, format!("`{path}` has no effect in a member's file, {why}"));
+        };
+        if own.contains_key("use_slots") && uses_slots(Some(own)) != self.use_slots {
+            report("use_slots");
+        }
+        if section.map().and_then(|map| map.get("use_slots")).is_some_and(|value| as_boolish(value).is_none()) {
+            section.reject_value("use_slots", "is not a boolean (true or false); false is used");
+        }
+        for (name, value) in own_parameters {
+            let (Some(entry), Some(wanted)) = (parameters::controlled(name), parameter_text(value)) else { continue };
+            let in_force = self.parameters.get(entry.name).map(String::as_str).or(entry.default).unwrap_or_default();
+            let key = format!("parameters.{name}");
+            match entry.default {
+                _ if units::is_same("enum", None, &wanted, in_force) => {}
+                Some(_) => report(&key),
+                None => section.warn(&key, parameters::derived(name).message),
+            }
+        }
     }
 
     fn read(local: &LocalConfig, section: &Section<'_>) -> Result<Self, ConfigError> {
@@ -297,9 +333,7 @@ impl PostgresConfig {
             failed_copies: FailedCopies::read(section),
             use_unix_socket: section.flag("use_unix_socket", false),
             use_unix_socket_repl: section.flag("use_unix_socket_repl", false),
-            pg_ctl_timeout: Duration::from_secs(
-                section.integer("pg_ctl_timeout", Some("s")).and_then(|s| u64::try_from(s).ok()).unwrap_or(60),
-            ),
+            pg_ctl_timeout: Duration::from_secs(section.amount("pg_ctl_timeout", "s").unwrap_or(60)),
             stop_limit: Dynamic::default().stop_limit(),
             krbsrvname: section.text("krbsrvname"),
             use_slots: uses_slots(section.map()),
@@ -399,7 +433,7 @@ fn add_parameters(parameters: &mut BTreeMap<String, String>, map: &Map<String, V
         if let Some(known) = spellings.insert(name.to_ascii_lowercase(), name.to_owned()) {
             parameters.remove(&known);
         }
-        match parameters::parameter_text(value) {
+        match parameter_text(value) {
             Some(text) => {
                 parameters.insert(name.to_owned(), text);
             }
@@ -428,7 +462,7 @@ fn listen(section: &Section<'_>) -> Result<(String, u16), ConfigError> {
 
 fn address(section: &Section<'_>, key: &str) -> Result<Option<String>, ConfigError> {
     let Some(text) = section.text(key) else { return Ok(None) };
-    let (host, port) = split_host_port(&text, DEFAULT_PORT).ok_or_else(|| not_an_address(section, key, &text))?;
+    let (host, port) = split_one_host_port(&text, DEFAULT_PORT).ok_or_else(|| not_an_address(section, key, &text))?;
     Ok(Some(join_host_port(&host, port)))
 }
 
@@ -451,7 +485,7 @@ pub fn localhost_address(listen_addresses: &str) -> Option<&'static str> {
 fn recovery_conf(section: &Section<'_>) -> BTreeMap<String, String> {
     let recovery = section.section("recovery_conf");
     let pairs = recovery.map().into_iter().flatten();
-    pairs.filter_map(|(name, value)| Some((name.clone(), parameters::parameter_text(value)?))).collect()
+    pairs.filter_map(|(name, value)| Some((name.clone(), parameter_text(value)?))).collect()
 }
 
 /// Sets the defaults of the server's configuration that backups need: `archive_command` writes WAL to the repository,

@@ -300,7 +300,7 @@ pub(super) fn scan_color(args: &[OsString]) -> Option<ColorChoice> {
 
 /// Parses a positive time, such as `2`, `0.5` or `1min`.
 fn seconds(text: &str) -> Result<Duration, String> {
-    let duration = super::plan::duration::or_seconds(text).filter(|time| !time.is_zero());
+    let duration = crate::config::duration::or_seconds(text).filter(|time| !time.is_zero());
     duration.map(|time| time.min(LONGEST)).ok_or_else(|| "is not a positive number of seconds".to_owned())
 }
 

@@ -49,6 +49,7 @@ mod member_events;
 mod member_login;
 mod member_request;
 mod omitted_cluster;
+mod option_values;
 mod pager;
 mod patronictl;
 mod personality;
@@ -109,6 +110,9 @@ pub struct Cli {
     /// Name, cluster and features of the command.
     #[arg(skip)]
     pub invoked: InvokedCommand,
+    /// Warnings about the values of options.
+    #[arg(skip)]
+    pub warnings: Vec<String>,
 }
 
 impl Cli {
@@ -168,6 +172,9 @@ impl Cli {
         let mut cli = Self::from_arg_matches(&matches)?;
         cli.invoked = InvokedCommand::of(&clap, &matches);
         if personality.has_extensions() {
+            let checked = option_values::check(&clap, &matches, args);
+            cli.warnings =
+                checked.map_err(|text| clap::Error::raw(clap::error::ErrorKind::ValueValidation, text + "\n"))?;
             cli.global.extended = extended_args::ExtendedArgs::of(&matches);
             extended_args::override_global(&mut cli.global, &matches);
             if let commands::Command::Flush(args) = &mut cli.command {
@@ -270,7 +277,8 @@ async fn run_command(mut context: Context<'_>, cli: &mut Cli) -> Result<Exit, Ct
 
 /// Runs a command with the default cluster, the handling of Ctrl-C and the suggestions that only pgherdctl has.
 async fn run_as_pgherdctl(context: &mut Context<'_>, cli: &mut Cli) -> Result<Exit, CtlError> {
-    let Cli { command, invoked, .. } = cli;
+    let Cli { command, invoked, warnings, .. } = cli;
+    warnings.iter().try_for_each(|warning| context.ui.warn(warning))?;
     if context.settings.scope.is_none() && invoked.lacks_cluster() {
         context.choose_scope().await?;
     }

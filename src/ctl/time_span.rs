@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::plan::duration::{or_seconds, with_unit};
+use crate::config::duration::{or_seconds, with_unit};
 
 /// Maximum time for `--for`.
 const LONGEST: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -35,6 +35,7 @@ mod tests {
             "wait --for leader --timeout",
             "roll --timeout",
             "list --timeout",
+            "list --watch",
             "rotate replication --generate new.txt --within",
         ];
         let spellings = ["5400s", "90min", "90m", "90 min", "1h30m", "1H 30M", "1.5h", "90 minutes", " 90m "];

@@ -22,8 +22,12 @@ pub struct WatchArgs {
     #[arg(short = 'W')]
     every_two_seconds: bool,
     /// Show again every so many seconds
-    #[arg(short = 'w', long, value_name = "SECONDS", allow_negative_numbers = true)]
+    #[arg(short = 'w', long, value_name = "SECONDS", allow_negative_numbers = true, value_parser = seconds)]
     watch: Option<f64>,
+}
+
+fn seconds(text: &str) -> Result<f64, String> {
+    text.parse().or_else(|_| super::time_span::time_limit(text).map(|time| time.as_secs_f64()))
 }
 
 impl WatchArgs {

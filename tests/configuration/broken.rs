@@ -181,7 +181,7 @@ fn a_misspelt_section_is_reported_with_the_right_name() {
         (output.status.code(), fixture::stderr(&output))
     };
     let (code, message) = check("scope: demo", "scope: demo\nwatchdgo: {mode: off}");
-    let expected = "warning: watchdgo: this section is ignored; did you mean `watchdog`? (";
+    let expected = "warning: `watchdgo` is not a known setting, so it has no effect; did you mean `watchdog`? (";
     assert!(code == Some(0) && message.contains(expected) && message.contains("misspelt.yml line 2"), "{message}");
     let (code, message) = check("restapi:", "rest_api:");
     let reported = message.contains("restapi  is not defined.") && message.contains("did you mean `restapi`?");

@@ -66,7 +66,7 @@ impl BackupCommands {
         let restore = required("restore", &["backup", "directory", "stanza"]);
         let archive_push = required("archive_push", &["name", "path", "stanza"]);
         let archive_get = required("archive_get", &["name", "path", "stanza"]);
-        let time_limit = section.integer("time_limit", Some("s")).and_then(|seconds| u64::try_from(seconds).ok());
+        let time_limit = section.duration("time_limit");
         Some(Self {
             create: create?,
             create_full: optional("create_full", &["data_dir", "type", "stanza"]),
@@ -77,7 +77,7 @@ impl BackupCommands {
             expire: optional("expire", &["keep_full", "keep_days", "stanza"]),
             verify: optional("verify", &["stanza"]),
             environment: environment(section),
-            time_limit: time_limit.filter(|seconds| *seconds > 0).map_or(TIME_LIMIT, Duration::from_secs),
+            time_limit: time_limit.filter(|limit| !limit.is_zero()).unwrap_or(TIME_LIMIT),
         })
     }
 

@@ -1,6 +1,6 @@
 //! `backup.server`: how the leader reaches this member's files for a backup.
 
-use crate::config::address::split_host_port;
+use crate::config::address::split_one_host_port;
 use crate::config::reader::Section;
 
 /// pgBackRest's default port.
@@ -41,7 +41,7 @@ impl BackupServerConfig {
         // Read all of them first, so that every missing setting is reported.
         let [listen, certfile, keyfile, cafile] = ["listen", "certfile", "keyfile", "cafile"].map(required);
         let address = |key: &str, text: &str| {
-            let address = split_host_port(text, PORT);
+            let address = split_one_host_port(text, PORT);
             if address.is_none() {
                 section.reject_value(key, &format!("is not host:port; {EFFECT}"));
             }

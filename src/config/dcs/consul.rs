@@ -1,6 +1,6 @@
 //! The settings of section `consul`.
 
-use crate::config::address::{Url, join_host_port, split_host_port};
+use crate::config::address::{Url, join_host_port, split_one_host_port};
 use crate::config::reader::Section;
 use crate::config::secret::Secret;
 
@@ -71,9 +71,8 @@ impl Default for ConsulConfig {
 
 impl ConsulConfig {
     pub(super) fn read(section: &Section<'_>) -> Self {
-        let default_port = section.within("port", 1, i64::from(u16::MAX)).and_then(|port| u16::try_from(port).ok());
-        let default_port = default_port.unwrap_or(PORT);
-        let scheme = section.text("scheme").unwrap_or_else(|| "http".to_owned()).to_lowercase();
+        let default_port = section.port("port").unwrap_or(PORT);
+        let scheme = section.word("scheme", &["http", "https"]).to_owned();
         let url = match (section.text("url"), section.text("host")) {
             (Some(text), _) => match Url::parse(&text).filter(|url| !url.host.is_empty()) {
                 Some(url) => {
@@ -87,7 +86,7 @@ impl ConsulConfig {
                 }
             },
             (None, Some(text)) => {
-                let host = split_host_port(&text, default_port);
+                let host = split_one_host_port(&text, default_port);
                 if host.is_none() {
                     section.warn("host", format!("{}: '{text}' is not host:port", section.path_of("host")));
                 }
@@ -95,14 +94,10 @@ impl ConsulConfig {
             }
             (None, None) => Some((scheme, "127.0.0.1".to_owned(), default_port)),
         };
-        let consistency = match section.text("consistency").as_deref() {
-            None | Some("default") => Consistency::Default,
-            Some("consistent") => Consistency::Consistent,
-            Some("stale") => Consistency::Stale,
-            Some(_) => {
-                section.reject_value("consistency", "is not default, consistent or stale; default is used");
-                Consistency::Default
-            }
+        let consistency = match section.word("consistency", &["default", "consistent", "stale"]) {
+            "consistent" => Consistency::Consistent,
+            "stale" => Consistency::Stale,
+            _ => Consistency::Default,
         };
         let usual = Self::default();
         Self {

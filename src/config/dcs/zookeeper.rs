@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::address::{join_host_port, split_host_port};
+use crate::config::address::{join_host_port, split_host_port, split_list};
 use crate::config::reader::Section;
 use crate::config::secret::Secret;
 
@@ -62,18 +62,16 @@ impl ZooKeeperConfig {
         };
         let chroot = chroot.trim_matches('/');
         Self {
-            hosts: hosts.split(',').map(str::trim).filter(|text| !text.is_empty()).filter_map(host).collect(),
+            hosts: split_list(hosts).filter_map(host).collect(),
             chroot: if chroot.is_empty() { String::new() } else { format!("/{chroot}") },
             ..Self::read_access(section)
         }
     }
 
     pub(super) fn read_exhibitor(section: &Section<'_>) -> Self {
-        let port = section.within("port", 1, i64::from(u16::MAX)).and_then(|port| u16::try_from(port).ok());
-        let hosts = section.texts("hosts").unwrap_or_default().join(",");
-        let hosts = hosts.split(',').map(str::trim).filter(|host| !host.is_empty()).map(str::to_owned).collect();
+        let hosts = section.addresses("hosts").unwrap_or_default();
         let poll_interval = section.within("poll_interval", 1, i64::MAX).map_or(300, i64::unsigned_abs);
-        let port = port.unwrap_or(EXHIBITOR_PORT);
+        let port = section.port("port").unwrap_or(EXHIBITOR_PORT);
         Self { exhibitor: Some(ExhibitorConfig { hosts, port, poll_interval }), ..Self::read_access(section) }
     }
 

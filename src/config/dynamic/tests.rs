@@ -116,7 +116,8 @@ fn numbers_fall_back_to_their_defaults() {
     assert_eq!(settings.primary_start_timeout, Duration::ZERO);
     assert_eq!(settings.primary_stop_timeout.as_secs(), 7);
     assert_eq!((settings.synchronous_node_count, settings.max_timelines_history), (1, 3));
-    assert_eq!(findings, ["maximum_lag_on_failover '1MB' is not an integer; the default is used"]);
+    let lag = "maximum_lag_on_failover '1MB' is not an integer; the default is used; write 1048576";
+    assert_eq!(findings, [lag, "synchronous_node_count '0' is less than 1; 1 is used"]);
 }
 
 /// The rules add these durations to monotonic times.

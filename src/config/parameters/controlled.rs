@@ -108,6 +108,14 @@ pub(in crate::config) fn parameter_text(value: &Value) -> Option<String> {
     }
 }
 
+/// The finding for a parameter that is configured although it follows from the member's settings.
+pub(in crate::config) fn derived(name: &str) -> Finding {
+    let path = format!("postgresql.parameters.{name}");
+    let message =
+        format!("`{path}` has no effect: it follows from `postgresql.listen` or `scope` in the member's file");
+    Finding::warning(path, message)
+}
+
 /// The controlled parameters from `postgresql.parameters` in the dynamic configuration, with defaults. Contains
 /// `wal_keep_*` only when configured, because the name depends on the server version: see [`for_version`].
 pub fn with_defaults(configured: &Map<String, Value>, findings: &mut Vec<Finding>) -> BTreeMap<String, String> {
@@ -120,6 +128,7 @@ pub fn with_defaults(configured: &Map<String, Value>, findings: &mut Vec<Finding
     for (name, value) in configured {
         let Some(entry) = controlled(name) else { continue };
         let Some(default) = entry.default else {
+            findings.extend((!value.is_null()).then(|| derived(name)));
             continue;
         };
         match entry.accept(value) {
@@ -204,6 +213,7 @@ mod tests {
             [
                 "postgresql parameter max_wal_senders=2 failed validation, defaulting to 10",
                 "postgresql parameter hot_standby=False failed validation, defaulting to on",
+                &derived("port").message,
                 "postgresql parameter max_worker_processes=None failed validation, defaulting to 8",
             ]
         );

@@ -8,7 +8,20 @@ mod effect;
 mod table;
 pub mod units;
 
-pub(in crate::config) use controlled::parameter_text;
 pub use controlled::{CONTROLLED, ControlledParameter, controlled, for_version, is_controlled, with_defaults};
+pub(in crate::config) use controlled::{derived, parameter_text};
 pub use effect::{NOT_LOWER_ON_STANDBYS, ParameterEffect, effect};
 pub use table::{ParameterCheck, canonical_name, check, check_recovery, is_recovery_parameter, known};
+
+/// The major versions of PostgreSQL for which a parameter may be valid.
+pub const MAJOR_VERSIONS: std::ops::RangeInclusive<u32> = 12..=18;
+
+/// Parses the value of an option that names a major version.
+///
+/// # Errors
+///
+/// The text is something else; the error says what to write.
+pub fn major_of_option(text: &str) -> Result<u32, String> {
+    let number = text.trim().trim_start_matches(['v', 'V']).parse().ok().filter(|major| *major < 100);
+    number.ok_or_else(|| "write only the major version, such as 17".to_owned())
+}

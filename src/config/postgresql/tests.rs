@@ -56,7 +56,9 @@ fn the_file_overrides_single_parameters_and_other_keys_as_a_whole() {
             "listen": "x:1", "authentication": {"superuser": {"username": "evil"}},
         }}),
     );
-    assert_eq!(findings, Vec::<String>::new());
+    let ignored = Vec::from_iter(findings.iter().filter_map(|text| Some(text.split_once(" has no effect in")?.0)));
+    assert_eq!(ignored, ["`postgresql.use_slots`", "`postgresql.parameters.max_connections`"]);
+    assert_eq!(findings.len(), 2);
     assert_eq!(config.parameters["work_mem"], "8MB");
     assert_eq!(config.parameters["max_connections"], "200");
     assert_eq!(config.parameters["maintenance_work_mem"], "64MB");

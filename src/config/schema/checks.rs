@@ -6,7 +6,8 @@ use serde_json::{Map, Value};
 
 use crate::cluster::addresses::is_of_every_host;
 use crate::cluster::tags::as_boolish;
-use crate::config::address::split_host_port;
+use crate::config::address::{split_host_port, split_list};
+use crate::config::duration;
 use crate::config::merge::text;
 use crate::config::parameters::units;
 use crate::config::pooler::Pooler;
@@ -45,6 +46,7 @@ pub(super) fn scalar(input: &CheckInput<'_>, value: &Value, rule: &ValueRule) ->
         ValueRule::ReachableList => wants(value.is_array(), "an array"),
         ValueRule::Integer(bounds) if bounds.is_strict => wants(is_integer(value), "an integer"),
         ValueRule::Integer(_)
+        | ValueRule::Duration
         | ValueRule::OneOf { .. }
         | ValueRule::Section(_)
         | ValueRule::List(_)
@@ -65,6 +67,7 @@ pub(super) fn scalar(input: &CheckInput<'_>, value: &Value, rule: &ValueRule) ->
     }
     let result = match rule {
         ValueRule::Integer(bounds) => integer(value, bounds),
+        ValueRule::Duration => require(duration::or_seconds(&text(value)).is_some()),
         ValueRule::OneOf { words, any_case } => one_of(value, words, *any_case),
         ValueRule::LogFormat => log_format(value),
         ValueRule::WatchdogMode => watchdog_mode(value),
@@ -76,9 +79,8 @@ pub(super) fn scalar(input: &CheckInput<'_>, value: &Value, rule: &ValueRule) ->
         ValueRule::ReachableList => {
             value.as_array().into_iter().flatten().try_for_each(|address| reachable(input, address))
         }
-        ValueRule::ReachableHosts => {
-            text(value).split(',').try_for_each(|host| reachable(input, &Value::from(host.trim())))
-        }
+        ValueRule::ReachableHosts if split_list(&text(value)).next().is_none() => reachable(input, value),
+        ValueRule::ReachableHosts => split_list(&text(value)).try_for_each(|host| reachable(input, &Value::from(host))),
         ValueRule::DataDirectory => data_directory(input, value),
         ValueRule::Program => program(input, value),
         ValueRule::Pooler => Pooler::parse(&text(value)).map(drop).map_err(|error| error.why.to_owned()),
@@ -161,13 +163,13 @@ fn address(value: &Value) -> Result<(String, u16), String> {
 }
 
 fn connect_address(value: &Value) -> CheckResult {
+    if split_list(&text(value)).count() > 1 {
+        return Err("must be a single address".to_owned());
+    }
     let (host, _) = address(value)?;
     if OWN_ADDRESSES.contains(&host.as_str()) {
         let names = OWN_ADDRESSES.map(|name| format!("\"{name}\"")).join(", ");
         return Err(format!("must not contain {names}"));
-    }
-    if host.contains(|c: char| c.is_whitespace() || c == ',') {
-        return Err("must be a single address".to_owned());
     }
     // A cluster on one machine may use several loopback addresses.
     if is_of_every_host(&host) && !host.starts_with("127.") {

@@ -2,8 +2,7 @@
 //!
 //! The rules, the order of the problems and their messages are those of Patroni's `--validate-config`
 //! (`patroni/validator.py`), so that scripts can go on parsing them. Each problem also names the expected value.
-//! Unknown keys are not checked: extensions and other tools keep their settings in the same file. Only the names of
-//! sections are compared with the known ones.
+//! Unknown keys are no problem here; [`super::ignored`] finds those that are meant to be settings.
 
 mod checks;
 pub mod python;
@@ -14,13 +13,7 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
-use super::difflib;
-
 pub use table::known_dcs;
-
-/// How similar an unknown section must be to a known one, from 0 to 1, to be taken for a misspelt one. Other tools have
-/// sections in the same file, so this is higher than for commands.
-const MIN_SIMILARITY: f64 = 0.75;
 
 /// A key or a value that the schema does not allow.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,17 +88,6 @@ pub fn check(document: &Map<String, Value>, host: &dyn HostFacts, strictness: St
     let mut walk = walk::Walk::new(document, host, strictness);
     walk.top();
     walk.into_problems()
-}
-
-/// The sections with unknown names that are probably misspelt, each with the name that it resembles.
-pub fn misspelt_sections(document: &Map<String, Value>) -> Vec<(&str, &'static str)> {
-    let known: Vec<&'static str> = table::known_sections().collect();
-    let unknown = document.iter().filter(|(name, value)| value.is_object() && !known.contains(&name.as_str()));
-    let with_meant = unknown.filter_map(|(name, _)| {
-        let meant = difflib::closest(name, known.iter().copied(), MIN_SIMILARITY)?;
-        Some((name.as_str(), meant))
-    });
-    with_meant.collect()
 }
 
 #[cfg(test)]

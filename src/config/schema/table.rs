@@ -23,6 +23,8 @@ pub(super) enum ValueRule {
     /// A mapping with any keys.
     Mapping,
     Integer(Integer),
+    /// Seconds, or a time in any spelling that options accept.
+    Duration,
     /// One of `words`; with `any_case`, in upper or lower case.
     OneOf {
         words: &'static [&'static str],
@@ -177,7 +179,7 @@ const BACKUP: &[SchemaEntry] = &[
     May("server", Section(BACKUP_SERVER)),
     May("commands", Section(BACKUP_COMMANDS)),
     May("environment", Mapping),
-    May("time_limit", SECONDS),
+    May("time_limit", ValueRule::Duration),
 ];
 
 /// pgBackRest's server, through which the leader reads a member's files.
@@ -217,7 +219,7 @@ const DYNAMIC: &[SchemaEntry] = &[
     May("primary_start_timeout", from(0)),
     May("primary_stop_timeout", from(0)),
     May("standby_cluster", Section(STANDBY_CLUSTER)),
-    May("stop_timeout", from(0)),
+    May("stop_timeout", ValueRule::Duration),
     May("synchronous_mode", ValueRule::SynchronousMode),
     May("synchronous_mode_strict", Flag),
     May("synchronous_node_count", from(1)),
@@ -263,15 +265,6 @@ const DCS: &[(&str, ValueRule)] = &[
 /// The sections that configure a DCS, in the order of the schema.
 pub fn known_dcs() -> impl Iterator<Item = &'static str> {
     DCS.iter().map(|(name, _)| *name)
-}
-
-/// The names of all sections of a file.
-pub(super) fn known_sections() -> impl Iterator<Item = &'static str> {
-    let names = TOP.iter().filter_map(|entry| match entry {
-        Must(name, Section(_)) | May(name, Section(_)) => Some(*name),
-        Must(..) | May(..) | OrEmpty(..) | AnyOf(_) | OneAtMost(_) => None,
-    });
-    names.chain(known_dcs())
 }
 
 const CONSUL: &[SchemaEntry] = &[
@@ -403,6 +396,7 @@ impl ValueRule {
             Self::Number => "an integer, without quotes".to_owned(),
             Self::Mapping | Self::Section(_) => "`key: value` lines".to_owned(),
             Self::Integer(bounds) => bounds.wanted(),
+            Self::Duration => "seconds, or a time such as 90s or 2h".to_owned(),
             Self::OneOf { words, .. } => format!("one of {}", words.join(", ")),
             Self::List(item) => format!("a list, each item {}", item.wanted()),
             Self::TextOrMapping => "a string or `key: value`".to_owned(),

@@ -70,14 +70,6 @@ fn a_valid_document_has_no_problems() {
 }
 
 #[test]
-fn misspelt_sections_are_found() {
-    let names = ["postgres", "rest_api", "etcd3", "watchdgo", "patroni_exporter", "users"];
-    let document: Map<String, Value> = names.iter().map(|name| ((*name).to_owned(), json!({}))).collect();
-    let expected = [("postgres", "postgresql"), ("rest_api", "restapi"), ("watchdgo", "watchdog")];
-    assert_eq!(misspelt_sections(&document), expected);
-}
-
-#[test]
 fn no_section_has_a_key_twice() {
     let mut found = Vec::new();
     walk::repeated_keys(table::TOP, &mut found);

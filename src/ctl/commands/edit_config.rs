@@ -11,7 +11,7 @@ use crate::ctl::gather::server_health;
 use crate::ctl::log::{CommandEvent, record};
 use crate::ctl::plan::commits::Intent;
 use crate::ctl::plan::configuration::{
-    effects, missing_setting, rejected_by_patroni, unknown_settings, unusable_settings, with_setting,
+    archiving_elsewhere, effects, missing_setting, rejected_by_patroni, unusable_settings, with_setting,
 };
 use crate::ctl::plan::overrides;
 use crate::ctl::render::{diff, yaml};
@@ -158,14 +158,23 @@ impl Editing<'_> {
         self.check(&change.before, &change.after).map_err(|error| change.keep_edited(error))?;
         self.check_commits(change).await.map_err(|error| change.keep_edited(error))?;
         let lockout = lockout::warnings(context, name, view, change).await;
-        let has_warnings = warn_about_settings(context, change, limits, lockout)?;
-        if has_warnings && is_confirmed && !args.force && !args.dry_run {
+        let unusable = unusable_settings(&change.before, &change.after, limits);
+        let mut warnings = Vec::from_iter(unusable.iter().map(ToString::to_string).chain(lockout));
+        if view.members.iter().any(|member| member.data.contains_key("backup")) {
+            warnings.extend(archiving_elsewhere(&change.before, &change.after));
+        }
+        warnings.iter().try_for_each(|warning| context.ui.warn(warning))?;
+        if !warnings.is_empty() && is_confirmed && !args.force && !args.dry_run {
             let error = CtlError::new("nothing was changed, because of the warnings");
             let error = error.next("correct the settings, or store them with --force");
             return Err(change.keep_edited(error));
         }
         let is_overridden = self.warn_about_overrides(change).await?;
-        show_effects(context, name, args, change, is_overridden)?;
+        if !args.quiet {
+            let exception = if is_overridden { " (except where it is overridden)" } else { "" };
+            let effects = effects(name, &change.before, &change.after, &unusable);
+            effects.iter().try_for_each(|effect| context.ui.message(&format!("{effect}{exception}")))?;
+        }
         if args.dry_run {
             return Ok(Verdict::End(Exit::Done));
         }
@@ -342,7 +351,10 @@ fn setting(
     if is_strict && path.split('.').any(|part| part.trim().is_empty()) {
         return Err(CtlError::usage(format!("`{pair}` has an empty name in its key")).next("write KEY.PATH=VALUE"));
     }
+    // PostgreSQL's own values, such as `%m [%p] `, are often no YAML.
+    let is_parameter = is_strict && path.starts_with("postgresql.parameters.");
     let value = yaml_text::read(text)
+        .or_else(|error| if is_parameter { Ok(text.into()) } else { Err(error) })
         .map_err(|error| CtlError::new(format!("the value in `{pair}` is not valid YAML")).because(error))?;
     if let Some(warning) = missing_setting(&document, path.trim()).filter(|_| is_strict && value.is_null()) {
         context.ui.warn(&warning)?;
@@ -371,39 +383,6 @@ pub(in crate::ctl) fn show(context: &Context<'_>, change: &ConfigChange) -> Resu
     }
     let lines = if context.ui.stdout_style().styled { diff::coloured(&lines) } else { lines };
     pager::styled(context, &lines.join("\n"))
-}
-
-/// Says when the changes take effect.
-fn show_effects(
-    context: &Context<'_>,
-    cluster: &str,
-    args: &EditConfigArgs,
-    change: &ConfigChange,
-    is_overridden: bool,
-) -> Result<(), CtlError> {
-    if args.quiet {
-        return Ok(());
-    }
-    let effects = effects(cluster, &change.before, &change.after);
-    let exception = if is_overridden { " (except where it is overridden)" } else { "" };
-    effects.iter().try_for_each(|effect| context.ui.message(&format!("{effect}{exception}")))
-}
-
-/// Prints all warnings about a change, `more` at the end. Returns whether there are any.
-fn warn_about_settings(
-    context: &Context<'_>,
-    change: &ConfigChange,
-    limits: TimingLimits,
-    more: Vec<String>,
-) -> Result<bool, CtlError> {
-    let unknown = unknown_settings(&change.before, &change.after).into_iter().map(|(name, like)| {
-        let meant = like.map(|like| format!("; did you mean `{like}`?")).unwrap_or_default();
-        format!("`{name}` is not a known setting, so it has no effect{meant}")
-    });
-    let warnings: Vec<String> =
-        unknown.chain(unusable_settings(&change.before, &change.after, limits)).chain(more).collect();
-    warnings.iter().try_for_each(|warning| context.ui.warn(warning))?;
-    Ok(!warnings.is_empty())
 }
 
 /// The new configuration. Anything but a mapping is refused: an empty file or a list would leave the cluster without a

@@ -9,6 +9,7 @@ use std::process::Command;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
 use crate::ctl::features::{Completion, Features};
+use crate::ctl::gather::members_fallback;
 use crate::ctl::member_login::member_login;
 use crate::ctl::plan::targets;
 use crate::ctl::view::{RoleFilter, is_plain_host};
@@ -49,7 +50,8 @@ pub struct PsqlArgs {
 
 /// Runs `psql`. It replaces this process, so this returns only with an error.
 pub(super) async fn run(context: &Context<'_>, args: &PsqlArgs) -> Result<Exit, CtlError> {
-    let view = context.load_known(context.cluster_name(args.cluster.as_deref())?, context.groups(args.group)).await?;
+    let cluster = context.cluster_name(args.cluster.as_deref())?;
+    let (view, _) = members_fallback::read_keys(context, cluster, context.groups(args.group)).await?;
     let found = targets::any_member(&view, args.role, args.member.as_deref())?;
     let found = found.ok_or_else(|| targets::no_suitable_member(&view, args.member.as_deref()))?;
     let address = found.address.filter(|(host, _)| is_plain_host(host));

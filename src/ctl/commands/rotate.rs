@@ -252,7 +252,7 @@ impl Rotation<'_> {
                     "nothing was changed; correct this first, or use --force to complete or undo an earlier change";
                 CtlError::new(text).because(why).next(next)
             };
-            let LoginResult { login, problem } = match log_in(client, api_url, user).await {
+            let LoginResult { login, problem, .. } = match log_in(client, api_url, user).await {
                 Ok(result) => result,
                 // The other members know the role, too.
                 Err(why) if self.is_forced => {

@@ -62,6 +62,7 @@ pub struct UpgradeArgs {
     pub cluster: Option<String>,
     /// The new major version of PostgreSQL
     #[arg(long, value_name = "MAJOR", required_unless_present_any = ["cancel", "back", "finish"])]
+    #[arg(value_parser = crate::config::parameters::major_of_option)]
     pub to: Option<u32>,
     /// Only try the upgrade, on a copy of the data
     #[arg(long, conflicts_with_all = ["confirm", "without_rehearsal", "pooler", "no_pooler"])]

@@ -8,12 +8,12 @@ use clap::{ArgMatches, FromArgMatches};
 use serde_json::{Map, Value};
 
 use crate::cluster::{ClusterView, Member, Operation};
-use crate::config::parameters;
+use crate::config::{ignored, parameters};
 use crate::ctl::answers::condition::Condition;
 use crate::ctl::extended_args::{ExtendedArgs, override_global};
 use crate::ctl::features::{Completion, innermost};
 use crate::ctl::gather::operations;
-use crate::ctl::plan::{configuration, switchover};
+use crate::ctl::plan::switchover;
 use crate::ctl::render::Format;
 use crate::ctl::ui::Ui;
 use crate::ctl::view::{Groups, RoleFilter, cause, members as shown_members, parts};
@@ -52,7 +52,7 @@ impl ValueLookup {
             }
             Completion::Conditions => Condition::WORDS.map(str::to_owned).into(),
             Completion::Questions => ["failover", "switchover"].map(str::to_owned).into(),
-            Completion::Settings => configuration::KNOWN_SETTINGS.iter().map(|name| format!("{name}=")).collect(),
+            Completion::Settings => ignored::DYNAMIC_SETTINGS.split(' ').map(|name| format!("{name}=")).collect(),
             Completion::Parameters => known_parameters().map(|name| format!("{name}=")).collect(),
             Completion::Files
             | Completion::Contexts

@@ -3,10 +3,10 @@
 use serde_json::{Map, Value};
 
 use crate::cluster::config_change;
+use crate::cluster::tags::{as_boolish, is_truthy};
 use crate::config::difflib::close_match;
-use crate::config::parameters::{self, ParameterCheck, ParameterEffect};
-use crate::config::postgresql::LOCAL_ONLY;
-use crate::config::{Dynamic, TimingLimits, places};
+use crate::config::parameters::{self, MAJOR_VERSIONS, ParameterCheck, ParameterEffect};
+use crate::config::{Dynamic, Finding, PostgresConfig, TimingLimits, ignored, places};
 
 /// Prefix of PostgreSQL parameters, whose names may contain dots.
 const PARAMETERS_PREFIX: &str = "postgresql.parameters.";
@@ -48,131 +48,6 @@ fn set(mut document: Map<String, Value>, path: &[&str], value: Value) -> Map<Str
     document
 }
 
-/// The top-level settings that Patroni or pgherd reads. Others are stored but have no effect.
-pub(crate) const KNOWN_SETTINGS: [&str; 30] = [
-    "backup",
-    "check_timeline",
-    "failsafe_mode",
-    "fast_failover",
-    "ignore_slots",
-    "loop_wait",
-    "master_start_timeout",
-    "master_stop_timeout",
-    "max_timelines_history",
-    "maximum_lag_on_failover",
-    "maximum_lag_on_syncnode",
-    "member_slots_ttl",
-    "pause",
-    "pause_until",
-    "permanent_replication_slots",
-    "permanent_slots",
-    "poolers",
-    "postgresql",
-    "primary_race_backoff",
-    "primary_start_timeout",
-    "primary_stop_timeout",
-    "retry_timeout",
-    "slots",
-    "standby_cluster",
-    "stop_timeout",
-    "synchronous_mode",
-    "synchronous_mode_strict",
-    "synchronous_node_count",
-    "ttl",
-    "upgrade",
-];
-
-/// The known settings of two sections, and whether the list is complete. `postgresql` may contain sections with any
-/// name (custom replica creation methods), so there only names similar to a known one are reported.
-const KNOWN_IN_SECTIONS: [(&str, bool, &[&str]); 2] = [
-    (
-        "postgresql",
-        false,
-        &[
-            "authentication",
-            "basebackup",
-            "bin_dir",
-            "bin_name",
-            "callbacks",
-            "config_dir",
-            "connect_address",
-            "create_replica_methods",
-            "custom_conf",
-            "data_dir",
-            "database",
-            "keep_failed_copies",
-            "keep_failed_size",
-            "listen",
-            "parameters",
-            "pg_ctl_timeout",
-            "pg_hba",
-            "pg_ident",
-            "pgpass",
-            "pre_promote",
-            "proxy_address",
-            "recovery_conf",
-            "remove_data_directory_on_diverged_timelines",
-            "remove_data_directory_on_rewind_failure",
-            "use_pg_rewind",
-            "use_slots",
-            "use_unix_socket",
-            "use_unix_socket_repl",
-        ],
-    ),
-    (
-        "standby_cluster",
-        true,
-        &[
-            "archive_cleanup_command",
-            "create_replica_methods",
-            "host",
-            "port",
-            "primary_slot_name",
-            "recovery_min_apply_delay",
-            "restore_command",
-            "use_member_name",
-        ],
-    ),
-];
-
-/// The paths of new settings that have no effect, each with a similar known setting if there is one.
-pub(crate) fn unknown_settings(before: &Value, after: &Value) -> Vec<(String, Option<String>)> {
-    let mut unknown = unknown_in("", before, after, &KNOWN_SETTINGS, true);
-    for (section, is_complete, known) in KNOWN_IN_SECTIONS {
-        let (before, after) = (before.get(section).unwrap_or(&Value::Null), after.get(section).unwrap_or(&Value::Null));
-        unknown.extend(unknown_in(&format!("{section}."), before, after, known, is_complete));
-    }
-    unknown
-}
-
-fn unknown_in(
-    prefix: &str,
-    before: &Value,
-    after: &Value,
-    known: &[&str],
-    is_complete: bool,
-) -> Vec<(String, Option<String>)> {
-    let Some(after) = after.as_object() else { return Vec::new() };
-    let names: Vec<String> = known.iter().map(|name| (*name).to_owned()).collect();
-    let is_new = |name: &str| before.get(name).is_none() && !known.contains(&name);
-    let similar = |name: &str| {
-        let is_parameter = || {
-            MAJOR_VERSIONS.flat_map(|major| parameters::known(major * 10_000)).any(|it| it.eq_ignore_ascii_case(name))
-        };
-        match ["", "postgresql."].contains(&prefix) && is_parameter() {
-            true => Some(format!("postgresql.parameters.{name}")),
-            false => close_match(name, &names).map(|similar| format!("{prefix}{similar}")),
-        }
-    };
-    let new =
-        after.iter().filter(|(name, _)| is_new(name)).map(|(name, value)| (name, value.is_object(), similar(name)));
-    let reported = new.filter(|(_, is_section, similar)| is_complete || (!is_section && similar.is_some()));
-    reported.map(|(name, _, similar)| (format!("{prefix}{name}"), similar)).collect()
-}
-
-/// The major versions of PostgreSQL for which a parameter may be valid.
-const MAJOR_VERSIONS: std::ops::RangeInclusive<u32> = 12..=18;
-
 /// Some parameters exist only since a minor version. This one is newer than all of them.
 const NEWEST_MINOR: u32 = 98;
 
@@ -192,46 +67,52 @@ pub(crate) fn rejected_by_patroni(before: &Value, after: &Value) -> Vec<String> 
     found(after).into_iter().filter(|message| !old.contains(message)).collect()
 }
 
-/// New values that the members would reject or adjust, as messages.
-pub(crate) fn unusable_settings(before: &Value, after: &Value, limits: TimingLimits) -> Vec<String> {
+/// New values that the members would ignore, reject or adjust.
+pub(crate) fn unusable_settings(before: &Value, after: &Value, limits: TimingLimits) -> Vec<Finding> {
+    let changed = changed_parameters(before, after);
+    let is_synchronous = after.as_object().is_some_and(|document| Dynamic::from_document(document).0.is_synchronous());
+    let parameters = Vec::from_iter(changed.filter_map(|(name, value)| {
+        let is_managed = is_synchronous && name.eq_ignore_ascii_case("synchronous_standby_names") && !value.is_null();
+        let managed = || format!("`{PARAMETERS_PREFIX}{name}` has no effect, because `synchronous_mode` sets it");
+        let problem = is_managed.then(managed).or_else(|| unusable_parameter(&name, &value))?;
+        Some(Finding::warning(format!("{PARAMETERS_PREFIX}{name}"), problem))
+    }));
     let found = |document: &Value| {
         let document = document.as_object().cloned().unwrap_or_default();
-        Dynamic { limits, ..Dynamic::default() }.after(&document).1
+        // Rules that let everybody in are a danger, but they work. Which files a member has is not known here.
+        let is_about_value = |finding: &Finding| match finding.path.strip_prefix(PARAMETERS_PREFIX) {
+            Some(name) => parameters::is_controlled(name) && parameters.iter().all(|it| it.path != finding.path),
+            None => finding.path != "postgresql.pg_hba",
+        };
+        let of_server = PostgresConfig::check_shared(&document).into_iter().filter(is_about_value);
+        let values = Dynamic { limits, ..Dynamic::default() }.after(&document).1;
+        Vec::from_iter(ignored::in_dynamic(&document).into_iter().chain(values).chain(of_server))
     };
     let old = found(before);
     let new = found(after).into_iter().filter(|finding| !old.contains(finding)).map(|finding| {
         // The finding contains Patroni's log message. Keep only the part about the value.
-        let message = finding.message.trim_start_matches(REJECTED);
-        message.trim_end_matches(", adjusting...").to_owned()
+        let message = finding.message.trim_start_matches(REJECTED).trim_end_matches(", adjusting...").to_owned();
+        Finding { message, ..finding }
     });
-    let of_one_member = LOCAL_ONLY.into_iter().filter(|name| {
-        let value = |document: &Value| document.get("postgresql")?.get(*name).cloned();
-        value(after).is_some() && value(after) != value(before)
-    });
-    let of_one_member = of_one_member.map(|name| {
-        format!("`postgresql.{name}` has no effect here, because it differs between members: write it to their files")
-    });
-    let old = postgres_parameters(before);
-    let changed = postgres_parameters(after).into_iter().filter(|(name, value)| old.get(name) != Some(value));
-    let parameters = changed.filter_map(|(name, value)| unusable_parameter(&name, &value));
-    new.chain(of_one_member).chain(parameters).collect()
+    Vec::from_iter(new).into_iter().chain(parameters).collect()
 }
 
 /// When the changes take effect, one sentence for each kind of change. `cluster` is its name, for the command that
-/// restarts the members. Unknown settings are left out, because they have no effect.
-pub(crate) fn effects(cluster: &str, before: &Value, after: &Value) -> Vec<String> {
+/// restarts the members. The `unusable` settings are left out, because they do not take effect as written.
+pub(crate) fn effects(cluster: &str, before: &Value, after: &Value, unusable: &[Finding]) -> Vec<String> {
     let (mut restart, mut at_once, mut extension) = (Vec::new(), Vec::new(), Vec::new());
-    let unknown: Vec<String> = unknown_settings(before, after).into_iter().map(|(name, _)| name).collect();
+    // The timing rule is reported at `ttl`, which stays as written.
+    let unusable = unusable.iter().filter(|finding| !finding.message.starts_with("Violated the rule"));
+    let usable = unusable.fold(after.as_object().cloned().unwrap_or_default(), |document, finding| {
+        let old = path_names(&finding.path).iter().fold(before, |value, name| &value[name]);
+        with_setting(document, &finding.path, old.clone())
+    });
+    let after = &Value::Object(usable);
     let others = config_change::changes(&without_parameters(before), &without_parameters(after));
-    let is_unknown = |name: &String| unknown.iter().any(|unknown| name == unknown);
-    at_once.extend(others.iter().map(|change| change.name()).filter(|name| !is_unknown(name)));
+    at_once.extend(others.iter().map(|change| change.name()));
     let wanted = postgres_parameters(after);
     for change in config_change::changes(&postgres_parameters(before), &wanted) {
         let name = change.name();
-        // No version has this parameter, or none accepts the value.
-        if wanted.get(&name).is_some_and(|value| unusable_parameter(&name, value).is_some()) {
-            continue;
-        }
         match parameters::effect(&name) {
             ParameterEffect::Restart => restart.push(name),
             ParameterEffect::ReloadSince(version) => {
@@ -253,6 +134,23 @@ pub(crate) fn effects(cluster: &str, before: &Value, after: &Value) -> Vec<Strin
         sentences.push(format!("Takes effect at once: {}", at_once.join(", ")));
     }
     sentences
+}
+
+/// Warnings for a cluster with backups about the parameters that take WAL away from their repository.
+pub(crate) fn archiving_elsewhere(before: &Value, after: &Value) -> Vec<String> {
+    let ends_archiving = |(name, value): &(String, Value)| match name.to_lowercase().as_str() {
+        "archive_command" | "archive_library" => is_truthy(value),
+        "archive_mode" => as_boolish(value) == Some(false),
+        _ => false,
+    };
+    let effect = "replaces the archiving for the cluster's backups: unless all WAL still reaches their repository, \
+                  nothing after this change can be restored";
+    changed_parameters(before, after).filter(ends_archiving).map(|(name, _)| format!("`{name}` {effect}")).collect()
+}
+
+fn changed_parameters(before: &Value, after: &Value) -> impl Iterator<Item = (String, Value)> + use<> {
+    let old = postgres_parameters(before);
+    postgres_parameters(after).into_iter().filter(move |(name, value)| old.get(name) != Some(value))
 }
 
 fn postgres_parameters(document: &Value) -> Map<String, Value> {
@@ -299,7 +197,9 @@ fn unusable_parameter(name: &str, value: &Value) -> Option<String> {
         let meant = close_match(name, &names).map(|like| format!("; did you mean `{like}`?")).unwrap_or_default();
         format!("`postgresql.parameters.{name}` is not a known parameter, so it has no effect{meant}")
     };
-    Some(warning.unwrap_or_else(unknown))
+    let has_unit = text.starts_with(|c: char| c.is_ascii_digit()) && text.ends_with(|c: char| c.is_ascii_alphabetic());
+    let units = if has_unit { "; PostgreSQL's units are B, kB, MB, GB, TB and us, ms, s, min, h, d" } else { "" };
+    Some(warning.map_or_else(unknown, |warning| warning + units))
 }
 
 /// The warning for a setting that is to be removed and does not exist, with a similar one if there is one. `None` if
@@ -350,19 +250,61 @@ mod tests {
     }
 
     #[test]
-    fn unknown_settings_are_found() {
-        let found = unknown_settings(&json!({ "old": 1 }), &json!({ "old": 1, "ttl": 1, "lop_wait": 2, "zz": 3 }));
-        assert_eq!(found, [("lop_wait".to_owned(), Some("loop_wait".to_owned())), ("zz".to_owned(), None)]);
-        let after = json!({"postgresql": {"use_slot": true, "pgbackrest": {"command": "x"}, "wal": 5}});
-        let meant = Some("postgresql.use_slots".to_owned());
-        assert_eq!(unknown_settings(&json!({}), &after), [("postgresql.use_slot".to_owned(), meant)]);
-        let found = unknown_settings(&json!({}), &json!({"standby_cluster": {"host": "h", "zz": 1}}));
-        assert_eq!(found, [("standby_cluster.zz".to_owned(), None)]);
+    fn a_setting_that_does_not_apply_as_written_is_reported_and_not_said_to_take_effect() {
+        let before = json!({"old": 1, "synchronous_mode": "quorum", "backup": {"retention": {"full": 2}}});
+        for (path, value, words) in [
+            ("lop_wait", json!(2), "did you mean `loop_wait`?"),
+            ("ttl", json!("1min"), "is not an integer; write 60"),
+            ("member_slots_ttl", json!("30m"), "; write 1800"),
+            ("maximum_lag_on_failover", json!("1MB"), "; write 1048576"),
+            ("maximum_lag_on_failover", json!(-1), "is less than 0"),
+            ("primary_start_timeout", json!(-5), "is less than 0"),
+            ("synchronous_node_count", json!(0), "is less than 1"),
+            ("synchronous_mode", json!("qorum"), "is none of true, false and quorum"),
+            ("backup.retention.ful", json!(2), "did you mean `backup.retention.full`?"),
+            ("backup.stale_after", json!("soon"), "is not an integer"),
+            ("slots.a.type", json!("logcal"), "has no effect"),
+            ("poolers", json!("a:1"), "is not a list"),
+            ("standby_cluster.primary_slot_name", json!("x"), "has no effect without"),
+            ("postgresql.use_pg_rewind", json!("maybe"), "is not a boolean"),
+            ("postgresql.use_slots", json!("ja"), "is not a boolean"),
+            ("postgresql.pg_ctl_timeout", json!("soon"), "is not an integer"),
+            ("postgresql.callbacks.on_strat", json!("x"), "did you mean `postgresql.callbacks.on_start`?"),
+            ("postgresql.synchronous_mode", json!(true), "did you mean `synchronous_mode`?"),
+            ("postgresql.parameters.max_connections", json!(5), "defaulting to 100"),
+            ("postgresql.parameters.hot_standby", json!("off"), "defaulting to on"),
+            ("postgresql.parameters.work_mem", json!("64mb"), "units are B, kB, MB"),
+            ("postgresql.parameters.synchronous_standby_names", json!("a"), "`synchronous_mode` sets it"),
+            ("postgresql.parameters.port", json!(1), "it follows from `postgresql.listen`"),
+        ] {
+            let after = Value::Object(with_setting(map(before.clone()), path, value));
+            let found = unusable_settings(&before, &after, TimingLimits::Pgherd);
+            assert!(found.len() == 1 && found[0].message.contains(words), "{path}: {found:?}");
+            assert_eq!(effects("demo", &before, &after, &found), [""; 0], "{path}");
+        }
+    }
+
+    #[test]
+    fn parameters_that_end_the_archiving_for_backups_are_found() {
+        for (name, value, count) in [
+            ("archive_command", json!("/bin/true"), 1),
+            ("Archive_Library", json!("basic_archive"), 1),
+            ("archive_mode", json!("off"), 1),
+            ("archive_mode", json!("always"), 0),
+            ("archive_command", json!(""), 0),
+        ] {
+            let after = json!({"postgresql": {"parameters": {name: value}}});
+            assert_eq!(archiving_elsewhere(&json!({}), &after).len(), count, "{after}");
+            assert_eq!(archiving_elsewhere(&after, &after), [""; 0]);
+        }
     }
 
     #[test]
     fn rejected_values_are_reported() {
-        let problems = |after: Value, limits| unusable_settings(&json!({"loop_wait": "x"}), &after, limits);
+        let problems = |after: Value, limits| {
+            let found = unusable_settings(&json!({"loop_wait": "x"}), &after, limits);
+            Vec::from_iter(found.into_iter().map(|finding| finding.message))
+        };
         let for_pgherd = |after| problems(after, TimingLimits::Pgherd);
         for (after, words) in [
             (json!({"ttl": "abc"}), "ttl='abc' is not an integer"),
@@ -383,6 +325,7 @@ mod tests {
         for fine in [
             json!({"ttl": 6, "retry_timeout": 1, "loop_wait": 1}),
             json!({"loop_wait": "x"}),
+            json!({"stop_timeout": "1m", "backup": {"stale_after": "2 days"}, "failsafe_mode": ""}),
             json!({"postgresql": {"parameters": {"hba_file": "my.conf", "unix_socket_directories": "/run/postgresql"}}}),
             json!({"postgresql": {"parameters": {"work_mem": "8MB", "my.guc": 1, "wal_keep_segments": 8, "log_statement": null}}}),
             json!({"postgresql": {"parameters": {"restore_command": "cp %f %p", "hot_standby": "on"}}}),
@@ -396,11 +339,14 @@ mod tests {
 
     #[test]
     fn the_effect_of_each_change_is_named() {
+        let effects = |cluster, before: &Value, after: &Value| {
+            effects(cluster, before, after, &unusable_settings(before, after, TimingLimits::Pgherd))
+        };
         let with = |parameters: Value| json!({"ttl": 30, "postgresql": {"parameters": parameters}});
         let before = with(json!({"max_connections": 50, "work_mem": "4MB"}));
         assert_eq!(effects("demo", &before, &before), [""; 0]);
         let mut after = with(json!({"max_connections": 60, "pg_stat_statements.max": 9, "autovacuum_max_workers": 4}));
-        (after["ttl"], after["tll"]) = (json!(20), json!(1));
+        (after["ttl"], after["tll"]) = (json!(40), json!(1));
         let expected = [
             "Takes effect after `pgherdctl roll demo`: max_connections, autovacuum_max_workers (from \
              PostgreSQL 18 on: at once)",

@@ -13,6 +13,8 @@ pub(crate) struct MemberUsers {
     pub replication: Option<String>,
     /// The superuser, as which an agent logs in to its own server.
     pub superuser: Option<String>,
+    /// The host or the directory of the socket through which it does so.
+    pub superuser_host: Option<String>,
 }
 
 /// A member's host.
@@ -32,8 +34,10 @@ pub(crate) fn changes_rules(before: &Value, after: &Value) -> bool {
 }
 
 fn rules(document: &Value) -> Option<Vec<String>> {
-    let lines = document.pointer("/postgresql/pg_hba")?.as_array()?;
-    Some(lines.iter().filter_map(|line| line.as_str().map(str::to_owned)).collect())
+    match document.pointer("/postgresql/pg_hba")? {
+        Value::Array(lines) => Some(lines.iter().filter_map(|line| line.as_str().map(str::to_owned)).collect()),
+        line => line.as_str().filter(|line| !line.is_empty()).map(|line| vec![line.to_owned()]),
+    }
 }
 
 /// The logins that the new rules refuse although the cluster needs them, as messages. Those that the rules before
@@ -55,12 +59,16 @@ pub(crate) fn refused_logins(before: &Value, after: &Value, hosts: &[MemberHost]
         found.push(format!("`postgresql.pg_hba` refuses {user} for replication from {}", refused.join(", ")));
     }
     let user = users.superuser.as_deref();
-    // It is not known here whether an agent uses the socket, the local address or that of the host.
     let local = [None, Some([127, 0, 0, 1].into()), Some(IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1_u16]))];
     let is_locked_out = |host: &&MemberHost| {
-        let ways = || local.into_iter().chain(host.addresses.iter().copied().map(Some));
+        let own = Vec::from_iter(host.addresses.iter().copied().map(Some));
+        let ways = match users.superuser_host.as_deref() {
+            Some(directory) if directory.starts_with('/') => local[..1].to_vec(),
+            Some("localhost" | "127.0.0.1") => local[1..].to_vec(),
+            Some(_) | None => [&local[..], &own].concat(),
+        };
         let login = |from| NeededLogin { user, database: Some(&host.database), from };
-        has_changed(&|rules| ways().all(|from| refuse(rules, login(from))))
+        has_changed(&|rules| ways.iter().all(|from| refuse(rules, login(*from))))
     };
     let refused: Vec<&str> = hosts.iter().filter(is_locked_out).map(|host| host.member.as_str()).collect();
     if !refused.is_empty() {
@@ -89,7 +97,8 @@ mod tests {
             database: "postgres".to_owned(),
         };
         let hosts = [host("a", "10.0.0.1"), host("b", "10.0.1.2"), host("c", "a name")];
-        let users = MemberUsers { replication: Some("rep".to_owned()), superuser: Some("postgres".to_owned()) };
+        let (replication, superuser) = (Some("rep".to_owned()), Some("postgres".to_owned()));
+        let users = MemberUsers { replication, superuser, superuser_host: None };
         let rules = |lines: &[&str]| json!({"postgresql": {"pg_hba": lines}});
         let found = |before: &Value, after: &Value| refused_logins(before, after, &hosts, &users);
         let good = rules(&["local all all peer", "host replication rep 10.0.0.0/16 md5"]);
@@ -101,6 +110,14 @@ mod tests {
         let nobody = rules(&["host app app 10.0.0.0/8 md5"]);
         let expected = "`postgresql.pg_hba` refuses postgres from the own host of a, b, c, whose agents log in so";
         assert_eq!(found(&good, &nobody)[1], expected);
+        let one_line = json!({"postgresql": {"pg_hba": "host app app 10.0.0.0/8 md5"}});
+        assert_eq!(found(&good, &one_line), found(&good, &nobody));
+        let all = rules(&["local all all peer", "host all all all md5", "host replication rep all md5"]);
+        let remote = rules(&["host all all 10.0.0.0/8 md5", "host replication rep all md5"]);
+        for (through, is_refused) in [("localhost", true), ("/run/postgresql", true), ("10.0.0.1", false)] {
+            let users = MemberUsers { superuser_host: Some(through.to_owned()), ..users.clone() };
+            assert_eq!(refused_logins(&all, &remote, &hosts[..2], &users).len(), usize::from(is_refused), "{through}");
+        }
         assert!(changes_rules(&good, &nobody) && !changes_rules(&good, &good) && !changes_rules(&good, &json!({})));
     }
 }

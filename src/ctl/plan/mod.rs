@@ -15,7 +15,6 @@ use super::view::Mode;
 
 pub(super) mod commits;
 pub(super) mod configuration;
-pub(super) mod duration;
 pub(super) mod lockout;
 pub(super) mod overrides;
 pub(super) mod past_time;

@@ -6,7 +6,9 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::cluster::{ClusterView, MemberName, Role};
+use crate::config::duration;
 use crate::config::parameters::NOT_LOWER_ON_STANDBYS;
+use crate::config::parameters::units;
 use crate::ctl::view::{ClusterTiming, RoleFilter, find, parts, pending_reasons};
 
 use super::schedule::Schedule;
@@ -155,6 +157,9 @@ pub(crate) fn plan(
     let replaces = scheduled.is_some() && input.is_forced;
     let replaced = members.iter().filter(|name| replaces && has_schedule(name)).cloned().collect();
     let mut body = body(asked, version, scheduled.as_ref());
+    // Members read only PostgreSQL's spelling of a duration.
+    let respelt = asked.timeout.as_deref().filter(|text| input.is_strict && units::integer(text, Some("s")).is_none());
+    body.extend(respelt.and_then(seconds).map(|seconds| ("timeout".to_owned(), seconds.to_string().into())));
     if input.is_strict && are_replicas(input.view, asked.role, &members) {
         // A member that becomes the leader before its turn refuses the request.
         body.insert("role".to_owned(), Role::Replica.as_str().into());
@@ -237,18 +242,9 @@ pub(crate) fn response_limit(timing: ClusterTiming, timeout: Option<&str>) -> Du
     start * 2 + Duration::from_secs(300)
 }
 
-/// Parses a duration such as `30`, `30s`, `5min` or `1h`; `None` if it is wrong or longer than 7 days.
+/// Parses a duration; `None` if it is wrong or longer than 7 days.
 fn seconds(text: &str) -> Option<u64> {
-    let text = text.trim();
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let factor = match text[end..].trim() {
-        "" | "s" => 1,
-        "min" => 60,
-        "h" => 3600,
-        "d" => 86_400,
-        _ => return None,
-    };
-    text[..end].parse::<u64>().ok()?.checked_mul(factor).filter(|seconds| *seconds <= 7 * 86_400)
+    duration::or_seconds(text).map(|time| time.as_secs()).filter(|seconds| *seconds <= 604_800)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::cluster::tags::is_truthy;
+use crate::cluster::slots::PermanentSlot;
 use crate::cluster::{ClusterView, Lsn, Member, MemberName, Role, SlotState, WantedSlot};
 use crate::ha::context::Context;
 use crate::ha::departure;
@@ -80,26 +80,6 @@ fn retained(cx: &Context<'_>, view: &ClusterView, slots: &mut BTreeMap<String, W
     }
 }
 
-/// An entry of the permanent slots.
-enum PermanentSlot {
-    Physical,
-    Logical { database: String, plugin: String },
-    Invalid,
-}
-
-fn kind(value: &Value) -> PermanentSlot {
-    if !is_truthy(value) {
-        return PermanentSlot::Physical;
-    }
-    let Some(map) = value.as_object() else { return PermanentSlot::Invalid };
-    let text = |key: &str| map.get(key).and_then(Value::as_str).filter(|text| !text.is_empty()).map(str::to_owned);
-    match (map.get("type").and_then(Value::as_str), text("database").zip(text("plugin"))) {
-        (Some("logical") | None, Some((database, plugin))) => PermanentSlot::Logical { database, plugin },
-        (Some("physical") | None, _) => PermanentSlot::Physical,
-        _ => PermanentSlot::Invalid,
-    }
-}
-
 /// Whether only physical permanent slots are kept here, because logical ones cannot be copied from the primary.
 fn takes_physical_only(cx: &Context<'_>, view: &ClusterView) -> bool {
     cx.in_standby_cluster() || !(cx.has_lock() || top_of_cascade(cx, view).is_some())
@@ -143,7 +123,7 @@ pub(super) fn has_logical(cx: &Context<'_>, view: &ClusterView) -> bool {
 
 /// Whether logical permanent slots are configured.
 pub(super) fn are_logical_configured(cx: &Context<'_>) -> bool {
-    cx.settings().slots.values().any(|value| matches!(kind(value), PermanentSlot::Logical { .. }))
+    cx.settings().slots.values().any(|value| matches!(PermanentSlot::read(value), PermanentSlot::Logical { .. }))
 }
 
 fn permanent(cx: &mut Context<'_>, view: &ClusterView, slots: &mut BTreeMap<String, WantedSlot>) {
@@ -157,12 +137,12 @@ fn permanent(cx: &mut Context<'_>, view: &ClusterView, slots: &mut BTreeMap<Stri
         present.iter().filter(|slot| slot.is_failover).map(|slot| slot.name.as_str()).collect();
     let mut synchronised = BTreeSet::new();
     for (name, value) in &cx.settings().slots {
-        if !is_valid(name) {
+        if !PermanentSlot::is_valid_name(name) {
             cx.error(format!("Invalid permanent replication slot name '{name}'"));
             cx.error("Slot name may only contain lower case letters, numbers, and the underscore chars");
             continue;
         }
-        match kind(value) {
+        match PermanentSlot::read(value) {
             PermanentSlot::Physical if physical_only && is_for_others(cx, value) => {}
             PermanentSlot::Physical if *name == cx.me().slot_name() => {}
             PermanentSlot::Physical => {
@@ -224,11 +204,6 @@ fn permanent_physical(
 
 fn published(view: &ClusterView, name: &str) -> Option<Lsn> {
     view.status.slots.as_ref().and_then(|slots| slots.get(name)).copied()
-}
-
-fn is_valid(name: &str) -> bool {
-    let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
-    !name.is_empty() && name.len() <= 63 && name.bytes().all(is_plain)
 }
 
 /// Slots that match `ignore_slots` count as wanted, exactly as they are.

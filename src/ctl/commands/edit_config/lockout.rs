@@ -27,7 +27,7 @@ pub(super) async fn warnings(
     }
     let hosts = join_all(view.members.iter().map(host)).await;
     let found = refused_logins(&change.before, &change.after, &hosts, &users(context, view).await);
-    let way_back = format!("`pgherdctl edit-config {cluster} --undo` takes the change back");
+    let way_back = format!("if it is stored, `pgherdctl edit-config {cluster} --undo` takes the change back");
     found.into_iter().map(|problem| format!("{problem}; {way_back}")).collect()
 }
 
@@ -47,13 +47,15 @@ async fn users(context: &Context<'_>, view: &ClusterView) -> MemberUsers {
     let Ok(client) = context.api(LIMIT) else { return MemberUsers::default() };
     let name = async |api_url: &str, user: DatabaseUser| {
         let answer = client.get_guarded(api_url, &format!("/login?user={}", user.word())).await.ok()?;
-        serde_json::from_str::<LoginResult>(&answer.text).ok().map(|result| result.login)
+        serde_json::from_str::<LoginResult>(&answer.text).ok()
     };
     for api_url in view.members.iter().filter(|member| member.runs_pgherd()).filter_map(Member::api_url) {
         let (replication, superuser) =
             tokio::join!(name(api_url, DatabaseUser::Replication), name(api_url, DatabaseUser::Superuser));
         if replication.is_some() || superuser.is_some() {
-            return MemberUsers { replication, superuser };
+            let superuser_host = superuser.as_ref().and_then(|result| result.host.clone());
+            let [replication, superuser] = [replication, superuser].map(|result| Some(result?.login));
+            return MemberUsers { replication, superuser, superuser_host };
         }
     }
     MemberUsers::default()

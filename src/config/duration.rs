@@ -1,10 +1,10 @@
-//! The one reader of durations in options.
+//! The one reader of durations, in options and in the settings that only pgherd has.
 
 use std::time::Duration;
 
 use jiff::{Span, SpanRelativeTo};
 
-use crate::config::parameters::units;
+use super::parameters::units;
 
 /// Reads a duration with a unit, as PostgreSQL writes it (`90s`, `5min`) or as people do (`5m`, `1h30m`, `2 hours`).
 /// A day has 24 hours.
