@@ -39,30 +39,34 @@ const REPLICA_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(700);
 /// Pause before the DCS is read again because the server that answered lags behind.
 const DCS_LAG_PAUSE: Duration = Duration::from_millis(100);
 
+/// A request that ends so long after its time limit shows that the agent itself has stood still.
+const STANDSTILL: Duration = Duration::from_millis(100);
+
+/// The time limit for repeating a request that has just failed. `None`: the DCS has had its time. A limit that passes
+/// while the agent is suspended or starved says nothing about the DCS, and must not cost a leader its role.
+pub(super) fn second_chance(began: Instant, limit: Duration) -> Option<Duration> {
+    (began.elapsed() > limit + STANDSTILL).then_some(limit.min(MIN_DCS_TIMEOUT))
+}
+
+/// The results of one read of the DCS and one probe.
+struct Look {
+    loaded: Result<Arc<ClusterView>, DcsError>,
+    instance: InstanceState,
+    /// See [`second_chance`].
+    next_limit: Option<Duration>,
+}
+
 impl Executor {
     /// Reads the DCS and probes the server at the same time.
     pub(in crate::agent) async fn observe(&mut self) -> (Snapshot, InstanceState) {
         self.is_dcs_unresponsive = false;
-        let dcs_timeout = self.dcs_timeout();
         let senders = self.settings.dynamic.is_synchronous();
         let probe = Probe { slots: true, senders, standby_timeline: true, budget: PROBE_TIMEOUT };
-        let unreachable = self.unreachable.take();
-        let load = async {
-            if let Some(why) = unreachable {
-                return Err(DcsError::unavailable(why));
-            }
-            tokio::select! {
-                biased;
-                loaded = self.load_current() => loaded,
-                limit = self.give_up_load(dcs_timeout) => {
-                    Err(DcsError::unavailable(format!("no answer within {limit:.1?}")))
-                }
-            }
-        };
-        let probing = async { (self.ports.postgres.probe(&probe).await, Instant::now()) };
-        let (loaded, (instance, probed_at)) = tokio::join!(load, probing);
-        // The DCS may have responded much later than the probe.
-        let instance = instance.later_by(as_ms(probed_at.elapsed()));
+        let mut look = self.look(&probe, self.dcs_timeout()).await;
+        if let Some(limit) = look.next_limit {
+            look = self.look(&probe, limit).await;
+        }
+        let Look { loaded, instance, .. } = look;
         self.is_dcs_unreachable = loaded.is_err();
         let view = match loaded {
             Ok(view) => {
@@ -94,6 +98,27 @@ impl Executor {
             return (view, self.ports.postgres.probe(&probe).await);
         }
         (view, instance)
+    }
+
+    async fn look(&mut self, probe: &Probe, limit: Duration) -> Look {
+        let unreachable = self.unreachable.take();
+        let load = async {
+            if let Some(why) = unreachable {
+                return (Err(DcsError::unavailable(why)), None);
+            }
+            let began = Instant::now();
+            let loaded = tokio::select! {
+                biased;
+                loaded = self.load_current() => loaded,
+                limit = self.give_up_load(limit) => Err(DcsError::unavailable(format!("no answer within {limit:.1?}"))),
+            };
+            let next_limit = second_chance(began, limit).filter(|_| loaded.is_err());
+            (loaded, next_limit)
+        };
+        let probing = async { (self.ports.postgres.probe(probe).await, Instant::now()) };
+        let ((loaded, next_limit), (instance, probed_at)) = tokio::join!(load, probing);
+        // The DCS may have responded much later than the probe.
+        Look { loaded, instance: instance.later_by(as_ms(probed_at.elapsed())), next_limit }
     }
 
     /// Reads the DCS. A server that was isolated shows an earlier leader until it has caught up. The leader waits for

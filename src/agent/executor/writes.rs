@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
 use crate::agent::guard;
@@ -17,10 +17,22 @@ use crate::ha::{LockOutcome, Observation, Step};
 use crate::io::spawn;
 
 use super::Executor;
+use super::observe::second_chance;
 
 /// How often the agent tries to record a change of the leader, and the pause after a failure.
 const RECORD_TRIES: usize = 30;
 const RECORD_PAUSE: Duration = Duration::from_secs(2);
+
+/// Whether this member holds the leader key after a write.
+type LockAnswer = Result<Result<bool, DcsError>, tokio::time::error::Elapsed>;
+
+/// One attempt to renew the leader key.
+struct Renewal {
+    sent: RequestInstant,
+    /// The lease was valid then.
+    has_led: bool,
+    answer: LockAnswer,
+}
 
 impl Executor {
     /// Runs a write. A failure is logged, and the next cycle starts earlier and repeats the write. `None`: the write
@@ -81,12 +93,12 @@ impl Executor {
     /// have led: the agent or the DCS was suspended, or the snapshot comes from a server that was isolated. So the key
     /// must still exist then. If it does not, this member races for it in the next cycle.
     pub(super) async fn renew_leader(&mut self, seen: &mut Observation, step: &Step, status: Option<&Status>) {
-        let sent = RequestInstant::now();
-        let dcs = Arc::clone(&self.ports.dcs);
-        let has_led = self.lease.leads();
-        self.witnesses.iter().for_each(|witnesses| witnesses.prepare_renewal(has_led));
-        let renewing = async { Ok((has_led || dcs.holds_leader_key().await?) && dcs.renew_leader(status).await?) };
-        let answer = timeout(self.dcs_timeout(), renewing).await;
+        let (began, limit) = (Instant::now(), self.dcs_timeout());
+        let mut renewal = self.send_renewal(status, limit).await;
+        if let Some(limit) = second_chance(began, limit).filter(|_| !matches!(renewal.answer, Ok(Ok(_)))) {
+            renewal = self.send_renewal(status, limit).await;
+        }
+        let Renewal { sent, has_led, answer } = renewal;
         let outcome = self.lock_outcome(sent, answer);
         if outcome == LockOutcome::Kept {
             seen.apply_write(step, None);
@@ -95,6 +107,15 @@ impl Executor {
             self.retry.failed();
         }
         seen.done.renewal = Some(outcome);
+    }
+
+    async fn send_renewal(&self, status: Option<&Status>, limit: Duration) -> Renewal {
+        let sent = RequestInstant::now();
+        let dcs = &self.ports.dcs;
+        let has_led = self.lease.leads();
+        self.witnesses.iter().for_each(|witnesses| witnesses.prepare_renewal(has_led));
+        let renewing = async { Ok((has_led || dcs.holds_leader_key().await?) && dcs.renew_leader(status).await?) };
+        Renewal { sent, has_led, answer: timeout(limit, renewing).await }
     }
 
     /// Tries to acquire the leader key. The DCS grants it only if `/sync` has not changed since this agent read it: the
@@ -114,11 +135,7 @@ impl Executor {
 
     /// Interprets the answer to a write of the leader key. Only a definite refusal means that the lock is lost; a
     /// missing answer does not.
-    fn lock_outcome(
-        &mut self,
-        sent: RequestInstant,
-        answer: Result<Result<bool, DcsError>, tokio::time::error::Elapsed>,
-    ) -> LockOutcome {
+    fn lock_outcome(&mut self, sent: RequestInstant, answer: LockAnswer) -> LockOutcome {
         let outcome = match answer {
             Ok(Ok(true)) => {
                 self.extend_lease_by_dcs(sent);

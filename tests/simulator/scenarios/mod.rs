@@ -16,6 +16,7 @@ mod orphans;
 mod outlived_promotion;
 mod power_failure;
 mod restart;
+mod short_suspension;
 mod skipped_segment;
 mod stale_dcs;
 mod stop;
