@@ -15,9 +15,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::cluster::{MemberName, as_ms};
+use crate::config::dynamic::lease_margin;
 use crate::io::clock::since_boot;
 
-use super::lease::{RequestInstant, margin};
+use super::lease::RequestInstant;
 
 /// File name in the data directory. The name is pgherd's own: Patroni has no such file, since its agents wait for the
 /// DCS.
@@ -50,7 +51,7 @@ struct StoredTerm {
 impl FailsafeTerm {
     /// How long no other member can have been elected and the server need not be stopped; `None`: the term is over.
     pub fn remaining(&self) -> Option<Duration> {
-        let held = self.ttl.saturating_sub(margin(self.ttl));
+        let held = self.ttl.saturating_sub(lease_margin(self.ttl));
         let awake = (self.requested_at.at() + held).saturating_duration_since(Instant::now());
         let remaining = (self.requested_at.since_boot() + held).saturating_sub(since_boot()).min(awake);
         (!remaining.is_zero()).then_some(remaining)

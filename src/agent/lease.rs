@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Version;
+use crate::config::dynamic::lease_margin;
 use crate::io::alarm::Alarm;
 use crate::io::clock::{since_boot, suspended};
 
@@ -112,11 +113,6 @@ pub enum DeadlineState {
     Armed(Duration),
 }
 
-/// How long before the end of the lease the server is told to quit: a sixth of the `ttl`, at least a second.
-pub(super) fn margin(ttl: Duration) -> Duration {
-    (ttl / 6).max(Duration::from_secs(1))
-}
-
 /// Returns the end of a lease on the monotonic clock, given as in [`LeaseState`].
 fn end_of((until, suspended_then): (Instant, Duration)) -> Instant {
     without_suspension(until, suspended().saturating_sub(suspended_then))
@@ -164,7 +160,7 @@ impl LeaderLease {
     ///
     /// `sent` must be taken **before** the request is sent, and `ttl` must be the value that the other side uses.
     pub fn extend(&self, sent: RequestInstant, ttl: Duration, is_armed: bool) {
-        let left = ttl.saturating_sub(margin(ttl));
+        let left = ttl.saturating_sub(lease_margin(ttl));
         self.change(|state| {
             (state.leads_until, state.is_missed) = (Some((sent.at + ttl, sent.suspended)), false);
             state.last_deadline = Some((sent.at + left, sent.since_boot + left));

@@ -20,10 +20,11 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error, info, warn};
 
+use crate::config::dynamic::lease_margin;
 use crate::config::{Dynamic, GuardMode, WatchdogConfig, WatchdogMode};
 use crate::ha;
 
-use super::{guard, lease};
+use super::guard;
 
 use device::Device;
 
@@ -69,7 +70,7 @@ impl DevicePlan {
         let (ttl, loop_wait) = (seconds(settings.ttl), seconds(settings.loop_wait));
         // With the default margin of 5 seconds, the device would reset the machine while the agent still tries to renew
         // the lease. With this one, the deadline stops the server before that.
-        let longest = if ttl < PATRONI_TTL { seconds(lease::margin(settings.ttl)) } else { i64::MAX };
+        let longest = if ttl < PATRONI_TTL { seconds(lease_margin(settings.ttl)) } else { i64::MAX };
         let margin = config.safety_margin.min(longest);
         Self {
             mode: config.mode,

@@ -90,6 +90,11 @@ pub struct Dynamic {
     pub document: Map<String, Value>,
 }
 
+/// How long before the end of the lease the server is told to quit: a sixth of the `ttl`, at least a second.
+pub fn lease_margin(ttl: Duration) -> Duration {
+    (ttl / 6).max(Duration::from_secs(1))
+}
+
 /// The keys for permanent slots. The first one that is not empty counts.
 pub(super) const SLOT_KEYS: [&str; 3] = ["permanent_replication_slots", "permanent_slots", "slots"];
 

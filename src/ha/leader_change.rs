@@ -8,6 +8,7 @@ use crate::cluster::{
     Cause, ClusterView, History, HistoryLine, LeaderChange, LeadershipEnd, Lsn, Member, MemberName, Monitor, PROMOTED,
     PeerAnswer, PostgresState, Role, StandbyNames, StopProgress, Timeline, as_ms,
 };
+use crate::config::dynamic::lease_margin;
 
 use super::context::Context;
 use super::decision::Step;
@@ -31,7 +32,10 @@ pub(super) fn demoted(cx: &mut Context<'_>, mode: DemoteMode) {
         DemoteMode::Graceful | DemoteMode::Immediate if cx.seen.is_leaving => Cause::Shutdown,
         DemoteMode::Graceful | DemoteMode::Cluster | DemoteMode::ClusterArchiving => Cause::Operator,
         DemoteMode::Immediate if was_stopped_by_hand(cx) => Cause::Operator,
+        DemoteMode::Immediate if was_stopped_by_guard(cx) => Cause::Agent,
         DemoteMode::Immediate => Cause::Server,
+        // The key is that of an earlier agent, and this one does not know how that has ended.
+        DemoteMode::ImmediateNolock if has_only_found_key(cx) => Cause::Unknown,
         DemoteMode::ImmediateNolock => Cause::Lease,
         DemoteMode::Offline => Cause::Dcs,
     };
@@ -60,6 +64,29 @@ fn has_crashed_before_demotion(cx: &Context<'_>) -> bool {
     demotion.mode == DemoteMode::Offline && cx.seen.leads() && cx.now().saturating_sub(down_ms) < demotion.began_ms
 }
 
+/// Whether the server is down because this agent has just missed the deadline of its lease.
+fn was_stopped_by_guard(cx: &Context<'_>) -> bool {
+    let is_recent = |late_ms: u64| cx.now().saturating_sub(late_ms) < as_ms(cx.settings().ttl);
+    !cx.is_alive() && cx.memory.leader_change.late_ms.is_some_and(is_recent)
+}
+
+/// Whether the leader key names this member, and its agent has neither won it nor led with it.
+fn has_only_found_key(cx: &Context<'_>) -> bool {
+    let has_led = matches!(cx.role(), Some(Role::Primary | Role::Promoted));
+    cx.memory.recency.is_in_doubt && !has_led && cx.memory.leader_change.takeover.is_none()
+}
+
+/// Notices that the agent of a primary has stood still beyond the deadline of its lease.
+fn note_deadline(cx: &mut Context<'_>) {
+    let is_armed = cx.role() == Some(Role::Primary) && !cx.is_paused();
+    let margin_ms = as_ms(lease_margin(cx.settings().ttl));
+    let deadline_ms = cx.seen.leads_until_ms.filter(|_| is_armed).map(|until| until.saturating_sub(margin_ms));
+    let before = std::mem::replace(&mut cx.memory.leader_change.deadline_ms, deadline_ms);
+    if cx.view().is_some() && before.is_some_and(|deadline_ms| cx.now() >= deadline_ms) {
+        cx.memory.leader_change.late_ms = Some(cx.now());
+    }
+}
+
 /// Whether too few of a primary's synchronous standbys are connected for its commits.
 fn lacks_standbys(monitor: &Monitor) -> bool {
     let names = StandbyNames::parse(&monitor.synchronous_standby_names);
@@ -85,6 +112,7 @@ fn was_stopped_by_hand(cx: &Context<'_>) -> bool {
 /// when the server of a new leader began to accept them. Only the first measured time counts, so that the published
 /// value does not change all the time.
 pub(super) fn update(cx: &mut Context<'_>) {
+    note_deadline(cx);
     let (now, wall_ms, down_ms) = (cx.now(), cx.seen.wall_ms, cx.instance().down_ms);
     let is_primary = cx.instance().is_primary() == Some(true);
     let writable_ms = cx.instance().writable_ms.unwrap_or(0);
@@ -124,7 +152,9 @@ pub(super) fn update(cx: &mut Context<'_>) {
     }
     let was_writable = memory.takeover.as_ref().is_none_or(|takeover| takeover.writable.is_some());
     let down_ms = down_ms.filter(|_| was_writable).map(|ms| ms.saturating_add(waited_ms));
-    if let (Some(end), None, Some(down_ms)) = (&mut memory.end, memory.stopped_ms, down_ms) {
+    // An agent that stood still has not seen when its server stopped, nor whether that stood still, too.
+    let end = memory.end.as_mut().filter(|end| end.cause != Cause::Agent);
+    if let (Some(end), None, Some(down_ms)) = (end, memory.stopped_ms, down_ms) {
         memory.stopped_ms = Some(now.saturating_sub(down_ms));
         end.at_ms = Some(wall_ms.saturating_sub_unsigned(down_ms));
         end.has_hung |= was_silent;

@@ -203,6 +203,12 @@ pub struct LeaderChangeMemory {
     /// [`Takeover::last_commit_ms`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seen_commits: Option<(i64, Option<i64>)>,
+    /// When the guard stops its primary unless the lease is renewed, as the last decision saw it; monotonic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deadline_ms: Option<u64>,
+    /// When a decision found that deadline passed although the DCS answers, monotonic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub late_ms: Option<u64>,
 }
 
 /// How this member became the leader.

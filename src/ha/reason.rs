@@ -259,6 +259,7 @@ impl Reason {
             Self::NotRacingUnknownCluster { .. }
                 | Self::PrimaryWithoutKey { .. }
                 | Self::Obstructed { .. }
+                | Self::DataDirInaccessible { .. }
                 | Self::AwaitingOldVersion { .. }
                 | Self::Plain(Line::WaitingForNamed | Line::UpgradedLeaderLost)
         );

@@ -1,12 +1,13 @@
 //! Opens SQL connections within a time limit, and keeps a few connections to the local server open.
 
 use std::ops::Deref;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Id};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
@@ -39,6 +40,8 @@ pub struct PgSession {
     _task: AbortOnDropHandle<()>,
     /// The runtime that drives the connection.
     home: Id,
+    /// When the connection has ended.
+    ended: Arc<OnceLock<Instant>>,
 }
 
 impl Deref for PgSession {
@@ -249,12 +252,15 @@ async fn try_transport(
         let allows_other_transport = error.code().is_some() && !matches!(failure, ConnectionFailure::NotReady(_));
         (failure, allows_other_transport)
     })?;
+    let ended = Arc::new(OnceLock::new());
+    let noted = Arc::clone(&ended);
     let task = spawn::task(async move {
         if let Err(error) = connection.await {
             tracing::debug!("connection lost: {error}");
         }
+        noted.get_or_init(Instant::now);
     });
-    Ok(PgSession { client, _task: AbortOnDropHandle::new(task), home: Handle::current().id() })
+    Ok(PgSession { client, _task: AbortOnDropHandle::new(task), home: Handle::current().id(), ended })
 }
 
 async fn is_read_only(session: &PgSession) -> bool {
@@ -286,6 +292,8 @@ fn client_config(target: &ConnectionTarget, params: &ConnParams, application: &s
 #[derive(Default)]
 pub struct SessionPool {
     idle: Mutex<Vec<PgSession>>,
+    /// The end of the idle connection that has worked last.
+    last_ended: Mutex<Option<Arc<OnceLock<Instant>>>>,
 }
 
 impl SessionPool {
@@ -302,8 +310,14 @@ impl SessionPool {
     pub fn put_back(&self, session: PgSession) {
         let mut idle = self.idle.lock();
         if !session.is_closed() && idle.iter().all(|other| other.home != session.home) {
+            *self.last_ended.lock() = Some(Arc::clone(&session.ended));
             idle.push(session);
         }
+    }
+
+    /// When the server closed the connection that has worked last. After a crash, it closes all at once.
+    pub fn lost_since(&self) -> Option<Instant> {
+        self.last_ended.lock().as_ref()?.get().copied()
     }
 
     /// Closes all idle connections.

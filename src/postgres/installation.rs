@@ -151,7 +151,12 @@ impl Installation {
     /// Records that the server gets the signal to stop now, unless it already had it. From then on it accepts no
     /// writes.
     pub(super) fn begin_downtime(&self) {
-        self.down_since.lock().get_or_insert_with(Instant::now);
+        self.begin_downtime_at(Instant::now());
+    }
+
+    /// The same for a server that was found to accept none since that time.
+    pub(super) fn begin_downtime_at(&self, since: Instant) {
+        self.down_since.lock().get_or_insert(since);
     }
 
     /// For how long the server has accepted no writes because it was told to stop or is dead; `None`: it runs, or has

@@ -85,3 +85,20 @@ fn a_standby_starts_after_a_promotion_that_was_not_completed() {
         assert_eq!(node.monitor().await.timeline, Some(Timeline(3)));
     });
 }
+
+#[test]
+fn the_outage_begins_with_the_crash_of_a_backend_and_not_with_the_next_probe() {
+    run("promotion::the_outage_begins_with_the_crash_of_a_backend_and_not_with_the_next_probe", async {
+        let node = PostgresFixture::primary("a", |_| {}).await;
+        let checkpointer = "SELECT pid::text FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
+        let checkpointer = nix::unistd::Pid::from_raw(node.client_text(checkpointer).await.parse().unwrap());
+        assert_eq!(node.probe().await.down_ms, None);
+        // Without its WAL, the server does not return.
+        let data = std::path::Path::new(&node.config.data_dir);
+        std::fs::rename(data.join("pg_wal"), data.join("gone")).unwrap();
+        nix::sys::signal::kill(checkpointer, nix::sys::signal::SIGKILL).unwrap();
+        node.server.postmaster().unwrap().ended().await;
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        assert!(node.probe().await.down_ms >= Some(500));
+    });
+}

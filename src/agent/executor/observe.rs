@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::agent::lease;
 use crate::agent::shared_state::AgentState;
 use crate::agent::task::chain;
 use crate::cluster::{ClusterView, InstanceState, MemberName, Role, as_ms};
+use crate::config::dynamic::lease_margin;
 use crate::dcs::DcsError;
 use crate::ha::Snapshot;
 use crate::postgres::Probe;
@@ -49,7 +49,7 @@ pub(super) fn second_chance(began: Instant, limit: Duration) -> Option<Duration>
 }
 
 /// The results of one read of the DCS and one probe.
-struct Look {
+struct Reading {
     loaded: Result<Arc<ClusterView>, DcsError>,
     instance: InstanceState,
     /// See [`second_chance`].
@@ -66,7 +66,7 @@ impl Executor {
         if let Some(limit) = look.next_limit {
             look = self.look(&probe, limit).await;
         }
-        let Look { loaded, instance, .. } = look;
+        let Reading { loaded, instance, .. } = look;
         self.is_dcs_unreachable = loaded.is_err();
         let view = match loaded {
             Ok(view) => {
@@ -100,7 +100,7 @@ impl Executor {
         (view, instance)
     }
 
-    async fn look(&mut self, probe: &Probe, limit: Duration) -> Look {
+    async fn look(&mut self, probe: &Probe, limit: Duration) -> Reading {
         let unreachable = self.unreachable.take();
         let load = async {
             if let Some(why) = unreachable {
@@ -118,7 +118,7 @@ impl Executor {
         let probing = async { (self.ports.postgres.probe(probe).await, Instant::now()) };
         let ((loaded, next_limit), (instance, probed_at)) = tokio::join!(load, probing);
         // The DCS may have responded much later than the probe.
-        Look { loaded, instance: instance.later_by(as_ms(probed_at.elapsed())), next_limit }
+        Reading { loaded, instance: instance.later_by(as_ms(probed_at.elapsed())), next_limit }
     }
 
     /// Reads the DCS. A server that was isolated shows an earlier leader until it has caught up. The leader waits for
@@ -196,7 +196,7 @@ impl Executor {
         let settings = &self.settings.dynamic;
         let for_members =
             if settings.failsafe_mode { self.failsafe_timeout() + FAILSAFE_MARGIN } else { Duration::ZERO };
-        let until_deadline = settings.ttl.saturating_sub(lease::margin(settings.ttl));
+        let until_deadline = settings.ttl.saturating_sub(lease_margin(settings.ttl));
         until_deadline.saturating_sub(settings.retry_timeout + for_members).max(settings.ttl / 4)
     }
 

@@ -574,3 +574,33 @@ fn a_stop_that_was_noticed_after_the_lease_is_no_measurement() {
         assert_eq!(recorded(&leads.play(&[kept, history_read])).unwrap().is_pause_estimated, is_estimated, "{cause}");
     }
 }
+
+/// The lease lasts 30 s, and its deadline is 5 s before its end.
+#[test]
+fn a_server_that_the_guard_has_stopped_has_not_failed() {
+    for (later_ms, is_paused, cause) in
+        [(24_000, false, Cause::Server), (26_000, false, Cause::Agent), (26_000, true, Cause::Server)]
+    {
+        let mut leads = scenario("a", cluster().build()).running(true).with(|seen| {
+            (seen.leads_until_ms, seen.settings.pause) = (Some(seen.now_ms + 30_000), is_paused);
+        });
+        leads.memory = leads.decide().memory;
+        leads.memory.start.crash_recovery_tried_ms = Some(1);
+        let mut down = leads.stopped("in production").with(|seen| {
+            seen.now_ms += later_ms;
+            (seen.instance.down_ms, seen.instance.is_recovery_configured) = (Some(5), true);
+        });
+        let end = if is_paused { down.decide() } else { down.play(&[kept]) }.memory.leader_change.end.unwrap();
+        assert_eq!((end.cause, end.at_ms.is_some()), (cause, cause == Cause::Server), "{later_ms} {is_paused}");
+    }
+}
+
+#[test]
+fn an_agent_that_releases_the_key_of_an_earlier_one_names_no_cause() {
+    let cause = |is_in_doubt: bool| {
+        let found = scenario("a", cluster().build()).running(false).with(|seen| seen.settings.pause = true);
+        let found = found.remembering(|memory| memory.recency.is_in_doubt = is_in_doubt);
+        found.decide().memory.leader_change.end.unwrap().cause
+    };
+    assert_eq!([cause(true), cause(false)], [Cause::Unknown, Cause::Lease]);
+}

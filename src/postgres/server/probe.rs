@@ -330,6 +330,11 @@ fn update_state(
     let next = next_state(present, seen);
     if next != present {
         tracing::info!("PostgreSQL is {next} (was {present})");
+        // No event reports the crash of a backend, so this probe may come a cycle later.
+        let lost_since = inner.sessions.lost_since().filter(|lost| *lost > inner.installation.state().1);
+        if let Some(since) = lost_since.filter(|_| present == PostgresState::Running) {
+            inner.installation.begin_downtime_at(since);
+        }
         inner.installation.set_state(next);
         if next == PostgresState::Running {
             inner.watcher.notify_one();

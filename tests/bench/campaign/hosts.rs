@@ -234,6 +234,11 @@ impl Hosts {
         self.hosts.iter().position(|host| format!("{}:2379", host.address) == leader)
     }
 
+    /// The latest term of etcd's servers.
+    pub fn etcd_term(&self) -> Option<u64> {
+        self.etcd_statuses()?.iter().filter_map(|member| member["Status"]["raftTerm"].as_u64()).max()
+    }
+
     /// Whether all servers of etcd follow one leader. One that was cut off causes an election when it returns.
     fn is_etcd_whole(&self) -> bool {
         let members = self.etcd_statuses().unwrap_or_default();

@@ -175,12 +175,15 @@ async fn run(shard: &Shard) {
         let leader = hosts.wait_leader().await;
         let target = if injection.on_leader { leader } else { (leader + 1 + injection.which) % hosts.count() };
         let lengths = hosts.log_lengths();
+        let term = hosts.etcd_term();
         let began = Instant::now();
         let note = injection.run(&mut Scene { hosts: &mut hosts, clients: &clients, leader, target, began }).await;
         let (ended, ended_second) = (Instant::now(), jiff::Timestamp::now().as_second());
         let (mut whole, mut repairs) = wait_whole(&mut hosts, Some(&clients), shard).await;
+        let has_etcd_elected = hosts.etcd_term() != term;
+        let has_hit_dcs = has_etcd_elected || injection.fault.causes().contains(&"dcs");
         // A request to the DCS that this fault has hit may still fail. That must not count for the next fault.
-        while injection.fault.causes().contains(&"dcs") && !hosts.has_leader_read_dcs_after(ended_second).await {
+        while has_hit_dcs && !hosts.has_leader_read_dcs_after(ended_second).await {
             if !hosts.are_whole(shard.setup).await {
                 let (later, more) = wait_whole(&mut hosts, Some(&clients), shard).await;
                 (whole, repairs) = (later, repairs + more);
@@ -194,6 +197,8 @@ async fn run(shard: &Shard) {
             round,
             injection,
             note,
+            host: hosts.host(target).name.clone(),
+            has_etcd_elected,
             began,
             ended,
             recovery,

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::clients::Acknowledged;
-use crate::faults::Fault;
+use crate::report::FaultOutcome;
 
 /// How far a reported time without writes may be from that of the clients, in addition to what they do not know.
 const TOLERANCE: Duration = Duration::from_millis(250);
@@ -44,12 +44,8 @@ fn outages(rows: &[Acknowledged], began: Instant) -> Vec<Outage> {
 }
 
 /// The differences between the recorded changes of the leader and the rows of the clients.
-pub fn differences(
-    (fault, began): (Fault, Instant),
-    rows: &[Acknowledged],
-    lost: &[Acknowledged],
-    changes: &[Value],
-) -> Vec<String> {
+pub fn differences(outcome: &FaultOutcome, rows: &[Acknowledged], changes: &[Value]) -> Vec<String> {
+    let (fault, began, lost) = (outcome.injection.fault, outcome.began, &outcome.lost);
     let mut differences = Vec::new();
     let kept: Vec<Acknowledged> = rows.iter().filter(|row| lost.iter().all(|it| it.id != row.id)).copied().collect();
     for outage in outages(rows, began) {
@@ -73,10 +69,14 @@ pub fn differences(
             }
             Some(_) => {}
             None if fault.may_end_new_leaders_agent() => {}
+            // An agent that was suspended and leads again has seen nothing of the outage.
+            None if change["cause"] == "agent" && change["old_leader"] == change["new_leader"] => {}
             None => differences.push(format!("{text}: no time without writes is reported")),
         }
         let cause = change["cause"].as_str().unwrap_or_default();
-        if !fault.causes().contains(&cause) {
+        // An election in etcd may outlast the `retry_timeout` of a leader whose own host has no fault.
+        let is_by_election = cause == "dcs" && outcome.has_etcd_elected && change["old_leader"] != outcome.host;
+        if !fault.causes().contains(&cause) && !is_by_election {
             differences.push(format!("timeline {timeline}: the cause is not `{cause}`"));
         }
         if lost.is_empty() && change["left_commits"].as_u64().is_some_and(|commits| commits > unanswered.max(3)) {

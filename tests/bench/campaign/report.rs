@@ -30,6 +30,10 @@ pub struct FaultOutcome {
     pub injection: Injection,
     /// The host, its role, and what else is known about the fault.
     pub note: String,
+    /// The name of that host.
+    pub host: String,
+    /// etcd has another term than before the fault.
+    pub has_etcd_elected: bool,
     pub began: Instant,
     pub ended: Instant,
     /// Time from the end of the fault until the cluster was whole.
@@ -158,8 +162,7 @@ impl<'a> ShardReport<'a> {
             let give_up = Instant::now() + RECORD_LIMIT;
             loop {
                 let changes = hosts.leader_changes().unwrap_or_default();
-                outcome.false_reports =
-                    past::differences((outcome.injection.fault, outcome.began), &rows, &outcome.lost, &changes);
+                outcome.false_reports = past::differences(outcome, &rows, &changes);
                 if outcome.false_reports.is_empty() || Instant::now() > give_up {
                     break;
                 }
