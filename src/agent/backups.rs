@@ -27,6 +27,7 @@ use super::shared_state::SharedState;
 
 mod archive;
 mod file_server;
+mod presence;
 mod recovering;
 mod restoring;
 mod standby;
@@ -95,6 +96,7 @@ impl WorkerState {
     fn begin_round(&mut self, leads: bool, config: Option<BackupConfig>) {
         if !leads || self.config != config {
             (self.checks, self.config) = (RepositoryChecks::default(), config);
+            self.published.archive_fault = None;
         }
         if !leads {
             self.waiting.clear();
@@ -191,8 +193,9 @@ impl Backups {
         let backups = Arc::new(Self { server, shared, state: Mutex::default(), wake: Notify::new() });
         let worker = Arc::clone(&backups).run(stop.child_token());
         let file_server = Arc::clone(&backups).serve_files(stop.child_token());
+        let presence = Arc::clone(&backups).show_presence(stop.child_token());
         let task = spawn::task_on(helpers, async move {
-            tokio::join!(worker, file_server);
+            tokio::join!(worker, file_server, presence);
         });
         (backups, AbortOnDropHandle::new(task))
     }
@@ -339,6 +342,8 @@ impl Backups {
         }
         if leads && self.state.lock().checks.is_wal_lost.is_none() {
             self.complete_archive(stop).await;
+        } else if leads && must_read {
+            stop.run_until_cancelled(self.check_archive()).await;
         }
         let (scope, policy, is_paused) =
             self.shared.read(|state| (state.node.scope.clone(), state.settings.backup.clone(), state.settings.pause));
@@ -422,10 +427,7 @@ impl Backups {
         let (began, installation) = (self.begin(work), self.server.installation());
         let run = async |cancel: &CancellationToken| match work {
             BackupWork::Create(kind) => self.back_up(kind, policy, cancel).await,
-            BackupWork::Verify => {
-                backup_engine::verify(installation, cancel).await?;
-                self.verify_archive().await
-            }
+            BackupWork::Verify => backup_engine::verify(installation, cancel).await,
             BackupWork::Expire => backup_engine::expire(installation, policy, cancel).await,
             BackupWork::Restore | BackupWork::Drill => {
                 Err(PgError::Refused("restores and backup tests are separate requests".to_owned()))
@@ -433,6 +435,9 @@ impl Backups {
         };
         let done = self.while_leading(stop, run).await;
         self.read(stop).await;
+        if work == BackupWork::Verify || self.state.lock().published.archive_fault.is_some() {
+            stop.run_until_cancelled(self.check_archive()).await;
+        }
         self.end(work, began, done.map(|()| None));
     }
 
@@ -472,6 +477,7 @@ impl Backups {
             BackupWork::Verify if !is_cancelled => state.published.damage.clone_from(&problem),
             BackupWork::Verify | BackupWork::Expire | BackupWork::Restore | BackupWork::Drill => {}
         }
+        let problem = problem.or_else(|| state.published.archive_fault.clone().filter(|_| work == BackupWork::Verify));
         // `pgherdctl` may send the next request as soon as it sees the result, so all of this changes under one lock.
         let (request, recovered) = (state.current.take().map(|(id, _)| id), state.recovered.take());
         state.published.add_result(EndedWork { work, request, at, problem, way_back, kept, recovered }, MAX_WAITING);

@@ -285,6 +285,9 @@ pub struct BackupState {
     pub problem: Option<String>,
     /// The errors that the last verification found.
     pub damage: Option<String>,
+    /// Why the archive does not lead from the last backup to the present, with the way out. Only the leader knows it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive_fault: Option<String>,
     /// The running job.
     pub running: Option<RunningWork>,
     /// The last finished job.
@@ -336,9 +339,15 @@ impl BackupState {
                  full one is intact; switch over to a member without damage, and run `pgherdctl backup create --type full`"
             )
         };
+        let again = |check: &str| format!("; after the repair, run `pgherdctl backup {check}`");
         let alarm = match last {
-            _ if self.damage.is_some() => Some(with("the backup repository is damaged", &self.damage)),
-            _ if drill_problem.is_some() => Some(with("the last test of a backup failed", &drill_problem)),
+            _ if self.archive_fault.is_some() => self.archive_fault.clone(),
+            _ if self.damage.is_some() => {
+                Some(with("the backup repository is damaged", &self.damage) + &again("verify"))
+            }
+            _ if drill_problem.is_some() => {
+                Some(with("the last test of a backup failed", &drill_problem) + &again("drill"))
+            }
             Some(last) if last.is_damaged => Some(damaged("last backup")),
             // A later backup may be intact, because the damaged pages have changed. Old backups are still not deleted.
             Some(_) if last_full.is_some_and(|full| full.is_damaged) => Some(damaged("last full backup")),
@@ -347,7 +356,7 @@ impl BackupState {
             }
             Some(_) if untested_after.is_some_and(is_untested) => {
                 let days = untested_after.unwrap_or_default() / 86_400;
-                Some(format!("no backup was tested successfully in the last {days} days"))
+                Some(format!("no backup was tested successfully in the last {days} days; run `pgherdctl backup drill`"))
             }
             // A new cluster has no backup yet, which is no reason for an alarm.
             None if problem.is_some() => Some(with("there is no backup", &problem)),
@@ -459,7 +468,10 @@ pub(crate) mod tests {
         assert_eq!(state.summary(2_101, 100, None).alarm.unwrap(), "the last backup is too old");
         let untested = |now| state.summary(now, 100_000_000, Some(30 * 86_400)).alarm;
         assert_eq!(untested(30 * 86_400 + 1_000), None, "it counts from the first backup");
-        assert_eq!(untested(30 * 86_400 + 1_001).unwrap(), "no backup was tested successfully in the last 30 days");
+        assert_eq!(
+            untested(30 * 86_400 + 1_001).unwrap(),
+            "no backup was tested successfully in the last 30 days; run `pgherdctl backup drill`"
+        );
         assert_eq!(
             (summary.last, summary.kind, summary.oldest),
             (Some(2_000), Some(BackupKind::Incremental), Some(1_000))
@@ -478,7 +490,10 @@ pub(crate) mod tests {
             (Some(2_050), None)
         );
         state.backups.as_mut().unwrap()[1].drill = tested(Some("no WAL"));
-        assert_eq!(state.summary(2_100, 100, None).alarm.unwrap(), "the last test of a backup failed: no WAL");
+        assert_eq!(
+            state.summary(2_100, 100, None).alarm.unwrap(),
+            "the last test of a backup failed: no WAL; after the repair, run `pgherdctl backup drill`"
+        );
         state.backups.as_mut().unwrap()[1].drill = None;
         state.backups.as_mut().unwrap()[0].is_damaged = true;
         let alarm = state.summary(2_100, 100, None).alarm.unwrap();
@@ -489,6 +504,9 @@ pub(crate) mod tests {
         assert!(alarm.starts_with("the last backup is damaged") && summary.oldest.is_none(), "{alarm}");
         assert!(alarm.ends_with("run `pgherdctl backup create --type full`"), "{alarm}");
         state.damage = Some("3 files".to_owned());
-        assert_eq!(state.summary(2_100, 100, None).alarm.unwrap(), "the backup repository is damaged: 3 files");
+        assert_eq!(
+            state.summary(2_100, 100, None).alarm.unwrap(),
+            "the backup repository is damaged: 3 files; after the repair, run `pgherdctl backup verify`"
+        );
     }
 }

@@ -23,6 +23,17 @@ pub use server::BackupServerConfig;
 /// Name of the replica creation method and of the bootstrap method that restore a backup.
 pub const BACKUP_METHOD: &str = "backup";
 
+/// The setting of that bootstrap method with which it may end at a gap in the archive.
+pub const ACCEPT_LOSS: &str = "accept_loss";
+
+/// How often each agent rewrites the [`presence_file`].
+pub const PRESENCE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The file in a repository with the time, in seconds since the epoch, and the name of a member that ran then.
+pub fn presence_file(repository: &str, stanza: &str) -> String {
+    format!("{repository}/backup/{stanza}/pgherd.running")
+}
+
 /// Options of pgBackRest that pgherd sets itself.
 const RESERVED_OPTIONS: [&str; 9] = [
     "config",
@@ -165,6 +176,13 @@ impl BackupConfig {
 }
 
 impl PgBackRestConfig {
+    /// The first repository, if it is a directory of this host.
+    pub fn directory(&self) -> Option<&str> {
+        let option = |name: &str| self.options.get(name).map(Secret::reveal);
+        let is_local = matches!(option("repo1-type"), None | Some("posix" | "cifs")) && option("repo1-host").is_none();
+        option("repo1-path").filter(|_| is_local)
+    }
+
     /// Whether the options name more than one repository. Each has its own retention, so their archives can differ.
     pub fn has_several_repositories(&self) -> bool {
         self.options.keys().any(|name| name.starts_with("repo") && !name.starts_with("repo1-"))

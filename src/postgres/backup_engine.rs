@@ -8,8 +8,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::backup::{Backup, BackupKind, BackupStandby, BackupWork};
 use crate::cluster::restore::{Branch, Drill, RestorePoint, RestoreTarget};
+use crate::cluster::tags::as_boolish;
 use crate::cluster::{HistoryLine, Lsn, SystemId, Timeline, Upstream};
-use crate::config::backup::BackupEngine;
+use crate::config::backup::{ACCEPT_LOSS, BackupEngine};
 use crate::config::{BackupPolicy, BootstrapConfig, PostgresConfig};
 
 use super::archive_gap::{self, ArchiveGap};
@@ -17,7 +18,7 @@ use super::backup_job::{self, RestoreJob, RestorePlace, RestorePurpose};
 use super::connection::CONNECT_LIMIT;
 use super::installation::Installation;
 use super::replication::{ConnectionTarget, Replication};
-use super::{PgError, backup_commands, blocking, pgbackrest, restore_wal, shared_tablespaces, wal_fetch};
+use super::{PgError, archive_end, backup_commands, blocking, pgbackrest, restore_wal, shared_tablespaces, wal_fetch};
 
 /// A replica restored from a backup must replay all WAL since the backup. If that is more than both this size and this
 /// share of the cluster's size, copying the leader is faster.
@@ -150,6 +151,16 @@ pub async fn complete_archive(
         BackupEngine::PgBackRest(_) => archive_gap::close(installation, since, branch, cancel).await,
         BackupEngine::Commands(_) => Ok(ArchiveGap::default()),
     }
+}
+
+/// Whether the archive of pgBackRest has the history of this timeline.
+///
+/// # Errors
+///
+/// Fails if the archive cannot be listed.
+pub async fn has_timeline(installation: &Installation, timeline: Timeline) -> Result<bool, PgError> {
+    let files = pgbackrest::archived_files(installation, &[], &CancellationToken::new()).await?;
+    Ok(files.contains_key(&timeline.history_file()))
 }
 
 /// The history of a timeline, from the archive.
@@ -358,7 +369,9 @@ pub async fn restore_cluster(
     let target = RestoreTarget::read(&section).map_err(|why| PgError::Refused(format!("bootstrap.backup: {why}")))?;
     tracing::info!("restoring a backup for the new cluster, {}", target.description());
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let job = RestoreJob {
+    let is_to_end =
+        target == RestoreTarget::End && matches!(engine(&installation.config())?, BackupEngine::PgBackRest(_));
+    let mut job = RestoreJob {
         stanza: section.get("stanza").and_then(Value::as_str).map(str::to_owned),
         backup: section.get("backup").map(text),
         size_bytes: None,
@@ -367,12 +380,19 @@ pub async fn restore_cluster(
         place: RestorePlace::DataDir,
     };
     let known = backups_of(installation, job.stanza.as_deref(), cancel).await?;
+    if is_to_end && job.timeline.is_none() {
+        let accepts_loss = section.get(ACCEPT_LOSS).and_then(as_boolish) == Some(true);
+        job.timeline = last_timeline(installation, &job, &known, accepts_loss, cancel).await?.map(|it| it.to_string());
+    }
     let source = known.into_iter().rev().find_map(|backup| backup.system_id);
     let (again, data_dir) = (source.clone(), installation.data_dir());
     blocking(move || shared_tablespaces::check(source.as_ref())).await?;
     restore(installation, &job, cancel).await?;
-    // The cluster may have got a tablespace during the restore, and may still get one during the recovery.
     blocking(move || {
+        if is_to_end {
+            archive_end::fail_at_damage(&data_dir)?;
+        }
+        // The cluster may have got a tablespace during the restore, and may still get one during the recovery.
         if !shared_tablespaces::check(again.as_ref())? {
             return Ok(());
         }
@@ -383,6 +403,36 @@ pub async fn restore_cluster(
         shared_tablespaces::forbid_new(&data_dir)
     })
     .await
+}
+
+/// The timeline on which a job without a target ends; `None`: that is not known. Refuses an archive with a gap.
+async fn last_timeline(
+    installation: &Installation,
+    job: &RestoreJob,
+    known: &[Backup],
+    accepts_loss: bool,
+    cancel: &CancellationToken,
+) -> Result<Option<Timeline>, PgError> {
+    // Only the archive of the first repository and of the present major version can be listed.
+    let has_several =
+        matches!(engine(&installation.config())?, BackupEngine::PgBackRest(it) if it.has_several_repositories());
+    let backup = known.iter().rfind(|backup| job.backup.as_ref().is_none_or(|name| backup.name == *name));
+    let backup = backup.filter(|it| !has_several && known.last().is_some_and(|last| last.system_id == it.system_id));
+    let Some(backup) = backup else { return Ok(None) };
+    let Some(end) = archive_end::find(installation, job.stanza.as_deref(), backup, cancel).await? else {
+        return Ok(None);
+    };
+    match end.gap {
+        Some(file) if accepts_loss => tracing::warn!("the archive lacks {file}: all that follows it is given up"),
+        Some(file) => {
+            return Err(PgError::Refused(format!(
+                "the archive lacks {file}, so all later commits would be lost. Put that file back. To give them up, \
+                 repeat `pgherd init` with --accept-loss, or set bootstrap.backup.{ACCEPT_LOSS}: true"
+            )));
+        }
+        None => {}
+    }
+    Ok(Some(end.timeline))
 }
 
 #[cfg(test)]

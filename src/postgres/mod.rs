@@ -6,6 +6,7 @@
 
 pub mod adoption;
 mod archive;
+mod archive_end;
 pub mod archive_gap;
 pub mod auth_methods;
 mod backup_commands;

@@ -1,6 +1,6 @@
 //! Runs pgBackRest, which makes, keeps and restores backups.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +21,12 @@ use super::installation::{Installation, socket_directory};
 use super::programs::{Program, ProgramOutput};
 use super::wal_files::is_segment;
 
+mod archive;
 mod redacted;
 mod standby;
 mod stanza;
 
+pub(super) use archive::{Archive, archived_files};
 pub(super) use redacted::redacted_config;
 pub(super) use standby::serve;
 pub(super) use stanza::{create_stanza, knows_version};
@@ -253,34 +255,6 @@ async fn expire_after_backup(
     }
     backup_job::check_expiry(&backups(installation, None, cancel).await?)?;
     expire(installation, policy, cancel).await
-}
-
-/// The files in the directories of the archive that these WAL files belong to: their names, and when each was archived,
-/// in seconds since the epoch.
-pub(super) async fn archived_files(
-    installation: &Installation,
-    files: &[String],
-    cancel: &CancellationToken,
-) -> Result<BTreeMap<String, i64>, PgError> {
-    let list = async |path: &str| {
-        let call = BackrestCommand::new(installation).await?.limit(SHORT_LIMIT);
-        read_list(&call.args(["--output=json", "repo-ls", path]).run(cancel).await?.stdout)
-    };
-    let config = installation.config();
-    let archive = format!("archive/{}", backup_job::settings(&config, BackupConfig::pgbackrest)?.0.stanza);
-    let listed = list(&archive).await?;
-    let Some(present) = present_cluster(&listed) else {
-        // This is no error for `repo-ls`. The repository may be a disk that is not mounted.
-        return Err(PgError::Refused("the repository has no WAL archive".to_owned()));
-    };
-    let archive = format!("{archive}/{present}");
-    let mut listed = list(&archive).await?;
-    // Each directory contains 4 GB of WAL. Its name is the beginning of that of its segments.
-    let directories: BTreeSet<&str> = files.iter().filter(|name| is_segment(name)).map(|name| &name[..16]).collect();
-    for directory in directories {
-        listed.extend(list(&format!("{archive}/{directory}")).await?);
-    }
-    Ok(listed.into_iter().map(|(name, at)| (archived_name(&name).to_owned(), at)).collect())
 }
 
 /// Parses the output of `repo-ls`: the names in a directory, and when each file was last changed.

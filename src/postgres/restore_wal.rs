@@ -39,7 +39,7 @@ pub(super) async fn missing(
 
 /// The segments from the beginning of the backup to the target, each with the names under which recovery finds it: a
 /// timeline begins with a copy of the segment in which the one before it ends. `None`: the backup's WAL is unknown.
-fn needed_segments(
+pub(super) fn needed_segments(
     backup: &Backup,
     target: &RestoreTarget,
     timelines: &[(Timeline, Lsn)],
@@ -68,7 +68,7 @@ fn needed_segments(
     Some((first..end.min(present)).map(names).collect())
 }
 
-fn segment_number(name: &str, segment_size: u64) -> Option<u64> {
+pub(super) fn segment_number(name: &str, segment_size: u64) -> Option<u64> {
     let part = |range: Range<usize>| u64::from_str_radix(name.get(range)?, 16).ok();
     Some(part(8..16)? * ((1_u64 << 32) / segment_size) + part(16..24)?)
 }

@@ -423,3 +423,43 @@ async fn a_second_repository_stays_empty_and_damage_in_the_first_is_found() {
     let alarm = async || cluster.run_ctl(&["list"]).contains("the backup repository is damaged");
     cluster.until("the alarm", LONG, alarm).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_archive_that_does_not_lead_to_the_present_raises_an_alarm() {
+    let settings = json!({"ttl": 20, "loop_wait": 1, "retry_timeout": 6});
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], settings);
+    cluster.make_dir("repository");
+    let repository = cluster.path("repository");
+    cluster.reconfigure(0, |config| config["backup"] = json!({"engine": "pgbackrest", "repository": repository}));
+    cluster.start(0);
+    let promise = "can be restored to any moment";
+    let list_says = async |words: &str| {
+        cluster.until(words, LONG, async || stdout(&cluster.ctl(&["list"])).contains(words)).await;
+    };
+    let assert_alarm = async |words: &str| {
+        let verified = cluster.ctl(&["backup", "verify"]);
+        assert!(!verified.status.success() && stderr(&verified).contains(words), "{}", stderr(&verified));
+        list_says(words).await;
+        for command in [&["list"][..], &["backup", "list"], &["doctor"], &["check"]] {
+            let said = stdout(&cluster.ctl(command));
+            assert!(said.contains(words) && !said.contains(promise), "{command:?}: {said}");
+        }
+    };
+    list_says(promise).await;
+    cluster.until("the sign of life", LONG, async || repository.join("backup/e2e/pgherd.running").exists()).await;
+    cluster.run_ctl(&["backup", "verify"]);
+
+    cluster.run_ctl(&["edit-config", "-p", "archive_command=/bin/true", "--yes"]);
+    cluster.sql(0, "CREATE TABLE t (); SELECT pg_switch_wal()").await.unwrap();
+    cluster.wait_archived(0, LONG).await;
+    cluster.wait_dcs_read(&[0], LONG).await;
+    assert_alarm("the archive lacks WAL after the last backup").await;
+    cluster.run_ctl(&["edit-config", "--undo", "--yes"]);
+    cluster.run_ctl(&["backup", "create"]);
+    list_says(promise).await;
+
+    let archives = std::fs::read_dir(repository.join("archive/e2e")).unwrap().flatten();
+    let archive = archives.map(|entry| entry.path()).find(|path| path.is_dir()).unwrap();
+    std::fs::write(archive.join("00000002.history"), "1\t0/3000000\tno recovery target specified\n").unwrap();
+    assert_alarm("another cluster may write to these backups").await;
+}

@@ -8,6 +8,7 @@
 #![allow(clippy::disallowed_methods, reason = "processes follow the real clock")]
 
 mod archive;
+mod archive_end;
 mod backup;
 #[path = "../support/backup_circles.rs"]
 mod backup_circles;

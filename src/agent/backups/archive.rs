@@ -1,5 +1,5 @@
 //! Completes the WAL archive after a failover. Otherwise the cluster could not be restored past the failover from an
-//! earlier backup. Before a restore, checks whether the archive has the WAL for it.
+//! earlier backup. Checks whether the archive has the WAL for a restore: before one, and from time to time.
 
 use std::time::Duration;
 
@@ -44,24 +44,37 @@ impl Backups {
         self.state.lock().checks.is_wal_lost = Some(!gap.lost.is_empty());
     }
 
-    /// Fails if the archive certainly lacks WAL after the last backup, as after a time with another `archive_command`.
-    pub(super) async fn verify_archive(&self) -> Result<(), PgError> {
-        let missing = async {
-            let Some((last, Branch { timeline: Some(timeline), .. })) = self.last_usable().await? else {
-                return Ok(Vec::new());
-            };
-            self.missing_after(&last, &RestoreTarget::End, timeline).await
+    /// Looks whether the archive leads from the last backup to this leader's present, and publishes the result. If it
+    /// cannot be listed, the last result stays.
+    pub(super) async fn check_archive(&self) {
+        let fault = match self.archive_fault().await {
+            Ok(fault) => fault,
+            Err(error) => return debug!("the archive was not checked: {error}"),
         };
-        let missing =
-            missing.await.inspect_err(|error| debug!("the archive was not listed: {error}")).unwrap_or_default();
-        if missing.is_empty() {
-            return Ok(());
+        let before = std::mem::replace(&mut self.state.lock().published.archive_fault, fault.clone());
+        if let Some(fault) = fault.filter(|_| before.is_none()) {
+            warn!("backups: {fault}");
         }
-        Err(refused(format!(
-            "the archive lacks WAL after the last backup ({}), so nothing later can be restored; check \
-             archive_command, then run `pgherdctl backup create` and `pgherdctl backup verify`",
-            span(&missing)
-        )))
+    }
+
+    async fn archive_fault(&self) -> Result<Option<String>, PgError> {
+        let Some((last, Branch { timeline: Some(timeline), .. })) = self.last_usable().await? else { return Ok(None) };
+        let missing = self.missing_after(&last, &RestoreTarget::End, timeline).await?;
+        if !missing.is_empty() {
+            return Ok(Some(format!(
+                "the archive lacks WAL after the last backup ({}), so nothing later can be restored; check \
+                 archive_command, then run `pgherdctl backup create`",
+                span(&missing)
+            )));
+        }
+        // A promotion takes the first number that the archive does not have.
+        let next = Timeline(timeline.0 + 1);
+        Ok(backup_engine::has_timeline(self.server.installation(), next).await?.then(|| {
+            format!(
+                "the archive has timeline {next}, and the leader has {timeline}: another cluster may write to these \
+                 backups; stop it, then run `pgherdctl switchover` and `pgherdctl backup create`"
+            )
+        }))
     }
 
     async fn archive_gap(&self, stop: &CancellationToken) -> Result<ArchiveGap, PgError> {

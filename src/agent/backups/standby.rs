@@ -12,7 +12,7 @@ use crate::cluster::backup::{BackupKind, BackupStandby};
 use crate::config::BackupPolicy;
 use crate::config::backup::BackupTarget;
 use crate::ha::backup::standby_to_read;
-use crate::postgres::{PgError, backup_engine};
+use crate::postgres::{PgError, Postgres as _, backup_engine};
 
 use super::Backups;
 
@@ -33,6 +33,11 @@ impl Backups {
         cancel: &CancellationToken,
     ) -> Result<(), PgError> {
         let (installation, needs_standby) = (self.server.installation(), policy.target == BackupTarget::Replica);
+        // pgBackRest refuses a server that has had no checkpoint since its promotion.
+        let timeline = self.shared.read(|state| state.instance.monitor.as_ref().and_then(|monitor| monitor.timeline));
+        if installation.control_data().await.is_ok_and(|control| control.checkpoint_timeline < timeline) {
+            cancel.run_until_cancelled(self.server.checkpoint()).await.ok_or(PgError::Cancelled)??;
+        }
         let has_server = installation.config().backup.as_ref().is_some_and(|backup| backup.server().is_some());
         if has_server || needs_standby {
             let view = self.shared.snapshot().ok_or_else(|| "the DCS does not answer".to_owned());

@@ -317,10 +317,15 @@ fn document(cluster: &str, member: &str, state: &BackupState, system_id: Option<
         cluster: cluster.to_owned(),
         member: member.to_owned(),
         backups: state.backups.as_ref().map(|backups| backups.iter().map(entry).collect()),
-        restorable_since_epoch_seconds: since.min(),
+        restorable_since_epoch_seconds: since.min().filter(|_| state.archive_fault.is_none()),
         restore_points: all().flat_map(|backup| &backup.points).map(point).collect(),
         running: running.map(str::to_owned),
-        problem: state.problem.as_ref().or(failure.as_ref()).or(state.damage.as_ref()).or(failed).cloned(),
+        problem: [&state.problem, &state.archive_fault, &failure, &state.damage]
+            .into_iter()
+            .flatten()
+            .chain(failed)
+            .next()
+            .cloned(),
     }
 }
 

@@ -280,7 +280,7 @@ fn backup(backup: &BackupSummary, now: i64) -> String {
         _ if backup.is_unread => "Backup: not known yet".to_owned(),
         _ => "Backup: none yet".to_owned(),
     };
-    if let Some(oldest) = backup.oldest {
+    if let Some(oldest) = backup.oldest.filter(|_| backup.alarm.is_none()) {
         text += &format!("; the cluster can be restored to any moment of the last {}", span(now - oldest));
     }
     if let Some(alarm) = &backup.alarm {
