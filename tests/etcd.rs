@@ -364,6 +364,14 @@ async fn a_removed_host_stops_and_another_one_takes_its_place() {
         cluster.expect_key(key).await;
     }
 
+    // A host without a server says in time that its program could not start one.
+    for (version, words) in [("3.3.25", "which 3.3.25 cannot join"), ("3.9.0", "etcd 3.9.0 cannot follow")] {
+        cluster.hosts[1].install(&cluster.false_program(version));
+        let is_named = || fs::read_to_string(&cluster.hosts[0].settings.servers_file).unwrap().contains(words);
+        assert!(wait_for(async || is_named().then_some(())).await.is_some(), "{words}: {}", cluster.logs());
+    }
+    fs::remove_file(cluster.hosts[1].programs().join("etcd")).unwrap();
+
     // The only server leaves, so the other host must get one first.
     cluster.connect(&cluster.hosts[0]).await.delete("/pgherd/hosts/a", None).await.unwrap();
     assert_eq!(cluster.host("a").end().await, Some(0));

@@ -313,6 +313,7 @@ fn with_another_dcs() {
     assert!((0..5).any(|_| refusal(&["join", &address, "--token", &expired]).contains("not valid any more")));
     let (_, token) = invitation(&machine.succeeds(1, &["invite", "--uses", "3"]));
     assert!(refusal(&["join", &address, "--token", &token, "--name", "node1"]).contains("a member that runs"));
+    assert!(refusal(&["join", &address, "--token", &token, "--name", "Node1"]).contains("from that of node1"));
     // The DCS has the port that etcd would get.
     let taken = format!("--etcd-port={}", listen.rsplit(':').next().unwrap());
     for (member, name) in [(2, "node2"), (3, "node3")] {
@@ -331,6 +332,13 @@ fn with_another_dcs() {
     assert!(
         refusal(&["init", "demo", "--backup", backups.to_str().unwrap()]).contains("has backups of another cluster")
     );
+    let restore = ["init", "demo", "--restore", "--backup", backups.to_str().unwrap()];
+    assert!(refusal(&restore).contains("demo still runs on node"));
+    for (option, words) in [("--data-dir=/usr/new", "/usr/new"), ("--data-dir=/usr", "such as --data-dir /usr/data")] {
+        assert!(refusal(&["init", "demo", option]).contains(words), "{option}");
+    }
+    let [port, ..] = ports();
+    assert!(refusal(&["init", "demo", &port, &port.replace("--", "--api-")]).contains("two programs would use port"));
     assert!(refusal(&["init", "demo", "--backup", "/usr"]).contains("cannot write there"));
     machine.succeeds(2, &["edit-config", "-p", "synchronous_commit=local", "--yes"]);
     let outdated = "CREATE DATABASE shop TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'en' COLLATION_VERSION '1'";

@@ -58,6 +58,7 @@ impl AgentNode {
         let (parts, list) = blocking(move || collect(&files)).await.map_err(cannot)?;
         check_ports(&me, &request, if parts.etcd_servers.is_some() { MAX_PORTS } else { MEMBER_PORTS }).await?;
         check_host_name(&list, &request).await?;
+        check_distinct(&view, &list, &request.name)?;
         let services = reached(services(&view, parts.etcd_servers.as_deref().unwrap_or_default())).await;
         let (data_bytes, locales) = self.server_health.databases().await.unzip();
         let now_ms = SystemClock.now_ms();
@@ -127,6 +128,17 @@ async fn check_host_name(list: &ServerList, request: &JoinRequest) -> Result<(),
     match is_same || reach(&host, port).await.is_err() {
         true => Ok(()),
         false => Err(refusal(409, format!("{} is the name of a host whose etcd server runs", request.name))),
+    }
+}
+
+/// Names that differ only in case or punctuation would share a replication slot and a vote among the standbys.
+fn check_distinct(view: &ClusterView, list: &ServerList, name: &str) -> Result<(), JoinRefusal> {
+    let slot = |name: &str| MemberName::from(name).slot_name();
+    let mut others =
+        view.members.iter().map(|member| member.name.as_str()).chain(list.hosts.keys().map(String::as_str));
+    match others.find(|other| *other != name && slot(other) == slot(name)) {
+        Some(other) => Err(refusal(409, format!("PostgreSQL cannot tell the name {name} from that of {other}"))),
+        None => Ok(()),
     }
 }
 

@@ -153,6 +153,9 @@ pub struct InitArgs {
     /// Bring the cluster back from its backups in that directory, after the loss of all its hosts
     #[arg(long, requires = "backup", conflicts_with_all = ["locale", "pg_version"])]
     pub restore: bool,
+    /// With --restore: if a file of the WAL archive is missing, give up all that follows it
+    #[arg(long, requires = "restore")]
+    pub accept_loss: bool,
     /// Only start etcd on this host, for a cluster that runs here with another DCS and shall move to servers of its own
     #[arg(long, conflicts_with_all = ["port", "api_port", "data_dir", "pg_version", "locale", "dcs", "backup"])]
     pub witness: bool,

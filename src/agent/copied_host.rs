@@ -39,8 +39,9 @@ pub(super) async fn await_own_address(files: &ConfigFiles) -> Option<IpAddr> {
         if !std::mem::replace(&mut has_waited, true) {
             error!(
                 "{} does not start while its address {lost} is not on this host. If this host is a copy of another one, \
-                 stop this agent. If the member has moved, change `connect_address`. If the address is translated to \
-                 this host, delete pgherd.members.json in the data directory",
+                 stop this agent. If the member has moved, repeat its `pgherd init` or `pgherd join` with --address; in \
+                 a file of your own, change `connect_address`. If the address is translated to this host, \
+                 delete pgherd.members.json in the data directory",
                 local.name
             );
         }

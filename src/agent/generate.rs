@@ -85,7 +85,7 @@ pub(crate) fn this_host() -> Host {
     let mut own: Vec<SocketAddr> = (name.as_str(), 0).to_socket_addrs().into_iter().flatten().collect();
     own.sort_by_key(SocketAddr::is_ipv6);
     let outgoing = || OTHER_HOSTS.into_iter().find_map(|host| host_probe::source_address(host).ok());
-    let address = for_others(own.first().map(SocketAddr::ip), outgoing, host_probe::interface_addresses);
+    let address = for_others(own.first().map(SocketAddr::ip), outgoing, crate::io::interfaces::addresses);
     Host { name, address: address.map_or_else(|| FILL_IN.to_owned(), |address| address.to_string()) }
 }
 

@@ -78,20 +78,6 @@ pub(super) fn source_address(destination: IpAddr) -> std::io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// The addresses of this host's interfaces that others may reach.
-pub(crate) fn interface_addresses() -> Vec<IpAddr> {
-    let addresses = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|interface| {
-        let address = interface.address?;
-        let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
-        v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
-    });
-    let is_local = |address: &IpAddr| match address {
-        IpAddr::V4(address) => address.is_loopback() || address.is_link_local(),
-        IpAddr::V6(address) => address.is_loopback() || address.is_unicast_link_local(),
-    };
-    addresses.filter(|address| !is_local(address)).collect()
-}
-
 /// Finds an executable file the way the agent does: in `dir`, or else on `PATH`.
 pub(super) fn find_program(name: &str, dir: Option<&str>) -> Option<PathBuf> {
     let is_executable =

@@ -23,6 +23,9 @@ pub struct EtcdState {
     /// The host that has looked.
     #[serde(skip)]
     pub own_host: Option<String>,
+    /// Set if that host no longer has the address of its server: its new one, or a word to be replaced by it.
+    #[serde(skip)]
+    pub new_address: Option<String>,
     /// Whether systemd runs the services, and not `pgherd init --dir`.
     #[serde(skip)]
     pub has_units: bool,
@@ -125,11 +128,19 @@ impl EtcdState {
             }
         };
         let is_own = |name: &&str| self.own_host.as_deref() == Some(name);
+        let place = self.better_survivor().map(|host| format!(", on {host}")).unwrap_or_default();
         let recover = match silent.iter().all(is_own) {
             true => format!("if it cannot start with its data: pgherdctl dcs recover {cluster}"),
-            false => format!("for hosts that are off and will not return: pgherdctl dcs recover {cluster}"),
+            false => format!("for hosts that are off and will not return{place}: pgherdctl dcs recover {cluster}"),
         };
-        Some(EtcdProblem { text, next: vec![self.start_advice(&silent), recover] })
+        let first = self.move_advice(cluster).unwrap_or_else(|| self.start_advice(&silent));
+        Some(EtcdProblem { text, next: vec![first, recover] })
+    }
+
+    /// A host whose server still has the keys, if this one has no server.
+    pub fn better_survivor(&self) -> Option<&str> {
+        let has_server = self.voters().any(|host| Some(&host.name) == self.own_host.as_ref());
+        self.voters().find(|host| host.answers && !has_server).map(|host| host.name.as_str())
     }
 
     /// What is wrong although etcd has a majority.
@@ -148,6 +159,12 @@ impl EtcdState {
 
     fn problem_of(&self, host: &EtcdHost, cluster: &str) -> Option<EtcdProblem> {
         let name = &host.name;
+        if let Some(step) = self.move_advice(cluster).filter(|_| self.own_host.as_ref() == Some(name)) {
+            return Some(EtcdProblem {
+                text: format!("this host no longer has the address of {name}"),
+                next: vec![step],
+            });
+        }
         let log = if self.has_units { "journalctl -u pgherd-etcd" } else { "see etcd.log in its directory" };
         let log = format!("on {name}: {log}");
         let (text, next) = match (host.seat, host.answers, &host.problem) {
@@ -164,6 +181,17 @@ impl EtcdState {
             (EtcdSeat::Voter | EtcdSeat::Learner, true, None) | (EtcdSeat::Waiting, _, None) => return None,
         };
         Some(EtcdProblem { text, next })
+    }
+
+    /// How this host goes on with another address. `None`: it has its old one.
+    pub fn move_advice(&self, cluster: &str) -> Option<String> {
+        let address = self.new_address.as_ref()?;
+        let command = match self.voters().find(|host| Some(&host.name) != self.own_host.as_ref()) {
+            _ if !self.has_units => "repeat its `pgherd init` or `pgherd join` with".to_owned(),
+            Some(other) => format!("pgherd join {}", other.name),
+            None => format!("pgherd init {cluster}"),
+        };
+        Some(format!("if this host has got another address: {command} --address {address}"))
     }
 
     fn start_advice(&self, hosts: &[&str]) -> String {
@@ -197,7 +225,7 @@ pub(crate) mod tests {
         };
         let has_majority = seats.matches('V').count() > seats.matches('v').count();
         let hosts = seats.chars().zip('a'..).map(host).collect();
-        EtcdState { has_majority, hosts, own_host: Some("a".to_owned()), has_units: true }
+        EtcdState { has_majority, hosts, own_host: Some("a".to_owned()), new_address: None, has_units: true }
     }
 
     #[test]
@@ -228,12 +256,29 @@ pub(crate) mod tests {
         for (state, text, last_step) in [
             (state("Vvv"), "2 of 3 servers are silent, on b, c", "will not return: pgherdctl dcs recover demo"),
             (state("VvL"), "1 of 2 servers are silent, on b", "will not return: pgherdctl dcs recover demo"),
+            (state("-vvV"), "are silent, on b, c", "will not return, on d: pgherdctl dcs recover demo"),
             (state("-v"), "its only server, on b, does not answer", "will not return: pgherdctl dcs recover demo"),
             (state("v-"), "its only server, on a, does not answer", "with its data: pgherdctl dcs recover demo"),
             (EtcdState { has_majority: false, ..state("VVv") }, "2 of 3 servers run, but have no leader", "(2380)"),
         ] {
             let outage = state.outage("demo").unwrap();
             assert!(outage.text.ends_with(text) && outage.next.last().unwrap().ends_with(last_step), "{outage:?}");
+        }
+    }
+
+    #[test]
+    fn a_host_without_its_address_is_told_how_to_move() {
+        for (seats, command) in [
+            ("vVV", "join b"),
+            ("-V", "join b"),
+            ("-VVV", "join b"),
+            ("vvV", "join b"),
+            ("v-", "init demo"),
+            ("v", "init demo"),
+        ] {
+            let state = EtcdState { new_address: Some("10.0.0.9".to_owned()), ..state(seats) };
+            let problem = state.outage("demo").unwrap_or_else(|| state.problems("demo").remove(0));
+            assert!(problem.next[0].ends_with(&format!(": pgherd {command} --address 10.0.0.9")), "{problem:?}");
         }
     }
 }

@@ -25,6 +25,8 @@ pub(super) enum Obstacle {
     Disk(String, String),
     #[error("the program etcd does not run. Its server is not replaced; see what `etcd --version` prints")]
     Program,
+    #[error("{0}")]
+    Version(String),
 }
 
 impl Obstacle {
@@ -32,7 +34,7 @@ impl Obstacle {
     pub(super) fn forbids_start(&self) -> bool {
         match self {
             Self::ForeignAddress(_) | Self::UsedPort(..) => true,
-            Self::Disk(..) | Self::Program => false,
+            Self::Disk(..) | Self::Program | Self::Version(_) => false,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,12 +14,21 @@ use super::settings::recovery_file;
 use super::version::ProgramVersion;
 use crate::cluster::etcd_state::{EtcdHost, EtcdSeat, EtcdState, wanted_voters};
 use crate::config::DcsConfig;
+use crate::config::address::split_host_port;
 use crate::config::etcd_servers::{STATE_DIRECTORY, ServerList};
 use crate::io::distribution::Software;
-use crate::io::files;
+use crate::io::{files, interfaces};
 
 /// How long etcd may refuse to remove a server.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+
+/// What to give to `--address` if this host no longer has the address in the URL of its server.
+fn new_address(url: &str) -> Option<String> {
+    let (host, _) = split_host_port(url.split_once("://")?.1, 0)?;
+    let old: IpAddr = host.parse().ok().filter(|address| !interfaces::is_own(*address))?;
+    let similar = interfaces::addresses().into_iter().filter(|new| new.is_ipv4() == old.is_ipv4());
+    Some(if let [new] = *Vec::from_iter(similar) { new.to_string() } else { "ADDRESS".to_owned() })
+}
 
 /// The etcd servers that `pgherd etcd` runs, as this host knows them.
 pub struct OwnEtcd {
@@ -96,6 +106,7 @@ impl OwnEtcd {
             has_majority,
             hosts,
             own_host: list.own_host.clone(),
+            new_address: own.and_then(|url| new_address(url)),
             has_units: self.file.starts_with(STATE_DIRECTORY),
         })
     }

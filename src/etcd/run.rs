@@ -171,7 +171,7 @@ impl Service {
     async fn work(&mut self) -> Result<(), EtcdError> {
         self.find_successor().await?.map_or(Ok(()), |view| self.write_servers(&view))?;
         // With data, etcd starts before a majority is known: the other hosts may be waiting for this server.
-        self.check_host().await;
+        self.check_host(None).await;
         if has_data(&self.settings) && !self.is_kept_out() {
             self.start(&StartAs::Member).await?;
         }
@@ -182,12 +182,12 @@ impl Service {
                 successor => successor,
             };
             if let Some(view) = &view
-                && (self.follow_address(view).await || self.give_up_if_diverged(view).await?)
+                && (self.follow_address(view).await? || self.give_up_if_diverged(view).await?)
             {
                 sleep(SHORT_PAUSE).await;
                 continue;
             }
-            self.check_host().await;
+            self.check_host(view.as_ref()).await;
             match &view {
                 // The member on this host needs the present servers.
                 Some(view) if self.is_kept_out() => {
@@ -231,11 +231,12 @@ impl Service {
     }
 
     /// Looks for an obstacle while etcd does not run, and logs when one comes or goes.
-    async fn check_host(&mut self) {
+    async fn check_host(&mut self, view: Option<&View>) {
         let found = match self.process {
             Some(_) => return,
             None => match obstacle::find(&self.settings) {
                 None if !self.has_program().await => Some(Obstacle::Program),
+                None => self.obstacle_to_join(view).await.map(Obstacle::Version),
                 found => found,
             },
         };

@@ -1,11 +1,24 @@
-//! The backups that a repository has of a cluster before `init` creates it.
+//! The directory for backups, and what it has of a cluster before this host is set up.
 
-use std::path::Path;
+use std::error::Error as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use crate::api::invitation::JoinAnswer;
+use crate::cluster::printable;
+use crate::config::backup::{PRESENCE_INTERVAL, presence_file, shell_quote};
+use crate::io::clock::{Clock as _, SystemClock};
+use crate::io::distribution::Software;
 use crate::io::failure::Failure;
 
 use super::files::Writer;
-use super::output;
+use super::{output, say};
+
+/// A member that has shown itself longer ago does not run, even if its clock is wrong by a time zone. In seconds.
+const LONG_AGO: u64 = 86_400;
+
+/// How long the leader of a new cluster may take to prepare its repository.
+const STANZA_SECONDS: u32 = 10;
 
 /// A stanza of pgBackRest.
 pub(super) struct Backups<'a> {
@@ -38,6 +51,31 @@ impl<'a> Backups<'a> {
         })
     }
 
+    /// Refuses while an agent uses these backups: two clusters would write to one archive.
+    pub(super) async fn check_abandoned(&self, writer: &Writer) -> Result<(), Failure> {
+        let file = presence_file(&self.repository.to_string_lossy(), self.cluster);
+        let read = || output(writer.command(Path::new("cat")).arg(&file), "").ok();
+        let Some(before) = read() else { return Ok(()) };
+        let written = before.split(' ').next().and_then(|seconds| seconds.parse::<u64>().ok());
+        if written.is_some_and(|at| SystemClock.since_epoch().as_secs().saturating_sub(at) > LONG_AGO) {
+            return Ok(());
+        }
+        let (cluster, limit) = (self.cluster, 3 * PRESENCE_INTERVAL.as_secs());
+        say(&format!("Watching the backups for {limit} s, to see that no host of {cluster} runs"));
+        for _ in 0..limit {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            if let Some((_, member)) = read().filter(|now| *now != before).as_ref().and_then(|it| it.split_once(' ')) {
+                return Err(Failure::new(format!(
+                    "{cluster} still runs on {}, and a second cluster would spoil its backups. Run there: `pgherdctl \
+                     invite` to add this host, `pgherdctl explain` if it does not work, or `pgherd reset --force` to \
+                     give it up. For a copy with another name, see: pgherdctl clone --help",
+                    printable::line(member.trim())
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Refuses a stanza of another server than that with `system_id`.
     pub(super) fn check_owner(&self, system_id: Option<u64>) -> Result<(), Failure> {
         if self.value("db-system-id").is_none_or(|owner| system_id.is_some_and(|id| id.to_string() == owner)) {
@@ -49,6 +87,52 @@ impl<'a> Backups<'a> {
             self.repository.display(),
             self.cluster
         )))
+    }
+}
+
+/// The directory for backups. It is not created: a missing one may be a file system that is not mounted.
+pub(super) fn repository(directory: &Path, writer: &Writer) -> Result<PathBuf, Failure> {
+    let failed = || Failure::new(format!("{} cannot be used for backups", directory.display()));
+    let path = std::path::absolute(directory).map_err(|error| failed().because(error))?;
+    if !path.is_dir() {
+        return Err(failed().because("it is no directory; create or mount it, for the user that runs PostgreSQL"));
+    }
+    const WRITE: &str = r#"file=$(mktemp -p "$1") && rm "$file""#;
+    output(writer.command(Path::new("sh")).args(["-c", WRITE, "sh"]).arg(&path), "").map_err(|_| {
+        let user = writer.user.as_ref().map_or("$USER", |user| &user.name);
+        failed().because(format!(
+            "the user of PostgreSQL cannot write there; run: chown {user}: {}",
+            shell_quote(&path.to_string_lossy())
+        ))
+    })?;
+    let ran = std::process::Command::new("pgbackrest").arg("version").output();
+    ran.map(|_| path)
+        .map_err(|error| failed().because(format!("pgbackrest: {error}; {}", Software::Pgbackrest.advice())))
+}
+
+/// Warns if this host cannot use the directory with the cluster's backups. It may join all the same: a cluster that has
+/// lost that directory must still be able to get a standby.
+pub(super) async fn warn_unless_shared(answer: &JoinAnswer, writer: &Writer) {
+    let setting = |key: &str| answer.document.get("backup")?.get(key)?.as_str();
+    let Some(directory) = setting("repository").map(Path::new) else { return };
+    let file = directory.join("backup").join(setting("stanza").unwrap_or(&answer.scope)).join("backup.info");
+    let checked = async {
+        repository(directory, writer)
+            .map_err(|error| format!("{error}: {}", error.source().map(ToString::to_string).unwrap_or_default()))?;
+        for _ in 0..STANZA_SECONDS {
+            if output(writer.command(Path::new("test")).arg("-r").arg(&file), "").is_ok() {
+                return Ok(());
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        Err(format!(
+            "{} does not have the cluster's backups; mount the one that {} has",
+            directory.display(),
+            answer.name
+        ))
+    };
+    if let Err(why) = checked.await {
+        say(&format!("Warning: as the leader, this host could not continue the backups: {why}"));
     }
 }
 

@@ -42,8 +42,7 @@ impl<'a> ExistingServer<'a> {
         }
         let refused = |why: &str| Failure::new(format!("{} {why}", directory.display()));
         let data_dir = directory.canonicalize().map_err(|error| refused("cannot be used").because(error))?;
-        let major = version::of_data_dir(&data_dir)
-            .ok_or_else(|| refused("is neither empty nor a data directory; choose another one with --data-dir"))?;
+        let major = version::of_data_dir(&data_dir).ok_or_else(|| super::host::occupied(directory))?;
         version::check(major).map_err(|error| refused("cannot be taken over").because(error))?;
         if data_dir.join("patroni.dynamic.json").exists() {
             return Err(refused("belongs to a member of Patroni or pgherd; see `pgherdctl migrate check`"));

@@ -5,6 +5,7 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::Path;
 use std::process::Command;
 
+use nix::sys::stat::{Mode, umask};
 use nix::unistd::User;
 
 use crate::io::child::as_user;
@@ -38,6 +39,14 @@ pub(super) struct Writer {
 }
 
 impl Writer {
+    /// For another `user`, this sets the umask of the process: root's may shut that user out of new directories.
+    pub(super) fn new(user: Option<User>, is_dry_run: bool) -> Self {
+        if user.is_some() {
+            umask(Mode::S_IWGRP | Mode::S_IWOTH);
+        }
+        Self { user, is_dry_run }
+    }
+
     /// Creates a file, unless it exists.
     pub(super) fn create(&self, path: &Path, text: &str, access: Access) -> Result<(), Failure> {
         if has_content(path) {

@@ -8,6 +8,7 @@ use nix::unistd::{User, geteuid};
 use crate::agent::cli::HostArgs;
 use crate::agent::generate::this_host;
 use crate::agent::host_probe::server_version;
+use crate::cluster::printable;
 use crate::config::LocalConfig;
 use crate::config::address::split_host_port;
 use crate::config::backup::shell_quote;
@@ -15,7 +16,7 @@ use crate::config::new_member::HostSettings;
 use crate::etcd::settings::EtcdSettings;
 use crate::io::distribution::Software;
 use crate::io::failure::{Failure, FailureKind};
-use crate::io::interfaces::is_own;
+use crate::io::interfaces::{self, is_own};
 use crate::postgres::installation;
 
 use super::files::Writer;
@@ -78,8 +79,11 @@ impl Host {
             (Some(address), _) | (None, Some(address)) => address,
             (None, None) if is_dir => local,
             (None, None) => found.address.parse().map_err(|_| {
-                Failure::new("the address of this host is unknown; name one that the others reach with --address")
-                    .of_kind(FailureKind::Usage)
+                let own = String::from_iter(interfaces::addresses().iter().map(|it| format!("\n  --address {it}")));
+                Failure::new(format!(
+                    "the address of this host is unknown; name one that the others reach with --address{own}"
+                ))
+                .of_kind(FailureKind::Usage)
             })?,
         };
         check_address(address, is_dir)?;
@@ -229,16 +233,28 @@ pub(super) fn data_dir(local: &LocalConfig) -> &Path {
     Path::new(local.document.get("postgresql").and_then(|it| it.get("data_dir")?.as_str()).unwrap_or_default())
 }
 
+/// The error for a directory that has other files than those of a server.
+pub(super) fn occupied(directory: &Path) -> Failure {
+    let names = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let names = Vec::from_iter(names.take(3).map(|entry| entry.file_name().display().to_string())).join(", ");
+    Failure::new(format!(
+        "{} is neither empty nor a data directory: it has {}. Choose another one, such as --data-dir {}",
+        directory.display(),
+        printable::line(&names),
+        shell_quote(&directory.join("data").to_string_lossy())
+    ))
+}
+
 /// Checks that the user of the services can create a data directory, or use the empty one that is there.
 pub(super) fn check_writable(data_dir: &Path, writer: &Writer) -> Result<(), Failure> {
     let existing = data_dir.ancestors().find(|path| path.exists()).unwrap_or(data_dir);
     let tested = output(writer.command(Path::new("test")).arg("-w").arg(existing).args(["-a", "-d"]).arg(existing), "");
     tested.map(drop).map_err(|_| {
         let user = writer.user.as_ref().map_or("$USER", |user| &user.name);
-        let parent = shell_quote(&data_dir.parent().unwrap_or(data_dir).to_string_lossy());
+        let own = shell_quote(&data_dir.to_string_lossy());
         Failure::new(format!(
-            "the user of PostgreSQL cannot write to {}. Choose another --data-dir: one in a directory that this user \
-             reaches and owns, as after: install -d -o {user} {parent}",
+            "the user of PostgreSQL cannot write to {}. Run `install -d -o {user} {own}`, and add --data-dir {own}/data; \
+             or choose a place that this user reaches",
             existing.display()
         ))
     })

@@ -13,8 +13,8 @@ use rcgen::{
     SanType, date_time_ymd,
 };
 
-use crate::agent::host_probe::interface_addresses;
 use crate::io::failure::Failure;
+use crate::io::interfaces;
 
 /// How long the certificates are valid.
 const YEARS: i64 = 20;
@@ -64,7 +64,7 @@ pub(super) fn for_host(ca: &KeyedCertificate, name: &str, address: IpAddr) -> Re
     let mut parameters = parameters(name)?;
     // A name in DNS may lead to another address of this host.
     let addresses: BTreeSet<IpAddr> =
-        interface_addresses().into_iter().chain([address, Ipv4Addr::LOCALHOST.into()]).collect();
+        interfaces::addresses().into_iter().chain([address, Ipv4Addr::LOCALHOST.into()]).collect();
     parameters.subject_alt_names = addresses.into_iter().map(SanType::IpAddress).collect();
     let full_name = nix::unistd::gethostname().unwrap_or_default();
     for host in BTreeSet::from([name, full_name.to_str().filter(|it| !it.is_empty()).unwrap_or(name), "localhost"]) {

@@ -1,6 +1,6 @@
 //! `pgherd init`: creates a cluster on this host.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde_json::{Map, Value};
 
@@ -9,7 +9,7 @@ use crate::api::invitation::Authority;
 use crate::cluster::operations::invitations::{USUAL_SECONDS, USUAL_USES};
 use crate::cluster::{Operation, Operations};
 use crate::config::LocalConfig;
-use crate::config::backup::{BACKUP_METHOD, shell_quote};
+use crate::config::backup::{ACCEPT_LOSS, BACKUP_METHOD, shell_quote};
 use crate::config::generate::{allow_usual_locks, map_at};
 use crate::config::new_member::{
     ETCD_SETTINGS, PASSWORDS, WITNESS_SETTINGS, add_backups, inherit, new_member, replace_dcs,
@@ -17,20 +17,19 @@ use crate::config::new_member::{
 use crate::dcs::update_operations;
 use crate::etcd;
 use crate::io::clock::{Clock as _, SystemClock};
-use crate::io::distribution::Software;
 use crate::io::failure::{Failure, FailureKind};
-use crate::io::random;
 use crate::io::stop_request::StopRequest;
+use crate::io::{files, random};
 use crate::postgres::version;
 
-use super::backups::Backups;
+use super::backups::{Backups, repository};
 use super::debian::DebianServer;
 use super::existing_server::ExistingServer;
 use super::files::{Access, Writer};
 use super::host::{self, Host, HostKind, MAJOR, Programs, USUAL_PORT, check_name};
 use super::places::Places;
 use super::{
-    existing, external_dcs, identity, introduce, leftovers, new_address, output, peers, say, say_ports, services,
+    existing, external_dcs, identity, introduce, leftovers, member_text, new_address, peers, say, say_ports, services,
     write_etcd, write_identity, write_member, write_witness, written,
 };
 
@@ -43,7 +42,7 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
     check_name("name of the cluster", &args.cluster)?;
     let places = Places::new(args.host.dir.as_deref())?;
     let (cluster, file) = (&args.cluster, places.member(&args.cluster));
-    let writer = Writer { user: host::user(&places)?, is_dry_run: args.host.dry_run };
+    let writer = Writer::new(host::user(&places)?, args.host.dry_run);
     let is_reserved = [ETCD_SETTINGS, WITNESS_SETTINGS].iter().any(|name| file.ends_with(name));
     if is_reserved || (super::files::has_content(&file) && !places.members().contains(cluster)) {
         let text = format!("the cluster cannot have the name {cluster}, because {} has another use", file.display());
@@ -61,10 +60,17 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
         return Ok(());
     }
     let local = written(&places, cluster)?;
+    if args.accept_loss {
+        accept_loss(&places, &local)?;
+    }
     services::run(&places, &local, &StopRequest::listen()?, async || {
         say(&format!("See: pgherdctl -c {} list", file.display()));
         if has_moved {
-            new_address::wait_for_etcd(&local).await;
+            new_address::wait_for_etcd(&file).await;
+        } else if args.restore {
+            let end = if args.accept_loss { "the first gap in their archive" } else { "the end of their archive" };
+            say(&format!("\nThe data are those of the backups, up to {end}."));
+            say(&format!("Applications keep their passwords, and need the new {}", places.ca().display()));
         } else {
             say_next_steps(&places, cluster);
         }
@@ -103,6 +109,16 @@ fn check_repeated(args: &InitArgs, local: &LocalConfig, places: &Places) -> Resu
     let Some((option, _, way)) = options.into_iter().find(|(_, differs, _)| *differs) else { return Ok(()) };
     let text = format!("this host is set up without this {option}; leave the option out, or {way}");
     Err(Failure::new(text).of_kind(FailureKind::Usage))
+}
+
+/// Lets the restore end at a gap. An agent that has refused that ends, and reads its file again at its next start.
+fn accept_loss(places: &Places, local: &LocalConfig) -> Result<(), Failure> {
+    let (mut document, path) = (local.document.clone(), places.member(&local.scope));
+    if map_at(&mut document, &["bootstrap", BACKUP_METHOD]).insert(ACCEPT_LOSS.to_owned(), true.into()).is_some() {
+        return Ok(());
+    }
+    let written = files::replace_content(&path, member_text(&path, &local.scope, &document).as_bytes());
+    written.map_err(|error| Failure::new(format!("cannot write {}", path.display())).because(error))
 }
 
 /// The way to an application's first query.
@@ -161,7 +177,7 @@ async fn invite(places: &Places, local: &LocalConfig, option: &str) -> Result<()
     let record = |operations: &mut Operations| operations.invite(&operation, USUAL_SECONDS.into(), USUAL_USES);
     let until = update_operations(&*dcs.map_err(|error| failed().because(error))?, record).await;
     let token = authority.invite(&local.scope, until.map_err(|error| failed().because(error))?);
-    let address = local.restapi.connect_address.trim_end_matches(":8008");
+    let address = shell_quote(local.restapi.connect_address.trim_end_matches(":8008"));
     let dir = if places.dir.is_some() { " --dir DIR" } else { "" };
     say(&format!("\nRun this on up to {USUAL_USES} other hosts within an hour. Keep it secret until then:"));
     say(&format!("pgherd join {address}{option}{dir} --token {token}"));
@@ -180,7 +196,11 @@ async fn write(args: &InitArgs, places: &Places, writer: &Writer) -> Result<(), 
     let restored = backups.as_ref().filter(|_| args.restore).map(Backups::major).transpose()?;
     let FirstMember { host, programs, data_dir, server, unused } =
         FirstMember::find(args, restored.or(args.pg_version), places, writer)?;
-    backups.iter().filter(|_| !args.restore).try_for_each(|it| it.check_owner(peers::system_id(&data_dir)))?;
+    match &backups {
+        Some(backups) if args.restore => backups.check_abandoned(writer).await?,
+        Some(backups) => backups.check_owner(peers::system_id(&data_dir))?,
+        None => {}
+    }
     introduce(&host, dcs.is_none(), programs.major, &data_dir);
     server.iter().try_for_each(|server| server.confirm(args.yes))?;
     unused.iter().try_for_each(|server| server.give_way(writer))?;
@@ -273,24 +293,4 @@ fn adapt_new_server(document: &mut Map<String, Value>, args: &InitArgs) {
         let found = initdb.into_iter().flatten().find_map(|option| option.get_mut("locale"));
         found.into_iter().for_each(|value| *value = locale.as_str().into());
     }
-}
-
-/// The directory for backups. It is not created: a missing one may be a file system that is not mounted.
-fn repository(directory: &Path, writer: &Writer) -> Result<PathBuf, Failure> {
-    let failed = || Failure::new(format!("--backup {} cannot be used", directory.display()));
-    let path = std::path::absolute(directory).map_err(|error| failed().because(error))?;
-    if !path.is_dir() {
-        return Err(failed().because("it is no directory; create or mount it, for the user that runs PostgreSQL"));
-    }
-    const WRITE: &str = r#"file=$(mktemp -p "$1") && rm "$file""#;
-    output(writer.command(Path::new("sh")).args(["-c", WRITE, "sh"]).arg(&path), "").map_err(|_| {
-        let user = writer.user.as_ref().map_or("$USER", |user| &user.name);
-        failed().because(format!(
-            "the user of PostgreSQL cannot write there; run: chown {user}: {}",
-            shell_quote(&path.to_string_lossy())
-        ))
-    })?;
-    let ran = std::process::Command::new("pgbackrest").arg("version").output();
-    ran.map(|_| path)
-        .map_err(|error| failed().because(format!("pgbackrest: {error}; {}", Software::Pgbackrest.advice())))
 }

@@ -22,8 +22,8 @@ use super::host::{self, Host, HostKind, Programs, USUAL_PORT};
 use super::inviter::{Inviter, invitation};
 use super::places::Places;
 use super::{
-    introduce, new_address, peers, say, say_ports, services, write_etcd, write_identity, write_member, write_witness,
-    written,
+    backups, introduce, new_address, peers, say, say_ports, services, write_etcd, write_identity, write_member,
+    write_witness, written,
 };
 
 /// How long three etcd servers may take to work together.
@@ -39,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The error says what to change. The same command then continues.
 pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
     let places = Places::new(args.host.dir.as_deref())?;
-    let writer = Writer { user: host::user(&places)?, is_dry_run: args.host.dry_run };
+    let writer = Writer::new(host::user(&places)?, args.host.dry_run);
     let (stop, joining) = (StopRequest::listen()?, Joining { args, places: &places, writer: &writer });
     let is_witness = args.witness || (has_content(&places.witness()) && places.members().is_empty());
     let mut has_moved = false;
@@ -57,9 +57,10 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
         return Ok(());
     }
     let report = async || {
-        OptionFuture::from(local.as_ref().filter(|_| has_moved).map(new_address::wait_for_etcd)).await;
-        report_etcd(&places).await?;
         let file = local.as_ref().map_or_else(|| places.witness(), |local| places.member(&local.scope));
+        if !has_moved || new_address::wait_for_etcd(&file).await {
+            report_etcd(&places).await?;
+        }
         say(&format!("See: pgherdctl -c {} list", file.display()));
         Ok(())
     };
@@ -174,6 +175,7 @@ impl Joining<'_> {
             answer = inviter.ask(&mut host, false).await?;
         }
         introduce(&host, answer.etcd_servers.is_some(), programs.major, &data_dir);
+        backups::warn_unless_shared(&answer, writer).await;
         // The service of etcd writes its list of servers.
         for file in answer.other_files.iter().filter(|file| Path::new(file) != places.servers()) {
             say(&format!("This host needs {file}, too: copy it from {}", answer.name));
@@ -194,8 +196,12 @@ impl Joining<'_> {
         let (is_set_up, is_removed) = (has_content(&places.witness()), places.server_list().is_removed);
         let member = places.members().first().map(|cluster| written(places, cluster)).transpose()?;
         if self.has_token() && !args.witness {
-            let path = places.witness();
-            return Err(Failure::new(format!("this host is a witness; add --witness, or delete {}", path.display())));
+            let name = places.server_list().own_host.filter(|_| !is_removed);
+            let leave = name.map(|name| format!("`pgherdctl leave {name}` on a member, and then ")).unwrap_or_default();
+            let reset = places.reset_command();
+            return Err(Failure::new(format!(
+                "this host is a witness; add --witness. To give it data, first run {leave}`{reset}` here"
+            )));
         }
         if is_set_up && !is_removed {
             return Ok(());

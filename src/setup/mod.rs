@@ -112,12 +112,15 @@ fn write_identity(writer: &Writer, places: &Places, host: &Host) -> Result<(), F
 /// Writes the configuration of the member.
 fn write_member(writer: &Writer, places: &Places, cluster: &str, document: &Map<String, Value>) -> Result<(), Failure> {
     let path = places.member(cluster);
-    let text = format!(
+    writer.create(&path, &member_text(&path, cluster, document), Access::Service)
+}
+
+fn member_text(path: &Path, cluster: &str, document: &Map<String, Value>) -> String {
+    format!(
         "{HEADING} {cluster}. `pgherd --validate-config -i {}` checks changes.\n{}\n",
         path.display(),
         layout(document)
-    );
-    writer.create(&path, &text, Access::Service)
+    )
 }
 
 /// Writes the settings of this host's etcd server, and the list of servers from which it starts.

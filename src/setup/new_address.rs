@@ -4,10 +4,12 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use futures::future::join_all;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::agent::cli::HostArgs;
+use crate::cluster::member::parse_conn_url;
 use crate::config::address::{join_host_port, split_host_port};
 use crate::config::{LocalConfig, yaml};
 use crate::etcd::OwnEtcd;
@@ -15,11 +17,12 @@ use crate::etcd::settings::{EtcdSettings, forget_removal};
 use crate::io::failure::{Failure, FailureKind};
 use crate::io::files;
 use crate::io::interfaces::is_own;
+use crate::io::reach::reach;
 
 use super::files::Writer;
 use super::host::{self, Host, listen_address};
 use super::places::Places;
-use super::{certify, client, say, services, written};
+use super::{certify, client, external_dcs, say, services, written};
 
 /// How long the other hosts may take to replace a server.
 const ETCD_PATIENCE: Duration = Duration::from_secs(40);
@@ -66,22 +69,39 @@ pub(super) async fn follow(args: &HostArgs, places: &Places, writer: &Writer) ->
         replace(&path, &with_address(&text, old, new))?;
     }
     say(&format!("{name} has moved from {old} to {new}"));
+    say_if_alone(places, new).await;
     Ok(true)
 }
 
-/// Waits until the other hosts have replaced the etcd server at the old address. They cannot while another one is
-/// silent, which this says.
-pub(super) async fn wait_for_etcd(local: &LocalConfig) {
-    let Ok(Some(etcd)) = OwnEtcd::open(&local.dcs) else { return };
+/// Names the way for a cluster whose other etcd servers are not at their addresses either.
+async fn say_if_alone(places: &Places, own: IpAddr) {
+    let servers = places.server_list().servers.into_iter().filter_map(|url| parse_conn_url(&url));
+    let others = Vec::from_iter(servers.filter(|(host, ..)| host.parse() != Ok(own)));
+    let attempts = join_all(others.iter().map(|(host, port, _)| reach(host, *port))).await;
+    if !attempts.is_empty() && attempts.iter().all(Result::is_err) {
+        say("No other etcd server answers. If all hosts have new addresses, move only one in this way, and run there:");
+        say("  pgherdctl dcs recover   (the others count as off; do not fail over)\n  pgherdctl invite");
+        say("Then run that line on each other host, with its --address.");
+    }
+}
+
+/// Waits until etcd is whole again after a move, or says what is missing. `file`: the configuration of `pgherdctl`.
+/// Returns whether it is.
+pub(super) async fn wait_for_etcd(file: &Path) -> bool {
+    let Ok(config) = external_dcs::read(&file.display().to_string()) else { return true };
+    let Ok(Some(etcd)) = OwnEtcd::open(&config.dcs) else { return true };
+    let cluster = config.scope.unwrap_or_default();
     let began = Instant::now();
     while let Ok(state) = etcd.state().await
-        && let Some(problem) = state.outage(&local.scope).or_else(|| state.problems(&local.scope).into_iter().next())
+        && let Some(problem) = state.outage(&cluster).or_else(|| state.problems(&cluster).into_iter().next())
     {
         if began.elapsed() > ETCD_PATIENCE {
-            return say(&format!("Warning: {}; {}", problem.text, problem.next.join("; ")));
+            say(&format!("Warning: {}; {}", problem.text, problem.next.join("; ")));
+            return false;
         }
         sleep(ETCD_PATIENCE / 100).await;
     }
+    true
 }
 
 /// Refuses if the member still runs at its old address on another host: this one is then a copy of it.

@@ -16,7 +16,7 @@ use crate::io::failure::{Failure, FailureKind};
 use crate::io::files;
 use crate::io::reach::reach;
 
-use super::host::Host;
+use super::host::{Host, occupied};
 use super::identity::{self, KeyedCertificate};
 
 /// By how much the clocks of two hosts may differ, in milliseconds.
@@ -68,7 +68,7 @@ pub(super) fn check_data_dir(answer: &JoinAnswer, data_dir: &Path) -> Result<(),
     };
     if std::fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
         return match system_id(data_dir) {
-            None => refused("is neither empty nor a data directory".to_owned()),
+            None => Err(occupied(data_dir)),
             Some(id) if answer.system_id.as_ref().is_some_and(|theirs| *theirs != id.to_string()) => {
                 refused(format!("belongs to another cluster (system {id})"))
             }

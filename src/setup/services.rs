@@ -175,8 +175,10 @@ impl Services {
         if places.dir.is_none() {
             let agent = cluster.map(|cluster| format!("pgherd@{cluster}.service"));
             let units = has_etcd.then_some(ETCD_UNIT).into_iter().chain(agent.as_deref());
-            output(Command::new("systemctl").args(["enable", "--now"]).args(units), "")?;
-            return Ok(Self::Units { last: agent.unwrap_or_else(|| ETCD_UNIT.to_owned()) });
+            let started = output(Command::new("systemctl").args(["enable", "--now"]).args(units), "");
+            let last = agent.unwrap_or_else(|| ETCD_UNIT.to_owned());
+            started.map_err(|error| Failure::new(format!("{error}{}", errors_in(&journal(&last)))))?;
+            return Ok(Self::Units { last });
         }
         let own =
             std::env::current_exe().map_err(|error| Failure::new("cannot find the own program").because(error))?;
@@ -255,13 +257,7 @@ impl Services {
     fn stuck(&self, state: &str) -> Failure {
         let state = format!("nothing has changed for {} s: {state}", PATIENCE.as_secs());
         let (logs, end) = match self {
-            Self::Units { last } => {
-                let read = output(
-                    Command::new("journalctl").args(["-u", last, "-o", "cat", "-n", &LOG_LINES.to_string()]),
-                    "",
-                );
-                (format!("journalctl -u {last}"), read.unwrap_or_default())
-            }
+            Self::Units { last } => (format!("journalctl -u {last}"), journal(last)),
             Self::Children(children) => {
                 let logs = Vec::from_iter(children.iter().map(|child| child.log.display().to_string()));
                 (logs.join(" "), children.last().map(|child| child.tail(LOG_LINES)).unwrap_or_default())
@@ -271,13 +267,20 @@ impl Services {
     }
 }
 
-/// The last errors in the end of a log, each on a line of its own.
+/// The recent lines of a unit's log; empty if it cannot be read.
+fn journal(unit: &str) -> String {
+    let (lines, since) = (LOG_LINES.to_string(), format!("--since=-{}s", PATIENCE.as_secs() + 5));
+    output(Command::new("journalctl").args(["--boot", &since, "-u", unit, "-o", "cat", "-n", &lines]), "")
+        .unwrap_or_default()
+}
+
+/// The last errors in the end of a log, each once and on a line of its own.
 fn errors_in(log: &str) -> String {
-    let errors =
-        Vec::from_iter(log.lines().filter(|line| ["ERROR", "FATAL", "PANIC"].iter().any(|it| line.contains(it))));
-    errors[errors.len().saturating_sub(3)..]
-        .iter()
-        .fold(String::new(), |text, line| text + "\n" + &printable::line(line))
+    const LEVELS: [&str; 4] = ["ERROR", "FATAL", "PANIC", "pgherd: "];
+    let errors = log.lines().rev().filter_map(|line| line.get(LEVELS.iter().filter_map(|it| line.find(it)).min()?..));
+    let mut seen = BTreeSet::new();
+    let last = Vec::from_iter(errors.filter(|error| seen.insert(*error)).take(5));
+    last.iter().rev().fold(String::new(), |text, error| text + "\n" + &printable::line(error))
 }
 
 /// A socket like the one on which systemd learns that a service is ready, and its name.

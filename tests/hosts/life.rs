@@ -147,3 +147,22 @@ fn hosts_change_their_addresses_and_start_over() {
         assert_eq!(sql(lab, 1, "SELECT to_regclass('kept') IS NULL"), "t\n");
     });
 }
+
+#[test]
+fn a_majority_of_the_hosts_gets_other_addresses_at_once() {
+    run("life::a_majority_of_the_hosts_gets_other_addresses_at_once", |lab| {
+        lab.start(0, &["init", CLUSTER, "--address", &address(0)]);
+        lab.join(1, 0, &[]);
+        lab.join(2, 0, &["--witness"]);
+        for host in [1, 2] {
+            lab.stop(host);
+            renumber(host);
+        }
+        let advice = format!("--address {}", other_address(1));
+        lab.wait("advice to move", |lab| said(lab, 1, &["explain"]).1.contains(&advice));
+        [1, 2].into_iter().for_each(|host| lab.begin(host, &["join", "unused", "--address", &other_address(host)]));
+        [1, 2].into_iter().for_each(|host| lab.wait_for(host, "etcd has 3 servers"));
+        lab.wait_healthy(0);
+        sql(lab, 1, "CREATE TABLE moved ()");
+    });
+}

@@ -73,7 +73,7 @@ pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit
     let until = session.change_operations("the invitation could not be recorded", invite).await?;
     let token = authority.invite(name, until).to_string();
     let address = address.strip_suffix(API_PORT).unwrap_or(address).to_owned();
-    let command = format!("pgherd join {address} --token {token}");
+    let command = format!("pgherd join {} --token {token}", crate::config::backup::shell_quote(&address));
     let text = match context.extended.format {
         None | Some(Format::Pretty) => pgherdctl::field(&command),
         Some(format) => {

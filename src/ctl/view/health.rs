@@ -82,6 +82,10 @@ impl MembersView {
 
     /// How to start the agent of a member.
     pub fn start_advice(&self, name: &str) -> String {
+        let here = self.etcd.as_ref().filter(|etcd| etcd.own_host.as_deref() == Some(name));
+        if let Some(step) = here.and_then(|etcd| etcd.move_advice(&self.cluster)) {
+            return step;
+        }
         match self.unit() {
             Some(unit) => format!("on {name}: systemctl start {unit}"),
             None => format!("start the agent of {name}, or see its log"),

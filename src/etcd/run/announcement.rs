@@ -1,10 +1,16 @@
 //! What the service tells the other hosts about its own one: that it exists, its address, and its obstacles.
 
-use super::{EtcdError, Service, at};
+use std::time::Duration;
+
+use super::{EtcdError, READY_LIMIT, Service, at};
 use crate::etcd::client::{HostKey, View};
 use crate::etcd::duty::{OwnState, is_listed, is_removed};
+use crate::etcd::process::StartAs;
 use crate::etcd::settings::EtcdSettings;
 use crate::io::files;
+
+/// Twice the time for which etcd tries to connect to a peer.
+const DIAL_LIMIT: Duration = Duration::from_secs(4);
 
 impl Service {
     /// Adds this host to the list of hosts, once for each etcd cluster, and remembers that.
@@ -31,21 +37,32 @@ impl Service {
         files::replace(&file, view.cluster.to_string().as_bytes(), 0o600).map_err(at(&file))
     }
 
-    /// Lets the only voter keep its data when its host has got another address. Beside other voters, it is replaced.
-    /// Returns whether the list of servers has the old address.
-    pub(super) async fn follow_address(&mut self, view: &View) -> bool {
+    /// Lets a voter keep its data and its vote when its host has got another address: the majority may need it. One
+    /// that does not find the others from there is replaced. Returns whether to look again before anything else.
+    pub(super) async fn follow_address(&mut self, view: &View) -> Result<bool, EtcdError> {
         let peer_url = self.settings.peer_url();
-        let voters: Vec<_> = view.members.iter().filter(|member| !member.is_learner).collect();
-        let [own] = voters[..] else { return false };
-        let is_own = view.source == self.settings.client_url() && own.name == self.settings.name;
-        if !is_own || own.peer_urls.contains(&peer_url) {
-            return false;
+        let own = view.members.iter().find(|member| !member.is_learner && member.name == self.settings.name);
+        let Some(own) = own.filter(|_| self.process.is_some() && view.member_at(&peer_url).is_none()) else {
+            return Ok(false);
+        };
+        // Only the answer of this host's server proves that it is that voter, and not one that a namesake has replaced.
+        if view.source != self.settings.client_url() {
+            return Ok(self.started.elapsed() < READY_LIMIT);
         }
-        match self.servers.move_to(&view.source, own.id, &peer_url).await {
-            Ok(()) => tracing::info!("the etcd server of this host has moved to {}", self.settings.address),
-            Err(problem) => self.report(format!("the etcd server cannot move to its new address: {problem}")),
+        if let Err(problem) = self.servers.move_to(&view.source, own.id, &peer_url).await {
+            self.report(format!("the etcd server cannot move to its new address: {problem}"));
+            return Ok(true);
         }
-        true
+        tracing::info!("the etcd server of this host has moved to {}", self.settings.address);
+        if view.members.len() > 1 {
+            // The last attempt of another server at the old address marks this one as inactive, until it connects anew.
+            // Until then, etcd would refuse every new server.
+            self.register(self.own_state()?, view).await?;
+            tokio::time::sleep(DIAL_LIMIT).await;
+            self.stop().await;
+            self.start(&StartAs::Member).await?;
+        }
+        Ok(true)
     }
 
     /// Publishes the obstacle of this host when it comes or goes.

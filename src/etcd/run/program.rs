@@ -4,7 +4,10 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use futures::future::join_all;
+
 use super::{EtcdError, Service, at};
+use crate::etcd::client::View;
 use crate::etcd::process::{PROGRAM, has_data};
 use crate::etcd::version::{EtcdVersion, ProgramVersion, installed_program};
 use crate::io::files;
@@ -63,6 +66,17 @@ impl Service {
     /// Whether one of the programs tells its version.
     pub(super) async fn has_program(&mut self) -> bool {
         self.programs.installed().await.is_some() || self.kept_version().await.is_some()
+    }
+
+    /// Why the installed program could not start a new server beside the present ones.
+    pub(super) async fn obstacle_to_join(&mut self, view: Option<&View>) -> Option<String> {
+        let view = view.filter(|_| !has_data(&self.settings))?;
+        let installed = self.programs.installed().await?;
+        // Usually, one request settles it.
+        installed.obstacle_to_join(self.servers.status(&view.source).await.ok()?.version?)?;
+        let urls = view.members.iter().filter_map(|member| member.client_urls.first());
+        let answers = join_all(urls.map(|url| self.servers.status(url))).await;
+        installed.obstacle_to_join(answers.into_iter().filter_map(|answer| answer.ok()?.version).min()?)
     }
 
     /// The program that may start now. The caller starts it.

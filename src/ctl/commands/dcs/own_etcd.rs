@@ -122,8 +122,9 @@ pub(super) async fn replace(context: &Context<'_>, args: &ReplaceArgs) -> Result
 pub(super) async fn recover(context: &Context<'_>, args: &RecoverStoreArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let (etcd, own) = open(context)?;
-    let (has_majority, voters) = tokio::join!(etcd.has_majority(), etcd.voters());
-    let voters = voters.map_err(unknown_servers)?;
+    let (has_majority, state) = tokio::join!(etcd.has_majority(), etcd.state());
+    let state = state.map_err(unknown_servers)?;
+    let voters = Vec::from_iter(state.voters().map(|host| (host.name.clone(), host.answers)));
     let answering = voters.iter().filter(|(_, answers)| *answers).count();
     if has_majority {
         let error = CtlError::new("a majority of the etcd servers answers, so there is nothing to recover");
@@ -132,6 +133,10 @@ pub(super) async fn recover(context: &Context<'_>, args: &RecoverStoreArgs) -> R
     if 2 * answering > voters.len() {
         let error = CtlError::new(format!("{answering} of {} etcd servers run, but they do not agree", voters.len()));
         return Err(error.next("see whether they reach each other at their second port, usually 2380"));
+    }
+    if let Some(host) = state.better_survivor() {
+        let error = CtlError::new(format!("{own} has no etcd server, so the keys that {host} still has would be lost"));
+        return Err(error.next(format!("on {host}: pgherdctl dcs recover {cluster}")));
     }
     let lost = voters.iter().filter(|(name, answers)| !answers && *name != own);
     let lost: BTreeSet<&str> = lost.map(|(name, _)| name.as_str()).collect();
