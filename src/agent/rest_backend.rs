@@ -217,7 +217,9 @@ impl api::RestBackend for AgentNode {
     }
 
     async fn server_health(&self) -> Result<ServerHealth, String> {
-        let mut health = self.server_health.read().await?;
+        let (view, me) = (self.shared.snapshot().unwrap_or_default(), self.facts().name);
+        let (health, unreached) = tokio::join!(self.server_health.read(), super::server_health::unreached(&view, &me));
+        let mut health = ServerHealth { unreached, ..health? };
         self.shared.read(|state| {
             let InstanceState { unready_slots, broken_slots, .. } = &state.instance;
             for slot in health.logical_slots.iter_mut().flatten() {

@@ -3,27 +3,35 @@
 //! Only clients that may send commands may ask. One request at a time makes a connection and uses the disk, so that
 //! requests can take neither from the server. A disk that hangs delays this answer only, by [`DISK_TIMEOUT`].
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures::future::join_all;
 use serde_json::{Map, Value};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::api::server_health::{ServerHealth, SettingOverride, WalSlot};
+use crate::cluster::{ClusterView, MemberName};
 use crate::config::LocalConfig;
+use crate::config::address::join_host_port;
 use crate::config::parameters::is_controlled;
 use crate::config::postgresql::LOCAL_ONLY;
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::files::free_bytes;
+use crate::io::reach::reach;
 use crate::io::spawn;
 use crate::postgres::connection::CONNECT_LIMIT;
 use crate::postgres::{Server, major_upgrade, query, version};
 
 /// How long the disk may take.
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a connection to another member may take. TCP repeats a lost first packet after a second.
+const REACH_TIMEOUT: Duration = Duration::from_millis(1200);
 
 /// Programs are looked for up to this major version.
 const LATEST_MAJOR: u32 = 30;
@@ -51,8 +59,8 @@ impl ServerHealthReader {
 
     /// The error says why the state is not known.
     pub(super) async fn read(&self) -> Result<ServerHealth, String> {
-        let permit = Arc::clone(&self.reading).try_acquire_owned();
-        let permit = permit.map_err(|_| "another request reads the same; try again".to_owned())?;
+        let permit = timeout(DISK_TIMEOUT, Arc::clone(&self.reading).acquire_owned()).await.ok().and_then(Result::ok);
+        let permit = Arc::new(permit.ok_or_else(|| "another request reads the same; try again".to_owned())?);
         let session = self.server.installation().connect_local(None, "Patroni", CONNECT_LIMIT).await;
         let session = session.map_err(|failure| failure.message().to_owned())?;
         let health = query::server_health(&session).await.map_err(|error| error.to_string())?;
@@ -74,8 +82,9 @@ impl ServerHealthReader {
         health.overrides = overridden.into_iter().map(of_server).collect();
         let (server, slots) = (Arc::clone(&self.server), std::mem::take(&mut health.slots));
         let unmeasured = slots.clone();
+        let held = Arc::clone(&permit);
         let measured = spawn::blocking(move || {
-            let _permit = permit;
+            let _permit = held;
             let installation = server.installation();
             let (wal_dir, major) = (installation.wal_dir(), version::of_data_dir(&installation.data_dir()));
             let installed = Handle::current().block_on(installation.programs_version()).ok();
@@ -88,14 +97,32 @@ impl ServerHealthReader {
             let old_data = upgrade.and_then(|it| major_upgrade::find_old_data(&installation.data_dir(), &it.from_id));
             (free_bytes(&wal_dir), installed, Some(later), slots, old_data)
         });
+        let (measured, faulty) =
+            tokio::join!(timeout(DISK_TIMEOUT, measured), timeout(DISK_TIMEOUT, self.server.setting_against_start()));
+        if let Ok(Some((setting, value))) = faulty {
+            let file = setting.file.unwrap_or_else(|| self.server.installation().config_file().display().to_string());
+            health.rejected_parameters.entry(setting.name.to_lowercase()).or_insert((value, file));
+        }
         (health.free_bytes, health.installed_version, health.later_versions, health.slots, health.old_data) =
-            match timeout(DISK_TIMEOUT, measured).await {
+            match measured {
                 Ok(Ok(measured)) => measured,
                 Ok(Err(_)) | Err(_) => (None, None, None, unmeasured, None),
             };
         health.now_ms = SystemClock.now_ms();
         Ok(health)
     }
+}
+
+/// The other members whose running server does not take a connection from this host, with the causes.
+pub(super) async fn unreached(view: &ClusterView, me: &MemberName) -> BTreeMap<String, String> {
+    let others = view.members.iter().filter(|member| member.name != *me && member.state_text() == "running");
+    let attempts = others.map(|member| async move {
+        let (host, port) = member.address()?;
+        let why =
+            timeout(REACH_TIMEOUT, reach(&host, port)).await.unwrap_or_else(|_| Err("no answer".to_owned())).err()?;
+        Some((member.name.to_string(), format!("{}: {why}", join_host_port(&host, port))))
+    });
+    join_all(attempts).await.into_iter().flatten().collect()
 }
 
 /// The settings of the member's own configuration that have priority over the dynamic one. `path`: of that file.

@@ -11,7 +11,7 @@ use crate::config::pg_environment;
 use crate::config::recommended;
 use crate::config::schema::{self, SchemaProblem, Strictness};
 use crate::config::secret_files::{is_in_unknown_directory, outside_of_unit};
-use crate::config::{Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, ignored, yaml};
+use crate::config::{Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, ignored, parameters, yaml};
 use crate::dcs;
 use crate::io::secret_file;
 use crate::postgres::{libpq, option_check};
@@ -208,6 +208,8 @@ fn check_local(
     for finding in option_check::findings(local.bootstrap.as_ref(), &config) {
         if finding.severity == Severity::Error { &mut fatal } else { &mut more }.push(finding);
     }
+    more.extend(wrong_parameters(local));
+    more.extend(missing_paths(local, &config).into_iter().filter(|_| has_files));
     // The other warnings are about certificates and keys that are missing.
     let connections = connections.into_iter().filter(|found| has_files || found.path == "postgresql.krbsrvname");
     let weaknesses = recommended::weaknesses(local, &config, &settings);
@@ -220,6 +222,34 @@ fn check_local(
         warnings: warnings.map(|finding| finding.located(origins)).collect(),
         errors: fatal.into_iter().map(|finding| finding.located(origins)).collect(),
     })
+}
+
+/// The parameters that no version of PostgreSQL would take as they are.
+fn wrong_parameters(local: &LocalConfig) -> Vec<Finding> {
+    let document = Value::Object(local.document.clone());
+    let of_section = |section: &'static str| {
+        let all = section.split('.').fold(&document, |value, key| &value[key]).as_object().into_iter().flatten();
+        let free = all.filter(|(name, _)| !parameters::is_controlled(name));
+        free.filter_map(move |(name, value)| {
+            Some(Finding::warning(format!("{section}.{name}"), parameters::problem(name, value)?))
+        })
+    };
+    ["postgresql.parameters", "bootstrap.dcs.postgresql.parameters"].into_iter().flat_map(of_section).collect()
+}
+
+/// The files and directories without which the agent or its server does not start. They may yet be created.
+fn missing_paths(local: &LocalConfig, config: &PostgresConfig) -> Vec<Finding> {
+    let has_tls = config.parameters.get("ssl").and_then(|it| parameters::units::boolean(it)) == Some(true);
+    let of_tls =
+        config.parameters.iter().filter(|(name, _)| has_tls && name.starts_with("ssl_") && name.ends_with("_file"));
+    let others = [("log.dir", &local.log.dir), ("postgresql.custom_conf", &config.custom_conf)];
+    let others = others.into_iter().filter_map(|(setting, path)| Some((setting.to_owned(), path.as_ref()?)));
+    let all = of_tls.map(|(name, path)| (format!("postgresql.parameters.{name}"), path)).chain(others);
+    all.filter(|(_, path)| path.starts_with('/') && Path::new(path).try_exists().is_ok_and(|exists| !exists))
+        .map(|(setting, path)| {
+            Finding::warning(&setting, format!("{setting}: {path} is missing, and a start needs it"))
+        })
+        .collect()
 }
 
 #[cfg(test)]

@@ -73,6 +73,9 @@ pub struct ServerHealth {
     /// The databases whose default collation has another version than at their creation. Known from PostgreSQL 15 on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changed_collations: Vec<String>,
+    /// The other members whose PostgreSQL runs and is not reached from this host, each with its address and the cause.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unreached: BTreeMap<String, String>,
     /// The parameters from the configuration that should be the same on all members.
     pub settings: BTreeMap<String, String>,
 }

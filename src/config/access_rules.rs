@@ -43,6 +43,27 @@ pub fn refuse(rules: &[String], login: NeededLogin<'_>) -> bool {
     true
 }
 
+/// The rules that certainly never apply, each with an earlier one that fits all of its logins.
+pub fn shadowed<'a>(rules: &[&'a str]) -> Vec<(&'a str, &'a str)> {
+    let fields = |rule: &&'a str| Vec::from_iter(rule.split('#').next().unwrap_or_default().split_whitespace());
+    let fields = Vec::from_iter(rules.iter().map(fields));
+    let covers = |earlier: &[&str], later: &[&str]| {
+        let ([kind, database, user, address, ..], [own_kind, own_database, own_user, own_address, ..]) =
+            (earlier, later)
+        else {
+            return false;
+        };
+        // `all` does not mean replication, and a file with names may contain it.
+        let is_database = !own_database.contains("replication") && !own_database.contains('@');
+        (kind == own_kind || (*kind == "host" && own_kind.starts_with("host")))
+            && (database == own_database || (*database == "all" && is_database))
+            && (user == own_user || *user == "all")
+            && (*kind == "local" || *address == "all" || (address == own_address && address.contains('/')))
+    };
+    let earlier = |index: usize| fields[..index].iter().position(|earlier| covers(earlier, &fields[index]));
+    (0..rules.len()).filter_map(|index| Some((rules[index], rules[earlier(index)?]))).collect()
+}
+
 fn fit(kind: &str, fields: &[&str], login: NeededLogin<'_>) -> Fit {
     let kind = match (kind, login.from) {
         ("local", from) => Fit::of(from.is_none()),
@@ -149,5 +170,21 @@ mod tests {
         let agent = NeededLogin { user: Some("postgres"), database: Some("postgres"), from: None };
         assert!(is_refused(&["local app all peer", "host all all all md5"], agent));
         assert!(!is_refused(&["local all postgres peer"], agent));
+    }
+
+    #[test]
+    fn a_rule_after_a_wider_one_never_applies() {
+        for (earlier, later, is_shadowed) in [
+            ("hostssl all all all md5", "hostssl all app 10.0.0.4/32 reject", true),
+            ("host all all 10.0.0.0/8 md5", "hostssl shop app 10.0.0.0/8 cert", true),
+            ("local all all md5", "local all postgres peer", true),
+            ("hostssl all all all md5", "hostssl replication rep all md5", false),
+            ("hostssl all all all md5", "host all app all md5", false),
+            ("host all all 10.0.0.0 255.255.0.0 md5", "host all all 10.0.0.0 255.0.0.0 md5", false),
+            ("local all postgres peer", "local all all md5", false),
+            ("# host all all all md5", "# host all all all md5", false),
+        ] {
+            assert_eq!(shadowed(&[earlier, later]) == [(later, earlier)], is_shadowed, "{earlier}; {later}");
+        }
     }
 }

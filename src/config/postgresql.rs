@@ -10,7 +10,7 @@ use crate::cluster::MemberName;
 use crate::cluster::tags::{as_boolish, is_truthy};
 use crate::cluster::upgrade::UpgradeRecord;
 
-use super::address::{join_host_port, split_host_port, split_one_host_port};
+use super::address::{join_host_port, split_host_port};
 use super::backup::{BACKUP_METHOD, BackupConfig, shell_quote};
 use super::dynamic::{Dynamic, StandbyCluster, uses_slots};
 use super::finding::{ConfigError, Finding};
@@ -462,7 +462,10 @@ fn listen(section: &Section<'_>) -> Result<(String, u16), ConfigError> {
 
 fn address(section: &Section<'_>, key: &str) -> Result<Option<String>, ConfigError> {
     let Some(text) = section.text(key) else { return Ok(None) };
-    let (host, port) = split_one_host_port(&text, DEFAULT_PORT).ok_or_else(|| not_an_address(section, key, &text))?;
+    let (host, port) = split_host_port(&text, DEFAULT_PORT).ok_or_else(|| not_an_address(section, key, &text))?;
+    if host.contains(',') {
+        section.reject_value(key, "must be a single address; other members may not reach this one");
+    }
     Ok(Some(join_host_port(&host, port)))
 }
 

@@ -3,6 +3,7 @@
 
 use serde_json::Value;
 
+use super::address::split_host_port;
 use super::dynamic::Dynamic;
 use super::finding::Finding;
 use super::local::{GuardMode, LocalConfig};
@@ -35,6 +36,15 @@ pub fn weaknesses(local: &LocalConfig, postgres: &PostgresConfig, dynamic: &Dyna
         if bootstrap.method == "initdb" && !has_checksums(&bootstrap.initdb) {
             add("bootstrap.initdb", "PostgreSQL before 18 does not detect damaged pages; add `data-checksums`");
         }
+    }
+    let is_local =
+        |host: &str| host == "localhost" || host.parse::<core::net::IpAddr>().is_ok_and(|it| it.is_loopback());
+    let published = split_host_port(&postgres.connect_address, 0).filter(|(host, _)| !is_local(host));
+    if published.is_some() && postgres.listen_addresses.split(',').all(is_local) {
+        add(
+            "postgresql.listen",
+            "only this host reaches the server, so nobody could use it as the leader; add its connect_address",
+        );
     }
     if local.watchdog.guard == GuardMode::Off {
         add("watchdog.guard", "a primary whose agent is suspended continues beside the next one; set it to on");

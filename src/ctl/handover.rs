@@ -5,6 +5,7 @@ use crate::api::{Client, HttpResponse};
 use crate::cluster::ClusterView;
 
 use super::advice::next_step;
+use super::answers::failsafe::barred_by_failsafe;
 use super::cluster_session::ClusterSession;
 use super::documents::{ChanceWord, MemberChance};
 use super::follow::Follower;
@@ -20,6 +21,7 @@ pub(super) use consumers::ConsumerArgs;
 
 mod chances;
 mod consumers;
+mod reach;
 
 /// Asks the user, sends the request, and reports the result.
 pub(super) async fn hand_over<'a>(
@@ -34,6 +36,9 @@ pub(super) async fn hand_over<'a>(
     session.show_before_question(&view, is_forced)?;
     let mut plan = plan(context, &mut session, &mut view, kind, options, is_forced).await?;
     let candidate = plan.candidate.as_deref().filter(|name| !name.is_empty());
+    if let Some((why, next)) = candidate.and_then(|name| barred_by_failsafe(session.cluster, &view, name)) {
+        return Err(CtlError::new(why).next(next));
+    }
     session.check_commits(&view, &[Intent::Handover(candidate)], is_forced).await?;
     if context.extended.dry_run
         && let Some(why) = refusal(context, &session, &view, &plan).await?
@@ -44,6 +49,9 @@ pub(super) async fn hand_over<'a>(
     let is_now = kind == HandoverKind::Switchover && plan.scheduled.is_none();
     if is_now && !consumers.ignore_consumers {
         consumers::protect(context, &session, &view, &mut plan).await?;
+    }
+    if is_now && !is_forced {
+        reach::protect(context, &session, &view, &mut plan).await?;
     }
     let mut addresses = poolers.addresses(&view);
     if plan.scheduled.is_some() && !addresses.is_empty() {

@@ -172,9 +172,7 @@ impl Cli {
         let mut cli = Self::from_arg_matches(&matches)?;
         cli.invoked = InvokedCommand::of(&clap, &matches);
         if personality.has_extensions() {
-            let checked = option_values::check(&clap, &matches, args);
-            cli.warnings =
-                checked.map_err(|text| clap::Error::raw(clap::error::ErrorKind::ValueValidation, text + "\n"))?;
+            cli.warnings = option_values::warnings(&clap, &matches, args);
             cli.global.extended = extended_args::ExtendedArgs::of(&matches);
             extended_args::override_global(&mut cli.global, &matches);
             if let commands::Command::Flush(args) = &mut cli.command {

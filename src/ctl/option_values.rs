@@ -8,16 +8,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 /// Options for which an empty value means something, or which say themselves what to write instead.
 const MAY_BE_EMPTY: [&str; 6] = ["command", "delimiter", "pg", "reason", "scheduled", "set"];
 
-/// Options of patronictl whose empty value scripts use for "not given".
-const EMPTY_IN_SCRIPTS: [&str; 8] =
-    ["candidate", "dbname", "host", "leader", "member", "primary-slot-name", "restore-command", "username"];
-
-/// Checks the options of the invoked command. Returns warnings.
-///
-/// # Errors
-///
-/// The message for an option that must not be empty.
-pub(super) fn check(root: &Command, matches: &ArgMatches, args: &[OsString]) -> Result<Vec<String>, String> {
+/// The warnings about the options of the invoked command. Scripts also use an empty value for "not given".
+pub(super) fn warnings(root: &Command, matches: &ArgMatches, args: &[OsString]) -> Vec<String> {
     let (mut command, mut matches) = (root, matches);
     while let Some((name, inner)) = matches.subcommand() {
         (command, matches) = (command.find_subcommand(name).unwrap_or(command), inner);
@@ -28,11 +20,7 @@ pub(super) fn check(root: &Command, matches: &ArgMatches, args: &[OsString]) -> 
             continue;
         };
         if values.any(|value| value.is_empty()) && !MAY_BE_EMPTY.contains(&long) {
-            let message = format!("the value of --{long} is empty; check the variables of the script");
-            if !EMPTY_IN_SCRIPTS.contains(&long) {
-                return Err(message);
-            }
-            warnings.push(message);
+            warnings.push(format!("the value of --{long} is empty; check the variables of the script"));
         }
         // An alias of the shell may set a default for the options that all commands have.
         let is_common = arg.get_id().as_str().starts_with("extended_") || long == "format";
@@ -41,7 +29,7 @@ pub(super) fn check(root: &Command, matches: &ArgMatches, args: &[OsString]) -> 
             warnings.push(format!("--{long} takes one value; only the last one counts"));
         }
     }
-    Ok(warnings)
+    warnings
 }
 
 /// All values of an option. clap keeps only the last one.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
+use crate::config::dcs::DCS_SECTIONS;
 use crate::config::new_member::{ETCD_SETTINGS, HEADING, WITNESS_SETTINGS};
 use crate::config::secret_files::FileSetting;
 use crate::config::{ConfigError, Finding, OperatorConfig};
@@ -107,6 +108,12 @@ fn variable<'e>(environment: &'e Environment, name: &str) -> Option<&'e String> 
     environment.get(name).filter(|value| !value.is_empty())
 }
 
+/// Whether a variable may lead to another cluster than that of this host.
+fn is_about_dcs(variable: &str) -> bool {
+    let section = variable.strip_prefix("PATRONI_").and_then(|rest| rest.split('_').next()).unwrap_or_default();
+    variable == "DCS_URL" || DCS_SECTIONS.iter().chain(&["configuration"]).any(|it| it.eq_ignore_ascii_case(section))
+}
+
 /// Name and text of each configuration file.
 fn files(
     global: &GlobalArgs,
@@ -117,7 +124,7 @@ fn files(
         default_path(environment, PGHERDCTL_FILE).filter(|path| personality.has_extensions() && path.exists());
     let default = preferred.or_else(|| default_path(environment, PATRONICTL_FILE));
     let has_settings = global.dcs_url.is_some()
-        || environment.keys().any(|name| name.starts_with("PATRONI_") || name == "DCS_URL")
+        || environment.keys().any(|name| is_about_dcs(name))
         || default.as_ref().is_some_and(|path| path.exists());
     let member = || member_file(Path::new(MEMBER_FILES));
     let default = member().filter(|_| personality.has_extensions() && !has_settings).or(default);

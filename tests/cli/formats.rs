@@ -173,6 +173,7 @@ async fn misspelled_names_get_a_suggestion() {
         ("dsn -m pgg2", 3, "did you mean pg2?"),
         ("dsn -r replca", 2, "'replica'"),
         ("edit-config -s postgresql.use_slot=off --dry-run", 0, "did you mean `postgresql.use_slots`?"),
+        ("edit-config -s postgresql.use_slot=off --dry-run --yes", 1, "nothing was changed"),
         ("edit-config -s tll= --dry-run", 0, "did you mean `ttl`?"),
         ("list -f jsno", 2, "'json'"),
     ] {

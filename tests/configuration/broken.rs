@@ -152,8 +152,10 @@ fn every_error_is_reported_in_one_line_with_its_position() {
     let output = fixture.pgherd(&args, &BTreeMap::new());
     let message = fixture::stderr(&output);
     // It is valid, but not what pgherd recommends for a new cluster.
-    let is_advice = |line: &str| line.starts_with("warning: bootstrap.") || line.contains("without authentication");
-    assert!(output.status.success() && message.lines().count() == 4 && message.lines().all(is_advice), "{message}");
+    let is_advice = |line: &str| {
+        ["warning: bootstrap.", "without authentication", "only this host"].iter().any(|it| line.contains(it))
+    };
+    assert!(output.status.success() && message.lines().count() == 5 && message.lines().all(is_advice), "{message}");
     let mut wrong = Vec::new();
     for (from, to, parts) in BROKEN {
         assert!(GOOD.contains(from), "{from}");
@@ -186,6 +188,28 @@ fn a_misspelt_section_is_reported_with_the_right_name() {
     let (code, message) = check("restapi:", "rest_api:");
     let reported = message.contains("restapi  is not defined.") && message.contains("did you mean `restapi`?");
     assert!(code == Some(1) && reported, "{message}");
+}
+
+#[test]
+fn what_would_fail_or_be_dropped_at_the_start_is_reported() {
+    let Some(fixture) = ConfigFixture::new() else { return };
+    for (change, words) in [
+        ("log: {dir: /nowhere}", "log.dir: /nowhere is missing"),
+        ("postgresql: {custom_conf: /nowhere}", "custom_conf: /nowhere is missing"),
+        ("postgresql: {parameters: {ssl: on, ssl_cert_file: /nowhere}}", "ssl_cert_file: /nowhere is missing"),
+        ("postgresql: {parameters: {ssl: on, ssl_crl_file: /nowhere}}", "ssl_crl_file: /nowhere is missing"),
+        ("postgresql: {parameters: {shared_bufers: 1GB}}", "did you mean `shared_buffers`?"),
+        ("bootstrap: {dcs: {postgresql: {parameters: {work_mem: 4mb}}}}", "units are B, kB, MB"),
+        ("postgresql: {listen: '127.0.0.1:1', connect_address: '192.0.2.1:1'}", "only this host reaches the server"),
+    ] {
+        std::fs::create_dir_all(fixture.path("parts")).unwrap();
+        fixture.write("parts/1.yml", GOOD);
+        fixture.write("parts/2.yml", change);
+        let parts = fixture.path("parts");
+        let said =
+            fixture::stderr(&fixture.pgherd(&["--validate-config", "-i", parts.to_str().unwrap()], &BTreeMap::new()));
+        assert!(said.contains(words), "{change}: {said}");
+    }
 }
 
 #[test]

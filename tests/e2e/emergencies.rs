@@ -123,7 +123,10 @@ async fn a_setting_that_prevents_the_start(cluster: &Cluster, leader: usize) {
     let replica = (leader + 1) % 3;
     let servers = [0, 1, 2].map(|i| cluster.postmaster(i));
     let reason = "could not access file \"absent\"";
-    cluster.run_ctl(&["edit-config", "e2e", "-p", "shared_preload_libraries=absent", "--yes"]);
+    // On a busy machine, the members may find the fault only after this command.
+    cluster.ctl(&["edit-config", "e2e", "-p", "shared_preload_libraries=absent", "--yes"]);
+    let is_found = async || stdout(&cluster.ctl(&["doctor", "-f", "tsv"])).contains("rejects shared_preload_libraries");
+    cluster.until("the finding of doctor", LONG, is_found).await;
     let is_pending = async || cluster.run_ctl(&["list"]).contains("shared_preload_libraries");
     cluster.until("a pending restart", LONG, is_pending).await;
     let refused = cluster.ctl(&["restart", "e2e", "--pending", "--yes"]);

@@ -65,6 +65,7 @@ fn the_package_leads_to_an_application_that_survives_its_leaders() {
         let mut hosts = Machines::new(lab, 3);
         let write = connect_application(&hosts, &create(&hosts, ""));
         hosts.succeeds(1, "pgherd --validate-config -i /etc/pgherd/demo.yml");
+        hosts.succeeds(1, "PATRONI_LOG_LEVEL=INFO PATRONI_NAME= pgherdctl dsn; ! DCS_URL= pgherdctl dsn");
         hosts.until(0, "systemctl status pgherd@demo | grep 'Status: \"primary, running'");
         let (writer, before) = (start_writer(&hosts), boot_id(&hosts, 0));
         hosts.run(0, "systemctl reboot");
@@ -104,11 +105,23 @@ fn restore(hosts: &mut Machines) {
     hosts.sql(0, "CREATE TABLE late AS SELECT 7");
     let segment = hosts.sql(0, "SELECT pg_walfile_name(pg_current_wal_lsn())");
     hosts.until(0, &format!("ls /mnt/shared/backups/archive/demo/*/*/{}-*", segment.trim()));
-    hosts.cut_power(&ALL);
-    hosts.install(&ALL);
+    let [first, others @ ..] = [1, 2, 3].map(|after| (hosts.leader(0) + after) % 3);
+    hosts.cut_power(&[first]);
+    hosts.install(&[first]);
+    let refusal = text(&hosts.run(first, "pgherd init demo --backup /mnt/shared/backups --restore"));
+    assert!(refusal.contains("demo still runs on host"), "{refusal}");
+    hosts.cut_power(&others);
+    hosts.install(&others);
     let refusal = text(&hosts.run(0, "pgherd init demo --backup /mnt/shared/backups"));
     assert!(refusal.contains("add --restore"), "{refusal}");
-    create(hosts, "--backup /mnt/shared/backups --restore");
+    // A segment far behind the last one shows that WAL is missing.
+    hosts.succeeds(
+        0,
+        &format!("cd /mnt/shared/backups/archive/demo/*/{0}; install /dev/null {0}000000FF-0", &segment[..16]),
+    );
+    let refusal = text(&hosts.run(0, "pgherd init demo --backup /mnt/shared/backups --restore"));
+    assert!(refusal.contains("the archive lacks") && refusal.contains("--accept-loss"), "{refusal}");
+    create(hosts, "--backup /mnt/shared/backups --restore --accept-loss");
     assert_eq!(hosts.sql(2, "SELECT *, current_setting('work_mem') FROM late"), "7|7MB\n");
     hosts.succeeds(2, "pgherdctl show-config | grep -x 'loop_wait: 1'; pgherdctl backup create");
 }
@@ -125,7 +138,9 @@ fn the_life_of_three_hosts() {
         assert_nothing_lost(lab, &hosts, &writer, "a power cut of all hosts");
         update_and_reboot(lab, &hosts, &writer);
 
+        hosts.succeeds(1, "pgherdctl list");
         hosts.succeeds(0, "pgherdctl leave host3 --yes");
+        hosts.until(1, "! pgherdctl list | grep host3");
         hosts.succeeds(2, "pgherd reset --yes; dpkg --purge pgherd; rpm --install --nodeps /mnt/shared/*.rpm");
         hosts.join(2, 0);
         assert_nothing_lost(lab, &hosts, &writer, "leave, reset, and join with the RPM");

@@ -3,6 +3,8 @@
 
 mod names;
 
+use std::collections::BTreeMap;
+
 use serde_json::{Map, Value};
 
 use crate::cluster::slots::PermanentSlot;
@@ -33,6 +35,7 @@ const MISSPELT_VARIABLE: f64 = 0.9;
 pub fn in_file(document: &Map<String, Value>) -> Vec<Finding> {
     let mut found = Vec::new();
     unknown(Document::File, &mut Vec::new(), document, &mut found);
+    found.extend(repeated_parameters(document));
     found.extend(overruled(document, "", &Vec::from_iter(DCS_SECTIONS.into_iter().filter(|name| *name != "raft"))));
     for section in ["etcd", "etcd3"] {
         found.extend(overruled(document, section, &["proxy", "url", "hosts", "host"]));
@@ -52,6 +55,7 @@ pub fn in_file(document: &Map<String, Value>) -> Vec<Finding> {
 pub fn in_dynamic(document: &Map<String, Value>) -> Vec<Finding> {
     let mut found = Vec::new();
     unknown(Document::Dynamic, &mut Vec::new(), document, &mut found);
+    found.extend(repeated_parameters(document));
     found.extend(overruled(document, "", &SLOT_KEYS));
     let standby = document.get("standby_cluster").filter(|section| section.is_object() && is_truthy(section));
     if standby.is_some_and(|it| !["host", "port", "restore_command"].iter().any(|name| is_truthy(&it[name]))) {
@@ -121,6 +125,17 @@ fn overruled(document: &Map<String, Value>, section: &str, names: &[&str]) -> Ve
         names.iter().filter(is_set).map(|name| format!("{section}.{name}").trim_start_matches('.').to_owned());
     let Some(first) = paths.next() else { return Vec::new() };
     paths.map(|path| no_effect(path, &format!("beside `{first}`"))).collect()
+}
+
+/// PostgreSQL ignores the case of a parameter's name. Of several spellings, the last one counts.
+fn repeated_parameters(document: &Map<String, Value>) -> Vec<Finding> {
+    let parameters = document.get("postgresql").and_then(|section| section.get("parameters")?.as_object());
+    let mut spellings = BTreeMap::new();
+    let repeated = parameters.into_iter().flat_map(Map::keys).filter_map(|name| {
+        let earlier = spellings.insert(name.to_lowercase(), name)?;
+        Some(no_effect(format!("postgresql.parameters.{earlier}"), &format!("beside `{name}`")))
+    });
+    repeated.collect()
 }
 
 /// Adds findings for the unknown names in a section and below it.

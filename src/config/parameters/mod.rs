@@ -5,12 +5,16 @@
 
 mod controlled;
 mod effect;
+mod problem;
 mod table;
 pub mod units;
+
+use crate::cluster::tags::as_boolish;
 
 pub use controlled::{CONTROLLED, ControlledParameter, controlled, for_version, is_controlled, with_defaults};
 pub(in crate::config) use controlled::{derived, parameter_text};
 pub use effect::{NOT_LOWER_ON_STANDBYS, ParameterEffect, effect};
+pub use problem::problem;
 pub use table::{ParameterCheck, canonical_name, check, check_recovery, is_recovery_parameter, known};
 
 /// The major versions of PostgreSQL for which a parameter may be valid.
@@ -24,4 +28,9 @@ pub const MAJOR_VERSIONS: std::ops::RangeInclusive<u32> = 12..=18;
 pub fn major_of_option(text: &str) -> Result<u32, String> {
     let number = text.trim().trim_start_matches(['v', 'V']).parse().ok().filter(|major| *major < 100);
     number.ok_or_else(|| "write only the major version, such as 17".to_owned())
+}
+
+/// Whether commits wait for no standby with this value of `synchronous_commit`.
+pub fn skips_standbys(value: &serde_json::Value) -> bool {
+    as_boolish(value) == Some(false) || value.as_str().is_some_and(|text| text.eq_ignore_ascii_case("local"))
 }

@@ -234,6 +234,11 @@ fn archive(view: &MembersView, now: i64) -> Option<HealthFinding> {
 /// `None` if no agent makes backups.
 fn backup(view: &MembersView, now: i64) -> Option<HealthFinding> {
     let backup = view.parts.iter().find_map(Part::newest_backup)?;
+    if let Some(finding) =
+        view.parts.iter().find_map(|part| separate_repository(part, now)).filter(|_| backup.alarm.is_none())
+    {
+        return Some(finding);
+    }
     let age = backup.last.map(|last| now.saturating_sub(last).max(0));
     let finding = match (&backup.alarm, age) {
         (Some(alarm), _) => HealthFinding::new("backup", Severity::Warning, alarm.clone()),
@@ -243,6 +248,23 @@ fn backup(view: &MembersView, now: i64) -> Option<HealthFinding> {
     };
     let finding = finding.next(format!("pgherdctl backup list {}", view.cluster));
     Some(age.map_or(finding.clone(), |age| finding.value(age as f64)))
+}
+
+/// Reports the members that do not see a backup which another one has long seen.
+fn separate_repository(part: &Part, now: i64) -> Option<HealthFinding> {
+    /// Twice the time after which a member reads the repository again.
+    const SEEN_WITHIN_SECONDS: i64 = 600;
+    let known = || {
+        let summaries = part.rows.iter().filter_map(|row| Some((row.name.as_str(), row.report.backup.as_ref()?)));
+        summaries.filter(|(_, summary)| !summary.is_unread).map(|(name, summary)| (name, summary.last))
+    };
+    let (witness, newest) = known().max_by_key(|(_, last)| *last)?;
+    newest.filter(|ended| now.saturating_sub(*ended) > SEEN_WITHIN_SECONDS)?;
+    let blind = Vec::from_iter(known().filter(|(_, last)| *last < newest).map(|(name, _)| name));
+    (!blind.is_empty()).then(|| {
+        let text = format!("the last backup that {witness} sees is not in the repository of {}", blind.join(", "));
+        HealthFinding::new("backup", Severity::Warning, text).next("mount the same directory on all hosts")
+    })
 }
 
 fn dcs(view: &MembersView) -> HealthFinding {
@@ -380,5 +402,23 @@ mod tests {
         view.parts.extend(view_of(ClusterBuilder::new(&["x"]).unlocked()).parts);
         let found = member_findings(view, "a", &CheckLimits::default(), NOW);
         assert_eq!(worst(&found), Severity::Ok, "another Citus group has no leader: {found:?}");
+    }
+
+    #[test]
+    fn all_members_must_see_the_same_backups() {
+        let (old, new) = (json!({"last": NOW - 3_600}), json!({"last": NOW - 60}));
+        for (leader, replica, blind) in [
+            (&old, &old, None),
+            (&new, &old, None),
+            (&old, &json!({"unread": true}), None),
+            (&old, &json!({}), Some("b")),
+            (&old, &json!({"last": 5}), Some("b")),
+            (&json!({}), &old, Some("a")),
+        ] {
+            let keys =
+                cluster().member_field("a", "backup", leader.clone()).member_field("b", "backup", replica.clone());
+            let found = backup(&view_of("demo", Groups::Plain, &keys.build(), false), NOW).unwrap();
+            assert_eq!(found.text.split_once("repository of ").map(|(_, names)| names), blind, "{found:?}");
+        }
     }
 }

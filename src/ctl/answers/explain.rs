@@ -12,6 +12,7 @@ use crate::ctl::view::{
 };
 use crate::ha::forecast::{ForecastInput, MemberForecast};
 
+use super::failsafe::barred_by_failsafe;
 use super::forecast::{advice, is_guarded, server_problem, succession};
 use super::requirements::{has_promised, requirements};
 use super::{all_of, any_of};
@@ -326,6 +327,9 @@ impl Facts<'_> {
             PeerAnswer::Returning { .. } | PeerAnswer::Unverified(_) | PeerAnswer::Unreachable(_) => None,
         });
         let (may_lead, _, _, best) = standbys.max()?;
+        if let Some((_, next)) = barred_by_failsafe(cluster, &survey.view, best).filter(|_| may_lead) {
+            return Some(next);
+        }
         let sync = &survey.view.sync;
         let force = if sync.is_empty() || sync.matches(best) { "" } else { " --force" };
         Some(match may_lead {

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::api::NodeStatus;
 use crate::cluster::etcd_state::EtcdState;
 use crate::cluster::{MemberName, PeerAnswer};
+use crate::config::parameters::skips_standbys;
 use crate::ctl::documents::{Excluded, FaultCost, FaultWord, Forecast};
 use crate::ctl::view::{Change, Part, Survey, in_state};
 use crate::ha::forecast::{self, Fault, FaultForecast, ForecastInput, MemberForecast, Outage};
@@ -39,12 +40,23 @@ pub fn forecast(survey: &Survey) -> Forecast {
         leader: leader.map(ToString::to_string),
         successors: successors.iter().map(|turn| names(turn)).collect(),
         excluded: excluded.collect(),
-        faults: costs.collect(),
+        faults: costs.map(|cost| with_unconfirmed_commits(cost, survey)).collect(),
         commit_wait: members.first_waiting_commits(),
         consumers: Vec::new(),
         needed_hosts: survey.etcd.as_ref().filter(needs_others).and_then(EtcdState::dependence),
         etcd_obstacle,
     }
+}
+
+/// In synchronous mode, `synchronous_commit` still decides whether a commit waits.
+fn with_unconfirmed_commits(cost: FaultCost, survey: &Survey) -> FaultCost {
+    let shared = survey.view.config_document().and_then(|it| it.get("postgresql")?.get("parameters")?.as_object());
+    let skips = |(name, value): (&String, _)| name.eq_ignore_ascii_case("synchronous_commit") && skips_standbys(value);
+    if !survey.settings.is_synchronous() || cost.fault != FaultWord::Host || !shared.into_iter().flatten().any(skips) {
+        return cost;
+    }
+    let remarks = cost.remark.into_iter().chain(["by synchronous_commit, commits wait for no standby".to_owned()]);
+    FaultCost { lost_bytes: None, remark: Some(Vec::from_iter(remarks).join("; ")), ..cost }
 }
 
 /// The loss of a host without which the cluster's own etcd has no majority.

@@ -11,6 +11,7 @@ pub mod consumers;
 pub mod doctor;
 pub mod events;
 pub mod explain;
+pub(crate) mod failsafe;
 pub mod forecast;
 pub mod incident;
 pub mod migration;

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::api::server_health::WalSlot;
 use crate::cluster::MemberName;
+use crate::config::backup::shell_quote;
 use crate::ctl::documents::{HealthFinding, Severity};
 use crate::ctl::view::{Mode, ServerReport, ServerReports, Survey, bytes, counted, span};
 
@@ -23,6 +24,9 @@ const OLD_TRANSACTIONS: (u64, u64) = (1_000_000_000, 1_600_000_000);
 
 /// PostgreSQL keeps this much WAL for itself, by the default of `max_wal_size`.
 const USUAL_WAL_BYTES: u64 = 1 << 30;
+
+/// Less free space than this is a warning: 16 segments of WAL.
+const LEAST_FREE_BYTES: u64 = 256 << 20;
 
 /// If a slot fills the disk within this time, that is critical, in seconds.
 const CRITICAL_SECONDS: u64 = 24 * 3_600;
@@ -52,8 +56,11 @@ pub fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFinding> 
     findings.extend(watchdogs(survey, &known));
     findings.extend(old_data(survey, &known));
     findings.extend(collations(&known));
+    findings.extend(free_space(&known));
+    findings.extend(unreached(cluster, survey.view.leader_name(), reports));
     findings.extend(rejected_settings(cluster, reports));
     findings.extend(unconfirmed_commits(survey, &known));
+    findings.extend(read_only_by_default(&known, cluster));
     findings
 }
 
@@ -86,19 +93,29 @@ pub fn wrong_parameters(
     selected: impl Fn(&str) -> bool,
 ) -> Option<HealthFinding> {
     let known = || reports.iter().filter_map(|(name, report)| Some((name.as_str(), &report.as_ref().ok()?.health)));
-    let mut all = known().flat_map(|(_, health)| health.rejected_parameters.iter().map(move |one| (health, one)));
-    let (health, (name, (value, file))) = all.find(|(_, (name, _))| selected(name))?;
+    let mut all =
+        known().flat_map(|(member, health)| health.rejected_parameters.iter().map(move |one| (member, health, one)));
+    let (member, health, (name, (value, file))) = all.find(|(.., (name, _))| selected(name))?;
     let members = known().filter(|(_, health)| health.rejected_parameters.contains_key(name));
     let members = all_of(&members.map(|(member, _)| member).collect::<Vec<_>>());
     let text = format!("PostgreSQL of {members} rejects {name} = '{value}', and would not start with it");
     let own = health.overrides.iter().find(|it| it.setting.strip_prefix("postgresql.parameters.") == Some(name));
     let is_agents = health.loaded_parameters.as_ref().is_none_or(|loaded| loaded.get(name) == Some(value));
     let next = match own.filter(|it| it.removal.is_none()) {
-        _ if !is_agents => format!("correct it in {file}"),
+        _ if !is_agents => removal_from_file(member, name, file),
         Some(own) => format!("correct it in {}, and run: pgherdctl reload {cluster}", own.origin),
         None => format!("correct it; if it was the last change: pgherdctl edit-config {cluster} --undo"),
     };
     Some(HealthFinding::new("settings", Severity::Critical, text).next(next))
+}
+
+/// The step that removes a parameter from a file of PostgreSQL on a member.
+pub(super) fn removal_from_file(member: &str, name: &str, file: &str) -> String {
+    // The name comes from another host, and becomes part of a command.
+    match name.chars().all(|it| it.is_ascii_alphanumeric() || "_.".contains(it)) {
+        true => format!("on {member}: sed -i 's/^\\s*{name}\\b/# &/I' {}   (removes {name} there)", shell_quote(file)),
+        false => format!("correct it in {file} on {member}"),
+    }
 }
 
 /// Reports the first error in a `pg_hba.conf`; `None` if none is known.
@@ -138,6 +155,49 @@ fn unconfirmed_commits(survey: &Survey, known: &Known<'_>) -> Option<HealthFindi
         );
         let next = format!("pgherdctl edit-config {} -p synchronous_commit=on", survey.cluster);
         HealthFinding::new("sync", Severity::Warning, text).next(next)
+    })
+}
+
+fn read_only_by_default(known: &Known<'_>, cluster: &str) -> Option<HealthFinding> {
+    const NAME: &str = "default_transaction_read_only";
+    let members = known.iter().filter(|(_, report)| report.health.settings.get(NAME).is_some_and(|it| it == "on"));
+    let members = Vec::from_iter(members.map(|(name, _)| name.as_str()));
+    (!members.is_empty()).then(|| {
+        let text = format!("by {NAME}, clients cannot write on {}, not even while it leads", all_of(&members));
+        HealthFinding::new("settings", Severity::Warning, text)
+            .next(format!("pgherdctl edit-config {cluster} -p {NAME}=off"))
+    })
+}
+
+/// Reports a member whose server works, and is not reached by another one; the leader first.
+pub fn unreached(cluster: &str, leader: Option<&MemberName>, reports: &ServerReports) -> Option<HealthFinding> {
+    let known = || reports.iter().filter_map(|(name, report)| Some((name, &report.as_ref().ok()?.health)));
+    let finding = |name: &MemberName| {
+        let failed = known().filter_map(|(from, health)| Some((from.as_str(), health.unreached.get(name.as_str())?)));
+        let (from, causes): (Vec<&str>, Vec<&String>) = failed.unzip();
+        let text = format!("PostgreSQL of {name} is not reached from {} ({})", all_of(&from), causes.first()?);
+        let is_outage = leader == Some(name) && from.len() + 1 == known().count();
+        let severity = if is_outage { Severity::Critical } else { Severity::Warning };
+        Some(HealthFinding::new("addresses", severity, text).next(reach_advice(cluster, name)))
+    };
+    known().filter_map(|(name, _)| finding(name)).max_by_key(|finding| finding.severity)
+}
+
+/// What helps if the server of a member is not reached.
+pub fn reach_advice(cluster: &str, member: &str) -> String {
+    format!(
+        "open the firewall of {member}, or correct postgresql.listen or connect_address in its file, and run: pgherdctl \
+         reload {cluster} {0} && pgherdctl restart {cluster} {0}",
+        shell_quote(member)
+    )
+}
+
+fn free_space(known: &Known<'_>) -> Option<HealthFinding> {
+    let (free, name) = known.iter().filter_map(|(name, report)| Some((report.health.free_bytes?, name))).min()?;
+    (free < LEAST_FREE_BYTES).then(|| {
+        let text = format!("only {} are free for the WAL of {name}; without space, PostgreSQL stops", bytes(free));
+        let finding = HealthFinding::new("disk", Severity::Warning, text).next(format!("free space on {name}"));
+        finding.value(free as f64).limit(LEAST_FREE_BYTES as f64)
     })
 }
 
@@ -410,7 +470,8 @@ mod tests {
             |kept_bytes| WalSlot { name: "s".to_owned(), kept_bytes, kept_seconds: Some(3_600), ..WalSlot::default() };
         let gigabytes = |count: u64| count << 30;
         type Change<'a> = &'a dyn Fn(&mut ServerReport);
-        let cases: [(Change<'_>, &str, Severity, &str); 13] = [
+        let cases: [(Change<'_>, &str, Severity, &str); 14] = [
+            (&|it| it.health.free_bytes = Some(60 << 20), "disk", Severity::Warning, "are free for the WAL of b"),
             (&|it| it.health.is_api_open_to_host = true, "access", Severity::Warning, "user of the host of b may"),
             (
                 &|it| it.health.trusting_rules = Some(vec!["local all all trust".to_owned()]),

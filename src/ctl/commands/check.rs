@@ -10,7 +10,7 @@ use crate::ctl::render::answers;
 use crate::ctl::{Context, CtlError, Exit, gather};
 
 /// The topics whose findings come from the members, not from the DCS.
-const OF_SERVERS: [&str; 2] = ["settings", consumers::TOPIC];
+const OF_SERVERS: [&str; 3] = ["settings", consumers::TOPIC, "addresses"];
 
 /// Arguments of `check`.
 #[derive(Clone, Debug, clap::Args)]
@@ -42,7 +42,7 @@ pub struct CheckArgs {
 }
 
 /// Values of `--only`.
-const TOPICS: [&str; 13] = [
+const TOPICS: [&str; 14] = [
     "leader",
     "members",
     "replication",
@@ -56,6 +56,7 @@ const TOPICS: [&str; 13] = [
     "dcs",
     OF_SERVERS[0],
     OF_SERVERS[1],
+    OF_SERVERS[2],
 ];
 
 /// Parses a size in bytes, with or without a unit.
@@ -140,7 +141,7 @@ async fn of_servers(
     let reports = gather::server_health::ask(context, &view).await?;
     let consumers = Consumers::of(&view, &reports).map(|consumers| consumers.finding(&view));
     let settings = servers::rejected_settings(cluster, &reports).or_else(|| servers::different_settings(&reports));
-    Ok(settings.into_iter().chain(consumers).collect())
+    Ok(settings.into_iter().chain(consumers).chain(servers::unreached(cluster, view.leader_name(), &reports)).collect())
 }
 
 #[cfg(test)]

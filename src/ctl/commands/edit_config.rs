@@ -11,7 +11,8 @@ use crate::ctl::gather::server_health;
 use crate::ctl::log::{CommandEvent, record};
 use crate::ctl::plan::commits::Intent;
 use crate::ctl::plan::configuration::{
-    archiving_elsewhere, effects, missing_setting, rejected_by_patroni, unusable_settings, with_setting,
+    archiving_elsewhere, effects, missing_setting, rejected_by_patroni, risks, unusable_settings, with_setting,
+    with_setting_in_any_case,
 };
 use crate::ctl::plan::overrides;
 use crate::ctl::render::{diff, yaml};
@@ -159,12 +160,14 @@ impl Editing<'_> {
         self.check_commits(change).await.map_err(|error| change.keep_edited(error))?;
         let lockout = lockout::warnings(context, name, view, change).await;
         let unusable = unusable_settings(&change.before, &change.after, limits);
-        let mut warnings = Vec::from_iter(unusable.iter().map(ToString::to_string).chain(lockout));
+        let warnings = Vec::from_iter(unusable.iter().map(ToString::to_string).chain(lockout));
+        // These may be intended, so they need no `--force`.
+        let mut risks = risks(&change.before, &change.after);
         if view.members.iter().any(|member| member.data.contains_key("backup")) {
-            warnings.extend(archiving_elsewhere(&change.before, &change.after));
+            risks.extend(archiving_elsewhere(&change.before, &change.after));
         }
-        warnings.iter().try_for_each(|warning| context.ui.warn(warning))?;
-        if !warnings.is_empty() && is_confirmed && !args.force && !args.dry_run {
+        warnings.iter().chain(&risks).try_for_each(|warning| context.ui.warn(warning))?;
+        if !warnings.is_empty() && context.extended.yes && !args.force {
             let error = CtlError::new("nothing was changed, because of the warnings");
             let error = error.next("correct the settings, or store them with --force");
             return Err(change.keep_edited(error));
@@ -193,7 +196,7 @@ impl Editing<'_> {
         }
         // Wrong settings of the REST client must not prevent a change.
         let reports = server_health::ask(self.context, self.view).await.unwrap_or_default();
-        let warnings = overrides::warnings(self.name, &changed, &reports);
+        let warnings = overrides::warnings(self.name, &changed, &change.after, &reports);
         warnings.iter().try_for_each(|warning| self.context.ui.warn(warning))?;
         for (member, why) in reports.iter().filter_map(|(member, report)| Some((member, report.as_ref().err()?))) {
             self.context.ui.message(&format!("It is not known whether {member} overrides the change: {why}"))?;
@@ -209,7 +212,7 @@ impl Editing<'_> {
             return Ok(());
         }
         let session = ClusterSession::new(context, name, context.default_group(args.group))?;
-        session.check_commits(view, &[Intent::Configure(&demand)], args.force || args.dry_run).await
+        session.check_commits(view, &[Intent::Configure(&demand)], args.force).await
     }
 
     /// Refuses what cannot be stored, not even with `--force`.
@@ -356,10 +359,15 @@ fn setting(
     let value = yaml_text::read(text)
         .or_else(|error| if is_parameter { Ok(text.into()) } else { Err(error) })
         .map_err(|error| CtlError::new(format!("the value in `{pair}` is not valid YAML")).because(error))?;
-    if let Some(warning) = missing_setting(&document, path.trim()).filter(|_| is_strict && value.is_null()) {
+    if !is_strict {
+        return Ok(with_setting(document, path.trim(), value));
+    }
+    let missing = missing_setting(&document, path.trim()).filter(|_| value.is_null());
+    let changed = with_setting_in_any_case(document.clone(), path.trim(), value);
+    if let Some(warning) = missing.filter(|_| changed == document) {
         context.ui.warn(&warning)?;
     }
-    Ok(with_setting(document, path.trim(), value))
+    Ok(changed)
 }
 
 async fn document_in(context: &Context<'_>, file: &str) -> Result<Map<String, Value>, CtlError> {

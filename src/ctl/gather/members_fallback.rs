@@ -4,7 +4,7 @@
 //! response is shown. A member that can still reach the DCS returns the whole cluster (`GET /cluster`). The others
 //! return at least their own status (`GET /patroni`), and members that do not answer are shown as such.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -140,9 +140,12 @@ fn targets(context: &Context<'_>, cache: &MemberCache, groups: Groups) -> Vec<Fa
         address: member.address,
     };
     let mut targets: Vec<FallbackTarget> = cache.load().into_iter().filter(is_wanted).map(cached).collect();
-    if targets.is_empty() {
-        targets = on_etcd_hosts(context, default_group).unwrap_or_default();
-    }
+    let mut hosts = on_etcd_hosts(context, default_group).unwrap_or_default();
+    // Another host that the cache lacks may be a witness.
+    let own = context.settings.document.get("name").and_then(Value::as_str);
+    let is_new = |host: &FallbackTarget| targets.iter().all(|it| it.api_url != host.api_url && it.name != host.name);
+    hosts.retain(|host| targets.is_empty() || (host.name.as_deref() == own && is_new(host)));
+    targets.extend(hosts);
     for url in &context.extended.member_urls {
         let api_url = complete_url(url);
         if targets.iter().all(|target| target.api_url != api_url) {
@@ -156,10 +159,11 @@ fn targets(context: &Context<'_>, cache: &MemberCache, groups: Groups) -> Vec<Fa
 fn on_etcd_hosts(context: &Context<'_>, group: i64) -> Option<Vec<FallbackTarget>> {
     let etcd = OwnEtcd::open(&context.settings.dcs).ok()??;
     let (_, port) = split_host_port(context.settings.document.get("restapi")?.get("connect_address")?.as_str()?, 8008)?;
-    let hosts: BTreeSet<String> = etcd.list.hosts.values().filter_map(|url| Some(parse_conn_url(url)?.0)).collect();
-    let target = |host: String| {
+    let hosts: BTreeMap<String, &String> =
+        etcd.list.hosts.iter().filter_map(|(name, url)| Some((parse_conn_url(url)?.0, name))).collect();
+    let target = |(host, name): (String, &String)| {
         let api_url = format!("https://{}/patroni", join_host_port(&host, port));
-        FallbackTarget { name: None, group, api_url, address: None }
+        FallbackTarget { name: Some(name.clone()), group, api_url, address: None }
     };
     Some(hosts.into_iter().map(target).collect())
 }

@@ -1,7 +1,7 @@
 //! Asks the etcd servers that the hosts of the cluster run. That needs no majority of them.
 
 use crate::cluster::etcd_state::EtcdState;
-use crate::ctl::view::MembersView;
+use crate::ctl::view::{KnownFrom, MembersView};
 use crate::ctl::{Context, CtlError};
 use crate::etcd::OwnEtcd;
 
@@ -19,6 +19,11 @@ pub(crate) async fn beside(
     let (views, etcd) = tokio::join!(Box::pin(views), read(context));
     let mut views = views?;
     for view in &mut views {
+        // `leave` or `forget` on another host has not reached the cache of this one.
+        let may_return = |name: &str| etcd.as_ref().is_none_or(|etcd| etcd.hosts.iter().any(|host| host.name == name));
+        for part in &mut view.parts {
+            part.missing.retain(|it| it.known_from != KnownFrom::EarlierList || may_return(&it.name));
+        }
         // The answer of the DCS proves a majority.
         let has_answered = view.source.is_dcs();
         view.etcd = etcd.clone().map(|etcd| EtcdState { has_majority: etcd.has_majority || has_answered, ..etcd });

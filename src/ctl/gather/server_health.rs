@@ -31,12 +31,15 @@ pub(crate) async fn ask(context: &Context<'_>, view: &ClusterView) -> Result<Ser
 
 /// Like [`ask`], but there are no responses unless the leader says at once that it has logical slots.
 pub(crate) async fn ask_for_consumers(context: &Context<'_>, view: &ClusterView) -> Result<ServerReports, CtlError> {
-    let Some(leader) = view.leader_member().filter(|leader| leader.runs_pgherd()) else {
-        return Ok(ServerReports::new());
-    };
-    let report = ask_member(context, &context.api(LEADER_TIMEOUT)?, leader).await;
-    let has_slots = report.is_ok_and(|report| report.health.logical_slots.is_some_and(|slots| !slots.is_empty()));
+    let slots = ask_leader(context, view).await?.and_then(|report| report.health.logical_slots);
+    let has_slots = slots.is_some_and(|slots| !slots.is_empty());
     if has_slots { ask(context, view).await } else { Ok(ServerReports::new()) }
+}
+
+/// The report of the leader; `None` unless it gives one at once.
+pub(crate) async fn ask_leader(context: &Context<'_>, view: &ClusterView) -> Result<Option<ServerReport>, CtlError> {
+    let Some(leader) = view.leader_member().filter(|leader| leader.runs_pgherd()) else { return Ok(None) };
+    Ok(ask_member(context, &context.api(LEADER_TIMEOUT)?, leader).await.ok())
 }
 
 async fn ask_member(context: &Context<'_>, client: &Client, member: &Member) -> Result<ServerReport, String> {

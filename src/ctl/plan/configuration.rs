@@ -5,8 +5,8 @@ use serde_json::{Map, Value};
 use crate::cluster::config_change;
 use crate::cluster::tags::{as_boolish, is_truthy};
 use crate::config::difflib::close_match;
-use crate::config::parameters::{self, MAJOR_VERSIONS, ParameterCheck, ParameterEffect};
-use crate::config::{Dynamic, Finding, PostgresConfig, TimingLimits, ignored, places};
+use crate::config::parameters::{self, ParameterEffect, skips_standbys};
+use crate::config::{Dynamic, Finding, PostgresConfig, TimingLimits, access_rules, ignored, places};
 
 /// Prefix of PostgreSQL parameters, whose names may contain dots.
 const PARAMETERS_PREFIX: &str = "postgresql.parameters.";
@@ -15,6 +15,15 @@ const PARAMETERS_PREFIX: &str = "postgresql.parameters.";
 /// are empty after that.
 pub(crate) fn with_setting(document: Map<String, Value>, path: &str, value: Value) -> Map<String, Value> {
     set(document, &path_names(path), value)
+}
+
+/// The same, but a parameter keeps the spelling that it has, and loses any other: PostgreSQL ignores the case of names.
+pub(crate) fn with_setting_in_any_case(document: Map<String, Value>, path: &str, value: Value) -> Map<String, Value> {
+    let stored = document.get("postgresql").and_then(|section| section.get("parameters")?.as_object());
+    let paths = stored.into_iter().flat_map(Map::keys).map(|name| format!("{PARAMETERS_PREFIX}{name}"));
+    let mut same = Vec::from_iter(paths.filter(|stored| stored.eq_ignore_ascii_case(path)));
+    let kept = same.pop().unwrap_or_else(|| path.to_owned());
+    with_setting(same.iter().fold(document, |document, other| with_setting(document, other, Value::Null)), &kept, value)
 }
 
 /// The names of the sections on the path, and of the setting.
@@ -48,9 +57,6 @@ fn set(mut document: Map<String, Value>, path: &[&str], value: Value) -> Map<Str
     document
 }
 
-/// Some parameters exist only since a minor version. This one is newer than all of them.
-const NEWEST_MINOR: u32 = 98;
-
 /// How a finding begins if Patroni rejects the whole configuration because of it.
 const REJECTED: &str = "Exception when setting dynamic_configuration: ";
 
@@ -74,15 +80,19 @@ pub(crate) fn unusable_settings(before: &Value, after: &Value, limits: TimingLim
     let parameters = Vec::from_iter(changed.filter_map(|(name, value)| {
         let is_managed = is_synchronous && name.eq_ignore_ascii_case("synchronous_standby_names") && !value.is_null();
         let managed = || format!("`{PARAMETERS_PREFIX}{name}` has no effect, because `synchronous_mode` sets it");
-        let problem = is_managed.then(managed).or_else(|| unusable_parameter(&name, &value))?;
+        let problem =
+            is_managed.then(managed).or_else(|| places::problem_in_shared(&name, &value).filter(|_| !value.is_null()));
+        let problem = problem.or_else(|| parameters::problem(&name, &value))?;
         Some(Finding::warning(format!("{PARAMETERS_PREFIX}{name}"), problem))
     }));
     let found = |document: &Value| {
+        let rules = &document["postgresql"]["pg_hba"];
+        let has_rules = rules.is_string() || rules.as_array().is_some_and(|lines| lines.iter().all(Value::is_string));
         let document = document.as_object().cloned().unwrap_or_default();
         // Rules that let everybody in are a danger, but they work. Which files a member has is not known here.
         let is_about_value = |finding: &Finding| match finding.path.strip_prefix(PARAMETERS_PREFIX) {
             Some(name) => parameters::is_controlled(name) && parameters.iter().all(|it| it.path != finding.path),
-            None => finding.path != "postgresql.pg_hba",
+            None => finding.path != "postgresql.pg_hba" || !has_rules,
         };
         let of_server = PostgresConfig::check_shared(&document).into_iter().filter(is_about_value);
         let values = Dynamic { limits, ..Dynamic::default() }.after(&document).1;
@@ -148,6 +158,31 @@ pub(crate) fn archiving_elsewhere(before: &Value, after: &Value) -> Vec<String> 
     changed_parameters(before, after).filter(ends_archiving).map(|(name, _)| format!("`{name}` {effect}")).collect()
 }
 
+/// Warnings about parameters that undo what the cluster promises, and about rules in the wrong order.
+pub(crate) fn risks(before: &Value, after: &Value) -> Vec<String> {
+    let is_synchronous = after.as_object().is_some_and(|document| Dynamic::from_document(document).0.is_synchronous());
+    let needs_tls = after.pointer("/postgresql/pg_hba").is_some_and(|rules| rules.to_string().contains("hostssl"));
+    let risk = |(name, value): (String, Value)| {
+        let effect = match (name.to_lowercase().as_str(), as_boolish(&value)) {
+            ("synchronous_commit", _) if is_synchronous && skips_standbys(&value) => {
+                "a failover loses acknowledged rows"
+            }
+            ("default_transaction_read_only", Some(true)) => "clients that look for a writable server find none",
+            ("ssl", Some(false)) if needs_tls => "the rules with `hostssl` let nobody in, not even agents and standbys",
+            _ => return None,
+        };
+        Some(format!("with this value of `{name}`, {effect}"))
+    };
+    let shadowed = |document: &Value| {
+        let rules = document["postgresql"]["pg_hba"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let found = access_rules::shadowed(&Vec::from_iter(rules));
+        Vec::from_iter(found.iter().map(|(rule, by)| format!("the rule `{rule}` never applies; put it before `{by}`")))
+    };
+    let old = shadowed(before);
+    let rules = shadowed(after).into_iter().filter(|text| !old.contains(text));
+    changed_parameters(before, after).filter_map(risk).chain(rules).collect()
+}
+
 fn changed_parameters(before: &Value, after: &Value) -> impl Iterator<Item = (String, Value)> + use<> {
     let old = postgres_parameters(before);
     postgres_parameters(after).into_iter().filter(move |(name, value)| old.get(name) != Some(value))
@@ -166,40 +201,6 @@ fn without_parameters(document: &Value) -> Map<String, Value> {
         section.shift_remove("parameters");
     }
     document
-}
-
-/// The problem with a PostgreSQL parameter; `None` if any supported version accepts it, because the version of the
-/// members is not known here.
-fn unusable_parameter(name: &str, value: &Value) -> Option<String> {
-    let text = match value {
-        Value::Null => return None,
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    };
-    if let Some(problem) = places::problem_in_shared(name, value) {
-        return Some(problem);
-    }
-    let results = MAJOR_VERSIONS.rev().map(|major| parameters::check(name, &text, major * 10_000 + NEWEST_MINOR));
-    let mut warning = None;
-    for result in results {
-        match result {
-            ParameterCheck::Accepted => return None,
-            ParameterCheck::Adjusted { warning: text, .. } | ParameterCheck::Removed { warning: text } => {
-                warning.get_or_insert(text);
-            }
-            ParameterCheck::Unknown if parameters::is_recovery_parameter(name) => return None,
-            ParameterCheck::Unknown => {}
-        }
-    }
-    let newest = MAJOR_VERSIONS.end() * 10_000 + NEWEST_MINOR;
-    let unknown = || {
-        let names: Vec<String> = parameters::known(newest).map(str::to_owned).collect();
-        let meant = close_match(name, &names).map(|like| format!("; did you mean `{like}`?")).unwrap_or_default();
-        format!("`postgresql.parameters.{name}` is not a known parameter, so it has no effect{meant}")
-    };
-    let has_unit = text.starts_with(|c: char| c.is_ascii_digit()) && text.ends_with(|c: char| c.is_ascii_alphabetic());
-    let units = if has_unit { "; PostgreSQL's units are B, kB, MB, GB, TB and us, ms, s, min, h, d" } else { "" };
-    Some(warning.map_or_else(unknown, |warning| warning + units))
 }
 
 /// The warning for a setting that is to be removed and does not exist, with a similar one if there is one. `None` if
@@ -264,6 +265,8 @@ mod tests {
             ("backup.retention.ful", json!(2), "did you mean `backup.retention.full`?"),
             ("backup.stale_after", json!("soon"), "is not an integer"),
             ("slots.a.type", json!("logcal"), "has no effect"),
+            ("postgresql.pg_hba.4", json!("host all all all md5"), "is not a list"),
+            ("postgresql.pg_ident.0", json!("a b c"), "is not a list"),
             ("poolers", json!("a:1"), "is not a list"),
             ("standby_cluster.primary_slot_name", json!("x"), "has no effect without"),
             ("postgresql.use_pg_rewind", json!("maybe"), "is not a boolean"),
@@ -367,5 +370,34 @@ mod tests {
         let warning = missing_setting(&document, "postgresql.parameters.work_men").unwrap();
         assert!(warning.ends_with("did you mean `postgresql.parameters.work_mem`?"), "{warning}");
         assert!(missing_setting(&document, "zz.y").unwrap().ends_with("cannot be removed"));
+    }
+
+    #[test]
+    fn a_parameter_is_stored_in_one_spelling() {
+        let with = |parameters: Value| map(json!({"postgresql": {"parameters": parameters}}));
+        for (stored, value, expected) in [
+            (json!({"a": 1}), json!("x"), json!({"a": 1, "timezone": "x"})),
+            (json!({"TimeZone": 1}), json!("x"), json!({"TimeZone": "x"})),
+            (json!({"timezone": 1, "TimeZone": 2}), json!("x"), json!({"TimeZone": "x"})),
+            (json!({"a": 1, "TIMEZONE": 1, "TimeZone": 2}), Value::Null, json!({"a": 1})),
+        ] {
+            assert_eq!(with_setting_in_any_case(with(stored), "postgresql.parameters.timezone", value), with(expected));
+        }
+    }
+
+    #[test]
+    fn parameters_that_undo_a_promise_are_found() {
+        for (name, risky, safe) in [
+            ("synchronous_commit", json!(false), json!("remote_write")),
+            ("Synchronous_Commit", json!("local"), json!(true)),
+            ("default_transaction_read_only", json!("on"), json!("off")),
+            ("ssl", json!("off"), json!("on")),
+        ] {
+            let count = |value: Value| {
+                let postgresql = json!({"parameters": {name: value}, "pg_hba": ["hostssl all all all md5"]});
+                risks(&json!({}), &json!({"synchronous_mode": "quorum", "postgresql": postgresql})).len()
+            };
+            assert_eq!([count(risky), count(safe)], [1, 0], "{name}");
+        }
     }
 }

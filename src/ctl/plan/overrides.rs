@@ -26,8 +26,10 @@ pub(crate) fn overridable(before: &Value, after: &Value) -> Vec<String> {
     paths
 }
 
-/// A sentence for each override of a `changed` setting, with its members and the way to remove it.
-pub(crate) fn warnings(cluster: &str, changed: &[String], reports: &ServerReports) -> Vec<String> {
+/// A sentence for each override of a `changed` setting, with its members and the way to remove it. There is no such
+/// advice for a setting that `after` lacks: nothing would take the place of the member's own value.
+pub(crate) fn warnings(cluster: &str, changed: &[String], after: &Value, reports: &ServerReports) -> Vec<String> {
+    let present = overridable(&Value::Null, after);
     let mut found: Vec<(&SettingOverride, Vec<MemberName>)> = Vec::new();
     for (member, report) in reports {
         let overrides = report.iter().flat_map(|report| &report.health.overrides);
@@ -40,6 +42,7 @@ pub(crate) fn warnings(cluster: &str, changed: &[String], reports: &ServerReport
     }
     let sentence = |(one, members): (&SettingOverride, Vec<MemberName>)| {
         let way = match one.removal.as_ref().map(|statement| (statement, shell_quote(statement))) {
+            _ if !present.contains(&one.setting) => "that value stays in force".to_owned(),
             // Each member has its own `postgresql.auto.conf`.
             Some((statement, word)) if statement.starts_with("ALTER SYSTEM") => {
                 let reset = format!("-- -c {word} -c 'SELECT pg_reload_conf()'");
@@ -75,5 +78,16 @@ mod tests {
         ] {
             assert_eq!(overridable(&before, &after).join(" ").replace("postgresql.", ""), expected);
         }
+    }
+
+    #[test]
+    fn nobody_is_told_to_delete_the_only_value() {
+        let (changed, origin) = (["postgresql.parameters.ssl".to_owned()], "demo.yml".to_owned());
+        let overrides = vec![SettingOverride { setting: changed[0].clone(), origin, removal: None }];
+        let health = crate::api::server_health::ServerHealth { overrides, ..Default::default() };
+        let reports =
+            ServerReports::from([("a".into(), Ok(crate::ctl::view::ServerReport { health, ahead_ms: (0, 0) }))]);
+        let advises = |after: Value| warnings("demo", &changed, &after, &reports)[0].contains("delete it there");
+        assert!(advises(json!({"postgresql": {"parameters": {"SSL": true}}})) && !advises(json!({})));
     }
 }

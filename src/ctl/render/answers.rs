@@ -150,7 +150,8 @@ pub fn diagnosis(diagnosis: &Diagnosis, format: Format, style: TermStyle) -> Str
     let count = |severity| bad.iter().filter(|finding| finding.severity == severity).count();
     let (critical, warnings) = (count(Severity::Critical), count(Severity::Warning));
     let head = match (critical, warnings) {
-        (0, 0) => format!("Cluster {} is set up well.", diagnosis.cluster),
+        (0, 0) if bad.is_empty() => format!("Cluster {} is set up well.", diagnosis.cluster),
+        (0, 0) => format!("Cluster {}: no problem found, {} unknown.", diagnosis.cluster, bad.len()),
         _ => format!("Cluster {}: {critical} critical, {}.", diagnosis.cluster, counted(warnings, "warning")),
     };
     let mut lines = vec![pgherdctl::styled(&head, shade(diagnosis.severity), style)];
@@ -476,6 +477,7 @@ mod tests {
             diagnosis(&document, Format::Pretty, TermStyle::default()).lines().next().unwrap().to_owned()
         };
         assert_eq!(head(&[Severity::Ok]), "Cluster demo is set up well.");
+        assert_eq!(head(&[Severity::Ok, Severity::Unknown]), "Cluster demo: no problem found, 1 unknown.");
         assert_eq!(head(&[Severity::Warning]), "Cluster demo: 0 critical, 1 warning.");
         assert_eq!(head(&[Severity::Critical, Severity::Unknown]), "Cluster demo: 1 critical, 0 warnings.");
     }

@@ -16,7 +16,7 @@ use crate::io::spawn;
 use crate::postgres::conf::postgresql;
 use crate::postgres::server_log::LogFiles;
 
-use super::{ServerInner, blocking, disk_space, file_check};
+use super::{Server, ServerInner, blocking, disk_space, file_check};
 
 /// The restart of the server or a failover comes first.
 const DELAY: Duration = Duration::from_secs(1);
@@ -56,7 +56,9 @@ pub(super) fn find(inner: &Arc<ServerInner>) {
         if let Ok(Some(reason)) = timeout(LIMIT, reason(&inner)).await {
             tracing::warn!("PostgreSQL ended or did not start: {reason}");
             let (config, message) = (inner.installation.config(), reason.clone());
-            let setting = timeout(LIMIT, blocking(move || Ok(faulty_setting(&config, &message)))).await;
+            let setting =
+                timeout(LIMIT, blocking(move || Ok(faulty_setting(&config, &message).map(|(setting, _)| setting))))
+                    .await;
             let mut known = inner.known.lock();
             (known.failure, known.faulty_setting) = (Some(reason), setting.ok().and_then(Result::ok).flatten());
             drop(known);
@@ -76,17 +78,27 @@ async fn reason(inner: &Arc<ServerInner>) -> Option<String> {
     file_check::present_obstacle(inner, &CancellationToken::new()).await
 }
 
-/// The setting that the message is about, looked for in the order of priority. Blocks.
-fn faulty_setting(config: &PostgresConfig, message: &str) -> Option<FaultySetting> {
+impl Server {
+    /// The setting with whose library or certificate the next start would fail, and its value. A running server does
+    /// not report those. `None`: there is none, or the version is older than 15.
+    pub async fn setting_against_start(&self) -> Option<(FaultySetting, String)> {
+        let message = file_check::present_early_failure(&self.inner).await?;
+        let config = self.inner.installation.config();
+        blocking(move || Ok(faulty_setting(&config, &message))).await.ok()?
+    }
+}
+
+/// The setting that the message is about and its value, looked for in the order of priority. Blocks.
+fn faulty_setting(config: &PostgresConfig, message: &str) -> Option<(FaultySetting, String)> {
     let in_file = |path: PathBuf| {
         let text = String::from_utf8_lossy(&std::fs::read(&path).ok()?).into_owned();
         let mut settings = text.lines().map(postgresql::setting);
-        let (name, _) = settings.rfind(|(name, value)| !name.is_empty() && is_named(message, name, value))?;
-        Some(FaultySetting { name, file: Some(path.display().to_string()) })
+        let (name, value) = settings.rfind(|(name, value)| !name.is_empty() && is_named(message, name, value))?;
+        Some((FaultySetting { name, file: Some(path.display().to_string()) }, value))
     };
     let of_agent = || {
-        let (name, _) = config.parameters.iter().find(|(name, value)| is_named(message, name, value))?;
-        Some(FaultySetting { name: name.clone(), file: None })
+        let (name, value) = config.parameters.iter().find(|(name, value)| is_named(message, name, value))?;
+        Some((FaultySetting { name: name.clone(), file: None }, value.clone()))
     };
     let base = config.custom_conf.clone().unwrap_or_else(|| base_file_name(&config.config_base_name));
     in_file(Path::new(&config.data_dir).join("postgresql.auto.conf"))

@@ -1,5 +1,5 @@
 //! Checks before a restart whether the server could start again: whether it can read its configuration files, load its
-//! libraries and certificates, and get its shared memory. A running server ignores an error in its files.
+//! libraries and certificates, use its directories, and get its shared memory. A running server ignores such errors.
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::PostgresConfig;
 use crate::postgres::conf::parameters;
-use crate::postgres::{PgError, version};
+use crate::postgres::{PgError, data_dir, version};
 
 use super::files::SignalFile;
 use super::{ServerInner, blocking, settings};
@@ -57,7 +57,9 @@ async fn read_files(inner: &Arc<ServerInner>, cancel: &CancellationToken) -> Res
     let _rewriting = inner.rewriting.lock().await;
     let files = settings::files(inner, BTreeMap::new(), SignalFile::Keep).await?;
     let (config, wanted) = (Arc::clone(&files.config), files.parameters.clone());
+    let pgpass = inner.installation.pgpass();
     let written = blocking(move || {
+        data_dir::prepare_directories(&files.config, &pgpass)?;
         files.keep_base()?;
         Ok(temporary(&files.movable_text()))
     });
@@ -85,6 +87,12 @@ pub(super) async fn present_obstacle(inner: &ServerInner, cancel: &CancellationT
     let config_file = inner.installation.config_file();
     let wanted = settings::wanted_parameters(inner).await.ok()?;
     obstacle(inner, &config_file, &wanted, cancel).await
+}
+
+/// The same without the check of the memory, which a server under load must not compete with.
+pub(super) async fn present_early_failure(inner: &ServerInner) -> Option<String> {
+    let wanted = settings::wanted_parameters(inner).await.ok()?;
+    early_failure(inner, &inner.installation.config_file(), &wanted, &CancellationToken::new()).await
 }
 
 async fn obstacle(

@@ -15,10 +15,14 @@ use super::ServerInner;
 /// Time between two checks. Each one costs the server one process for some milliseconds.
 const PERIOD: Duration = Duration::from_secs(30);
 
+/// The same while the server refuses, so that an operator soon sees the effect of a repair.
+const PERIOD_AFTER_REFUSAL: Duration = Duration::from_secs(5);
+
 /// Checks until the task is dropped. Notifies the agent when the result changes.
 pub(super) async fn watch(inner: Arc<ServerInner>) {
     loop {
-        tokio::time::sleep(PERIOD).await;
+        let is_refused = matches!(inner.known.lock().new_connection_failure, Some(ConnectionFailure::Refused(_)));
+        tokio::time::sleep(if is_refused { PERIOD_AFTER_REFUSAL } else { PERIOD }).await;
         let checked = check(&inner).await;
         let failure = checked.clone().and_then(Result::err);
         let before = std::mem::replace(&mut inner.known.lock().new_connection_failure, failure);

@@ -34,7 +34,7 @@ const WRITE_20_MB: &str = "sql 'CREATE TABLE big AS SELECT generate_series(1, 30
 const UNDO: &str = "pgherdctl edit-config demo --undo";
 
 #[rustfmt::skip]
-const EMERGENCIES: [(&str, &[Act]); 23] = [
+const EMERGENCIES: &[(&str, &[Act])] = &[
     ("an agent is stopped", &[On(1, STOP_AGENT), Follow("explain", "host2 is missing", START_AGENT)]),
     ("an etcd server is stopped", &[On(1, STOP_ETCD), Follow("explain", "etcd server of host2", START_ETCD)]),
     ("two etcd servers are stopped", &[
@@ -45,7 +45,8 @@ const EMERGENCIES: [(&str, &[Act]); 23] = [
     ]),
     ("a host is gone with its etcd server", &[Off(&[1]), Follow("explain", "host2 is missing", "pgherdctl forget"), Replace(1)]),
     ("the leader and the majority of etcd are gone", &[
-        Off(&[0, 1]), Follow("explain", "etcd has no majority", "pgherdctl dcs recover"),
+        Off(&[0, 1]), On(2, "rm -r ~/.cache/pgherd; until pgherdctl list | grep 'host1.*no answer'; do sleep 1; done"),
+        Follow("explain", "etcd has no majority", "pgherdctl dcs recover"),
         Follow("explain", "has no leader", "pgherdctl failover"), Boot(&[0, 1]),
     ]),
     ("maintenance mode was forgotten", &[On(0, "pgherdctl pause --wait"), Follow("doctor", "maintenance mode", "pgherdctl resume")]),
@@ -56,8 +57,8 @@ const EMERGENCIES: [(&str, &[Act]); 23] = [
         On(0, "pgherdctl edit-config -y -p max_connections=120"), Follow("doctor", "wait for a restart", "pgherdctl roll"),
     ]),
     ("a library of the cluster's settings is missing", &[
-        On(0, "pgherdctl edit-config --force -p shared_preload_libraries=typo"), On(1, RESTART_AGENT),
-        Follow("explain", "\"typo\"", "pgherdctl edit-config"),
+        On(0, "pgherdctl edit-config --force -p shared_preload_libraries=typo && exit 1 || [ $? = 9 ]"),
+        On(1, RESTART_AGENT), Follow("explain", "\"typo\"", "pgherdctl edit-config"),
     ]),
     ("a library of ALTER SYSTEM is missing", &[
         On(1, "sql 'ALTER SYSTEM SET shared_preload_libraries = typo'"), On(1, RESTART_AGENT), Follow("explain", "\"typo\"", "sed "),
@@ -67,6 +68,9 @@ const EMERGENCIES: [(&str, &[Act]); 23] = [
     ]),
     ("PostgreSQL rejects a value", &[
         On(0, "pgherdctl edit-config -y -p timezone=Mars && exit 1 || [ $? = 9 ]"), Follow("doctor", "rejects timezone", UNDO),
+    ]),
+    ("a certificate is missing", &[
+        On(1, "sql \"ALTER SYSTEM SET ssl_crl_file = 'gone.pem'\""), Follow("doctor", "rejects ssl_crl_file", "sed "),
     ]),
     ("an access rule is wrong", &[
         On(0, "pgherdctl edit-config --force -s 'postgresql.pg_hba=[local all postgres peer, typo]' && exit 1 || [ $? = 9 ]"),
@@ -102,9 +106,19 @@ const EMERGENCIES: [(&str, &[Act]); 23] = [
         Follow("explain", "no member can take over", "pgherdctl failover"), Boot(&[0]),
         On(2, "pgherdctl edit-config -y -s synchronous_mode=quorum"),
     ]),
+    ("the leader is lost after it has led alone", &[
+        On(1, STOP_AGENT), On(2, STOP_AGENT),
+        On(0, "while curl -sk https://127.0.0.1:8008/failsafe | grep 'host[23]'; do sleep 1; done"),
+        Off(&[0]), On(1, START_AGENT), On(2, START_AGENT), Follow("explain", "has no leader", "pgherdctl pause"), Boot(&[0]),
+    ]),
     ("commits wait for no standby", &[
-        On(0, "pgherdctl edit-config -y -p synchronous_commit=off"), Follow("doctor", "wait for no standby", "pgherdctl edit-config"),
+        On(0, "pgherdctl edit-config -y -p synchronous_commit=off; pgherdctl forecast | grep synchronous_commit"),
+        Follow("doctor", "wait for no standby", "pgherdctl edit-config"),
         On(1, "sql 'SHOW synchronous_commit' | grep -x on"),
+    ]),
+    ("all transactions are read-only", &[
+        On(0, "pgherdctl edit-config -y -p default_transaction_read_only=on"),
+        Follow("doctor", "clients cannot write", "pgherdctl edit-config"), On(0, "sql 'INSERT INTO kept VALUES (0)'"),
     ]),
     ("ALTER SYSTEM overrides a change", &[
         On(1, "sql 'ALTER SYSTEM SET work_mem = 99'; sql 'SELECT pg_reload_conf()'"),

@@ -88,7 +88,8 @@ impl Machines {
             assert!(output.status.success(), "no disk for {}: {}", name(*host), text(&output));
         }
         self.boot(hosts);
-        let debians = "pg_createcluster --start $(ls /usr/lib/postgresql | sort -n | tail -1) main -- --no-sync";
+        let debians =
+            "(umask 022; pg_createcluster --start $(ls /usr/lib/postgresql | sort -n | tail -1) main -- --no-sync)";
         hosts.iter().for_each(|host| drop(self.succeeds(*host, &format!("{debians}; dpkg -i /mnt/shared/*.deb"))));
     }
 
@@ -114,11 +115,11 @@ impl Machines {
         }
     }
 
-    /// Runs a line of bash as root on a host.
+    /// Runs a line of bash as root on a host, with the umask of a hardened system.
     pub fn run(&self, host: usize, line: &str) -> Output {
         // At a shutdown, systemd suspends all processes for a moment, and nsenter as their parent would stay so.
         let enter = r#"exec timeout 300 nsenter --target "$(pgrep -P "$(cat "$DIR/pid")" -x systemd)" --all --no-fork \
-            sh -c 'env -i HOME=/root PATH=/usr/sbin:/usr/bin LANG=C.UTF-8 bash -ec "$0" 2>&1; exit $?' "$LINE""#;
+            sh -c 'umask 077; env -i HOME=/root PATH=/usr/sbin:/usr/bin LANG=C.UTF-8 bash -ec "$0" 2>&1; exit $?' "$LINE""#;
         self.script(host, enter).env("LINE", line).output().unwrap()
     }
 

@@ -6,6 +6,7 @@ use crate::cluster::faulty_setting::{FaultySetting, is_named};
 use crate::cluster::tags::is_truthy;
 use crate::config::backup::shell_quote;
 use crate::config::merge::text;
+use crate::ctl::answers::servers::removal_from_file;
 use crate::ctl::view::{Row, bytes};
 
 use super::Facts;
@@ -95,12 +96,8 @@ impl Facts<'_> {
         }
         let parameters = shared.and_then(|section| section.get("parameters")?.as_object());
         let of_cluster = parameters.into_iter().flatten().find(|(key, value)| is_named(failure, key, &text(value)));
-        // The name comes from the DCS, and becomes part of a command.
-        let is_plain = |name: &str| name.chars().all(|it| it.is_ascii_alphanumeric() || "_.".contains(it));
-        match (row.report.faulty_setting.as_ref().filter(|it| is_plain(&it.name)), of_cluster) {
-            (Some(FaultySetting { name: key, file: Some(file) }), _) => {
-                Some(format!("on {name}: sed -i 's/^\\s*{key}\\b/# &/I' {}   (removes {key} there)", shell_quote(file)))
-            }
+        match (&row.report.faulty_setting, of_cluster) {
+            (Some(FaultySetting { name: key, file: Some(file) }), _) => Some(removal_from_file(name, key, file)),
             (_, Some((key, _))) => Some(format!(
                 "pgherdctl edit-config {cluster} -p {}   (removes it; or give it a correct value)",
                 shell_quote(&format!("{key}=null"))

@@ -1,0 +1,40 @@
+//! Checks a parameter before any server has seen it.
+
+use serde_json::Value;
+
+use super::{MAJOR_VERSIONS, ParameterCheck, check, is_recovery_parameter, known};
+use crate::config::difflib::close_match;
+
+/// Some parameters exist only since a minor version. This one is newer than all of them.
+const NEWEST_MINOR: u32 = 98;
+
+/// The problem with a PostgreSQL parameter; `None` if any supported version accepts it, because the version of the
+/// members is not known here.
+pub fn problem(name: &str, value: &Value) -> Option<String> {
+    let text = match value {
+        Value::Null => return None,
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    };
+    let results = MAJOR_VERSIONS.rev().map(|major| check(name, &text, major * 10_000 + NEWEST_MINOR));
+    let mut warning = None;
+    for result in results {
+        match result {
+            ParameterCheck::Accepted => return None,
+            ParameterCheck::Adjusted { warning: text, .. } | ParameterCheck::Removed { warning: text } => {
+                warning.get_or_insert(text);
+            }
+            ParameterCheck::Unknown if is_recovery_parameter(name) => return None,
+            ParameterCheck::Unknown => {}
+        }
+    }
+    let newest = MAJOR_VERSIONS.end() * 10_000 + NEWEST_MINOR;
+    let unknown = || {
+        let names: Vec<String> = known(newest).map(str::to_owned).collect();
+        let meant = close_match(name, &names).map(|like| format!("; did you mean `{like}`?")).unwrap_or_default();
+        format!("`postgresql.parameters.{name}` is not a known parameter, so it has no effect{meant}")
+    };
+    let has_unit = text.starts_with(|c: char| c.is_ascii_digit()) && text.ends_with(|c: char| c.is_ascii_alphabetic());
+    let units = if has_unit { "; PostgreSQL's units are B, kB, MB, GB, TB and us, ms, s, min, h, d" } else { "" };
+    Some(warning.map_or_else(unknown, |warning| warning + units))
+}
