@@ -248,11 +248,14 @@ impl Hosts {
     }
 
     fn etcd_statuses(&self) -> Option<Vec<Value>> {
+        serde_json::from_slice(&self.etcdctl(&["endpoint", "status", "-w", "json"])).ok()
+    }
+
+    fn etcdctl(&self, args: &[&str]) -> Vec<u8> {
         let endpoints: Vec<String> = self.hosts.iter().map(|host| format!("{}:2379", host.address)).collect();
         let mut command = Command::new("/usr/bin/etcdctl");
-        command.env("ETCDCTL_API", "3").args(["--command-timeout=2s", "endpoint", "status", "-w", "json"]);
-        let output = command.arg(format!("--endpoints={}", endpoints.join(","))).stdin(Stdio::null()).output().unwrap();
-        serde_json::from_slice(&output.stdout).ok()
+        command.env("ETCDCTL_API", "3").arg("--command-timeout=2s").args(args);
+        command.arg(format!("--endpoints={}", endpoints.join(","))).stdin(Stdio::null()).output().unwrap().stdout
     }
 
     /// Sends a request to a member's REST API.
@@ -330,10 +333,10 @@ impl Hosts {
         (mode == Mode::Off || !self.synchronous(leader).await.is_empty()) && self.is_etcd_whole()
     }
 
-    /// Whether the leader has read the DCS after this time, in seconds since the epoch.
-    pub async fn has_leader_read_dcs_after(&self, second: i64) -> bool {
-        let statuses = self.statuses().await;
-        leader_of(&statuses).is_some_and(|leader| statuses[leader]["dcs_last_seen"].as_i64() > Some(second))
+    /// The key `status`, which the leader changes with each renewal of its key while clients write.
+    pub fn status_key(&self) -> Option<Vec<u8>> {
+        let output = self.etcdctl(&["get", &format!("/service/{SCOPE}/status")]);
+        Some(output).filter(|output| !output.is_empty())
     }
 
     /// The current size of each log.

@@ -178,17 +178,19 @@ async fn run(shard: &Shard) {
         let term = hosts.etcd_term();
         let began = Instant::now();
         let note = injection.run(&mut Scene { hosts: &mut hosts, clients: &clients, leader, target, began }).await;
-        let (ended, ended_second) = (Instant::now(), jiff::Timestamp::now().as_second());
+        let ended = Instant::now();
         let (mut whole, mut repairs) = wait_whole(&mut hosts, Some(&clients), shard).await;
         let has_etcd_elected = hosts.etcd_term() != term;
         let has_hit_dcs = has_etcd_elected || injection.fault.causes().contains(&"dcs");
         // A request to the DCS that this fault has hit may still fail. That must not count for the next fault.
-        while has_hit_dcs && !hosts.has_leader_read_dcs_after(ended_second).await {
+        let mut first_status = None;
+        let mut is_renewed = |status: Vec<u8>| *first_status.get_or_insert_with(|| status.clone()) != status;
+        while has_hit_dcs && !hosts.status_key().is_some_and(&mut is_renewed) {
+            tokio::time::sleep(Duration::from_secs(1)).await;
             if !hosts.are_whole(shard.setup).await {
                 let (later, more) = wait_whole(&mut hosts, Some(&clients), shard).await;
                 (whole, repairs) = (later, repairs + more);
             }
-            tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let (recovery, gap) = (whole - ended, clients.longest_gap_since(began));
         let role = if target == leader { "the leader" } else { "a replica" };
