@@ -283,6 +283,7 @@ impl Facts<'_> {
             explanation.next.push(format!("check the connection between {primary} and the DCS"));
         } else if self.survey.settings.pause {
             explanation.answer = format!("cluster {cluster} has no leader, and maintenance mode keeps it so");
+            self.advise_missing(explanation);
             explanation.next.push(format!("pgherdctl resume {cluster}"));
         } else if let Some(upgrade) = stranded_upgrade(&self.survey.view) {
             let (member, to) = (self.survey.view.sync.leader.clone().unwrap_or_default(), upgrade.version);
@@ -293,6 +294,7 @@ impl Facts<'_> {
             explanation.next.push(format!("pgherdctl upgrade {cluster} --back   (continues with the old version)"));
         } else if self.next.is_empty() {
             explanation.answer = format!("cluster {cluster} has no leader, and no member can take over by itself");
+            self.advise_missing(explanation);
             explanation.next.extend(self.members.rows().flat_map(|row| self.repairs(&row.name)));
             explanation.next.extend(self.way_out());
         } else {
@@ -303,6 +305,13 @@ impl Facts<'_> {
         // Advice is among the obstacles already.
         let decisions = self.decisions.iter().filter(|(name, _)| self.survey.status(name).and_then(advice).is_none());
         explanation.reasons.extend(decisions.map(|(name, reason)| format!("the agent of {name} says: {reason}")));
+    }
+
+    /// The return of a missing member loses no rows, and its server may still be a primary.
+    fn advise_missing(&self, explanation: &mut Explanation) {
+        let missing = self.members.parts.iter().flat_map(Part::expected);
+        explanation.next.extend(missing.map(|name| self.members.start_advice(name)));
+        explanation.reasons.extend(self.members.missing_texts());
     }
 
     /// The primary that the members let lead without the DCS, in which its lease has expired.

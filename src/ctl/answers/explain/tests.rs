@@ -268,3 +268,15 @@ fn a_leader_in_failsafe_mode_is_not_to_be_replaced() {
     assert_eq!(explanation.answer, expected);
     assert_eq!(explanation.next, ["check the connection between a and the DCS"]);
 }
+
+#[test]
+fn the_return_of_a_missing_leader_is_the_first_advice() {
+    for setting in ["pause", "synchronous_mode"] {
+        let without_leader = set(streaming().unlocked(), setting, json!(true)).with(|view| {
+            view.members.retain(|member| member.name != "a");
+            view.sync.leader = Some("a".into());
+        });
+        let next = explained(&Question::Leader, without_leader).next;
+        assert!(next[0].starts_with("start the agent of a") && next.len() > 1, "{setting}: {next:?}");
+    }
+}
