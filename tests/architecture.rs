@@ -61,6 +61,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "agent::cli",
             "agent::inspection",
             "postgres::auth_methods",
+            "postgres::installation::find_program",
             "postgres::libpq",
             "postgres::tls",
             "postgres::wire",

@@ -25,7 +25,8 @@ pub(super) fn member_login(
     context: &Context<'_>,
     user: Option<&str>,
 ) -> Result<Option<BTreeMap<String, String>>, CtlError> {
-    let environment = context.postgres_environment();
+    let mut environment = context.postgres_environment();
+    environment.retain(|name, value| !name.starts_with("PG") || !value.is_empty());
     if environment.contains_key("PGSERVICE") {
         return Ok(None);
     }

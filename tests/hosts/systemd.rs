@@ -2,6 +2,8 @@
 
 #[path = "systemd/emergencies.rs"]
 mod emergencies;
+#[path = "systemd/kinds.rs"]
+mod kinds;
 #[path = "systemd/machines.rs"]
 mod machines;
 

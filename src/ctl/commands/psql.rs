@@ -14,6 +14,7 @@ use crate::ctl::member_login::member_login;
 use crate::ctl::plan::targets;
 use crate::ctl::view::{RoleFilter, is_plain_host};
 use crate::ctl::{Context, CtlError, Exit};
+use crate::postgres::installation::find_program;
 
 /// Arguments of `psql`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -56,8 +57,8 @@ pub(super) async fn run(context: &Context<'_>, args: &PsqlArgs) -> Result<Exit, 
     let found = found.ok_or_else(|| targets::no_suitable_member(&view, args.member.as_deref()))?;
     let address = found.address.filter(|(host, _)| is_plain_host(host));
     let (host, port) = address.ok_or_else(|| targets::no_address(&found.name))?;
-    let program = context.program("psql");
-    let program = program.ok_or_else(|| CtlError::new("psql is not on PATH").next("install it, or use `query`"))?;
+    let program = context.program("psql").or_else(|| find_program("psql"));
+    let program = program.ok_or_else(|| CtlError::new("psql is not installed").next("install it, or use `query`"))?;
     let login = member_login(context, args.username.as_deref())?;
     let mut environment = login.unwrap_or_else(|| context.postgres_environment());
     // In a file for this address, the password does not follow `\connect` to another server.
