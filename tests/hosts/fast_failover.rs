@@ -101,9 +101,14 @@ impl<'a> Witnessed<'a> {
 
     /// Signals the processes of a host whose command line contains this text. `DIR` is the host's directory.
     fn signal(&self, host: usize, text: &str, signal: Signal) {
+        assert_ne!(self.signal_any(host, text, signal), 0, "no process has `{text}`");
+    }
+
+    /// The same if there may be none. Returns their number.
+    fn signal_any(&self, host: usize, text: &str, signal: Signal) -> usize {
         let text = &text.replace("DIR", &self.lab.dir(host).display().to_string());
         let found = processes_of(&self.lab.dir(host)).into_iter().filter(|(_, line)| line.contains(text));
-        assert_ne!(found.filter(|(pid, _)| kill(Pid::from_raw(pid.cast_signed()), signal).is_ok()).count(), 0);
+        found.filter(|(pid, _)| kill(Pid::from_raw(pid.cast_signed()), signal).is_ok()).count()
     }
 
     /// Causes a fault after which another member must write, and ends it. Returns the time until the first write.
@@ -169,7 +174,8 @@ impl<'a> Witnessed<'a> {
         self.survive(|it, host| {
             it.signal(host, program, signal);
             sleep(ms(3_000));
-            it.signal(host, program, Signal::SIGCONT);
+            // The agent may just be replacing its guard.
+            it.signal_any(host, program, Signal::SIGCONT);
         })
     }
 
