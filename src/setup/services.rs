@@ -279,7 +279,8 @@ fn errors_in(log: &str) -> String {
     const LEVELS: [&str; 4] = ["ERROR", "FATAL", "PANIC", "pgherd: "];
     let errors = log.lines().rev().filter_map(|line| line.get(LEVELS.iter().filter_map(|it| line.find(it)).min()?..));
     let mut seen = BTreeSet::new();
-    let last = Vec::from_iter(errors.filter(|error| seen.insert(*error)).take(5));
+    // The repetitions of an error differ in times and process ids.
+    let last = Vec::from_iter(errors.filter(|error| seen.insert(error.replace(char::is_numeric, ""))).take(5));
     last.iter().rev().fold(String::new(), |text, error| text + "\n" + &printable::line(error))
 }
 
