@@ -1,6 +1,6 @@
 //! `pgherd init`: creates a cluster on this host.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
@@ -29,8 +29,8 @@ use super::files::{Access, Writer};
 use super::host::{self, Host, HostKind, MAJOR, Programs, USUAL_PORT, check_name};
 use super::places::Places;
 use super::{
-    existing, external_dcs, identity, introduce, leftovers, member_text, new_address, peers, say, say_ports, services,
-    write_etcd, write_identity, write_member, write_witness, written,
+    existing, external_dcs, identity, introduce, leftovers, member_text, new_address, peers, read_member, say,
+    say_ports, services, write_etcd, write_identity, write_member, write_witness, written,
 };
 
 /// Creates a cluster, or starts the member that an earlier call has created.
@@ -59,10 +59,10 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
     if writer.is_dry_run {
         return Ok(());
     }
-    let local = written(&places, cluster)?;
     if args.accept_loss {
-        accept_loss(&places, &local)?;
+        accept_loss(&file, cluster)?;
     }
+    let local = written(&places, cluster)?;
     services::run(&places, &local, &StopRequest::listen()?, async || {
         say(&format!("See: pgherdctl -c {} list", file.display()));
         if has_moved {
@@ -112,12 +112,13 @@ fn check_repeated(args: &InitArgs, local: &LocalConfig, places: &Places) -> Resu
 }
 
 /// Lets the restore end at a gap. An agent that has refused that ends, and reads its file again at its next start.
-fn accept_loss(places: &Places, local: &LocalConfig) -> Result<(), Failure> {
-    let (mut document, path) = (local.document.clone(), places.member(&local.scope));
-    if map_at(&mut document, &["bootstrap", BACKUP_METHOD]).insert(ACCEPT_LOSS.to_owned(), true.into()).is_some() {
+fn accept_loss(path: &Path, cluster: &str) -> Result<(), Failure> {
+    let Some(mut document) = read_member(path)? else { return Ok(()) };
+    let before = map_at(&mut document, &["bootstrap", BACKUP_METHOD]).insert(ACCEPT_LOSS.to_owned(), true.into());
+    if before == Some(Value::Bool(true)) {
         return Ok(());
     }
-    let written = files::replace_content(&path, member_text(&path, &local.scope, &document).as_bytes());
+    let written = files::replace_content(path, member_text(path, cluster, &document).as_bytes());
     written.map_err(|error| Failure::new(format!("cannot write {}", path.display())).because(error))
 }
 
@@ -292,5 +293,27 @@ fn adapt_new_server(document: &mut Map<String, Value>, args: &InitArgs) {
         let initdb = map_at(document, &["bootstrap"]).get_mut("initdb").and_then(Value::as_array_mut);
         let found = initdb.into_iter().flatten().find_map(|option| option.get_mut("locale"));
         found.into_iter().for_each(|value| *value = locale.as_str().into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn accepting_a_loss_keeps_all_other_settings() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("demo.yml");
+        let member = |is_accepted: bool| {
+            json!({
+                "postgresql": {"authentication": {"superuser": {"password_file": "demo/superuser"}}},
+                "bootstrap": {"method": "backup", "backup": {"accept_loss": is_accepted}},
+            })
+        };
+        std::fs::write(&path, member(false).to_string()).unwrap();
+        accept_loss(&path, "demo").unwrap();
+        assert_eq!(read_member(&path).unwrap().map(Value::Object), Some(member(true)));
     }
 }

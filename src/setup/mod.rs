@@ -163,20 +163,29 @@ fn written(places: &Places, cluster: &str) -> Result<LocalConfig, Failure> {
 /// The configuration that an earlier call has written; `None`: there is none.
 fn existing(places: &Places, cluster: &str) -> Result<Option<LocalConfig>, Failure> {
     let path = places.member(cluster);
-    let failed = || Failure::new(format!("{} cannot be used", path.display()));
-    let text = match std::fs::read_to_string(&path) {
+    let Some(document) = read_member(&path)? else { return Ok(None) };
+    let (local, _) = LocalConfig::from_document(document).map_err(|error| unusable(&path).because(error))?;
+    Ok(Some(local))
+}
+
+fn unusable(path: &Path) -> Failure {
+    Failure::new(format!("{} cannot be used", path.display()))
+}
+
+/// The settings as the file has them. [`LocalConfig::document`] lacks some, such as `password_file`.
+fn read_member(path: &Path) -> Result<Option<Map<String, Value>>, Failure> {
+    let failed = || unusable(path);
+    let text = match std::fs::read_to_string(path) {
         Ok(text) if !text.is_empty() => text,
         Ok(_) => return Ok(None),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed().because(error)),
     };
-    let document = match yaml::read(&text) {
-        Ok(Value::Object(document)) => document,
-        Ok(_) => return Err(failed().because("it is not a mapping")),
-        Err(error) => return Err(failed().because(error)),
-    };
-    let (local, _) = LocalConfig::from_document(document).map_err(|error| failed().because(error))?;
-    Ok(Some(local))
+    match yaml::read(&text) {
+        Ok(Value::Object(document)) => Ok(Some(document)),
+        Ok(_) => Err(failed().because("it is not a mapping")),
+        Err(error) => Err(failed().because(error)),
+    }
 }
 
 /// Describes the host before anything is changed.
