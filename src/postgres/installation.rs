@@ -106,7 +106,11 @@ impl Installation {
 
     /// Replaces the settings.
     pub fn set_config(&self, config: Arc<PostgresConfig>) {
+        let has_other_programs = self.config().bin_dir != config.bin_dir;
         *self.config.write() = config;
+        if has_other_programs {
+            *self.bin_dir_search.lock() = BinDirSearch::default();
+        }
     }
 
     /// Records that the running server listens by the current settings, and on `port` if that is given.
@@ -240,12 +244,22 @@ impl Installation {
         let name = self.program_name(tool);
         let config = self.config();
         if !config.bin_dir.is_empty() {
-            let configured = Path::new(&config.bin_dir);
-            let other = self.data_major().and_then(|major| version_paths::programs_beside(configured, major));
-            return other.as_deref().unwrap_or(configured).join(name);
+            return self.bin_dir_for_data(PathBuf::from(&config.bin_dir)).join(name);
         }
         let beside = self.bin_dir().map(|directory| directory.join(&name)).filter(|path| path.is_file());
         beside.or_else(|| on_path(&name).next()).unwrap_or_else(|| PathBuf::from(name))
+    }
+
+    /// The configured directory, unless it has another major version than the data. A number in its path is only a
+    /// hint: it may be a minor version, or belong to a name.
+    fn bin_dir_for_data(&self, configured: PathBuf) -> PathBuf {
+        let major = self.data_major();
+        let Some(other) = major.and_then(|major| version_paths::programs_beside(&configured, major)) else {
+            return configured;
+        };
+        let (server, hinted) = (configured.join(self.program_name("postgres")), other.clone());
+        let find = move || Some(if program_major(&server) == major { configured } else { other });
+        self.bin_dir_search.lock().result(major, SEARCH_LIMIT, find).unwrap_or(hinted)
     }
 
     /// The major version of the data, or of those that will be copied from an upgraded leader.

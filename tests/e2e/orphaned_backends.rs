@@ -29,7 +29,8 @@ const BUSY: &str = "CREATE TABLE busy (at timestamptz);
 
 /// Configures the members to run a copy of PostgreSQL's program with another name.
 fn rename_server(cluster: &Cluster) {
-    let programs = cluster.path("programs");
+    // The number looks like another major version.
+    let programs = cluster.path("programs-39");
     std::fs::create_dir(&programs).unwrap();
     for entry in std::fs::read_dir(pg_bin()).unwrap() {
         let path = entry.unwrap().path();
