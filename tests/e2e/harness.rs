@@ -293,7 +293,6 @@ impl Cluster {
                 "parameters": {
                     "unix_socket_directories": self.dir.path(),
                     "shared_buffers": "16MB",
-                    "max_connections": 30,
                 },
                 "pg_hba": [
                     "local all all scram-sha-256",
