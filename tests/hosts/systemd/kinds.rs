@@ -35,19 +35,21 @@ fn three_distributions_form_a_cluster_that_every_operator_reaches() {
         hosts.wait_healthy(0);
 
         let mut failed = Vec::new();
-        for (host, before) in [
-            (0, ""),
-            (1, ""),
-            (2, "runuser -u postgres --"),
-            (2, "env -u HOME"),
-            (2, "PGHOST=/run/postgresql PGPORT=1"),
-            (2, "PGHOSTADDR=127.0.0.1"),
-            (2, "PGUSER="),
-            (2, "PGPASSWORD="),
-            (2, "PGSERVICE= PGDATABASE= PGSSLMODE="),
-            (2, "echo '*:*:*:*:outdated' >~/.pgpass;"),
+        let (both, psql): (&[&str], &[&str]) = (&["query", "psql -- -w"], &["psql -- -w"]);
+        for (host, before, commands) in [
+            (0, "", both),
+            (1, "", both),
+            (2, "runuser -u postgres --", both),
+            (2, "env -u HOME", both),
+            (2, "PGHOST=/run/postgresql PGPORT=1", both),
+            (2, "PGUSER=", both),
+            (2, "PGPASSWORD=", both),
+            // `query` obeys these as libpq does, like that of patronictl.
+            (2, "PGHOSTADDR=127.0.0.1", psql),
+            (2, "PGSERVICE= PGDATABASE= PGSSLMODE=", psql),
+            (2, "echo '*:*:*:*:outdated' >~/.pgpass;", psql),
         ] {
-            for command in ["query", "psql -- -w"] {
+            for command in commands {
                 let output = hosts.run(host, &format!("{before} pgherdctl {command} -c 'CREATE TEMP TABLE t ()'"));
                 failed.extend(
                     (!output.status.success()).then(|| format!("{host}, {before} {command}: {}", text(&output))),
