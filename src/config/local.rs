@@ -537,7 +537,7 @@ fn connect_address(section: &Section<'_>, listen: &str) -> String {
     address
 }
 
-/// An empty string may be an unset variable of a template, so it allows nobody instead of everybody.
+/// Reads `restapi.allowlist`. An empty string admits no client, because it may come from an unset variable.
 fn allowlist(section: &Section<'_>) -> Vec<String> {
     let is_empty_list = section.value("allowlist").and_then(Value::as_array).is_some_and(Vec::is_empty);
     match section.addresses("allowlist") {

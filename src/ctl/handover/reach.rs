@@ -1,4 +1,4 @@
-//! Keeps a switchover from a member whose PostgreSQL nobody reaches. Such a member streams all the same.
+//! A switchover avoids a standby whose PostgreSQL port the leader cannot reach, even if that standby streams WAL.
 
 use crate::cluster::ClusterView;
 use crate::ctl::answers::servers::reach_advice;
