@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use crate::cluster::{Lsn, Member, MemberName, MemberReport, Names, StandbyNames, WalSender};
+use crate::cluster::{Lsn, Member, MemberName, MemberReport, Monitor, Names, StandbyNames, WalSender};
 use crate::ha::backoff;
 use crate::ha::context::Context;
 use crate::ha::memory::Condition;
@@ -22,18 +22,19 @@ pub(super) struct Candidate {
 }
 
 /// Polls for standbys that report that they stream but that the primary does not count yet: a standby counts only after
-/// it has caught up, and no event reports that. Without votes this ends when there are enough synchronous standbys.
+/// it has caught up and sent its position, and no event reports that. Without votes this ends when there are enough
+/// synchronous standbys.
 pub(super) fn await_senders(cx: &mut Context<'_>, present: usize, is_quorum: bool) {
     let (Some(view), Some(monitor)) = (cx.view(), cx.monitor()) else { return };
     let is_enough = !is_quorum && present >= cx.settings().synchronous_node_count.max(1);
     let is_missing = |member: &&Member| {
         let tags = member.tags();
-        let is_seen = || monitor.senders.iter().any(|sender| member.name.matches(&sender.application_name));
+        let counts = |it: &WalSender| member.name.matches(&it.application_name) && position(monitor, it).is_some();
         member.is_streaming()
             && member.name != *cx.me()
             && !tags.nosync()
             && !cascades(cx, tags.replicatefrom())
-            && !is_seen()
+            && !monitor.senders.iter().any(counts)
     };
     let missing: Vec<&str> = view.members.iter().filter(is_missing).map(|member| member.name.as_str()).collect();
     if is_enough || missing.is_empty() {
@@ -74,21 +75,25 @@ pub(super) fn candidates(cx: &mut Context<'_>, present: &StandbyNames) -> Vec<Ca
     found
 }
 
-/// The streaming standbys that may be synchronous, best first.
-fn streaming(cx: &Context<'_>) -> Vec<Candidate> {
-    let (Some(view), Some(monitor)) = (cx.view(), cx.monitor()) else { return Vec::new() };
-    let position = |sender: &WalSender| match monitor.synchronous_commit.as_str() {
+/// The position of a standby that commits wait for.
+fn position(monitor: &Monitor, sender: &WalSender) -> Option<Lsn> {
+    match monitor.synchronous_commit.as_str() {
         "remote_apply" => sender.replay_lsn,
         "remote_write" => sender.write_lsn,
         _ => sender.flush_lsn,
-    };
+    }
+}
+
+/// The streaming standbys that may be synchronous, best first.
+fn streaming(cx: &Context<'_>) -> Vec<Candidate> {
+    let (Some(view), Some(monitor)) = (cx.view(), cx.monitor()) else { return Vec::new() };
     let await_replay = monitor.synchronous_commit == "remote_apply";
     let mut found: Vec<Candidate> = Vec::new();
     for sender in &monitor.senders {
         let member = view.members.iter().find(|member| member.name.matches(&sender.application_name));
         let Some(member) = member.filter(|member| member.is_running() && member.name != *cx.me()) else { continue };
         let tags = member.tags();
-        let Some(lsn) = position(sender) else { continue };
+        let Some(lsn) = position(monitor, sender) else { continue };
         let is_delayed = MemberReport::of(&member.data).apply_delay_ms.is_some();
         let has_namesake = cx.memory.sync.namesakes.contains_key(&member.name.to_lowercase());
         if tags.nosync() || cascades(cx, tags.replicatefrom()) || has_namesake || (is_delayed && await_replay) {

@@ -7,6 +7,7 @@ use crate::cluster::standby_names::PLACEHOLDER;
 use crate::cluster::{Lsn, Monitor, StandbyNames, SyncState, WalSender};
 use crate::config::SynchronousMode;
 use crate::ha::decision::Step;
+use crate::ha::memory::Condition;
 use crate::ha::observation::{LockOutcome, Snapshot};
 use crate::ha::tests::{Scenario, scenario};
 
@@ -168,5 +169,25 @@ fn standbys_get_time_to_answer_a_leader_that_was_cut_off() {
         assert_eq!(voters(&it), ["b"], "{mode:?}");
         run(&mut it, 1);
         assert!(voters(&it).is_empty(), "{mode:?}");
+    }
+}
+
+/// No event reports the first answer of a standby, which may come after its member key says that it streams.
+#[test]
+fn a_standby_that_has_reported_no_position_yet_is_polled() {
+    let rows = [
+        ("on", None),
+        ("on", Some(WalSender { flush_lsn: None, ..sender("b", None) })),
+        ("remote_write", Some(WalSender { write_lsn: None, ..sender("b", None) })),
+        ("remote_apply", Some(WalSender { replay_lsn: None, ..sender("b", None) })),
+    ];
+    for (mode, (level, sender)) in MODES.into_iter().flat_map(|mode| rows.clone().map(|row| (mode, row))) {
+        let mut it = scenario("a", ClusterBuilder::new(&["a", "b"]).build()).running(true);
+        (it.seen.settings.synchronous_mode, it.seen.done.renewal) = (mode, Some(LockOutcome::Kept));
+        monitor(&mut it).synchronous_commit = level.into();
+        publish(&mut it, "replication_state", json!("streaming"));
+        monitor(&mut it).senders = sender.clone().into_iter().collect();
+        run(&mut it, 1);
+        assert!(it.memory.backoffs.contains_key(&Condition::Sender), "{mode:?}, {level}, {sender:?}");
     }
 }
