@@ -32,7 +32,8 @@ pub(super) fn demoted(cx: &mut Context<'_>, mode: DemoteMode) {
         DemoteMode::Graceful | DemoteMode::Immediate if cx.seen.is_leaving => Cause::Shutdown,
         DemoteMode::Graceful | DemoteMode::Cluster | DemoteMode::ClusterArchiving => Cause::Operator,
         DemoteMode::Immediate if was_stopped_by_hand(cx) => Cause::Operator,
-        DemoteMode::Immediate if was_stopped_by_guard(cx) => Cause::Agent,
+        DemoteMode::Immediate if !cx.is_alive() && has_missed_deadline(cx) => Cause::Agent,
+        DemoteMode::ImmediateNolock if cx.memory.start.is_recovering && has_missed_deadline(cx) => Cause::Agent,
         DemoteMode::Immediate => Cause::Server,
         // The key is that of an earlier agent, and this one does not know how that has ended.
         DemoteMode::ImmediateNolock if has_only_found_key(cx) => Cause::Unknown,
@@ -64,10 +65,10 @@ fn has_crashed_before_demotion(cx: &Context<'_>) -> bool {
     demotion.mode == DemoteMode::Offline && cx.seen.leads() && cx.now().saturating_sub(down_ms) < demotion.began_ms
 }
 
-/// Whether the server is down because this agent has just missed the deadline of its lease.
-fn was_stopped_by_guard(cx: &Context<'_>) -> bool {
+/// Whether this agent has just missed the deadline of its lease, at which the guard stops the server.
+fn has_missed_deadline(cx: &Context<'_>) -> bool {
     let is_recent = |late_ms: u64| cx.now().saturating_sub(late_ms) < as_ms(cx.settings().ttl);
-    !cx.is_alive() && cx.memory.leader_change.late_ms.is_some_and(is_recent)
+    cx.memory.leader_change.late_ms.is_some_and(is_recent)
 }
 
 /// Whether the leader key names this member, and its agent has neither won it nor led with it.

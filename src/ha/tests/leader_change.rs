@@ -596,6 +596,20 @@ fn a_server_that_the_guard_has_stopped_has_not_failed() {
 }
 
 #[test]
+fn a_key_that_expires_while_the_server_recovers_from_the_guard_is_not_the_cause() {
+    for (is_late, is_recovering, cause) in
+        [(true, true, Cause::Agent), (false, true, Cause::Lease), (true, false, Cause::Lease)]
+    {
+        let mut it = scenario("a", cluster().unlocked().build()).running(true);
+        it.memory.leader_change.late_ms = is_late.then_some(it.seen.now_ms);
+        it.memory.start.is_recovering = is_recovering;
+        let mut cx = crate::ha::context::Context::new(&it.seen, &it.memory);
+        cx.demote(DemoteMode::ImmediateNolock, "demotion");
+        assert_eq!(cx.memory.leader_change.end.unwrap().cause, cause, "{is_late} {is_recovering}");
+    }
+}
+
+#[test]
 fn an_agent_that_releases_the_key_of_an_earlier_one_names_no_cause() {
     let cause = |is_in_doubt: bool| {
         let found = scenario("a", cluster().build()).running(false).with(|seen| seen.settings.pause = true);
