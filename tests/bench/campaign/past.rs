@@ -32,11 +32,14 @@ fn outages(rows: &[Acknowledged], began: Instant) -> Vec<Outage> {
     let outage = |(i, pair): (usize, &[Acknowledged])| {
         let first = rows[..i].partition_point(|row| row.at + TOLERANCE < pair[0].at);
         let before = rows[..first].last().filter(|row| row.at + 4 * TOLERANCE < rows[first].at);
+        let next = rows.partition_point(|row| row.at <= pair[1].at + TOLERANCE);
+        let after =
+            rows.get(next).filter(|row| row.timeline == pair[1].timeline && rows[next - 1].at + 2 * TOLERANCE < row.at);
         Outage {
             timeline: pair[1].timeline,
             previous: pair[0].timeline,
             least: pair[1].refused.saturating_duration_since(pair[0].at.max(began)),
-            most: pair[1].at - before.unwrap_or(&pair[0]).sent,
+            most: after.unwrap_or(&pair[1]).at - before.unwrap_or(&pair[0]).sent,
             unanswered: pair[1].id.abs_diff(pair[0].id).saturating_sub(1),
         }
     };
