@@ -210,7 +210,7 @@ pub fn changes(before: Option<&ClusterView>, after: &ClusterView, at_ms: i64) ->
     if before.is_some() {
         let known: BTreeSet<_> = lines(old).iter().map(|line| line.timeline).collect();
         let new = lines(after).into_iter().filter(|line| !known.contains(&line.timeline));
-        changes.found.extend(new.map(|line| timeline(&line, at_ms)));
+        changes.found.extend(new.map(|line| timeline(after, &line, at_ms)));
         sync(&mut changes, &old.sync, &after.sync);
     }
     let names: BTreeSet<&MemberName> = old.members.iter().chain(&after.members).map(|member| &member.name).collect();
@@ -228,7 +228,7 @@ pub fn changes(before: Option<&ClusterView>, after: &ClusterView, at_ms: i64) ->
 pub fn timelines(view: &ClusterView) -> Vec<Event> {
     let event = |line: HistoryLine| {
         let at: jiff::Timestamp = line.timestamp.as_ref()?.parse().ok()?;
-        Some(timeline(&line, at.as_millisecond()))
+        Some(timeline(view, &line, at.as_millisecond()))
     };
     lines(view).into_iter().filter_map(event).collect()
 }
@@ -237,8 +237,10 @@ fn lines(view: &ClusterView) -> Vec<HistoryLine> {
     view.history.as_ref().map(|history| history.lines()).unwrap_or_default()
 }
 
-fn timeline(line: &HistoryLine, at_ms: i64) -> Event {
-    let number = line.timeline.0.saturating_add(1).to_string();
+fn timeline(view: &ClusterView, line: &HistoryLine, at_ms: i64) -> Event {
+    // A promotion may skip numbers.
+    let next = view.history.as_ref().and_then(|history| history.timeline_after(line.timeline));
+    let number = next.or_else(|| view.timeline()).map_or(line.timeline.0.saturating_add(1), |it| it.0).to_string();
     let why = if line.reason.trim() == PROMOTED { "promotion" } else { line.reason.trim() };
     let leader = line.new_leader.as_deref().map(MemberName::from);
     let text = format!("timeline {number} began at {}: {why}", line.switch);
@@ -484,5 +486,14 @@ mod tests {
         let event: Event = serde_json::from_value(json!({"at_ms": 1, "kind": "eclipse", "text": "dark"})).unwrap();
         assert_eq!(event.kind, EventKind::Other);
         assert!(short(&"x".repeat(9_999)).len() == MAX_TEXT);
+    }
+
+    #[test]
+    fn a_timeline_has_its_number_also_if_others_were_skipped() {
+        let line = |ended: u32| json!([ended, 100, PROMOTED, "2026-01-01T00:00:00+00:00", "a"]);
+        let history = Some(crate::cluster::History { raw: json!([line(1), line(3)]) });
+        let view = ClusterBuilder::new(&["a"]).member_field("a", "timeline", json!(6)).with(|it| it.history = history);
+        let numbers: Vec<_> = timelines(&view.build()).into_iter().filter_map(|event| event.after).collect();
+        assert_eq!(numbers, ["3", "6"]);
     }
 }

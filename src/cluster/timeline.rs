@@ -54,8 +54,19 @@ impl History {
         lines.iter().filter_map(line).collect()
     }
 
-    /// The cluster's current timeline: that of the last line plus 1; 1 for an empty list; `None` when the document is
-    /// absent or invalid.
+    /// The listed timeline that began on this one.
+    pub fn timeline_after(&self, earlier: Timeline) -> Option<Timeline> {
+        let numbers = self.raw.as_array()?.iter().filter_map(|line| u32::try_from(line.get(0)?.as_u64()?).ok());
+        numbers.map(Timeline).find(|timeline| *timeline > earlier)
+    }
+
+    /// The line about the beginning of the cluster's timeline.
+    pub fn last_line(&self) -> Option<HistoryLine> {
+        line(self.raw.as_array()?.last()?)
+    }
+
+    /// The lowest timeline that the cluster can have: that of the last line plus 1; 1 for an empty list; `None` when
+    /// the document is absent or invalid.
     pub fn cluster_timeline(&self) -> Option<Timeline> {
         let lines = self.raw.as_array()?;
         let Some(last) = lines.last() else { return Some(Timeline(1)) };

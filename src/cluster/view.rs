@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::leader_change::LeadershipEnd;
 use super::lsn::Lsn;
 use super::member::Member;
 use super::names::{MemberName, SystemId};
@@ -110,9 +111,23 @@ impl ClusterView {
         self.failover.as_ref().filter(|key| !key.is_blank())
     }
 
-    /// The cluster's timeline according to `/history`.
+    /// The cluster's timeline: exact while the member that has begun it has a key, otherwise a lower bound.
     pub fn timeline(&self) -> Option<Timeline> {
+        self.reported_timeline().or_else(|| self.timeline_by_history())
+    }
+
+    /// The timeline after the last one that `/history` lists. The cluster's is higher if its promotion has skipped the
+    /// numbers of abandoned timelines.
+    pub fn timeline_by_history(&self) -> Option<Timeline> {
         self.history.as_ref()?.cluster_timeline()
+    }
+
+    /// The timeline that the last leader in `/history` publishes, unless that is from before its promotion.
+    pub fn reported_timeline(&self) -> Option<Timeline> {
+        let last = self.history.as_ref()?.last_line()?;
+        let leader = self.member(last.new_leader.as_deref()?)?;
+        let reported = leader.timeline().max(LeadershipEnd::of(leader).map(|end| end.timeline));
+        reported.filter(|timeline| *timeline > last.timeline)
     }
 
     /// The dynamic configuration document, if it is valid.

@@ -60,6 +60,12 @@ fn is_earlier_timeline(cx: &Context<'_>, timeline: Option<Timeline>) -> bool {
     matches!((timeline, cluster), (Some(timeline), Some(cluster)) if timeline < cluster)
 }
 
+/// Whether this is not the timeline of the last leader. A later one was begun by a member that this leader never saw.
+fn is_other_timeline(cx: &Context<'_>, timeline: Option<Timeline>) -> bool {
+    let reported = cx.view().and_then(|view| view.reported_timeline());
+    is_earlier_timeline(cx, timeline) || timeline.zip(reported).is_some_and(|(timeline, reported)| timeline > reported)
+}
+
 /// Whether commits may have been acknowledged without this member.
 pub(super) fn is_outside_sync(cx: &Context<'_>) -> bool {
     cx.is_sync_active() && cx.view().is_some_and(|view| !view.sync.matches(cx.me()))

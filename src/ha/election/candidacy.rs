@@ -13,7 +13,7 @@ use super::takeover::failover_possible;
 use super::votes::compare;
 use super::yielded::yields;
 use super::{
-    Candidacy, action_name, ask_all_members, is_earlier_timeline, is_outside_sync, is_outside_topology,
+    Candidacy, action_name, ask_all_members, is_other_timeline, is_outside_sync, is_outside_topology,
     is_recently_unlocked, limitation,
 };
 
@@ -245,10 +245,10 @@ pub(super) fn is_planned(cx: &Context<'_>, request: &FailoverKey) -> bool {
 fn lacks_final_wal(cx: &mut Context<'_>, request: &FailoverKey) -> bool {
     let end = cx.view().map(|view| view.last_lsn()).unwrap_or_default();
     let own = cx.position().unwrap_or_default();
-    let is_diverged = is_earlier_timeline(cx, cx.timeline());
+    let is_diverged = is_other_timeline(cx, cx.timeline());
     let lacks = (own < end || is_diverged) && is_planned(cx, request);
     if lacks {
-        let whose = if is_diverged { ", on an earlier timeline" } else { "" };
+        let whose = if is_diverged { ", on another timeline" } else { "" };
         let since = cx.memory.cluster.unlocked_since_ms.unwrap_or(cx.now());
         let limit = since.saturating_add(as_ms(cx.settings().ttl)).saturating_sub(cx.now());
         cx.info(format!(
@@ -263,7 +263,7 @@ fn lacks_final_wal(cx: &mut Context<'_>, request: &FailoverKey) -> bool {
 
 fn lacks(cx: &Context<'_>, answer: Option<&PeerAnswer>, end: Lsn) -> bool {
     let Some(PeerAnswer::Answered { position, timeline, .. }) = answer else { return false };
-    *position < end || is_earlier_timeline(cx, *timeline)
+    *position < end || is_other_timeline(cx, *timeline)
 }
 
 /// Whether votes decide: only for a switchover in quorum mode. A manual failover ignores them, as the operator ordered.

@@ -109,7 +109,7 @@ fn unfit(cx: &Context<'_>, name: &MemberName, answer: Option<&PeerAnswer>, wante
             .filter(|(_, owner)| owner == cx.me())
             .map(|(timeline, _)| *timeline);
         if let (Some(theirs), Some(own)) = (timeline, own)
-            && *theirs < own
+            && *theirs != own
         {
             return Some(format!("member {name} is on timeline {theirs}, this node on {own}"));
         }

@@ -8,8 +8,8 @@ use crate::ha::context::Context;
 use super::awaited::is_awaited;
 use super::candidacy::is_planned;
 use super::{
-    Candidacy, DISCARDED, UNVERIFIED, ask_all_members, is_earlier_timeline, is_outside_topology, is_recently_unlocked,
-    limitation,
+    Candidacy, DISCARDED, UNVERIFIED, ask_all_members, is_earlier_timeline, is_other_timeline, is_outside_topology,
+    is_recently_unlocked, limitation,
 };
 
 /// Compares the positions. Unreachable peers do not prevent a candidacy. `is_named`: an operator has named this member,
@@ -127,8 +127,8 @@ fn evaluate_peer(
     if cx.was_discarded(*timeline, *position) {
         return cx.reject(name, DISCARDED);
     }
-    if !votes && stays_on_old_timeline(cx, *timeline) {
-        return cx.reject(name, "on an earlier timeline than the cluster's");
+    if !votes && stays_on_other_timeline(cx, *timeline) {
+        return cx.reject(name, "on another timeline than the cluster's");
     }
     // A former primary that continued to write after a standby was promoted may have a higher LSN than the new
     // timeline, but lacks what was acknowledged there. So a voter on a later timeline is always ahead.
@@ -191,9 +191,10 @@ fn is_former_leader(cx: &Context<'_>, name: &MemberName) -> bool {
 /// Whether this peer does not race because of its timeline, however much WAL it has. That is so during a switchover.
 /// With `check_timeline` it is so after one `ttl`: until then, the peer may still replay the WAL that leads to the
 /// present timeline.
-fn stays_on_old_timeline(cx: &Context<'_>, timeline: Option<Timeline>) -> bool {
+fn stays_on_other_timeline(cx: &Context<'_>, timeline: Option<Timeline>) -> bool {
     let is_planned = cx.view().and_then(|view| view.failover_request()).is_some_and(|it| is_planned(cx, it));
-    is_earlier_timeline(cx, timeline) && (is_planned || (checks_timeline(cx) && !is_recently_unlocked(cx)))
+    (is_planned && is_other_timeline(cx, timeline))
+        || (checks_timeline(cx) && !is_recently_unlocked(cx) && is_earlier_timeline(cx, timeline))
 }
 
 /// Whether only members on the cluster's timeline may lead.

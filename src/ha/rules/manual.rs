@@ -68,7 +68,7 @@ fn demote(cx: &mut Context<'_>, action: &str) -> RuleResult {
 /// Whether this primary was just promoted and `/history` does not contain its timeline yet: without it the next leader
 /// could create the same timeline number again.
 fn is_new_timeline(cx: &Context<'_>) -> bool {
-    let noted = cx.view().and_then(|view| view.timeline()).unwrap_or(Timeline(1));
+    let noted = cx.view().and_then(|view| view.timeline_by_history()).unwrap_or(Timeline(1));
     cx.is_primary()
         && !cx.in_standby_cluster()
         && !cx.memory.promotion.is_checkpoint_done

@@ -84,7 +84,7 @@ fn restored(cx: &mut Context<'_>, view: &ClusterView, what: UnfinishedJob) -> Ru
     register_upgrade(cx, view)?;
     let timeline = cx.timeline();
     // A cluster on its first timeline, as after an upgrade, may have no `/history`.
-    let known = view.timeline().or(Some(Timeline(1)));
+    let known = view.timeline_by_history().or(Some(Timeline(1)));
     let is_recorded = known == timeline || cx.memory.promotion.recorded_timeline == timeline;
     if cx.has_lock() && cx.is_primary() && timeline.is_some() && is_recorded {
         cx.step(Step::ForgetUnfinished);

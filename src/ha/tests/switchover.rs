@@ -221,6 +221,39 @@ fn a_switchover_does_not_go_to_a_former_leader_with_wal_of_an_earlier_timeline()
     assert!(!races("b", 1, None) && !races("b", 1, Some("b")));
 }
 
+/// Timelines 2, 3 and 4 all began on 1, and `/history` does not say which of them is the cluster's.
+#[test]
+fn only_the_timeline_of_the_last_leader_counts_if_a_promotion_has_skipped_numbers() {
+    let reports = [("timeline", json!(3)), ("leadership_end", json!({"timeline": 3, "cause": "operator"}))];
+    // The candidate of a switchover, or `None` for a failover with `check_timeline`; and the abandoned timeline.
+    let rows = [(Some(None), 2), (Some(None), 4), (Some(Some("b")), 2), (Some(Some("b")), 4), (None, 2)];
+    let mut wrong = Vec::new();
+    for ((field, report), (request, abandoned)) in reports.iter().flat_map(|it| rows.map(|row| (it, row))) {
+        let raw = json!([[1, 900, "no recovery target specified", "2026-01-01T00:00:00+00:00", "a"]]);
+        let view = cluster().unlocked().member_field("a", field, report.clone()).with(|view| {
+            (view.history, view.status.optime) = (Some(crate::cluster::History { raw }), Some(Lsn(1000)));
+        });
+        let view = request.into_iter().fold(view, |view, candidate| view.failover(Some("a"), candidate)).build();
+        let races = |member: &str, own: u32, b: PeerAnswer| {
+            let mut it = scenario(member, view.clone()).running(false);
+            it.memory.cluster.members = view.members.iter().map(|m| (m.name.clone(), m.clone())).collect();
+            it.seen.settings.check_timeline = request.is_none();
+            it.seen.instance.monitor.as_mut().unwrap().timeline = Some(Timeline(own));
+            it.seen.done.peers = Some([("b".into(), b)].into());
+            it.decide().steps.contains(&Step::AcquireLeader)
+        };
+        let mut ahead = answer(9_000);
+        if let PeerAnswer::Answered { timeline, .. } = &mut ahead {
+            *timeline = Some(Timeline(abandoned));
+        }
+        // After a failure, the other member has one `ttl` to reach the cluster's timeline.
+        if races("b", abandoned, answer(0)) || races("c", 3, ahead) != request.is_some() {
+            wrong.push((field, request, abandoned));
+        }
+    }
+    assert_eq!(wrong, []);
+}
+
 /// The old leader has published the end of its WAL, and an operator has named this candidate.
 #[test]
 fn named_candidate_that_lacks_the_end_does_not_race_for_one_ttl() {
