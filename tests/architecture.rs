@@ -344,8 +344,8 @@ fn imports_go_down_only() {
         };
         for path in names_below(&text, "crate::") {
             let target = path.split("::").next().unwrap();
-            // Constants and macros are in the root of the crate.
-            let is_item = target.starts_with(char::is_uppercase) || target == "dyn_async";
+            // Constants are in the root of the crate.
+            let is_item = target.starts_with(char::is_uppercase);
             let is_own = target == layer || is_item;
             if !is_own && !allowed.iter().any(|allowed| path.starts_with(allowed)) {
                 broken.push(format!("{file}: crate::{path}"));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 use tracing::warn;
@@ -11,7 +11,6 @@ use tracing::warn;
 use crate::api::{Client, ClientError, FailsafeRequest};
 use crate::cluster::{Lsn, MemberName, PeerAnswer, SystemId};
 use crate::config::{CtlConfig, LocalConfig};
-use crate::dyn_async;
 use crate::io::tls;
 
 use super::ports::Peers;
@@ -97,7 +96,7 @@ impl RestPeers {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Peers for RestPeers {
     async fn ask(
         &self,

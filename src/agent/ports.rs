@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use serde_json::{Map, Value};
 use tokio::runtime::Handle;
 
@@ -12,7 +12,6 @@ use crate::api::FailsafeRequest;
 use crate::cluster::{Lsn, MemberName, PeerAnswer, SystemId};
 use crate::config::{Dynamic, PostgresConfig};
 use crate::dcs::Leadership;
-use crate::dyn_async;
 use crate::ha::NodeConfig;
 use crate::io::clock::Clock;
 use crate::postgres::Postgres;
@@ -21,7 +20,7 @@ use super::failsafe_term::FailsafeTerm;
 use super::member_urls::MemberUrls;
 
 /// Requests to other members.
-#[apply(dyn_async!)]
+#[async_trait]
 pub trait Peers: Send + Sync {
     /// Asks all members for their status at the same time. Each answer or failure arrives within two seconds. Members
     /// whose data have another system identifier than `own` count as unreachable.

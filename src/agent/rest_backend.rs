@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -21,7 +21,6 @@ use crate::cluster::{
 };
 use crate::config::DcsConfig;
 use crate::dcs::{DcsError, update_operations};
-use crate::dyn_async;
 use crate::ha::{Reply, RequestKind};
 use crate::io::clock::since_boot;
 use crate::io::spawn;
@@ -82,7 +81,7 @@ pub(super) struct AgentNode {
     pub(super) forecast: LastForecast,
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl api::RestBackend for AgentNode {
     fn facts(&self) -> NodeFacts {
         let (holds_lock, log_queue) = (self.shared.leads() && !self.shared.lease.is_frozen(), self.log.waiting());

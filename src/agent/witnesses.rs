@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use macro_rules_attribute::apply;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -16,7 +16,6 @@ use tracing::{info, warn};
 
 use crate::cluster::{MemberName, Version, WITNESSED, as_ms};
 use crate::dcs::Leadership;
-use crate::dyn_async;
 use crate::ha::Observation;
 use crate::ha::witness::{Action, Bond, Epoch, FREEZE_MS, Lateness, Leader, Message, Situation, Surroundings, Witness};
 use crate::io::spawn;
@@ -40,7 +39,7 @@ const VETO_LIMIT: Duration = Duration::from_millis(200);
 const POLL: Duration = Duration::from_millis(10);
 
 /// What the witnesses need from the host. The simulator has its own implementation.
-#[apply(dyn_async!)]
+#[async_trait]
 pub trait WitnessHost: Send + Sync {
     /// What the host lacks for a leader with witnesses.
     fn missing(&self) -> Option<&'static str>;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
@@ -19,7 +19,6 @@ use crate::cluster::{
 use crate::config::Dynamic;
 use crate::dcs::DcsError;
 use crate::dcs::layout::{keys_from_dump, view_from_keys};
-use crate::dyn_async;
 
 use super::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
 use super::login::{DatabaseUser, LoginResult};
@@ -237,7 +236,7 @@ impl FakeNode {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl RestBackend for FakeNode {
     fn facts(&self) -> NodeFacts {
         self.facts.lock().clone()

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::sync::watch;
@@ -19,7 +19,6 @@ use crate::cluster::{
 };
 use crate::config::Dynamic;
 use crate::dcs::DcsError;
-use crate::dyn_async;
 
 use super::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
 use super::login::{DatabaseUser, LoginResult};
@@ -30,7 +29,7 @@ use super::server_health::ServerHealth;
 ///
 /// The server may drop any of the futures before it is complete, because the client has disconnected or a deadline has
 /// passed. The agent must then finish or undo the work, and must not hang.
-#[apply(dyn_async!)]
+#[async_trait]
 pub trait RestBackend: Send + Sync + 'static {
     /// Returns what the agent knows now. Must not block.
     fn facts(&self) -> NodeFacts;

@@ -44,7 +44,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value};
 use tokio::time::sleep;
@@ -55,7 +55,6 @@ use super::renewals::{RenewalObserver, renewal_key};
 use super::{ChangedSetting, DcsError, StoreServer, Timing};
 use crate::cluster::{MemberName, Session, Version};
 use crate::config::{Consistency, ConsulConfig, DcsConfig};
-use crate::dyn_async;
 use crate::io::clock::since_boot;
 use access::ConsulAccess;
 use client::{ConsulClient, SessionCreation, TxnOutcome, op};
@@ -260,7 +259,7 @@ fn contended(what: &str) -> KeyStoreError {
     KeyStoreError::NoResponse(format!("{what} changes all the time").into())
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl KeyStore for Consul {
     fn set_timing(&self, timing: Timing) {
         let mut own = self.own.lock();
@@ -355,7 +354,7 @@ impl KeyStore for Consul {
         &self,
         key: &str,
         value: &[u8],
-        unchanged: Option<(&'a str, Option<Version>)>,
+        unchanged: Option<(&str, Option<Version>)>,
     ) -> Result<bool, KeyStoreError> {
         for _ in 0..TRIES {
             let session = self.guaranteed_session().await?;

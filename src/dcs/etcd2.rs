@@ -44,7 +44,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::time::timeout;
@@ -54,7 +54,6 @@ use super::layout::KeyValue;
 use super::{ChangedSetting, DcsError, StoreServer, Timing, start_offset};
 use crate::cluster::{MemberName, Session, Version};
 use crate::config::{DcsConfig, Etcd3Config};
-use crate::dyn_async;
 use access::Etcd2Access;
 use client::{Etcd2Client, Etcd2Node, KeyOutcome};
 use feed::KeyFeed;
@@ -189,7 +188,7 @@ fn contended(what: &str) -> KeyStoreError {
     KeyStoreError::NoResponse(format!("{what} all the time").into())
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl KeyStore for Etcd2 {
     fn set_timing(&self, timing: Timing) {
         self.own.lock().ttl = timing.ttl;
@@ -284,7 +283,7 @@ impl KeyStore for Etcd2 {
         &self,
         key: &str,
         value: &[u8],
-        unchanged: Option<(&'a str, Option<Version>)>,
+        unchanged: Option<(&str, Option<Version>)>,
     ) -> Result<bool, KeyStoreError> {
         self.client.read_clocks_once().await;
         for _ in 0..TRIES {

@@ -25,9 +25,9 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use etcd_client::proto::{PbLeaseGrantRequest, PbLeaseKeepAliveRequest, PbLeaseTimeToLiveRequest, PbPutResponse};
 use futures::future::try_join_all;
-use macro_rules_attribute::apply;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
@@ -38,7 +38,6 @@ use super::layout::{KeyValue, Layout, session_of_lease, write};
 use super::{Catalog, ChangedSetting, Dcs, DcsError, Epochs, Leadership, SessionLifetime, Timing};
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::{DcsConfig, Etcd3Config};
-use crate::dyn_async;
 use crate::io::spawn;
 use access::Etcd3Access;
 use cache::{CacheLookup, ViewCache};
@@ -276,7 +275,7 @@ fn lease_expired(operation: &StoreOperation) -> DcsError {
     DcsError::Refused { what: operation.what.to_owned(), source: Some("the lease has ended in the meantime".into()) }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Dcs for Etcd3 {
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {
         let operation = self.operation("reading the cluster", true);
@@ -410,7 +409,7 @@ impl Dcs for Etcd3 {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Leadership for Etcd3 {
     fn set_timing(&self, timing: Timing) {
         if self.timing.borrow().ttl != timing.ttl {
@@ -542,7 +541,7 @@ impl Leadership for Etcd3 {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Catalog for Etcd3 {
     async fn names(&self) -> Result<Vec<String>, DcsError> {
         let operation = self.operation("reading the names of the clusters", true);

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
-
-use crate::dyn_async;
+use async_trait::async_trait;
 
 use super::DcsError;
 
@@ -44,7 +42,7 @@ pub struct StoreHealth {
 }
 
 /// Checks the servers of a store and the permissions of members.
-#[apply(dyn_async!)]
+#[async_trait]
 pub trait HealthCheck: Send + Sync {
     /// Contacts every server and tries the operations of a member. It leaves no keys behind and wakes no member.
     ///

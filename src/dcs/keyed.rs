@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
@@ -30,7 +30,6 @@ use super::{
 };
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::DcsConfig;
-use crate::dyn_async;
 use crate::io::spawn;
 
 mod epochs;
@@ -96,7 +95,7 @@ pub(super) enum Precondition {
 ///
 /// Each store must keep the contract in [`super`] for sessions: only these calls renew a session, and `true` for a
 /// session key means that the majority has confirmed the key after the session was renewed.
-#[apply(dyn_async!)]
+#[async_trait]
 pub(super) trait KeyStore: Send + Sync + 'static {
     /// Sets the timing. After a change of `ttl` the next request uses a new session.
     fn set_timing(&self, timing: Timing);
@@ -153,7 +152,7 @@ pub(super) trait KeyStore: Send + Sync + 'static {
         &self,
         key: &str,
         value: &[u8],
-        unchanged: Option<(&'a str, Option<Version>)>,
+        unchanged: Option<(&str, Option<Version>)>,
     ) -> Result<bool, KeyStoreError>;
 
     /// Renews the session and ensures that the key has this value and belongs to the session: the key is attached if it
@@ -398,7 +397,7 @@ impl<S: KeyStore> KeyValueDcs<S> {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl<S: KeyStore> Dcs for KeyValueDcs<S> {
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {
         let view = match self.recent_view() {
@@ -495,7 +494,7 @@ impl<S: KeyStore> Dcs for KeyValueDcs<S> {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl<S: KeyStore> Catalog for KeyValueDcs<S> {
     async fn names(&self) -> Result<Vec<String>, DcsError> {
         let prefix = self.layout.prefix();
@@ -509,7 +508,7 @@ impl<S: KeyStore> Catalog for KeyValueDcs<S> {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl<S: KeyStore> HealthCheck for KeyValueDcs<S> {
     async fn check_health(&self) -> Result<StoreHealth, DcsError> {
         let (what, key, prefix) =

@@ -52,7 +52,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
@@ -63,7 +63,6 @@ use super::layout::write;
 use super::{Catalog, ClusterLocation, Dcs, DcsError, SessionLifetime, Timing};
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
 use crate::config::KubernetesConfig;
-use crate::dyn_async;
 use crate::io::spawn;
 use crate::io::tls::{self, TlsError};
 use access::ApiServers;
@@ -402,7 +401,7 @@ impl Kubernetes {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Dcs for Kubernetes {
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {
         let operation = self.operation("reading the cluster", true);
@@ -587,7 +586,7 @@ impl Dcs for Kubernetes {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Catalog for Kubernetes {
     async fn names(&self) -> Result<Vec<String>, DcsError> {
         let operation = self.operation("reading the names of the clusters", true);

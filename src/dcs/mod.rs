@@ -35,7 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
@@ -43,7 +43,6 @@ use crate::cluster::{
     ClusterView, FailoverKey, LeaderKey, MemberName, Operations, Session, Status, SyncState, Version,
 };
 use crate::config::DcsConfig;
-use crate::dyn_async;
 
 mod budget;
 mod changed;
@@ -131,7 +130,7 @@ impl Default for Timing {
 ///
 /// All methods return [`DcsError::Unavailable`] when the store does not respond in time, and [`DcsError::Denied`] or
 /// [`DcsError::Refused`] when it rejects the request.
-#[apply(dyn_async!)]
+#[async_trait]
 pub trait Dcs: Send + Sync {
     /// Reads all documents of the cluster.
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError>;
@@ -195,7 +194,7 @@ pub trait Dcs: Send + Sync {
 /// # Errors
 ///
 /// As for [`Dcs`]; also [`DcsError::Refused`] when the connection belongs to no member.
-#[apply(dyn_async!)]
+#[async_trait]
 pub trait Leadership: Dcs {
     /// Sets the timing. After a change of `ttl` the next write uses a new session.
     fn set_timing(&self, timing: Timing);
@@ -262,7 +261,7 @@ pub trait Leadership: Dcs {
 }
 
 /// The versions of the leader key, for [fast failover](crate::guide::fast_failover). Later ones are higher.
-#[apply(dyn_async!)]
+#[async_trait]
 pub trait Epochs: Send + Sync {
     /// Reads the leader key as the majority has it. With etcd and ZooKeeper, it asks all servers, because the usual one
     /// may be on a lost host. The first that answers is used from then on, also for requests that are waiting.
@@ -278,7 +277,7 @@ pub trait Epochs: Send + Sync {
 }
 
 /// All clusters of a namespace.
-#[apply(dyn_async!)]
+#[async_trait]
 pub trait Catalog: Send + Sync {
     /// Returns the names of the clusters, sorted.
     async fn names(&self) -> Result<Vec<String>, DcsError>;

@@ -30,9 +30,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::FutureExt as _;
 use futures::future::{join_all, select_ok};
-use macro_rules_attribute::apply;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep, timeout};
@@ -43,7 +43,6 @@ use super::layout::{KeyValue, session_of_lease};
 use super::{ChangedSetting, DcsError, StoreServer, Timing, start_offset};
 use crate::cluster::{MemberName, Session, Version};
 use crate::config::{DcsConfig, ZooKeeperConfig};
-use crate::dyn_async;
 use access::ZooKeeperAccess;
 use cache::KeyCache;
 use client::ClientRuntime;
@@ -249,7 +248,7 @@ impl IdleConnection {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl KeyStore for ZooKeeper {
     fn set_timing(&self, timing: Timing) {
         *self.timing.lock() = timing;
@@ -334,7 +333,7 @@ impl KeyStore for ZooKeeper {
         &self,
         key: &str,
         value: &[u8],
-        unchanged: Option<(&'a str, Option<Version>)>,
+        unchanged: Option<(&str, Option<Version>)>,
     ) -> Result<bool, KeyStoreError> {
         let (key, value) = (key.to_owned(), value.to_vec());
         let unchanged = unchanged.map(|(key, version)| (key.to_owned(), version));

@@ -4,7 +4,6 @@ pub mod alarm;
 pub(crate) mod child;
 pub mod clock;
 pub(crate) mod distribution;
-mod dyn_async;
 pub mod failure;
 pub mod files;
 pub(crate) mod interfaces;

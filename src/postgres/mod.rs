@@ -69,7 +69,7 @@ pub use server::Server;
 use std::sync::Arc;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -79,7 +79,6 @@ pub use crate::cluster::server::{
 };
 use crate::cluster::{HistoryLine, InstanceState, Role, SlotCopyUpdate, Timeline, Upstream};
 use crate::config::PostgresConfig;
-use crate::dyn_async;
 use crate::io::spawn;
 
 /// Why an operation on the server failed, in words an operator can act on.
@@ -171,7 +170,7 @@ pub struct ClonePlan {
 ///
 /// [`PgError`] names the program, query or file that has failed. The agent logs it and decides again after the next
 /// probe.
-#[apply(dyn_async!)]
+#[async_trait]
 pub trait Postgres: Send + Sync {
     /// Reads the state of the server and its files once, within a time limit.
     async fn probe(&self, ask: &Probe) -> InstanceState;

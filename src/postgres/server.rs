@@ -31,8 +31,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
-use macro_rules_attribute::apply;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
@@ -46,7 +46,6 @@ use crate::cluster::{
     Timeline, UnfinishedJob, Upstream, WalOnDisk,
 };
 use crate::config::{BootstrapConfig, PostgresConfig};
-use crate::dyn_async;
 use crate::io::spawn;
 
 use super::callbacks::Callbacks;
@@ -429,7 +428,7 @@ impl ServerInner {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Postgres for Server {
     async fn probe(&self, ask: &Probe) -> InstanceState {
         probe::probe(&self.inner, ask).await

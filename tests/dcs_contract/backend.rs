@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use etcd_client::{Client, DeleteOptions, PutOptions};
-use macro_rules_attribute::apply;
 use pgherd::cluster::{LeaderKey, Session};
 use pgherd::config::{DcsConfig, Etcd3Config};
 use pgherd::dcs::layout::Layout;
 use pgherd::dcs::memory::MemoryStore;
 use pgherd::dcs::{ClusterLocation, Dcs, Leadership, Timing, connect_as_member, connect_as_operator};
-use pgherd::dyn_async;
 use serde_json::{Map, Value, json};
 
 use crate::etcd::Server;
@@ -21,7 +20,7 @@ use crate::etcd::Server;
 pub(crate) const TIMING: Timing =
     Timing { ttl: Duration::from_secs(3), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(30) };
 
-#[apply(dyn_async!)]
+#[async_trait]
 pub(crate) trait Backend: Send + Sync {
     /// The shortest timing that the store accepts.
     fn timing(&self) -> Timing;
@@ -61,7 +60,7 @@ impl MemoryBackend {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Backend for MemoryBackend {
     fn timing(&self) -> Timing {
         TIMING
@@ -115,7 +114,7 @@ impl RemoteBackend {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Backend for RemoteBackend {
     fn timing(&self) -> Timing {
         TIMING

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use macro_rules_attribute::apply;
 use pgherd::cluster::{Session, SyncState};
 use pgherd::config::{Consistency, ConsulConfig, DcsConfig, Secret};
 use pgherd::ctl::answers::doctor;
@@ -15,7 +15,6 @@ use pgherd::dcs::{
     ChangedSetting, ClusterLocation, Dcs, DcsError, Leadership, Timing, connect_as_member, connect_as_operator,
     open_catalog, open_health_check,
 };
-use pgherd::dyn_async;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -64,7 +63,7 @@ impl ConsulBackend {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl backend::Backend for ConsulBackend {
     fn timing(&self) -> Timing {
         TIMING

@@ -4,14 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use pgherd::cluster::{Session, SyncState};
 use pgherd::config::{DcsConfig, Etcd3Config, Secret};
 use pgherd::dcs::{
     ChangedSetting, ClusterLocation, Dcs, DcsError, Leadership, Timing, connect_as_member, connect_as_operator,
     open_catalog,
 };
-use pgherd::dyn_async;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -77,7 +76,7 @@ impl Etcd2Backend {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl backend::Backend for Etcd2Backend {
     fn has_epochs(&self) -> bool {
         false

@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::join_all;
-use macro_rules_attribute::apply;
 use pgherd::cluster::{FailoverKey, Lsn, Session, Status, SyncState};
 use pgherd::config::{DcsConfig, KubernetesConfig};
 use pgherd::dcs::{
     ClusterLocation, Dcs, DcsError, Leadership, Timing, connect_as_member, connect_as_operator, open_catalog,
 };
-use pgherd::dyn_async;
 use serde_json::{Map, Value, json};
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{Instant, sleep, timeout};
@@ -133,7 +132,7 @@ impl KubernetesBackend {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Backend for KubernetesBackend {
     fn timing(&self) -> Timing {
         backend::TIMING

@@ -3,15 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::{select_all, try_join_all};
-use macro_rules_attribute::apply;
 use pgherd::cluster::{Lsn, Session, Status};
 use pgherd::config::{DcsConfig, ExhibitorConfig, Secret, ZooKeeperConfig};
 use pgherd::dcs::{
     ChangedSetting, ClusterLocation, Dcs, DcsError, Leadership, Timing, connect_as_member, connect_as_operator,
     open_catalog,
 };
-use pgherd::dyn_async;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -63,7 +62,7 @@ fn number(session: &Session) -> i64 {
     session.0.parse().unwrap()
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Backend for ZooKeeperBackend {
     fn timing(&self) -> Timing {
         TIMING

@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use pgherd::cluster::{
     ClusterView, FailoverKey, LeaderKey, MemberName, Operations, Session, Status, SyncState, Version,
 };
 use pgherd::config::DcsConfig;
 use pgherd::dcs::memory::{MemoryHandle, MemoryStore};
 use pgherd::dcs::{ChangedSetting, Dcs, DcsError, Epochs, LastRenewal, Leadership, SessionLifetime, Timing};
-use pgherd::dyn_async;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -186,7 +185,7 @@ macro_rules! forward {
     }};
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Dcs for SimDcs {
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {
         if let Some(view) = self.outdated_view() {
@@ -275,7 +274,7 @@ impl Dcs for SimDcs {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Leadership for SimDcs {
     fn reconfigure(&self, config: &DcsConfig) -> Result<Vec<ChangedSetting>, DcsError> {
         self.handle.reconfigure(config)
@@ -354,7 +353,7 @@ impl Leadership for SimDcs {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Epochs for SimDcs {
     async fn read_leader(&self) -> Result<Option<LeaderKey>, DcsError> {
         if self.servers.state().witness_fault == Some(WitnessFault::AssumedRenumbering) {

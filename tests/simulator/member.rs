@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use parking_lot::Mutex;
 use pgherd::agent::{
     ConfigSource, DeadlineState, EffectiveConfig, ExitReason, FailsafeTerm, LeaderLease, MemberUrls, Peers, Ports,
@@ -14,7 +14,6 @@ use pgherd::agent::{
 use pgherd::api::FailsafeRequest;
 use pgherd::cluster::{Lsn, MemberName, PeerAnswer, PostgresState, Role, SystemId};
 use pgherd::config::{Dynamic, FastFailover};
-use pgherd::dyn_async;
 use pgherd::ha::{Decision, DemoteMode, Importance, Memory, NodeConfig, Observation, Step};
 use pgherd::io::clock::Clock;
 use serde_json::{Map, Value};
@@ -63,7 +62,7 @@ struct SimPeers {
     processes: Arc<Mutex<Vec<Arc<AgentProcess>>>>,
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Peers for SimPeers {
     async fn request_failsafe(
         &self,

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use pgherd::cluster::StandbyNames;
 use pgherd::cluster::{
     HistoryLine, InstanceState, Lsn, PostgresState, Recovery, Role, SlotCopyUpdate, SlotSync, StartOutcome, StopMode,
     StopProgress, Timeline, UnfinishedJob, Upstream, WantedSlot,
 };
 use pgherd::config::PostgresConfig;
-use pgherd::dyn_async;
 use pgherd::postgres::rewind::{Comparison, LocalPosition, after_shutdown, compare, is_same_branch};
 use pgherd::postgres::{
     Callback, ClonePlan, Divergence, FollowChange, PgError, Postgres, Probe, RewindOutcome, StartPlan, StopPlan,
@@ -150,7 +149,7 @@ impl SimPostgres {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Postgres for SimPostgres {
     async fn probe(&self, probe: &Probe) -> InstanceState {
         let is_frozen = self.with_server(|server| server.is_frozen);

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use parking_lot::Mutex;
 use pgherd::agent::{LeaderLease, WitnessHost};
 use pgherd::cluster::{MemberName, Version, as_ms};
 use pgherd::dcs::Epochs as _;
-use pgherd::dyn_async;
 use pgherd::ha::witness::{Epoch, Freezer, Message, Surroundings};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::sleep;
@@ -52,7 +51,7 @@ impl SimHost {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl WitnessHost for SimHost {
     fn missing(&self) -> Option<&'static str> {
         None

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::runtime::Builder;
 use tokio::sync::watch;
@@ -17,7 +17,6 @@ use crate::agent::configuration::ConfigFiles;
 use crate::cluster::MemberName;
 use crate::config::etcd_servers::ServerList;
 use crate::config::{DcsConfig, GuardMode, WatchdogMode};
-use crate::dyn_async;
 use crate::ha::witness::{DcsServers, Epoch, Message, Surroundings};
 use crate::io::clock::since_boot;
 use crate::io::{files, priority, random, spawn};
@@ -210,7 +209,7 @@ fn kill(server: &Server) {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl WitnessHost for OwnHost {
     fn missing(&self) -> Option<&'static str> {
         let local = self.files.local();

@@ -3,19 +3,18 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use tokio::time::Instant;
 
 use super::pool::StoreOperation;
 use super::{Etcd3, request};
 use crate::cluster::{LeaderKey, Version};
 use crate::dcs::{DcsError, Epochs};
-use crate::dyn_async;
 
 /// The time limit of both requests. Their callers repeat them.
 const LIMIT: Duration = Duration::from_secs(1);
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Epochs for Etcd3 {
     async fn read_leader(&self) -> Result<Option<LeaderKey>, DcsError> {
         let response = self.pool.send_to_all(&request::read(&self.layout.key("leader")), Instant::now() + LIMIT).await;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use async_trait::async_trait;
 use etcd_client::proto::{PbLeaseGrantRequest, PbMember, PbMemberListRequest, PbStatusRequest};
 use futures::future::join_all;
-use macro_rules_attribute::apply;
 use tokio::time::Instant;
 
 use super::Etcd3;
@@ -12,7 +12,6 @@ use super::connection::EtcdError;
 use crate::dcs::DcsError;
 use crate::dcs::divergence::{Applied, ROUNDS, contradicting};
 use crate::dcs::health::{HealthCheck, RequiredPermission, StoreHealth, StoreServer, is_granted};
-use crate::dyn_async;
 
 /// Time limit for the status of one server.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,7 +35,7 @@ impl Etcd3 {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl HealthCheck for Etcd3 {
     async fn check_health(&self) -> Result<StoreHealth, DcsError> {
         let operation = self.operation("looking at the servers", true);

@@ -2,14 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 
 use super::{KeyStore, KeyStoreError, KeyValueDcs, Precondition};
 use crate::cluster::{LeaderKey, Version};
 use crate::dcs::{DcsError, Epochs};
-use crate::dyn_async;
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl<S: KeyStore> Epochs for KeyValueDcs<S> {
     async fn read_leader(&self) -> Result<Option<LeaderKey>, DcsError> {
         let found = self.send_once(self.store.read_key_anywhere(&self.layout.key("leader"))).await;

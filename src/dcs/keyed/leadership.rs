@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -11,7 +11,6 @@ use crate::cluster::{Status, SyncState, Version};
 use crate::config::DcsConfig;
 use crate::dcs::layout::write;
 use crate::dcs::{ChangedSetting, Dcs as _, DcsError, Epochs, LastRenewal, Leadership, Timing};
-use crate::dyn_async;
 
 /// The pause before the leader key is renewed again after the store refused.
 const REFUSED_PAUSE: Duration = Duration::from_millis(300);
@@ -20,7 +19,7 @@ const REFUSED_PAUSE: Duration = Duration::from_millis(300);
 /// result of the renewal.
 const RESULT_MARGIN: Duration = Duration::from_millis(100);
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl<S: KeyStore> Leadership for KeyValueDcs<S> {
     fn set_timing(&self, timing: Timing) {
         if self.timing.borrow().ttl != timing.ttl {

@@ -1,8 +1,6 @@
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::dyn_async;
-
 use super::*;
 
 /// A store that confirms the second request to renew the leader key, just in time, and answers no other request.
@@ -11,7 +9,7 @@ struct HangingStore {
     has_been_asked: AtomicBool,
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl KeyStore for HangingStore {
     fn set_timing(&self, _: Timing) {}
 
@@ -63,7 +61,7 @@ impl KeyStore for HangingStore {
         &self,
         _: &str,
         _: &[u8],
-        _: Option<(&'a str, Option<Version>)>,
+        _: Option<(&str, Option<Version>)>,
     ) -> Result<bool, KeyStoreError> {
         pending().await
     }

@@ -2,17 +2,16 @@
 
 use std::sync::atomic::Ordering;
 
+use async_trait::async_trait;
 use jiff::SignedDuration;
-use macro_rules_attribute::apply;
 
 use super::objects::{self, LeaderRecord, StateDocument};
 use super::{ExpectedVersion, Kubernetes, TRIES};
 use crate::cluster::{LeaderKey, Version};
 use crate::dcs::{DcsError, Epochs};
-use crate::dyn_async;
 use crate::io::clock;
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Epochs for Kubernetes {
     async fn read_leader(&self) -> Result<Option<LeaderKey>, DcsError> {
         self.read(&self.operation("reading the leader key", false), StateDocument::Leader).await?;

@@ -1,12 +1,11 @@
 //! Health check: the permissions of members and the version of the API server.
 
+use async_trait::async_trait;
 use futures::future::try_join_all;
-use macro_rules_attribute::apply;
 
 use super::Kubernetes;
 use super::objects::{ObjectList, Resource, StateDocument};
 use crate::dcs::{DcsError, HealthCheck, RequiredPermission, StoreHealth, StoreServer};
-use crate::dyn_async;
 
 /// The permissions that all members need.
 const NEEDED: [(Resource, &[&str]); 2] = [
@@ -17,7 +16,7 @@ const NEEDED: [(Resource, &[&str]); 2] = [
 /// The additional permissions with Endpoints.
 const WITH_ENDPOINTS: [(Resource, &[&str]); 2] = [(Resource::Pods, &["get"]), (Resource::Services, &["create"])];
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl HealthCheck for Kubernetes {
     async fn check_health(&self) -> Result<StoreHealth, DcsError> {
         let operation = self.operation("looking at the API server", true);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
@@ -18,7 +18,6 @@ use crate::config::{DcsConfig, KubernetesConfig};
 use crate::dcs::changed::{ChangedSetting, changed_settings};
 use crate::dcs::layout::{read, write};
 use crate::dcs::{DcsError, Epochs, Leadership, Timing};
-use crate::dyn_async;
 use crate::io::clock;
 
 impl Kubernetes {
@@ -135,7 +134,7 @@ fn contended(operation: &ApiOperation) -> DcsError {
     DcsError::unavailable(format!("{}: the leader's object changes all the time", operation.what))
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Leadership for Kubernetes {
     fn set_timing(&self, timing: Timing) {
         self.timing.send_replace(timing);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use macro_rules_attribute::apply;
+use async_trait::async_trait;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
@@ -22,7 +22,6 @@ use crate::dcs::{
     Catalog, ChangedSetting, Dcs, DcsError, HealthCheck, LastRenewal, Leadership, SessionLifetime, StoreHealth,
     StoreServer, Timing,
 };
-use crate::dyn_async;
 
 /// How the store responds to one handle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -141,7 +140,7 @@ fn is_version(state: &MemoryState, key: &str, expected: Option<Version>) -> bool
     expected.is_none_or(|version| state.keys.get(key).is_some_and(|kv| kv.version == version))
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Dcs for MemoryHandle {
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {
         let me = self.watcher.me.as_ref();
@@ -260,7 +259,7 @@ impl Dcs for MemoryHandle {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Leadership for MemoryHandle {
     /// The in-memory store has no connection settings.
     fn reconfigure(&self, _config: &DcsConfig) -> Result<Vec<ChangedSetting>, DcsError> {
@@ -393,7 +392,7 @@ impl Leadership for MemoryHandle {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Epochs for MemoryHandle {
     async fn read_leader(&self) -> Result<Option<LeaderKey>, DcsError> {
         let key = self.layout().key("leader");
@@ -419,7 +418,7 @@ impl Epochs for MemoryHandle {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl Catalog for MemoryHandle {
     async fn names(&self) -> Result<Vec<String>, DcsError> {
         let read = |state: &mut MemoryState, _: &mut HandleState| {
@@ -437,7 +436,7 @@ impl Catalog for MemoryHandle {
     }
 }
 
-#[apply(dyn_async!)]
+#[async_trait]
 impl HealthCheck for MemoryHandle {
     async fn check_health(&self) -> Result<StoreHealth, DcsError> {
         let lease_duration = self.call("looking at the model", |_, own| own.timing.ttl).await?;
