@@ -9,7 +9,7 @@ use crate::ha::rules::table_text;
 
 /// Returns every generated file: its path in the repository and its content.
 pub fn generated_files() -> Vec<(String, Vec<u8>)> {
-    let agent = crate::agent::cli::Cli::command();
+    let agent = crate::agent::commands::cli::Cli::command();
     let ctl = crate::ctl::Cli::clap(Personality::Pgherdctl);
     let mut files = completions("pgherd", &agent);
     files.extend([Personality::Pgherdctl, Personality::Patronictl].into_iter().flat_map(ctl_completions));

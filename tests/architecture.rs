@@ -21,7 +21,18 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("store", &["config", "io"]),
     ("agent", &["cluster", "config", "io", "ha", "api", "postgres", "dcs", "store"]),
     // The service for etcd runs its server as the agent runs PostgreSQL, and follows an update as the agent does.
-    ("etcd", &["cluster", "config", "io", "dcs", "postgres::supervisor", "agent::notify", "agent::replacement"]),
+    (
+        "etcd",
+        &[
+            "cluster",
+            "config",
+            "io",
+            "dcs",
+            "postgres::processes::supervisor",
+            "agent::service::notify",
+            "agent::service::replacement",
+        ],
+    ),
     // `init` and `join` probe the host as the agent does, and find PostgreSQL's programs as it does.
     (
         "setup",
@@ -32,21 +43,33 @@ const LAYERS: &[(&str, &[&str])] = &[
             "api",
             "dcs",
             "etcd",
-            "agent::cli",
-            "agent::departure",
-            "agent::generate",
-            "agent::host_probe",
-            "agent::notify",
+            "agent::commands::cli",
+            "agent::service::departure",
+            "agent::commands::generate",
+            "agent::commands::host_probe",
+            "agent::service::notify",
             "ctl::view",
-            "postgres::adoption",
-            "postgres::data_dir",
-            "postgres::data_dir_removal::failed_copies",
+            "postgres::create::adoption",
+            "postgres::data::data_dir",
+            "postgres::data::data_dir_removal::failed_copies",
             "postgres::installation",
             "postgres::version",
         ],
     ),
     // From its neighbours the demo uses the command line, and the pure part of `topology`.
-    ("demo", &["cluster", "config", "io", "dcs", "postgres::installation", "agent::cli", "ctl::view", "ctl::render"]),
+    (
+        "demo",
+        &[
+            "cluster",
+            "config",
+            "io",
+            "dcs",
+            "postgres::installation",
+            "agent::commands::cli",
+            "ctl::view",
+            "ctl::render",
+        ],
+    ),
     // From the layer `postgres` the CLI uses the connection to a server, for the queries of an operator; from `ha` the
     // forecast of what the members would do without a leader.
     (
@@ -58,13 +81,13 @@ const LAYERS: &[(&str, &[&str])] = &[
             "api",
             "dcs",
             "etcd::OwnEtcd",
-            "agent::cli",
-            "agent::inspection",
-            "postgres::auth_methods",
+            "agent::commands::cli",
+            "agent::commands::inspection",
+            "postgres::client::auth_methods",
             "postgres::installation::find_program",
-            "postgres::libpq",
-            "postgres::tls",
-            "postgres::wire",
+            "postgres::client::libpq",
+            "postgres::client::tls",
+            "postgres::client::wire",
             "ha::forecast",
         ],
     ),
@@ -74,7 +97,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// except the commands, which only `patronictl` uses.
 const CTL: &[(&str, &[&str])] = &[
     ("view", &["view"]),
-    ("plan", &["view", "plan", "error", "exit", "features::Completion"]),
+    ("plan", &["view", "plan", "error", "exit", "args::features::Completion"]),
     ("answers", &["view", "answers", "documents"]),
     ("render", &["view", "render", "documents"]),
     ("gather", &["view", "gather", "Context", "CtlError", "ErrorKind", "Exit"]),
@@ -106,7 +129,7 @@ const CRATE_USERS: &[(&str, &[&str])] = &[
     ("indicatif", &["ctl/ui", "demo", "setup/services"]),
     ("ratatui", &["ctl/top"]),
     ("crossterm", &["ctl/top"]),
-    ("console::", &["ctl/ui", "ctl/pager", "ctl/render", "demo"]),
+    ("console::", &["ctl/ui", "ctl/output/pager", "ctl/render", "demo"]),
 ];
 
 /// The code of every source file, by its path in `src`.
@@ -296,7 +319,10 @@ fn patronictl_has_its_own_directory() {
     let asking: Vec<String> = sources()
         .into_iter()
         .filter(|(file, text)| !is_test(file) && text.to_lowercase().contains("personality"))
-        .filter_map(|(file, _)| Some(file.strip_prefix("ctl/")?.split(['/', '.']).next()?.to_owned()))
+        .filter_map(|(file, _)| {
+            let is_topic = |name: &&str| ["args", "change", "output"].contains(name);
+            Some(file.strip_prefix("ctl/")?.split(['/', '.']).find(|name| !is_topic(name))?.to_owned())
+        })
         .collect();
     let allowed = "cluster_session complete context log mod patronictl personality report settings ui usage watch";
     assert_eq!(Vec::from_iter(BTreeSet::from_iter(asking)).join(" "), allowed);
@@ -325,11 +351,11 @@ fn files_do_not_import_each_other() {
 #[test]
 fn the_loop_does_not_use_the_backup_worker() {
     let uses = module_uses();
-    let reached = reached_modules("agent::run", &uses);
-    assert!(reached.contains("agent::executor") && reached.contains("ha::rules"), "{reached:?}");
-    for module in ["agent::backups", "ha::backup", "postgres::backup_engine"] {
+    let reached = reached_modules("agent::cycle::run", &uses);
+    assert!(reached.contains("agent::cycle::executor") && reached.contains("ha::rules"), "{reached:?}");
+    for module in ["agent::backups", "ha::backup", "postgres::backup::backup_engine"] {
         assert!(uses.contains_key(module), "{module} has another name now");
-        assert!(!reached.contains(module), "agent::run uses {module}, directly or through others");
+        assert!(!reached.contains(module), "agent::cycle::run uses {module}, directly or through others");
     }
 }
 

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::signal::Signal;
-use pgherd::agent::guard::GuardCommand;
+use pgherd::agent::fencing::guard::GuardCommand;
 use pgherd::io::clock::since_boot;
-use pgherd::postgres::process::Postmaster;
-use pgherd::postgres::process_tree;
+use pgherd::postgres::processes::process::Postmaster;
+use pgherd::postgres::processes::process_tree;
 
 const LONG: Duration = Duration::from_secs(60);
 

@@ -20,12 +20,15 @@ use std::time::Duration;
 use fixture::{PASSWORD_PART, PostgresFixture, bootstrap_config, no_cancel};
 use pgherd::cluster::{Divergence, Lsn, RewindOutcome, SlotSync, Timeline, Upstream, WantedSlot};
 use pgherd::config::{BootstrapConfig, PostgresConfig, Secret};
+use pgherd::postgres::client::primary_check::may_be_primary;
+use pgherd::postgres::client::query;
+use pgherd::postgres::client::replication::{ConnectionTarget, Replication};
+use pgherd::postgres::create::{bootstrap, clone};
+use pgherd::postgres::data::{crash_recovery, rewind};
 use pgherd::postgres::installation::PgSession;
-use pgherd::postgres::primary_check::may_be_primary;
-use pgherd::postgres::replication::{ConnectionTarget, Replication};
-use pgherd::postgres::{
-    ClonePlan, PgError, bootstrap, clone, crash_recovery, process_tree, query, rewind, slots, waldump,
-};
+use pgherd::postgres::processes::process_tree;
+use pgherd::postgres::wal::waldump;
+use pgherd::postgres::{ClonePlan, PgError, slots};
 use serde_json::json;
 use unprivileged::run;
 

@@ -30,11 +30,10 @@ use pgherd::cluster::{
     Timeline, Upstream,
 };
 use pgherd::config::PostgresConfig;
-use pgherd::postgres::connection::CONNECT_LIMIT;
-use pgherd::postgres::process::Postmaster;
-use pgherd::postgres::{
-    PgError, Postgres, Probe, Recovery, SlotSync, StartOutcome, StartPlan, StopPlan, WantedSlot, process_tree,
-};
+use pgherd::postgres::client::connection::CONNECT_LIMIT;
+use pgherd::postgres::processes::process::Postmaster;
+use pgherd::postgres::processes::process_tree;
+use pgherd::postgres::{PgError, Postgres, Probe, Recovery, SlotSync, StartOutcome, StartPlan, StopPlan, WantedSlot};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;

@@ -21,7 +21,9 @@ use crate::config::{BackupConfig, BackupPolicy};
 use crate::ha::backup::{BackupInput, BackupPlan, count_failure, next_backup, stall_limit};
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::spawn;
-use crate::postgres::{PgError, Server, backup_engine, data_dir_removal};
+use crate::postgres::backup::backup_engine;
+use crate::postgres::data::data_dir_removal;
+use crate::postgres::{PgError, Server};
 
 use super::shared_state::SharedState;
 

@@ -16,8 +16,8 @@ use crate::ha::NodeConfig;
 use crate::io::clock::Clock;
 use crate::postgres::Postgres;
 
-use super::failsafe_term::FailsafeTerm;
-use super::member_urls::MemberUrls;
+use super::cycle::member_urls::MemberUrls;
+use super::fencing::failsafe_term::FailsafeTerm;
 
 /// Requests to other members.
 #[async_trait]

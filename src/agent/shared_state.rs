@@ -19,13 +19,13 @@ use crate::ha::{Decision, Memory, NodeConfig, Observation, Reply, RequestKind};
 use crate::io::clock::local_now;
 use crate::postgres::conf::recovery::parse_conninfo;
 
-use super::event_log::EventLog;
-use super::failover_forecast::PastPosition;
-use super::journal::Journal;
-use super::lease::LeaderLease;
-use super::member_urls::MemberUrls;
+use super::cycle::failover_forecast::PastPosition;
+use super::cycle::member_urls::MemberUrls;
+use super::fencing::lease::LeaderLease;
+use super::fencing::promise::LastLeader;
+use super::logs::event_log::EventLog;
+use super::logs::journal::Journal;
 use super::ports::ReloadScope;
-use super::promise::LastLeader;
 
 /// Minimum time between two log lines about refused failsafe requests. Anyone who reaches the REST API can send them.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -288,7 +288,7 @@ impl SharedState {
     }
 
     /// Answers a primary that cannot reach the DCS and asks whether it may stay the leader. If this member accepts, it
-    /// does not take part in a leader race for one `ttl`, and returns its WAL position. `agent::promise` explains which
+    /// does not take part in a leader race for one `ttl`, and returns its WAL position. `agent::fencing::promise` explains which
     /// parts of the request are trusted.
     ///
     /// # Errors

@@ -24,12 +24,15 @@ use crate::dcs::Dcs;
 use crate::ha::{Reply, RequestKind};
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::spawn;
-use crate::postgres::major_upgrade::{Completion, Inventory};
-use crate::postgres::restored_copy::{self, RoomShortage};
-use crate::postgres::{PgError, Server, data_dir_removal, major_upgrade, programs, version};
+use crate::postgres::data::data_dir_removal;
+use crate::postgres::processes::programs;
+use crate::postgres::staging::major_upgrade;
+use crate::postgres::staging::major_upgrade::{Completion, Inventory};
+use crate::postgres::staging::restored_copy::{self, RoomShortage};
+use crate::postgres::{PgError, Server, version};
 
+use super::cycle::task::wait_for_go;
 use super::shared_state::SharedState;
-use super::task::wait_for_go;
 
 mod later;
 mod leftovers;

@@ -201,5 +201,4 @@ pub fn readiness(snapshot: &StatusSnapshot<'_>, query: &Query) -> Result<(), Str
 }
 
 #[cfg(test)]
-#[path = "health/tests.rs"]
 mod tests;

@@ -306,5 +306,4 @@ fn state_name(state: PostgresState) -> &'static str {
 }
 
 #[cfg(test)]
-#[path = "metrics/tests.rs"]
 mod tests;

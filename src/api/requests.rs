@@ -205,5 +205,4 @@ fn name_of(value: &Value) -> Option<MemberName> {
 }
 
 #[cfg(test)]
-#[path = "requests/tests.rs"]
 mod tests;

@@ -459,7 +459,6 @@ fn to_http(
 }
 
 #[cfg(test)]
-#[path = "server/tests.rs"]
 mod tests;
 #[cfg(test)]
 #[path = "server/tls_tests.rs"]

@@ -270,5 +270,4 @@ fn member_document(view: &ClusterView, dynamic: &Dynamic, member: &Member) -> Va
 }
 
 #[cfg(test)]
-#[path = "status/tests.rs"]
 mod tests;

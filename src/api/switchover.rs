@@ -179,5 +179,4 @@ pub(super) async fn cancel(node: &dyn RestBackend, view: &ClusterView) -> ApiRes
 }
 
 #[cfg(test)]
-#[path = "switchover/tests.rs"]
 mod tests;

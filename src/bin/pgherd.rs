@@ -8,15 +8,18 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use pgherd::agent::cli::{Cli, Command, GuardArgs};
-use pgherd::agent::validate::{self, ValidationReport};
-use pgherd::agent::{container, generate, guard, init, lifecycle, replay, store};
+use pgherd::agent::commands::cli::{Cli, Command, GuardArgs};
+use pgherd::agent::commands::validate::{self, ValidationReport};
+use pgherd::agent::commands::{container, generate, replay, store};
+use pgherd::agent::fencing::guard;
+use pgherd::agent::lifecycle;
+use pgherd::agent::service::init;
 use pgherd::cluster::printable;
 use pgherd::demo;
 use pgherd::etcd;
 use pgherd::ha::rules;
 use pgherd::io::failure;
-use pgherd::postgres::supervisor;
+use pgherd::postgres::processes::supervisor;
 use pgherd::setup;
 use tokio::runtime::Builder;
 

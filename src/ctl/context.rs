@@ -15,9 +15,9 @@ use crate::dcs::{
     open_catalog, open_health_check,
 };
 
+use super::args::extended_args::ExtendedArgs;
 use super::error::{CtlError, ErrorSubject};
 use super::exit::Exit;
-use super::extended_args::ExtendedArgs;
 use super::log::{CommandEvent, CommandLog, Told, terminal};
 use super::render::Format;
 use super::settings;

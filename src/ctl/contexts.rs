@@ -104,7 +104,7 @@ fn merge_context(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::extended_args::ExtendedArgs;
+    use crate::ctl::args::extended_args::ExtendedArgs;
 
     const FILE: &str =
         "namespace: /all/\ncontexts:\n  test: {scope: demo, ctl: {insecure: true}}\n  live: {namespace: /live/}\n";

@@ -1,4 +1,4 @@
-//! The error of a command, as data. [`super::report`] formats and prints it.
+//! The error of a command, as data. [`super::output::report`] formats and prints it.
 
 use std::error::Error;
 

@@ -9,7 +9,7 @@
 //! formats errors, and [`render`] turns views into text without I/O.
 //!
 //! To add a command, copy a file in `commands/`. Add its `mod` line, variant and match arm to `commands/mod.rs`, and
-//! its name to `command_list.rs`.
+//! its name to `args/command_list.rs`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -19,63 +19,42 @@ use std::sync::Arc;
 use clap::builder::Resettable;
 use clap::{CommandFactory, FromArgMatches};
 
-mod advice;
 #[cfg(test)]
 mod answer_tests;
 pub mod answers;
-mod backups;
-mod catch_up;
-mod cluster_session;
-mod colour;
-mod command_list;
+mod args;
+mod change;
 mod commands;
 pub mod complete;
-mod confirm;
 mod context;
 mod contexts;
+pub mod database;
 pub mod documents;
 mod error;
-mod event_reader;
+mod events;
 mod exit;
-mod extended_args;
-mod features;
-mod follow;
 mod gather;
-mod handover;
-pub mod libpq;
 mod live;
 mod log;
-mod member_events;
-mod member_login;
-mod member_request;
-mod omitted_cluster;
-mod option_values;
-mod pager;
+mod output;
 mod patronictl;
 mod personality;
 mod plan;
-mod pooler;
-mod recent_events;
 pub mod render;
-mod replay;
-mod report;
-mod restore_target;
 mod settings;
-pub mod sql;
-mod time_span;
 mod top;
 mod ui;
-mod usage;
 pub mod view;
-mod waiter;
-mod watch;
 mod web;
 
+use args::features::{self, Features, InvokedCommand};
+use args::{command_list, extended_args, omitted_cluster, option_values, usage};
+use change::pooler::resumer;
 pub use context::{Context, DcsFactory};
 pub use error::{CtlError, ErrorKind};
 pub use exit::Exit;
-use features::{Features, InvokedCommand};
 use log::{CommandEvent, CommandLog, document, interrupt, record};
+use output::report;
 pub use personality::Personality;
 pub use ui::Ui;
 
@@ -213,8 +192,8 @@ pub fn main(args: Vec<OsString>, environment: BTreeMap<String, String>) -> ExitC
     if let Some(shell) = environment.get(complete::SHELL).cloned() {
         return complete::main(&shell, &args, environment);
     }
-    if environment.contains_key(pooler::resumer::VARIABLE) {
-        return pooler::resumer::main(&environment);
+    if environment.contains_key(resumer::VARIABLE) {
+        return resumer::main(&environment);
     }
     let ui = Ui::terminal(Personality::of(args.first(), &environment));
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {

@@ -21,8 +21,8 @@ use crate::cluster::printable;
 use crate::io::clock::{Clock, SystemClock};
 
 use super::Personality;
-use super::colour::{self, ColorChoice};
 use super::error::CtlError;
+use super::output::colour::{self, ColorChoice};
 
 mod fold;
 pub(super) mod questions;

@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 use nix::fcntl::OFlag;
 use nix::unistd::User;
 
-use crate::agent::cli::DemoArgs;
+use crate::agent::commands::cli::DemoArgs;
 
 use super::workspace;
 use crate::io::child::as_user;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use crate::agent::cli::DemoArgs;
+use crate::agent::commands::cli::DemoArgs;
 use crate::io::failure::Failure;
 use crate::io::stop_request::StopRequest;
 use crate::io::tls;

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::settings::EtcdSettings;
 use crate::io::files;
-use crate::postgres::supervisor;
+use crate::postgres::processes::supervisor;
 
 /// How long etcd has to end after SIGTERM.
 const STOP_LIMIT: Duration = Duration::from_secs(10);

@@ -276,7 +276,6 @@ pub(super) fn awaits_sync_release(cx: &mut Context<'_>) -> bool {
 }
 
 #[cfg(test)]
-#[path = "sync/tests.rs"]
 mod tests;
 
 #[cfg(test)]

@@ -15,17 +15,18 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::{ControlData, CopyProgress, LostCommits, PostgresState, Upstream};
 use crate::config::{self, Credentials, PostgresConfig};
 
+use super::client::connection::{self, CONNECT_LIMIT, ConnectionFailure, OPTIONS};
+pub use super::client::connection::{PgSession, describe};
+use super::client::libpq;
+use super::client::pgpass::ConnParams;
 use super::conf::write;
-use super::connection::{self, CONNECT_LIMIT, ConnectionFailure, OPTIONS};
-pub use super::connection::{PgSession, describe};
-use super::control_data::ControlReport;
-use super::copy_meter::CopyMeter;
-use super::pgpass::ConnParams;
-use super::process::{self, KnownPostmaster, PidFileOwner};
-use super::programs::{self, Program};
+use super::create::copy_meter::CopyMeter;
+use super::data::control_data::ControlReport;
+use super::processes::process::{self, KnownPostmaster, PidFileOwner};
+use super::processes::programs::{self, Program};
 use super::version_paths;
 pub use super::version_paths::installed as installed_versions;
-use super::{PgError, libpq, version};
+use super::{PgError, version};
 
 /// Time limit for tools that only read files.
 const READ_LIMIT: Duration = Duration::from_secs(10);
@@ -580,8 +581,8 @@ fn program_major(path: &Path) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::postgres::client::wire::ConnectionTarget;
     use crate::postgres::conf::parameters::tests::config;
-    use crate::postgres::wire::ConnectionTarget;
 
     #[test]
     fn a_relative_password_file_path_becomes_absolute() {

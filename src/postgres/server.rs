@@ -48,19 +48,22 @@ use crate::cluster::{
 use crate::config::{BootstrapConfig, PostgresConfig};
 use crate::io::spawn;
 
-use super::callbacks::Callbacks;
-use super::client_backends::client_backends;
-use super::connection::{self, CONNECT_LIMIT, ConnectionFailure, PgSession, SessionPool};
-use super::data_dir_removal::{self, RetentionLimits};
+use super::client::connection::{self, CONNECT_LIMIT, ConnectionFailure, PgSession, SessionPool};
+use super::client::{primary_check, query};
+use super::create::{bootstrap, clone};
+use super::data::data_dir_removal::{self, RetentionLimits};
+use super::data::{crash_recovery, mounts, rewind, unfinished};
 use super::installation::Installation;
-use super::leftovers::{self, UnkillablePrograms};
-use super::process::{KnownServer, Postmaster};
+use super::processes::callbacks::Callbacks;
+use super::processes::client_backends::client_backends;
+use super::processes::leftovers::{self, UnkillablePrograms};
+use super::processes::process::{KnownServer, Postmaster};
 use super::slots::maintenance::SlotMaintenance;
+use super::staging::{major_upgrade, restored_copy, shared_tablespaces};
+use super::wal::{archive, wal_fetch};
 use super::{
     Callback, ClonePlan, Divergence, FollowChange, PgError, Postgres, Probe, Recovery, RewindOutcome, SlotSync,
-    StartOutcome, StartPlan, StopMode, StopPlan, StopProgress, WantedSlot, archive, blocking, bootstrap, clone,
-    crash_recovery, major_upgrade, mounts, primary_check, query, restored_copy, rewind, shared_tablespaces, slots,
-    unfinished, wal_fetch,
+    StartOutcome, StartPlan, StopMode, StopPlan, StopProgress, WantedSlot, blocking, slots,
 };
 
 /// Time limit for one query to the local server, unless the probe has less time left.

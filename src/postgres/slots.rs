@@ -13,8 +13,9 @@ use tokio_postgres::types::{ToSql, Type};
 use crate::cluster::slots::{SlotContext, SlotStep, plan};
 use crate::cluster::{Lsn, SlotSync};
 
-use super::connection::in_time;
-use super::{PgError, query};
+use super::PgError;
+use super::client::connection::in_time;
+use super::client::query;
 
 /// Creates, drops and advances the server's slots as wanted. Logs a step that fails and continues with the others; the
 /// next cycle tries again. `connect` opens a connection to another database.

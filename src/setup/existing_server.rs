@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use crate::config::new_member::{Inheritance, OWN_ROLES};
 use crate::io::failure::Failure;
 use crate::io::secret_file;
-use crate::postgres::adoption::{self, OldSettings};
-use crate::postgres::data_dir::is_recovery_configured;
+use crate::postgres::create::adoption::{self, OldSettings};
+use crate::postgres::data::data_dir::is_recovery_configured;
 use crate::postgres::version;
 
 use super::debian::DebianServer;

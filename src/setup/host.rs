@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{User, geteuid};
 
-use crate::agent::cli::HostArgs;
-use crate::agent::generate::this_host;
-use crate::agent::host_probe::server_version;
+use crate::agent::commands::cli::HostArgs;
+use crate::agent::commands::generate::this_host;
+use crate::agent::commands::host_probe::server_version;
 use crate::cluster::printable;
 use crate::config::LocalConfig;
 use crate::config::address::split_host_port;

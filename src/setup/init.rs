@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
-use crate::agent::cli::{HostArgs, InitArgs};
+use crate::agent::commands::cli::{HostArgs, InitArgs};
 use crate::api::invitation::Authority;
 use crate::cluster::operations::invitations::{USUAL_SECONDS, USUAL_USES};
 use crate::cluster::{Operation, Operations};

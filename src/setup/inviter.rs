@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
-use crate::agent::cli::JoinArgs;
+use crate::agent::commands::cli::JoinArgs;
 use crate::api::HttpResponse;
 use crate::api::invitation::{Invitation, JoinAnswer, JoinRequest, JoinService};
 use crate::config::address::{join_host_port, split_host_port};

@@ -7,8 +7,8 @@ use futures::future::OptionFuture;
 use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
 
-use crate::agent::cli::JoinArgs;
-use crate::agent::departure;
+use crate::agent::commands::cli::JoinArgs;
+use crate::agent::service::departure;
 use crate::api::invitation::{Invitation, JoinAnswer};
 use crate::config::etcd_servers::ServerList;
 use crate::config::{LocalConfig, merge};

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::agent::cli::HostArgs;
+use crate::agent::commands::cli::HostArgs;
 use crate::cluster::member::parse_conn_url;
 use crate::config::address::{join_host_port, split_host_port};
 use crate::config::{LocalConfig, yaml};

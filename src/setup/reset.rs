@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use jiff::Zoned;
 
-use crate::agent::cli::ResetArgs;
+use crate::agent::commands::cli::ResetArgs;
 use crate::config::LocalConfig;
 use crate::etcd::OwnEtcd;
 use crate::io::failure::Failure;
 use crate::io::files;
-use crate::postgres::data_dir_removal::failed_copies;
+use crate::postgres::data::data_dir_removal::failed_copies;
 use crate::postgres::version;
 
 use super::files::Writer;

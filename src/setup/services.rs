@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::net::UnixDatagram;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::agent::notify;
+use crate::agent::service::notify;
 use crate::api::{Client, NodeStatus};
 use crate::cluster::{CopyProgress, printable};
 use crate::config::LocalConfig;

@@ -80,7 +80,7 @@ fn files_are_read_as_patroni_reads_them() {
         };
         compare("document", Value::Object(whole.document), theirs["local"].clone());
         let strictness = Strictness { ignore_listen_ports: true };
-        let verdict = pgherd::agent::validate::validate(case.path.as_deref(), &case.environment, strictness);
+        let verdict = pgherd::agent::commands::validate::validate(case.path.as_deref(), &case.environment, strictness);
         compare("problems", json!(without_hints(&verdict.errors)), without_secrets(&theirs["problems"]));
         let ours = effective(&files, &case.environment);
         for (key, ours) in &ours {

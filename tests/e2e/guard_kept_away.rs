@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{AddressFamily, Backlog, SockFlag, SockType, UnixAddr, bind, connect, listen, socket};
-use pgherd::agent::guard::previous::legacy_address;
+use pgherd::agent::fencing::guard::previous::legacy_address;
 use serde_json::json;
 
 use crate::doctor::wait_findings;

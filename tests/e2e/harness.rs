@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgherd::postgres::process_tree;
+use pgherd::postgres::processes::process_tree;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

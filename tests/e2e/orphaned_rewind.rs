@@ -189,7 +189,7 @@ async fn a_rewind_ends_before_the_next_agent_starts_the_server() {
 }
 
 fn parent(pid: u32) -> u32 {
-    pgherd::postgres::process_tree::process(pid.cast_signed()).unwrap().parent.cast_unsigned()
+    pgherd::postgres::processes::process_tree::process(pid.cast_signed()).unwrap().parent.cast_unsigned()
 }
 
 /// `pgherd supervise` passes output, exit code and signals of its program through.

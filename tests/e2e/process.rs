@@ -235,7 +235,10 @@ async fn applies_a_reload(cluster: &Cluster, systemd: &FakeSystemd, log: &dyn Fn
     };
     cluster.until("the second error message", LONG, async || restapi_error().is_some()).await;
     let (line, place) = restapi_error().unwrap();
-    assert!(line.contains("/nowhere/rest.pem") && place.starts_with("  at src/agent/rest.rs:"), "{line}\n{place}");
+    assert!(
+        line.contains("/nowhere/rest.pem") && place.starts_with("  at src/agent/serving/rest.rs:"),
+        "{line}\n{place}"
+    );
     assert_eq!(status().await.unwrap()["tags"]["zone"], "a");
     for message in ["RELOADING=1\n", "READY=1\n"] {
         systemd.expect_message(message);

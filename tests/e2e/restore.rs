@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pgherd::postgres::process_tree;
+use pgherd::postgres::processes::process_tree;
 use serde_json::{Value, json};
 
 use crate::backup::backups;

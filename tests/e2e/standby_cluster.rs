@@ -5,9 +5,9 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use pgherd::config::{Credentials, Secret};
-use pgherd::postgres::connection;
-use pgherd::postgres::pgpass::ConnParams;
-use pgherd::postgres::replication::{ConnectionTarget, Replication};
+use pgherd::postgres::client::connection;
+use pgherd::postgres::client::pgpass::ConnParams;
+use pgherd::postgres::client::replication::{ConnectionTarget, Replication};
 use serde_json::{Value, json};
 
 use crate::harness::{AgentKind, Cluster, PASSWORD, Store, as_user, pg_bin, stderr, stdout};

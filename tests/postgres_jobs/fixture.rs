@@ -8,9 +8,10 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use pgherd::cluster::Upstream;
 use pgherd::config::{BootstrapConfig, Credentials, PostgresConfig};
+use pgherd::postgres::ClonePlan;
+use pgherd::postgres::create::{bootstrap, clone};
 use pgherd::postgres::installation::{Installation, PgSession};
-use pgherd::postgres::process_tree;
-use pgherd::postgres::{ClonePlan, bootstrap, clone};
+use pgherd::postgres::processes::process_tree;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
@@ -117,7 +118,7 @@ impl PostgresFixture {
         std::fs::write(self.installation.data_dir().join("standby.signal"), "").unwrap();
     }
 
-    fn pg_ctl(&self, verb: &str) -> pgherd::postgres::programs::Program {
+    fn pg_ctl(&self, verb: &str) -> pgherd::postgres::processes::programs::Program {
         let data = self.installation.data_dir().display().to_string();
         let log = self.path("log").display().to_string();
         self.installation.tool("pg_ctl").args([verb, "-D", &data, "-w", "-t", "60", "-l", &log])

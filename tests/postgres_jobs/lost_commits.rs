@@ -7,9 +7,11 @@ use std::sync::Arc;
 
 use pgherd::cluster::{RewindOutcome, Timeline};
 use pgherd::config::PostgresConfig;
-use pgherd::postgres::data_dir_removal::{RetentionLimits, set_aside};
+use pgherd::postgres::ClonePlan;
+use pgherd::postgres::create::clone;
+use pgherd::postgres::data::data_dir_removal::{RetentionLimits, set_aside};
+use pgherd::postgres::data::rewind;
 use pgherd::postgres::installation::Installation;
-use pgherd::postgres::{ClonePlan, clone, rewind};
 
 use crate::fixture::{PostgresFixture, no_cancel};
 use crate::unprivileged::run;

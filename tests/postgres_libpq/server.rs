@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use pgherd::config::Credentials;
-use pgherd::postgres::connection::{OPTIONS, PgSession, open};
-use pgherd::postgres::pgpass::ConnParams;
+use pgherd::postgres::client::connection::{OPTIONS, PgSession, open};
+use pgherd::postgres::client::pgpass::ConnParams;
 
 use crate::certificates::Certificates;
 use crate::prerequisites::{free_port, postgres_programs};

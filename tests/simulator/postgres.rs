@@ -12,7 +12,7 @@ use pgherd::cluster::{
     StopProgress, Timeline, UnfinishedJob, Upstream, WantedSlot,
 };
 use pgherd::config::PostgresConfig;
-use pgherd::postgres::rewind::{Comparison, LocalPosition, after_shutdown, compare, is_same_branch};
+use pgherd::postgres::data::rewind::{Comparison, LocalPosition, after_shutdown, compare, is_same_branch};
 use pgherd::postgres::{
     Callback, ClonePlan, Divergence, FollowChange, PgError, Postgres, Probe, RewindOutcome, StartPlan, StopPlan,
 };

@@ -10,8 +10,9 @@ use crate::cluster::backup::Backup;
 use crate::cluster::restore::{Branch, RestoreOrder, RestorePlan, RestoreTarget};
 use crate::cluster::{Lsn, Timeline};
 use crate::ha::backup::restore_points;
-use crate::postgres::archive_gap::ArchiveGap;
-use crate::postgres::{PgError, Postgres as _, backup_engine};
+use crate::postgres::backup::backup_engine;
+use crate::postgres::wal::archive_gap::ArchiveGap;
+use crate::postgres::{PgError, Postgres as _};
 
 use super::Backups;
 use super::restoring::refused;

@@ -7,10 +7,11 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::agent::named_files::FileVersion;
+use crate::agent::config::named_files::FileVersion;
 use crate::config::BackupConfig;
 use crate::io::spawn;
-use crate::postgres::{PgError, backup_engine};
+use crate::postgres::PgError;
+use crate::postgres::backup::backup_engine;
 
 use super::Backups;
 

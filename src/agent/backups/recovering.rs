@@ -9,7 +9,7 @@ use crate::api::CommandReply;
 use crate::cluster::backup::BackupWork;
 use crate::cluster::recovery::TableSelection;
 use crate::cluster::restore::RestoreOrder;
-use crate::postgres::{recovered_tables, restored_copy};
+use crate::postgres::staging::{recovered_tables, restored_copy};
 
 use super::restoring::answer_plan;
 use super::{BackupOrder, Backups};

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::agent::task::wait_for_go;
+use crate::agent::cycle::task::wait_for_go;
 use crate::api::CommandReply;
 use crate::cluster::backup::{Backup, BackupKind, BackupWork, RestorePhase};
 use crate::cluster::restore::{Branch, Drill, RestoreOrder, RestorePlan, RestorePoint, RestoreTarget};
@@ -19,8 +19,11 @@ use crate::cluster::{HistoryLine, Timeline};
 use crate::ha::{self, RequestKind};
 use crate::io::clock::local_now;
 use crate::io::spawn;
-use crate::postgres::restored_copy::{self, RestoreRequest};
-use crate::postgres::{PgError, Postgres as _, backup_engine, data_dir_removal, major_upgrade};
+use crate::postgres::backup::backup_engine;
+use crate::postgres::data::data_dir_removal;
+use crate::postgres::staging::major_upgrade;
+use crate::postgres::staging::restored_copy::{self, RestoreRequest};
+use crate::postgres::{PgError, Postgres as _};
 
 use super::{BackupOrder, Backups, now};
 
@@ -440,7 +443,7 @@ impl Backups {
     async fn archive(&self, name: &str, cancel: &CancellationToken) -> Result<RestorePoint, PgError> {
         let session = self.server.installation().connect(&self.server.installation().superuser_params()).await?;
         let query = async |statement: &str| {
-            let failed = |error| PgError::Query(crate::postgres::connection::describe(&error));
+            let failed = |error| PgError::Query(crate::postgres::client::connection::describe(&error));
             let row = session.query_one(statement, &[]).await.map_err(failed)?;
             row.try_get::<_, String>(0).map_err(failed)
         };

@@ -12,7 +12,8 @@ use crate::cluster::backup::{BackupKind, BackupStandby};
 use crate::config::BackupPolicy;
 use crate::config::backup::BackupTarget;
 use crate::ha::backup::standby_to_read;
-use crate::postgres::{PgError, Postgres as _, backup_engine};
+use crate::postgres::backup::backup_engine;
+use crate::postgres::{PgError, Postgres as _};
 
 use super::Backups;
 

@@ -2,7 +2,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use super::*;
-use crate::agent::lease::{LeaderLease, RequestInstant};
+use crate::agent::fencing::lease::{LeaderLease, RequestInstant};
 use crate::cluster::backup::BackupKind;
 use crate::cluster::backup::tests::backup;
 use crate::cluster::builder::ClusterBuilder;

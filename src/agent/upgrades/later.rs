@@ -12,7 +12,7 @@ use crate::cluster::SystemId;
 use crate::cluster::upgrade::{LaterWork, UpgradeRecord};
 use crate::dcs::Dcs;
 use crate::postgres::Server;
-use crate::postgres::major_upgrade::{self, Completion};
+use crate::postgres::staging::major_upgrade::{self, Completion};
 
 use super::record;
 

@@ -7,7 +7,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::io::spawn;
-use crate::postgres::{Server, major_upgrade, restored_copy};
+use crate::postgres::Server;
+use crate::postgres::staging::{major_upgrade, restored_copy};
 
 /// How often the agent tries to delete what an upgrade has left.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::agent::task::chain;
+use crate::agent::cycle::task::chain;
 use crate::cluster::SystemId;
 use crate::cluster::upgrade::{UPGRADE, UpgradeRecord};
 use crate::config::Dynamic;

@@ -49,7 +49,7 @@ pub(super) mod tests {
     use std::ffi::OsString;
 
     use super::*;
-    use crate::ctl::usage;
+    use crate::ctl::args::usage;
 
     /// Asserts that the finding says what to do, and that its commands have valid arguments. A command in the text ends
     /// with a semicolon or a backquote.

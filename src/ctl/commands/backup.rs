@@ -9,17 +9,18 @@ use crate::api::Client;
 use crate::cluster::backup::{Backup, BackupKind, BackupState, BackupWork, EndedWork};
 use crate::cluster::restore::RestorePoint;
 use crate::cluster::{ClusterView, MemberName, SystemId};
-use crate::ctl::backups::{ask, leader, wait_for_end};
-use crate::ctl::cluster_session::ClusterSession;
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::backups::{ask, leader, wait_for_end};
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::member_request::MemberRequest;
 use crate::ctl::documents::{BackupEntry, BackupList, RestorePointEntry};
-use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::backups::state;
-use crate::ctl::member_request::MemberRequest;
+use crate::ctl::output::pager;
 use crate::ctl::render::grid::Column;
 use crate::ctl::render::pgherdctl::{self, Shade, StyledCell};
 use crate::ctl::render::{Format, TermStyle};
 use crate::ctl::view::{bytes, span};
-use crate::ctl::{Context, CtlError, Exit, pager};
+use crate::ctl::{Context, CtlError, Exit};
 
 mod details;
 

@@ -4,8 +4,8 @@ use crate::config::parameters::units;
 use crate::ctl::answers::check::{CheckLimits, findings, member_findings};
 use crate::ctl::answers::consumers::{self, Consumers};
 use crate::ctl::answers::{own_etcd, servers, worst};
+use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::documents::{Check, HealthFinding, Severity};
-use crate::ctl::features::{Completion, Features};
 use crate::ctl::render::answers;
 use crate::ctl::{Context, CtlError, Exit, gather};
 

@@ -7,7 +7,7 @@ use crate::cluster::{ClusterView, Operations};
 use crate::config::secret_files::FileSetting;
 use crate::config::{Dynamic, OperatorConfig};
 use crate::ctl::answers::doctor;
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::gather::latency::measure;
 use crate::ctl::log::CommandEvent;
 use crate::ctl::{Context, CtlError, Exit};

@@ -3,14 +3,14 @@
 use serde_json::{Map, Value};
 
 use crate::cluster::{ClusterView, MemberName, Role};
-use crate::ctl::advice::next_step;
-use crate::ctl::cluster_session::ClusterSession;
-use crate::ctl::features::{Completion, Features};
-use crate::ctl::member_request::{MemberRequest, RequestOutcome};
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::advice::next_step;
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::member_request::{MemberRequest, RequestOutcome};
+use crate::ctl::change::waiter::Look;
 use crate::ctl::plan::Refusal;
 use crate::ctl::plan::commits::Intent;
 use crate::ctl::view::{ClusterTiming, Demand};
-use crate::ctl::waiter::Look;
 use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `demote-cluster`.

@@ -10,12 +10,14 @@ use crate::config::pooler::configured_poolers;
 use crate::ctl::answers::check::{self, CheckLimits};
 use crate::ctl::answers::doctor::{Latency, findings, quorum, token};
 use crate::ctl::answers::{own_etcd, servers, worst};
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::pooler;
 use crate::ctl::documents::{Diagnosis, HealthFinding, Severity};
-use crate::ctl::features::{Completion, Features};
 use crate::ctl::gather::{self, latency::measure, server_health, survey::survey};
+use crate::ctl::output::pager;
 use crate::ctl::render::answers;
 use crate::ctl::view::{Groups, MembersView, Survey};
-use crate::ctl::{Context, CtlError, Exit, pager, pooler};
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Number of reads and of writes that measure the latency of the DCS.
 const SAMPLES: usize = 10;

@@ -1,8 +1,8 @@
 //! `dsn`: prints the connection parameters of a member.
 
 use crate::cluster::{ClusterView, Member};
+use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
 use crate::ctl::documents::Dsn;
-use crate::ctl::features::{Completion, Features, PgherdctlOnly};
 use crate::ctl::plan::targets;
 use crate::ctl::render::{Format, pgherdctl};
 use crate::ctl::view::{RoleFilter, is_plain_host};

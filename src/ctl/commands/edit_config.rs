@@ -5,10 +5,12 @@ use serde_json::{Map, Value};
 use crate::cluster::{ClusterView, ConfigKey, Member, Operation, config_change};
 use crate::config::yaml::{self as yaml_text, YamlError};
 use crate::config::{TimingLimits, merge};
-use crate::ctl::cluster_session::ClusterSession;
-use crate::ctl::features::{Completion, Features, PgherdctlOnly};
+use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
+use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::gather::server_health;
 use crate::ctl::log::{CommandEvent, record};
+use crate::ctl::output::pager;
+use crate::ctl::output::report::report;
 use crate::ctl::plan::commits::Intent;
 use crate::ctl::plan::configuration::{
     archiving_elsewhere, effects, missing_setting, rejected_by_patroni, risks, unusable_settings, with_setting,
@@ -16,10 +18,9 @@ use crate::ctl::plan::configuration::{
 };
 use crate::ctl::plan::overrides;
 use crate::ctl::render::{diff, yaml};
-use crate::ctl::report::report;
 use crate::ctl::ui::questions::EditedAnswer;
 use crate::ctl::view::{Demand, Groups};
-use crate::ctl::{Context, CtlError, Exit, pager};
+use crate::ctl::{Context, CtlError, Exit};
 
 pub(in crate::ctl) mod editor;
 mod in_force;

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use crate::ctl::answers::incident::is_shown;
-use crate::ctl::event_reader::EventReader;
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::events::event_reader::EventReader;
+use crate::ctl::output::pager;
 use crate::ctl::plan::past_time;
 use crate::ctl::render::events::EventLines;
-use crate::ctl::{Context, CtlError, Exit, pager};
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Longest time between two requests to the members with `--follow`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,17 +12,18 @@ use crate::ctl::answers::consumers::Consumers;
 use crate::ctl::answers::explain::{Question, explain, missing_stream, takeover};
 use crate::ctl::answers::own_etcd::explain_outage;
 use crate::ctl::answers::past::explain_past;
-use crate::ctl::event_reader::EventReader;
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::events::event_reader::EventReader;
 use crate::ctl::gather::members_fallback;
 use crate::ctl::gather::operations;
 use crate::ctl::gather::own_etcd;
 use crate::ctl::gather::server_health;
 use crate::ctl::gather::survey::survey_with_etcd;
+use crate::ctl::output::pager;
 use crate::ctl::plan::{past_time, targets};
 use crate::ctl::render::{answers, past};
 use crate::ctl::view::Survey;
-use crate::ctl::{Context, CtlError, Exit, pager};
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Timeout for an agent's answer.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(2);

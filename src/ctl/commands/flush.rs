@@ -3,10 +3,10 @@
 use crate::api::HttpResponse;
 use crate::cluster::tags::is_truthy;
 use crate::cluster::{ClusterView, MemberName, Version};
-use crate::ctl::advice::next_step;
-use crate::ctl::cluster_session::{ClusterSession, OnNoAnswer};
-use crate::ctl::features::{Completion, Features};
-use crate::ctl::member_request::{MemberRequest, RequestOutcome};
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::advice::next_step;
+use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
+use crate::ctl::change::member_request::{MemberRequest, RequestOutcome};
 use crate::ctl::plan::targets::{MemberAction, MemberSelector, recipients};
 use crate::ctl::view::{RoleFilter, find};
 use crate::ctl::{Context, CtlError, Exit};

@@ -2,11 +2,12 @@
 
 use crate::ctl::answers::consumers::Consumers;
 use crate::ctl::answers::forecast::forecast;
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::gather::server_health;
 use crate::ctl::gather::survey::survey_with_etcd;
+use crate::ctl::output::pager;
 use crate::ctl::render::answers;
-use crate::ctl::{Context, CtlError, Exit, pager};
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `forecast`.
 #[derive(Clone, Debug, clap::Args)]

@@ -1,10 +1,11 @@
 //! `history`: prints the timelines of a cluster, with their leaders.
 
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::gather::operations;
+use crate::ctl::output::pager;
 use crate::ctl::render::{Format, history};
 use crate::ctl::view;
-use crate::ctl::{Context, CtlError, Exit, pager};
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `history`.
 #[derive(Clone, Debug, Default, clap::Args)]

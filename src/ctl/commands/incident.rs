@@ -3,13 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use crate::ctl::answers::incident::{incident, is_shown, sort_by_cause};
-use crate::ctl::event_reader::EventReader;
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::events::event_reader::EventReader;
+use crate::ctl::output::pager;
 use crate::ctl::plan::past_time;
 use crate::ctl::render::events::EventLines;
 use crate::ctl::render::{Format, incident as render};
 use crate::ctl::view::counted;
-use crate::ctl::{Context, CtlError, Exit, pager};
+use crate::ctl::{Context, CtlError, Exit};
 use crate::io::files::write_private;
 
 /// Arguments of `incident`.

@@ -5,12 +5,12 @@ use std::time::Duration;
 use crate::api::invitation::Authority;
 use crate::cluster::operations::invitations::{InvitationRecord, MAX_USES, USUAL_SECONDS, USUAL_USES};
 use crate::cluster::{Operation, OperationOutcome, OperationResult, Operations};
-use crate::ctl::cluster_session::ClusterSession;
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::time_span::duration;
+use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::documents::{Invitation, InvitationList, OpenInvitation};
-use crate::ctl::features::{Completion, Features};
 use crate::ctl::log::record;
 use crate::ctl::render::{Format, operations as render, pgherdctl};
-use crate::ctl::time_span::duration;
 use crate::ctl::{Context, CtlError, Exit};
 
 /// The port of the REST API that `pgherd join` assumes.

@@ -1,14 +1,15 @@
 //! `list` and `topology`: show the members of clusters, the leader first or as a tree of the replication.
 
-use crate::ctl::catch_up::CatchUpTimes;
-use crate::ctl::features::{Completion, Features, PgherdctlOnly};
-use crate::ctl::recent_events::RecentEvents;
+use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
+use crate::ctl::events::recent_events::RecentEvents;
+use crate::ctl::output::catch_up::CatchUpTimes;
+use crate::ctl::output::pager;
+use crate::ctl::output::watch::WatchArgs;
 use crate::ctl::render::Format;
 use crate::ctl::render::members::{self, GraphFormat, TopologyFormat};
 use crate::ctl::ui::Tone;
 use crate::ctl::view::MembersView;
-use crate::ctl::watch::WatchArgs;
-use crate::ctl::{Context, CtlError, Exit, gather, pager};
+use crate::ctl::{Context, CtlError, Exit, gather};
 
 /// Arguments of `list`.
 #[derive(Clone, Debug, Default, clap::Args)]

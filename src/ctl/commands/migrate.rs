@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
-use crate::agent::inspection::{Inspection, inspect};
+use crate::agent::commands::inspection::{Inspection, inspect};
 use crate::ctl::answers::migration;
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::output::pager;
 use crate::ctl::render;
-use crate::ctl::{Context, CtlError, Exit, pager};
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Subcommands of `migrate`.
 #[derive(Clone, Debug, clap::Subcommand)]

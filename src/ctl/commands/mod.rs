@@ -2,9 +2,9 @@
 //! does not import another.
 
 use super::Exit;
+use super::args::omitted_cluster::TargetWords;
 use super::context::Context;
 use super::error::CtlError;
-use super::omitted_cluster::TargetWords;
 
 mod backup;
 mod check;

@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use crate::cluster::{ClusterView, MemberName, Operation};
-use crate::ctl::advice::next_step;
-use crate::ctl::cluster_session::ClusterSession;
-use crate::ctl::features::{Completion, Features};
-use crate::ctl::follow::Follower;
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::advice::next_step;
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::follow::Follower;
+use crate::ctl::change::member_request::MemberRequest;
+use crate::ctl::change::waiter::Look;
 use crate::ctl::gather::operations;
-use crate::ctl::member_request::MemberRequest;
+use crate::ctl::output::pager;
 use crate::ctl::render::{Format, operations as render};
 use crate::ctl::view::{OperationState, is_backup_work, operation_status, pending_request};
-use crate::ctl::waiter::Look;
-use crate::ctl::{Context, CtlError, Exit, pager};
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Subcommands of `op`.
 #[derive(Clone, Debug, clap::Subcommand)]

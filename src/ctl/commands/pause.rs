@@ -11,12 +11,12 @@ use crate::api::HttpResponse;
 use crate::cluster::wal_on_disk::surplus;
 use crate::cluster::{ClusterView, Member, MemberName};
 use crate::config::PAUSE_UNTIL;
-use crate::ctl::advice::next_step;
-use crate::ctl::cluster_session::ClusterSession;
-use crate::ctl::features::{Completion, Features, PgherdctlOnly};
-use crate::ctl::member_request::{MemberRequest, RequestOutcome};
+use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
+use crate::ctl::args::time_span::duration;
+use crate::ctl::change::advice::next_step;
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::member_request::{MemberRequest, RequestOutcome};
 use crate::ctl::plan::targets::recipients;
-use crate::ctl::time_span::duration;
 use crate::ctl::view::{ClusterTiming, Mode, bytes, in_state, pause_origin};
 use crate::ctl::{Context, CtlError, Exit};
 

@@ -8,9 +8,9 @@ use std::process::Command;
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::database::member_login::member_login;
 use crate::ctl::gather::members_fallback;
-use crate::ctl::member_login::member_login;
 use crate::ctl::plan::targets;
 use crate::ctl::view::{RoleFilter, is_plain_host};
 use crate::ctl::{Context, CtlError, Exit};

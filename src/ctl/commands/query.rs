@@ -3,16 +3,17 @@
 use std::path::Path;
 
 use crate::cluster::ClusterView;
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::database::libpq::{self, LoginArgs};
+use crate::ctl::database::member_login::member_login;
+use crate::ctl::database::sql::{QueryConnection, SqlError, SqlOutput};
 use crate::ctl::documents::{QueryResults, StatementResult};
-use crate::ctl::features::{Completion, Features};
-use crate::ctl::libpq::{self, LoginArgs};
-use crate::ctl::member_login::member_login;
+use crate::ctl::output::pager;
+use crate::ctl::output::watch::WatchArgs;
 use crate::ctl::plan::targets;
 use crate::ctl::render::{Format, pgherdctl, rows};
-use crate::ctl::sql::{QueryConnection, SqlError, SqlOutput};
 use crate::ctl::view::RoleFilter;
-use crate::ctl::watch::WatchArgs;
-use crate::ctl::{Context, CtlError, Exit, pager};
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `query`.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 use crate::cluster::ClusterView;
 use crate::cluster::backup::BackupWork;
 use crate::cluster::recovery::{RecoveredDatabase, RecoveredTable, RecoveredTables, TableSelection};
-use crate::ctl::backups;
-use crate::ctl::cluster_session::ClusterSession;
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::restore_target::TargetArgs;
+use crate::ctl::change::backups;
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::member_request::MemberRequest;
 use crate::ctl::gather::server_health;
-use crate::ctl::member_request::MemberRequest;
-use crate::ctl::restore_target::TargetArgs;
 use crate::ctl::view::{bytes, counted};
 use crate::ctl::{Context, CtlError, Exit};
 

@@ -8,14 +8,14 @@ use tokio::time::Instant;
 
 use crate::api::{Client, NodeStatus};
 use crate::cluster::{ClusterView, CopyProgress, MemberName};
-use crate::ctl::cluster_session::{ClusterSession, OnNoAnswer};
-use crate::ctl::features::{Completion, Features};
-use crate::ctl::member_request::MemberRequest;
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
+use crate::ctl::change::member_request::MemberRequest;
+use crate::ctl::change::waiter::{Look, Waiter};
 use crate::ctl::plan::commits::Intent;
 use crate::ctl::plan::targets::{MemberAction, MemberSelector, listed};
 use crate::ctl::plan::{Prompt, PromptAnswer};
 use crate::ctl::view::{ClusterTiming, Mode, RoleFilter, copied, in_state};
-use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 
 /// Interval between two status requests during `--wait`.

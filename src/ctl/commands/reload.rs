@@ -1,8 +1,8 @@
 //! `reload`: requests members to read their configuration files again.
 
-use crate::ctl::cluster_session::{ClusterSession, OnNoAnswer};
-use crate::ctl::features::{Completion, Features};
-use crate::ctl::member_request::MemberRequest;
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
+use crate::ctl::change::member_request::MemberRequest;
 use crate::ctl::plan::targets::{MemberAction, MemberSelector};
 use crate::ctl::view::{ClusterTiming, RoleFilter};
 use crate::ctl::{Context, CtlError, Exit};

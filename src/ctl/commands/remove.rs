@@ -1,8 +1,8 @@
 //! `remove`: deletes all keys of a cluster from the DCS.
 
 use crate::cluster::ClusterView;
-use crate::ctl::cluster_session::show_members;
-use crate::ctl::features::{Completion, Features, PgherdctlOnly};
+use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
+use crate::ctl::change::cluster_session::show_members;
 use crate::ctl::gather::member_cache::MemberCache;
 use crate::ctl::log::{CommandEvent, Told};
 use crate::ctl::render::Format;

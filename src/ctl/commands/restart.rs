@@ -3,16 +3,16 @@
 use crate::api::{Client, HttpResponse};
 use crate::cluster::tags::is_truthy;
 use crate::cluster::{ClusterView, MemberName};
-use crate::ctl::advice::next_step;
-use crate::ctl::cluster_session::{ClusterSession, OnNoAnswer};
-use crate::ctl::features::{Completion, Features};
-use crate::ctl::follow::Follower;
-use crate::ctl::member_request::MemberRequest;
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::advice::next_step;
+use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
+use crate::ctl::change::follow::Follower;
+use crate::ctl::change::member_request::MemberRequest;
+use crate::ctl::change::pooler::{PoolerArgs, during_restart};
+use crate::ctl::change::replay::wait_for_replay;
 use crate::ctl::plan::commits::Intent;
 use crate::ctl::plan::restart::{self as plans, RestartOptions, RestartOrder, RestartPlan};
 use crate::ctl::plan::targets::{self, MemberAction, MemberSelector};
-use crate::ctl::pooler::{PoolerArgs, during_restart};
-use crate::ctl::replay::wait_for_replay;
 use crate::ctl::view::{RoleFilter, find};
 use crate::ctl::{Context, CtlError, Exit};
 

@@ -11,12 +11,12 @@ use crate::api::Client;
 use crate::api::login::{DatabaseUser, LoginResult};
 use crate::cluster::{ClusterView, MemberName, Operation};
 use crate::config::CtlConfig;
-use crate::ctl::cluster_session::ClusterSession;
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::time_span::seconds_of_a_week;
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::waiter::{Look, Waiter};
 use crate::ctl::log::{CommandEvent, record};
 use crate::ctl::plan::{Prompt, PromptAnswer};
-use crate::ctl::time_span::seconds_of_a_week;
-use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 
 mod new_password;

@@ -2,11 +2,12 @@
 
 use serde_json::{Map, Value};
 
+use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::documents::Config;
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::output::pager;
 use crate::ctl::render::{Format, pgherdctl, yaml};
 use crate::ctl::view::cell_text;
-use crate::ctl::{Context, CtlError, Exit, pager};
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `show-config`.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -1,10 +1,10 @@
 //! `switchover`: changes the leader, now or at a scheduled time. `failover`: makes a given member the leader.
 
-use crate::ctl::cluster_session::ClusterSession;
-use crate::ctl::features::{Completion, Features};
-use crate::ctl::handover::{ConsumerArgs, hand_over};
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::handover::{ConsumerArgs, hand_over};
+use crate::ctl::change::pooler::PoolerArgs;
 use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions};
-use crate::ctl::pooler::PoolerArgs;
 use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `switchover`.

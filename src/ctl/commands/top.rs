@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::interval;
 
-use crate::ctl::colour::is_dumb;
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::gather::members_fallback;
 use crate::ctl::live::feed::{Feed, PERIOD, Stopwatch};
 use crate::ctl::live::{LiveCluster, Update};
+use crate::ctl::output::colour::is_dumb;
 use crate::ctl::top::draw::{ScreenStyle, draw, is_utf8};
 use crate::ctl::top::screen::Screen;
 use crate::ctl::top::{Action, Top};

@@ -10,16 +10,16 @@ use crate::cluster::upgrade::{
     AcceptedUpgrade, Rehearsal, UpgradeObstacle, UpgradeOrder, UpgradeOutcome, UpgradeState,
 };
 use crate::cluster::{ClusterView, MemberName};
-use crate::ctl::cluster_session::ClusterSession;
-use crate::ctl::confirm::confirm_by_name;
-use crate::ctl::features::{Completion, Features};
-use crate::ctl::follow::Follower;
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::confirm::confirm_by_name;
+use crate::ctl::change::follow::Follower;
+use crate::ctl::change::member_request::MemberRequest;
+use crate::ctl::change::pooler::{PoolerArgs, Poolers, during_pause};
+use crate::ctl::change::waiter::{Look, Waiter};
 use crate::ctl::gather::server_health;
-use crate::ctl::member_request::MemberRequest;
 use crate::ctl::plan::upgrade::{UpgradeInput, refusals, side_effects};
-use crate::ctl::pooler::{PoolerArgs, Poolers, during_pause};
 use crate::ctl::view::{bytes, copied, find, pause, server_version};
-use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 
 mod first_backup;

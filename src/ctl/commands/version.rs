@@ -6,8 +6,8 @@ use jiff::Timestamp;
 
 use crate::api::NodeStatus;
 use crate::cluster::ClusterView;
+use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
 use crate::ctl::documents::{MemberVersion, Version};
-use crate::ctl::features::{Completion, Features, PgherdctlOnly};
 use crate::ctl::gather::survey::{StatusReply, ask};
 use crate::ctl::plan::targets::members_are;
 use crate::ctl::render::{Format, pgherdctl};

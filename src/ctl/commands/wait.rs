@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use crate::cluster::Lsn;
 use crate::ctl::answers::condition::{Condition, MoreFacts};
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::time_span::time_limit;
+use crate::ctl::change::waiter::{Look, Waiter};
 use crate::ctl::gather::{self, operations, senders, survey};
-use crate::ctl::time_span::time_limit;
 use crate::ctl::view::{MembersView, OperationState};
-use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `wait`.

@@ -7,7 +7,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::config::Secret;
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::gather::members_fallback;
 use crate::ctl::live::feed::{Feed, PERIOD, Stopwatch};
 use crate::ctl::live::{LiveCluster, Update};

@@ -16,7 +16,7 @@ use clap::Command;
 use clap_complete::CompletionCandidate;
 use clap_complete::engine::{ArgValueCompleter, complete};
 
-use super::features::{Completion, PgherdctlOnly};
+use super::args::features::{Completion, PgherdctlOnly};
 use super::ui::Ui;
 use super::{Cli, Personality};
 use crate::cluster::printable;
@@ -165,7 +165,7 @@ fn completer(kind: Completion, lookup: &Arc<ValueLookup>) -> ArgValueCompleter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::features::all_commands;
+    use crate::ctl::args::features::all_commands;
 
     fn offline(line: &str) -> CompletionResult {
         completions("bash", line, BTreeMap::new(), Duration::from_millis(100))

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::cluster::{Operation, OperationOutcome, OperationResult};
 use crate::dcs::{Dcs, update_operations};
 use crate::io::random;
-use crate::postgres::libpq::os_user_name;
+use crate::postgres::client::libpq::os_user_name;
 
 use super::{CommandEvent, CommandLog, Told};
 use crate::ctl::{Context, CtlError, ErrorKind, Exit};

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::ctl::cluster_session::ClusterSession;
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::waiter::{Look, Waiter};
 use crate::ctl::commands::demote_cluster::{
     Direction, confirm, find_leader, is_done, patch, progress, request, with_timestamp,
 };
-use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 
 /// Interval between two checks of the cluster. Each prints a line, and there is no time limit.

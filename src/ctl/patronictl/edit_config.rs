@@ -2,7 +2,7 @@
 
 use crate::config::{merge, yaml};
 use crate::ctl::commands::edit_config::{ConfigChange, EditConfigArgs, editor, invalid_text, no_config, show, store};
-use crate::ctl::pager::{self, Pager};
+use crate::ctl::output::pager::{self, Pager};
 use crate::ctl::render::diff;
 use crate::ctl::{Context, CtlError, Exit};
 

@@ -3,12 +3,12 @@
 
 use serde_json::Value;
 
-use super::cluster_session::ClusterSession;
+use super::change::cluster_session::ClusterSession;
+use super::change::pooler::PoolerArgs;
 use super::commands::demote_cluster::{DEMOTE, PROMOTE, section};
 use super::commands::restart::RestartArgs;
 use super::commands::{self, Command};
 use super::plan::switchover::{HandoverKind, HandoverOptions};
-use super::pooler::PoolerArgs;
 use super::{Context, CtlError, Exit};
 use crate::cluster::{ClusterView, MemberName, Version};
 

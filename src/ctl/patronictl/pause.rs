@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use crate::ctl::cluster_session::ClusterSession;
+use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::commands::pause::{ResumeArgs, names, request, unchanged, verb_forms, wait};
 use crate::ctl::view::{ClusterTiming, Mode};
 use crate::ctl::{Context, CtlError, Exit};

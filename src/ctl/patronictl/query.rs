@@ -2,8 +2,8 @@
 
 use super::rows;
 use crate::ctl::commands::query::{QueryFailure, QueryJob, QueryReply};
+use crate::ctl::database::sql::SqlOutput;
 use crate::ctl::render::rows::Value;
-use crate::ctl::sql::SqlOutput;
 use crate::ctl::{CtlError, Exit};
 
 /// Errors are rows without a header, and the exit code is 0.

@@ -2,9 +2,9 @@
 
 use super::{show_topology, time};
 use crate::api::HttpResponse;
-use crate::ctl::cluster_session::ClusterSession;
-use crate::ctl::handover::{plan, report_accepted, report_lost_answer, request};
-use crate::ctl::member_request::RequestOutcome;
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::handover::{plan, report_accepted, report_lost_answer, request};
+use crate::ctl::change::member_request::RequestOutcome;
 use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions};
 use crate::ctl::{Context, CtlError, Exit};
 

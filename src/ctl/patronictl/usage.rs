@@ -7,9 +7,9 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
 use crate::config::difflib;
-use crate::ctl::features::PgherdctlOnly;
+use crate::ctl::args::features::PgherdctlOnly;
+use crate::ctl::args::usage::{UsageOutput, command_word};
 use crate::ctl::render::python::wrap;
-use crate::ctl::usage::{UsageOutput, command_word};
 use crate::ctl::{Cli, Personality};
 
 /// Whether patronictl does not have this argument.

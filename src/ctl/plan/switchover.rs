@@ -1,4 +1,4 @@
-//! The plan of `switchover` and `failover`. Pure. `ctl/handover.rs` executes it.
+//! The plan of `switchover` and `failover`. Pure. `ctl/change/handover.rs` executes it.
 //!
 //! A switchover names the current leader and may leave the choice of the candidate to the cluster. A failover names
 //! only the candidate, and works without a leader.
@@ -10,8 +10,8 @@ use serde_json::{Map, Value};
 pub(crate) use crate::api::requests::HandoverKind;
 use crate::cluster::{ClusterView, FailoverKey, Member, MemberName, Version};
 use crate::config::difflib;
+use crate::ctl::args::features::Completion;
 use crate::ctl::exit::Exit;
-use crate::ctl::features::Completion;
 use crate::ctl::view::ClusterTiming;
 
 use super::schedule::Schedule;

@@ -290,5 +290,4 @@ async fn members(peer: &str, tls: Option<&Arc<ClientConfig>>) -> io::Result<Vec<
 }
 
 #[cfg(test)]
-#[path = "srv/tests.rs"]
 mod tests;

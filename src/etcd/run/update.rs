@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{EtcdError, Service};
-use crate::agent::replacement::AgentProgram;
+use crate::agent::service::replacement::AgentProgram;
 use crate::cluster::etcd_state::wanted_voters;
 use crate::etcd::client::View;
 use crate::etcd::version::EtcdVersion;

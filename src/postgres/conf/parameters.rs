@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::cluster::PendingValue;
 use crate::config::PostgresConfig;
 use crate::config::parameters::{CONTROLLED, ParameterCheck, check, for_version, is_recovery_parameter, units};
-use crate::postgres::control_data::{ControlReport, SETTINGS};
+use crate::postgres::data::control_data::{ControlReport, SETTINGS};
 
 /// The parameter that names the synchronous standbys.
 pub const SYNCHRONOUS: &str = "synchronous_standby_names";
@@ -115,5 +115,4 @@ pub fn command_line(config: &PostgresConfig, config_file: &Path, wanted: &BTreeM
 }
 
 #[cfg(test)]
-#[path = "parameters/tests.rs"]
 pub(crate) mod tests;

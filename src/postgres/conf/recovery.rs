@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::cluster::{FollowChange, MemberName, Upstream, UpstreamSlot, WalReceiver};
 use crate::config::parameters::{ParameterCheck, check_recovery, units};
 use crate::config::{PostgresConfig, keepalive};
-use crate::postgres::pgpass::{escape_value, never_in_clear};
+use crate::postgres::client::pgpass::{escape_value, never_in_clear};
 
 /// The settings that are compared with a running server. They include recovery targets, which a standby must not have.
 const COMPARED: [&str; 13] = [
@@ -343,5 +343,4 @@ fn same_conninfo(wanted: &str, setting: &RecoverySetting, current: &CurrentRecov
 }
 
 #[cfg(test)]
-#[path = "recovery/tests.rs"]
 mod tests;

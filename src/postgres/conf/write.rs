@@ -13,7 +13,8 @@ use super::hba::BOOTSTRAP_MARKER;
 use crate::config::PostgresConfig;
 use crate::config::places::{ACCESS_FILES, base_file_name};
 use crate::io::files;
-use crate::postgres::{PgError, data_dir};
+use crate::postgres::PgError;
+use crate::postgres::data::data_dir;
 
 /// The files that cannot be replaced atomically and were reported in the log.
 static FIXED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());

@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use crate::cluster::archiving::{ConsecutiveFailures, WalRate};
 use crate::cluster::{Archiving, as_ms};
 use crate::io::clock::{Clock, SystemClock};
-use crate::postgres::connection::ConnectionFailure;
-use crate::postgres::query;
-use crate::postgres::wal_files::is_segment;
+use crate::postgres::client::connection::ConnectionFailure;
+use crate::postgres::client::query;
+use crate::postgres::wal::wal_files::is_segment;
 
 use super::{QUERY_LIMIT, ServerInner, blocking};
 

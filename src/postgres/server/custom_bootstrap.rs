@@ -11,11 +11,12 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::{Recovery, Role};
 use crate::config::PostgresConfig;
 use crate::config::parameters::units;
-use crate::postgres::bootstrap::RestoreRecovery;
-use crate::postgres::bootstrap::subscriptions::{self, SlotOwner};
 use crate::postgres::conf::hba::BOOTSTRAP_MARKER;
 use crate::postgres::conf::{access_files, recovery, write};
-use crate::postgres::{PgError, StartPlan, data_dir, version};
+use crate::postgres::create::bootstrap::RestoreRecovery;
+use crate::postgres::create::bootstrap::subscriptions::{self, SlotOwner};
+use crate::postgres::data::data_dir;
+use crate::postgres::{PgError, StartPlan, version};
 
 use super::{ServerInner, blocking, start};
 

@@ -14,7 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::PostgresConfig;
 use crate::postgres::conf::parameters;
-use crate::postgres::{PgError, data_dir, version};
+use crate::postgres::data::data_dir;
+use crate::postgres::{PgError, version};
 
 use super::files::SignalFile;
 use super::{ServerInner, blocking, settings};

@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use crate::config::PostgresConfig;
 use crate::config::places::{ACCESS_FILES, base_file_name};
+use crate::postgres::PgError;
+use crate::postgres::backup::backup_engine;
 use crate::postgres::conf::postgresql::{self, PostgresqlConf};
 use crate::postgres::conf::{access_files, hba, write};
-use crate::postgres::{PgError, backup_engine};
 
 /// What to do with the signal files (`standby.signal`, `recovery.signal`), which make PostgreSQL start in recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

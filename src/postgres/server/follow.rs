@@ -8,9 +8,11 @@ use nix::sys::signal::Signal::{SIGHUP, SIGTERM};
 
 use crate::cluster::{FollowChange, Upstream};
 use crate::io::spawn;
+use crate::postgres::client::query;
+use crate::postgres::client::replication::{ConnectionTarget, Replication};
 use crate::postgres::conf::recovery::{self, CurrentRecovery, RecoverySetting};
-use crate::postgres::replication::{ConnectionTarget, Replication};
-use crate::postgres::{PgError, process_tree, query, version};
+use crate::postgres::processes::process_tree;
+use crate::postgres::{PgError, version};
 
 use super::files::SignalFile;
 use super::{QUERY_LIMIT, ServerInner, blocking, settings, skipped_wal};

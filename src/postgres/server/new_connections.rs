@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster::PostgresState;
-use crate::postgres::connection::{CONNECT_LIMIT, ConnectionFailure};
-use crate::postgres::pgpass::ConnParams;
+use crate::postgres::client::connection::{CONNECT_LIMIT, ConnectionFailure};
+use crate::postgres::client::pgpass::ConnParams;
 
 use super::ServerInner;
 

@@ -16,12 +16,14 @@ use crate::cluster::{
     ControlData, DataDir, InstanceState, Lsn, PostgresState, SystemId, Timeline, UnfinishedJob, as_ms,
 };
 use crate::io::spawn;
-use crate::postgres::connection::ConnectionFailure;
-use crate::postgres::process::{PidFile, PidFileOwner, Postmaster};
-use crate::postgres::programs::Program;
-use crate::postgres::query::{self, MonitorResult, MonitorScope};
-use crate::postgres::replication::{ConnectionTarget, Replication};
-use crate::postgres::{Probe, control_data, data_dir, mounts, orphans, process_tree, promotion, unfinished, version};
+use crate::postgres::client::connection::ConnectionFailure;
+use crate::postgres::client::query::{self, MonitorResult, MonitorScope};
+use crate::postgres::client::replication::{ConnectionTarget, Replication};
+use crate::postgres::data::{control_data, data_dir, mounts, promotion, unfinished};
+use crate::postgres::processes::process::{PidFile, PidFileOwner, Postmaster};
+use crate::postgres::processes::programs::Program;
+use crate::postgres::processes::{orphans, process_tree};
+use crate::postgres::{Probe, version};
 
 use super::{ServerInner, failure, settings, wal_on_disk};
 

@@ -12,12 +12,14 @@ use crate::cluster::{HistoryLine, Role, Timeline};
 use crate::io::clock::{Clock, SystemClock, local_zone};
 use crate::io::files;
 use crate::io::spawn;
+use crate::postgres::client::replication::parse_history;
 use crate::postgres::conf::write;
-use crate::postgres::control_data::{ClusterState, read_control_head};
-use crate::postgres::process::{PidFileOwner, Postmaster};
-use crate::postgres::programs::Program;
-use crate::postgres::replication::parse_history;
-use crate::postgres::{PgError, blocking, promotion, wal_fetch};
+use crate::postgres::data::control_data::{ClusterState, read_control_head};
+use crate::postgres::data::promotion;
+use crate::postgres::processes::process::{PidFileOwner, Postmaster};
+use crate::postgres::processes::programs::Program;
+use crate::postgres::wal::wal_fetch;
+use crate::postgres::{PgError, blocking};
 
 use super::{ServerInner, failure};
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::cluster::PostgresState;
+use crate::postgres::client::connection::ConnectionFailure;
+use crate::postgres::client::query;
 use crate::postgres::conf::write;
-use crate::postgres::connection::ConnectionFailure;
-use crate::postgres::process::{PidFile, Postmaster};
-use crate::postgres::query;
+use crate::postgres::processes::process::{PidFile, Postmaster};
 
 use super::{ServerInner, blocking, external_start, settings};
 

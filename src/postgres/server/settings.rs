@@ -15,9 +15,11 @@ use crate::cluster::{PendingValue, PostgresState, Role};
 use crate::config::PostgresConfig;
 use crate::config::parameters::{is_recovery_parameter, units};
 use crate::io::clock::{Clock, SystemClock};
+use crate::postgres::client::query;
 use crate::postgres::conf::reload::{self, ServerParameter};
 use crate::postgres::conf::{access_files, parameters, postgresql, write};
-use crate::postgres::{Callback, PgError, configured, data_dir, query, version};
+use crate::postgres::data::data_dir;
+use crate::postgres::{Callback, PgError, configured, version};
 
 use super::files::{ChangedFiles, ConfigFiles, SignalFile, recovery_on_disk};
 use super::{QUERY_LIMIT, ServerInner, blocking};

@@ -11,9 +11,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::Lsn;
-use crate::postgres::control_data::{ClusterState, read_control_head};
-use crate::postgres::process::Postmaster;
-use crate::postgres::process_tree;
+use crate::postgres::data::control_data::{ClusterState, read_control_head};
+use crate::postgres::processes::process::Postmaster;
+use crate::postgres::processes::process_tree;
 
 /// How often the server's processes are checked. Each check lists all processes of the machine.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -15,9 +15,9 @@ use std::path::Path;
 use tokio_postgres::types::ToSql;
 
 use crate::cluster::{HistoryLine, Lsn, Timeline, Upstream};
-use crate::postgres::connection::{PgSession, in_time};
-use crate::postgres::replication::{Replication, SystemIdentity};
-use crate::postgres::wal_files::{segment_name, segment_size};
+use crate::postgres::client::connection::{PgSession, in_time};
+use crate::postgres::client::replication::{Replication, SystemIdentity};
+use crate::postgres::wal::wal_files::{segment_name, segment_size};
 use crate::postgres::{PgError, blocking};
 
 use super::ServerInner;

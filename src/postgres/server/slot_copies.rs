@@ -8,8 +8,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::{Lsn, Role, SlotCopyUpdate, Upstream, WantedSlot};
 use crate::io::spawn;
+use crate::postgres::client::query;
 use crate::postgres::slots::copy::{self, PrimarySlot};
-use crate::postgres::{PgError, Recovery, StartOutcome, StartPlan, query};
+use crate::postgres::{PgError, Recovery, StartOutcome, StartPlan};
 
 use super::{QUERY_LIMIT, ServerInner, blocking, settings, start};
 

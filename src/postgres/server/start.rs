@@ -11,13 +11,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{PendingValue, PostgresState};
 use crate::io::spawn;
-use crate::postgres::bootstrap::subscriptions::NO_SUBSCRIPTIONS;
 use crate::postgres::conf::{parameters, recovery};
-use crate::postgres::process::{self, PidFileOwner, Postmaster, PostmasterCommand};
-use crate::postgres::{
-    PgError, Recovery, StartOutcome, StartPlan, StopMode, StopPlan, data_dir, data_dir_removal, mounts, process_tree,
-    promotion, unfinished, version,
-};
+use crate::postgres::create::bootstrap::subscriptions::NO_SUBSCRIPTIONS;
+use crate::postgres::data::{data_dir, data_dir_removal, mounts, promotion, unfinished};
+use crate::postgres::processes::process::{self, PidFileOwner, Postmaster, PostmasterCommand};
+use crate::postgres::processes::process_tree;
+use crate::postgres::{PgError, Recovery, StartOutcome, StartPlan, StopMode, StopPlan, version};
 
 use super::files::{ConfigFiles, SignalFile, recovery_on_disk};
 use super::readiness::{self, POLL_INTERVAL, Readiness};

@@ -10,12 +10,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{Lsn, PostgresState};
-use crate::postgres::connection::ConnectionFailure;
-use crate::postgres::control_data::{ClusterState, read_control_head};
+use crate::postgres::client::connection::ConnectionFailure;
+use crate::postgres::client::query;
+use crate::postgres::data::control_data::{ClusterState, read_control_head};
 use crate::postgres::installation::BeforeStop;
-use crate::postgres::process::{PidFileOwner, Postmaster};
-use crate::postgres::programs::Program;
-use crate::postgres::{PgError, StopMode, StopPlan, StopProgress, leftovers, orphans, process_tree, query, waldump};
+use crate::postgres::processes::process::{PidFileOwner, Postmaster};
+use crate::postgres::processes::programs::Program;
+use crate::postgres::processes::{leftovers, orphans, process_tree};
+use crate::postgres::wal::waldump;
+use crate::postgres::{PgError, StopMode, StopPlan, StopProgress};
 
 use super::shutdown_watch::{ShutdownWatch, until_checkpoint_stalls};
 use super::{CHECKPOINT_LIMIT, QUERY_LIMIT, ServerInner, blocking, shutdown_slot};
@@ -177,8 +180,8 @@ async fn stop_named(
         let began = Instant::now();
         shutdown_slot::create(inner).await;
         // This query runs shortly before the signal, because a standby that connects in between confirms the commits.
-        let waited =
-            inner.run_query(COMMIT_WAIT_LIMIT, |client| Box::pin(crate::postgres::query::commit_wait_ms(client)));
+        let waited = inner
+            .run_query(COMMIT_WAIT_LIMIT, |client| Box::pin(crate::postgres::client::query::commit_wait_ms(client)));
         let waited = waited.await;
         let is_silent = matches!(waited, Err(ConnectionFailure::NoResponse(_))) && began.elapsed() >= SILENCE;
         *inner.installation.before_stop.lock() = BeforeStop { commit_wait_ms: waited.ok().flatten(), is_silent };

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::cluster::{ControlData, Lsn, WalOnDisk};
-use crate::postgres::waldump;
+use crate::postgres::wal::waldump;
 
 use super::ServerInner;
 

@@ -10,8 +10,8 @@ use tokio_postgres::Client;
 
 use crate::cluster::{Lsn, WantedSlot};
 use crate::postgres::PgError;
-use crate::postgres::connection::in_time;
-use crate::postgres::wal_files::segment_start;
+use crate::postgres::client::connection::in_time;
+use crate::postgres::wal::wal_files::segment_start;
 
 /// A logical slot of the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]

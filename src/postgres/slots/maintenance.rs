@@ -12,9 +12,9 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::cluster::slots::is_safe;
 use crate::cluster::{Monitor, SlotAdvance, SlotCopyUpdate};
 use crate::postgres::PgError;
-use crate::postgres::connection::{CONNECT_LIMIT, in_time};
+use crate::postgres::client::connection::{CONNECT_LIMIT, in_time};
 use crate::postgres::installation::{Installation, PgSession, describe};
-use crate::postgres::process::Postmaster;
+use crate::postgres::processes::process::Postmaster;
 
 /// Time limit for advancing one slot, which reads all the WAL in between.
 const ADVANCE_LIMIT: Duration = Duration::from_secs(600);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs::{read_dir, remove_file};
 use std::time::{Duration, Instant};
 
-use pgherd::postgres::process_tree;
+use pgherd::postgres::processes::process_tree;
 use serde_json::{Value, json};
 
 use crate::harness::{AgentKind, Cluster, Store};

@@ -6,13 +6,14 @@ use super::{entry, known_state, point, test_result, tsv};
 use crate::api::Client;
 use crate::cluster::ClusterView;
 use crate::cluster::backup::Backup;
-use crate::ctl::backups::leader;
-use crate::ctl::cluster_session::ClusterSession;
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::backups::leader;
+use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::documents::{BackupDetails, GeneratedFile, RestorePointEntry};
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::output::pager;
 use crate::ctl::render::{Format, pgherdctl};
 use crate::ctl::view::{find, span};
-use crate::ctl::{Context, CtlError, Exit, pager};
+use crate::ctl::{Context, CtlError, Exit};
 
 /// Width of the column with the names of the values.
 const NAME_WIDTH: usize = 15;

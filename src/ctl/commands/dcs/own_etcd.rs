@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::cluster::printable;
-use crate::ctl::cluster_session::ClusterSession;
-use crate::ctl::features::{Completion, Features};
+use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::member_request::does_leader_pass;
+use crate::ctl::change::waiter::{Look, Waiter};
 use crate::ctl::log::CommandEvent;
-use crate::ctl::member_request::does_leader_pass;
 use crate::ctl::view::ClusterTiming;
-use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{Context, CtlError, Exit};
 use crate::etcd::OwnEtcd;
 

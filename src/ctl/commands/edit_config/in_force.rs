@@ -9,12 +9,12 @@ use crate::api::server_health::ServerHealth;
 use crate::cluster::{ClusterView, MemberName};
 use crate::config::merge::text;
 use crate::ctl::answers::servers::{wrong_access_rules, wrong_parameters};
+use crate::ctl::change::waiter::Waiter;
 use crate::ctl::gather::server_health;
 use crate::ctl::plan::lockout::changes_rules;
 use crate::ctl::plan::overrides::overridable;
 use crate::ctl::plan::targets::listed;
 use crate::ctl::view::{ClusterTiming, ServerReports};
-use crate::ctl::waiter::Waiter;
 use crate::ctl::{Context, CtlError, Exit};
 
 use super::ConfigChange;

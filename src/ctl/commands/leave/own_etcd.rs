@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::Removal;
+use crate::ctl::change::waiter::Waiter;
 use crate::ctl::gather::own_etcd;
-use crate::ctl::waiter::Waiter;
 use crate::ctl::{CtlError, Exit};
 use crate::etcd::OwnEtcd;
 

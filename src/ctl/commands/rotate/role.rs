@@ -8,10 +8,10 @@ use tokio::time::timeout;
 
 use crate::cluster::ClusterView;
 use crate::config::Secret;
-use crate::ctl::libpq::{self, LoginArgs};
+use crate::ctl::database::libpq::{self, LoginArgs};
+use crate::ctl::database::sql::{QueryConnection, SqlError, SqlOutput};
 use crate::ctl::plan::targets::no_address;
 use crate::ctl::render::psycopg::Value;
-use crate::ctl::sql::{QueryConnection, SqlError, SqlOutput};
 use crate::ctl::{Context, CtlError, Exit};
 
 /// Time limit for one statement. A commit may wait for a synchronous standby.

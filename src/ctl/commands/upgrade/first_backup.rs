@@ -5,9 +5,9 @@ use std::time::Duration;
 use crate::api::Client;
 use crate::cluster::upgrade::UpgradeObstacle;
 use crate::ctl::CtlError;
-use crate::ctl::cluster_session::ClusterSession;
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::waiter::{Look, Waiter};
 use crate::ctl::gather::backups::state;
-use crate::ctl::waiter::{Look, Waiter};
 
 /// How long the leader may take to begin it.
 const START_LIMIT: Duration = Duration::from_secs(60);

@@ -7,9 +7,9 @@ use super::{POLL_INTERVAL, SILENCE_LIMIT, request, state};
 use crate::api::Client;
 use crate::cluster::upgrade::{AcceptedUpgrade, UpgradeObstacle, UpgradeOrder, UpgradeOutcome};
 use crate::cluster::{ClusterView, Member, MemberName, MemberReport};
-use crate::ctl::cluster_session::ClusterSession;
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::waiter::{Look, Waiter};
 use crate::ctl::view::ClusterTiming;
-use crate::ctl::waiter::{Look, Waiter};
 use crate::ctl::{CtlError, Exit};
 
 /// How much longer than `ttl` a replica that copies no data may take to stream.

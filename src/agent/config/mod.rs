@@ -1,0 +1,8 @@
+//! The settings in force: reads their files, checks them, and applies a reload. [`crate::config`] parses them.
+
+pub(super) mod configuration;
+pub(super) mod connection_check;
+pub(super) mod file_watch;
+pub(super) mod named_files;
+pub(super) mod reload;
+pub(super) mod settings;

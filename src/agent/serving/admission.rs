@@ -1,0 +1,257 @@
+//! `POST /join`: lets a new host join the cluster. It gets the configuration of this member and the files that this
+//! names, above all the CA with its key, with which it makes a certificate of its own.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use serde_json::Value;
+
+use crate::api::RestBackend as _;
+use crate::api::invitation::{Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, JoinService, NoToken};
+use crate::cluster::member::parse_conn_url;
+use crate::cluster::{ClusterView, MemberName, Operation, OperationOutcome, OperationResult, Operations, PeerAnswer};
+use crate::config::etcd_servers::ServerList;
+use crate::config::new_member::ETCD_SETTINGS;
+use crate::config::secret_files::FileSetting;
+use crate::config::yaml;
+use crate::dcs::update_operations;
+use crate::io::clock::{Clock as _, SystemClock};
+use crate::io::reach::reach;
+use crate::io::spawn;
+use crate::io::{files, random};
+
+use super::rest_backend::AgentNode;
+use crate::agent::config::configuration::ConfigFiles;
+use crate::agent::cycle::task::chain;
+
+/// How long the answer to a wrong token is delayed, so that trying many of them takes too long.
+const REFUSAL_DELAY: Duration = Duration::from_secs(1);
+
+/// Maximum number of ports to try.
+const MAX_PORTS: usize = 8;
+
+/// The number of ports that a request names before those of etcd.
+const MEMBER_PORTS: usize = 2;
+
+fn refusal(status: u16, message: impl Into<String>) -> JoinRefusal {
+    JoinRefusal { status, message: message.into() }
+}
+
+impl AgentNode {
+    /// Checks the invitation and the new host, and collects what the host needs.
+    pub(crate) async fn admit(&self, request: JoinRequest) -> Result<JoinAnswer, JoinRefusal> {
+        let me = self.facts().name;
+        let cannot = |message: String| refusal(501, format!("{me} cannot invite hosts: {message}"));
+        let (files, scope, token) = (Arc::clone(&self.files), self.scope.clone(), request.token.clone());
+        let until = match blocking(move || check_token(&files, &scope, &token)).await.map_err(&cannot)? {
+            Ok(until) => until,
+            Err(message) => return Err(turn_away(&request, message).await),
+        };
+        self.use_invitation(until, &request, true).await?;
+        let view = self.load().await.map_err(|error| refusal(503, chain(&error)))?;
+        self.check_name(&view, &request).await?;
+        let server_version = self.live(true).await.map(|live| live.server_version);
+        let files = Arc::clone(&self.files);
+        let (parts, list) = blocking(move || collect(&files)).await.map_err(cannot)?;
+        check_ports(&me, &request, if parts.etcd_servers.is_some() { MAX_PORTS } else { MEMBER_PORTS }).await?;
+        check_host_name(&list, &request).await?;
+        check_distinct(&view, &list, &request.name)?;
+        let services = reached(services(&view, parts.etcd_servers.as_deref().unwrap_or_default())).await;
+        let (data_bytes, locales) = self.server_health.databases().await.unzip();
+        let now_ms = SystemClock.now_ms();
+        if !request.is_dry_run {
+            self.use_invitation(until, &request, false).await?;
+            tracing::info!(name = ?request.name, address = %request.address, "a host joins the cluster");
+            self.record_operation(&operation(&request, now_ms)).await;
+        }
+        Ok(JoinAnswer {
+            name: me.to_string(),
+            scope: self.scope.clone(),
+            server_version,
+            services,
+            now_ms: Some(now_ms),
+            system_id: view.initialize.clone(),
+            data_bytes,
+            locales: locales.unwrap_or_default(),
+            ..parts
+        })
+    }
+
+    /// Counts the host as a use of its invitation. `is_trial`: only finds out whether that is possible.
+    async fn use_invitation(&self, until: u32, request: &JoinRequest, is_trial: bool) -> Result<(), JoinRefusal> {
+        let host = format!("{:.63} ({})", request.name, request.address);
+        let count = |operations: &mut Operations| match is_trial {
+            true => operations.clone().use_invitation(until, &host),
+            false => operations.use_invitation(until, &host),
+        };
+        match update_operations(&*self.ports.dcs, count).await.map_err(|error| refusal(503, chain(&error)))? {
+            Ok(()) => Ok(()),
+            Err(invalid) => Err(turn_away(request, invalid.to_string()).await),
+        }
+    }
+
+    /// A new member may only have the name of one that is gone. A witness may have that of the member on its host.
+    async fn check_name(&self, view: &ClusterView, request: &JoinRequest) -> Result<(), JoinRefusal> {
+        let name = MemberName::from(request.name.as_str());
+        let host = view.member(&name).and_then(|member| member.address());
+        if request.is_witness && host.is_some_and(|(host, _)| host.parse() == Ok(request.address)) {
+            return Ok(());
+        }
+        let in_use = || refusal(409, format!("{name} is the name of a member that runs"));
+        if name == self.facts().name {
+            return Err(in_use());
+        }
+        let Some(api_url) = view.member(&name).and_then(|member| member.api_url()) else { return Ok(()) };
+        let answers = self.ask_peers(&BTreeMap::from([(name.clone(), api_url.to_owned())])).await;
+        let is_silent = answers.get(&name).is_none_or(|answer| matches!(answer, PeerAnswer::Unreachable(_)));
+        if is_silent && !view.has_lock(&name) { Ok(()) } else { Err(in_use()) }
+    }
+}
+
+/// Logs and delays the refusal of a token.
+async fn turn_away(request: &JoinRequest, message: String) -> JoinRefusal {
+    // Anybody can send the name, so the log does not contain it.
+    tracing::warn!(address = %request.address, "a host may not join: {message}");
+    tokio::time::sleep(REFUSAL_DELAY).await;
+    refusal(403, message)
+}
+
+/// A new host may not have the name of another one whose etcd server runs, such as a witness.
+async fn check_host_name(list: &ServerList, request: &JoinRequest) -> Result<(), JoinRefusal> {
+    let Some((host, port, _)) = list.hosts.get(&request.name).and_then(|url| parse_conn_url(url)) else {
+        return Ok(());
+    };
+    let is_same = host.parse() == Ok(request.address) && request.ports.contains(&port);
+    match is_same || reach(&host, port).await.is_err() {
+        true => Ok(()),
+        false => Err(refusal(409, format!("{} is the name of a host whose etcd server runs", request.name))),
+    }
+}
+
+/// Names that differ only in case or punctuation would share a replication slot and a vote among the standbys.
+fn check_distinct(view: &ClusterView, list: &ServerList, name: &str) -> Result<(), JoinRefusal> {
+    let slot = |name: &str| MemberName::from(name).slot_name();
+    let mut others =
+        view.members.iter().map(|member| member.name.as_str()).chain(list.hosts.keys().map(String::as_str));
+    match others.find(|other| *other != name && slot(other) == slot(name)) {
+        Some(other) => Err(refusal(409, format!("PostgreSQL cannot tell the name {name} from that of {other}"))),
+        None => Ok(()),
+    }
+}
+
+/// Reads files on a thread of its own: a disk that does not answer must not block those that answer requests.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, String> {
+    spawn::blocking(work).await.map_err(|error| error.to_string())?
+}
+
+/// The inner error is the reason why the token is refused, the outer one why this member cannot check any.
+fn check_token(config: &ConfigFiles, scope: &str, token: &str) -> Result<Result<u32, String>, String> {
+    let local = config.local();
+    if local.restapi.certfile.is_none() {
+        return Err("its REST API has no certificate".to_owned());
+    }
+    let authority = Authority::read(local.ctl.cacert.as_deref()).map_err(|error| chain(&error))?;
+    let invitation = token.parse().map_err(|error: NoToken| error.to_string());
+    let now = SystemClock.now_ms() / 1000;
+    Ok(invitation.and_then(|invitation| authority.check(scope, &invitation, now).map_err(|error| error.to_string())))
+}
+
+/// The record of an accepted host, for `op list`.
+fn operation(request: &JoinRequest, at_ms: i64) -> Operation {
+    Operation {
+        id: random::short_id(),
+        at_ms,
+        command: "join".to_owned(),
+        actor: Some(request.address.to_string()),
+        members: vec![MemberName::from(request.name.as_str())],
+        outcome: Some(OperationOutcome { at_ms, result: OperationResult::Done, message: None }),
+        ..Operation::default()
+    }
+}
+
+/// The programs of the cluster to which a new member connects.
+fn services(view: &ClusterView, etcd_servers: &[String]) -> Vec<JoinService> {
+    let service = |name: String, (host, port): (String, u16)| JoinService { name, host, port };
+    let members = view.members.iter().flat_map(|member| {
+        let api = member.api_url().and_then(parse_conn_url).map(|(host, port, _)| (host, port));
+        let server =
+            member.address().map(|address| service(format!("the PostgreSQL server of {}", member.name), address));
+        [server, api.map(|address| service(format!("the REST API of {}", member.name), address))]
+    });
+    let etcd = etcd_servers.iter().filter_map(|url| parse_conn_url(url)).flat_map(|(host, port, _)| {
+        // Its servers reach each other at the next port.
+        [port, port.saturating_add(1)].map(|port| Some(service("an etcd server".to_owned(), (host.clone(), port))))
+    });
+    members.chain(etcd).flatten().collect()
+}
+
+/// Those that this host reaches: a new one need not reach a member that is gone.
+async fn reached(services: Vec<JoinService>) -> Vec<JoinService> {
+    let attempts = services.into_iter().map(|service| async move {
+        let is_reached = reach(&service.host, service.port).await.is_ok();
+        is_reached.then_some(service)
+    });
+    join_all(attempts).await.into_iter().flatten().collect()
+}
+
+/// Connects to the first ports of the new host, which listens on them during its request. So a firewall that blocks
+/// them is found before the host is set up.
+async fn check_ports(me: &str, request: &JoinRequest, count: usize) -> Result<(), JoinRefusal> {
+    let address = &request.address.to_string();
+    let attempts = request.ports.iter().take(count).map(|port| async move {
+        let is_blocked = reach(address, *port).await.is_err();
+        is_blocked.then(|| port.to_string())
+    });
+    let blocked: Vec<String> = join_all(attempts).await.into_iter().flatten().collect();
+    if blocked.is_empty() {
+        return Ok(());
+    }
+    let ports = if blocked.len() == 1 { "port" } else { "ports" };
+    Err(refusal(422, format!("{me} does not reach {ports} {} of {address}", blocked.join(", "))))
+}
+
+/// The configuration and its files, without what belongs to this host, and the cluster's own etcd servers.
+fn collect(config: &ConfigFiles) -> Result<(JoinAnswer, ServerList), String> {
+    let path = config.path().ok_or("it has no configuration file")?;
+    let path = std::path::absolute(path).map_err(|error| error.to_string())?;
+    let directory = if path.is_dir() { path } else { files::directory_of(&path).to_owned() };
+    let local = config.local();
+    let own = [&local.restapi.certfile, &local.restapi.keyfile].map(|file| file.as_deref().map(PathBuf::from));
+    let (document, named) = config.document_and_files();
+    let mut paths: Vec<PathBuf> = named.into_iter().map(|FileSetting { path, .. }| path.into()).collect();
+    paths.extend(local.ctl.cacert.as_deref().map(Authority::key_file));
+    paths.sort_unstable();
+    paths.dedup();
+    let (mut inside, mut other_files) = (Vec::new(), Vec::new());
+    for path in paths.into_iter().filter(|path| !own.contains(&Some(path.clone()))) {
+        let Ok(relative) = path.strip_prefix(&directory) else {
+            other_files.push(path.display().to_string());
+            continue;
+        };
+        let text = std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        inside.push(JoinFile { path: relative.display().to_string(), text });
+    }
+    let settings = Some(directory.join(ETCD_SETTINGS)).filter(|path| path.exists());
+    let list = settings.as_deref().map(servers).transpose()?;
+    let answer = JoinAnswer {
+        directory: directory.display().to_string(),
+        document,
+        files: inside,
+        etcd_servers: list.as_ref().map(|list| list.servers.clone()),
+        other_files,
+        ..JoinAnswer::default()
+    };
+    Ok((answer, list.unwrap_or_default()))
+}
+
+/// The list of servers that the service of etcd with these settings keeps.
+fn servers(settings: &Path) -> Result<ServerList, String> {
+    let read = |path: &Path| files::read_small(path).map_err(|error| format!("{}: {error}", path.display()));
+    let document = yaml::read(&read(settings)?).map_err(|error| format!("{}: {error}", settings.display()))?;
+    let file = document.get("servers_file").and_then(Value::as_str);
+    let file = file.ok_or_else(|| format!("{} has no setting servers_file", settings.display()))?;
+    Ok(ServerList::read(&read(Path::new(file))?))
+}

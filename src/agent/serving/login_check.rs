@@ -1,0 +1,73 @@
+//! Answers `GET /login`: logs in to PostgreSQL as one of the configured users. `pgherdctl rotate` asks this before and
+//! after it changes a password.
+//!
+//! Only clients that may send commands may ask. One request at a time makes a connection, so that requests cannot take
+//! all connections of a server.
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+
+use crate::api::login::{DatabaseUser, LoginResult};
+use crate::cluster::{Member, Upstream};
+use crate::postgres::client::connection::CONNECT_LIMIT;
+use crate::postgres::client::replication::Replication;
+use crate::postgres::client::wire::ConnectionTarget;
+use crate::postgres::{PgError, Server};
+
+/// Logs in with the credentials in force.
+pub(crate) struct LoginCheck {
+    server: Arc<Server>,
+    /// One permit: held while there is a connection.
+    checking: Semaphore,
+}
+
+impl LoginCheck {
+    pub(crate) fn new(server: Arc<Server>) -> Self {
+        Self { server, checking: Semaphore::new(1) }
+    }
+
+    /// The error says why nothing was checked.
+    pub(crate) async fn check(&self, user: DatabaseUser, leader: Option<&Member>) -> Result<LoginResult, String> {
+        let _permit =
+            self.checking.try_acquire().map_err(|_| "another login is being checked; try again".to_owned())?;
+        let installation = self.server.installation();
+        let params = match user {
+            DatabaseUser::Superuser => installation.superuser_params(),
+            DatabaseUser::Replication => installation.replication_params(&server_of(leader)?),
+            DatabaseUser::Rewind => installation.rewind_params(&server_of(leader)?),
+        };
+        let login = async {
+            if user == DatabaseUser::Replication {
+                Replication::connect(&ConnectionTarget::new(&params)?, CONNECT_LIMIT).await?;
+            } else {
+                installation.connect(&params).await?;
+            }
+            Ok::<(), PgError>(())
+        };
+        let problem = login.await.err().map(|error| error.to_string());
+        Ok(LoginResult { login: params.user(), problem, host: params.host.clone() })
+    }
+}
+
+/// The leader's server. It is named as a member, so that it gets no password in clear text unless the members' access
+/// rules ask for that: another host may have taken its address.
+fn server_of(leader: Option<&Member>) -> Result<Upstream, String> {
+    let known = leader.and_then(|leader| Some((leader.name.clone(), leader.address()?)));
+    let (name, (host, port)) = known.ok_or_else(|| "the address of the leader is not known".to_owned())?;
+    Ok(Upstream { member: Some(name), host: Some(host), port: Some(port), ..Upstream::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::builder::ClusterBuilder;
+
+    #[test]
+    fn the_leader_is_treated_as_a_member() {
+        let view = ClusterBuilder::new(&["a", "b"]).build();
+        let server = server_of(view.leader_member()).unwrap();
+        assert_eq!((server.member, server.port), (Some("a".into()), Some(5432)));
+        assert!(server_of(None).is_err());
+    }
+}

@@ -1,0 +1,185 @@
+//! Answers `GET /server_health`: reads what `pgherdctl doctor` checks from the local PostgreSQL and its disk.
+//!
+//! Only clients that may send commands may ask. One request at a time makes a connection and uses the disk, so that
+//! requests can take neither from the server. A disk that hangs delays this answer only, by [`DISK_TIMEOUT`].
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures::future::join_all;
+use serde_json::{Map, Value};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use crate::api::server_health::{ServerHealth, SettingOverride, WalSlot};
+use crate::cluster::{ClusterView, MemberName};
+use crate::config::LocalConfig;
+use crate::config::address::join_host_port;
+use crate::config::parameters::is_controlled;
+use crate::config::postgresql::LOCAL_ONLY;
+use crate::io::clock::{Clock, SystemClock};
+use crate::io::files::free_bytes;
+use crate::io::reach::reach;
+use crate::io::spawn;
+use crate::postgres::client::connection::CONNECT_LIMIT;
+use crate::postgres::client::query;
+use crate::postgres::staging::major_upgrade;
+use crate::postgres::{Server, version};
+
+/// How long the disk may take.
+const DISK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a connection to another member may take. TCP repeats a lost first packet after a second.
+const REACH_TIMEOUT: Duration = Duration::from_millis(1200);
+
+/// Programs are looked for up to this major version.
+const LATEST_MAJOR: u32 = 30;
+
+/// The name of a WAL segment begins with the number of its timeline, in this many digits.
+const TIMELINE_DIGITS: usize = 8;
+
+/// Reads the state of one server.
+pub(crate) struct ServerHealthReader {
+    server: Arc<Server>,
+    /// One permit: held while there is a connection, and until the disk has answered.
+    reading: Arc<Semaphore>,
+}
+
+impl ServerHealthReader {
+    pub(crate) fn new(server: Arc<Server>) -> Self {
+        Self { server, reading: Arc::new(Semaphore::new(1)) }
+    }
+
+    /// The size of all databases in bytes, and their locales; `None`: unknown.
+    pub(crate) async fn databases(&self) -> Option<(u64, Vec<String>)> {
+        let session = self.server.installation().connect_local(None, "Patroni", CONNECT_LIMIT).await.ok()?;
+        timeout(CONNECT_LIMIT, query::databases(&session)).await.ok()?.ok()
+    }
+
+    /// The error says why the state is not known.
+    pub(crate) async fn read(&self) -> Result<ServerHealth, String> {
+        let permit = timeout(DISK_TIMEOUT, Arc::clone(&self.reading).acquire_owned()).await.ok().and_then(Result::ok);
+        let permit = Arc::new(permit.ok_or_else(|| "another request reads the same; try again".to_owned())?);
+        let session = self.server.installation().connect_local(None, "Patroni", CONNECT_LIMIT).await;
+        let session = session.map_err(|failure| failure.message().to_owned())?;
+        let health = query::server_health(&session).await.map_err(|error| error.to_string())?;
+        let trusting_rules = query::trusting_rules(&session).await.ok();
+        let overridden = query::overridden_parameters(&session).await.unwrap_or_default();
+        let changed_collations = query::changed_collations(&session).await.unwrap_or_default();
+        let (access_digest, access_errors) = query::access_file(&session).await.ok().unzip();
+        let (loaded, rejected) = query::file_parameters(&session).await.unwrap_or_default();
+        drop(session);
+        let mut health: ServerHealth = serde_json::from_value(health).map_err(|error| error.to_string())?;
+        (health.trusting_rules, health.changed_collations) = (trusting_rules, changed_collations);
+        (health.access_digest, health.access_errors) = (access_digest, access_errors.unwrap_or_default());
+        (health.loaded_parameters, health.rejected_parameters) = (loaded, rejected);
+        let of_server = |[name, origin, removal]: [String; 3]| SettingOverride {
+            setting: format!("postgresql.parameters.{}", name.to_lowercase()),
+            origin,
+            removal: Some(removal),
+        };
+        health.overrides = overridden.into_iter().map(of_server).collect();
+        let (server, slots) = (Arc::clone(&self.server), std::mem::take(&mut health.slots));
+        let unmeasured = slots.clone();
+        let held = Arc::clone(&permit);
+        let measured = spawn::blocking(move || {
+            let _permit = held;
+            let installation = server.installation();
+            let (wal_dir, major) = (installation.wal_dir(), version::of_data_dir(&installation.data_dir()));
+            let installed = Handle::current().block_on(installation.programs_version()).ok();
+            let installed = installed.filter(|installed| major == Some(version::major(*installed)));
+            let later = major.map_or(0, |major| major / 10_000 + 1)..LATEST_MAJOR;
+            let later = later.filter(|version| major_upgrade::find_programs(installation, version * 10_000).is_some());
+            let later = later.collect::<Vec<u32>>();
+            let slots: Vec<WalSlot> = slots.into_iter().map(|slot| with_age(&wal_dir, slot)).collect();
+            let upgrade = installation.config().upgrade.clone().filter(|upgrade| upgrade.back_to.is_none());
+            let old_data = upgrade.and_then(|it| major_upgrade::find_old_data(&installation.data_dir(), &it.from_id));
+            (free_bytes(&wal_dir), installed, Some(later), slots, old_data)
+        });
+        let (measured, faulty) =
+            tokio::join!(timeout(DISK_TIMEOUT, measured), timeout(DISK_TIMEOUT, self.server.setting_against_start()));
+        if let Ok(Some((setting, value))) = faulty {
+            let file = setting.file.unwrap_or_else(|| self.server.installation().config_file().display().to_string());
+            health.rejected_parameters.entry(setting.name.to_lowercase()).or_insert((value, file));
+        }
+        (health.free_bytes, health.installed_version, health.later_versions, health.slots, health.old_data) =
+            match measured {
+                Ok(Ok(measured)) => measured,
+                Ok(Err(_)) | Err(_) => (None, None, None, unmeasured, None),
+            };
+        health.now_ms = SystemClock.now_ms();
+        Ok(health)
+    }
+}
+
+/// The other members whose running server does not take a connection from this host, with the causes.
+pub(crate) async fn unreached(view: &ClusterView, me: &MemberName) -> BTreeMap<String, String> {
+    let others = view.members.iter().filter(|member| member.name != *me && member.state_text() == "running");
+    let attempts = others.map(|member| async move {
+        let (host, port) = member.address()?;
+        let why =
+            timeout(REACH_TIMEOUT, reach(&host, port)).await.unwrap_or_else(|_| Err("no answer".to_owned())).err()?;
+        Some((member.name.to_string(), format!("{}: {why}", join_host_port(&host, port))))
+    });
+    join_all(attempts).await.into_iter().flatten().collect()
+}
+
+/// The settings of the member's own configuration that have priority over the dynamic one. `path`: of that file.
+pub(crate) fn own_overrides(local: &LocalConfig, path: Option<&Path>) -> Vec<SettingOverride> {
+    let section = local.document.get("postgresql");
+    let names = |section: Option<&Value>| {
+        Vec::from_iter(section.and_then(Value::as_object).into_iter().flat_map(Map::keys).cloned())
+    };
+    let settings =
+        names(section).into_iter().filter(|name| name != "parameters" && !LOCAL_ONLY.contains(&name.as_str()));
+    let parameters = names(section.and_then(|it| it.get("parameters"))).into_iter().filter(|name| !is_controlled(name));
+    let origin = path.map_or_else(|| "the agent's environment".to_owned(), |path| path.display().to_string());
+    let of_file = |name: String| SettingOverride {
+        setting: format!("postgresql.{}", name.to_lowercase()),
+        origin: origin.clone(),
+        removal: None,
+    };
+    settings.chain(parameters.map(|name| format!("parameters.{name}"))).map(of_file).collect()
+}
+
+/// When the segment was last written. Before the last promotion, it had the number of an earlier timeline in its name.
+fn last_written(wal_dir: &Path, segment: &str) -> Option<SystemTime> {
+    let modified = |path: &Path| path.metadata().ok()?.modified().ok();
+    let of_earlier_timeline = || {
+        let position = segment.get(TIMELINE_DIGITS..)?;
+        let has_position = |name: &str| name.get(TIMELINE_DIGITS..) == Some(position);
+        let files = std::fs::read_dir(wal_dir).ok()?.flatten();
+        let files = files.filter(|file| file.file_name().to_str().is_some_and(has_position));
+        files.filter_map(|file| modified(&file.path())).max()
+    };
+    modified(&wal_dir.join(segment)).or_else(of_earlier_timeline)
+}
+
+/// Adds the age of the oldest WAL that the slot keeps: the time since its segment was written.
+fn with_age(wal_dir: &Path, slot: WalSlot) -> WalSlot {
+    let written = slot.segment.as_ref().and_then(|segment| last_written(wal_dir, segment));
+    let written = written.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
+    let age = written.map(|written| SystemClock.since_epoch().saturating_sub(written).as_secs());
+    WalSlot { kept_seconds: age, ..slot }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_age_of_kept_wal_is_that_of_its_oldest_segment() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = std::fs::File::create(dir.path().join("000000010000000000000002")).unwrap();
+        file.set_modified(SystemTime::UNIX_EPOCH + SystemClock.since_epoch() - Duration::from_secs(3_600)).unwrap();
+        let slot = |segment: &str| WalSlot { segment: Some(segment.to_owned()), ..WalSlot::default() };
+        let age = with_age(dir.path(), slot("000000010000000000000002")).kept_seconds.unwrap();
+        assert!((3_590..3_700).contains(&age), "{age}");
+        assert!(with_age(dir.path(), slot("000000020000000000000002")).kept_seconds.is_some(), "after a promotion");
+        assert_eq!(with_age(dir.path(), slot("000000010000000000000003")).kept_seconds, None);
+        assert!(free_bytes(dir.path()).is_some());
+    }
+}

@@ -1,0 +1,138 @@
+//! Follows a change of a cluster: prints each step as it happens, until the cluster is as whole as before.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::cluster_session::ClusterSession;
+use super::waiter::Look;
+use crate::cluster::{ClusterView, LeaderChange, Operation, Timeline};
+use crate::ctl::view::{ClusterProgress, ClusterTiming, pause};
+use crate::ctl::{CtlError, ErrorKind};
+
+/// How long a new leader may take to record the change after the cluster is whole.
+const RECORD_LIMIT: Duration = Duration::from_secs(3);
+
+/// Observes one cluster from the beginning of a change.
+pub(crate) struct Follower {
+    progress: ClusterProgress,
+    began: Instant,
+    timeline: Option<Timeline>,
+    limit: Duration,
+    /// How long to wait for members that lag after the change. A member publishes its position once per cycle.
+    lag_limit: Duration,
+}
+
+impl Follower {
+    /// Begins with this state of the cluster.
+    pub(crate) fn new(session: &ClusterSession<'_>, view: &ClusterView) -> Self {
+        let timing = ClusterTiming::of(view);
+        Self {
+            progress: ClusterProgress::new(session.groups(), view),
+            began: Instant::now(),
+            timeline: view.leader_member().and_then(|leader| leader.timeline()),
+            // A member may have to wait for the next cycle of another one, twice.
+            limit: Duration::from_secs(20) + timing.loop_wait * 2,
+            lag_limit: timing.loop_wait + RECORD_LIMIT,
+        }
+    }
+
+    /// Begins while an operation is running already: all problems count.
+    pub(crate) fn attached(session: &ClusterSession<'_>, view: &ClusterView, operation: &Operation) -> Self {
+        let change = operation.leader_change.as_ref();
+        let before = change.map(|change| Timeline(change.timeline.0.saturating_sub(1)));
+        let from_now = Self::new(session, view);
+        Self { progress: ClusterProgress::default(), timeline: before.or(from_now.timeline), ..from_now }
+    }
+
+    /// Waits for the answer to a request, and prints the steps in the meantime. A failed read of the DCS is ignored.
+    pub(crate) async fn during<T>(&mut self, session: &ClusterSession<'_>, request: impl Future<Output = T>) -> T {
+        tokio::pin!(request);
+        let mut waiter = session.waiter();
+        loop {
+            let look = async {
+                waiter.pause().await;
+                session.load().await
+            };
+            tokio::select! {
+                biased;
+                answer = &mut request => return answer,
+                view = look => if let Ok(view) = view {
+                    // The answer to the request is more important than a closed stderr.
+                    let _ = self.report(session, &view);
+                }
+            }
+        }
+    }
+
+    /// Prints the steps since the last call.
+    pub(crate) fn report(&mut self, session: &ClusterSession<'_>, view: &ClusterView) -> Result<(), CtlError> {
+        let elapsed = self.began.elapsed();
+        self.progress.news(view).iter().try_for_each(|step| session.step(elapsed, step))
+    }
+
+    /// Prints the steps until the cluster is as whole as before, then its members (not with `--wait`, which does that
+    /// later) and for how long there were no writes. After a time limit, names what the cluster still waits for.
+    ///
+    /// # Errors
+    ///
+    /// The output cannot be written. An error of the DCS is only a warning, because the change itself is complete.
+    pub(crate) async fn until_whole(self, session: &ClusterSession<'_>) -> Result<(), CtlError> {
+        match self.wait(session).await {
+            Err(error) if error.kind != ErrorKind::ClosedPipe => {
+                session.warn(&format!("{error}; the cluster cannot be followed"))
+            }
+            followed => followed,
+        }
+    }
+
+    async fn wait(mut self, session: &ClusterSession<'_>) -> Result<(), CtlError> {
+        let _progress = session.progress("waiting until the cluster is whole again");
+        let (limit, mut whole_since) = (self.limit, None);
+        let look = async || {
+            let (view, change) = match self.read(session).await {
+                Ok(read) => read,
+                Err(error) => return Ok(Look::NotYet(Err(error))),
+            };
+            self.report(session, &view)?;
+            let missing = self.progress.missing(session.groups(), &view);
+            let is_done = missing.is_empty() && {
+                let since = *whole_since.get_or_insert_with(Instant::now);
+                let is_expected = change.is_none() && self.has_new_timeline(&view);
+                let is_recorded = !is_expected || !view.leader_member().is_some_and(|leader| leader.runs_pgherd());
+                let has_lag = self.progress.has_new_lag(session.groups(), &view);
+                (is_recorded && !has_lag) || since.elapsed() >= if has_lag { self.lag_limit } else { RECORD_LIMIT }
+            };
+            let state = (view, missing, change);
+            Ok(if is_done { Look::Done(state) } else { Look::NotYet(Ok(state)) })
+        };
+        let (view, missing, change) = session.waiter().until(limit, look).await?;
+        if !session.has_wait_option() {
+            session.show_members(&view)?;
+        }
+        if let Some(pause_ms) = change.and_then(|change| change.pause_ms) {
+            session.report_pause(pause_ms);
+            session.result(&format!("No server accepted writes for {}", pause(pause_ms)))?;
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let follow = session.operation_id().map(|id| format!("; `op attach {id}` follows it")).unwrap_or_default();
+        session.warn(&format!("the cluster is not whole again yet: {}{follow}", missing.join("; ")))
+    }
+
+    fn has_new_timeline(&self, view: &ClusterView) -> bool {
+        view.leader_member().and_then(|leader| leader.timeline()) > self.timeline
+    }
+
+    /// Reads the cluster, and what its new leader has recorded about the change.
+    async fn read(&self, session: &ClusterSession<'_>) -> Result<(ClusterView, Option<LeaderChange>), CtlError> {
+        let view = session.load().await?;
+        let leader = view.leader_member().filter(|_| self.has_new_timeline(&view));
+        let change = match leader.and_then(|leader| Some((leader.timeline()?, &leader.name))) {
+            Some((timeline, name)) => session.operations().await?.leader_change(timeline, name).map(|it| it.1.clone()),
+            None => None,
+        };
+        Ok((view, change))
+    }
+}

@@ -1,0 +1,12 @@
+//! What commands need to change a cluster and to observe the result. Begin with [`cluster_session`].
+
+pub(super) mod advice;
+pub(super) mod backups;
+pub(super) mod cluster_session;
+pub(super) mod confirm;
+pub(super) mod follow;
+pub(super) mod handover;
+pub(super) mod member_request;
+pub(super) mod pooler;
+pub(super) mod replay;
+pub(super) mod waiter;

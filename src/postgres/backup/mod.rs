@@ -1,0 +1,6 @@
+//! The engines that make, keep and restore backups. Begin with [`backup_engine`].
+
+pub(super) mod backup_commands;
+pub mod backup_engine;
+pub(super) mod backup_job;
+pub(super) mod pgbackrest;

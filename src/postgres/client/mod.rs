@@ -1,0 +1,12 @@
+//! Connections to PostgreSQL servers, with the parameters of libpq.
+
+pub mod auth_methods;
+pub mod connection;
+pub mod dsn;
+pub mod libpq;
+pub mod pgpass;
+pub mod primary_check;
+pub mod query;
+pub mod replication;
+pub mod tls;
+pub mod wire;

@@ -1,0 +1,124 @@
+//! Shuts a crashed data directory down cleanly: PostgreSQL runs once in single-user mode, replays its WAL and exits.
+//! Only then can `pg_rewind` run, or the server follow a leader.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::postgres::PgError;
+use crate::postgres::installation::Installation;
+use crate::postgres::processes::leftovers;
+use crate::postgres::processes::process::{PidFileOwner, pid_file_owner};
+use crate::postgres::wal::archive;
+
+/// Runs crash recovery. Archives the finished segments first, because this data directory's own history is not archived
+/// afterwards.
+pub async fn crash_recovery(installation: &Installation, cancel: &CancellationToken) -> Result<(), PgError> {
+    if let Err(PgError::Cancelled) = archive::archive_ready_segments(installation, cancel).await {
+        return Err(PgError::Cancelled);
+    }
+    delete_archived_marks(installation);
+    let opts = fs::read_to_string(installation.data_dir().join("postmaster.opts")).unwrap_or_else(|error| {
+        tracing::error!(%error, "Error when reading postmaster.opts");
+        String::new()
+    });
+    installation.remove_recovery_conf()?;
+    let mut program = leftovers::marked(installation.tool("postgres"), &installation.data_dir())
+        .arg("--single")
+        .arg("-D")
+        .arg(installation.data_dir().display().to_string());
+    for (name, value) in single_user_options(&opts) {
+        program = program.arg("-c").arg(format!("{name}={value}"));
+    }
+    if let Some(pid) = stale_lock_holder(&installation.data_dir()) {
+        // PostgreSQL would take this process for a running server. The variable tells it to ignore the process ID.
+        tracing::info!("Telling postgres that it is safe to ignore postmaster.pid for process {pid}");
+        program = program.env("PG_GRANDPARENT_PID", pid.to_string());
+    }
+    // No time limit: replaying much WAL takes long and must not be interrupted. The caller can cancel it.
+    let finished = program.arg("template1").run(cancel).await?;
+    if finished.is_success() {
+        return Ok(());
+    }
+    tracing::error!("Crash recovery finished with code={}", finished.code_text());
+    finished.log();
+    Err(PgError::Program { program: "postgres --single".to_owned(), detail: finished.detail() })
+}
+
+/// The process named in `postmaster.pid`, if it exists but is not the server of this data directory: a zombie, or a
+/// process that has got the same ID, perhaps the server of another cluster.
+fn stale_lock_holder(data_dir: &Path) -> Option<i32> {
+    match pid_file_owner(data_dir, None) {
+        PidFileOwner::OtherProcess(pid) => Some(pid),
+        PidFileOwner::NoProcess | PidFileOwner::Postmaster(_) | PidFileOwner::SingleUser(_) => None,
+    }
+}
+
+/// The options of the last start, because recovery needs the same settings. Archiving stays on, which keeps its state
+/// files, but the command always fails.
+fn single_user_options(opts: &str) -> BTreeMap<String, String> {
+    let mut options: BTreeMap<String, String> = opts
+        .trim_end()
+        .split("\" \"")
+        .filter_map(|part| part.trim_matches('"').strip_prefix("--")?.split_once('='))
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect();
+    options.insert("archive_mode".to_owned(), "on".to_owned());
+    options.insert("archive_command".to_owned(), "false".to_owned());
+    options
+}
+
+/// Deletes the marks of archived segments. PostgreSQL would recycle these segments at the end of the recovery, but
+/// `pg_rewind` needs the WAL back to the point of divergence. Marks of segments that are not archived yet stay.
+fn delete_archived_marks(installation: &Installation) {
+    let directory = installation.wal_dir().join("archive_status");
+    for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
+        let is_done = entry.path().extension().is_some_and(|extension| extension == "done");
+        if is_done && let Err(error) = fs::remove_file(entry.path()) {
+            tracing::warn!("Unable to remove {}: {error}", entry.path().display());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_held_by_another_program_is_stale() {
+        let root = tempfile::tempdir().unwrap();
+        let holder = |pid: u32| {
+            fs::write(root.path().join("postmaster.pid"), format!("{pid}\n/data\n")).unwrap();
+            stale_lock_holder(root.path())
+        };
+        let me = std::process::id();
+        assert_eq!(holder(me), i32::try_from(me).ok());
+        assert_eq!(holder(1), Some(1));
+        assert_eq!(holder(u32::MAX), None);
+        // After a restart of the machine, the server of another cluster may have got the process ID.
+        let program = root.path().join("postgres");
+        std::os::unix::fs::symlink("/bin/sleep", &program).unwrap();
+        let mut other = std::process::Command::new(&program).arg("60").spawn().unwrap();
+        let found = holder(other.id());
+        other.kill().unwrap();
+        other.wait().unwrap();
+        assert_eq!(found, i32::try_from(other.id()).ok());
+        fs::remove_file(root.path().join("postmaster.pid")).unwrap();
+        assert_eq!(stale_lock_holder(root.path()), None);
+    }
+
+    #[test]
+    fn options_come_from_the_last_start() {
+        let opts = "/usr/lib/postgresql/15/bin/postgres \"-D\" \"/data\" \"--config-file=/data/postgresql.conf\" \
+                    \"--max_connections=100\" \"--cluster_name=a b\"\n";
+        let options = single_user_options(opts);
+        assert_eq!(options["max_connections"], "100");
+        assert_eq!(options["cluster_name"], "a b");
+        assert_eq!(options["config-file"], "/data/postgresql.conf");
+        assert_eq!((options["archive_mode"].as_str(), options["archive_command"].as_str()), ("on", "false"));
+        assert_eq!(options.len(), 5);
+        assert_eq!(single_user_options("").len(), 2);
+    }
+}

@@ -1,0 +1,12 @@
+//! Starts, finds and ends processes: those of the server, PostgreSQL's tools and the operator's scripts.
+
+pub mod callbacks;
+pub(super) mod client_backends;
+pub mod freeze;
+pub(super) mod leftovers;
+pub mod orphans;
+pub mod process;
+pub mod process_tree;
+pub mod programs;
+pub mod server_processes;
+pub mod supervisor;

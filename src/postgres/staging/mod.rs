@@ -1,0 +1,7 @@
+//! Work on a copy beside the data directory: restores, drills, lost tables and major upgrades.
+
+pub(super) mod isolated_server;
+pub mod major_upgrade;
+pub mod recovered_tables;
+pub mod restored_copy;
+pub(super) mod shared_tablespaces;

@@ -1,0 +1,9 @@
+//! WAL in `pg_wal` and in the archive.
+
+pub(super) mod archive;
+pub(super) mod archive_end;
+pub mod archive_gap;
+pub(super) mod restore_wal;
+pub(super) mod wal_fetch;
+pub(super) mod wal_files;
+pub mod waldump;

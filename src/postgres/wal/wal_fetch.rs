@@ -1,0 +1,287 @@
+//! The script with which PostgreSQL fetches WAL from the backup repository. It does not wait for a repository that
+//! hangs.
+//!
+//! A standby requests WAL when it starts and when its stream has ended. A promotion requests more: the next segment and
+//! timeline history files. PostgreSQL waits for each request without a time limit. The script has one, and after a
+//! timeout it does not use the repository for a minute, so that the standby can stream and the promotion can continue.
+//! PostgreSQL then treats the file as missing, as with any `restore_command` that fails.
+//!
+//! A standby that streams requests nothing, and would notice only during its promotion that the repository hangs. So
+//! the agent checks that in advance. The repository may have recovered since the last check, so a promotion first asks
+//! it once more, but only briefly.
+//!
+//! A recovery to a point in time does not use the script, because there missing WAL must be an error.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::{HistoryLine, Timeline};
+use crate::config::PostgresConfig;
+use crate::config::backup::{BackupConfig, shell_quote};
+use crate::io::spawn;
+
+use crate::postgres::client::replication::parse_history;
+use crate::postgres::data::promotion;
+use crate::postgres::installation::Installation;
+use crate::postgres::processes::process::Postmaster;
+use crate::postgres::processes::process_tree;
+use crate::postgres::processes::programs::Program;
+use crate::postgres::{PgError, blocking, conf};
+
+/// Time limit for one WAL file (usually 16 MB) on a standby, and for the answer to a check.
+const LIMIT: Duration = Duration::from_secs(30);
+
+/// Time limit for one WAL file while the server is being promoted. The cluster has no primary during that time.
+pub(crate) const PROMOTION_LIMIT: Duration = Duration::from_secs(5);
+
+/// How long a promotion waits for the answer of a repository that did not answer the last request.
+const LAST_CHANCE: Duration = Duration::from_millis(500);
+
+/// Time between two checks of a repository that answers.
+const CHECK_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Time between two checks of a repository that hangs. Together with [`LIMIT`], it is less than the minute for which
+/// the script does not use the repository, so that its record does not expire in between.
+const HANGING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The file that a check requests. No archive has it, because no cluster reaches this timeline.
+const NO_FILE: &str = "FFFFFFFF.history";
+
+/// Writes the script if it has changed. Blocks.
+pub(crate) fn write(data_dir: &str, backup: &BackupConfig) -> Result<(), PgError> {
+    let path = BackupConfig::fetch_script(data_dir);
+    conf::write::replace(Path::new(&path), &text(data_dir, backup), 0o600).map(drop)
+}
+
+/// Path of the file whose modification time tells when the repository last did not answer.
+fn silent_file(data_dir: &str) -> String {
+    format!("{}/archive-silent", BackupConfig::directory(data_dir))
+}
+
+fn text(data_dir: &str, backup: &BackupConfig) -> String {
+    let silent = shell_quote(&silent_file(data_dir));
+    let promotion = shell_quote(&promotion::marker_path(Path::new(data_dir)).display().to_string());
+    let command = backup.command_line(data_dir);
+    let (limit, promotion_limit) = (LIMIT.as_secs(), PROMOTION_LIMIT.as_secs());
+    let last_chance = LAST_CHANCE.as_secs_f32();
+    format!(
+        "# Fetches one file of WAL for PostgreSQL: archive-get NAME PATH. Written by pgherd; a change here is lost.\n\
+         fetch() {{\n\
+         # In the foreground: what ends PostgreSQL's own processes ends this, too.\n\
+         timeout --foreground -s KILL \"$1\" {command} archive-get \"$2\" \"$3\"\n\
+         status=$?\n\
+         if [ \"$status\" -eq 137 ]; then touch {silent}; fi\n\
+         }}\n\
+         # A repository that has not answered in time is not asked again for a minute. A time in the future does not\n\
+         # count: the clock was set back since. The time of the file in /proc is the present one.\n\
+         if [ -n \"$(find {silent} -mmin -1 ! -newer /proc/self/stat 2>/dev/null)\" ]; then\n\
+         # Only a promotion that begins later checks once whether the repository answers again.\n\
+         if [ ! -e {promotion} ] || [ -n \"$(find {silent} -newer {promotion})\" ]; then exit 1; fi\n\
+         fetch {last_chance} {NO_FILE} \"$2\"\n\
+         if [ \"$status\" -eq 137 ]; then exit 1; fi\n\
+         rm -f {silent}\n\
+         fi\n\
+         limit={limit}\n\
+         if [ -e {promotion} ]; then limit={promotion_limit}; fi\n\
+         fetch \"$limit\" \"$1\" \"$2\"\n\
+         exit \"$status\"\n"
+    )
+}
+
+/// Checks the repository until the task is dropped.
+pub(crate) async fn watch(installation: &Installation) {
+    let mut pause = CHECK_INTERVAL;
+    loop {
+        tokio::time::sleep(pause).await;
+        pause = if hangs(&installation.config()).await { HANGING_INTERVAL } else { CHECK_INTERVAL };
+    }
+}
+
+/// Checks whether the repository hangs, and records the result for the script.
+pub(crate) async fn hangs(config: &PostgresConfig) -> bool {
+    let Some(backup) = &config.backup else { return false };
+    let (command, limit) = (backup.command_line(&config.data_dir), LIMIT.as_secs());
+    // WAL-G creates this file before it asks the repository, and refuses one that exists. In the data directory, the
+    // file could stop `pg_rewind` or a clone.
+    let file = shell_quote(&format!("{}/archive-check", BackupConfig::directory(&config.data_dir)));
+    // `cd /`, because the script for the operator's commands puts the working directory before the path. `cat` waits
+    // for the end of a program that the kernel blocks, which outlasts SIGKILL, so that there is never more than one.
+    let request = format!(
+        "cd /; rm -f {file}\n\
+         {{ timeout -s KILL {limit} {command} archive-get {NO_FILE} {file} 3>&1 >/dev/null; echo \"$?\"; }} |\n\
+         {{ read -r status; if [ \"$status\" = 137 ]; then cat; fi; exit \"$status\"; }}"
+    );
+    let (program, cancel) = (Program::new("sh").supervised().args(["-c", &request]), CancellationToken::new());
+    let mut running = std::pin::pin!(program.run(&cancel));
+    let hangs = loop {
+        match tokio::time::timeout(LIMIT + HANGING_INTERVAL, &mut running).await {
+            Ok(ended) => break ended.is_ok_and(|ended| ended.code == Some(137)),
+            // Only a blocked program takes this long. The record is valid for a minute, so it is renewed.
+            Err(_) => record(config, true).await,
+        }
+    };
+    record(config, hangs).await;
+    hangs
+}
+
+/// Records for the script whether the repository hangs.
+async fn record(config: &PostgresConfig, hangs: bool) {
+    let (silent, promotion) = (silent_file(&config.data_dir), promotion::marker_path(Path::new(&config.data_dir)));
+    let write = move || match hangs {
+        // During a promotion only its own requests count: this one may have begun before the repository recovered.
+        _ if promotion.exists() => Ok(()),
+        true => fs::write(silent, ""),
+        false => fs::remove_file(silent),
+    };
+    let _ = spawn::blocking(write).await;
+}
+
+/// Reads the history of a timeline from the archive.
+pub(crate) async fn archived_history(
+    installation: &Installation,
+    timeline: Timeline,
+) -> Result<Vec<HistoryLine>, PgError> {
+    let config = installation.config();
+    let Some(backup) = &config.backup else { return Err(PgError::Refused("no backups are configured".to_owned())) };
+    let (name, command) = (timeline.history_file(), backup.command_line(&config.data_dir));
+    let path = format!("{}/{name}", BackupConfig::directory(&config.data_dir));
+    let file = shell_quote(&path);
+    // `cd /` for the same reason as in `hangs`.
+    let request = format!("cd /; rm -f {file}; {command} archive-get {name} {file}");
+    let program = Program::new("sh").supervised().limit(LIMIT).args(["-c", &request]);
+    let finished = program.run(&CancellationToken::new()).await?;
+    if !finished.is_success() {
+        let why = format!("the history of timeline {timeline} is not in the archive: {}", finished.detail());
+        return Err(PgError::Refused(why));
+    }
+    blocking(move || {
+        let text = fs::read_to_string(&path);
+        let _ = fs::remove_file(&path);
+        text.map(|text| parse_history(&text)).map_err(|source| PgError::Io { path, source })
+    })
+    .await
+}
+
+/// Kills requests of a server that is being promoted. They may have begun before the promotion, with the longer time
+/// limit. Blocks.
+pub(crate) fn kill_running(postmaster: Postmaster) {
+    let fetches = |pid: i32| {
+        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        line.split(|byte| *byte == 0).any(|word| word == b"archive-get")
+    };
+    let found = process_tree::descendants(postmaster.pid).into_iter().filter(|process| fetches(process.pid));
+    // With the operator's commands, only the parent of the program has this argument.
+    let ended = found.filter(|process| process_tree::kill_tree(process.pid)).count();
+    if ended > 0 {
+        tracing::warn!("the backup repository does not answer: the promotion continues without it");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+    use std::process::Command;
+
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::config::backup::{BackupEngine, PgBackRestConfig};
+    use crate::postgres::conf::parameters::tests::config;
+
+    /// The settings of a server whose engine is this program in place of pgBackRest.
+    fn settings(root: &Path, program: &str) -> PostgresConfig {
+        let data_dir = root.join("da ta").display().to_string();
+        let engine = root.join("engine");
+        fs::write(&engine, format!("#!/bin/sh\n{program}\n")).unwrap();
+        fs::set_permissions(&engine, fs::Permissions::from_mode(0o755)).unwrap();
+        let engine = PgBackRestConfig { program: engine.display().to_string(), ..PgBackRestConfig::default() };
+        let backup = BackupConfig { stanza: "demo".to_owned(), engine: BackupEngine::PgBackRest(engine) };
+        fs::create_dir_all(&data_dir).unwrap();
+        fs::create_dir_all(BackupConfig::directory(&data_dir)).unwrap();
+        PostgresConfig { data_dir, backup: Some(backup), ..config(&[]) }
+    }
+
+    /// Runs the script with this program in place of pgBackRest.
+    fn fetch(root: &Path, program: &str) -> (Option<i32>, Duration) {
+        let PostgresConfig { data_dir, backup, .. } = settings(root, program);
+        write(&data_dir, &backup.unwrap()).unwrap();
+        let began = Instant::now();
+        let script = BackupConfig::fetch_script(&data_dir);
+        let status = Command::new("sh").args([&script, "0001", "pg_wal/x"]).status().unwrap();
+        (status.code(), began.elapsed())
+    }
+
+    #[test]
+    fn an_unresponsive_repository_is_not_used_for_a_while() {
+        let root = tempfile::tempdir().unwrap();
+        let log = root.path().join("asked");
+        let exits_with = |code: u8| format!("echo \"$@\" >>{}; exit {code}", log.display());
+        assert_eq!(fetch(root.path(), &exits_with(0)).0, Some(0));
+        assert_eq!(fetch(root.path(), &exits_with(1)).0, Some(1));
+        let calls = fs::read_to_string(&log).unwrap();
+        assert!(calls.lines().all(|line| line.ends_with("--stanza=demo archive-get 0001 pg_wal/x")), "{calls}");
+        fs::write(promotion::marker_path(&root.path().join("da ta")), "").unwrap();
+        let (code, took) = fetch(root.path(), "exec sleep 60");
+        assert!(code == Some(137) && took < PROMOTION_LIMIT * 3, "{code:?} after {took:?}");
+        fs::remove_file(&log).unwrap();
+        assert_eq!(fetch(root.path(), &exits_with(0)).0, Some(1));
+        assert!(!log.exists(), "it was asked again at once");
+        // The clock was set back by an hour.
+        let silent = silent_file(&root.path().join("da ta").display().to_string());
+        let silent = fs::File::options().append(true).open(silent).unwrap();
+        let time = silent.metadata().unwrap().modified().unwrap() + Duration::from_secs(3600);
+        silent.set_modified(time).unwrap();
+        assert_eq!(fetch(root.path(), &exits_with(0)).0, Some(0));
+    }
+
+    /// The repository hangs when the promotion begins, or has recovered since the last check.
+    #[test]
+    fn a_promotion_asks_a_silent_repository_once_more() {
+        let root = tempfile::tempdir().unwrap();
+        let data_dir = settings(root.path(), "").data_dir;
+        let (silent, promotion) = (silent_file(&data_dir), promotion::marker_path(Path::new(&data_dir)));
+        fs::write(&silent, "").unwrap();
+        assert_eq!(fetch(root.path(), "exit 0").0, Some(1), "a standby does not ask");
+        fs::write(&promotion, "").unwrap();
+        let (code, took) = fetch(root.path(), "exec sleep 60");
+        assert!(code == Some(1) && (LAST_CHANCE..PROMOTION_LIMIT).contains(&took), "{code:?} after {took:?}");
+        assert_eq!(fetch(root.path(), "exit 0").0, Some(1), "the same promotion asks again");
+        // The file itself may take longer than the first answer, which is late on a busy machine.
+        let slow = format!("case \"$*\" in *{NO_FILE}*) exit 1 ;; esac; sleep 1");
+        let is_fetched = (0..10).any(|_| {
+            fs::write(&promotion, "").unwrap();
+            fetch(root.path(), &slow).0 == Some(0)
+        });
+        assert!(is_fetched && !Path::new(&silent).exists());
+    }
+
+    #[tokio::test]
+    async fn a_check_records_whether_the_repository_hangs() {
+        let root = tempfile::tempdir().unwrap();
+        // Ends as if the time limit had killed it.
+        let hanging = settings(root.path(), "kill -KILL $$");
+        let silent = silent_file(&hanging.data_dir);
+        assert!(hangs(&hanging).await && Path::new(&silent).exists());
+        let recovered = settings(root.path(), "exit 1");
+        let promotion = promotion::marker_path(Path::new(&recovered.data_dir));
+        fs::write(&promotion, "").unwrap();
+        assert!(!hangs(&recovered).await && Path::new(&silent).exists(), "a promotion has its own result");
+        fs::remove_file(promotion).unwrap();
+        assert!(!hangs(&recovered).await && !Path::new(&silent).exists());
+    }
+
+    /// The child of this program outlasts the SIGKILL, like a program that the kernel blocks. It ends when the check
+    /// has recorded that the repository hangs.
+    #[tokio::test(start_paused = true)]
+    async fn a_check_records_a_blocked_program_and_waits_for_its_end() {
+        const BLOCKED: &str = r#"cd "${0%/*}"
+(for _ in $(seq 100); do sleep 0.1; [ ! -e da*/archive-silent ] || exec touch ended; done) &
+kill -KILL $$"#;
+        let root = tempfile::tempdir().unwrap();
+        let blocked = settings(root.path(), BLOCKED);
+        assert!(hangs(&blocked).await && root.path().join("ended").exists());
+    }
+}
