@@ -8,17 +8,18 @@ export CLIPPY_CONF_DIR := $(CURDIR)/.ci
 test run-tests: export PGHERD_TEST_NO_SKIP := 1
 # Use the same random cases in every run, so that a failure is due to a change. For other cases, set
 # PROPTEST_RNG_SEED=n, SEED=n or SEEDS=a..b.
-test run-tests: export PROPTEST_RNG_SEED ?= 1
+quick test run-tests: export PROPTEST_RNG_SEED ?= 1
 # The message of a failed test is sufficient; a backtrace would only hide it.
 test run-tests: export RUST_BACKTRACE := 0
 FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help build install package image demo test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-witnesses test-hosts test-systemd test-install test-large test-upgrade setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help build install package image demo quick test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-witnesses test-hosts test-systemd test-install test-large test-upgrade setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
+	@echo 'make quick             after a small edit: format, unit tests, the CLI and a few seeds, without root or servers'
 	@echo 'make test              all checks and tests, as in CI; with DCS=consul (zookeeper, kubernetes, etcd) only the tests of that DCS'
 	@echo 'make generated         man pages, completions and other generated files, after a change of the program'
 	@echo
@@ -46,15 +47,20 @@ help:
 	@echo 'make campaign          random faults in clusters of pgherd and Patroni: lost rows, write outages (needs root, takes long)'
 	@echo 'make recording         the picture of a failover in README.md, and a recording of it for asciinema'
 
-# Incremental compilation would make the first build longer.
+# Incremental compilation and line tables would make the first build longer.
 demo: setup-demo
 	@[ -e target/debug/pgherd ] || echo 'Building pgherd. This takes about 3 minutes on two cores, but only the first time.'
-	CARGO_INCREMENTAL=0 $(CARGO) build --bins
+	CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false $(CARGO) build --bins
 	./target/debug/pgherd demo $(DEMO)
 
 # For the same reason as above.
 test: export CARGO_INCREMENTAL ?= 0
+test: export CARGO_PROFILE_DEV_DEBUG ?= false
 test: setup-test fmt lint doc run-tests
+
+quick: export SEEDS ?= 0..4
+quick: fmt
+	$(CARGO) nextest run $(NEXTEST) --profile quick --lib --test programs --test simulator
 
 build: setup-demo
 	$(CARGO) build --release --bins
@@ -104,50 +110,50 @@ doc:
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --no-deps --document-private-items
 
 run-tests:
-	$(CARGO) nextest run $(NEXTEST) $(if $(DCS),-E 'test(/$(DCS)/)')
+	$(CARGO) nextest run $(NEXTEST) --profile ci $(if $(DCS),-E 'test(/$(DCS)/)')
 
 test-container: setup-container $(if $(PROGRAMS),,build)
-	$(CARGO) test --test container -- --ignored --nocapture members_run_in_containers
+	$(CARGO) test --test servers -- --ignored --nocapture container::members_run_in_containers
 
 test-hosts: export PGHERD_TEST_NO_SKIP := 1
 test-hosts: setup-test
-	$(CARGO) test --test hosts -- --ignored --nocapture --test-threads 1 --skip fast_failover --skip systemd::
+	$(CARGO) test --test servers -- --ignored --nocapture --test-threads 1 hosts:: --skip fast_failover --skip systemd::
 
 test-systemd: export PGHERD_TEST_NO_SKIP := 1
 test-systemd: setup-test
-	$(CARGO) test --test hosts -- --include-ignored --nocapture --test-threads 1 systemd::
+	$(CARGO) test --test servers -- --include-ignored --nocapture --test-threads 1 hosts::systemd::
 
 test-witnesses: export PGHERD_TEST_NO_SKIP := 1
 test-witnesses: setup-test
-	$(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS)) $(CARGO) test --test hosts -- --ignored --nocapture --test-threads 1 fast_failover
-	$(CARGO) test --test e2e -- --ignored --nocapture witnesses::
+	$(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS)) $(CARGO) test --test servers -- --ignored --nocapture --test-threads 1 hosts::fast_failover::
+	$(CARGO) test --test servers -- --ignored --nocapture witnesses::
 	$(CARGO) test --test simulator -- --ignored model
 
 test-upgrade: export PGHERD_TEST_NO_SKIP := 1
 test-upgrade: setup-test
-	$(CARGO) test --test e2e -- --ignored --nocapture --test-threads 1 upgrade:: upgrade_members:: upgrade_versions::
+	$(CARGO) test --test servers -- --ignored --nocapture --test-threads 1 upgrade:: upgrade_members:: upgrade_versions::
 
 test-large: export PGHERD_TEST_NO_SKIP := 1
 test-large: setup-test
-	$(CARGO) test --test e2e -- --ignored --nocapture large::
+	$(CARGO) test --test servers -- --ignored --nocapture large::
 
 test-install: export PGHERD_TEST_NO_SKIP := 1
 test-install: setup-test
-	$(CARGO) test --test package -- --ignored --nocapture the_demo_runs_after_cargo_install
+	$(CARGO) test --test servers -- --ignored --nocapture the_demo_runs_after_cargo_install
 
 test-statefulset: export PGHERD_TEST_NO_SKIP := 1
 test-statefulset: setup-statefulset $(if $(PROGRAMS),,build)
-	$(CARGO) test --test container -- --ignored --nocapture a_statefulset_replaces_its_pods
+	$(CARGO) test --test servers -- --ignored --nocapture container::a_statefulset_replaces_its_pods
 
 generated:
-	UPDATE=1 $(CARGO) nextest run $(NEXTEST) --test generated
+	UPDATE=1 $(CARGO) nextest run $(NEXTEST) --test programs -E 'test(/^generated::/)'
 
 bench: setup-test
 	$(if $(DCS),PGHERD_BENCH_DCS=$(DCS)) $(if $(BACKUP),PGHERD_BENCH_BACKUP=1) $(if $(COMMITS),PGHERD_BENCH_COMMITS=1) \
 	  $(CARGO) bench --bench write_outage
 
 bench-pooler: setup-test
-	PGHERD_TEST_NO_SKIP=1 PGHERD_POOLER_SWITCHOVERS=20 $(CARGO) test --test e2e through_haproxy_and_pgbouncer -- --nocapture
+	PGHERD_TEST_NO_SKIP=1 PGHERD_POOLER_SWITCHOVERS=20 $(CARGO) test --test servers through_haproxy_and_pgbouncer -- --nocapture
 
 bench-at-rest: setup-test
 	$(CARGO) bench --bench at_rest

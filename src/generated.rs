@@ -1,5 +1,5 @@
 //! Files that are generated from the program: shell completions, man pages, and the table of rules in the guide. They
-//! are part of the repository, and `tests/generated.rs` checks that they are up to date.
+//! are part of the repository, and `tests/programs/generated.rs` checks that they are up to date.
 
 use clap::{Command, CommandFactory};
 use clap_complete::Shell;

@@ -5,8 +5,8 @@
 //!
 //! # Layers
 //!
-//! A module imports only modules of lower layers, not those beside it. `tests/architecture.rs` checks this, and lists
-//! the few exceptions.
+//! A module imports only modules of lower layers, not those beside it. `tests/programs/architecture.rs` checks this,
+//! and lists the few exceptions.
 //!
 //! ```text
 //! programs     pgherdctl · pgherd                 arguments, runtime, exit code

@@ -288,8 +288,8 @@ impl SharedState {
     }
 
     /// Answers a primary that cannot reach the DCS and asks whether it may stay the leader. If this member accepts, it
-    /// does not take part in a leader race for one `ttl`, and returns its WAL position. `agent::fencing::promise` explains which
-    /// parts of the request are trusted.
+    /// does not take part in a leader race for one `ttl`, and returns its WAL position. `agent::fencing::promise`
+    /// explains which parts of the request are trusted.
     ///
     /// # Errors
     ///

@@ -3,7 +3,7 @@
 //! of a namespace.
 //!
 //! The methods work on documents, not on raw keys, because Kubernetes has no keys. All backends keep the same contract,
-//! and one test suite (`tests/dcs_contract`) checks it:
+//! and one test suite (`tests/servers/dcs_contract`) checks it:
 //!
 //! * A snapshot is complete, or the call fails. An error also clears the backend's cache. A backend that cannot read
 //!   all documents at one moment reads the leader key last.

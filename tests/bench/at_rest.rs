@@ -7,25 +7,18 @@
 #![allow(clippy::disallowed_methods, reason = "processes use the real clock")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the table and the progress")]
 
-#[path = "../support/etcd.rs"]
-mod etcd;
-#[path = "../e2e/harness.rs"]
-#[allow(dead_code, reason = "shared with the end-to-end tests")]
-mod harness;
-#[path = "../support/prerequisites.rs"]
-mod prerequisites;
-#[path = "../e2e/writer.rs"]
-#[allow(dead_code, reason = "shared with the end-to-end tests")]
-mod writer;
+#[path = "../support/mod.rs"]
+mod support;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use harness::{AgentKind, Cluster, Store};
+use crate::support::harness;
+use crate::support::harness::{AgentKind, Cluster, Store};
+use crate::support::writer::Writer;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
-use writer::Writer;
 
 const CONNECTIONS: usize = 16;
 const BURST: Duration = Duration::from_secs(4);

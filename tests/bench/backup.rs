@@ -8,18 +8,8 @@
 #![allow(clippy::disallowed_methods, reason = "processes use the real clock")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the table and the progress")]
 
-#[path = "../support/etcd.rs"]
-mod etcd;
-#[path = "../e2e/harness.rs"]
-#[allow(dead_code, reason = "shared with the end-to-end tests")]
-mod harness;
-#[path = "../support/prerequisites.rs"]
-mod prerequisites;
-#[path = "../support/rng.rs"]
-mod rng;
-#[path = "../e2e/writer.rs"]
-#[allow(dead_code, reason = "shared with the end-to-end tests")]
-mod writer;
+#[path = "../support/mod.rs"]
+mod support;
 
 use std::fs::{self, File, Permissions};
 use std::ops::Range;
@@ -28,15 +18,15 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, as_user, free_port, pg_bin, stderr, stdout};
+use crate::support::rng::SeededRng;
+use crate::support::writer::Writer;
 use bytes::Bytes;
 use futures::{SinkExt as _, StreamExt as _};
-use harness::{AgentKind, Cluster, PASSWORD, Store, as_user, free_port, pg_bin, stderr, stdout};
 use jiff::Timestamp;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use rng::SeededRng;
 use serde_json::{Value, json};
 use tokio_postgres::{Client, NoTls};
-use writer::Writer;
 
 /// Time limit for steps whose duration does not depend on the size of the database.
 const LONG: Duration = Duration::from_secs(300);

@@ -7,22 +7,19 @@
 #![allow(clippy::disallowed_methods, reason = "processes use the real clock")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the table and the progress")]
 
-#[path = "../support/etcd.rs"]
-mod etcd;
-#[path = "../e2e/harness.rs"]
-#[allow(dead_code, reason = "shared with the end-to-end tests")]
-mod harness;
-#[path = "../support/prerequisites.rs"]
-mod prerequisites;
+#[path = "../support/mod.rs"]
+mod support;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::support::harness::{Cluster, Store};
 use etcd_client::Client;
-use harness::{Cluster, Store};
 use nix::sys::resource::{UsageWho, getrusage};
 use serde_json::{Value, json};
+
+use crate::support::harness;
 
 const MEMBERS: usize = 500;
 const CLUSTERS: usize = 1_000;

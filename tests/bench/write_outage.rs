@@ -11,38 +11,20 @@
 
 #[path = "write_outage/commits.rs"]
 mod commits;
-#[path = "../support/consul.rs"]
-mod consul;
-#[path = "../support/etcd.rs"]
-mod etcd;
-#[path = "../e2e/harness.rs"]
-#[allow(dead_code, reason = "shared with the end-to-end tests")]
-mod harness;
-#[path = "../support/kubernetes.rs"]
-mod kubernetes;
 #[path = "write_outage/one_dcs.rs"]
 mod one_dcs;
-#[path = "../support/prerequisites.rs"]
-mod prerequisites;
-#[path = "../e2e/services.rs"]
-mod services;
-#[path = "../e2e/stores.rs"]
-#[allow(dead_code, reason = "shared with the end-to-end tests")]
-mod stores;
+#[path = "../support/mod.rs"]
+mod support;
 #[path = "write_outage/with_backup.rs"]
 mod with_backup;
-#[path = "../e2e/writer.rs"]
-#[allow(dead_code, reason = "shared with the end-to-end tests")]
-mod writer;
-#[path = "../support/zookeeper.rs"]
-mod zookeeper;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::{AgentKind, Cluster, Store, signal, stdout};
+use crate::support::harness::{AgentKind, Cluster, Store, signal, stdout};
+use crate::support::services;
+use crate::support::writer::Writer;
 use serde_json::json;
-use writer::Writer;
 
 const LONG: Duration = Duration::from_secs(120);
 

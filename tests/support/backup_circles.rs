@@ -1,7 +1,6 @@
 //! The list of backup circles: each pair of an engine and a repository that the tests use from the first backup to the
-//! restore. It makes the tests (`tests/e2e/circles.rs`) and the table in the guide (`tests/generated.rs`).
-
-#![allow(dead_code, unreachable_pub, reason = "each test program uses a part of this module")]
+//! restore. It makes the tests (`tests/servers/e2e/circles.rs`) and the table in the guide
+//! (`tests/programs/generated.rs`).
 
 /// The program that makes and restores the backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

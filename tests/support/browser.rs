@@ -1,9 +1,6 @@
 //! A real browser for the tests of web pages: headless Chromium, controlled by its WebDriver interface
 //! (<https://www.w3.org/TR/webdriver/>).
 
-#![allow(dead_code, unreachable_pub, reason = "each test program uses a part of this module")]
-#![allow(clippy::disallowed_methods, reason = "processes follow the real clock")]
-
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};

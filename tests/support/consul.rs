@@ -1,15 +1,13 @@
 //! Real Consul servers as processes, and plain HTTP requests to them, without the code under test.
 
-#![allow(dead_code, unreachable_pub, reason = "each test program uses a part of this module")]
-
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::etcd::{Server, sum};
-use crate::prerequisites::{found_or_skip, free_port};
+use super::etcd::{Server, sum};
+use super::prerequisites::{found_or_skip, free_port};
 
 /// Whether Consul is installed. If not, prints that the test is skipped.
 pub fn is_installed() -> bool {

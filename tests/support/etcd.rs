@@ -1,8 +1,6 @@
 //! DCS servers as processes: a real etcd, or `pgherd dcs`. Each has a temporary directory and free ports, and is killed
 //! when it goes out of scope, also after a panic.
 
-#![allow(dead_code, unreachable_pub, reason = "each test program uses a part of this module")]
-
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,7 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-use crate::prerequisites::{cache, found_or_skip, free_port, program};
+use super::prerequisites::{cache, found_or_skip, free_port, program};
 
 /// Whether etcd is installed. If not, prints that the test is skipped.
 pub fn is_etcd_installed() -> bool {

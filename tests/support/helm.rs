@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::prerequisites::found_or_skip;
+use super::prerequisites::found_or_skip;
 
 /// The templates with manifests, in the order in which a reader needs them.
 const TEMPLATES: [&str; 4] = ["access", "settings", "services", "members"];

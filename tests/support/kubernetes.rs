@@ -1,8 +1,6 @@
 //! A real Kubernetes API server with its own etcd. There are no nodes, so pods are only objects. All processes are
 //! killed when their server goes out of scope, also after a panic.
 
-#![allow(dead_code, unreachable_pub, reason = "each test program uses a part of this module")]
-
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -17,8 +15,8 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::etcd;
-use crate::prerequisites::{cache, found_or_skip, free_port};
+use super::etcd;
+use super::prerequisites::{cache, found_or_skip, free_port};
 
 /// The version of most tests. `.ci/conda.py` installs it.
 const VERSION: &str = "1.34";

@@ -1,7 +1,5 @@
 //! Hosts as network namespaces on one bridge, and the faults of their network.
 
-#![allow(dead_code, unreachable_pub, reason = "each program uses a part of this module")]
-
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;

@@ -7,7 +7,7 @@ use pgherd::cluster::Upstream;
 use pgherd::config::{Credentials, FailedCopies, PostgresConfig, Secret};
 use serde_json::json;
 
-use crate::prerequisites::{free_port, postgres_programs};
+use super::prerequisites::{free_port, postgres_programs};
 
 pub(crate) fn user(name: &str, password: &str) -> Credentials {
     Credentials { username: Some(name.to_owned()), password: Some(Secret::new(password)), options: Default::default() }

@@ -1,7 +1,6 @@
 //! Prerequisites of tests: installed programs and free ports. If a program is missing, the test prints that it is
 //! skipped. With `make test` it fails instead.
 
-#![allow(dead_code, unreachable_pub, reason = "each test program uses a part of this module")]
 #![allow(clippy::print_stderr, reason = "a skipped test must be seen")]
 
 use std::net::TcpListener;

@@ -30,3 +30,9 @@ pub(crate) fn kill_processes_of(dir: &Path) {
         let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
     }
 }
+
+/// The name of the running test, to start it again with `--exact`. With a wrong name no test would run, and none fail.
+pub fn test_name() -> String {
+    let name = std::thread::current().name().map(str::to_owned);
+    name.filter(|name| name.contains("::")).expect("the thread of a test has its name")
+}

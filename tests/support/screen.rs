@@ -1,8 +1,5 @@
 //! A terminal for tests, with keys and a screen.
 
-#![allow(dead_code, unreachable_pub, reason = "each test program uses a part of this module")]
-#![allow(clippy::disallowed_methods, reason = "processes follow the real clock")]
-
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};

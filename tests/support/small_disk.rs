@@ -1,14 +1,12 @@
 //! A small file system that a test can fill. It is unmounted when it goes out of scope.
 
-#![allow(dead_code, unreachable_pub, reason = "each test program uses a part of this module")]
-
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::prerequisites::found_or_skip;
+use super::prerequisites::found_or_skip;
 
 /// A mounted tmpfs.
 pub struct SmallDisk {

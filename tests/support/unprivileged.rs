@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::prerequisites::postgres_programs;
+use super::prerequisites::postgres_programs;
+use super::processes::test_name;
 
 /// The unprivileged user.
 const USER: &str = "postgres";
@@ -14,14 +15,14 @@ const USER: &str = "postgres";
 /// Longest duration of a test.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// Runs the test `name` of this test program: directly, or as the unprivileged user if this process is root. Skips it
+/// Runs the body of the calling test: directly, or as the unprivileged user if this process is root. Skips it
 /// if PostgreSQL is not installed.
-pub(crate) fn run(name: &str, test: impl Future<Output = ()>) {
+pub(crate) fn run(test: impl Future<Output = ()>) {
     if postgres_programs().is_none() {
         return;
     }
     if nix::unistd::geteuid().is_root() {
-        return again(name);
+        return again(&test_name());
     }
     let _ = tracing_subscriber::fmt().with_writer(std::io::stderr).without_time().try_init();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();

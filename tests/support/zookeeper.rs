@@ -1,7 +1,5 @@
 //! Real ZooKeeper servers as processes, and a way to end their sessions.
 
-#![allow(dead_code, unreachable_pub, reason = "each test program uses a part of this module")]
-
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -10,8 +8,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::etcd::{Server, sum};
-use crate::prerequisites::{found_or_skip, free_port, program};
+use super::etcd::{Server, sum};
+use super::prerequisites::{found_or_skip, free_port, program};
 
 const JAR: &str = "/usr/share/java/zookeeper.jar";
 

@@ -38,8 +38,8 @@ use crate::agent::fencing::promise_record::PromiseRecord;
 use crate::agent::ports::{EffectiveConfig, ReloadScope};
 use crate::agent::service::departure::{self, Membership};
 
-/// In the copy of the dynamic configuration: the stamp of this member's promises, see `agent::fencing::promise_record`. Patroni
-/// replaces the copy when it begins, because the DCS does not have this key.
+/// In the copy of the dynamic configuration: the stamp of this member's promises, see `agent::fencing::promise_record`.
+/// Patroni replaces the copy when it begins, because the DCS does not have this key.
 const STAMP: &str = "pgherd_stamp";
 
 /// The configuration files and environment variables, and the settings last read from them.

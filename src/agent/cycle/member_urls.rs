@@ -2,8 +2,8 @@
 //!
 //! In failsafe mode, an agent that starts while the DCS is unreachable promises the primary not to take over. It must
 //! also be able to follow that primary, because commits may wait for this standby. The address in the primary's
-//! request is not trusted (`agent::fencing::promise` explains why), and the server's own settings have none if there was no
-//! leader when they were last changed.
+//! request is not trusted (`agent::fencing::promise` explains why), and the server's own settings have none if there
+//! was no leader when they were last changed.
 //!
 //! If all hosts have failed at once, the last leader may have rows that no other member has. Its keys have expired when
 //! the hosts return, so the file also names it: the others wait for it for one `ttl`.

@@ -9,7 +9,8 @@
 //! disk, before it requests the promotion. The request is void when the postmaster exits, so a marker for another
 //! process has no effect. For the same reason a marker in a copy of the data directory does no harm.
 //!
-//! Promotions requested by Patroni or an operator leave no marker. [`crate::postgres::client::query::is_promotion_ongoing`] detects them.
+//! Promotions requested by Patroni or an operator leave no marker.
+//! [`crate::postgres::client::query::is_promotion_ongoing`] detects them.
 
 use std::path::{Path, PathBuf};
 

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::clients::{Clients, connect};
 use crate::hosts::{Hosts, signal};
-use crate::network::{self, Cut};
-use crate::rng::SeededRng;
+use crate::support::network::{self, Cut};
+use crate::support::rng::SeededRng;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fault {

@@ -12,9 +12,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use crate::network::{self, address, namespace};
 use crate::plan::{AgentKind, Mode, Setup};
-use crate::{etcd, prerequisites};
+use crate::support::network::{self, address, namespace};
+use crate::support::{etcd, prerequisites};
 
 const COUNT: usize = 3;
 const USER: &str = "postgres";

@@ -28,19 +28,13 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the table and the progress")]
 
 mod clients;
-#[path = "../../support/etcd.rs"]
-mod etcd;
 mod faults;
 mod hosts;
-#[path = "../../support/network.rs"]
-mod network;
 mod past;
 mod plan;
-#[path = "../../support/prerequisites.rs"]
-mod prerequisites;
 mod report;
-#[path = "../../support/rng.rs"]
-mod rng;
+#[path = "../../support/mod.rs"]
+mod support;
 
 use std::collections::VecDeque;
 use std::io::Read as _;
@@ -56,6 +50,8 @@ use plan::{Plan, Shard};
 use report::{FaultOutcome, ShardReport};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::SignalKind;
+
+use crate::support::network;
 
 /// If the cluster is not whole this long after a fault, the campaign reinitializes the members that do not stream, as
 /// an operator would.

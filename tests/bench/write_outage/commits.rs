@@ -5,7 +5,7 @@ use std::time::Instant;
 use serde_json::json;
 use tokio_postgres::NoTls;
 
-use crate::harness::{AgentKind, Cluster, Store};
+use crate::support::harness::{AgentKind, Cluster, Store};
 use crate::{LONG, median};
 
 /// The values of `synchronous_commit`. `local` is what asynchronous replication does.

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::harness::AgentKind;
-use crate::stores::DcsServer;
-use crate::writer::Writer;
+use crate::support::harness::AgentKind;
+use crate::support::stores::DcsServer;
+use crate::support::writer::Writer;
 use crate::{LONG, Outage, cause, median};
 
 /// The shortest `ttl` that Patroni accepts.

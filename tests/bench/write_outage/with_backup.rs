@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use pgherd::postgres::processes::process_tree;
 use serde_json::{Value, json};
 
-use crate::harness::{AgentKind, Cluster, Store};
-use crate::writer::Writer;
+use crate::support::harness::{AgentKind, Cluster, Store};
+use crate::support::writer::Writer;
 use crate::{LONG, Outage, interrupt, median, repair};
 
 const OUTAGES: [Outage; 3] = [Outage::Switchover, Outage::PostmasterKilled, Outage::BothKilled];

@@ -1,0 +1,604 @@
+//! The layers of the crate: imports go down only, files do not import each other, the layers that decide are pure, and
+//! some external crates are used in one place only. The links of the documentation are checked, too.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use regex_lite::Regex;
+
+/// The paths of this crate that each layer may import. A layer that is not listed fails the test.
+const LAYERS: &[(&str, &[&str])] = &[
+    ("cluster", &[]),
+    ("config", &["cluster"]),
+    ("io", &["cluster", "config"]),
+    ("ha", &["cluster", "config"]),
+    ("api", &["cluster", "config", "io", "dcs::DcsError"]),
+    ("postgres", &["cluster", "config", "io"]),
+    ("dcs", &["cluster", "config", "io"]),
+    ("store", &["config", "io"]),
+    ("agent", &["cluster", "config", "io", "ha", "api", "postgres", "dcs", "store"]),
+    // The service for etcd runs its server as the agent runs PostgreSQL, and follows an update as the agent does.
+    (
+        "etcd",
+        &[
+            "cluster",
+            "config",
+            "io",
+            "dcs",
+            "postgres::processes::supervisor",
+            "agent::service::notify",
+            "agent::service::replacement",
+        ],
+    ),
+    // `init` and `join` probe the host as the agent does, and find PostgreSQL's programs as it does.
+    (
+        "setup",
+        &[
+            "cluster",
+            "config",
+            "io",
+            "api",
+            "dcs",
+            "etcd",
+            "agent::commands::cli",
+            "agent::service::departure",
+            "agent::commands::generate",
+            "agent::commands::host_probe",
+            "agent::service::notify",
+            "ctl::view",
+            "postgres::create::adoption",
+            "postgres::data::data_dir",
+            "postgres::data::data_dir_removal::failed_copies",
+            "postgres::installation",
+            "postgres::version",
+        ],
+    ),
+    // From its neighbours the demo uses the command line, and the pure part of `topology`.
+    (
+        "demo",
+        &[
+            "cluster",
+            "config",
+            "io",
+            "dcs",
+            "postgres::installation",
+            "agent::commands::cli",
+            "ctl::view",
+            "ctl::render",
+        ],
+    ),
+    // From the layer `postgres` the CLI uses the connection to a server, for the queries of an operator; from `ha` the
+    // forecast of what the members would do without a leader.
+    (
+        "ctl",
+        &[
+            "cluster",
+            "config",
+            "io",
+            "api",
+            "dcs",
+            "etcd::OwnEtcd",
+            "agent::commands::cli",
+            "agent::commands::inspection",
+            "postgres::client::auth_methods",
+            "postgres::installation::find_program",
+            "postgres::client::libpq",
+            "postgres::client::tls",
+            "postgres::client::wire",
+            "ha::forecast",
+        ],
+    ),
+];
+
+/// Directories of the CLI, with the paths of the CLI that each may import. Other files of the CLI may import everything
+/// except the commands, which only `patronictl` uses.
+const CTL: &[(&str, &[&str])] = &[
+    ("view", &["view"]),
+    ("plan", &["view", "plan", "error", "exit", "args::features::Completion"]),
+    ("answers", &["view", "answers", "documents"]),
+    ("render", &["view", "render", "documents"]),
+    ("gather", &["view", "gather", "Context", "CtlError", "ErrorKind", "Exit"]),
+];
+
+/// Names that must not appear in the layers that decide.
+const IMPURE: &[&str] = &[
+    "tokio",
+    "std::fs",
+    "std::net",
+    "std::process",
+    "std::env",
+    "Instant",
+    "SystemTime",
+    "rand::",
+    "HashMap",
+    "HashSet",
+    "tracing",
+    "println!",
+];
+
+/// External crates, with the paths that may use them.
+const CRATE_USERS: &[(&str, &[&str])] = &[
+    ("etcd_client", &["dcs/etcd3", "etcd/client", "store"]),
+    ("reqwest", &["api/client", "dcs/http", "dcs/consul", "dcs/etcd2", "dcs/zookeeper/exhibitor", "io/tls"]),
+    ("zookeeper_client", &["dcs/zookeeper"]),
+    ("hyper_rustls", &["dcs/kubernetes/client"]),
+    ("comfy_table", &["ctl/render"]),
+    ("indicatif", &["ctl/ui", "demo", "setup/services"]),
+    ("ratatui", &["ctl/top"]),
+    ("crossterm", &["ctl/top"]),
+    ("console::", &["ctl/ui", "ctl/output/pager", "ctl/render", "demo"]),
+];
+
+/// The code of every source file, by its path in `src`.
+fn sources() -> BTreeMap<String, String> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut found = BTreeMap::new();
+    let mut queue: Vec<PathBuf> = vec![root.clone()];
+    while let Some(dir) = queue.pop() {
+        for entry in fs::read_dir(&dir).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                queue.push(path);
+            } else if path.extension().is_some_and(|e| e == "rs") {
+                let name = path.strip_prefix(&root).unwrap().to_string_lossy().into_owned();
+                found.insert(name, code(&fs::read_to_string(&path).unwrap()));
+            }
+        }
+    }
+    assert!(found.len() > 50, "the sources were not found");
+    found
+}
+
+/// Whether a source file contains only tests, or what only tests use.
+fn is_test(file: &str) -> bool {
+    file == "cluster/builder.rs" || file.ends_with("/fake.rs") || file.ends_with("tests.rs") || file.contains("/tests/")
+}
+
+/// The code without comments, and without the unit tests at its end.
+fn code(text: &str) -> String {
+    let text = text.split("mod tests {").next().unwrap();
+    text.lines().map(|line| line.split("//").next().unwrap()).collect::<Vec<_>>().join("\n")
+}
+
+fn layer(file: &str) -> Option<&str> {
+    file.split_once('/').map(|(layer, _)| layer).filter(|layer| *layer != "bin")
+}
+
+/// The parts of a list in braces, which begins after the opening one.
+fn parts(list: &str) -> Vec<&str> {
+    let (mut found, mut depth, mut start) = (Vec::new(), 0, 0);
+    for (index, c) in list.char_indices() {
+        match c {
+            '{' => depth += 1,
+            '}' if depth > 0 => depth -= 1,
+            '}' => {
+                found.push(&list[start..index]);
+                break;
+            }
+            ',' if depth == 0 => {
+                found.push(&list[start..index]);
+                start = index + 1;
+            }
+            _ => {}
+        }
+    }
+    found
+}
+
+/// The names that follow a path such as `crate::` in the text. Names in braces are returned one by one.
+fn names_below<'a>(text: &'a str, path: &str) -> Vec<&'a str> {
+    let mut found = Vec::new();
+    for (at, _) in text.match_indices(path) {
+        let rest = &text[at + path.len()..];
+        match rest.strip_prefix('{') {
+            Some(list) => found.extend(parts(list)),
+            None => found.push(rest),
+        }
+    }
+    let is_path = |c: char| c.is_alphanumeric() || c == '_' || c == ':';
+    let paths = found.into_iter().map(|name| name.trim().split(|c| !is_path(c)).next().unwrap().trim_end_matches(':'));
+    paths.filter(|path| !path.is_empty()).collect()
+}
+
+/// The text with every `super::` replaced by the path from the root of the crate.
+fn absolute(file: &str, text: &str) -> String {
+    let module = file.trim_end_matches(".rs").trim_end_matches("/mod");
+    let module: Vec<&str> = module.split('/').collect();
+    let (mut written, mut up) = (String::new(), 0);
+    for (index, piece) in text.split("super::").enumerate() {
+        up += usize::from(index > 0);
+        if up > 0 && !piece.is_empty() {
+            let parents = module[..module.len().saturating_sub(up)].iter().map(|name| format!("{name}::"));
+            written += &format!("crate::{}", parents.collect::<String>());
+            up = 0;
+        }
+        written += piece;
+    }
+    written
+}
+
+/// By module: the names that it imports, with their paths.
+type Imports = BTreeMap<String, BTreeMap<String, String>>;
+
+/// The names that a text without `super::` imports, with their paths.
+fn imported_names(text: &str) -> BTreeMap<String, String> {
+    let mut found = BTreeMap::new();
+    for (at, keyword) in text.match_indices("use ") {
+        let before = text[..at].rsplit('\n').next().unwrap().trim();
+        if before.is_empty() || before.starts_with("pub") {
+            add_imports("", text[at + keyword.len()..].split(';').next().unwrap(), &mut found);
+        }
+    }
+    found
+}
+
+fn add_imports(prefix: &str, tree: &str, found: &mut BTreeMap<String, String>) {
+    let tree = tree.trim();
+    if let Some((path, list)) = tree.split_once('{') {
+        let prefix = format!("{prefix}{path}");
+        parts(list).into_iter().for_each(|part| add_imports(&prefix, part, found));
+    } else if !tree.is_empty() {
+        let (path, alias) = tree.split_once(" as ").map_or((tree, None), |(path, alias)| (path, Some(alias)));
+        let path = format!("{prefix}{path}");
+        let path = path.trim_end_matches("::self");
+        let name = alias.unwrap_or_else(|| path.rsplit("::").next().unwrap());
+        found.insert(name.to_owned(), path.to_owned());
+    }
+}
+
+/// The module that defines what `path` means in `module`. For an item of another crate this is the module that uses it.
+/// `None`: the path is that of a module.
+fn defining_module(module: &str, path: &str, imports: &Imports) -> Option<String> {
+    let (mut at, path) = match path.strip_prefix("crate::") {
+        Some(path) => (String::new(), path),
+        None => (module.to_owned(), path.trim_start_matches("self::")),
+    };
+    let mut names = path.split("::");
+    while let Some(name) = names.next() {
+        let below = if at.is_empty() { name.to_owned() } else { format!("{at}::{name}") };
+        if imports.contains_key(&below) {
+            at = below;
+            continue;
+        }
+        // `use tempfile::tempfile` imports a name from the crate of the same name.
+        let import = imports[&at].get(name).filter(|import| import.split("::").next() != Some(name));
+        return match import {
+            Some(import) => {
+                let rest: String = names.map(|name| format!("::{name}")).collect();
+                defining_module(&at, &format!("{import}{rest}"), imports)
+            }
+            None => Some(at),
+        };
+    }
+    None
+}
+
+/// The modules whose items this module uses. A module and those below it belong together and do not count.
+fn used_modules(module: &str, text: &str, imports: &Imports) -> BTreeSet<String> {
+    let is_path = |c: char| c.is_alphanumeric() || c == '_' || c == ':';
+    let written = text.split(|c| !is_path(c)).filter(|word| word.contains("::")).map(|word| word.trim_matches(':'));
+    let paths = imports[module].values().map(String::as_str).chain(written).filter(|path| !path.is_empty());
+    let used = paths.filter_map(|path| defining_module(module, path, imports));
+    used.filter(|other| !contains(module, other) && !contains(other, module)).collect()
+}
+
+fn contains(outer: &str, inner: &str) -> bool {
+    outer.is_empty() || format!("{inner}::").starts_with(&format!("{outer}::"))
+}
+
+/// The modules that a module uses, directly or through others.
+fn reached_modules<'a>(module: &'a str, uses: &'a BTreeMap<String, BTreeSet<String>>) -> BTreeSet<&'a str> {
+    let (mut found, mut queue) = (BTreeSet::new(), vec![module]);
+    while let Some(next) = queue.pop() {
+        queue.extend(uses[next].iter().map(String::as_str).filter(|used| found.insert(*used)));
+    }
+    found
+}
+
+/// By module: the modules that it uses. Without tests.
+fn module_uses() -> BTreeMap<String, BTreeSet<String>> {
+    let mut modules = BTreeMap::new();
+    for (file, text) in sources().iter().filter(|(file, _)| !file.starts_with("bin/") && !is_test(file)) {
+        let module = file.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::");
+        modules.insert(if module == "lib" { String::new() } else { module }, absolute(file, text));
+    }
+    let imports: Imports = modules.iter().map(|(module, text)| (module.clone(), imported_names(text))).collect();
+    let uses: BTreeMap<String, BTreeSet<String>> =
+        modules.iter().map(|(module, text)| (module.clone(), used_modules(module, text, &imports))).collect();
+    assert!(uses["ha::slots"].contains("ha::context"), "the imports were not found");
+    uses
+}
+
+/// What differs as patronictl is in `ctl/patronictl`. No command of pgherdctl asks which program it is, and only the
+/// entry of the CLI uses that directory.
+#[test]
+fn patronictl_has_its_own_directory() {
+    let asking: Vec<String> = sources()
+        .into_iter()
+        .filter(|(file, text)| !is_test(file) && text.to_lowercase().contains("personality"))
+        .filter_map(|(file, _)| {
+            let is_topic = |name: &&str| ["args", "change", "output"].contains(name);
+            Some(file.strip_prefix("ctl/")?.split(['/', '.']).find(|name| !is_topic(name))?.to_owned())
+        })
+        .collect();
+    let allowed = "cluster_session complete context log mod patronictl personality report settings ui usage watch";
+    assert_eq!(Vec::from_iter(BTreeSet::from_iter(asking)).join(" "), allowed);
+    let is_inside = |module: &str| contains("ctl::patronictl", module);
+    let mut users = module_uses();
+    users.retain(|module, used| !is_inside(module) && used.iter().any(|other| is_inside(other)));
+    assert!(users.is_empty(), "{:?}", users.keys());
+}
+
+/// At most three pairs of files may use each other, and no larger groups.
+#[test]
+fn files_do_not_import_each_other() {
+    let uses = module_uses();
+    let reached: BTreeMap<&str, BTreeSet<&str>> =
+        uses.keys().map(|module| (module.as_str(), reached_modules(module, &uses))).collect();
+    let mut circles = BTreeSet::new();
+    for (module, others) in reached.iter().filter(|(module, others)| others.contains(*module)) {
+        circles.insert(others.iter().filter(|other| reached[*other].contains(module)).collect::<Vec<_>>());
+    }
+    let is_allowed = circles.len() <= 3 && circles.iter().all(|circle| circle.len() == 2);
+    assert!(is_allowed, "files that import each other, directly or through others: {circles:#?}");
+}
+
+/// A backup may take hours, and its engine may hang. The loop only reads the summary that the worker `agent::backups`
+/// publishes in the shared state, so it cannot wait for either.
+#[test]
+fn the_loop_does_not_use_the_backup_worker() {
+    let uses = module_uses();
+    let reached = reached_modules("agent::cycle::run", &uses);
+    assert!(reached.contains("agent::cycle::executor") && reached.contains("ha::rules"), "{reached:?}");
+    for module in ["agent::backups", "ha::backup", "postgres::backup::backup_engine"] {
+        assert!(uses.contains_key(module), "{module} has another name now");
+        assert!(!reached.contains(module), "agent::cycle::run uses {module}, directly or through others");
+    }
+}
+
+#[test]
+fn imports_go_down_only() {
+    let mut broken = Vec::new();
+    for (file, text) in sources() {
+        // Tests and test doubles may use any layer.
+        let Some(layer) = layer(&file).filter(|_| !is_test(&file)) else { continue };
+        let Some((_, allowed)) = LAYERS.iter().find(|(name, _)| *name == layer) else {
+            panic!("{file}: the layer {layer} is not in LAYERS");
+        };
+        for path in names_below(&text, "crate::") {
+            let target = path.split("::").next().unwrap();
+            // Constants are in the root of the crate.
+            let is_item = target.starts_with(char::is_uppercase);
+            let is_own = target == layer || is_item;
+            if !is_own && !allowed.iter().any(|allowed| path.starts_with(allowed)) {
+                broken.push(format!("{file}: crate::{path}"));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "imports that go up or sideways:\n{}", broken.join("\n"));
+}
+
+#[test]
+fn directories_of_the_cli_import_only_what_they_may() {
+    let mut broken = Vec::new();
+    for (file, text) in sources() {
+        let Some(path_in_ctl) = file.strip_prefix("ctl/") else { continue };
+        let rule = CTL.iter().find(|(directory, _)| path_in_ctl.starts_with(&format!("{directory}/")));
+        // The command's own file, or the directory of the same name.
+        let command = path_in_ctl.strip_prefix("commands/").and_then(|name| name.split(['/', '.']).next());
+        for path in names_below(&absolute(&file, &text), "crate::ctl::") {
+            let is_allowed = match (rule, command, path.strip_prefix("commands")) {
+                (Some((_, allowed)), _, _) => allowed.iter().any(|allowed| path.starts_with(allowed)),
+                (None, Some(command), Some(other)) => other.starts_with(&format!("::{command}")),
+                (None, None, Some(_)) => path_in_ctl == "mod.rs" || path_in_ctl.starts_with("patronictl/"),
+                (None, _, None) => true,
+            };
+            if !is_allowed {
+                broken.push(format!("{file}: {path}"));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "imports that a directory of the CLI may not have:\n{}", broken.join("\n"));
+}
+
+#[test]
+fn layers_that_decide_are_pure() {
+    let mut broken = Vec::new();
+    for (file, text) in sources() {
+        if matches!(layer(&file), Some("cluster" | "config" | "ha")) && !file.ends_with("tests.rs") {
+            broken.extend(IMPURE.iter().filter(|name| text.contains(**name)).map(|name| format!("{file}: {name}")));
+        }
+    }
+    assert!(broken.is_empty(), "impure names:\n{}", broken.join("\n"));
+}
+
+#[test]
+fn some_crates_are_used_in_one_place_only() {
+    let mut broken = Vec::new();
+    for (file, text) in sources() {
+        for (name, users) in CRATE_USERS {
+            if text.contains(name) && !users.iter().any(|path| file.starts_with(path)) {
+                broken.push(format!("{file}: {name}"));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "crates that are used elsewhere:\n{}", broken.join("\n"));
+}
+
+/// A new variant must not fall into an arm that was written before it existed.
+#[test]
+fn rules_name_all_variants_of_an_enum() {
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let names_variant = |arm: &str| {
+        let pattern = arm.split("=>").next().unwrap().split(" if ").next().unwrap().trim_start_matches([' ', '|']);
+        pattern.starts_with(char::is_uppercase) && pattern.contains("::")
+    };
+    let mut broken = Vec::new();
+    for (file, text) in sources().iter().filter(|(file, _)| layer(file) == Some("ha") && !is_test(file)) {
+        let lines: Vec<&str> = text.lines().collect();
+        for (index, line) in lines.iter().enumerate().filter(|(_, line)| line.trim_start().starts_with("_ =>")) {
+            let in_match = |other: &&&str| other.trim().is_empty() || indent(other) >= indent(line);
+            let mut arms = lines[..index].iter().rev().take_while(in_match);
+            if arms.any(|other| indent(other) == indent(line) && other.contains("=>") && names_variant(other)) {
+                broken.push(format!("{file}:{}", index + 1));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "`_` stands for variants of an enum; name them:\n{}", broken.join("\n"));
+}
+
+/// The macros evaluate their arguments only if the line is logged. Work in an argument would depend on the log level.
+#[test]
+fn log_lines_contain_no_work() {
+    let macros = Regex::new(r"\b(?:trace|debug|info|warn|error)!\(").unwrap();
+    for (file, text) in sources() {
+        for begin in macros.find_iter(&text) {
+            let mut depth = 1_usize;
+            let is_last = |letter: char| {
+                depth = depth + usize::from(letter == '(') - usize::from(letter == ')');
+                depth == 0
+            };
+            let arguments = text[begin.end()..].split(is_last).next().unwrap();
+            assert!(!arguments.contains(".await"), "{file}: {arguments}");
+        }
+    }
+}
+
+/// A backup engine that hangs or fails must not change what the cluster does. Its state is only published.
+#[test]
+fn no_rule_depends_on_the_backups() {
+    let field = Regex::new(r"\.backup\b").unwrap();
+    let decides = |file: &str| layer(file) == Some("ha") && !is_test(file) && file != "ha/backup.rs";
+    let users = sources().into_iter().filter(|(file, text)| decides(file) && field.is_match(text));
+    assert_eq!(users.map(|(file, _)| file).collect::<Vec<_>>(), ["ha/publish.rs"]);
+}
+
+/// A reader who searches for a type must find one, at most two.
+#[test]
+fn no_type_name_occurs_more_than_twice() {
+    let declaration = Regex::new(r"(?m)^\s*(?:pub(?:\([^)]*\))? )?(?:struct|enum|trait) (\w+)").unwrap();
+    let mut files: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (file, text) in sources().iter().filter(|(file, _)| !is_test(file)) {
+        for declared in declaration.captures_iter(text) {
+            files.entry(declared[1].to_owned()).or_default().push(file.clone());
+        }
+    }
+    assert!(files.contains_key("ClusterView"), "the types were not found");
+    files.retain(|_, files| files.len() > 2);
+    assert!(files.is_empty(), "types with the same name: {files:#?}");
+}
+
+/// The compiler does not report unused public items. Items with the same name count as one.
+#[test]
+fn public_items_are_used() {
+    let declaration =
+        r"(?m)^\s*(pub(?:\([^)]*\))? )?(?:async |const )*(?:fn|struct|enum|trait|type|const|static) (\w+)";
+    let declaration = Regex::new(declaration).unwrap();
+    let mut uses: BTreeMap<String, usize> = BTreeMap::new();
+    let mut count = |text: &str| {
+        for word in text.split(|c: char| !c.is_alphanumeric() && c != '_') {
+            *uses.entry(word.to_owned()).or_default() += 1;
+        }
+    };
+    let sources = sources();
+    sources.iter().filter(|(file, _)| !is_test(file)).for_each(|(_, text)| count(text));
+    let mut queue = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("tests")];
+    while let Some(path) = queue.pop() {
+        if path.is_dir() {
+            queue.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|e| e == "rs") {
+            count(&fs::read_to_string(&path).unwrap());
+        }
+    }
+    for (_, text) in sources.iter().filter(|(file, _)| !is_test(file)) {
+        // A declaration is not a use.
+        declaration.captures_iter(text).for_each(|declared| *uses.get_mut(&declared[2]).unwrap() -= 1);
+    }
+    let mut unused = Vec::new();
+    for (file, text) in sources.iter().filter(|(file, _)| !is_test(file)) {
+        let declared = declaration.captures_iter(text);
+        for declared in declared.filter(|declared| declared.get(1).is_some() && uses[&declared[2]] == 0) {
+            let before = text[..declared.get(0).unwrap().start()].trim_end();
+            if !before.ends_with("#[cfg(test)]") {
+                unused.push(format!("{file}: {}", &declared[2]));
+            }
+        }
+    }
+    assert!(unused.is_empty(), "only unit tests use these, or nothing does:\n{}", unused.join("\n"));
+}
+
+/// The formatter does not wrap comments. Tables may be longer.
+#[test]
+fn comments_have_at_most_120_columns() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let (mut queue, mut long) = (vec![root.join("src"), root.join("tests")], Vec::new());
+    while let Some(path) = queue.pop() {
+        if path.is_dir() {
+            queue.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|e| e == "rs") {
+            for (index, line) in fs::read_to_string(&path).unwrap().lines().enumerate() {
+                let text = line.trim_start().strip_prefix("//").map(|text| text.trim_start_matches(['/', '!', ' ']));
+                if line.chars().count() > 120 && text.is_some_and(|text| !text.starts_with('|')) {
+                    long.push(format!("{}:{}", path.display(), index + 1));
+                }
+            }
+        }
+    }
+    assert!(long.is_empty(), "wrap these comments:\n{}", long.join("\n"));
+}
+
+/// The ids of a page's sections, which code hosts and rustdoc make from the headings.
+fn section_ids(page: &str) -> BTreeSet<String> {
+    let outside_of_code = page.split("```").step_by(2).flat_map(str::lines);
+    let headings = outside_of_code.filter(|line| line.starts_with('#')).map(|line| line.trim_matches(['#', ' ']));
+    let id = |heading: &str| heading.to_lowercase().replace(' ', "-");
+    headings.map(|heading| id(heading).replace(|c: char| !c.is_alphanumeric() && c != '-' && c != '_', "")).collect()
+}
+
+/// Links to modules, such as `crate::guide::backups`, work only in rustdoc. `build.rs` makes them from links to files.
+#[test]
+fn links_of_the_documentation_work_on_a_code_host() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let link = Regex::new(r"\]\(([^)#]*)#?([^)]*)\)").unwrap();
+    let (mut followed, mut broken) = (0, Vec::new());
+    for directory in [root.to_owned(), root.join(".github"), root.join("src/guide")] {
+        let files = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path());
+        for page in files.filter(|path| path.extension().is_some_and(|e| e == "md")) {
+            let text = fs::read_to_string(&page).unwrap();
+            for found in link.captures_iter(&text).filter(|found| !found[1].contains("://")) {
+                let target = if found[1].is_empty() { page.clone() } else { directory.join(&found[1]) };
+                let exists = match &found[2] {
+                    "" => target.exists(),
+                    section => fs::read_to_string(&target).is_ok_and(|text| section_ids(&text).contains(section)),
+                };
+                if !exists {
+                    broken.push(format!("{}: {}", page.display(), &found[0][1..]));
+                }
+                followed += 1;
+            }
+        }
+    }
+    assert!(followed > 50, "the links were not found");
+    assert!(broken.is_empty(), "links that lead nowhere:\n{}", broken.join("\n"));
+}
+
+#[test]
+fn every_test_file_is_run() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
+    let mut queue = ["programs", "servers", "simulator", "support"].map(|name| root.join(name)).to_vec();
+    let mut missing = Vec::new();
+    while let Some(dir) = queue.pop() {
+        let parents = [dir.join("main.rs"), dir.join("mod.rs"), dir.with_extension("rs")];
+        let parent: String = parents.iter().filter_map(|file| fs::read_to_string(file).ok()).collect();
+        for path in fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
+            let is_file = path.extension().is_some_and(|e| e == "rs") && !parents.contains(&path);
+            let is_declared = parent.contains(&format!("mod {};", path.file_stem().unwrap().display()));
+            if (is_file || path.join("mod.rs").exists()) && !is_declared {
+                missing.push(path.display().to_string());
+            }
+            queue.extend(path.is_dir().then_some(path));
+        }
+    }
+    assert!(missing.is_empty(), "test files that nothing includes:\n{}", missing.join("\n"));
+}

@@ -1,0 +1,24 @@
+//! Commands that change a cluster, run against an in-memory DCS and members with scripted responses.
+
+mod binary;
+mod commits;
+mod completions;
+mod doctor;
+mod edit_config;
+mod events;
+mod fake_cluster;
+mod fake_member;
+mod leave;
+mod old_patroni;
+mod ours;
+mod outcomes;
+mod recorded;
+mod rotate;
+mod targets;
+mod terminal;
+mod top;
+mod transcript;
+mod unreachable;
+mod watch;
+mod web;
+mod without_dcs;

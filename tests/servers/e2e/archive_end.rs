@@ -1,0 +1,89 @@
+//! A cluster that comes back from its backups gets all archived rows, or does not start.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::e2e::backup::{backups, count};
+use crate::support::harness::{AgentKind, Cluster, Store};
+
+const LONG: Duration = Duration::from_secs(90);
+
+/// The file of the archive whose name begins so.
+fn archived(cluster: &Cluster, name: &str) -> PathBuf {
+    let children = |path: PathBuf| fs::read_dir(path).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let top = || children(cluster.path("repository/archive/e2e")).flat_map(children);
+    let mut all = top().chain(top().flat_map(children));
+    all.find(|path| path.file_name().unwrap().to_str().unwrap().starts_with(name)).unwrap()
+}
+
+/// Lets a member begin a cluster of its own from the backups of `e2e`.
+fn start_from_backup(cluster: &mut Cluster, member: usize, scope: &str, accepts_loss: bool) {
+    cluster.reconfigure(member, |config| {
+        config["scope"] = scope.into();
+        config["bootstrap"]["method"] = "backup".into();
+        config["bootstrap"]["backup"] = json!({"stanza": "e2e", "accept_loss": accepts_loss});
+    });
+    cluster.start(member);
+}
+
+async fn assert_restored(cluster: &Cluster, member: usize, rows: &str) {
+    let leads = async || cluster.get(member, "/primary").await.is_some_and(|(code, _)| code == 200);
+    cluster.until("the restored cluster", LONG, leads).await;
+    cluster.assert_rows(count(cluster, member).await, rows);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_does_not_end_in_the_middle_of_the_archive() {
+    let settings = json!({"ttl": 20, "loop_wait": 1, "retry_timeout": 6});
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd; 4], settings);
+    cluster.make_dir("repository");
+    let backup = json!({"engine": "pgbackrest", "repository": cluster.path("repository")});
+    (0..4).for_each(|i| cluster.reconfigure(i, |config| config["backup"] = backup.clone()));
+    cluster.start(0);
+    cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
+    cluster.start(1);
+    cluster.sql(0, "CREATE TABLE t ()").await.unwrap();
+    // One row on each of three timelines, in a segment of its own.
+    let mut segments = Vec::new();
+    for (turn, leader) in [0, 1, 0].into_iter().enumerate() {
+        if turn > 0 {
+            let streams =
+                async || cluster.status(leader).await.is_some_and(|it| it["replication_state"] == "streaming");
+            cluster.until("a standby", LONG, streams).await;
+            cluster.run_ctl(&["switchover", "--candidate", &format!("n{leader}"), "--yes"]);
+        }
+        cluster.sql(leader, "INSERT INTO t DEFAULT VALUES").await.unwrap();
+        let switched = cluster.sql(leader, "SELECT pg_walfile_name(pg_switch_wal())").await.unwrap();
+        segments.push(switched[0][0].clone().unwrap());
+        cluster.wait_archived(leader, LONG).await;
+    }
+    [1, 0].into_iter().for_each(|i| cluster.terminate_agent(i, LONG));
+
+    let (middle, aside) = (archived(&cluster, &segments[1]), cluster.path("aside"));
+    for (scope, file, is_damaged, words) in [
+        ("gap", &middle, false, format!("the archive lacks {}", segments[1])),
+        ("damage", &middle, true, format!("unable to get {}", segments[1])),
+        ("history", &archived(&cluster, "00000003.history"), false, "the archive lacks 00000003.history".to_owned()),
+    ] {
+        fs::rename(file, &aside).unwrap();
+        if is_damaged {
+            fs::write(file, &fs::read(&aside).unwrap()[..100]).unwrap();
+        }
+        start_from_backup(&mut cluster, 2, scope, false);
+        cluster.wait_agent_ended(2, LONG).await;
+        assert!(cluster.count_in_log(2, &words) > 0, "{scope}: {}", cluster.dump());
+        fs::rename(&aside, file).unwrap();
+    }
+
+    fs::rename(&middle, &aside).unwrap();
+    start_from_backup(&mut cluster, 2, "accepted", true);
+    assert_restored(&cluster, 2, "1").await;
+    fs::rename(&aside, &middle).unwrap();
+    // The last history contains the earlier ones.
+    fs::remove_file(archived(&cluster, "00000002.history")).unwrap();
+    start_from_backup(&mut cluster, 3, "whole", false);
+    assert_restored(&cluster, 3, "3").await;
+}

@@ -1,0 +1,192 @@
+//! `pgherdctl recover`: dropped tables and databases are copied from a backup while the cluster continues to run.
+
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use crate::e2e::backup::backups;
+use crate::e2e::many_objects::value_in;
+use crate::support::harness::{AgentKind, Cluster, Store, stderr};
+
+const LONG: Duration = Duration::from_secs(90);
+
+/// Orders refer to customers, have a trigger and a default that uses a function, and a view reads them. Events are
+/// partitioned.
+const TABLES: &str = "
+    CREATE TABLE customers (id int PRIMARY KEY);
+    CREATE FUNCTION note() RETURNS text LANGUAGE sql AS $$ SELECT 'new' $$;
+    CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN NEW; END $$;
+    CREATE TABLE orders (id serial PRIMARY KEY, customer int REFERENCES customers, note text DEFAULT note(),
+                         scan oid, double int GENERATED ALWAYS AS (customer * 2) STORED);
+    CREATE INDEX ON orders (customer);
+    CREATE TRIGGER touch BEFORE INSERT ON orders FOR EACH ROW EXECUTE FUNCTION touch();
+    CREATE VIEW large_orders AS SELECT * FROM orders WHERE customer > 50;
+    CREATE TABLE events (at int, what text) PARTITION BY RANGE (at);
+    CREATE TABLE events_1 PARTITION OF events FOR VALUES FROM (0) TO (50);
+    CREATE TABLE events_2 PARTITION OF events FOR VALUES FROM (50) TO (1000);
+    INSERT INTO customers SELECT generate_series(1, 100);
+    INSERT INTO orders (customer) SELECT generate_series(1, 100);
+    INSERT INTO events SELECT i, 'x' FROM generate_series(1, 300) i;";
+
+async fn value(cluster: &Cluster, query: &str) -> String {
+    let rows = cluster.sql(0, query).await.unwrap_or_else(|error| panic!("{query}: {error}\n{}", cluster.dump()));
+    rows[0][0].clone().unwrap_or_default()
+}
+
+fn refusal(cluster: &Cluster, args: &[&str]) -> String {
+    let output = cluster.ctl(&[&["recover", "e2e", "--to-name", "before"], args].concat());
+    assert!(!output.status.success(), "{args:?}");
+    stderr(&output)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dropped_tables_come_back_while_the_cluster_runs() {
+    let settings = json!({"ttl": 20, "loop_wait": 1, "retry_timeout": 6});
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], settings);
+    cluster.make_dir("repository");
+    let repository = cluster.path("repository");
+    cluster.reconfigure(0, |config| {
+        config["backup"] = json!({"engine": "pgbackrest", "repository": repository});
+    });
+    cluster.start(0);
+    cluster.wait_leader(LONG, |leader| leader == 0).await;
+    cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
+    cluster.sql(0, TABLES).await.unwrap();
+    // `PGHERD_RECOVER_TABLES=3000` measures a larger database.
+    let count = std::env::var("PGHERD_RECOVER_TABLES").map_or(20, |text| text.parse().unwrap());
+    create_shop(&cluster, count).await;
+    cluster.run_ctl(&["restore-point", "before"]);
+    cluster.sql(0, "DROP TABLE orders CASCADE; DROP TABLE events; INSERT INTO customers VALUES (101)").await.unwrap();
+
+    let said = refusal(&cluster, &["--table", "public.order", "--dbname", "postgres"]);
+    assert!(said.contains("there was no table public.order at that time; there were public.orders"), "{said}");
+
+    let tables = ["--table", "orders", "--table", "public.events", "--dbname", "postgres"];
+    let (out, err) = cluster.run_ctl_with_stderr(&[&["recover", "e2e", "--to-name", "before"], &tables[..]].concat());
+    let said = (out + &err).split_whitespace().collect::<Vec<_>>().join(" ");
+    for part in [
+        "recovered.orders: 100 rows",
+        "recovered.events: 300 rows",
+        "foreign key orders_customer_fkey of public.orders",
+        "trigger touch of public.orders",
+        "default of column note of public.orders",
+        "large objects of column scan of public.orders",
+        "Also gone since then: view public.large_orders;",
+        "ALTER TABLE recovered.events SET SCHEMA public",
+    ] {
+        assert!(said.contains(part), "{part}: {said}");
+    }
+    assert_eq!(value(&cluster, "SELECT sum(double) FROM recovered.orders").await, "10100");
+    cluster.assert_rows(value(&cluster, "SELECT count(*) FROM recovered.events_2").await, "251");
+    cluster.assert_rows(value(&cluster, "SELECT count(*) FROM customers").await, "101");
+    // The sequence continues, and the index is there.
+    cluster
+        .sql(0, "ALTER TABLE recovered.orders SET SCHEMA public; INSERT INTO orders (customer) VALUES (1)")
+        .await
+        .unwrap();
+    assert_eq!(value(&cluster, "SELECT max(id) > 100 FROM orders").await, "t");
+    assert_eq!(value(&cluster, "SELECT count(*) FROM pg_indexes WHERE tablename = 'orders'").await, "2");
+    assert!(!cluster.path("data-n0.restored").exists());
+
+    let said = refusal(&cluster, &["--table", "orders", "--dbname", "postgres"]);
+    assert!(said.contains("has a schema recovered already"), "{said}");
+    cluster.sql(0, "DELETE FROM orders WHERE id <= 10").await.unwrap();
+    let again =
+        ["recover", "e2e", "--schema", "public", "--to-name", "before", "--into", "old", "--dbname", "postgres"];
+    let (out, err) = cluster.run_ctl_with_stderr(&again);
+    let said = (out + &err).split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(said.contains("INSERT INTO public.customers (id) SELECT id FROM old.customers"), "{said}");
+    cluster.assert_rows(value(&cluster, "SELECT count(*) FROM old.orders").await, "100");
+
+    cluster.sql(0, "CREATE PUBLICATION every FOR ALL TABLES").await.unwrap();
+    let said = refusal(&cluster, &["--table", "orders", "--dbname", "postgres", "--into", "published"]);
+    assert!(said.contains("publication every") && said.contains("--into-database postgres_recovered"), "{said}");
+
+    types_and_databases_come_back(&cluster, count).await;
+    a_killed_agent_leaves_nothing(&mut cluster).await;
+}
+
+/// The agent is killed while `pg_restore` creates the tables. An event trigger holds it there.
+async fn a_killed_agent_leaves_nothing(cluster: &mut Cluster) {
+    let hold = "DROP PUBLICATION every;
+        CREATE FUNCTION hold() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_catalog.pg_sleep(60); END $$;
+        CREATE EVENT TRIGGER hold ON ddl_command_end WHEN TAG IN ('CREATE INDEX') EXECUTE FUNCTION hold();
+        ALTER EVENT TRIGGER hold ENABLE ALWAYS";
+    cluster.sql(0, hold).await.unwrap();
+    let args = "recover e2e --to-name before --table orders --dbname postgres --into killed --no-wait";
+    cluster.run_ctl(&args.split(' ').collect::<Vec<_>>());
+    let held = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+    cluster.until("pg_restore", LONG, async || value(cluster, held).await == "1").await;
+    cluster.kill_agent(0);
+    cluster.start(0);
+    cluster.until("no restored copy", LONG, async || !cluster.path("data-n0.restored").exists()).await;
+    cluster.wait_leader(LONG, |_| true).await;
+    cluster.sql(0, "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'PgSleep'").await.unwrap();
+    assert_eq!(value(cluster, "SELECT count(*) FROM pg_namespace WHERE nspname = 'killed'").await, "0");
+    let programs = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'pg_restore'";
+    cluster.until("the end of pg_restore", LONG, async || value(cluster, programs).await == "0").await;
+    cluster.sql(0, "DROP EVENT TRIGGER hold").await.unwrap();
+    recover(cluster, &["--table", "orders", "--dbname", "postgres", "--into", "killed"]);
+    assert_eq!(value(cluster, "SELECT count(*) FROM pg_namespace WHERE nspname LIKE 'pgherd%'").await, "0");
+}
+
+async fn in_database(cluster: &Cluster, name: &str, query: &str) -> String {
+    value_in(cluster, 0, name, query).await
+}
+
+/// A database with an owner and a locale of its own, and so many further tables, each with a foreign key.
+async fn create_shop(cluster: &Cluster, count: u32) {
+    cluster.sql(0, "CREATE ROLE keeper").await.unwrap();
+    let create = "CREATE DATABASE \"My shop\" OWNER keeper TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'de'";
+    cluster.sql(0, create).await.unwrap();
+    let moods = "CREATE TYPE mood AS ENUM ('good', 'bad');
+        CREATE TABLE moods (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, mood mood);
+        INSERT INTO moods (mood) VALUES ('good'), ('bad');";
+    let many = format!(
+        "DO $$ BEGIN FOR i IN 1..{count} LOOP
+           EXECUTE format('CREATE TABLE t%s (id int PRIMARY KEY, customer int REFERENCES customers)', i); COMMIT;
+         END LOOP; END $$"
+    );
+    in_database(cluster, "My shop", &format!("SET ROLE keeper; {TABLES} {moods}")).await;
+    in_database(cluster, "My shop", &many).await;
+}
+
+/// Runs `recover`, and prints how long it took. Returns its words.
+#[allow(clippy::print_stdout, reason = "the result of the measurement")]
+fn recover(cluster: &Cluster, args: &[&str]) -> String {
+    let began = Instant::now();
+    let (out, err) = cluster.run_ctl_with_stderr(&[&["recover", "e2e", "--to-name", "before"], args].concat());
+    println!("{:.1?}: {args:?}", began.elapsed());
+    (out + &err).split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+async fn types_and_databases_come_back(cluster: &Cluster, count: u32) {
+    in_database(cluster, "My shop", "DROP TABLE moods; DROP TYPE mood").await;
+    let said = refusal(cluster, &["--table", "moods"]);
+    assert!(said.contains("mood\" does not exist") && said.contains("--into-database also copies"), "{said}");
+    let said = recover(cluster, &["--table", "moods", "--into-database", "moods"]);
+    assert!(said.contains("1 table copied into database moods") && !said.contains("SET SCHEMA"), "{said}");
+    let insert = "INSERT INTO recovered.moods (mood) VALUES ('good') RETURNING id > 2";
+    assert_eq!(in_database(cluster, "moods", insert).await, "t");
+    assert_eq!(in_database(cluster, "moods", "SELECT count(*) FROM pg_stat_user_tables").await, "1");
+    assert!(refusal(cluster, &["--database", "My shop", "--into", "moods"]).contains("a database moods already"));
+    if count > 20 {
+        for table in ["orders", "events"] {
+            recover(cluster, &["--dbname", "My shop", "--table", table, "--into", table]);
+        }
+    }
+
+    cluster.sql(0, "DROP DATABASE \"My shop\" WITH (FORCE)").await.unwrap();
+    // An agent was killed during an earlier attempt.
+    cluster.sql(0, "CREATE DATABASE \"My shop_recovered\"").await.unwrap();
+    let comment = "COMMENT ON DATABASE \"My shop_recovered\" IS 'incomplete: pgherdctl recover fills this database'";
+    cluster.sql(0, comment).await.unwrap();
+    let said = recover(cluster, &["--database", "My shop"]);
+    let rename = "ALTER DATABASE \"My shop_recovered\" RENAME TO \"My shop\"";
+    assert!(said.contains(&format!("{} tables", count + 6)) && said.contains(rename), "{said}");
+    cluster.sql(0, rename).await.unwrap();
+    let facts = "SELECT concat_ws(' ', (SELECT count(*) FROM large_orders), pg_get_userbyid(datdba), daticulocale, \
+                 (SELECT tableowner FROM pg_tables WHERE tablename = 'moods'), shobj_description(oid, 'pg_database')) \
+                 FROM pg_database WHERE datname = current_database()";
+    assert_eq!(in_database(cluster, "My shop", facts).await, "50 keeper de keeper");
+}

@@ -1,0 +1,107 @@
+//! An upgrade with `engine: command`, whose archive does not keep the versions apart.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::e2e::backup::backups;
+use crate::e2e::many_objects::value_in;
+use crate::e2e::upgrade::install;
+use crate::e2e::upgrade_members::{UPGRADE, assert_says, run};
+use crate::support::harness::{AgentKind, Cluster, Store};
+
+const LONG: Duration = Duration::from_secs(90);
+
+/// While this file exists, backups fail.
+pub const NO_BACKUP: &str = "no-backup";
+
+/// Its list has neither timelines nor system identifiers.
+const SCRIPT: &str = r#"
+set -e
+mkdir -p "$ROOT/repository/$STANZA/wal"
+cd "$ROOT/repository/$STANZA"
+case "$1" in
+create) test ! -e "$ROOT/no-backup"
+        "$ROOT/pg$(cat "$2/PG_VERSION")/bin/pg_basebackup" -X none -c fast -D "copy$$"
+        echo "{\"name\": \"copy$$\", \"ended\": $(date +%s)}" >>list ;;
+list) touch list; cat list ;;
+restore) cp -a "$2/." "$3" ;;
+push) cp "$2" "wal/$3.new"; mv "wal/$3.new" "wal/$3" ;;
+get) cp "wal/$2" "$3" ;;
+esac
+"#;
+
+/// The section `backup` for the script, with the directory `repository`.
+pub fn section(cluster: &Cluster) -> Value {
+    let script = cluster.write_script("backup.sh", SCRIPT);
+    let command = |args: &str| format!("sh {} {args}", script.display());
+    json!({
+        "engine": "command",
+        "commands": {
+            "create": command("create {data_dir}"), "list": command("list"), "restore": command("restore {backup} {directory}"),
+            "archive_push": command("push {path} {name}"), "archive_get": command("get {name} {path}"),
+        },
+        "environment": {
+            "ROOT": cluster.path(""), "STANZA": "{stanza}", "PGHOST": "127.0.0.1", "PGUSER": "replicator", "PGPASSWORD": "rep-pass",
+        },
+    })
+}
+
+async fn change_stanza(cluster: &Cluster, member: usize) {
+    cluster.reconfigure(member, |config| config["backup"]["stanza"] = json!("new"));
+    cluster.run_ctl(&["reload", "e2e", &format!("n{member}"), "--yes"]);
+    let has_it = async || value_in(cluster, member, "postgres", "SHOW archive_command").await.contains(" new ");
+    cluster.until("the new stanza", LONG, has_it).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_old_timelines_stay_out_of_the_archive_and_within_reach() {
+    let settings = json!({"ttl": 20, "loop_wait": 1, "retry_timeout": 5});
+    let mut cluster = Cluster::new(Store::Etcd, &[AgentKind::Pgherd; 2], settings);
+    let Some(()) = install(&cluster, &[17, 18]) else { return };
+    cluster.make_dir("repository");
+    let backup = section(&cluster);
+    (0..2).for_each(|i| cluster.reconfigure(i, |config| config["backup"] = backup.clone()));
+    (0..2).for_each(|i| cluster.start(i));
+    cluster.wait_healthy(LONG).await;
+    let leader = cluster.settled_leader(LONG).await;
+    let replica = 1 - leader;
+    for next in [replica, leader] {
+        cluster.switch_to(next, LONG).await;
+        cluster.wait_healthy(LONG).await;
+    }
+    let upgrade = [UPGRADE.as_slice(), &["--without-rehearsal"]].concat();
+    assert_says(
+        &run(&cluster, &["upgrade", "--to", "18", "--rehearse"]),
+        1,
+        &["  the WAL archive has", "`backup.stanza`"],
+    );
+    change_stanza(&cluster, leader).await;
+    assert_says(&run(&cluster, &upgrade), 1, &[&format!("on n{replica}, the WAL archive has")]);
+    change_stanza(&cluster, replica).await;
+    cluster.run_ctl(&["backup", "create", "e2e"]);
+    let ended = backups(&cluster, leader).await.last().unwrap()["ended"].as_i64().unwrap();
+    cluster.sql(leader, &format!("SELECT pg_sleep_until(to_timestamp({ended} + 1))")).await.unwrap();
+    cluster.sql(leader, "CREATE TABLE t AS SELECT generate_series(1, 1000) AS id").await.unwrap();
+    let before = value_in(&cluster, leader, "postgres", "SELECT now()").await;
+    cluster.sql(leader, "DELETE FROM t").await.unwrap();
+
+    assert_says(&run(&cluster, &upgrade), 0, &[]);
+    assert_eq!(backups(&cluster, leader).await.len(), 1, "the new version has a backup, and the old ones do not count");
+    cluster.switch_to(replica, LONG).await;
+    cluster.wait_healthy(LONG).await;
+    assert_says(&run(&cluster, &["recover", "e2e", "--table", "t", "--to", &before]), 1, &["before the last upgrade"]);
+
+    let settings = pgherd::config::yaml::read(&cluster.run_ctl(&["clone", "e2e", "old", "--to", &before])).unwrap();
+    let mut clone = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], json!({}));
+    install(&clone, &[17]).unwrap();
+    clone.reconfigure(0, |config| {
+        config["scope"] = settings["scope"].clone();
+        config["bootstrap"]["method"] = settings["bootstrap"]["method"].clone();
+        config["bootstrap"]["backup"] = settings["bootstrap"]["backup"].clone();
+        config["backup"] = backup.clone();
+    });
+    clone.start(0);
+    clone.until("the clone", LONG, async || clone.get(0, "/primary").await.is_some_and(|(code, _)| code == 200)).await;
+    clone.assert_rows(value_in(&clone, 0, "postgres", "SELECT count(*) FROM t").await, "1000");
+}

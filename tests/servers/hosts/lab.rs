@@ -1,0 +1,354 @@
+//! Hosts on which the programs run as on a new machine: each has its network, its name and a directory.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+use nix::unistd::{Pid, User};
+use pgherd::config::etcd_servers::ServerList;
+use serde_json::Value;
+
+use crate::support::network::{self, address, namespace};
+use crate::support::prerequisites::found_or_skip;
+use crate::support::processes::{kill_processes_of, processes_of, test_name};
+use crate::support::violations;
+
+/// The name of the cluster.
+pub const CLUSTER: &str = "demo";
+
+/// The number of hosts. They are 0 to 6, with the names host1 to host7.
+const COUNT: usize = 7;
+
+/// The unprivileged user who runs the programs.
+const USER: &str = "postgres";
+
+/// The last line that `init` and `join` print while they run a member.
+const RUNS: &str = "Ctrl-C stops this member";
+
+/// No step may take longer, also on a busy machine.
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// Set for the process that runs in its own namespaces.
+const INSIDE: &str = "PGHERD_TEST_HOSTS";
+
+/// Runs the body of the calling test in namespaces of its own.
+pub fn run(test: impl FnOnce(&mut Lab)) {
+    if std::env::var_os(INSIDE).is_some() {
+        return test(&mut Lab::new());
+    }
+    violations::assert_first_attempt_was_safe();
+    let is_root = nix::unistd::geteuid().is_root();
+    if found_or_skip(is_root.then_some(()), "the right to create network namespaces: run as root", "sudo").is_none() {
+        return;
+    }
+    let mut command = network::in_own_namespaces(&std::env::current_exe().unwrap());
+    let name = test_name();
+    command.args([&name, "--exact", "--include-ignored", "--nocapture"]).env(INSIDE, "1").stdin(Stdio::null());
+    assert!(command.status().unwrap().success(), "{name} failed");
+}
+
+/// A step with its duration.
+struct Step {
+    name: String,
+    took: Duration,
+    limit: Duration,
+}
+
+pub struct Lab {
+    dir: tempfile::TempDir,
+    /// The directory with `pgherd` and `pgherdctl`.
+    pub programs: PathBuf,
+    /// Other programs that run on the hosts.
+    others: Vec<Child>,
+    /// The commands that run members, by host.
+    commands: BTreeMap<usize, Child>,
+    steps: Vec<Step>,
+    began: Instant,
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        for command in self.commands.values_mut().chain(&mut self.others) {
+            let _ = command.kill();
+            let _ = command.wait();
+        }
+        kill_processes_of(self.dir.path());
+        // A directory with mounted files cannot be removed.
+        for program in fs::read_dir(&self.programs).into_iter().flatten().flatten() {
+            let _ = Command::new("umount").arg("--lazy").arg(program.path()).status();
+        }
+    }
+}
+
+pub fn name(host: usize) -> String {
+    format!("host{}", host + 1)
+}
+
+pub fn text(output: &Output) -> String {
+    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+}
+
+impl Lab {
+    fn new() -> Self {
+        network::build(COUNT);
+        let dir = tempfile::tempdir().unwrap();
+        let user = User::from_name(USER).unwrap().expect("there is a user postgres");
+        let programs = dir.path().join("bin");
+        fs::create_dir(&programs).unwrap();
+        for program in [env!("CARGO_BIN_EXE_pgherd"), env!("CARGO_BIN_EXE_pgherdctl")] {
+            // The unprivileged user may have no right to read the checkout.
+            let here = programs.join(Path::new(program).file_name().unwrap());
+            File::create(&here).unwrap();
+            network::shell(&format!("mount --bind {program} {}", here.display()));
+        }
+        nix::unistd::chown(dir.path(), Some(user.uid), Some(user.gid)).unwrap();
+        Self { dir, programs, others: Vec::new(), commands: BTreeMap::new(), steps: Vec::new(), began: Instant::now() }
+    }
+
+    pub fn dir(&self, host: usize) -> PathBuf {
+        self.dir.path().join(name(host))
+    }
+
+    /// A program on a host, as the unprivileged user.
+    fn on(&self, host: usize, program: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        let set_name = "hostname \"$0\" && exec \"$@\"";
+        command.arg(format!("--net={}", namespace(host))).args(["unshare", "--uts", "sh", "-c", set_name, &name(host)]);
+        command.args(["setpriv", "--reuid", USER, "--regid", USER, "--init-groups", "--pdeathsig", "KILL"]);
+        command.arg(self.programs.join(program)).env("HOME", self.dir.path()).env("TMPDIR", self.dir.path());
+        command.stdin(Stdio::null());
+        command
+    }
+
+    /// `pgherd init` or `pgherd join` on a host, with its output.
+    pub fn set_up(&self, host: usize, args: &[&str]) -> Output {
+        self.on(host, "pgherd").args(args).arg("--dir").arg(self.dir(host)).output().unwrap()
+    }
+
+    /// Starts `pgherd init` or `pgherd join` on a host, and waits until the member runs.
+    pub fn start(&mut self, host: usize, args: &[&str]) {
+        self.begin(host, args);
+        self.wait_for(host, RUNS);
+    }
+
+    /// Starts `pgherd init` or `pgherd join` on a host.
+    pub fn begin(&mut self, host: usize, args: &[&str]) {
+        let output = File::create(self.dir.path().join(format!("{}.output", name(host)))).unwrap();
+        let mut command = self.on(host, "pgherd");
+        command.args(args).arg("--dir").arg(self.dir(host)).stdout(output.try_clone().unwrap()).stderr(output);
+        assert!(self.commands.insert(host, command.spawn().unwrap()).is_none(), "a member runs on {}", name(host));
+    }
+
+    /// Starts `pgherd` on a host, beside its member. Returns its output when that contains the text.
+    pub fn beside(&mut self, host: usize, args: &[&str], text: &str) -> String {
+        let path = self.dir.path().join(format!("other{}.output", self.others.len()));
+        let output = File::create(&path).unwrap();
+        let mut other =
+            self.on(host, "pgherd").args(args).stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap();
+        let read = || fs::read_to_string(&path).unwrap();
+        self.wait(text, |_| {
+            assert!(other.try_wait().unwrap().is_none(), "{args:?}: {}", read());
+            read().contains(text)
+        });
+        self.others.push(other);
+        read()
+    }
+
+    pub fn output(&self, host: usize) -> String {
+        fs::read_to_string(self.dir.path().join(format!("{}.output", name(host)))).unwrap_or_default()
+    }
+
+    /// Waits until the command of this host has printed a text.
+    pub fn wait_for(&mut self, host: usize, text: &str) {
+        self.wait(&format!("{text:?} on {}", name(host)), |lab| {
+            let ended = lab.commands.get_mut(&host).and_then(|command| command.try_wait().unwrap());
+            let output = lab.output(host);
+            let is_there = output.contains(text);
+            assert!(ended.is_none() || is_there, "{}: {ended:?}\n{output}{}", name(host), lab.logs());
+            is_there
+        });
+    }
+
+    pub fn wait(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) {
+        let began = Instant::now();
+        while !is_done(self) {
+            assert!(began.elapsed() < LIMIT, "no {what}{}", self.logs());
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    /// For lost rows and two primaries: if this fails, a second attempt of the test fails, too.
+    pub fn assert_safe(&self, is_safe: bool, what: &str) {
+        if !is_safe {
+            violations::note(what);
+            panic!("safety: FAILED: {what}{}", self.logs());
+        }
+    }
+
+    /// The end of each log, for failures.
+    pub fn logs(&self) -> String {
+        let mut text = String::new();
+        for host in 0..COUNT {
+            for log in ["pgherd.log", "etcd.log"] {
+                let lines = fs::read_to_string(self.dir(host).join(log)).unwrap_or_default();
+                let lines: Vec<&str> = lines.lines().collect();
+                let _ = write!(text, "\n\n{} {log}:", name(host));
+                for line in &lines[lines.len().saturating_sub(40)..] {
+                    let _ = write!(text, "\n{}", line.get(..300).unwrap_or(line));
+                }
+            }
+        }
+        text
+    }
+
+    /// `pgherdctl` on a host with a member.
+    pub fn ctl(&self, host: usize, args: &[&str]) -> Output {
+        self.ctl_command(host, args).output().unwrap()
+    }
+
+    fn ctl_command(&self, host: usize, args: &[&str]) -> Command {
+        let (file, mut command) = (self.dir(host).join(format!("{CLUSTER}.yml")), self.on(host, "pgherdctl"));
+        command.arg("-c").arg(file).args(args);
+        command
+    }
+
+    /// Runs `pgherdctl`, and kills it after some time. Returns whether it has succeeded before.
+    pub fn succeeds_within(&mut self, host: usize, args: &[&str], limit: Duration) -> bool {
+        let (mut command, began) =
+            (self.ctl_command(host, args).stdout(Stdio::null()).spawn().unwrap(), Instant::now());
+        self.wait("end of a command", |_| began.elapsed() > limit || command.try_wait().unwrap().is_some());
+        let _ = command.kill();
+        command.wait().unwrap().success()
+    }
+
+    pub fn password(&self, host: usize) -> String {
+        fs::read_to_string(self.dir(host).join("secrets").join(CLUSTER).join("superuser")).unwrap()
+    }
+
+    /// The standard output of a command that succeeds.
+    pub fn succeeds(&self, host: usize, args: &[&str]) -> String {
+        let output = self.ctl(host, args);
+        assert!(output.status.success(), "{args:?}: {}{}", text(&output), self.logs());
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// The arguments with which a new host joins.
+    pub fn invitation(&self, host: usize, options: &[&str]) -> Vec<String> {
+        let line = self.succeeds(host, &[&["invite", CLUSTER], options].concat());
+        line.split_whitespace().skip(1).map(str::to_owned).collect()
+    }
+
+    /// Lets a host join with an invitation from another one.
+    pub fn join(&mut self, host: usize, from: usize, options: &[&str]) {
+        let invitation = self.invitation(from, &[]);
+        let args: Vec<&str> = invitation.iter().map(String::as_str).chain(options.iter().copied()).collect();
+        self.start(host, &args);
+    }
+
+    /// The host of the leader, as another host sees it.
+    pub fn leader(&self, seen_by: usize) -> Option<usize> {
+        // While etcd elects a leader, there is no answer.
+        let answer = self.ctl(seen_by, &["list", CLUSTER, "--format", "json"]);
+        let document: Value = serde_json::from_slice(&answer.stdout).unwrap();
+        let members = document["clusters"][0]["members"].as_array()?;
+        let leader = members.iter().find(|member| member["role"] == "leader")?;
+        (0..COUNT).find(|host| leader["host"] == address(*host))
+    }
+
+    /// The number of etcd servers that a host knows.
+    pub fn etcd_servers(&self, host: usize) -> usize {
+        ServerList::read(&fs::read_to_string(self.dir(host).join("servers")).unwrap_or_default()).servers.len()
+    }
+
+    /// Waits until `list --check` finds nothing wrong.
+    pub fn wait_healthy(&mut self, seen_by: usize) {
+        self.wait("healthy cluster", |lab| lab.ctl(seen_by, &["list", CLUSTER, "--check"]).status.success());
+    }
+
+    /// Waits until the command that runs the member of this host has ended.
+    pub fn wait_end(&mut self, host: usize) {
+        self.wait(&format!("end on {}", name(host)), |lab| {
+            lab.commands.get_mut(&host).is_none_or(|command| command.try_wait().unwrap().is_some())
+        });
+        self.commands.remove(&host);
+    }
+
+    /// Sends SIGTERM to the command of a host and waits until it has ended.
+    pub fn stop(&mut self, host: usize) {
+        let command = self.commands[&host].id();
+        nix::sys::signal::kill(Pid::from_raw(command.cast_signed()), Signal::SIGTERM).unwrap();
+        self.wait_end(host);
+    }
+
+    /// Kills everything on a host, as the loss of its power does.
+    pub fn power_off(&mut self, host: usize) {
+        let dir = self.dir(host);
+        // A process that is just being started does not have its command line yet, so a single look can miss it.
+        self.wait(&format!("end of everything on {}", name(host)), |lab| {
+            kill_processes_of(&dir);
+            let has_ended = lab.commands.get_mut(&host).unwrap().try_wait().unwrap().is_some();
+            has_ended && processes_of(&dir).is_empty()
+        });
+        self.commands.remove(&host);
+    }
+
+    /// Runs `pgherd init` or `pgherd join` again and again. The host loses its power when the command has written the
+    /// first file, the second one, and so on, until the member runs.
+    pub fn start_with_interruptions(&mut self, host: usize, args: &[&str]) {
+        for count in 1.. {
+            self.begin(host, args);
+            self.wait(&format!("file {count} on {}", name(host)), |lab| {
+                let ended = lab.commands.get_mut(&host).unwrap().try_wait().unwrap();
+                let what =
+                    || format!("{} with {count} files: {ended:?}\n{}{}", name(host), lab.output(host), lab.logs());
+                assert!(ended.is_none(), "{}", what());
+                lab.files(host) >= count || lab.output(host).contains(RUNS)
+            });
+            if self.output(host).contains(RUNS) {
+                return println!("{} files on {}", count - 1, name(host));
+            }
+            self.power_off(host);
+        }
+    }
+
+    /// The number of files in the directory of a host, without those of PostgreSQL and etcd.
+    fn files(&self, host: usize) -> usize {
+        // A file gets its name when it is complete. Until then, that begins with a dot.
+        let is_named = |file: &fs::DirEntry| !file.file_name().to_string_lossy().starts_with('.');
+        let count = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().filter(is_named).count();
+        let dir = self.dir(host);
+        ["", "tls", "secrets/demo"].map(|part| count(dir.join(part))).into_iter().sum()
+    }
+
+    /// Does a step and records how long it takes.
+    pub fn step(&mut self, name: &str, limit_seconds: u64, step: impl FnOnce(&mut Self)) {
+        let began = Instant::now();
+        step(self);
+        self.record(name, limit_seconds, began.elapsed());
+    }
+
+    pub fn record(&mut self, name: &str, limit_seconds: u64, took: Duration) {
+        self.record_ms(name, limit_seconds * 1000, took);
+    }
+
+    pub fn record_ms(&mut self, name: &str, limit_ms: u64, took: Duration) {
+        let (limit, after) = (Duration::from_millis(limit_ms), self.began.elapsed().as_secs_f64());
+        println!("{:6.2} s of {:4.1}  {name} (after {after:.1} s)", took.as_secs_f64(), limit.as_secs_f64());
+        self.steps.push(Step { name: name.to_owned(), took, limit });
+    }
+
+    /// The steps that took longer than their limits.
+    pub fn late_steps(&self) -> Vec<&str> {
+        self.steps.iter().filter(|step| step.took > step.limit).map(|step| step.name.as_str()).collect()
+    }
+
+    /// Fails if a step took longer than its limit, which only holds on a machine that does nothing else.
+    pub fn check_limits(&self) {
+        let late = self.late_steps();
+        assert!(late.is_empty(), "too late: {}", late.join("; "));
+    }
+}

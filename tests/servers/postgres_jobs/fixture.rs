@@ -1,0 +1,218 @@
+//! PostgreSQL servers in temporary directories. They run as the user `postgres`, because PostgreSQL refuses to run as
+//! root: a test that runs as root starts itself again as that user.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use pgherd::cluster::Upstream;
+use pgherd::config::{BootstrapConfig, Credentials, PostgresConfig};
+use pgherd::postgres::ClonePlan;
+use pgherd::postgres::create::{bootstrap, clone};
+use pgherd::postgres::installation::{Installation, PgSession};
+use pgherd::postgres::processes::process_tree;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+
+use crate::support::postgres;
+
+/// A password with every character that could break quoting.
+const PASSWORD: &str = "p'a$$s\\w\"o:rd";
+
+/// A part of the password that stays the same in quotes.
+pub(crate) const PASSWORD_PART: &str = "a$$s";
+
+/// One server. Dropping this kills it.
+pub(crate) struct PostgresFixture {
+    pub(crate) installation: Installation,
+    pub(crate) root: tempfile::TempDir,
+}
+
+/// A token that is not cancelled.
+pub(crate) fn no_cancel() -> CancellationToken {
+    CancellationToken::new()
+}
+
+fn user(name: &str) -> Credentials {
+    Credentials { options: [("sslmode".to_owned(), "prefer".to_owned())].into(), ..postgres::user(name, PASSWORD) }
+}
+
+fn config(name: &str, root: &Path) -> PostgresConfig {
+    PostgresConfig {
+        superuser: user("admin"),
+        replication: user("Repli-cator"),
+        rewind: Some(user("rewinder")),
+        ..postgres::config(name, root, PASSWORD)
+    }
+}
+
+pub(crate) fn bootstrap_config() -> BootstrapConfig {
+    BootstrapConfig {
+        method: "initdb".to_owned(),
+        initdb: json!(["no-sync", {"encoding": "UTF8"}, {"auth-host": "scram-sha-256"}, {"auth-local": "reject"}]),
+        pg_hba: vec!["host replication all 127.0.0.1/32 scram-sha-256".to_owned()],
+        ..BootstrapConfig::default()
+    }
+}
+
+impl PostgresFixture {
+    pub(crate) fn new(name: &str, change: impl FnOnce(&mut PostgresConfig)) -> Self {
+        let root = tempfile::tempdir().unwrap();
+        let mut config = config(name, root.path());
+        change(&mut config);
+        Self { installation: Installation::new(Arc::new(config)), root }
+    }
+
+    /// A running primary with all users.
+    pub(crate) async fn primary(name: &str, settings: &str) -> Self {
+        let node = Self::new(name, |_| {});
+        bootstrap::create(&node.installation, &bootstrap_config(), &no_cancel()).await.unwrap();
+        node.configure(settings);
+        node.start().await;
+        let client = node.client().await;
+        bootstrap::post_bootstrap(&node.installation, &bootstrap_config(), &client, &no_cancel()).await.unwrap();
+        node
+    }
+
+    /// A running standby of `source`.
+    pub(crate) async fn standby(name: &str, source: &PostgresFixture) -> Self {
+        let node = Self::new(name, |_| {});
+        let plan = ClonePlan { source: Some(source.upstream()), basebackup_only: false };
+        clone::clone_from(&node.installation, &plan, &no_cancel()).await.unwrap();
+        node.follow(source);
+        node.start().await;
+        node
+    }
+
+    pub(crate) fn upstream(&self) -> Upstream {
+        postgres::upstream(&self.installation.config())
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.root.path().join(name)
+    }
+
+    /// Writes the settings to `postgresql.auto.conf`, which is read last. A second call replaces them.
+    pub(crate) fn configure(&self, settings: &str) {
+        let port = self.installation.config().port;
+        let text = format!(
+            "port = {port}\nlisten_addresses = '127.0.0.1'\nunix_socket_directories = ''\nfsync = off\n\
+             wal_log_hints = on\nwal_keep_size = '256MB'\nshared_buffers = '16MB'\nmax_connections = 30\n\
+             log_statement = 'all'\nlog_min_messages = 'info'\n{settings}\n"
+        );
+        std::fs::write(self.installation.data_dir().join("postgresql.auto.conf"), text).unwrap();
+    }
+
+    /// Configures this server as a standby of `source`.
+    pub(crate) fn follow(&self, source: &PostgresFixture) {
+        let params = self.installation.replication_params(&source.upstream());
+        params.write_pgpass(&self.path("standby.pgpass")).unwrap();
+        let conninfo = format!(
+            "{} application_name={} passfile={}",
+            params.text(),
+            self.installation.config().name,
+            self.path("standby.pgpass").display()
+        );
+        self.configure(&format!("primary_conninfo = '{}'\nhot_standby = on", conninfo.replace('\'', "''")));
+        std::fs::write(self.installation.data_dir().join("standby.signal"), "").unwrap();
+    }
+
+    fn pg_ctl(&self, verb: &str) -> pgherd::postgres::processes::programs::Program {
+        let data = self.installation.data_dir().display().to_string();
+        let log = self.path("log").display().to_string();
+        self.installation.tool("pg_ctl").args([verb, "-D", &data, "-w", "-t", "60", "-l", &log])
+    }
+
+    pub(crate) async fn start(&self) {
+        let started = self.pg_ctl("start").run_ok(&no_cancel()).await;
+        assert!(started.is_ok(), "{started:?}\n{}", self.log());
+    }
+
+    pub(crate) async fn stop(&self) {
+        let data = self.installation.data_dir().display().to_string();
+        self.installation
+            .tool("pg_ctl")
+            .args(["stop", "-D", &data, "-w", "-m", "fast"])
+            .run_ok(&no_cancel())
+            .await
+            .unwrap();
+    }
+
+    pub(crate) async fn promote(&self) {
+        let data = self.installation.data_dir().display().to_string();
+        self.installation.tool("pg_ctl").args(["promote", "-D", &data, "-w"]).run_ok(&no_cancel()).await.unwrap();
+    }
+
+    pub(crate) fn log(&self) -> String {
+        std::fs::read_to_string(self.path("log")).unwrap_or_default()
+    }
+
+    /// A session without the agent's limit of two seconds: on a busy machine, a checkpoint or a new database takes
+    /// longer.
+    pub(crate) async fn client(&self) -> PgSession {
+        let client = self.installation.connect(&self.installation.superuser_params()).await.unwrap();
+        client.batch_execute("SET statement_timeout = 0; SET search_path = public").await.unwrap();
+        client
+    }
+
+    pub(crate) async fn execute(&self, statements: &str) {
+        self.client().await.batch_execute(statements).await.unwrap();
+    }
+
+    pub(crate) async fn number(&self, query: &str) -> i64 {
+        self.client().await.query_one(query, &[]).await.unwrap().get(0)
+    }
+
+    /// Waits until a query returns this number.
+    pub(crate) async fn wait_for(&self, query: &str, number: i64) {
+        for _ in 0..600 {
+            if let Ok(client) = self.installation.connect(&self.installation.superuser_params()).await
+                && client.batch_execute("SET search_path = public").await.is_ok()
+                && let Ok(row) = client.query_one(query, &[]).await
+                && row.get::<_, i64>(0) == number
+            {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        panic!("`{query}` never returned {number}\n{}", self.log());
+    }
+
+    /// The process ID of the postmaster.
+    fn postmaster(&self) -> Option<i32> {
+        let text = std::fs::read_to_string(self.installation.data_dir().join("postmaster.pid")).ok()?;
+        text.lines().next()?.parse().ok()
+    }
+
+    /// Suspends all processes of the server. The kernel keeps their connections open.
+    pub(crate) fn suspend(&self) {
+        let pid = self.postmaster().unwrap();
+        assert!(process_tree::signal(pid, Signal::SIGSTOP));
+        for process in process_tree::descendants(pid) {
+            process_tree::signal(process.pid, Signal::SIGSTOP);
+        }
+    }
+
+    /// Kills all processes of the server at once, as in a crash, and waits for their end: no other server can start as
+    /// long as one of them uses the shared memory.
+    pub(crate) fn kill(&self) {
+        if let Some(pid) = self.postmaster() {
+            let mut processes = process_tree::descendants(pid);
+            processes.extend(process_tree::process(pid));
+            process_tree::kill_tree(pid);
+            for _ in 0..2400 {
+                if !processes.iter().any(|process| process_tree::is_running(process.pid, process.start_ticks)) {
+                    return;
+                }
+                std::thread::sleep(Duration::from_millis(25));
+            }
+        }
+    }
+}
+
+impl Drop for PostgresFixture {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}

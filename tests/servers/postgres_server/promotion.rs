@@ -1,0 +1,104 @@
+//! Promotions that another program has requested: `pg_ctl`, Patroni, or an earlier agent.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use pgherd::cluster::{InstanceState, StopMode, Timeline};
+use pgherd::postgres::{Postgres, Recovery, StartOutcome, StopPlan};
+use tokio::time::{Instant, sleep};
+
+use crate::postgres_server::fixture::{PostgresFixture, TIMEOUT, no_cancel};
+use crate::support::prerequisites::postgres_programs;
+use crate::support::unprivileged::run;
+
+async fn wait_until(what: &str, is_so: impl Fn() -> bool) {
+    let give_up = Instant::now() + TIMEOUT;
+    while !is_so() {
+        assert!(Instant::now() < give_up, "{what}: not within {TIMEOUT:?}");
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// The end of a promotion waits for `restore_command`. PostgreSQL removes the signal file long before. An agent that
+/// forgets the promotion then could release the leader key, and there would be two primaries.
+#[test]
+fn a_promotion_requested_by_others_is_observed_until_its_end() {
+    run(async {
+        let mut node = PostgresFixture::primary("a", |_| {}).await;
+        let plan = StopPlan { mode: StopMode::Immediate, checkpoint: false, timeout: None };
+        node.server.stop(&plan, None, &no_cancel()).await.unwrap();
+        // Each call waits for the file `open`, or for `pass`, which it removes.
+        let [open, pass, waits] = ["open", "pass", "waits"].map(|name| node.path(name));
+        let fetch = format!(
+            "[ -e {open} ] || {{ touch {waits}; until [ -e {open} ] || rm {pass} 2>/dev/null; do sleep 0.05; done; \
+             rm {waits}; }}; false",
+            open = open.display(),
+            pass = pass.display(),
+            waits = waits.display()
+        );
+        node.configure(false, |config| {
+            config.recovery_conf = [("restore_command".to_owned(), fetch)].into();
+            config.parameters.insert("wal_retrieve_retry_interval".to_owned(), "200ms".to_owned());
+        })
+        .await;
+        fs::write(&open, "").unwrap();
+        assert_eq!(node.start(Recovery::Standby(None)).await, StartOutcome::Running);
+        fs::remove_file(&open).unwrap();
+        wait_until("a call that waits", || waits.exists()).await;
+
+        let pg_ctl = postgres_programs().unwrap().join("pg_ctl");
+        let status = Command::new(pg_ctl).args(["promote", "-W", "-D", &node.config.data_dir]).status().unwrap();
+        assert!(status.success());
+        let signal_file = node.data("promote");
+        assert!(signal_file.exists(), "PostgreSQL cannot read it during the call");
+        let is_promoting = |seen: &InstanceState| seen.is_promoting && seen.monitor.is_some();
+        let agent = node.second_agent();
+        agent.until("the signal file", is_promoting).await;
+
+        while signal_file.exists() {
+            fs::write(&pass, "").unwrap();
+            wait_until("the end of the call", || !pass.exists()).await;
+            wait_until("the next call", || waits.exists()).await;
+        }
+        let seen = agent.probe().await;
+        assert!(is_promoting(&seen), "the promotion was forgotten: {seen:#?}");
+        node.second_agent().until("the promotion without its signal file", is_promoting).await;
+
+        fs::write(&open, "").unwrap();
+        agent.until("the new primary", |seen| seen.is_primary() == Some(true) && !seen.is_promoting).await;
+    });
+}
+
+/// Another member has got the leader key during a promotion, so the server is stopped and follows that member.
+#[test]
+fn a_standby_starts_after_a_promotion_that_was_not_completed() {
+    run(async {
+        let node = PostgresFixture::primary("a", |_| {}).await;
+        let plan = StopPlan { mode: StopMode::Immediate, checkpoint: false, timeout: None };
+        for _ in 0..2 {
+            node.server.stop(&plan, None, &no_cancel()).await.unwrap();
+            assert_eq!(node.start(Recovery::Standby(None)).await, StartOutcome::Running);
+            node.server.reserve_timelines(&[Timeline(2)]).await.unwrap();
+        }
+        assert!(node.server.promote(TIMEOUT, &no_cancel()).await.unwrap());
+        assert_eq!(node.monitor().await.timeline, Some(Timeline(3)));
+    });
+}
+
+#[test]
+fn the_outage_begins_with_the_crash_of_a_backend_and_not_with_the_next_probe() {
+    run(async {
+        let node = PostgresFixture::primary("a", |_| {}).await;
+        let checkpointer = "SELECT pid::text FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
+        let checkpointer = nix::unistd::Pid::from_raw(node.client_text(checkpointer).await.parse().unwrap());
+        assert_eq!(node.probe().await.down_ms, None);
+        // Without its WAL, the server does not return.
+        let data = std::path::Path::new(&node.config.data_dir);
+        std::fs::rename(data.join("pg_wal"), data.join("gone")).unwrap();
+        nix::sys::signal::kill(checkpointer, nix::sys::signal::SIGKILL).unwrap();
+        node.server.postmaster().unwrap().ended().await;
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        assert!(node.probe().await.down_ms >= Some(500));
+    });
+}
