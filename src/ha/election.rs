@@ -77,6 +77,17 @@ fn is_recently_unlocked(cx: &Context<'_>) -> bool {
     cx.memory.cluster.unlocked_since_ms.is_none_or(|since| cx.now().saturating_sub(since) < ttl_ms)
 }
 
+/// Whether this is a switchover whose leader has published the end of its WAL before it released the key: then no row
+/// may be lost. In synchronous mode `/sync` lists the members that have every row. It applies for one `ttl` only,
+/// because the one member that has everything may have failed.
+fn is_planned(cx: &Context<'_>, request: &FailoverKey) -> bool {
+    let loop_ms = i64::try_from(cx.settings().loop_wait.as_millis()).unwrap_or(i64::MAX);
+    // A switchover that is scheduled for later is not the reason why there is no leader.
+    let has_come = |at: jiff::Timestamp| at.as_millisecond() <= cx.seen.wall_ms.saturating_add(loop_ms);
+    let is_due = request.scheduled_at.as_ref().is_none_or(|text| text.parse().is_ok_and(has_come));
+    is_due && request.is_switchover() && !cx.is_sync_active() && !cx.in_standby_cluster() && is_recently_unlocked(cx)
+}
+
 const DISCARDED: &str = "has data from after the point in time to which the cluster was restored";
 
 const UNVERIFIED: &str = "not trusted: its certificate or its name cannot be verified";

@@ -330,7 +330,6 @@ fn patronictl_has_its_own_directory() {
     assert!(users.is_empty(), "{:?}", users.keys());
 }
 
-/// At most three pairs of files may use each other, and no larger groups.
 #[test]
 fn files_do_not_import_each_other() {
     let uses = module_uses();
@@ -340,8 +339,7 @@ fn files_do_not_import_each_other() {
     for (module, others) in reached.iter().filter(|(module, others)| others.contains(*module)) {
         circles.insert(others.iter().filter(|other| reached[*other].contains(module)).collect::<Vec<_>>());
     }
-    let is_allowed = circles.len() <= 3 && circles.iter().all(|circle| circle.len() == 2);
-    assert!(is_allowed, "files that import each other, directly or through others: {circles:#?}");
+    assert!(circles.is_empty(), "files that import each other, directly or through others: {circles:#?}");
 }
 
 /// A backup may take hours, and its engine may hang. The loop only reads the summary that the worker `agent::backups`

@@ -12,10 +12,7 @@ use crate::cluster::upgrade::LaterWork;
 use crate::cluster::wal_on_disk::surplus;
 use crate::cluster::{ClusterView, Lag, Lsn, Member, MemberName, MemberReport, Role, Session};
 
-use super::{
-    ClusterTiming, Demand, Groups, Mode, Sender, ShownRole, ViewSource, cell_text, is_replication_unknown, lag_limit,
-    shown_role,
-};
+use super::{ClusterTiming, Demand, Groups, Mode, Sender, ShownRole, ViewSource, cell_text, lag_limit, shown_role};
 
 /// A cluster as `list` shows it.
 #[derive(Clone, Debug, PartialEq)]
@@ -363,4 +360,15 @@ fn scheduled_restart(data: &Map<String, Value>) -> Option<(String, Option<String
     let restart = data.get("scheduled_restart")?.as_object()?;
     let text = |key: &str| restart.get(key).and_then(Value::as_str).map(str::to_owned);
     Some((text("schedule")?, text("postgres_version")))
+}
+
+/// The first version of Patroni that publishes the replication state of a standby.
+const PUBLISHED_SINCE: [u32; 3] = [3, 0, 4];
+
+/// Whether a running standby does not say if it replicates. `data`: its member key, or the answer of its REST API.
+pub fn is_replication_unknown(role: ShownRole, state: &str, data: &Map<String, Value>) -> bool {
+    let version = data.get("version").or_else(|| data.get("patroni")?.get("version")).and_then(Value::as_str);
+    let numbers = version.and_then(|text| text.split('.').map(|part| part.parse().ok()).collect::<Option<Vec<u32>>>());
+    let is_old = numbers.is_some_and(|numbers| numbers.as_slice() < PUBLISHED_SINCE.as_slice());
+    role != ShownRole::Leader && state == "running" && is_old && !data.contains_key(PGHERD_VERSION)
 }

@@ -29,11 +29,10 @@ pub use groups::{Groups, find, parts};
 pub use health::{Problem, Topic};
 pub use history::{HistoryView, cause, history};
 pub use members::{
-    KnownFrom, MembersView, MissingMember, Part, Position, Row, Switchover, Sync, agent, is_expected, members, part,
-    pending_reasons,
+    KnownFrom, MembersView, MissingMember, Part, Position, Row, Switchover, Sync, agent, is_expected,
+    is_replication_unknown, members, part, pending_reasons,
 };
 pub use mode::{ClusterTiming, Mode, lag_limit};
-pub use old_replicas::is_replication_unknown;
 pub use operations::{
     MemberReports, OperationState, OperationStatus, is_backup_work, operation_status, pause_origin, pending_request,
 };

@@ -3,22 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value};
-
-use crate::cluster::member::PGHERD_VERSION;
+use serde_json::Value;
 
 use super::{Part, Row, ShownRole};
-
-/// The first version of Patroni that publishes the replication state of a standby.
-const PUBLISHED_SINCE: [u32; 3] = [3, 0, 4];
-
-/// Whether a running standby does not say if it replicates. `data`: its member key, or the answer of its REST API.
-pub fn is_replication_unknown(role: ShownRole, state: &str, data: &Map<String, Value>) -> bool {
-    let version = data.get("version").or_else(|| data.get("patroni")?.get("version")).and_then(Value::as_str);
-    let numbers = version.and_then(|text| text.split('.').map(|part| part.parse().ok()).collect::<Option<Vec<u32>>>());
-    let is_old = numbers.is_some_and(|numbers| numbers.as_slice() < PUBLISHED_SINCE.as_slice());
-    role != ShownRole::Leader && state == "running" && is_old && !data.contains_key(PGHERD_VERSION)
-}
 
 impl Part {
     /// The members from which replicas of unknown state should stream, with the URLs of their REST APIs.

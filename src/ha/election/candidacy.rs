@@ -13,7 +13,7 @@ use super::takeover::failover_possible;
 use super::votes::compare;
 use super::yielded::yields;
 use super::{
-    Candidacy, action_name, ask_all_members, is_other_timeline, is_outside_sync, is_outside_topology,
+    Candidacy, action_name, ask_all_members, is_other_timeline, is_outside_sync, is_outside_topology, is_planned,
     is_recently_unlocked, limitation,
 };
 
@@ -228,17 +228,6 @@ fn without_leader(cx: &mut Context<'_>, request: &FailoverKey) -> Option<Candida
         members.retain(|name, _| view.sync.is_voter(name));
     }
     Some(compare(cx, &members, false, false))
-}
-
-/// Whether this is a switchover whose leader has published the end of its WAL before it released the key: then no row
-/// may be lost. In synchronous mode `/sync` lists the members that have every row. It applies for one `ttl` only,
-/// because the one member that has everything may have failed.
-pub(super) fn is_planned(cx: &Context<'_>, request: &FailoverKey) -> bool {
-    let loop_ms = i64::try_from(cx.settings().loop_wait.as_millis()).unwrap_or(i64::MAX);
-    // A switchover that is scheduled for later is not the reason why there is no leader.
-    let has_come = |at: jiff::Timestamp| at.as_millisecond() <= cx.seen.wall_ms.saturating_add(loop_ms);
-    let is_due = request.scheduled_at.as_ref().is_none_or(|text| text.parse().is_ok_and(has_come));
-    is_due && request.is_switchover() && !cx.is_sync_active() && !cx.in_standby_cluster() && is_recently_unlocked(cx)
 }
 
 /// Whether this member lacks WAL of the leader that has switched over.

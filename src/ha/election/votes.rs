@@ -6,10 +6,9 @@ use crate::cluster::{Lsn, Member, MemberName, PeerAnswer, Timeline, UnfinishedJo
 use crate::ha::context::Context;
 
 use super::awaited::is_awaited;
-use super::candidacy::is_planned;
 use super::{
     Candidacy, DISCARDED, UNVERIFIED, ask_all_members, is_earlier_timeline, is_other_timeline, is_outside_topology,
-    is_recently_unlocked, limitation,
+    is_planned, is_recently_unlocked, limitation,
 };
 
 /// Compares the positions. Unreachable peers do not prevent a candidacy. `is_named`: an operator has named this member,

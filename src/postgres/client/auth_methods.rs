@@ -1,7 +1,7 @@
 //! `require_auth`: how a server may authenticate this client. Without it, a server at the address of another one could
 //! ask for the password in clear text.
 
-use super::libpq::{ConnInfoError, Keywords};
+use super::keywords::{ConnInfoError, Keywords};
 
 /// A method of authentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,13 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use super::auth_methods::AuthMethods;
+pub use super::keywords::{ConnInfoError, Keywords};
 use crate::postgres::PgError;
 
 /// Environment variables by name.
 pub type PgEnvironment = BTreeMap<String, String>;
-
-/// Connection keywords by name.
-pub type Keywords = BTreeMap<String, String>;
 
 /// Environment variables and their keywords.
 const VARIABLES: [(&str, &str); 23] = [
@@ -81,28 +79,6 @@ const CHOICES: [(&str, &[&str]); 3] = [
 
 /// libpq's default socket directories: Debian's, and PostgreSQL's own.
 pub const SOCKETS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
-
-/// Why connection parameters cannot be used.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{problem}")]
-pub struct ConnInfoError {
-    /// What is wrong.
-    pub problem: String,
-    /// What to do about it.
-    pub hint: String,
-}
-
-impl ConnInfoError {
-    pub(in crate::postgres) fn new(problem: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { problem: problem.into(), hint: hint.into() }
-    }
-}
-
-impl From<ConnInfoError> for PgError {
-    fn from(unusable: ConnInfoError) -> Self {
-        Self::Refused(format!("{}; {}", unusable.problem, unusable.hint))
-    }
-}
 
 /// The environment for the agent's own connections: only `HOME`. The programs that the agent starts do not get libpq's
 /// variables either, so that the configuration alone decides how every connection of a member is made.

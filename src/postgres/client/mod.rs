@@ -3,6 +3,7 @@
 pub mod auth_methods;
 pub mod connection;
 pub mod dsn;
+mod keywords;
 pub mod libpq;
 pub mod pgpass;
 pub mod primary_check;
