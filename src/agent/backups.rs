@@ -14,7 +14,7 @@ use tracing::{info, warn};
 
 use crate::api::CommandReply;
 use crate::cluster::backup::{BackupRequestId, BackupState, BackupWork, EndedWork, RestorePhase, RunningWork};
-use crate::cluster::recovery::{RecoveredTables, TableSelection};
+use crate::cluster::lost_tables::{RecoveredTables, TableSelection};
 use crate::cluster::restore::{RestoreOrder, RestorePoint, RestoreTarget};
 use crate::cluster::{CopyProgress, as_ms};
 use crate::config::{BackupConfig, BackupPolicy};

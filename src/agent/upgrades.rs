@@ -28,7 +28,7 @@ use crate::postgres::data::data_dir_removal;
 use crate::postgres::processes::programs;
 use crate::postgres::staging::major_upgrade;
 use crate::postgres::staging::major_upgrade::{Completion, Inventory};
-use crate::postgres::staging::restored_copy::{self, RoomShortage};
+use crate::postgres::staging::staged_copy::{self, RoomShortage};
 use crate::postgres::{PgError, Server, version};
 
 use super::cycle::task::wait_for_go;
@@ -225,7 +225,7 @@ impl Upgrades {
             return refused(format!("clusters with tablespaces are not upgraded ({})", spaces.join(", ")));
         }
         if !order.try_start {
-            restored_copy::check_replaceable(&data_dir)?;
+            staged_copy::check_replaceable(&data_dir)?;
         }
         let Some(programs) = major_upgrade::find_programs(installation, to) else {
             return refused(format!("PostgreSQL {} is not installed on this host", order.to));
@@ -236,8 +236,8 @@ impl Upgrades {
             let size_bytes = major_upgrade::size_of(&data_dir);
             (
                 size_bytes,
-                restored_copy::free_bytes(&data_dir),
-                restored_copy::missing_room(&data_dir, if is_rehearsal { size_bytes } else { NEW_CATALOGUES }, false),
+                staged_copy::free_bytes(&data_dir),
+                staged_copy::missing_room(&data_dir, if is_rehearsal { size_bytes } else { NEW_CATALOGUES }, false),
             )
         };
         let looked = spawn::blocking(look).await;
@@ -315,7 +315,7 @@ impl Upgrades {
         let (record, inventory, (old_end, stopped)) = match prepared.await {
             Ok(replaced) => replaced,
             Err(error) => {
-                if let Err(error) = restored_copy::discard(installation).await {
+                if let Err(error) = staged_copy::discard(installation).await {
                     warn!("the new data are not needed and could not be removed: {error}");
                 }
                 if let Err(error) = record::replace(&*self.dcs, None).await {
@@ -415,7 +415,7 @@ impl Upgrades {
     async fn replace_data(&self, order: &UpgradeOrder) -> Result<(), PgError> {
         let data_dir = self.server.installation().data_dir();
         let reply = self.shared.ask(RequestKind::LeadUpgraded(order.to)).await;
-        if !restored_copy::exists(&data_dir) {
+        if !staged_copy::exists(&data_dir) {
             return Ok(());
         }
         let refused = match reply {

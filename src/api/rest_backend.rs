@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::cluster::backup::{BackupState, BackupWork};
-use crate::cluster::recovery::TableSelection;
+use crate::cluster::lost_tables::TableSelection;
 use crate::cluster::restore::RestoreOrder;
 use crate::cluster::upgrade::{UpgradeOrder, UpgradeState};
 use crate::cluster::{

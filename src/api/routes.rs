@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use crate::cluster::backup::{BackupKind, BackupWork};
-use crate::cluster::recovery::TableSelection;
+use crate::cluster::lost_tables::TableSelection;
 use crate::cluster::restore::{RestoreOrder, RestorePoint, RestoreTarget};
 use crate::cluster::tags::is_truthy;
 use crate::cluster::upgrade::UpgradeOrder;

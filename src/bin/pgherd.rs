@@ -13,7 +13,7 @@ use pgherd::agent::commands::validate::{self, ValidationReport};
 use pgherd::agent::commands::{container, generate, replay, store};
 use pgherd::agent::fencing::guard;
 use pgherd::agent::lifecycle;
-use pgherd::agent::service::init;
+use pgherd::agent::service::first_process;
 use pgherd::cluster::printable;
 use pgherd::demo;
 use pgherd::etcd;
@@ -69,10 +69,10 @@ fn run(cli: Cli) -> Result<ExitCode, Box<dyn Error>> {
         // `container` tries this again when it has created the directories, and reports the problem.
         let _ = container::prepare_user();
     }
-    if is_agent && init::is_needed() {
-        return Ok(init::run()?);
+    if is_agent && first_process::is_needed() {
+        return Ok(first_process::run()?);
     }
-    init::accept_signals();
+    first_process::accept_signals();
     let runtime = || Builder::new_multi_thread().enable_all().build();
     if is_generating {
         let runtime = runtime()?;

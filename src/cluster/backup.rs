@@ -4,10 +4,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::copying::CopyProgress;
+use super::lost_tables::RecoveredTables;
 use super::lsn::Lsn;
 use super::names::{MemberName, SystemId};
 use super::printable::is_control_code;
-use super::recovery::RecoveredTables;
 use super::restore::{Branch, Drill, RestorePoint};
 use super::timeline::Timeline;
 

@@ -285,7 +285,7 @@ mod tests {
     use crate::cluster::backup::tests::backup;
     use crate::cluster::backup::{BACKUP_SERVER, RunningWork};
     use crate::cluster::builder::ClusterBuilder;
-    use crate::cluster::recovery::RecoveredTables;
+    use crate::cluster::lost_tables::RecoveredTables;
     use crate::cluster::restore::Drill;
     use crate::cluster::{History, Lsn, Timeline};
     use crate::config::backup::ScheduledBackup;

@@ -1,4 +1,4 @@
-//! Operators' requests to this member: restart, scheduled restart, reinitialise.
+//! Operators' requests to this member: to restart, reinitialize, leave, forget a member, or lead with staged data.
 
 use std::ops::ControlFlow::Break;
 

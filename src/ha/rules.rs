@@ -34,9 +34,9 @@ mod new_cluster;
 mod obstacle;
 mod promoting;
 mod race;
-mod recovering;
 pub(super) mod relaying;
 mod rewinding;
+mod start_ended;
 mod starting;
 mod streaming;
 mod switchover;
@@ -138,7 +138,7 @@ pub const TABLE: &[Rule] = &[
         number: 220,
         sentence: "a start has just ended",
         may: &[ReleaseKey, Stop],
-        decide: Always(recovering::recovering),
+        decide: Always(start_ended::start_ended),
     },
     Rule {
         number: 225,

@@ -59,7 +59,7 @@ use super::processes::client_backends::client_backends;
 use super::processes::leftovers::{self, UnkillablePrograms};
 use super::processes::process::{KnownServer, Postmaster};
 use super::slots::maintenance::SlotMaintenance;
-use super::staging::{major_upgrade, restored_copy, shared_tablespaces};
+use super::staging::{major_upgrade, shared_tablespaces, staged_copy};
 use super::wal::{archive, wal_fetch};
 use super::{
     Callback, ClonePlan, Divergence, FollowChange, PgError, Postgres, Probe, Recovery, RewindOutcome, SlotSync,
@@ -641,12 +641,12 @@ impl Postgres for Server {
         major_upgrade::fill(&self.inner.installation).await?;
         let replaced = async {
             let (data_dir, keep) = self.inner.prepare_removal().await?;
-            blocking(move || restored_copy::replace(&data_dir, keep)).await
+            blocking(move || staged_copy::replace(&data_dir, keep)).await
         };
         let replaced = replaced.await;
         if replaced.is_err() {
             let data_dir = self.inner.installation.data_dir();
-            blocking(move || restored_copy::undo_upgrade(&data_dir)).await?;
+            blocking(move || staged_copy::undo_upgrade(&data_dir)).await?;
         }
         replaced
     }

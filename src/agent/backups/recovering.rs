@@ -7,9 +7,9 @@ use tracing::warn;
 
 use crate::api::CommandReply;
 use crate::cluster::backup::BackupWork;
-use crate::cluster::recovery::TableSelection;
+use crate::cluster::lost_tables::TableSelection;
 use crate::cluster::restore::RestoreOrder;
-use crate::postgres::staging::{recovered_tables, restored_copy};
+use crate::postgres::staging::{recovered_tables, staged_copy};
 
 use super::restoring::answer_plan;
 use super::{BackupOrder, Backups};
@@ -54,7 +54,7 @@ impl Backups {
             warn!("the tables are copied, but the restored copy did not end as usual: {error}");
             done = Ok(());
         }
-        if let Err(error) = restored_copy::discard(installation).await {
+        if let Err(error) = staged_copy::discard(installation).await {
             warn!("the restored copy is not needed any more and could not be removed: {error}");
         }
         self.state.lock().recovered = Some(recovered.into_inner().unwrap_or_default());

@@ -22,7 +22,7 @@ use crate::io::spawn;
 use crate::postgres::backup::backup_engine;
 use crate::postgres::data::data_dir_removal;
 use crate::postgres::staging::major_upgrade;
-use crate::postgres::staging::restored_copy::{self, RestoreRequest};
+use crate::postgres::staging::staged_copy::{self, RestoreRequest};
 use crate::postgres::{PgError, Postgres as _};
 
 use super::{BackupOrder, Backups, now};
@@ -174,7 +174,7 @@ impl Backups {
             )));
         }
         let data_dir = self.server.installation().data_dir();
-        let is_replaceable = spawn::blocking(move || restored_copy::check_replaceable(&data_dir)).await;
+        let is_replaceable = spawn::blocking(move || staged_copy::check_replaceable(&data_dir)).await;
         is_replaceable.unwrap_or_else(|error| Err(refused(error.to_string())))?;
         self.base_with_room(order, true).await
     }
@@ -187,13 +187,13 @@ impl Backups {
     ) -> Result<RestorePlan, PgError> {
         let data_dir = self.server.installation().data_dir();
         // The loop would take a new copy for the one that has to replace the cluster's data.
-        if restored_copy::is_replacing_data_dir(&data_dir) {
+        if staged_copy::is_replacing_data_dir(&data_dir) {
             return Err(refused("the last restore of the cluster is not complete yet; try again in a few seconds"));
         }
         let purpose = if replaces_data_dir { Purpose::Restore } else { Purpose::Test };
         let plan = self.base(order, purpose).await?;
         let size_bytes = plan.size_bytes;
-        let check = move || restored_copy::check_room(&data_dir, size_bytes, replaces_data_dir);
+        let check = move || staged_copy::check_room(&data_dir, size_bytes, replaces_data_dir);
         spawn::blocking(check).await.unwrap_or_else(|error| Err(refused(error.to_string())))?;
         Ok(plan)
     }
@@ -253,7 +253,7 @@ impl Backups {
             }
         };
         let data_dir = self.server.installation().data_dir();
-        let free_bytes = restored_copy::free_bytes(&data_dir).unwrap_or(u64::MAX);
+        let free_bytes = staged_copy::free_bytes(&data_dir).unwrap_or(u64::MAX);
         let tablespaces = data_dir_removal::tablespaces(&data_dir);
         let (backup, started, ended, size_bytes) =
             (backup.name.clone(), backup.started, backup.ended, backup.size_bytes);
@@ -293,7 +293,7 @@ impl Backups {
         let began = self.begin(BackupWork::Restore);
         let beside = async |cancel: &CancellationToken| {
             let wanted = self.wanted(&order, true, cancel).await?;
-            restored_copy::restore(self.server.installation(), &wanted, |phase| self.set_phase(phase), cancel).await?;
+            staged_copy::restore(self.server.installation(), &wanted, |phase| self.set_phase(phase), cancel).await?;
             if hold { self.wait_for_go(cancel).await } else { Ok(()) }
         };
         let mut done = self.while_leading(stop, beside).await.map(|()| None);
@@ -301,7 +301,7 @@ impl Backups {
             done = self.switch_to_restored_data(stop).await;
         }
         if done.is_err()
-            && let Err(error) = restored_copy::discard(self.server.installation()).await
+            && let Err(error) = staged_copy::discard(self.server.installation()).await
         {
             warn!("the restored copy is not needed and could not be removed: {error}");
         }
@@ -339,9 +339,9 @@ impl Backups {
         info!("the backup is restored: the server restarts on the restored data");
         let reply = self.shared.ask(RequestKind::LeadRestored).await;
         let data_dir = self.server.installation().data_dir();
-        check_replaced(reply, restored_copy::exists(&data_dir))?;
+        check_replaced(reply, staged_copy::exists(&data_dir))?;
         let is_complete = async {
-            while !self.shared.leads_as_primary() || restored_copy::is_replacing_data_dir(&data_dir) {
+            while !self.shared.leads_as_primary() || staged_copy::is_replacing_data_dir(&data_dir) {
                 self.shared.wake_loop();
                 tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
             }
@@ -359,12 +359,12 @@ impl Backups {
         let try_out = async |cancel: &CancellationToken| {
             let wanted = self.wanted(&order, false, cancel).await?;
             let _ = backup.set(wanted.backup.clone());
-            let restored = restored_copy::restore(installation, &wanted, |phase| self.set_phase(phase), cancel);
+            let restored = staged_copy::restore(installation, &wanted, |phase| self.set_phase(phase), cancel);
             let late = |_| Err(PgError::Timeout(DRILL_LIMIT, "the test of a backup".to_owned()));
             tokio::time::timeout(DRILL_LIMIT, restored).await.unwrap_or_else(late)
         };
         let mut done = self.while_leading(stop, try_out).await;
-        let removed = restored_copy::discard(installation).await;
+        let removed = staged_copy::discard(installation).await;
         if done.is_ok() {
             done = removed;
         }
@@ -479,11 +479,11 @@ impl Backups {
         let installation = self.server.installation();
         let data_dir = installation.data_dir();
         let (is_left, is_completing_restore) =
-            (restored_copy::exists(&data_dir), restored_copy::is_replacing_data_dir(&data_dir));
+            (staged_copy::exists(&data_dir), staged_copy::is_replacing_data_dir(&data_dir));
         self.state.lock().is_completing_restore = is_completing_restore;
         if is_left && !is_completing_restore {
             let was_upgrade = major_upgrade::is_prepared(&data_dir);
-            match restored_copy::discard(installation).await {
+            match staged_copy::discard(installation).await {
                 Ok(()) if was_upgrade => {
                     return warn!(
                         "the previous agent ended during an upgrade: the cluster continues with the old version"
@@ -511,7 +511,7 @@ impl Backups {
         let done = match leader.filter(|leader| *leader != own) {
             _ if self.shared.leads_as_primary() => Ok(None),
             // In maintenance mode, the loop does not discard them yet.
-            Some(other) if !restored_copy::is_replacing_data_dir(&self.server.installation().data_dir()) => {
+            Some(other) if !staged_copy::is_replacing_data_dir(&self.server.installation().data_dir()) => {
                 Err(refused(format!("{other} has become the leader, so the restored data were discarded")))
             }
             Some(_) | None => return,

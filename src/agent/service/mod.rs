@@ -1,7 +1,7 @@
 //! The agent as a service of systemd or as the process of a container.
 
 pub(crate) mod departure;
-pub mod init;
+pub mod first_process;
 pub mod notify;
 pub(crate) mod replacement;
 pub(super) mod volume;

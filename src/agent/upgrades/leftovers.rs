@@ -8,7 +8,7 @@ use tracing::warn;
 
 use crate::io::spawn;
 use crate::postgres::Server;
-use crate::postgres::staging::{major_upgrade, restored_copy};
+use crate::postgres::staging::{major_upgrade, staged_copy};
 
 /// How often the agent tries to delete what an upgrade has left.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
@@ -21,7 +21,7 @@ pub(super) async fn clean_up(server: Arc<Server>, stop: CancellationToken) {
             let data_dir = server.installation().data_dir();
             let removed = spawn::blocking(move || {
                 let _turn = turn;
-                match restored_copy::is_replacing_data_dir(&data_dir) {
+                match staged_copy::is_replacing_data_dir(&data_dir) {
                     true => Ok(false),
                     false => major_upgrade::remove_linked_data(&data_dir),
                 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::ClusterView;
 use crate::cluster::backup::BackupWork;
-use crate::cluster::recovery::{RecoveredDatabase, RecoveredTable, RecoveredTables, TableSelection};
+use crate::cluster::lost_tables::{RecoveredDatabase, RecoveredTable, RecoveredTables, TableSelection};
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::args::restore_target::TargetArgs;
 use crate::ctl::change::backups;

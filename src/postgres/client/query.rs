@@ -1,6 +1,6 @@
-//! All queries to the local server and the types of their results. Columns of system views are read by name from JSON,
-//! so that one query works for every PostgreSQL version. The queries of each cycle declare their parameter types and
-//! need one round trip; a prepared statement would need three.
+//! The queries with which the agent observes and controls the local server, and the types of their results. Columns of
+//! system views are read by name from JSON, so that one query works for every PostgreSQL version. The queries of each
+//! cycle declare their parameter types and need one round trip; a prepared statement would need three.
 
 use std::collections::BTreeMap;
 

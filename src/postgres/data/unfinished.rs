@@ -19,7 +19,7 @@ use crate::io::files::{create_directory, read_own, replace, sync_parent};
 
 use super::data_dir_removal::{self, RetentionLimits};
 use crate::postgres::PgError;
-use crate::postgres::staging::restored_copy;
+use crate::postgres::staging::staged_copy;
 
 /// The suffix of the marker file.
 const SUFFIX: &str = ".unfinished";
@@ -84,7 +84,7 @@ pub(crate) fn read_marker(data_dir: &Path) -> Option<UnfinishedJob> {
     let text = text(data_dir)?;
     let kinds = [UnfinishedJob::Clone, UnfinishedJob::Rewind, UnfinishedJob::Replacement];
     let job = kinds.into_iter().find(|what| text.starts_with(word(*what)));
-    if job == Some(UnfinishedJob::Replacement) && !restored_copy::exists(data_dir) {
+    if job == Some(UnfinishedJob::Replacement) && !staged_copy::exists(data_dir) {
         return Some(UnfinishedJob::Restored);
     }
     // A truncated marker is valid too. It counts as a bootstrap, whose data are treated with more care.
@@ -172,7 +172,7 @@ pub(crate) fn discard(data_dir: &Path, keep: RetentionLimits) -> Result<(), PgEr
     if read_marker(data_dir) == Some(UnfinishedJob::Replacement) {
         // Only the restored data are removed, also those that are already in the directories of tablespaces: a new copy
         // of the leader needs these empty. The old data are in their place, or were renamed and are kept.
-        data_dir_removal::remove_data_dir(&restored_copy::directory(data_dir))?;
+        data_dir_removal::remove_data_dir(&staged_copy::directory(data_dir))?;
         return remove_marker(data_dir);
     }
     let is_copy = read_marker(data_dir) == Some(UnfinishedJob::Clone);
@@ -264,7 +264,7 @@ mod tests {
     fn discarded_replacements_leave_no_data_in_tablespaces() {
         let root = tempfile::tempdir().unwrap();
         let [data_dir, space] = ["data", "space"].map(|name| root.path().join(name));
-        let copy = restored_copy::directory(&data_dir);
+        let copy = staged_copy::directory(&data_dir);
         fs::create_dir_all(copy.join("pg_tblspc")).unwrap();
         fs::create_dir_all(space.join("PG_15")).unwrap();
         std::os::unix::fs::symlink(&space, copy.join("pg_tblspc/16385")).unwrap();

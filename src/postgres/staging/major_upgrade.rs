@@ -1,7 +1,7 @@
 //! Upgrades data to another major version with `pg_upgrade`.
 //!
 //! The new data are created beside the old ones, in the directory for restored data, and replace them as those do: see
-//! [`restored_copy`]. `pg_upgrade` links the files of tables instead of copying them, so it takes seconds for any size.
+//! [`staged_copy`]. `pg_upgrade` links the files of tables instead of copying them, so it takes seconds for any size.
 //! As long as no server of the new version has started on them, the old data stay usable.
 
 use std::fs;
@@ -18,7 +18,7 @@ use crate::cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
 use crate::io::files::{replace, sync_parent};
 
 use super::isolated_server::{remove_runtime_files, write_runtime_files};
-use super::restored_copy;
+use super::staged_copy;
 use crate::postgres::client::connection::{CONNECT_LIMIT, PgSession, describe};
 use crate::postgres::data::control_data::read_control_head;
 use crate::postgres::data::data_dir_removal;
@@ -177,7 +177,7 @@ async fn conversion<'a>(installation: &'a Installation, programs: &Path, to: u32
     let data_dir = installation.data_dir();
     Ok(Conversion {
         installation,
-        new: restored_copy::directory(&data_dir),
+        new: staged_copy::directory(&data_dir),
         old: data_dir,
         programs: programs.to_owned(),
         to,
@@ -194,7 +194,7 @@ async fn conversion<'a>(installation: &'a Installation, programs: &Path, to: u32
 /// Fails if `pg_upgrade` does. The old data can be used again then.
 pub(in crate::postgres) async fn fill(installation: &Installation) -> Result<(), PgError> {
     let data_dir = installation.data_dir();
-    let new = restored_copy::directory(&data_dir);
+    let new = staged_copy::directory(&data_dir);
     let Some(plan) = UpgradePlan::read(&new) else { return Ok(()) };
     let control = installation.control_data().await?;
     let mut conversion = conversion(installation, &plan.programs, plan.to).await?;
@@ -224,7 +224,7 @@ pub(in crate::postgres) async fn fill(installation: &Installation) -> Result<(),
     let (old, why) = (data_dir.clone(), failure.clone());
     blocking(move || {
         leftovers::kill_all(&old, None).map_err(|stuck| PgError::Refused(stuck.why))?;
-        restored_copy::undo_upgrade(&old)?;
+        staged_copy::undo_upgrade(&old)?;
         UpgradePlan { failure: Some(why), ..plan }.write(&new)
     })
     .await?;
@@ -233,12 +233,12 @@ pub(in crate::postgres) async fn fill(installation: &Installation) -> Result<(),
 
 /// Whether there is a new cluster that `pg_upgrade` has not filled. Blocks.
 pub fn is_prepared(data_dir: &Path) -> bool {
-    UpgradePlan::read(&restored_copy::directory(data_dir)).is_some()
+    UpgradePlan::read(&staged_copy::directory(data_dir)).is_some()
 }
 
 /// Why `pg_upgrade` could not fill the new cluster. Blocks.
 pub fn failure(data_dir: &Path) -> Option<String> {
-    UpgradePlan::read(&restored_copy::directory(data_dir))?.failure
+    UpgradePlan::read(&staged_copy::directory(data_dir))?.failure
 }
 
 /// Deletes the old data, whose files the new server has changed, and what replicas needed to follow. Returns whether

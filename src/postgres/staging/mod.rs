@@ -3,5 +3,5 @@
 pub(super) mod isolated_server;
 pub mod major_upgrade;
 pub mod recovered_tables;
-pub mod restored_copy;
 pub(super) mod shared_tablespaces;
+pub mod staged_copy;

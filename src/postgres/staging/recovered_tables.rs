@@ -1,6 +1,6 @@
 //! Copies lost tables from a backup into the running cluster.
 //!
-//! The backup is restored beside the cluster, see `restored_copy`. There the tables are moved into a schema of their
+//! The backup is restored beside the cluster, see `staged_copy`. There the tables are moved into a schema of their
 //! own ([`separation`]). `pg_dump` and `pg_restore` copy this schema ([`loading`]), and it gets its name when it is
 //! complete. Into a new database, they copy more: see [`new_database`].
 
@@ -10,10 +10,10 @@ use tokio_postgres::Row;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::backup::RestorePhase;
-use crate::cluster::recovery::{RecoveredTables, TableSelection};
+use crate::cluster::lost_tables::{RecoveredTables, TableSelection};
 
 use super::isolated_server::IsolatedServer;
-use super::restored_copy::{RestoreRequest, copy_files, discard, free_bytes, while_there_is_room};
+use super::staged_copy::{RestoreRequest, copy_files, discard, free_bytes, while_there_is_room};
 use crate::postgres::PgError;
 use crate::postgres::client::connection::{CONNECT_LIMIT, PgSession, describe};
 use crate::postgres::installation::Installation;

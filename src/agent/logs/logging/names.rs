@@ -71,9 +71,9 @@ pub(super) fn targets(config: &LogConfig) -> Targets {
     targets
 }
 
-/// The modules that a name in `log.loggers` may mean.
+/// The modules that a name in `log.loggers` may mean. `restored_copy` is an alias.
 fn modules(name: &str) -> Vec<String> {
-    let path = name.replace('.', "::");
+    let path = name.replace('.', "::").replace("postgres::restored_copy", "postgres::staged_copy");
     let below = FOLDERS.iter().find_map(|(layer, folders)| Some((layer, folders, path.strip_prefix(layer)?)));
     let Some((layer, folders, module)) = below else { return vec![path] };
     folders.iter().map(|folder| format!("{layer}{folder}::{module}")).chain([path.clone()]).collect()
@@ -116,8 +116,9 @@ mod tests {
     fn levels_by_patronis_names_and_by_ours() {
         let targets = wanted(
             "{level: INFO, loggers: {patroni.postgresql: DEBUG, patroni.postgresql.rewind: ERROR, hyper: debug, \
-             pgherd.agent.guard: DEBUG}}",
+             pgherd.agent.guard: DEBUG, pgherd.postgres.restored_copy: ERROR}}",
         );
+        assert!(!targets.would_enable("pgherd::postgres::staging::staged_copy", &Level::INFO));
         assert!(targets.would_enable("pgherd::postgres::processes::callbacks", &Level::DEBUG));
         assert!(targets.would_enable("pgherd::agent::fencing::guard::keeper", &Level::DEBUG));
         assert!(targets.would_enable("hyper::x", &Level::DEBUG));

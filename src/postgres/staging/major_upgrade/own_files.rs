@@ -20,7 +20,7 @@ use crate::postgres::create::clone;
 use crate::postgres::data::data_dir_removal::{check_movable, link_target, remove_data_dir};
 use crate::postgres::data::unfinished;
 use crate::postgres::installation::Installation;
-use crate::postgres::staging::restored_copy;
+use crate::postgres::staging::staged_copy;
 use crate::postgres::{PgError, blocking};
 
 use super::{PLAN_FILE, configuration};
@@ -168,8 +168,8 @@ pub(in crate::postgres) async fn follow(
     let control = installation.control_data().await?;
     let data_dir = installation.data_dir();
     check_movable(&data_dir).map_err(PgError::Refused)?;
-    let new = restored_copy::directory(&data_dir);
-    restored_copy::discard(installation).await?;
+    let new = staged_copy::directory(&data_dir);
+    staged_copy::discard(installation).await?;
     let built = async {
         let package = new.join(PACKAGE);
         let session = installation.connect(&installation.rewind_params(leader)).await?;
@@ -178,7 +178,7 @@ pub(in crate::postgres) async fn follow(
         blocking(move || build(&old, &new, &control)).await
     };
     if let Err(error) = built.await {
-        restored_copy::discard(installation).await?;
+        staged_copy::discard(installation).await?;
         return Err(error);
     }
     blocking(move || {

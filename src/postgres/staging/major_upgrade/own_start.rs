@@ -12,7 +12,7 @@ use crate::cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
 use crate::postgres::client::connection::{CONNECT_LIMIT, PgSession, describe};
 use crate::postgres::installation::Installation;
 use crate::postgres::staging::isolated_server::IsolatedServer;
-use crate::postgres::staging::restored_copy;
+use crate::postgres::staging::staged_copy;
 use crate::postgres::{PgError, blocking, version};
 
 use super::conversion::{ClusterProperties, Conversion};
@@ -60,9 +60,9 @@ pub async fn obstacles_of_member(
     (programs, with_libraries): (&Path, bool),
     cancel: &CancellationToken,
 ) -> Result<Vec<UpgradeObstacle>, PgError> {
-    restored_copy::discard(installation).await?;
+    staged_copy::discard(installation).await?;
     let found = try_start(installation, order, (programs, with_libraries), cancel).await;
-    let removed = restored_copy::discard(installation).await;
+    let removed = staged_copy::discard(installation).await;
     let mut found = found.and_then(|found| removed.map(|()| found))?;
     found.extend(losses::shared_archive(installation, cancel).await?);
     Ok(found)
@@ -123,7 +123,7 @@ async fn try_start(
 async fn standby_data(conversion: Conversion<'_>) -> Result<PathBuf, PgError> {
     let Conversion { old, new, to, .. } = conversion;
     blocking(move || {
-        let standby = restored_copy::upgraded_copy(&new);
+        let standby = staged_copy::upgraded_copy(&new);
         configuration::copy_for_standby(&new, &standby)?;
         configuration::copy(&old, &standby, to).map(|()| standby)
     })

@@ -19,7 +19,7 @@ use crate::postgres::installation::Installation;
 use crate::postgres::processes::leftovers::marked;
 use crate::postgres::processes::programs::{Program, ProgramOutput};
 use crate::postgres::staging::isolated_server::{IsolatedServer, write_runtime_files};
-use crate::postgres::staging::restored_copy::{self, CHECK_QUERY};
+use crate::postgres::staging::staged_copy::{self, CHECK_QUERY};
 use crate::postgres::{PgError, version};
 
 use super::conversion::{ClusterProperties, Conversion, missing_library};
@@ -48,16 +48,16 @@ pub async fn rehearse(
     done: impl Fn(String) + Send + Sync,
     cancel: &CancellationToken,
 ) -> Result<Rehearsal, PgError> {
-    restored_copy::discard(installation).await?;
+    staged_copy::discard(installation).await?;
     let work = async |cancel: &CancellationToken| {
-        let copy = restored_copy::directory(&installation.data_dir());
+        let copy = staged_copy::directory(&installation.data_dir());
         copy_server(installation, &copy, cancel).await?;
         done("the data are copied".to_owned());
         let server = IsolatedServer::prepare(installation, copy, false).await?;
         let conversion = Conversion {
             installation,
             old: server.data_dir.clone(),
-            new: restored_copy::upgraded_copy(&server.data_dir),
+            new: staged_copy::upgraded_copy(&server.data_dir),
             programs: programs.to_owned(),
             to: order.to * 10_000,
             runtime_dir: server.runtime_dir.clone(),
@@ -68,8 +68,8 @@ pub async fn rehearse(
         trial.run(&done, cancel).await?;
         Ok(trial.found)
     };
-    let rehearsed = restored_copy::while_there_is_room(installation, false, work, cancel).await;
-    let removed = restored_copy::discard(installation).await;
+    let rehearsed = staged_copy::while_there_is_room(installation, false, work, cancel).await;
+    let removed = staged_copy::discard(installation).await;
     let mut rehearsal = rehearsed?;
     removed?;
     done("the copy is removed".to_owned());

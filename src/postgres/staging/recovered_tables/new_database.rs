@@ -3,7 +3,7 @@
 //! No transaction can contain that. So the new database has a comment until it is complete: after a failure it is
 //! dropped, and after a crash the next attempt replaces it.
 
-use crate::cluster::recovery::{RecoveredDatabase, RecoveredTables};
+use crate::cluster::lost_tables::{RecoveredDatabase, RecoveredTables};
 use crate::postgres::PgError;
 use crate::postgres::client::connection::PgSession;
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::recovery::{RecoveredTable, RecoveredTables, TableSelection};
+use crate::cluster::lost_tables::{RecoveredTable, RecoveredTables, TableSelection};
 use crate::postgres::PgError;
 use crate::postgres::client::connection::PgSession;
 

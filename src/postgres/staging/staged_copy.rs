@@ -1,5 +1,5 @@
-//! Restores a backup into a copy beside the data directory: either to replace the data directory, when the cluster
-//! returns to an earlier point in time, or to test the backup.
+//! The copy beside the data directory. A backup is restored into it: to replace the data directory, when the cluster
+//! returns to an earlier point in time, or to test the backup. A major upgrade prepares its data there, too.
 //!
 //! The cluster continues to run on the same machine, so the server of the copy is isolated. Its recovery ends where the
 //! WAL creates a tablespace, whose directory the cluster may use. It ends before the disk is full.

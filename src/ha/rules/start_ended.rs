@@ -6,7 +6,7 @@ use crate::ha::memory::RewindState;
 use crate::ha::reason::Line;
 
 /// Checks the result of the start once.
-pub(in crate::ha) fn recovering(cx: &mut Context<'_>) -> RuleResult {
+pub(in crate::ha) fn start_ended(cx: &mut Context<'_>) -> RuleResult {
     if !cx.memory.start.is_recovering {
         return PASS;
     }
