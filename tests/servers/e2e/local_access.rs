@@ -8,11 +8,17 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::support::harness::{AgentKind, Cluster, Store, pg_bin};
+use crate::support::prerequisites::found_or_skip;
 
 const LONG: Duration = Duration::from_secs(60);
 
 /// The user and group `nobody` on Debian.
 const NOBODY: &str = "65534";
+
+fn may_change_user() -> bool {
+    let is_root = nix::unistd::geteuid().is_root();
+    found_or_skip(is_root.then_some(()), "the right to act as another user: run as root", "sudo").is_some()
+}
 
 /// Restores data whose own access rules let everybody in.
 const RESTORE: &str = r#"for a in "$@"; do case "$a" in --datadir=*) d="${a#--datadir=}";; esac; done
@@ -76,7 +82,7 @@ fn published_rules() -> Vec<(&'static str, Vec<String>)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_lets_no_other_user_of_the_host_in() {
-    if !nix::unistd::geteuid().is_root() {
+    if !may_change_user() {
         return;
     }
     let mut cluster = cluster();
@@ -109,7 +115,7 @@ async fn a_new_cluster_lets_no_other_user_of_the_host_in() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_data_let_nobody_in_before_the_passwords_are_set() {
-    if !nix::unistd::geteuid().is_root() {
+    if !may_change_user() {
         return;
     }
     let mut cluster = cluster();

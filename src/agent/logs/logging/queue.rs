@@ -102,12 +102,14 @@ mod tests {
         queue.flush(Duration::from_secs(60));
         queue.put("a".to_owned(), |_| String::new());
         queue.flush(Duration::from_millis(1));
+        assert_eq!(queue.waiting(), (1, 0), "nothing writes the line");
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 queue.take();
                 queue.written();
             });
             queue.flush(Duration::from_secs(60));
+            assert_eq!((queue.waiting(), queue.inner.lock().is_writing), ((0, 0), false));
         });
     }
 }
