@@ -21,7 +21,6 @@ mod promises;
 mod remote;
 mod replays;
 mod restored;
-#[allow(dead_code, reason = "other test programs use the rest")]
 #[path = "../support/rng.rs"]
 mod rng;
 mod sabotage;

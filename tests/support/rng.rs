@@ -1,5 +1,7 @@
 //! The random number generator of all tests.
 
+#![allow(dead_code, reason = "each test program uses a part of this module")]
+
 /// A pseudorandom number generator (splitmix64). Its output for a seed must never change, because the recorded fault
 /// schedules of the simulator contain seeds.
 #[derive(Clone, Debug)]

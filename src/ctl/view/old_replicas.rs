@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::{Part, Row, ShownRole};
+use super::{Part, Row};
 
 impl Part {
     /// The members from which replicas of unknown state should stream, with the URLs of their REST APIs.

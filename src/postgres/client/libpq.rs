@@ -9,7 +9,6 @@ use std::sync::LazyLock;
 
 use super::auth_methods::AuthMethods;
 pub use super::keywords::{ConnInfoError, Keywords};
-use crate::postgres::PgError;
 
 /// Environment variables by name.
 pub type PgEnvironment = BTreeMap<String, String>;
@@ -236,6 +235,7 @@ fn fields(line: &str) -> Vec<(String, bool)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::postgres::PgError;
 
     fn keywords(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
