@@ -15,7 +15,7 @@ FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help build install package image demo quick test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-witnesses test-hosts test-systemd test-install test-large test-upgrade setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help build install package image demo quick test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-seeds test-witnesses test-hosts test-systemd test-install test-large test-upgrade setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
@@ -28,6 +28,7 @@ help:
 	@echo 'make package           a Debian package, an RPM and an archive, in target/package; with GLIBC=2.31 also for Debian 11 and Ubuntu 20.04'
 	@echo 'make image             a container image with podman, docker or buildah; IMAGE=name, PG_MAJORS="15 17"'
 	@echo
+	@echo 'make test-seeds        20,000 seeds of the simulator in an optimized build; others with SEEDS=a..b'
 	@echo 'make test-witnesses    faults of a leader with `fast_failover`, with times (needs root; takes hours, or give ROUNDS=5)'
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
 	@echo 'make test-systemd      the package on three hosts with systemd: their life, and emergencies with their repairs (needs root)'
@@ -114,6 +115,10 @@ run-tests:
 
 test-container: setup-container $(if $(PROGRAMS),,build)
 	$(CARGO) test --test servers -- --ignored --nocapture container::members_run_in_containers
+
+test-seeds: export SEEDS ?= 0..20000
+test-seeds: setup-demo
+	$(CARGO) test --profile bench --test simulator seeds::
 
 test-hosts: export PGHERD_TEST_NO_SKIP := 1
 test-hosts: setup-test
