@@ -5,7 +5,7 @@ CARGO ?= cargo
 export PATH := $(PATH):$(HOME)/.cargo/bin
 export CLIPPY_CONF_DIR := $(CURDIR)/.ci
 # Elsewhere, a test prints a message and passes when it lacks a program. Here it fails.
-test run-tests: export PGHERD_TEST_NO_SKIP := 1
+quick test run-tests: export PGHERD_TEST_NO_SKIP := 1
 # Use the same random cases in every run, so that a failure is due to a change. For other cases, set
 # PROPTEST_RNG_SEED=n, SEED=n or SEEDS=a..b.
 quick test run-tests: export PROPTEST_RNG_SEED ?= 1
