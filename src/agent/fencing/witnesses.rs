@@ -310,7 +310,8 @@ impl Witnesses {
         let report =
             is_on.then(|| state.leader.obstacle(now, &state.situation).unwrap_or_else(|| WITNESSED.to_owned()));
         if report != state.report {
-            match (deadline.is_some(), before.is_some(), &report) {
+            let is_witnessed = |report: &Option<String>| report.as_deref() == Some(WITNESSED);
+            match (is_witnessed(&report), is_witnessed(&state.report), &report) {
                 (true, false, _) => info!("fast failover is on"),
                 (false, true, Some(why)) => info!("fast failover is off: {why}"),
                 (false, true, None) => info!("fast failover is off"),

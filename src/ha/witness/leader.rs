@@ -110,14 +110,18 @@ impl Leader {
         self.bound.as_ref().is_none_or(|bound| members.iter().all(|name| bound.witnesses.contains_key(name)))
     }
 
-    /// Why the leader has no witnesses; `None`: it has.
+    /// Why the leader has no witnesses. `None`: each has answered a heartbeat, so they would notice its loss.
     pub fn obstacle(&self, now: u64, situation: &Situation) -> Option<String> {
         // A member is not called silent before it has had the time to answer.
         let is_known = situation.obstacle.is_some()
             || situation.is_late
             || self.pinged_ms.is_some_and(|since| now >= since + PONG_MS);
         let why = self.candidates(now, situation).err().filter(|_| is_known);
-        self.bound.is_none().then(|| why.unwrap_or_else(|| "the witnesses are being chosen".to_owned()))
+        let chosen = || "the witnesses are being chosen".to_owned();
+        match &self.bound {
+            Some(bound) => bound.witnesses.keys().any(|name| !bound.answered_ms.contains_key(name)).then(chosen),
+            None => Some(why.unwrap_or_else(chosen)),
+        }
     }
 
     /// All other members with their process numbers, or why they cannot be witnesses.

@@ -57,6 +57,16 @@ fn a_member_is_called_silent_only_after_unanswered_pings() {
 }
 
 #[test]
+fn witnesses_are_reported_only_when_all_have_answered() {
+    let mut leader = bound();
+    for name in ["b", "c"] {
+        assert_eq!(leader.obstacle(200, &situation()).as_deref(), Some("the witnesses are being chosen"), "{name}");
+        leader.receive(200, &name.into(), &Message::Answer { epoch: epoch(), sent_ms: 100 });
+    }
+    assert_eq!(leader.obstacle(200, &situation()), None);
+}
+
+#[test]
 fn no_heartbeat_is_sent_before_the_guard_has_the_deadline() {
     assert_eq!(bound().tick(100, &Situation { guarded: None, ..situation() }), []);
     assert_eq!(bound().tick(100, &situation())[0], Action::Send("b".into(), heartbeat(100, false)));
