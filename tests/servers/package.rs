@@ -255,7 +255,7 @@ fn the_workflows_of_github_are_valid() {
     let Some(program) = found_or_skip(program.is_file().then_some(program), "actionlint", "actionlint") else { return };
     let workflows = fs::read_dir(Path::new(REPOSITORY).join(".github/workflows")).unwrap();
     let files: Vec<PathBuf> = workflows.map(|entry| entry.unwrap().path()).collect();
-    assert_eq!(files.len(), 2);
+    assert_eq!(files.len(), 3);
     run(Command::new(program).args(files));
 }
 

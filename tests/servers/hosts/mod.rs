@@ -17,10 +17,9 @@ use std::process::Output;
 use std::time::Instant;
 
 use crate::support::network::{Cut, address};
+use crate::support::{network, processes};
 use lab::{CLUSTER, Lab, name, text};
 use writer::Writer;
-
-use crate::support::{network, processes};
 
 /// How long writes may pause after the loss of the leader's host, in seconds: the leader key lives for the `ttl` of
 /// 10 s after etcd has elected a new leader, which takes up to 3 s, and etcd adds a second.
