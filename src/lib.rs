@@ -11,6 +11,7 @@
 //! ```text
 //! programs     pgherdctl · pgherd                 arguments, runtime, exit code
 //! applications ctl · agent · demo · etcd · setup  connect the modules below
+//! procedures   operations                         long operations, and their runner
 //! modules      ha · api · postgres · dcs · store  one task each; ha has no I/O
 //! system       io                                 clocks, files, TLS; not for ha
 //! data         cluster · config                   plain data: no async, I/O, clock, randomness or logging
@@ -32,6 +33,7 @@ mod growth;
 pub mod guide;
 pub mod ha;
 pub mod io;
+pub mod operations;
 pub mod postgres;
 pub mod setup;
 pub mod store;

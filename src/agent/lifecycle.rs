@@ -31,7 +31,6 @@ use crate::postgres::processes::freeze;
 use crate::postgres::processes::process::{stop_immediately, ticks};
 use crate::postgres::{Postgres, Server};
 
-use super::backups::Backups;
 use super::config::configuration::ConfigFiles;
 use super::config::connection_check;
 use super::config::file_watch;
@@ -49,6 +48,7 @@ use super::fencing::guard::previous::PreviousGuards;
 use super::fencing::watchdog::Watchdog;
 use super::fencing::witnesses::host::OwnHost;
 use super::logs::logging::{self, Log};
+use super::operations::AgentOperations;
 use super::ports::{ConfigSource, Ports, ReloadScope};
 use super::service::departure;
 use super::service::notify::{self, Notify};
@@ -61,7 +61,6 @@ use super::serving::rest_backend::AgentNode;
 use super::serving::server_health::ServerHealthReader;
 use super::serving::shared_load::SharedLoad;
 use super::shared_state::SharedState;
-use super::upgrades::Upgrades;
 
 /// Pause between two attempts to read the DCS at startup. After a power failure, the cluster waits for this.
 const DCS_RETRY: Duration = Duration::from_secs(1);
@@ -169,8 +168,13 @@ async fn run_with_log(
         () = shutdown.cancelled() => return Ok(ExitCode::SUCCESS),
         taken = take_over_data_dir(&server) => taken,
     };
-    let local_settings =
-        LocalSettings { files: Arc::clone(files), log: log.clone(), notify: Arc::clone(notify), peers, dcs };
+    let local_settings = LocalSettings {
+        files: Arc::clone(files),
+        log: log.clone(),
+        notify: Arc::clone(notify),
+        peers: Arc::clone(&peers),
+        dcs,
+    };
     let ports = create_ports(local_settings, &server, helpers);
     let mut runner = create_runner(files, ports.clone(), &dynamic, first);
     let _witnesses = start_witnesses(&mut runner, files, &server);
@@ -178,11 +182,9 @@ async fn run_with_log(
     log.record_warnings(&shared.events);
     shared.events.store(&server.installation().data_dir(), &local.scope, &local.name);
     let rest_shutdown = CancellationToken::new();
-    let (backups, _backup_task) = Backups::start(Arc::clone(&server), Arc::clone(&shared), &rest_shutdown, helpers);
-    let dcs = Arc::clone(&ports.dcs);
-    let upgrades = Upgrades::new(Arc::clone(&server), Arc::clone(&shared), dcs, helpers, &rest_shutdown);
-    let parts = (backups, Arc::new(upgrades), Arc::clone(program));
-    let node = Arc::new(create_node(files, log, Arc::clone(&shared), ports, parts, &server));
+    let (operations, _operations) = AgentOperations::start(&server, &shared, &ports, peers, &rest_shutdown);
+    let parts = NodeParts { shared: Arc::clone(&shared), ports, operations, program: Arc::clone(program) };
+    let node = Arc::new(create_node(files, log, &server, parts));
     let serving = super::serving::rest::serve(Arc::clone(files), Arc::clone(&node), rest_shutdown.clone());
     let api = spawn::task_on(helpers, serving).await.unwrap_or_else(|died| resume_unwind(died.into_panic()));
     let api = api.map_err(StartError)?;
@@ -258,23 +260,24 @@ fn create_server(
     Ok(server)
 }
 
-/// Creates the backend of the REST server.
-fn create_node(
-    files: &Arc<ConfigFiles>,
-    log: &Log,
+/// The parts of the agent to which the REST server passes requests on.
+struct NodeParts {
     shared: Arc<SharedState>,
     ports: Ports,
-    (backups, upgrades, program): (Arc<Backups>, Arc<Upgrades>, Arc<AgentProgram>),
-    server: &Arc<Server>,
-) -> AgentNode {
+    operations: Arc<AgentOperations>,
+    program: Arc<AgentProgram>,
+}
+
+/// Creates the backend of the REST server.
+fn create_node(files: &Arc<ConfigFiles>, log: &Log, server: &Arc<Server>, parts: NodeParts) -> AgentNode {
+    let NodeParts { shared, ports, operations, program } = parts;
     AgentNode {
         shared,
         live_status: LiveStatusCache::new(Arc::clone(&ports.postgres)),
         ports,
         scope: files.local().scope.clone(),
         log: log.clone(),
-        backups,
-        upgrades,
+        operations,
         program,
         files: Arc::clone(files),
         postgres_log: PostgresLog::new(Arc::clone(server)),

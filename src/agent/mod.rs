@@ -8,6 +8,7 @@ pub mod fencing;
 mod file_thread;
 pub mod lifecycle;
 mod logs;
+mod operations;
 mod ports;
 pub mod service;
 mod serving;

@@ -350,6 +350,13 @@ impl Client {
         self.send_with(Method::GET, url, None, true).await
     }
 
+    /// The major version of a member's server, such as 18, if that leads or streams.
+    pub async fn working_version(&self, api_url: &str) -> Option<u32> {
+        let status = self.get(api_url, None).await.ok()?.json()?;
+        let works = status["replication_state"] == "streaming" || status["role"] == "primary";
+        u32::try_from(status["server_version"].as_u64().filter(|_| works)? / 10_000).ok()
+    }
+
     /// Sends a `POST` request to a path of the member's server, with a JSON body or none.
     pub async fn post(&self, api_url: &str, path: &str, body: Option<&Value>) -> Result<HttpResponse, ClientError> {
         self.send(Method::POST, url(api_url, Some(path))?, body).await

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::cluster::backup::BackupState;
+use crate::cluster::operations::running::RunState;
 use crate::cluster::upgrade::UpgradeState;
 use crate::cluster::{
     ClusterView, ConfigKey, FailoverKey, Lsn, Member, MemberName, MemberReport, Operation, PeerAnswer, PostgresState,
@@ -312,6 +313,10 @@ impl RestBackend for FakeNode {
 
     fn backup_config(&self) -> Option<String> {
         self.backups().map(|_| "[demo]\n".to_owned())
+    }
+
+    fn run(&self, _: &str) -> Option<RunState> {
+        None
     }
 
     fn upgrade(&self) -> Option<UpgradeState> {

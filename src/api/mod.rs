@@ -17,6 +17,7 @@ pub mod health;
 pub mod invitation;
 pub mod login;
 mod metrics;
+mod orders;
 mod record;
 pub mod requests;
 pub mod rest_backend;
@@ -34,7 +35,7 @@ pub use access::RestSettings;
 pub use client::{Client, ClientError, HttpResponse, NodeStatus};
 pub use rest_backend::{
     ABSENT, CommandReply, FailoverForecast, FailsafeRefusal, FailsafeRequest, FileStatus, LiveStatus, NodeCommand,
-    NodeFacts, RestBackend, RoleState,
+    NodeFacts, OperationCommand, RestBackend, RoleState, RunSelector,
 };
 pub use routes::CLUSTER_PAGE;
 pub use server::{RestServer, ServerLimits, bind};

@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 use tokio::time::Instant;
 
 use crate::cluster::operations::EDIT_CONFIG;
+use crate::cluster::operations::order::OrderTerms;
 use crate::cluster::{MemberName, Operation, OperationOutcome, OperationResult};
 use crate::io::random;
 
@@ -30,34 +31,38 @@ const REASON: &str = "pgherd-reason";
 pub(super) struct Origin {
     actor: String,
     reason: Option<String>,
+    /// The request has one of the headers.
+    is_given: bool,
 }
 
 impl Origin {
-    /// Reads the two headers; `None` if the request has neither. Without a name, the client's address stands for it.
-    pub(super) fn of(headers: &HeaderMap, client: IpAddr) -> Option<Self> {
+    /// Reads the two headers. Without a name, the client's address stands for it.
+    pub(super) fn of(headers: &HeaderMap, client: IpAddr) -> Self {
         let text = |name: &str| {
             let value = headers.get(name).map(HeaderValue::as_bytes)?;
             Some(String::from_utf8_lossy(value).trim().to_owned()).filter(|text| !text.is_empty())
         };
         let (actor, reason) = (text(ACTOR), text(REASON));
         let is_given = actor.is_some() || reason.is_some();
-        is_given.then(|| Self { actor: actor.unwrap_or_else(|| client.to_canonical().to_string()), reason })
+        Self { actor: actor.unwrap_or_else(|| client.to_canonical().to_string()), reason, is_given }
     }
 }
 
-/// Answers a request, and records it before and after. Without an `origin`, nothing is recorded.
-pub(super) async fn answer_and_record(
-    node: &dyn RestBackend,
-    request: &ApiRequest,
-    origin: Option<Origin>,
-) -> ApiResponse {
-    let Some(mut operation) = origin.and_then(|origin| operation(node, request, origin)) else {
-        return answer(node, request).await;
+/// Answers a request, and records it before and after. A long operation always has the record of its run.
+pub(super) async fn answer_and_record(node: &dyn RestBackend, request: &ApiRequest, origin: Origin) -> ApiResponse {
+    let terms =
+        OrderTerms { actor: Some(origin.actor.clone()), reason: origin.reason.clone(), ..OrderTerms::default() };
+    let Some(mut operation) = origin.is_given.then(|| operation(node, request, origin)).flatten() else {
+        return answer(node, request, terms).await;
     };
     // The record must exist before the command: a new leader adds its change to the request that caused it.
     node.record_operation(&operation).await;
     let began = Instant::now();
-    let response = answer(node, request).await;
+    let response = answer(node, request, OrderTerms { id: Some(operation.id.clone()), ..terms }).await;
+    // It is only accepted; its runner adds the outcome.
+    if node.run(&operation.id).is_some_and(|state| state.run.order().is_some_and(|order| !order.is_local())) {
+        return response;
+    }
     let took_ms = i64::try_from(began.elapsed().as_millis()).unwrap_or(0);
     operation.outcome = outcome(&response, request.now_ms.saturating_add(took_ms), operation.scheduled_at.is_some());
     if operation.outcome.is_some() {
@@ -115,8 +120,12 @@ fn command(endpoint: Endpoint) -> Option<(&'static str, Target)> {
         Endpoint::Leave => Some(("leave", Target::ThisMember)),
         Endpoint::Forget => Some(("forget", Target::NamedMember)),
         Endpoint::Handover(kind) => Some((kind.word(), Target::Candidate)),
-        // The agent records a host that joins.
-        Endpoint::Join
+        // The agent records runs, and a host that joins.
+        Endpoint::Submit
+        | Endpoint::RunState
+        | Endpoint::ContinueRun
+        | Endpoint::CancelRun
+        | Endpoint::Join
         | Endpoint::FailsafeRequest
         | Endpoint::Sigterm
         | Endpoint::Mpp

@@ -9,10 +9,11 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::cluster::backup::{BackupState, BackupWork};
-use crate::cluster::lost_tables::TableSelection;
+use crate::cluster::backup::BackupState;
+use crate::cluster::operations::order::{Order, OrderTerms};
+use crate::cluster::operations::running::{Run, RunState};
 use crate::cluster::restore::RestoreOrder;
-use crate::cluster::upgrade::{UpgradeOrder, UpgradeState};
+use crate::cluster::upgrade::UpgradeState;
 use crate::cluster::{
     ClusterView, FailoverKey, Lsn, MemberName, MemberReport, Operation, PeerAnswer, PendingValue, PostgresState,
     ReinitRequest, RestartRequest, Role, ScheduledRestart, SystemId, Tags, Timeline, Version, WalOnDisk,
@@ -94,6 +95,9 @@ pub trait RestBackend: Send + Sync + 'static {
 
     /// Returns the running upgrade to another major version, or the result of the last one; `None`: there was none.
     fn upgrade(&self) -> Option<UpgradeState>;
+
+    /// Returns a long operation of this agent; `None`: it has none with this ID, or has forgotten it.
+    fn run(&self, id: &str) -> Option<RunState>;
 
     /// Starts the next cycle at once.
     fn wake(&self);
@@ -259,42 +263,51 @@ pub enum NodeCommand {
     Leave,
     /// Forget a member that has left or is lost. The reply arrives when nothing about it is left.
     Forget(MemberName),
-    /// Work in the backup repository. The reply arrives when the work has started.
-    Backup(BackupWork),
-    /// Restore the cluster to an earlier time. The reply arrives when the restore has started, or contains only the
-    /// plan.
-    Restore {
-        /// What to restore.
-        order: RestoreOrder,
-        /// Only return the plan.
-        dry_run: bool,
-        /// Wait for [`Self::ContinueRestore`] before the data are replaced.
-        hold: bool,
-    },
-    /// Replace the data with those of the restore that waits for this.
-    ContinueRestore,
-    /// Copy lost tables from a backup into the cluster. The reply arrives when that has started, or contains only the
-    /// plan.
-    Recover {
-        /// From where and when.
-        order: RestoreOrder,
-        /// The tables.
-        selection: TableSelection,
-        /// Only return the plan.
-        dry_run: bool,
-    },
+    /// Work beside the loop.
+    Operation(Box<OperationCommand>),
+}
+
+/// Commands about long operations, and the short steps around them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OperationCommand {
+    /// Accept an order. The reply is its [`Run`].
+    Submit(Order, OrderTerms),
+    /// Let a run continue that waits for this.
+    Continue(RunSelector),
+    /// Cancel a run. The reply arrives before it has ended.
+    Cancel(RunSelector),
+    /// Return what an order would restore, and begin nothing.
+    Plan(Order),
     /// Return the plan for a new cluster that starts from this cluster's backup.
     PlanClone(RestoreOrder),
-    /// Test this backup; `None`: the newest.
-    Drill(Option<String>),
     /// Create a restore point with this name.
     RestorePoint(String),
-    /// Cancel the running backup work.
-    CancelBackup,
-    /// Upgrade to another major version, or rehearse that. The reply arrives when it has started.
-    Upgrade(UpgradeOrder),
-    /// Cancel the running upgrade.
-    CancelUpgrade,
+    /// Return the data from before an upgrade that this member has.
+    FindOldData,
+    /// Delete them.
+    DeleteOldData,
+}
+
+/// The run that a request means.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RunSelector {
+    /// That of this operation.
+    Id(String),
+    /// The one that works with backups.
+    Backups,
+    /// The upgrade or its rehearsal.
+    Upgrade,
+}
+
+impl RunSelector {
+    /// Whether this is such a run.
+    pub fn selects(&self, order: &Order, run: &Run) -> bool {
+        match self {
+            Self::Id(id) => run.serves(id),
+            Self::Backups => order.facts().work.is_some(),
+            Self::Upgrade => matches!(order, Order::Upgrade(_)),
+        }
+    }
 }
 
 /// The result of a [`NodeCommand`]. The client receives the text.

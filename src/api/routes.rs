@@ -8,12 +8,9 @@ use hyper::{Method, StatusCode};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
-use crate::cluster::backup::{BackupKind, BackupWork};
-use crate::cluster::lost_tables::TableSelection;
-use crate::cluster::restore::{RestoreOrder, RestorePoint, RestoreTarget};
+use crate::cluster::operations::order::OrderTerms;
 use crate::cluster::tags::is_truthy;
-use crate::cluster::upgrade::UpgradeOrder;
-use crate::cluster::{ClusterView, MemberName, PostgresState, Role, Timeline};
+use crate::cluster::{ClusterView, MemberName, PostgresState, Role};
 use crate::config::{Dynamic, PAUSE_UNTIL, merge};
 use crate::dcs::DcsError;
 use crate::io::web_page;
@@ -22,8 +19,11 @@ use super::health::{self, Query};
 use super::invitation::JoinRefusal;
 use super::login::DatabaseUser;
 use super::metrics;
+use super::orders;
 use super::requests::{HandoverKind, RestartOrder, parse_body, parse_reinitialize, parse_restart, parse_schedule};
-use super::rest_backend::{CommandReply, FailsafeRefusal, FailsafeRequest, NodeCommand, NodeFacts, RestBackend};
+use super::rest_backend::{
+    CommandReply, FailsafeRefusal, FailsafeRequest, NodeCommand, NodeFacts, RestBackend, RunSelector,
+};
 use super::snapshot::{settings, with_status_snapshot};
 use super::status::cluster_document;
 use super::switchover;
@@ -64,6 +64,10 @@ pub(super) enum Endpoint {
     UpgradeState,
     Upgrade,
     CancelUpgrade,
+    Submit,
+    RunState,
+    ContinueRun,
+    CancelRun,
     PatchConfig,
     PutConfig,
     Reload,
@@ -105,6 +109,10 @@ pub(super) fn route(method: &Method, path: &str) -> Option<Endpoint> {
         ("GET", "upgrade") => Endpoint::UpgradeState,
         ("POST", "upgrade") => Endpoint::Upgrade,
         ("DELETE", "upgrade") => Endpoint::CancelUpgrade,
+        ("POST", "operations") if second_segment(path).is_some() => Endpoint::ContinueRun,
+        ("POST", "operations") => Endpoint::Submit,
+        ("GET", "operations") => Endpoint::RunState,
+        ("DELETE", "operations") => Endpoint::CancelRun,
         ("GET", "liveness") => Endpoint::Liveness,
         ("GET", "readiness") => Endpoint::Readiness,
         ("GET" | "HEAD" | "OPTIONS", "watch") => Endpoint::Watch,
@@ -134,8 +142,10 @@ impl Endpoint {
     /// a host that joins: it has an invitation instead of the login.
     pub(super) fn is_guarded(self) -> bool {
         let takes_connection = matches!(self, Self::Login | Self::ServerHealth);
-        let reveals_more =
-            matches!(self, Self::Journal | Self::Events | Self::PostgresLog | Self::BackupConfig | Self::UpgradeState);
+        let reveals_more = matches!(
+            self,
+            Self::Journal | Self::Events | Self::PostgresLog | Self::BackupConfig | Self::UpgradeState | Self::RunState
+        );
         (self.changes_something() && self != Self::Join) || takes_connection || reveals_more
     }
 
@@ -163,6 +173,7 @@ impl Endpoint {
                 | Self::Backups
                 | Self::BackupConfig
                 | Self::UpgradeState
+                | Self::RunState
         )
     }
 
@@ -180,6 +191,8 @@ impl Endpoint {
                 | Self::CancelSwitchover
                 | Self::CancelBackup
                 | Self::CancelUpgrade
+                | Self::ContinueRun
+                | Self::CancelRun
                 | Self::Sigterm
                 | Self::Leave
                 | Self::Forget
@@ -198,7 +211,7 @@ impl Endpoint {
         match self {
             Self::Restart => RESTART_DEADLINE,
             // The size of the data is measured first.
-            Self::Backup | Self::Upgrade => spare.max(ARCHIVE_DEADLINE),
+            Self::Backup | Self::Upgrade | Self::Submit => spare.max(ARCHIVE_DEADLINE),
             Self::Handover(_) => 2 * dynamic.loop_wait.max(Duration::from_secs(10)) + 2 * spare,
             // The loop answers these, and a task that is being cancelled may delay it.
             Self::Reinitialize | Self::CancelRestart | Self::Leave | Self::Forget => 2 * dynamic.loop_wait + 2 * spare,
@@ -238,9 +251,18 @@ pub(super) struct ApiRequest {
     pub(super) now_ms: i64,
 }
 
-/// Answers a request that has passed the access checks.
-pub(super) async fn answer(node: &dyn RestBackend, request: &ApiRequest) -> ApiResponse {
-    let answered = match request.endpoint {
+/// Answers a request that has passed the access checks. `terms`: those of an order in it.
+pub(super) async fn answer(node: &dyn RestBackend, request: &ApiRequest, terms: OrderTerms) -> ApiResponse {
+    try_answer(node, request, terms).await.unwrap_or_else(|answer| answer)
+}
+
+async fn try_answer(
+    node: &dyn RestBackend,
+    request: &ApiRequest,
+    terms: OrderTerms,
+) -> Result<ApiResponse, ApiResponse> {
+    let id = || second_segment(&request.path).unwrap_or_default();
+    match request.endpoint {
         Endpoint::Health => Ok(health_check(node, request).await),
         Endpoint::Watch => Ok(watch::answer(node, &request.path, &request.query).await),
         Endpoint::Liveness => Ok(ApiResponse::status_only(health::liveness(&node.facts(), Instant::now()))),
@@ -268,14 +290,18 @@ pub(super) async fn answer(node: &dyn RestBackend, request: &ApiRequest) -> ApiR
             Some(text) => ApiResponse::full(StatusCode::OK, "text/plain", text),
             None => no_backups(),
         }),
-        Endpoint::Backup => backup(node, &request.body).await,
+        Endpoint::Backup => orders::backup(node, request.body.optional()?, terms).await,
         Endpoint::UpgradeState => Ok(match node.upgrade() {
             Some(state) => ApiResponse::json(StatusCode::OK, &state),
             None => ApiResponse::text(StatusCode::NOT_FOUND, "no upgrade was requested since this agent started"),
         }),
-        Endpoint::Upgrade => upgrade(node, &request.body).await,
-        Endpoint::CancelUpgrade => Ok(run_command(node, NodeCommand::CancelUpgrade, 200, 404).await),
-        Endpoint::CancelBackup => Ok(run_command(node, NodeCommand::CancelBackup, 200, 404).await),
+        Endpoint::Upgrade => orders::upgrade(node, request.body.required()?, terms).await,
+        Endpoint::CancelUpgrade => orders::cancel(node, RunSelector::Upgrade).await,
+        Endpoint::CancelBackup => orders::cancel(node, RunSelector::Backups).await,
+        Endpoint::Submit => orders::submit(node, request.body.required()?, terms).await,
+        Endpoint::RunState => orders::state(node, &id()),
+        Endpoint::ContinueRun => orders::go(node, id()).await,
+        Endpoint::CancelRun => orders::cancel(node, RunSelector::Id(id())).await,
         Endpoint::Cluster => cluster(node).await,
         Endpoint::History => history(node).await,
         Endpoint::Config => config(node).await,
@@ -294,8 +320,7 @@ pub(super) async fn answer(node: &dyn RestBackend, request: &ApiRequest) -> ApiR
         Endpoint::FailsafeRequest => accept_failsafe(node, &request.body).await,
         Endpoint::Sigterm => Ok(ApiResponse::text(StatusCode::ACCEPTED, "shutdown scheduled")),
         Endpoint::Mpp => request.body.required().map(|_| ApiResponse::text(StatusCode::OK, "OK")),
-    };
-    answered.unwrap_or_else(|answer| answer)
+    }
 }
 
 async fn health_check(node: &dyn RestBackend, request: &ApiRequest) -> ApiResponse {
@@ -437,66 +462,6 @@ fn no_backups() -> ApiResponse {
     ApiResponse::text(StatusCode::NOT_FOUND, "no backups are configured on this member")
 }
 
-/// Handles `POST /backup`. The default is `{"do": "create", "type": "incremental"}`. `do` is `create`, `verify`,
-/// `expire`, `drill` (test a backup), `point` (create a restore point), `restore` with a target as in
-/// [`RestoreTarget::read`], `recover` with a [`TableSelection`] and such a target, or `clone`, which archives the WAL
-/// up to now and returns a plan. A restore with `hold` waits for `go` before it replaces the data.
-async fn backup(node: &dyn RestBackend, body: &RequestBody) -> Result<ApiResponse, ApiResponse> {
-    let body = body.optional()?;
-    let wrong = |why: &str| ApiResponse::text(StatusCode::BAD_REQUEST, why);
-    let text = |key: &str| match body.get(key) {
-        None | Some(Value::Null) => Ok(None),
-        Some(Value::String(text)) => Ok(Some(text.clone())),
-        Some(_) => Err(wrong(&format!("{key} is no text"))),
-    };
-    let command = match text("do")?.as_deref().unwrap_or("create") {
-        "create" => {
-            let kind = BackupKind::parse(text("type")?.as_deref().unwrap_or("incremental"));
-            let kind = kind.ok_or_else(|| wrong("type is none of full, differential, incremental"))?;
-            NodeCommand::Backup(BackupWork::Create(kind))
-        }
-        "verify" => NodeCommand::Backup(BackupWork::Verify),
-        "expire" => NodeCommand::Backup(BackupWork::Expire),
-        work @ ("restore" | "recover" | "clone") => {
-            let timeline = match body.get("timeline") {
-                None | Some(Value::Null) => None,
-                Some(number) => {
-                    let number = number.as_u64().and_then(|number| u32::try_from(number).ok()).filter(|it| *it > 0);
-                    Some(Timeline(number.ok_or_else(|| wrong("timeline is not a valid timeline number"))?))
-                }
-            };
-            let target = RestoreTarget::read(&body).map_err(|why| wrong(&why))?;
-            let order = RestoreOrder { target, timeline, backup: text("backup")? };
-            let dry_run = body.get("dry_run").is_some_and(is_truthy);
-            match work {
-                "clone" => NodeCommand::PlanClone(order),
-                "recover" => {
-                    let selection = serde_json::from_value::<TableSelection>(Value::Object(body.clone()));
-                    let selection = selection.map_err(|error| wrong(&error.to_string()))?;
-                    selection.check().map_err(|why| wrong(&why))?;
-                    NodeCommand::Recover { order, selection, dry_run }
-                }
-                _ => NodeCommand::Restore { order, dry_run, hold: body.get("hold").is_some_and(is_truthy) },
-            }
-        }
-        "go" => NodeCommand::ContinueRestore,
-        "drill" => NodeCommand::Drill(text("backup")?),
-        "point" => match text("name")?.filter(|name| RestorePoint::is_name(name)) {
-            Some(name) => NodeCommand::RestorePoint(name),
-            None => return Err(wrong("name: a restore point has a name of letters, digits and -_.: of up to 63")),
-        },
-        _ => return Err(wrong("do is none of create, verify, expire, restore, recover, clone, drill, point")),
-    };
-    Ok(run_command(node, command, 202, 409).await)
-}
-
-/// Handles `POST /upgrade` with an [`UpgradeOrder`].
-async fn upgrade(node: &dyn RestBackend, body: &RequestBody) -> Result<ApiResponse, ApiResponse> {
-    let order = serde_json::from_value::<UpgradeOrder>(Value::Object(body.required()?));
-    let order = order.map_err(|error| ApiResponse::text(StatusCode::BAD_REQUEST, error.to_string()))?;
-    Ok(run_command(node, NodeCommand::Upgrade(order), 202, 409).await)
-}
-
 async fn patch_config(node: &dyn RestBackend, request: &ApiRequest) -> Result<ApiResponse, ApiResponse> {
     let mut patch = request.body.required()?;
     if let Some(end) = patch.get_mut(PAUSE_UNTIL).filter(|end| !end.is_null()) {
@@ -575,9 +540,14 @@ async fn reinitialize(node: &dyn RestBackend, body: &RequestBody) -> Result<ApiR
 
 /// The member that a path such as `/members/node1` names.
 pub(super) fn named_member(path: &str) -> Option<MemberName> {
+    second_segment(path).map(MemberName::from)
+}
+
+/// `None` if the path has fewer or more segments than two.
+fn second_segment(path: &str) -> Option<String> {
     // In a path, unlike in a query, `+` is no blank.
     let name = health::percent_decode(&path.trim_start_matches('/').split_once('/')?.1.replace('+', "%2B"));
-    (!name.is_empty() && !name.contains('/')).then(|| MemberName::from(name.as_str()))
+    (!name.is_empty() && !name.contains('/')).then_some(name)
 }
 
 async fn forget(node: &dyn RestBackend, path: &str) -> Result<ApiResponse, ApiResponse> {

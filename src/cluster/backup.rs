@@ -22,10 +22,11 @@ pub const BACKUP_SERVER: &str = "backup_server";
 const MAX_CLOCK_DIFFERENCE_S: i64 = 3600;
 
 /// The kind of a backup, ordered by how much data it contains itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupKind {
     /// Needs the previous backup, of any kind.
+    #[default]
     Incremental,
     /// Needs the last full backup.
     Differential,
@@ -246,7 +247,7 @@ pub struct BackupRequestId {
 pub struct EndedWork {
     /// The job.
     pub work: BackupWork,
-    /// The request that started it. `None`: the agent started it itself, or ended a restore of the previous agent.
+    /// The request that started it. `None`: the agent started it itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<BackupRequestId>,
     /// Its end time.

@@ -4,13 +4,17 @@
 //! Two kinds of programs write it. Each write replaces the key only if it has not changed since it was read:
 //!
 //! * `pgherdctl` adds an operation before it sends the first request, and the outcome when the command ends. If the
-//!   command is killed in between, the outcome follows from the state of the cluster.
+//!   command is killed in between, the outcome follows from the state of the cluster. A long operation has a record
+//!   in [`running`], whose owner adds the outcome.
 //! * A new leader adds its [`LeaderChange`], to the operation that requested it or as an operation of its own.
 //!
 //! The texts come from any client that may write the DCS. So they are limited in length here, and must be escaped
 //! before they are printed.
 
 pub mod invitations;
+pub mod order;
+pub mod running;
+pub mod step;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -151,11 +155,7 @@ impl Operation {
     }
 
     fn limit(&mut self) {
-        let cut = |text: &mut String| {
-            if let Some((end, _)) = text.char_indices().nth(MAX_TEXT) {
-                text.truncate(end);
-            }
-        };
+        let cut = |text: &mut String| cut(text, MAX_TEXT);
         let outcome = self.outcome.as_mut().and_then(|outcome| outcome.message.as_mut());
         let texts = [self.actor.as_mut(), self.reason.as_mut(), self.scheduled_at.as_mut(), outcome];
         self.steps.truncate(MAX_STEPS);
@@ -170,6 +170,13 @@ impl Operation {
             size(changes) <= MAX_CONFIG_BYTES && !changes.iter().any(SettingChange::has_password)
         };
         self.config = self.config.take().filter(may_be_kept);
+    }
+}
+
+/// Shortens a text to this number of characters.
+fn cut(text: &mut String, length: usize) {
+    if let Some((end, _)) = text.char_indices().nth(length) {
+        text.truncate(end);
     }
 }
 

@@ -113,7 +113,8 @@ pub struct Drill {
 }
 
 /// A request for point-in-time recovery.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Map<String, Value>", into = "Map<String, Value>")]
 pub struct RestoreOrder {
     /// How far to replay WAL.
     pub target: RestoreTarget,
@@ -121,6 +122,53 @@ pub struct RestoreOrder {
     pub timeline: Option<Timeline>,
     /// The name of the backup to start from; `None`: the newest one that fits.
     pub backup: Option<String>,
+}
+
+impl RestoreOrder {
+    /// This backup, by default the newest, with all archived WAL.
+    pub fn to_end(backup: Option<String>) -> Self {
+        Self { target: RestoreTarget::End, timeline: None, backup }
+    }
+}
+
+impl TryFrom<Map<String, Value>> for RestoreOrder {
+    type Error = String;
+
+    /// Reads `timeline`, `backup`, and a target as in [`RestoreTarget::read`].
+    fn try_from(body: Map<String, Value>) -> Result<Self, String> {
+        let given = |key: &str| body.get(key).filter(|value| !value.is_null());
+        let timeline = given("timeline").map(|number| {
+            let number = number.as_u64().and_then(|number| u32::try_from(number).ok()).filter(|number| *number > 0);
+            number.map(Timeline).ok_or("timeline is not a valid timeline number")
+        });
+        let backup = given("backup").map(|name| name.as_str().map(str::to_owned).ok_or("backup is no text"));
+        Ok(Self { timeline: timeline.transpose()?, target: RestoreTarget::read(&body)?, backup: backup.transpose()? })
+    }
+}
+
+impl From<RestoreOrder> for Map<String, Value> {
+    fn from(order: RestoreOrder) -> Self {
+        let target: Option<(&str, Value)> = match order.target {
+            RestoreTarget::Time(at) => Some(("to", at.to_string().into())),
+            RestoreTarget::Name(name) => Some(("to_name", name.into())),
+            RestoreTarget::Lsn(lsn) => Some(("to_lsn", lsn.to_string().into())),
+            RestoreTarget::Xid(xid) => Some(("to_xid", xid.to_string().into())),
+            RestoreTarget::Immediate => Some(("immediate", true.into())),
+            RestoreTarget::End => None,
+        };
+        let timeline = order.timeline.map(|timeline| ("timeline", timeline.0.into()));
+        let fields = [target, timeline, order.backup.map(|name| ("backup", name.into()))];
+        fields.into_iter().flatten().map(|(key, value)| (key.to_owned(), value)).collect()
+    }
+}
+
+/// What a restore reports besides its outcome.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreReport {
+    /// The arguments of `pgherdctl restore` that undo it.
+    pub way_back: Option<String>,
+    /// The directories on the leader that contain the data from before it.
+    pub kept: Vec<String>,
 }
 
 /// How a restore will be done. It is computed before anything is changed.

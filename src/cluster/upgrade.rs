@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::copying::CopyProgress;
 use super::lsn::Lsn;
 use super::names::{MemberName, SystemId};
+use super::operations::step::RunStep;
 use super::timeline::Timeline;
 
 /// The setting of the dynamic configuration that contains an [`UpgradeRecord`]. Patroni ignores it.
@@ -199,7 +200,7 @@ pub struct UpgradeState {
     /// The request.
     pub accepted: AcceptedUpgrade,
     /// What has been done.
-    pub steps: Vec<UpgradeStep>,
+    pub steps: Vec<RunStep>,
     /// The progress of the copy that is being made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copying: Option<CopyProgress>,
@@ -219,13 +220,16 @@ pub struct UpgradeState {
     pub outcome: Option<UpgradeOutcome>,
 }
 
-/// A completed step.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UpgradeStep {
-    /// The time since the request was accepted.
-    pub after_ms: u64,
-    /// What was done.
-    pub text: String,
+/// What an upgrade reports besides its outcome.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpgradeReport {
+    /// See [`UpgradeState::is_replaced`].
+    pub is_replaced: bool,
+    /// See [`UpgradeState::pause_ms`].
+    pub pause_ms: Option<u64>,
+    /// What has failed of the work after the upgrade; `None`: that work has not ended.
+    pub remaining: Option<Vec<UpgradeObstacle>>,
 }
 
 /// The result of a request.

@@ -3,6 +3,7 @@
 use std::error::Error;
 
 use super::exit::Exit;
+use crate::cluster::operations::running::RunOutcome;
 use crate::cluster::printable;
 use crate::dcs::DcsError;
 use crate::io::failure;
@@ -144,6 +145,17 @@ impl CtlError {
         };
         let about = (exit == Exit::Unreachable).then(|| Box::new(ErrorSubject::SilentDcs));
         Self { about, ..Self::new(what).because(error).next(hint).with_exit(exit) }
+    }
+
+    /// Fails unless a long operation is done.
+    pub fn unless_done(outcome: &RunOutcome) -> Result<(), Self> {
+        let error = Self {
+            hint: outcome.next.clone(),
+            source: outcome.cause.clone().map(Into::into),
+            ..Self::new(&outcome.message)
+        };
+        let exit = Exit::of_run(outcome.result);
+        if exit == Exit::Done { Ok(()) } else { Err(error.with_exit(exit)) }
     }
 
     /// Whether nothing was done, because the DCS does not answer.

@@ -1,6 +1,7 @@
 //! Exit codes. As patronictl, the program uses only 0, 1 and 2.
 
 use super::documents::Severity;
+use crate::cluster::operations::running::RunResult;
 
 /// The result of a command: its exit code, and one word in the documents of `-f json`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
@@ -84,6 +85,16 @@ impl Exit {
     /// The result for a member that answered with this HTTP status, an error.
     pub fn of_status(status: u16) -> Self {
         if matches!(status, 401 | 403) { Self::Denied } else { Self::Failed }
+    }
+
+    /// The result of a command whose long operation has ended.
+    pub fn of_run(result: RunResult) -> Self {
+        match result {
+            RunResult::Done => Self::Done,
+            RunResult::Failed | RunResult::Cancelled => Self::Failed,
+            RunResult::Partly => Self::Partly,
+            RunResult::Unknown => Self::Unknown,
+        }
     }
 
     /// The result of a command that reports findings, by the worst of them.

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use super::exit::Exit;
 use crate::cluster::{MemberName, Operation};
 use crate::dcs::Dcs;
+use crate::operations::record::RunRecord;
 
 pub(super) mod document;
 pub(super) mod interrupt;
@@ -29,6 +30,10 @@ pub(super) enum CommandEvent {
     Leader(Option<MemberName>),
     /// The command is recorded as this operation in this DCS.
     Recorded(Box<Operation>, Arc<dyn Dcs>),
+    /// Whether an agent is carrying the operation out, so that the command does not know its outcome.
+    Delegated(bool),
+    /// The command carries this run out; `None`: that has ended.
+    Runs(Option<Arc<RunRecord>>),
     /// The recorded operation changes these members, too.
     Affects(Vec<MemberName>),
     /// This was requested, and goes on if the command is interrupted.
@@ -78,6 +83,15 @@ impl CommandLog {
     /// The ID under which the command is recorded, if it has changed something.
     pub(super) fn operation_id(&self) -> Option<String> {
         self.select(|event| if let CommandEvent::Recorded(it, _) = event { Some(it.id.clone()) } else { None }).pop()
+    }
+
+    /// The run that the command is carrying out.
+    pub(super) fn own_run(&self) -> Option<Arc<RunRecord>> {
+        self.select(|event| if let CommandEvent::Runs(run) = event { Some(run.clone()) } else { None }).pop()?
+    }
+
+    fn is_delegated(&self) -> bool {
+        self.select(|event| if let CommandEvent::Delegated(is) = event { Some(*is) } else { None }).pop() == Some(true)
     }
 
     fn leaders(&self) -> Vec<Option<MemberName>> {

@@ -56,6 +56,7 @@ pub use exit::Exit;
 use log::{CommandEvent, CommandLog, document, interrupt, record};
 use output::report;
 pub use personality::Personality;
+pub use plan::roll::{RestartedMember, RollState};
 pub use ui::Ui;
 
 /// Options before the command's name.
@@ -223,11 +224,14 @@ pub async fn run(invocation: &Invocation, ui: &Ui, dcs_factory: DcsFactory) -> u
     let result = match Context::new(ui, &cli.global, &invocation.environment, dcs_factory) {
         Ok(context) => {
             let log = Arc::clone(&context.log);
-            tokio::select! {
+            let result = tokio::select! {
                 biased;
-                result = run_command(context, &mut cli) => result,
-                () = ui.wait_for_interrupt() => return report::report(ui, &interrupt::error(&log)),
-            }
+                result = run_command(context, &mut cli) => Some(result),
+                () = ui.wait_for_interrupt() => None,
+            };
+            record::abandon(&log).await;
+            let Some(result) = result else { return report::report(ui, &interrupt::error(&log)) };
+            result
         }
         Err(error) => report_config_error(ui, &cli, error),
     };

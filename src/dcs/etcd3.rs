@@ -35,8 +35,8 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::layout::{KeyValue, Layout, session_of_lease, write};
-use super::{Catalog, ChangedSetting, Dcs, DcsError, Epochs, Leadership, SessionLifetime, Timing};
-use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
+use super::{Catalog, ChangedSetting, Dcs, DcsError, Epochs, Leadership, RecordKey, SessionLifetime, Timing};
+use crate::cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
 use crate::config::{DcsConfig, Etcd3Config};
 use crate::io::spawn;
 use access::Etcd3Access;
@@ -362,20 +362,19 @@ impl Dcs for Etcd3 {
         self.put("writing the failsafe key", "failsafe", &write::failsafe(topology)).await.map(drop)
     }
 
-    async fn read_operations(&self) -> Result<(Operations, Option<Version>), DcsError> {
-        let operation = self.operation("reading the operations key", true);
-        let found = self.read_back(&self.layout.key("operations"), &operation).await?;
-        Ok(found.map_or_else(Default::default, |kv| (Operations::read(&kv.value), Some(kv.version))))
+    async fn read_record(&self, record: RecordKey) -> Result<(Vec<u8>, Option<Version>), DcsError> {
+        let operation = self.operation("reading the record of operations", true);
+        let found = self.read_back(&self.layout.key(record.name()), &operation).await?;
+        Ok(found.map_or_else(Default::default, |kv| (kv.value, Some(kv.version))))
     }
 
-    async fn write_operations(&self, operations: &Operations, expected: Option<Version>) -> Result<bool, DcsError> {
-        let operation = self.operation("writing the operations key", true);
-        let value = operations.to_bytes();
+    async fn write_record(&self, record: RecordKey, value: &[u8], expected: Option<Version>) -> Result<bool, DcsError> {
+        let operation = self.operation("writing the record of operations", true);
         if expected.is_some() {
-            return Ok(self.compare_and_put(&operation, "operations", &value, expected).await?.is_some());
+            return Ok(self.compare_and_put(&operation, record.name(), value, expected).await?.is_some());
         }
-        let key = self.layout.key("operations");
-        let reply = self.call(&request::create(&key, &value, 0), &operation).await?;
+        let key = self.layout.key(record.name());
+        let reply = self.call(&request::create(&key, value, 0), &operation).await?;
         if reply.response.succeeded || !reply.is_ambiguous {
             return Ok(reply.response.succeeded);
         }

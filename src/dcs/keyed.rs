@@ -25,10 +25,10 @@ use super::layout::{KeyValue, Layout, write};
 use super::overtaking::Overtaking;
 use super::renewals::RenewalObserver;
 use super::{
-    Catalog, ChangedSetting, Dcs, DcsError, HealthCheck, Leadership, RequiredPermission, SessionLifetime, StoreHealth,
-    StoreServer, Timing, budget, wakeup,
+    Catalog, ChangedSetting, Dcs, DcsError, HealthCheck, Leadership, RecordKey, RequiredPermission, SessionLifetime,
+    StoreHealth, StoreServer, Timing, budget, wakeup,
 };
-use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
+use crate::cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
 use crate::config::DcsConfig;
 use crate::io::spawn;
 
@@ -469,16 +469,15 @@ impl<S: KeyStore> Dcs for KeyValueDcs<S> {
         self.put("writing the failsafe key", "failsafe", &write::failsafe(topology)).await
     }
 
-    async fn read_operations(&self) -> Result<(Operations, Option<Version>), DcsError> {
-        let key = self.layout.key("operations");
-        let found = self.retry("reading the operations key", || self.store.read_key(&key)).await?;
-        Ok(found.map_or_else(Default::default, |kv| (Operations::read(&kv.value), Some(kv.version))))
+    async fn read_record(&self, record: RecordKey) -> Result<(Vec<u8>, Option<Version>), DcsError> {
+        let key = self.layout.key(record.name());
+        let found = self.retry("reading the record of operations", || self.store.read_key(&key)).await?;
+        Ok(found.map_or_else(Default::default, |kv| (kv.value, Some(kv.version))))
     }
 
-    async fn write_operations(&self, operations: &Operations, expected: Option<Version>) -> Result<bool, DcsError> {
+    async fn write_record(&self, record: RecordKey, value: &[u8], expected: Option<Version>) -> Result<bool, DcsError> {
         let expected = expected.map_or(Precondition::Absent, Precondition::At);
-        let value = operations.to_bytes();
-        Ok(self.put_if("writing the operations key", "operations", &value, expected).await?.is_some())
+        Ok(self.put_if("writing the record of operations", record.name(), value, expected).await?.is_some())
     }
 
     async fn session_lifetimes(

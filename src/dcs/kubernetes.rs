@@ -60,8 +60,8 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::layout::write;
-use super::{Catalog, ClusterLocation, Dcs, DcsError, SessionLifetime, Timing};
-use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
+use super::{Catalog, ClusterLocation, Dcs, DcsError, RecordKey, SessionLifetime, Timing};
+use crate::cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
 use crate::config::KubernetesConfig;
 use crate::io::spawn;
 use crate::io::tls::{self, TlsError};
@@ -545,17 +545,17 @@ impl Dcs for Kubernetes {
             .map(drop)
     }
 
-    async fn read_operations(&self) -> Result<(Operations, Option<Version>), DcsError> {
-        let operation = self.operation("reading the operations key", true);
+    async fn read_record(&self, record: RecordKey) -> Result<(Vec<u8>, Option<Version>), DcsError> {
+        let operation = self.operation("reading the record of operations", true);
         let found = self.read(&operation, StateDocument::Operations).await?;
         let version = found.as_ref().map(|object| Version::new(object.version()));
-        let text = found.as_ref().and_then(|object| object.annotation("operations")).unwrap_or_default();
-        Ok((Operations::read(text.as_bytes()), version))
+        let text = found.as_ref().and_then(|object| object.annotation(record.name())).unwrap_or_default();
+        Ok((text.as_bytes().to_vec(), version))
     }
 
-    async fn write_operations(&self, operations: &Operations, expected: Option<Version>) -> Result<bool, DcsError> {
-        let operation = self.operation("writing the operations key", true);
-        let annotation = objects::annotation("operations", Some(operations.to_bytes()));
+    async fn write_record(&self, record: RecordKey, value: &[u8], expected: Option<Version>) -> Result<bool, DcsError> {
+        let operation = self.operation("writing the record of operations", true);
+        let annotation = objects::annotation(record.name(), Some(value.to_vec()));
         let expected = ExpectedVersion::At(expected.map(Version::number));
         Ok(self.write(&operation, StateDocument::Operations, &annotation, expected).await?.is_some())
     }

@@ -39,6 +39,7 @@ use async_trait::async_trait;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
+use crate::cluster::operations::running::Runs;
 use crate::cluster::{
     ClusterView, FailoverKey, LeaderKey, MemberName, Operations, Session, Status, SyncState, Version,
 };
@@ -73,7 +74,7 @@ pub use connect::{
 };
 pub use error::DcsError;
 pub use health::{HealthCheck, RequiredPermission, StoreHealth, StoreServer};
-pub use operations::update_operations;
+pub use operations::{RecordKey, update_operations, update_runs};
 pub use renewals::LastRenewal;
 
 /// Selects the configured server that a member uses first: the index is this number modulo the number of servers.
@@ -171,12 +172,23 @@ pub trait Dcs: Send + Sync {
     /// Writes `failsafe`: the members with the addresses of their REST APIs.
     async fn write_failsafe(&self, topology: &BTreeMap<MemberName, String>) -> Result<(), DcsError>;
 
-    /// Reads `operations`, which Patroni does not know, with its version; `None`: it is absent. It is not part of the
-    /// snapshot, because no decision depends on it.
-    async fn read_operations(&self) -> Result<(Operations, Option<Version>), DcsError>;
+    /// Reads a key that Patroni does not know, with its version; `None`: it is absent. It is not part of the snapshot,
+    /// because no decision depends on it.
+    async fn read_record(&self, key: RecordKey) -> Result<(Vec<u8>, Option<Version>), DcsError>;
 
-    /// Writes `operations` if it still has this version; `None`: if it is absent. `false`: another writer was faster.
-    async fn write_operations(&self, operations: &Operations, expected: Option<Version>) -> Result<bool, DcsError>;
+    /// Writes such a key if it still has this version; `None`: if it is absent. `false`: another writer was faster.
+    async fn write_record(&self, key: RecordKey, value: &[u8], expected: Option<Version>) -> Result<bool, DcsError>;
+
+    /// Reads `operations`, with its version.
+    async fn read_operations(&self) -> Result<(Operations, Option<Version>), DcsError> {
+        let (value, version) = self.read_record(RecordKey::Operations).await?;
+        Ok((Operations::read(&value), version))
+    }
+
+    /// Reads `runs`.
+    async fn read_runs(&self) -> Result<Runs, DcsError> {
+        Ok(Runs::read(&self.read_record(RecordKey::Runs).await?.0))
+    }
 
     /// Returns the state of these sessions. Sessions that have ended are left out. Only etcd's v3 API shows it: the
     /// result of every other store is empty.

@@ -1,10 +1,30 @@
-//! Changes the key `operations`, which several programs write.
+//! Changes the keys `operations` and `runs`, which several programs write.
 
 use super::{Dcs, DcsError};
 use crate::cluster::Operations;
+use crate::cluster::operations::running::Runs;
 
 /// How often a change is applied again to what another writer has written in the meantime.
 const TRIES: usize = 10;
+
+/// A key with the records of operations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecordKey {
+    /// See [`Operations`].
+    Operations,
+    /// See [`Runs`].
+    Runs,
+}
+
+impl RecordKey {
+    /// The name below the cluster's prefix; in Kubernetes, that of the annotation.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Operations => "operations",
+            Self::Runs => "runs",
+        }
+    }
+}
 
 /// Reads the key `operations`, changes it, and writes it, until no other writer was faster. Returns what the last
 /// call of `change` has returned.
@@ -16,14 +36,33 @@ pub async fn update_operations<D: Dcs + ?Sized, T: Send>(
     dcs: &D,
     change: impl Fn(&mut Operations) -> T + Send + Sync,
 ) -> Result<T, DcsError> {
+    update(dcs, RecordKey::Operations, Operations::read, Operations::to_bytes, change).await
+}
+
+/// Like [`update_operations`], for the key `runs`.
+pub async fn update_runs<D: Dcs + ?Sized, T: Send>(
+    dcs: &D,
+    change: impl Fn(&mut Runs) -> T + Send + Sync,
+) -> Result<T, DcsError> {
+    update(dcs, RecordKey::Runs, Runs::read, Runs::to_bytes, change).await
+}
+
+async fn update<D: Dcs + ?Sized, V: Clone + PartialEq, T>(
+    dcs: &D,
+    key: RecordKey,
+    read: fn(&[u8]) -> V,
+    write: fn(&V) -> Vec<u8>,
+    change: impl Fn(&mut V) -> T,
+) -> Result<T, DcsError> {
     for _ in 0..TRIES {
-        let (before, version) = dcs.read_operations().await?;
-        let mut operations = before.clone();
-        let outcome = change(&mut operations);
-        if operations == before || dcs.write_operations(&operations, version).await? {
+        let (value, version) = dcs.read_record(key).await?;
+        let before = read(&value);
+        let mut after = before.clone();
+        let outcome = change(&mut after);
+        if after == before || dcs.write_record(key, &write(&after), version).await? {
             return Ok(outcome);
         }
     }
-    let what = "writing the operations key".to_owned();
+    let what = format!("writing the {} key", key.name());
     Err(DcsError::Refused { what, source: Some("other programs change it all the time".into()) })
 }

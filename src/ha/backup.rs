@@ -30,8 +30,6 @@ pub struct BackupInput<'a> {
     pub leads: bool,
     /// Whether the cluster is in maintenance mode.
     pub is_paused: bool,
-    /// The kind of backup that an operator requested.
-    pub order: Option<BackupKind>,
     /// The archive lacks WAL since the last backup, and no server has it.
     pub is_wal_lost: bool,
     /// The configured schedule.
@@ -62,10 +60,6 @@ pub fn next_backup(input: &BackupInput<'_>) -> BackupPlan {
     }
     if state.running.is_some() {
         return Skip("the repository is in use");
-    }
-    // If there is no full backup yet, pgBackRest creates one, also if another kind was requested.
-    if let Some(kind) = input.order {
-        return Create(kind, "it was requested".to_owned());
     }
     if input.is_paused {
         return Skip("maintenance mode is on");
@@ -306,7 +300,6 @@ mod tests {
             now: MONDAY,
             leads: true,
             is_paused: false,
-            order: None,
             is_wal_lost: false,
             policy: &policy,
             state,
@@ -346,7 +339,6 @@ mod tests {
                 now,
                 leads: true,
                 is_paused: false,
-                order: None,
                 is_wal_lost: false,
                 policy: &policy,
                 state,
@@ -388,11 +380,8 @@ mod tests {
         let state = BackupState { backups: Some(vec![]), ..BackupState::default() };
         assert_eq!(plan(&state, |input| input.leads = false), None);
         assert_eq!(plan(&state, |input| input.is_paused = true), None);
-        let asked = Some(BackupKind::Incremental);
-        assert_eq!(plan(&state, |input| (input.is_paused, input.order) = (true, asked)), asked);
-        assert_eq!(plan(&state, |input| (input.leads, input.order) = (false, asked)), None);
         let running = Some(RunningWork { work: BackupWork::Verify, since: 0, phase: None, copying: None });
-        assert_eq!(plan(&BackupState { running, ..state }, |input| input.order = asked), None);
+        assert_eq!(plan(&BackupState { running, ..state }, |_| ()), None);
         assert_eq!(plan(&BackupState::default(), |_| ()), None, "the repository has not been read");
     }
 

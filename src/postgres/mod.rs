@@ -71,6 +71,12 @@ pub enum PgError {
     Refused(String),
 }
 
+impl From<PgError> for String {
+    fn from(error: PgError) -> Self {
+        error.to_string()
+    }
+}
+
 /// What [`Postgres::probe`] reads besides the basic facts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Probe {

@@ -17,7 +17,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("postgres", &["cluster", "config", "io"]),
     ("dcs", &["cluster", "config", "io"]),
     ("store", &["config", "io"]),
-    ("agent", &["cluster", "config", "io", "ha", "api", "postgres", "dcs", "store"]),
+    // Procedures reach servers only through traits, so that the simulator can run them.
+    ("operations", &["cluster", "config", "io", "dcs"]),
+    ("agent", &["cluster", "config", "io", "ha", "api", "postgres", "dcs", "store", "operations"]),
     // The service for etcd runs its server as the agent runs PostgreSQL, and follows an update as the agent does.
     (
         "etcd",
@@ -78,6 +80,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "io",
             "api",
             "dcs",
+            "operations",
             "etcd::OwnEtcd",
             "agent::commands::cli",
             "agent::commands::inspection",
@@ -349,7 +352,7 @@ fn the_loop_does_not_use_the_backup_worker() {
     let uses = module_uses();
     let reached = reached_modules("agent::cycle::run", &uses);
     assert!(reached.contains("agent::cycle::executor") && reached.contains("ha::rules"), "{reached:?}");
-    for module in ["agent::backups", "ha::backup", "postgres::backup::backup_engine"] {
+    for module in ["agent::backups", "operations::runner", "ha::backup", "postgres::backup::backup_engine"] {
         assert!(uses.contains_key(module), "{module} has another name now");
         assert!(!reached.contains(module), "agent::cycle::run uses {module}, directly or through others");
     }

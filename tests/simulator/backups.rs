@@ -165,7 +165,6 @@ impl BackupModel {
             now: self.now + clock_error,
             leads: member == self.leader,
             is_paused: false,
-            order: None,
             is_wal_lost: false,
             policy: &BackupPolicy { schedule, ..BackupPolicy::default() },
             state,
@@ -203,7 +202,7 @@ impl BackupModel {
     }
 }
 
-fn backup(kind: BackupKind, started: i64, ended: i64) -> Backup {
+pub(crate) fn backup(kind: BackupKind, started: i64, ended: i64) -> Backup {
     Backup {
         name: String::new(),
         kind,

@@ -5,12 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use pgherd::cluster::{
-    ClusterView, FailoverKey, LeaderKey, MemberName, Operations, Session, Status, SyncState, Version,
-};
+use pgherd::cluster::{ClusterView, FailoverKey, LeaderKey, MemberName, Session, Status, SyncState, Version};
 use pgherd::config::DcsConfig;
 use pgherd::dcs::memory::{MemoryHandle, MemoryStore};
-use pgherd::dcs::{ChangedSetting, Dcs, DcsError, Epochs, LastRenewal, Leadership, SessionLifetime, Timing};
+use pgherd::dcs::{ChangedSetting, Dcs, DcsError, Epochs, LastRenewal, Leadership, RecordKey, SessionLifetime, Timing};
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -254,12 +252,12 @@ impl Dcs for SimDcs {
     }
 
     /// Not delayed or lost: no decision depends on it, and it must not change the faults of the other requests.
-    async fn read_operations(&self) -> Result<(Operations, Option<Version>), DcsError> {
-        self.handle().read_operations().await
+    async fn read_record(&self, record: RecordKey) -> Result<(Vec<u8>, Option<Version>), DcsError> {
+        self.handle().read_record(record).await
     }
 
-    async fn write_operations(&self, operations: &Operations, expected: Option<Version>) -> Result<bool, DcsError> {
-        self.handle().write_operations(operations, expected).await
+    async fn write_record(&self, record: RecordKey, value: &[u8], expected: Option<Version>) -> Result<bool, DcsError> {
+        self.handle().write_record(record, value, expected).await
     }
 
     async fn session_lifetimes(

@@ -1,44 +1,30 @@
-//! Restores the cluster to an earlier time (point-in-time recovery), creates restore points, and tests backups.
-//!
-//! The agent restores the backup into a copy beside the data directory, while the cluster stays in service. A failed
-//! restore (a WAL file is missing in the archive, the target is not reached, the disk is full, the agent dies) changes
-//! only that copy. When the copy is complete, the loop stops the server and starts it on the copy. `ha::requests`
-//! describes the rules from then on.
+//! Plans restores, and creates restore points.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::warn;
 
-use crate::agent::cycle::task::wait_for_go;
 use crate::api::CommandReply;
-use crate::cluster::backup::{Backup, BackupKind, BackupWork, RestorePhase};
-use crate::cluster::restore::{Branch, Drill, RestoreOrder, RestorePlan, RestorePoint, RestoreTarget};
+use crate::cluster::backup::{Backup, BackupWork};
+use crate::cluster::operations::order::Order;
+use crate::cluster::restore::{Branch, RestoreOrder, RestorePlan, RestorePoint, RestoreTarget};
 use crate::cluster::{HistoryLine, Timeline};
-use crate::ha::{self, RequestKind};
+use crate::ha;
 use crate::io::clock::local_now;
 use crate::io::spawn;
 use crate::postgres::backup::backup_engine;
 use crate::postgres::data::data_dir_removal;
-use crate::postgres::staging::major_upgrade;
+use crate::postgres::staging::recovered_tables;
 use crate::postgres::staging::staged_copy::{self, RestoreRequest};
 use crate::postgres::{PgError, Postgres as _};
 
-use super::{BackupOrder, Backups, now};
+use super::{Backups, now};
 
 /// How long the archiver may take for the current WAL segment.
 const ARCHIVE_LIMIT: Duration = Duration::from_secs(120);
 const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Time limit for the test of a backup of any size.
-const DRILL_LIMIT: Duration = Duration::from_secs(24 * 3600);
-
-/// How long to wait until the loop has completed a restore. It does so later if the DCS does not answer.
-const COMPLETION_LIMIT: Duration = Duration::from_secs(30);
-
-/// Prefix of the restore point that is created before a restore.
-const UNDO_POINT_PREFIX: &str = "before-restore-";
 
 /// Why a backup is to be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,12 +43,12 @@ pub(super) fn refused(why: impl Into<String>) -> PgError {
 
 /// The name of a restore point that no operator has requested. It contains the time, because recovery ends at the first
 /// restore point with the name of its target.
-fn point_name(prefix: &str) -> String {
+pub(super) fn point_name(prefix: &str) -> String {
     format!("{prefix}{}", local_now().timestamp().strftime("%Y%m%dT%H%M%SZ"))
 }
 
 /// Answers with the plan, unless the archive lacks WAL for it.
-pub(super) fn answer_plan(mut plan: RestorePlan, missing: Result<Vec<String>, PgError>) -> CommandReply {
+fn answer_plan(mut plan: RestorePlan, missing: Result<Vec<String>, PgError>) -> CommandReply {
     if let Ok(missing) = &missing
         && let Some(first) = missing.first()
     {
@@ -77,39 +63,40 @@ pub(super) fn answer_plan(mut plan: RestorePlan, missing: Result<Vec<String>, Pg
     CommandReply::Ok(serde_json::json!(plan).to_string())
 }
 
-/// Checks that the restored data have replaced the cluster's. `has_copy`: they are still beside them. It is no failure
-/// of the restore if the server does not accept connections yet: the loop starts it again, with the restored data.
-fn check_replaced(reply: ha::Reply, has_copy: bool) -> Result<(), PgError> {
-    match (reply, has_copy) {
-        (ha::Reply::Ok(_), false) => Ok(()),
-        (ha::Reply::Refused(why), false) => {
-            warn!("the cluster has the restored data, but the server does not accept connections yet: {why}");
-            Ok(())
-        }
-        (ha::Reply::Refused(why), true) => Err(refused(why)),
-        (ha::Reply::Ok(_), true) => {
-            Err(refused("the data could not be replaced; the server continues with the old data, see the agent's log"))
-        }
-    }
-}
-
 impl Backups {
-    /// Queues a restore of the cluster; [`Self::state`] shows its progress and result. `dry_run`: only returns the
-    /// plan.
-    pub(in crate::agent) async fn order_restore(&self, order: RestoreOrder, dry_run: bool, hold: bool) -> CommandReply {
-        if let Err(why) = self.ready_for(BackupWork::Restore).map(drop) {
-            return CommandReply::Refused(why.to_owned());
+    /// Checks an order for work in the repository, and completes it. Returns what it would restore, and how.
+    pub(in crate::agent) async fn check(
+        &self,
+        order: &mut Order,
+        work: BackupWork,
+    ) -> Result<Option<(RestoreOrder, RestorePlan)>, PgError> {
+        self.check_ready().map_err(refused)?;
+        let installation = self.server.installation();
+        if let Order::Restore(from) = order {
+            return Ok(Some((from.clone(), self.plan(from).await?)));
         }
-        let plan = match self.plan(&order).await {
-            Ok(plan) => plan,
-            Err(error) => return CommandReply::Refused(error.to_string()),
+        let from = if let Order::Recover(order) = order {
+            order.selection = recovered_tables::check(installation, order.selection.clone()).await?;
+            order.from.clone()
+        } else if let Order::Drill { backup } = order {
+            RestoreOrder::to_end(backup.clone())
+        } else {
+            return backup_engine::check_ability(&installation.config(), work).map(|()| None);
         };
-        if !dry_run {
-            // `pgherdctl` has just requested the plan, so the archive is not listed again.
-            return self.take(BackupOrder::Restore(order, hold));
+        let plan = self.base_with_room(&from, false).await?;
+        Ok(Some((from, plan)))
+    }
+
+    /// Answers with the plan of a restore. Unlike [`Self::check`], this lists the archive.
+    pub(in crate::agent) async fn plan_only(&self, mut order: Order) -> CommandReply {
+        match self.check(&mut order, BackupWork::Restore).await {
+            Ok(Some((from, plan))) => {
+                let missing = self.missing_wal(&from, &plan).await;
+                answer_plan(plan, missing)
+            }
+            Ok(None) => CommandReply::Refused("this order restores no backup".to_owned()),
+            Err(error) => CommandReply::Refused(error.to_string()),
         }
-        let missing = self.missing_wal(&order, &plan).await;
-        answer_plan(plan, missing)
     }
 
     /// Returns the plan for a new cluster that starts from this cluster's backup. First archives the WAL up to now: the
@@ -128,22 +115,9 @@ impl Backups {
         answer_plan(plan, missing)
     }
 
-    /// Queues a test of a backup, by default the newest.
-    pub(in crate::agent) async fn order_drill(&self, backup: Option<String>) -> CommandReply {
-        if let Err(why) = self.ready_for(BackupWork::Drill).map(drop) {
-            return CommandReply::Refused(why.to_owned());
-        }
-        let order = RestoreOrder { target: RestoreTarget::End, timeline: None, backup };
-        match self.base_with_room(&order, false).await {
-            Ok(_) => self.take(BackupOrder::Drill(order)),
-            Err(error) => CommandReply::Refused(error.to_string()),
-        }
-    }
-
     /// Creates a restore point. Returns when it is in the archive.
     pub(in crate::agent) async fn order_point(&self, name: &str) -> CommandReply {
-        // During a restore, the point would be lost with the present data.
-        if let Err(why) = self.ready_for(BackupWork::Restore).map(drop) {
+        if let Err(why) = self.check_ready() {
             return CommandReply::Refused(why.to_owned());
         }
         let known = self.state.lock().published.backups.clone().unwrap_or_default();
@@ -180,11 +154,7 @@ impl Backups {
     }
 
     /// Chooses the backup to restore, and checks the free disk space.
-    pub(super) async fn base_with_room(
-        &self,
-        order: &RestoreOrder,
-        replaces_data_dir: bool,
-    ) -> Result<RestorePlan, PgError> {
+    async fn base_with_room(&self, order: &RestoreOrder, replaces_data_dir: bool) -> Result<RestorePlan, PgError> {
         let data_dir = self.server.installation().data_dir();
         // The loop would take a new copy for the one that has to replace the cluster's data.
         if staged_copy::is_replacing_data_dir(&data_dir) {
@@ -255,8 +225,7 @@ impl Backups {
         let data_dir = self.server.installation().data_dir();
         let free_bytes = staged_copy::free_bytes(&data_dir).unwrap_or(u64::MAX);
         let tablespaces = data_dir_removal::tablespaces(&data_dir);
-        let (backup, started, ended, size_bytes) =
-            (backup.name.clone(), backup.started, backup.ended, backup.size_bytes);
+        let Backup { name: backup, started, ended, size_bytes, .. } = backup;
         let stanza =
             self.server.installation().config().backup.as_ref().map(|backup| backup.stanza.clone()).unwrap_or_default();
         Ok(RestorePlan { stanza, backup, started, ended, timeline, size_bytes, free_bytes, tablespaces, unknown_wal })
@@ -287,98 +256,6 @@ impl Backups {
         }
     }
 
-    /// Restores the cluster.
-    pub(super) async fn restore(&self, order: RestoreOrder, hold: bool, stop: &CancellationToken) {
-        let _turn = self.server.installation().copies().lock_owned().await;
-        let began = self.begin(BackupWork::Restore);
-        let beside = async |cancel: &CancellationToken| {
-            let wanted = self.wanted(&order, true, cancel).await?;
-            staged_copy::restore(self.server.installation(), &wanted, |phase| self.set_phase(phase), cancel).await?;
-            if hold { self.wait_for_go(cancel).await } else { Ok(()) }
-        };
-        let mut done = self.while_leading(stop, beside).await.map(|()| None);
-        if done.is_ok() {
-            done = self.switch_to_restored_data(stop).await;
-        }
-        if done.is_err()
-            && let Err(error) = staged_copy::discard(self.server.installation()).await
-        {
-            warn!("the restored copy is not needed and could not be removed: {error}");
-        }
-        if done.is_ok() {
-            // Backups made after the restored time do not belong to the new timeline, so make a new one.
-            self.state.lock().accept(BackupOrder::Work(BackupWork::Create(BackupKind::Incremental)));
-        }
-        self.read(stop).await;
-        self.end(BackupWork::Restore, began, done);
-    }
-
-    async fn wait_for_go(&self, cancel: &CancellationToken) -> Result<(), PgError> {
-        let go = self.state.lock().go.insert(CancellationToken::new()).clone();
-        self.set_phase(RestorePhase::Ready);
-        let waited = wait_for_go(&go, cancel).await;
-        self.state.lock().go = None;
-        waited
-    }
-
-    /// Lets the restore continue whose data are ready.
-    pub(in crate::agent) fn continue_restore(&self) -> CommandReply {
-        match self.state.lock().go.as_ref().map(CancellationToken::cancel) {
-            Some(()) => CommandReply::Ok("the restore continues".to_owned()),
-            None => CommandReply::Refused("no restore waits for the request to continue".to_owned()),
-        }
-    }
-
-    /// Makes the loop restart the server on the restored data. Returns the `pgherdctl` options that undo the restore.
-    async fn switch_to_restored_data(&self, stop: &CancellationToken) -> Result<Option<String>, PgError> {
-        let name = point_name(UNDO_POINT_PREFIX);
-        let point = self.make_point(&name, stop).await;
-        let point =
-            point.inspect_err(|error| warn!("no restore point could be created before the restore: {error}")).ok();
-        self.set_phase(RestorePhase::Replacing);
-        info!("the backup is restored: the server restarts on the restored data");
-        let reply = self.shared.ask(RequestKind::LeadRestored).await;
-        let data_dir = self.server.installation().data_dir();
-        check_replaced(reply, staged_copy::exists(&data_dir))?;
-        let is_complete = async {
-            while !self.shared.leads_as_primary() || staged_copy::is_replacing_data_dir(&data_dir) {
-                self.shared.wake_loop();
-                tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
-            }
-        };
-        // Usually the server runs already. The loop still has to see that, and to write the new timelines to the DCS.
-        let _ = tokio::time::timeout(COMPLETION_LIMIT, is_complete).await;
-        Ok(point.map(|point| format!("--to-name {name} --timeline {}", point.timeline)))
-    }
-
-    /// Restores a backup, reads it, and deletes the copy.
-    pub(super) async fn drill(&self, order: RestoreOrder, stop: &CancellationToken) {
-        let _turn = self.server.installation().copies().lock_owned().await;
-        let (began, installation) = (self.begin(BackupWork::Drill), self.server.installation());
-        let backup = std::sync::OnceLock::new();
-        let try_out = async |cancel: &CancellationToken| {
-            let wanted = self.wanted(&order, false, cancel).await?;
-            let _ = backup.set(wanted.backup.clone());
-            let restored = staged_copy::restore(installation, &wanted, |phase| self.set_phase(phase), cancel);
-            let late = |_| Err(PgError::Timeout(DRILL_LIMIT, "the test of a backup".to_owned()));
-            tokio::time::timeout(DRILL_LIMIT, restored).await.unwrap_or_else(late)
-        };
-        let mut done = self.while_leading(stop, try_out).await;
-        let removed = staged_copy::discard(installation).await;
-        if done.is_ok() {
-            done = removed;
-        }
-        if let (Some(backup), false) = (backup.get(), matches!(done, Err(PgError::Cancelled))) {
-            let took = i64::try_from(began.elapsed().as_secs()).unwrap_or(i64::MAX);
-            let drill = Drill { at: now(), took, problem: done.as_ref().err().map(ToString::to_string) };
-            if let Err(error) = backup_engine::record_restore_test(installation, backup, &drill, stop).await {
-                warn!("backups: the result of the test could not be recorded in the repository: {error}");
-            }
-        }
-        self.read(stop).await;
-        self.end(BackupWork::Drill, began, done.map(|()| None));
-    }
-
     /// Returns what to restore, with all WAL up to the target in the archive. For the end of the WAL a restore point is
     /// created, because recovery must be able to see that it has reached its target.
     pub(super) async fn wanted(
@@ -398,7 +275,7 @@ impl Backups {
 
     /// Creates a restore point and records it with the newest backup. If the repository is in use, which can take
     /// hours, it is recorded later.
-    async fn make_point(&self, name: &str, cancel: &CancellationToken) -> Result<RestorePoint, PgError> {
+    pub(super) async fn make_point(&self, name: &str, cancel: &CancellationToken) -> Result<RestorePoint, PgError> {
         let newest = self.state.lock().published.last().map(|backup| backup.name.clone());
         let newest = newest.ok_or_else(|| refused("there is no backup yet, so nothing could be restored to it"))?;
         let point = self.archive(name, cancel).await?;
@@ -467,73 +344,11 @@ impl Backups {
         };
         Ok(RestorePoint { name: name.to_owned(), at: now(), timeline, lsn })
     }
-
-    pub(super) fn set_phase(&self, phase: RestorePhase) {
-        if let Some(running) = &mut self.state.lock().published.running {
-            running.phase = Some(phase);
-        }
-    }
-
-    /// Deletes the copy of a restore that an earlier agent did not finish, unless the loop is completing that restore.
-    pub(super) async fn clean_up_earlier_restore(&self) {
-        let installation = self.server.installation();
-        let data_dir = installation.data_dir();
-        let (is_left, is_completing_restore) =
-            (staged_copy::exists(&data_dir), staged_copy::is_replacing_data_dir(&data_dir));
-        self.state.lock().is_completing_restore = is_completing_restore;
-        if is_left && !is_completing_restore {
-            let was_upgrade = major_upgrade::is_prepared(&data_dir);
-            match staged_copy::discard(installation).await {
-                Ok(()) if was_upgrade => {
-                    return warn!(
-                        "the previous agent ended during an upgrade: the cluster continues with the old version"
-                    );
-                }
-                Ok(()) => {
-                    warn!("the previous agent ended during a restore: the restore is cancelled, the data are unchanged")
-                }
-                Err(error) => warn!("the restored copy of an earlier agent could not be removed: {error}"),
-            }
-            let problem =
-                "the agent ended before the restore was complete; the cluster's data are unchanged".to_owned();
-            self.end(BackupWork::Restore, Instant::now(), Err(refused(problem)));
-        }
-    }
-
-    /// Records the end of a restore that an earlier agent started. The loop has completed it, or has discarded the
-    /// restored data, because an operator has made another member the leader.
-    pub(super) fn record_end_of_earlier_restore(&self) {
-        if !self.state.lock().is_completing_restore {
-            return;
-        }
-        let own = self.shared.read(|state| state.node.name.clone());
-        let leader = self.shared.snapshot().and_then(|view| view.leader_name().cloned());
-        let done = match leader.filter(|leader| *leader != own) {
-            _ if self.shared.leads_as_primary() => Ok(None),
-            // In maintenance mode, the loop does not discard them yet.
-            Some(other) if !staged_copy::is_replacing_data_dir(&self.server.installation().data_dir()) => {
-                Err(refused(format!("{other} has become the leader, so the restored data were discarded")))
-            }
-            Some(_) | None => return,
-        };
-        self.state.lock().is_completing_restore = false;
-        self.end(BackupWork::Restore, Instant::now(), done);
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// `pgherdctl` says after a failure that the cluster continues to run unchanged.
-    #[test]
-    fn a_restore_has_failed_only_if_the_old_data_are_in_use() {
-        let refused = || ha::Reply::Refused("restart failed".to_owned());
-        assert!(check_replaced(ha::Reply::Ok(String::new()), false).is_ok());
-        assert!(check_replaced(refused(), false).is_ok());
-        assert_eq!(check_replaced(refused(), true).unwrap_err().to_string(), "restart failed");
-        assert!(check_replaced(ha::Reply::Ok(String::new()), true).is_err());
-    }
 
     #[test]
     fn the_agents_restore_points_contain_the_time() {

@@ -77,7 +77,7 @@ impl RestPeers {
         Self { clients: RwLock::new(PeerClients { client, old: None }) }
     }
 
-    fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         let clients = self.clients.read();
         let old = clients.old.as_ref().filter(|(_, until)| Instant::now() < *until);
         old.map_or(&clients.client, |(old, _)| old).clone()

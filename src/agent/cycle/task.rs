@@ -239,16 +239,6 @@ fn failed(error: PgError) -> TaskOutcome {
     }
 }
 
-/// Before the data are replaced, waits until `pgherdctl` has paused the PgBouncers and cancels `go`.
-pub(crate) async fn wait_for_go(go: &CancellationToken, cancel: &CancellationToken) -> Result<(), PgError> {
-    const LIMIT: Duration = Duration::from_secs(60);
-    tokio::select! {
-        () = go.cancelled() => Ok(()),
-        () = cancel.cancelled() => Err(PgError::Cancelled),
-        () = tokio::time::sleep(LIMIT) => Err(PgError::Timeout(LIMIT, "the request to continue did not come".to_owned())),
-    }
-}
-
 /// Makes an error a field of a log line.
 pub(crate) fn field(error: &(impl Error + 'static)) -> &(dyn Error + 'static) {
     error

@@ -1,4 +1,4 @@
-//! Implements the REST server's backend: status from the shared state, commands for the loop and the backup worker.
+//! Implements the REST server's backend: status from the shared state, commands for the loop and for operations.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use crate::api::login::{DatabaseUser, LoginResult};
 use crate::api::server_health::ServerHealth;
 use crate::api::{FailoverForecast, FailsafeRefusal, FailsafeRequest, LiveStatus, NodeCommand, NodeFacts, RoleState};
 use crate::cluster::backup::BackupState;
+use crate::cluster::operations::running::RunState;
 use crate::cluster::upgrade::UpgradeState;
 use crate::cluster::{
     ClusterView, FailoverKey, InstanceState, Lsn, MemberName, MemberReport, Operation, PeerAnswer, Version,
@@ -30,16 +31,15 @@ use super::login_check::LoginCheck;
 use super::postgres_log::PostgresLog;
 use super::server_health::ServerHealthReader;
 use super::shared_load::SharedLoad;
-use crate::agent::backups::Backups;
 use crate::agent::config::configuration::ConfigFiles;
 use crate::agent::cycle::failover_forecast::LastForecast;
 use crate::agent::cycle::task::chain;
 use crate::agent::fencing::guard;
 use crate::agent::logs::logging::Log;
+use crate::agent::operations::AgentOperations;
 use crate::agent::ports::{Ports, ReloadScope};
 use crate::agent::service::replacement::AgentProgram;
 use crate::agent::shared_state::SharedState;
-use crate::agent::upgrades::Upgrades;
 
 /// How long a health check waits for PostgreSQL: load balancers ask often and have short timeouts.
 const HEALTH_TIMEOUT: Duration = Duration::from_millis(30);
@@ -70,8 +70,7 @@ pub(crate) struct AgentNode {
     pub(crate) live_status: Arc<LiveStatusCache>,
     pub(crate) scope: String,
     pub(crate) log: Log,
-    pub(crate) backups: Arc<Backups>,
-    pub(crate) upgrades: Arc<Upgrades>,
+    pub(in crate::agent) operations: Arc<AgentOperations>,
     pub(crate) program: Arc<AgentProgram>,
     pub(crate) postgres_log: PostgresLog,
     pub(crate) logins: LoginCheck,
@@ -108,7 +107,7 @@ impl api::RestBackend for AgentNode {
                 connecting_since: state.connecting_since,
                 commit_wait: state.commits.wait.clone(),
                 namesakes: state.namesakes.clone(),
-                copying: self.backups.copy_progress(),
+                copying: self.operations.backups().copy_progress(),
                 backup: state.backup.clone().filter(|_| holds_lock),
                 ..MemberReport::of_server(&state.instance)
             },
@@ -236,15 +235,19 @@ impl api::RestBackend for AgentNode {
     }
 
     fn backups(&self) -> Option<BackupState> {
-        self.backups.state()
+        self.operations.backup_state()
     }
 
     fn backup_config(&self) -> Option<String> {
-        self.backups.config_text()
+        self.operations.backups().config_text()
     }
 
     fn upgrade(&self) -> Option<UpgradeState> {
-        self.upgrades.state()
+        self.operations.upgrade_state()
+    }
+
+    fn run(&self, id: &str) -> Option<RunState> {
+        self.operations.state(&api::RunSelector::Id(id.to_owned()))
     }
 
     fn wake(&self) {
@@ -273,21 +276,7 @@ impl api::RestBackend for AgentNode {
             }
             NodeCommand::Leave => RequestKind::Leave,
             NodeCommand::Forget(name) => RequestKind::Forget(name),
-            // Backup commands do not go through the loop.
-            NodeCommand::Backup(order) => return self.backups.order(order),
-            NodeCommand::Restore { order, dry_run, hold } => {
-                return self.backups.order_restore(order, dry_run, hold).await;
-            }
-            NodeCommand::ContinueRestore => return self.backups.continue_restore(),
-            NodeCommand::Recover { order, selection, dry_run } => {
-                return self.backups.order_recovery(order, selection, dry_run).await;
-            }
-            NodeCommand::PlanClone(order) => return self.backups.plan_clone(order).await,
-            NodeCommand::Drill(backup) => return self.backups.order_drill(backup).await,
-            NodeCommand::RestorePoint(name) => return self.backups.order_point(&name).await,
-            NodeCommand::CancelBackup => return self.backups.cancel(),
-            NodeCommand::Upgrade(order) => return self.upgrades.order(order).await,
-            NodeCommand::CancelUpgrade => return self.upgrades.cancel(),
+            NodeCommand::Operation(command) => return self.operations.execute(*command).await,
         };
         let leaves = request == RequestKind::Leave;
         match self.shared.ask(request).await {

@@ -1,6 +1,5 @@
 //! Deletes the files that an upgrade has left.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -14,7 +13,7 @@ use crate::postgres::staging::{major_upgrade, staged_copy};
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Deletes what an upgrade has left, also one that an earlier agent has made. Ends when nothing is left.
-pub(super) async fn clean_up(server: Arc<Server>, stop: CancellationToken) {
+pub(super) async fn clean_up(server: &Server, stop: &CancellationToken) {
     while !stop.is_cancelled() {
         // The data and the files beside them may be in use by an upgrade or a restore.
         if let Ok(turn) = server.installation().copies().try_lock_owned() {

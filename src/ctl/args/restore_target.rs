@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::cluster::restore::RestoreTarget;
+use crate::cluster::restore::{RestoreOrder, RestoreTarget};
 
 use crate::ctl::CtlError;
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -37,7 +37,12 @@ pub struct TargetArgs {
 }
 
 impl TargetArgs {
-    /// The target as body of the REST request, and as text for messages.
+    /// The target as a part of an order.
+    pub(crate) fn order(&self, session: &ClusterSession<'_>) -> Result<RestoreOrder, CtlError> {
+        RestoreOrder::try_from(self.body(session)?.0).map_err(CtlError::new)
+    }
+
+    /// The target as in the section `bootstrap.backup`, and as text for messages.
     pub(crate) fn body(&self, session: &ClusterSession<'_>) -> Result<(Map<String, Value>, String), CtlError> {
         let mut body = Map::new();
         if let Some(text) = &self.time {

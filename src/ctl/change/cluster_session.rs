@@ -10,6 +10,8 @@ use jiff::Zoned;
 use serde_json::{Map, Value};
 
 use crate::api::{Client, HttpResponse};
+use crate::cluster::operations::order::OrderTerms;
+use crate::cluster::operations::running::Runs;
 use crate::cluster::{
     ClusterView, FailoverKey, MemberName, Operation, OperationOutcome, OperationResult, Operations, Version, printable,
 };
@@ -85,6 +87,16 @@ impl<'a> ClusterSession<'a> {
     pub(crate) fn new(context: &'a Context<'a>, cluster: &'a str, groups: Groups) -> Result<Self, CtlError> {
         let dcs = context.dcs(cluster, groups)?;
         Ok(Self { context, cluster, groups, dcs })
+    }
+
+    /// That of the running command.
+    pub(crate) fn context(&self) -> &'a Context<'a> {
+        self.context
+    }
+
+    /// For calls with time limits of their own.
+    pub(crate) fn dcs(&self) -> &Arc<dyn Dcs> {
+        &self.dcs
     }
 
     /// The Citus groups that the command works on.
@@ -186,6 +198,20 @@ impl<'a> ClusterSession<'a> {
     pub(crate) async fn operations(&self) -> Result<Operations, CtlError> {
         let what = format!("could not read the operations of cluster {}", self.cluster);
         Ok(self.context.call_dcs(what, self.dcs.read_operations()).await?.0)
+    }
+
+    /// The records of the long operations.
+    pub(crate) async fn runs(&self) -> Result<Runs, CtlError> {
+        let what = format!("could not read the operations of cluster {}", self.cluster);
+        self.context.call_dcs(what, self.dcs.read_runs()).await
+    }
+
+    /// Records this command, and returns the terms that make a run a part of it. `members`: those that it changes.
+    pub(crate) async fn terms(&self, view: &ClusterView, members: Vec<MemberName>) -> Result<OrderTerms, CtlError> {
+        let change = Operation { leader: view.leader_name().cloned(), members, ..Operation::default() };
+        record::begin(self.context, &self.dcs, change).await?;
+        let Operation { id, actor, reason, .. } = record::operation(self.context);
+        Ok(OrderTerms { id: self.operation_id().or(Some(id)), actor, reason, ..OrderTerms::default() })
     }
 
     /// The ID under which this command is recorded, if it has changed something.

@@ -5,6 +5,7 @@ use crate::api::{Client, HttpResponse};
 use crate::cluster::ClusterView;
 
 use super::advice::next_step;
+use super::claims;
 use super::cluster_session::ClusterSession;
 use super::follow::Follower;
 use super::member_request::{MemberRequest, RequestOutcome};
@@ -24,14 +25,15 @@ mod consumers;
 mod reach;
 
 /// Asks the user, sends the request, and reports the result.
-pub(crate) async fn hand_over<'a>(
-    context: &'a Context<'a>,
-    mut session: ClusterSession<'a>,
+pub(crate) async fn hand_over(
+    mut session: ClusterSession<'_>,
     kind: HandoverKind,
     options: &HandoverOptions,
     is_forced: bool,
-    (poolers, consumers): (&PoolerArgs, &ConsumerArgs),
+    poolers: &PoolerArgs,
+    consumers: &ConsumerArgs,
 ) -> Result<Exit, CtlError> {
+    let context = session.context();
     let mut view = session.load_known().await?;
     session.show_before_question(&view, is_forced)?;
     let mut plan = plan(context, &mut session, &mut view, kind, options, is_forced).await?;
@@ -47,6 +49,9 @@ pub(crate) async fn hand_over<'a>(
         return Err(error.next(format!("pgherdctl explain {} switchover", session.cluster)));
     }
     let is_now = kind == HandoverKind::Switchover && plan.scheduled.is_none();
+    if is_now {
+        claims::check_leader(&session, is_forced).await?;
+    }
     if is_now && !consumers.ignore_consumers {
         consumers::protect(context, &session, &view, &mut plan).await?;
     }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::api::{Client, ClientError, HttpResponse};
+use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::{ClusterView, Member, MemberName};
 
 use crate::ctl::plan::restart;
@@ -62,6 +63,12 @@ pub(crate) enum MemberRequest {
     Reload,
     /// `POST /reinitialize`.
     Reinitialize(Map<String, Value>),
+    /// `POST /operations`.
+    Submit(Box<Order>, OrderTerms),
+    /// `POST /operations/ID`.
+    ContinueRun(String),
+    /// `DELETE /operations/ID`.
+    CancelRun(String),
     /// `POST /backup`.
     Backup(Map<String, Value>),
     /// `DELETE /backup`.
@@ -95,6 +102,12 @@ impl MemberRequest {
             Self::CancelRestart => (Method::Delete, "/restart", None),
             Self::Reload => (Method::Post, "/reload", None),
             Self::Reinitialize(body) => (Method::Post, "/reinitialize", Some(body)),
+            Self::Submit(order, terms) => {
+                let body = fields(order).into_iter().chain(fields(terms)).collect();
+                return (Method::Post, "/operations".into(), Some(body));
+            }
+            Self::ContinueRun(id) => return (Method::Post, format!("/operations/{}", escape(id)).into(), None),
+            Self::CancelRun(id) => return (Method::Delete, format!("/operations/{}", escape(id)).into(), None),
             Self::Backup(body) => (Method::Post, "/backup", Some(body)),
             Self::CancelBackup => (Method::Delete, "/backup", None),
             Self::Upgrade(body) => (Method::Post, "/upgrade", Some(body)),
@@ -114,7 +127,9 @@ impl MemberRequest {
             Self::Restart(body) if self.schedule().is_none() => {
                 restart::response_limit(timing, body.get("timeout").and_then(Value::as_str))
             }
-            Self::Backup(_) | Self::CancelBackup | Self::Upgrade(_) | Self::CancelUpgrade => DATA_LIMIT,
+            Self::Submit(..) | Self::Backup(_) | Self::CancelBackup | Self::Upgrade(_) | Self::CancelUpgrade => {
+                DATA_LIMIT
+            }
             // The member does not wait for PostgreSQL, but it may have to read the DCS.
             Self::CancelSwitchover
             | Self::Restart(_)
@@ -122,6 +137,8 @@ impl MemberRequest {
             | Self::Reload
             | Self::Reinitialize(_)
             | Self::PatchConfig(_)
+            | Self::ContinueRun(_)
+            | Self::CancelRun(_)
             | Self::Leave => timing.retry_timeout + Duration::from_secs(5),
         }
     }
@@ -135,6 +152,9 @@ impl MemberRequest {
             }
             Self::Forget(name) => vec![name.clone()],
             Self::CancelSwitchover
+            | Self::Submit(..)
+            | Self::ContinueRun(_)
+            | Self::CancelRun(_)
             | Self::Backup(_)
             | Self::CancelBackup
             | Self::Upgrade(_)
@@ -152,6 +172,9 @@ impl MemberRequest {
             | Self::CancelRestart
             | Self::Reload
             | Self::Reinitialize(_)
+            | Self::Submit(..)
+            | Self::ContinueRun(_)
+            | Self::CancelRun(_)
             | Self::Backup(_)
             | Self::CancelBackup
             | Self::Upgrade(_)
@@ -172,6 +195,9 @@ impl MemberRequest {
             Self::Reload => format!("reload of {member}"),
             // The member answers when it starts the operation, not when that is complete.
             Self::Reinitialize(_) => format!("start of the reinitialization of {member}"),
+            Self::Submit(order, _) => format!("start of `{}` on {member}", order.facts().command),
+            Self::ContinueRun(_) => format!("request to {member} to continue"),
+            Self::CancelRun(id) => format!("request to cancel operation {id}"),
             Self::Backup(_) => format!("work in the backups of cluster {cluster}"),
             Self::CancelBackup => format!("end of that work in cluster {cluster}"),
             Self::Upgrade(_) => format!("request to {member} about the upgrade of cluster {cluster}"),
@@ -193,8 +219,14 @@ impl MemberRequest {
     }
 }
 
-/// A member's name as a part of a path.
-fn escape(name: &MemberName) -> String {
+/// A structure as the body of a request.
+pub(crate) fn fields(value: &impl serde::Serialize) -> Map<String, Value> {
+    let all = serde_json::json!(value).as_object().cloned().unwrap_or_default();
+    all.into_iter().filter(|(_, value)| !value.is_null()).collect()
+}
+
+/// A name as a part of a path.
+fn escape(name: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
     name.bytes().map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") }).collect()
 }

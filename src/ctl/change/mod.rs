@@ -2,11 +2,14 @@
 
 pub(super) mod advice;
 pub(super) mod backups;
+pub(super) mod claims;
 pub(super) mod cluster_session;
 pub(super) mod confirm;
 pub(super) mod follow;
 pub(super) mod handover;
 pub(super) mod member_request;
+pub(super) mod operation;
+pub(super) mod own_run;
 pub(super) mod pooler;
 pub(super) mod replay;
 pub(super) mod waiter;

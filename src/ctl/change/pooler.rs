@@ -43,7 +43,7 @@ const LOGIN_LIMIT: Duration = Duration::from_secs(1);
 const LOGIN_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The longest pause for a switchover or restart.
-const HOLD_LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const HOLD_LIMIT: Duration = Duration::from_secs(30);
 
 /// How much longer than a pause PgBouncer must let its clients wait (`query_wait_timeout`, 120 s by default).
 const WAIT_MARGIN: Duration = Duration::from_secs(10);
@@ -260,22 +260,25 @@ impl PoolerArgs {
 ///
 /// A PgBouncer cannot be paused, or the restart fails.
 pub(crate) async fn during_restart<T>(
-    with: (&Context<'_>, &ClusterSession<'_>, &Client),
+    session: &ClusterSession<'_>,
+    client: &Client,
     view: &ClusterView,
     addresses: &[String],
     restart: impl Future<Output = Result<T, CtlError>>,
 ) -> Result<T, CtlError> {
-    during_pause(with, view, (addresses, HOLD_LIMIT), restart).await
+    during_pause(session, client, view, addresses, HOLD_LIMIT, restart).await
 }
 
 /// Like [`during_restart`], with the longest time for which the clients wait.
 pub(crate) async fn during_pause<T>(
-    (context, session, client): (&Context<'_>, &ClusterSession<'_>, &Client),
+    session: &ClusterSession<'_>,
+    client: &Client,
     view: &ClusterView,
-    (addresses, hold): (&[String], Duration),
+    addresses: &[String],
+    hold: Duration,
     restart: impl Future<Output = Result<T, CtlError>>,
 ) -> Result<T, CtlError> {
-    let paused = Poolers::find_for(context, session, view, addresses, hold).await?.pause(session).await?;
+    let paused = Poolers::find_for(session.context(), session, view, addresses, hold).await?.pause(session).await?;
     let restarted = restart.await;
     let outcome = match &restarted {
         Ok(_) => RequestOutcome::Unknown(String::new()),

@@ -3,16 +3,17 @@
 use std::ops::ControlFlow;
 
 use jiff::Timestamp;
-use serde_json::{Map, Value, json};
 
 use crate::api::Client;
 use crate::cluster::backup::{Backup, BackupKind, BackupState, BackupWork, EndedWork};
+use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::restore::RestorePoint;
 use crate::cluster::{ClusterView, MemberName, SystemId};
 use crate::ctl::args::features::{Completion, Features};
-use crate::ctl::change::backups::{ask, leader, wait_for_end};
+use crate::ctl::change::backups::leader;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::member_request::MemberRequest;
+use crate::ctl::change::operation;
 use crate::ctl::documents::{BackupEntry, BackupList, RestorePointEntry};
 use crate::ctl::gather::backups::state;
 use crate::ctl::output::pager;
@@ -138,7 +139,6 @@ pub(super) async fn run(context: &Context<'_>, command: &BackupCommand) -> Resul
     let session = ClusterSession::new(context, name, context.default_group(None))?;
     let view = session.load_known().await?;
     let client = session.client()?;
-    let word = |action| json!({ "do": action }).as_object().cloned().unwrap_or_default();
     match command {
         BackupCommand::List(_) => list(context, &session, &view, &client).await,
         BackupCommand::Info(args) => details::info(context, &session, &view, &client, &args.backup).await,
@@ -151,28 +151,14 @@ pub(super) async fn run(context: &Context<'_>, command: &BackupCommand) -> Resul
                 BackupType::Differential => BackupKind::Differential,
                 BackupType::Incremental => BackupKind::Incremental,
             };
-            let mut body = word("create");
-            body.insert("type".to_owned(), kind.as_str().into());
-            work(&session, &view, &client, (body, BackupWork::Create(kind)), args.work.no_wait).await
+            work(&session, &view, &Order::Backup { kind }, &args.work).await
         }
-        BackupCommand::Verify(args) => {
-            work(&session, &view, &client, (word("verify"), BackupWork::Verify), args.work.no_wait).await
-        }
-        BackupCommand::Expire(args) => {
-            work(&session, &view, &client, (word("expire"), BackupWork::Expire), args.work.no_wait).await
-        }
-        BackupCommand::Drill(args) => {
-            work(&session, &view, &client, (word("drill"), BackupWork::Drill), args.work.no_wait).await
-        }
+        BackupCommand::Verify(args) => work(&session, &view, &Order::Verify, &args.work).await,
+        BackupCommand::Expire(args) => work(&session, &view, &Order::Expire, &args.work).await,
+        BackupCommand::Drill(args) => work(&session, &view, &Order::Drill { backup: None }, &args.work).await,
         BackupCommand::Cancel(_) => {
-            let leader = leader(&view)?;
-            match ask(&session, &view, &client, leader, MemberRequest::CancelBackup).await? {
-                ControlFlow::Break(end) => Ok(end),
-                ControlFlow::Continue(_) => {
-                    session.result("Cancelled")?;
-                    Ok(Exit::Done)
-                }
-            }
+            let is_meant = |order: &Order| order.facts().work.is_some();
+            operation::cancel_present(&session, &view, leader(&view)?, is_meant, MemberRequest::CancelBackup).await
         }
     }
 }
@@ -180,59 +166,47 @@ pub(super) async fn run(context: &Context<'_>, command: &BackupCommand) -> Resul
 async fn work(
     session: &ClusterSession<'_>,
     view: &ClusterView,
-    client: &Client,
-    (body, what): (Map<String, Value>, BackupWork),
-    no_wait: bool,
+    order: &Order,
+    args: &CommonTaskArgs,
 ) -> Result<Exit, CtlError> {
     let leader = leader(view)?;
-    let before = state(client, view, leader).await.map_err(|why| {
+    let client = session.client()?;
+    let before = state(&client, view, leader).await.map_err(|why| {
         let error = CtlError::new(format!("member {leader}, which leads, cannot make a backup")).because(why);
         error.next("configure section `backup` on every member, and reload them")
     })?;
-    let answer = match ask(session, view, client, leader, MemberRequest::Backup(body)).await? {
-        ControlFlow::Continue(answer) => answer,
+    let ended = match operation::submit(session, view, leader, order, OrderTerms::default()).await? {
         ControlFlow::Break(end) => return Ok(end),
+        ControlFlow::Continue(run) if args.no_wait => return run.detach(),
+        ControlFlow::Continue(run) => run.until_end().await?,
     };
-    if let Some(running) = before.running {
-        session.message(&format!("{leader} first ends {}", running.work.description()))?;
-    }
-    if no_wait {
-        session.result("Requested; `backup list` shows the result")?;
-        return Ok(Exit::Done);
-    }
-    let ended = wait_for_end(session, view, client, leader, (&answer, what)).await?;
-    match (ended.ended.as_ref().and_then(|ended| ended.problem.clone()), ended.last()) {
-        (Some(why), _) => {
-            let error = CtlError::new(format!("{leader} could not do that in the backup repository")).because(why);
-            Err(error.next(format!("correct the cause and try again; the log of {leader} has the details")))
-        }
-        (None, Some(last)) if matches!(what, BackupWork::Create(_)) && before.last() != Some(last) => {
-            let (last, kind) = (entry(last), last.kind.as_str());
-            let took = last.ended_epoch_seconds - last.started_epoch_seconds;
-            session.result(&format!("Backup {} ({kind}) is complete: {}, in {took} s", last.name, sizes(&last)))?;
-            Ok(Exit::Done)
-        }
-        (None, _) => {
-            session.result(&achieved(what, &ended))?;
-            Ok(Exit::Done)
-        }
-    }
+    CtlError::unless_done(&ended.outcome)?;
+    let after = state(&client, view, leader).await.unwrap_or_default();
+    let details = order.facts().work.and_then(|work| achieved(work, &before, &after));
+    session.result(&details.unwrap_or_else(|| format!("Done: {}", ended.outcome.message)))?;
+    Ok(Exit::Done)
 }
 
-/// What a task in the repository has achieved.
-fn achieved(what: BackupWork, state: &BackupState) -> String {
-    let tests = state.backups.iter().flatten().filter_map(|backup| Some((&backup.name, backup.drill.as_ref()?)));
-    match (what, tests.max_by_key(|(_, drill)| drill.at)) {
-        (BackupWork::Drill, Some((name, drill))) => {
+/// What a task in the repository has achieved, if the state `after` it shows that.
+fn achieved(what: BackupWork, before: &BackupState, after: &BackupState) -> Option<String> {
+    Some(match what {
+        BackupWork::Create(_) => {
+            let last = entry(after.last().filter(|last| before.last() != Some(last))?);
+            let took = last.ended_epoch_seconds - last.started_epoch_seconds;
+            format!("Backup {} ({}) is complete: {}, in {took} s", last.name, last.r#type, sizes(&last))
+        }
+        BackupWork::Drill => {
+            let tests = after.backups.iter().flatten().filter_map(|it| Some((&it.name, it.drill.as_ref()?)));
+            let (name, drill) = tests.max_by_key(|(_, drill)| drill.at)?;
             let took = span(drill.took);
             format!(
                 "Backup {name} can be restored: a copy with all WAL answers queries in every database, after {took}"
             )
         }
-        (BackupWork::Verify, _) => "No damage was found in the repository".to_owned(),
-        (BackupWork::Expire, _) => "Backups and WAL that had expired are deleted".to_owned(),
-        (BackupWork::Drill | BackupWork::Create(_) | BackupWork::Restore, _) => "Done".to_owned(),
-    }
+        BackupWork::Verify => "No damage was found in the repository".to_owned(),
+        BackupWork::Expire => "Backups and WAL that had expired are deleted".to_owned(),
+        BackupWork::Restore => return None,
+    })
 }
 
 async fn list(

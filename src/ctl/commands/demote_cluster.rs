@@ -5,6 +5,7 @@ use serde_json::{Map, Value};
 use crate::cluster::{ClusterView, MemberName, Role};
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::change::advice::next_step;
+use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::member_request::{MemberRequest, RequestOutcome};
 use crate::ctl::change::waiter::Look;
@@ -162,6 +163,8 @@ async fn change(
         let mut document = view.config_document().cloned().unwrap_or_default();
         document.shift_remove("standby_cluster");
         session.check_commits(&view, &[Intent::Configure(&Demand::of(Some(&document)))], is_forced).await?;
+    } else {
+        claims::check_leader(&session, is_forced).await?;
     }
     session.show_before_question(&view, is_forced)?;
     if !session.is_confirmed(is_forced) {

@@ -1,18 +1,18 @@
 //! `leave`: stops a member and removes it from its cluster. `forget`: removes one whose host is gone for good.
 //!
-//! Each step first looks at what is left to do, so a repeated command continues an interrupted one.
+//! This file has the checks and the questions; `operations/leave.rs` has the procedure.
 
 use std::time::Duration;
 
 use crate::api::Client;
-use crate::cluster::{ClusterView, MemberName, printable};
+use crate::cluster::{ClusterView, MemberName};
 use crate::config::DcsConfig;
 use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::handover::{ConsumerArgs, hand_over};
 use crate::ctl::change::member_request::MemberRequest;
 use crate::ctl::change::pooler::PoolerArgs;
-use crate::ctl::change::waiter::Look;
 use crate::ctl::gather::last_contact::last_contact;
 use crate::ctl::gather::member_cache::{CachedMember, MemberCache};
 use crate::ctl::log::CommandEvent;
@@ -25,9 +25,7 @@ use crate::ctl::{Context, CtlError, Exit};
 use crate::etcd::OwnEtcd;
 
 mod own_etcd;
-
-/// How long a member may take to stop: the last checkpoint can be large.
-const STOP_LIMIT: Duration = Duration::from_secs(900);
+mod phases;
 
 /// How long the leader may take to notice that the member has gone, and to replace it as the synchronous standby.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
@@ -55,7 +53,7 @@ pub struct LeaveArgs {
     /// Citus group
     #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
     pub group: Option<i64>,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation, and disregard other operations
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
@@ -105,6 +103,7 @@ pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit,
         // It has stopped during an earlier call, or is lost.
         return removal.forget_absent(&view).await;
     };
+    claims::check_members(&removal.session, args.force).await?;
     removal.check(&view)?;
     if !removal.answers(member.api_url()).await {
         return Err(removal.silent(&view));
@@ -239,41 +238,26 @@ impl<'a> Removal<'a> {
             },
         )
         .await?;
-        if hands_over {
-            let options = HandoverOptions { leader: Some(name.to_string()), ..HandoverOptions::default() };
-            let session = ClusterSession::new(self.context, cluster, session.groups())?;
-            let end = hand_over(
-                self.context,
-                session,
-                HandoverKind::Switchover,
-                &options,
-                true,
-                (&args.poolers, &args.consumers),
-            )
-            .await?;
-            if end != Exit::Done {
-                return Ok(end);
+        if self.context.extended.dry_run {
+            let end = if hands_over { self.hand_over(args).await? } else { Exit::Done };
+            if end == Exit::Done {
+                session.dry_run(std::slice::from_ref(name), &MemberRequest::Leave)?;
+                session.result(&format!("Would ask the leader: {}", MemberRequest::Forget(self.name.clone())))?;
             }
+            return Ok(end);
         }
-        let request = MemberRequest::Leave;
-        if session.dry_run(std::slice::from_ref(name), &request)? {
-            session.result(&format!("Would ask the leader: {}", MemberRequest::Forget(self.name.clone())))?;
-            return Ok(Exit::Done);
-        }
-        let answer = session.ask_member(&self.client, view, name, "departure", &request).await?;
-        match answer.status {
-            202 => {}
-            501 => return Err(self.cannot_leave(view)),
-            _ => return session.report_refusal("departure", name, &answer),
-        }
-        self.wait_until_stopped().await?;
-        let way_back = self.way_back_by_invitation().filter(|_| view.members.len() > 1);
-        session.result(&format!("{name} has stopped. {}", printable::line(&way_back.unwrap_or(answer.text))))?;
-        if view.members.len() == 1 {
+        let end = self.carry_out(view, Some(args)).await?;
+        if end == Exit::Done && view.members.len() == 1 {
             session.result(&format!("Cluster {cluster} has no members now; `remove {cluster}` deletes its keys"))?;
-            return Ok(Exit::Done);
+            return Ok(end);
         }
-        self.forget_at_leader(view).await
+        self.conclude(view, end).await
+    }
+
+    async fn hand_over(&self, args: &LeaveArgs) -> Result<Exit, CtlError> {
+        let options = HandoverOptions { leader: Some(self.name.to_string()), ..HandoverOptions::default() };
+        let session = ClusterSession::new(self.context, self.session.cluster, self.session.groups())?;
+        hand_over(session, HandoverKind::Switchover, &options, true, &args.poolers, &args.consumers).await
     }
 
     /// The error for a member whose agent does not know the request.
@@ -285,20 +269,6 @@ impl<'a> Removal<'a> {
         error.with_exit(Exit::Partly).next(format!(
             "on its host, stop the agent's service and disable it; then repeat: pgherdctl leave {cluster} {name}"
         ))
-    }
-
-    /// Waits until the member has deleted its key, its last step.
-    async fn wait_until_stopped(&self) -> Result<(), CtlError> {
-        let (name, session) = (&self.name, &self.session);
-        session.begin(&format!("shutdown of {name}"));
-        let _progress = session.progress(&format!("waiting until {name} has stopped"));
-        let unknown = format!("{name} was told to leave, and it is not known whether it has stopped");
-        if session.until(STOP_LIMIT, &unknown, |view| view.member(name).is_none()).await?.member(name).is_some() {
-            let error = CtlError::new(format!("{name} has not stopped within {} s", STOP_LIMIT.as_secs()));
-            return Err(error.with_exit(Exit::Unknown).next("see the log of its agent, and repeat this command"));
-        }
-        self.context.log.add(CommandEvent::Ended { is_success: true });
-        Ok(())
     }
 
     /// Removes a member that has no key in the DCS.
@@ -332,7 +302,7 @@ impl<'a> Removal<'a> {
             session.result(&format!("Would ask the leader: {}", MemberRequest::Forget(self.name.clone())))?;
             return Ok(Exit::Done);
         }
-        self.forget_at_leader(view).await
+        self.conclude(view, self.carry_out(view, None).await?).await
     }
 
     /// Removes what is left of a member that the leader does not expect, or a host without PostgreSQL.
@@ -358,10 +328,11 @@ impl<'a> Removal<'a> {
             )
             .await?;
         }
-        self.cache.forget(name);
-        self.remove_etcd_server().await?;
-        session.member_result(name, &format!("Nothing is left of {name} in cluster {cluster}"))?;
-        Ok(Exit::Done)
+        let end = self.carry_out(view, None).await?;
+        if end == Exit::Done {
+            session.member_result(name, &format!("Nothing is left of {name} in cluster {cluster}"))?;
+        }
+        Ok(end)
     }
 
     /// The error for a name that the cluster does not know.
@@ -374,33 +345,16 @@ impl<'a> Removal<'a> {
         error.with_exit(Exit::NotFound).next(targets::members_are(&[name], &known))
     }
 
-    /// Lets the leader forget the member, if it has not done so already. `before`: the cluster at the beginning.
-    async fn forget_at_leader(&self, before: &ClusterView) -> Result<Exit, CtlError> {
-        let (name, session) = (&self.name, &self.session);
-        let unknown = format!("{name} is not running, and it is not known whether the leader has forgotten it");
-        let view = session.load_after_request(&unknown).await?;
-        if is_expected(&view, name) {
-            let Some(leader) = view.leader_member() else {
-                let error = CtlError::new(format!("there is no leader that could forget {name}"));
-                return Err(error.next("repeat this command when there is one"));
-            };
-            let request = MemberRequest::Forget(self.name.clone());
-            let ask = async || {
-                let answer = session.ask_member(&self.client, &view, &leader.name, "removal", &request).await?;
-                // The leader may have read the DCS just before the member deleted its key.
-                let is_early = answer.status == 412 && answer.text.contains("still");
-                Ok(if is_early { Look::NotYet(Ok(answer)) } else { Look::Done(answer) })
-            };
-            let answer = session.waiter().until(SETTLE_LIMIT, ask).await?;
-            match answer.status {
-                200 => {}
-                501 => return Err(self.cannot_forget(&leader.name, &agent(&leader.data))),
-                _ => return session.report_refusal("removal", name, &answer),
-            }
+    /// Says what the cluster is without the member, if the procedure's `end` is a success. `before`: the cluster at the
+    /// beginning.
+    async fn conclude(&self, before: &ClusterView, end: Exit) -> Result<Exit, CtlError> {
+        let Self { name, session, .. } = self;
+        if end != Exit::Done {
+            return Ok(end);
         }
-        self.cache.forget(name);
-        self.remove_etcd_server().await?;
         session.member_result(name, &format!("The leader keeps nothing for {name} any more"))?;
+        let view =
+            session.load_after_request(&format!("{name} is removed, but the state of the cluster is unknown")).await?;
         match view.leader_name().filter(|_| candidates(&view).is_empty()) {
             Some(leader) => session.warn(&format!("nobody can take over from {leader} now: add another member"))?,
             None => self.wait_until_whole(before).await?,

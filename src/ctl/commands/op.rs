@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use crate::cluster::{ClusterView, MemberName, Operation};
+use crate::config::Dynamic;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::change::advice::next_step;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::follow::Follower;
 use crate::ctl::change::member_request::MemberRequest;
+use crate::ctl::change::operation::{self, FollowedRun};
 use crate::ctl::change::waiter::Look;
-use crate::ctl::gather::operations;
+use crate::ctl::gather::operations::RecordedOperations;
 use crate::ctl::output::pager;
 use crate::ctl::render::{Format, operations as render};
-use crate::ctl::view::{OperationState, is_backup_work, operation_status, pending_request};
+use crate::ctl::view::{OperationState, is_backup_work, operation_status, pending_request, with_runs};
 use crate::ctl::{Context, CtlError, Exit};
 
 /// Subcommands of `op`.
@@ -24,7 +26,7 @@ Examples:
 pub enum OpCommand {
     /// Follow an operation until the cluster is whole again
     Attach(AttachArgs),
-    /// Cancel an operation that has not begun yet
+    /// Cancel an operation, and wait until it has ended
     Cancel(CancelArgs),
     /// Show the last operations: commands of operators, and changes of the leader
     List(ListOperationsArgs),
@@ -74,7 +76,9 @@ pub struct AttachArgs {
 /// Arguments of `op cancel`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(add = Features { reports: true, ..Features::SHOW }.pgherdctl_only(), after_help = "\
-A switchover or failover can be cancelled until the leader stops its PostgreSQL, a restart only while it is scheduled.
+Work with backups, a restore and an upgrade can be cancelled, except while the data are being replaced. `roll` and \
+`leave` end after their present step. A switchover or failover can be cancelled until the leader stops its PostgreSQL, \
+a restart only while it is scheduled.
 Examples:
   pgherdctl op cancel 306375")]
 pub struct CancelArgs {
@@ -98,23 +102,24 @@ pub(super) async fn run(context: &Context<'_>, command: &OpCommand) -> Result<Ex
 
 async fn list(context: &Context<'_>, cluster: Option<&str>) -> Result<Exit, CtlError> {
     let name = context.cluster_name(cluster)?;
-    let (view, all) = operations::read(context, name, context.default_group(None)).await?;
-    let operations: Vec<&Operation> = all.iter().collect();
-    let reports = operations::reports(context, &operations, &view).await?;
+    let recorded = RecordedOperations::read(context, name, context.default_group(None)).await?;
+    let operations: Vec<&Operation> = recorded.operations.iter().collect();
+    let reports = recorded.reports(context, &operations).await?;
     let now_ms = context.ui.timestamp().as_millisecond();
-    let status = |operation| (operation, operation_status(operation, &view, &reports, now_ms));
+    let status = |operation| (operation, operation_status(operation, &recorded.view, &reports, now_ms));
     print(context, name, &operations.into_iter().map(status).collect::<Vec<_>>())
 }
 
 async fn show(context: &Context<'_>, args: &ShowArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
-    let (view, operation) = find(context, name, &args.operation).await?;
-    let status = operations::status(context, &operation, &view).await?;
+    let recorded = RecordedOperations::read(context, name, context.default_group(None)).await?;
+    let operation = recorded.get(name, &args.operation)?;
+    let status = recorded.status(context, operation).await?;
     if context.extended.format.is_some_and(|format| format != Format::Pretty) {
-        return print(context, name, &[(&operation, status)]);
+        return print(context, name, &[(operation, status)]);
     }
     let zone = context.ui.now().time_zone().clone();
-    context.ui.data_styled(&render::one(&(&operation, status), &zone, context.ui.stdout_style()))?;
+    context.ui.data_styled(&render::one(&(operation, status), &zone, context.ui.stdout_style()))?;
     Ok(Exit::Done)
 }
 
@@ -125,39 +130,46 @@ fn print(context: &Context<'_>, name: &str, shown: &[render::ShownOperation<'_>]
     Ok(Exit::Done)
 }
 
-/// Reads the cluster and one of its operations.
-async fn find(context: &Context<'_>, name: &str, id: &str) -> Result<(ClusterView, Operation), CtlError> {
-    let (view, all) = operations::read(context, name, context.default_group(None)).await?;
-    Ok((view, operations::recorded(&all, name, id)?))
+/// Reads the cluster and its operations over the connection of the session.
+async fn read(session: &ClusterSession<'_>) -> Result<RecordedOperations, CtlError> {
+    let (view, operations, runs) = futures::try_join!(session.load_known(), session.operations(), session.runs())?;
+    Ok(RecordedOperations { view, operations: with_runs(&operations, &runs), runs })
 }
 
 async fn attach(context: &Context<'_>, args: &AttachArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, name, context.default_group(None))?;
-    let mut follower: Option<Follower> = None;
+    let first = read(&session).await?;
+    let mut follower = Follower::attached(&session, &first.view, first.get(name, &args.operation)?);
     let progress = session.progress(&format!("following operation {}", args.operation));
     let look = async || {
-        let (view, all) = futures::try_join!(session.load_known(), session.operations())?;
-        let operation = operations::recorded(&all, name, &args.operation)?;
-        let follower = follower.get_or_insert_with(|| Follower::attached(&session, &view, &operation));
-        follower.report(&session, &view)?;
-        let (state, message) = operations::status(context, &operation, &view).await?;
+        let mut recorded = read(&session).await?;
+        if let Some(mut run) = recorded.open_run(&args.operation).cloned() {
+            let ended = FollowedRun::new(&session, &recorded.view, run.clone())?.until_end();
+            run.end(follower.during(&session, Box::pin(ended)).await?.outcome);
+            recorded.runs.put(run);
+        } else {
+            follower.report(&session, &recorded.view)?;
+        }
+        let (state, message) = recorded.status(context, recorded.get(name, &args.operation)?).await?;
         if !state.is_open() {
-            return Ok(Look::Done((state, message)));
+            let result = recorded.runs.get(&args.operation).and_then(|run| Some(run.outcome.as_ref()?.result));
+            return Ok(Look::Done((state, message, result.map(Exit::of_run))));
         }
         progress.set(&format!("{}: {message}", state.word()));
         Ok(Look::Progress)
     };
-    let (state, message) = session.waiter().until(Duration::MAX, look).await?;
+    let (state, message, exit) = session.waiter().until(Duration::MAX, look).await?;
     drop(progress);
     let colon = if message.is_empty() { "" } else { ": " };
     session.result(&format!("Operation {} is {}{colon}{message}", args.operation, state.word()))?;
-    if let Some(follower) = follower.filter(|_| state == OperationState::Done) {
+    if state == OperationState::Done {
         follower.until_whole(&session).await?;
     }
     Ok(match state {
         OperationState::Done => Exit::Done,
         OperationState::Unreported | OperationState::Scheduled | OperationState::Running => Exit::Unknown,
+        OperationState::Failed if exit == Some(Exit::Partly) => Exit::Partly,
         OperationState::Failed | OperationState::Cancelled => Exit::Failed,
     })
 }
@@ -165,17 +177,49 @@ async fn attach(context: &Context<'_>, args: &AttachArgs) -> Result<Exit, CtlErr
 async fn cancel(context: &Context<'_>, args: &CancelArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, name, context.default_group(None))?;
-    let (view, operation) = find(context, name, &args.operation).await?;
-    let (state, message) = operations::status(context, &operation, &view).await?;
+    let recorded = read(&session).await?;
+    let operation = recorded.get(name, &args.operation)?;
+    if let Some(run) = recorded.open_run(&operation.id) {
+        let outcome = operation::cancel(&session, &recorded.view, run).await?;
+        session.result(&format!("Operation {} is cancelled: {}", operation.id, outcome.message))?;
+        outcome.next.iter().try_for_each(|next| session.message(&format!("Next: {next}")))?;
+    } else if let Some(leader) =
+        recorded.view.leader_name().filter(|_| has_unrecorded_upgrade_work(&recorded, operation))
+    {
+        cancel_at(&session, &recorded.view, leader, MemberRequest::CancelUpgrade).await?;
+        session.result(&format!("{leader} is told to end its work for operation {}", operation.id))?;
+    } else {
+        cancel_request(&session, &recorded, operation).await?;
+    }
+    Ok(Exit::Done)
+}
+
+/// Whether the leader may work for this upgrade without a run: it goes on with what an earlier leader has left, or its
+/// agent records none.
+fn has_unrecorded_upgrade_work(recorded: &RecordedOperations, operation: &Operation) -> bool {
+    let setting = recorded.view.config_document().and_then(|document| Dynamic::from_document(document).0.upgrade);
+    let is_unknown = operation.outcome.is_none() && recorded.runs.get(&operation.id).is_none();
+    recorded.operations.iter().rfind(|other| other.command == "upgrade") == Some(operation)
+        && (is_unknown || setting.is_some_and(|upgrade| upgrade.later.is_some()))
+}
+
+/// Cancels an operation that has no run.
+async fn cancel_request(
+    session: &ClusterSession<'_>,
+    recorded: &RecordedOperations,
+    operation: &Operation,
+) -> Result<(), CtlError> {
+    let view = &recorded.view;
+    let (state, message) = recorded.status(session.context(), operation).await?;
     let cannot = |why: String| CtlError::new(format!("operation {} cannot be cancelled: {why}", operation.id));
     if !state.is_open() {
         let colon = if message.is_empty() { "" } else { ": " };
         return Err(cannot(format!("it is {}{colon}{message}", state.word())));
     }
-    let request = pending_request(&operation, &view);
+    let request = pending_request(operation, view);
     let is_scheduled = request.is_some_and(|request| request.scheduled_at.as_ref().is_some_and(|at| !at.is_empty()));
     if let (true, Some(leader)) = (is_scheduled, view.leader_member()) {
-        cancel_at(&session, &view, &leader.name, MemberRequest::CancelSwitchover).await?;
+        cancel_at(session, view, &leader.name, MemberRequest::CancelSwitchover).await?;
     } else if let Some(request) = request {
         let serves = view.leader_member().is_none_or(|leader| leader.is_running());
         if !serves || !session.clear_failover(request.version).await? {
@@ -185,19 +229,23 @@ async fn cancel(context: &Context<'_>, args: &CancelArgs) -> Result<Exit, CtlErr
         }
     } else if operation.command == "restart" && state == OperationState::Scheduled {
         for member in &operation.members {
-            cancel_at(&session, &view, member, MemberRequest::CancelRestart).await?;
+            cancel_at(session, view, member, MemberRequest::CancelRestart).await?;
         }
-    } else if is_backup_work(&operation.command) {
-        return Err(cannot("it is work in the backup repository".to_owned()).next("backup cancel"));
+    } else if let Some(leader) = operation.leader.as_ref().filter(|_| is_backup_work(&operation.command)) {
+        // An agent of an earlier version cancels whatever it is doing, so this must be seen to be its present work.
+        let reports = recorded.reports(session.context(), &[operation]).await?;
+        if operation_status(operation, view, &reports, i64::MAX).0 != OperationState::Running {
+            return Err(cannot(format!("{leader} has not begun it")).next("repeat this command"));
+        }
+        cancel_at(session, view, leader, MemberRequest::CancelBackup).await?;
     } else {
         return Err(cannot(format!("a {} cannot be interrupted", operation.command)).next("op attach ID follows it"));
     }
-    session.record_cancellation(&operation).await?;
-    session.result(&format!("Operation {} is cancelled", operation.id))?;
-    Ok(Exit::Done)
+    session.record_cancellation(operation).await?;
+    session.result(&format!("Operation {} is cancelled", operation.id))
 }
 
-/// Asks a member to cancel what is scheduled. The member decides who may do that.
+/// Asks a member to cancel something. The member decides who may do that.
 async fn cancel_at(
     session: &ClusterSession<'_>,
     view: &ClusterView,

@@ -2,16 +2,15 @@
 
 use std::ops::ControlFlow;
 
-use serde_json::{Value, json};
-
 use crate::cluster::ClusterView;
-use crate::cluster::backup::BackupWork;
 use crate::cluster::lost_tables::{RecoveredDatabase, RecoveredTable, RecoveredTables, TableSelection};
+use crate::cluster::operations::order::{Order, OrderTerms, RecoverOrder};
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::args::restore_target::TargetArgs;
 use crate::ctl::change::backups;
 use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::member_request::MemberRequest;
+use crate::ctl::change::member_request::fields;
+use crate::ctl::change::operation;
 use crate::ctl::gather::server_health;
 use crate::ctl::view::{bytes, counted};
 use crate::ctl::{Context, CtlError, Exit};
@@ -95,13 +94,11 @@ pub(super) async fn run(context: &Context<'_>, args: &RecoverArgs) -> Result<Exi
     let session = ClusterSession::new(context, cluster, context.default_group(None))?;
     let view = session.load_known().await?;
     selection.fullest_replica = fullest_replica(context, &session, &view).await?;
-    let (mut body, target) = args.target.body(&session)?;
-    body.insert("do".to_owned(), "recover".into());
-    if let Value::Object(selection) = json!(selection) {
-        body.extend(selection.into_iter().filter(|(_, value)| !value.is_null()));
-    }
-    let (client, leader) = (session.client()?, backups::leader(&view)?);
-    let plan = backups::plan(&session, &view, &client, &body).await?;
+    let from = args.target.order(&session)?;
+    let target = from.target.description();
+    let order = Order::Recover(RecoverOrder { from, selection: selection.clone() });
+    let leader = backups::leader(&view)?;
+    let plan = backups::plan(&session, &view, &session.client()?, &fields(&order)).await?;
     let size = if plan.size_bytes > 0 { bytes(plan.size_bytes) } else { "size unknown".to_owned() };
     session.message(&format!(
         "{leader} restores backup {} ({size}; {} are free) beside its data, {target}, and copies {}. \
@@ -110,37 +107,22 @@ pub(super) async fn run(context: &Context<'_>, args: &RecoverArgs) -> Result<Exi
         bytes(plan.free_bytes),
         purpose(&selection)
     ))?;
-    let request = MemberRequest::Backup(body.clone());
-    if session.dry_run(std::slice::from_ref(leader), &request)? {
-        return Ok(Exit::Done);
-    }
-    let answer = match backups::ask(&session, &view, &client, leader, MemberRequest::Backup(body)).await? {
-        ControlFlow::Continue(answer) => answer,
+    let ended = match operation::submit(&session, &view, leader, &order, OrderTerms::default()).await? {
         ControlFlow::Break(end) => return Ok(end),
+        ControlFlow::Continue(run) if args.no_wait => return run.detach(),
+        ControlFlow::Continue(run) => run.until_end().await?,
     };
-    if args.no_wait {
-        session.result("Started; `backup list` shows whether it has failed")?;
-        return Ok(Exit::Done);
+    CtlError::unless_done(&ended.outcome)?;
+    let Ok(recovered) = serde_json::from_value::<RecoveredTables>(ended.report) else {
+        session.result(&format!("Done: {}", ended.outcome.message))?;
+        return session.warn("what was not copied is unknown: the agent has ended").map(|()| Exit::Done);
+    };
+    match &recovered.database {
+        Some(database) => report_database(&session, &recovered, database)?,
+        None => report(&session, &recovered, selection.into_database.is_none())?,
     }
-    let state = backups::wait_for_end(&session, &view, &client, leader, (&answer, BackupWork::Drill)).await?;
-    match state.ended.map_or((None, None), |ended| (ended.problem, ended.recovered)) {
-        (None, Some(recovered)) => {
-            match &recovered.database {
-                Some(database) => report_database(&session, &recovered, database)?,
-                None => report(&session, &recovered, selection.into_database.is_none())?,
-            }
-            recovered.warnings.iter().try_for_each(|warning| session.warn(warning))?;
-            Ok(Exit::Done)
-        }
-        (Some(why), _) => {
-            let error = CtlError::new("no table was copied").because(why);
-            Err(error.next(format!("correct the cause and try again; the log of {leader} has the details")))
-        }
-        (None, None) => {
-            let error = CtlError::new("it is not known whether the tables were copied").with_exit(Exit::Unknown);
-            Err(error.next(format!("see the log of {leader}")))
-        }
-    }
+    recovered.warnings.iter().try_for_each(|warning| session.warn(warning))?;
+    Ok(Exit::Done)
 }
 
 /// The replica with the least free space, and that space in bytes. Warns about those that do not report it.

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use crate::api::{Client, NodeStatus};
 use crate::cluster::{ClusterView, CopyProgress, MemberName};
 use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::change::member_request::MemberRequest;
 use crate::ctl::change::waiter::{Look, Waiter};
@@ -84,6 +85,7 @@ pub(in crate::ctl) async fn run_with(
     if is_strict {
         let names: Vec<&str> = members.iter().map(MemberName::as_str).collect();
         session.check_commits(&view, &[Intent::Absence(&names)], args.force).await?;
+        claims::check_members(&session, args.force).await?;
     }
     if session.dry_run(&members, &build_request(args, args.force))? {
         return Ok(Exit::Done);

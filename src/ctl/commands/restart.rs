@@ -5,6 +5,7 @@ use crate::cluster::tags::is_truthy;
 use crate::cluster::{ClusterView, MemberName};
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::change::advice::next_step;
+use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::change::follow::Follower;
 use crate::ctl::change::member_request::MemberRequest;
@@ -67,8 +68,11 @@ pub(super) async fn run(context: &Context<'_>, args: &RestartArgs) -> Result<Exi
     // Scheduled restarts happen at the same time.
     let together = if plan.scheduled.is_some() { names.len().max(1) } else { 1 };
     session.check_commits(&view, &Vec::from_iter(names.chunks(together).map(Intent::Restart)), args.force).await?;
+    if plan.scheduled.is_none() {
+        claims::check_members(&session, args.force).await?;
+    }
     let follower = Follower::new(&session, &view);
-    let end = execute(context, &session, &view, &plan, &args.poolers).await?;
+    let end = execute(&session, &view, &plan, &args.poolers).await?;
     if end != Exit::Done || plan.scheduled.is_some() || context.extended.dry_run {
         return Ok(end);
     }
@@ -106,7 +110,6 @@ pub(in crate::ctl) async fn plan(
 
 /// Sends the requests, and reports the answers.
 pub(in crate::ctl) async fn execute(
-    context: &Context<'_>,
     session: &ClusterSession<'_>,
     view: &ClusterView,
     plan: &RestartPlan,
@@ -129,7 +132,7 @@ pub(in crate::ctl) async fn execute(
                 true => poolers.addresses(view),
                 false => Vec::new(),
             };
-            let answer = during_restart((context, session, &client), view, &poolers, restart).await?;
+            let answer = during_restart(session, &client, view, &poolers, restart).await?;
             let end = report_result(session, name, &answer)?;
             if end == Exit::Done && matches!(plan.order, RestartOrder::LeaderFirst(_)) {
                 wait_for_replay(session, &client, view, name, &plan.members).await;

@@ -6,15 +6,16 @@ use std::ops::ControlFlow;
 use serde_json::{Map, Value, json};
 
 use crate::cluster::MemberName;
-use crate::cluster::backup::{BackupState, BackupWork, RestorePhase};
-use crate::cluster::restore::RestorePoint;
+use crate::cluster::operations::order::{Order, OrderTerms};
+use crate::cluster::restore::{RestorePoint, RestoreReport};
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::args::restore_target::TargetArgs;
 use crate::ctl::change::backups;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::confirm::confirm_by_name;
-use crate::ctl::change::member_request::MemberRequest;
-use crate::ctl::change::pooler::{PoolerArgs, Poolers, during_restart};
+use crate::ctl::change::member_request::fields;
+use crate::ctl::change::operation::{self, EndedRun};
+use crate::ctl::change::pooler::{HOLD_LIMIT, PoolerArgs, Poolers};
 use crate::ctl::plan::commits::Intent;
 use crate::ctl::render::yaml;
 use crate::ctl::view::bytes;
@@ -42,7 +43,7 @@ pub struct RestoreArgs {
     /// Confirm the restore: the cluster's name again
     #[arg(long, value_name = "NAME")]
     pub confirm: Option<String>,
-    /// Restore although commits then wait until a replica is cloned
+    /// Restore although commits then wait until a replica is cloned, or `roll` or `leave` is going on
     #[arg(long)]
     pub force: bool,
     /// Do not wait for the end
@@ -59,10 +60,11 @@ pub(super) async fn run(context: &Context<'_>, args: &RestoreArgs) -> Result<Exi
     let confirmed = context.typed_name(args.cluster.as_deref(), args.confirm.as_deref())?;
     let session = ClusterSession::new(context, cluster, context.default_group(None))?;
     let view = session.load_known().await?;
-    let (mut body, target) = args.target.body(&session)?;
-    body.insert("do".to_owned(), "restore".into());
-    let (client, leader) = (session.client()?, backups::leader(&view)?);
-    let plan = backups::plan(&session, &view, &client, &body).await?;
+    let from = args.target.order(&session)?;
+    let target = from.target.description();
+    let order = Order::Restore(from);
+    let leader = backups::leader(&view)?;
+    let plan = backups::plan(&session, &view, &session.client()?, &fields(&order)).await?;
     let free = bytes(plan.free_bytes);
     let size = if plan.size_bytes > 0 { bytes(plan.size_bytes) } else { "size unknown".to_owned() };
     session.message(&format!(
@@ -78,57 +80,41 @@ pub(super) async fn run(context: &Context<'_>, args: &RestoreArgs) -> Result<Exi
         // Fails before anything has changed if a PgBouncer cannot be paused.
         Poolers::find(context, &session, &view, &poolers).await?;
         session.message("If this command ends before it has paused PgBouncer, the restore is given up.")?;
-        body.insert("hold".to_owned(), true.into());
     }
-    let request = MemberRequest::Backup(body.clone());
-    if session.dry_run(std::slice::from_ref(leader), &request)? {
+    if operation::dry_run(&session, leader, &order)? {
         return Ok(Exit::Done);
     }
     confirm_by_name(context, cluster, confirmed, "restore").await?;
-    let answer = match backups::ask(&session, &view, &client, leader, MemberRequest::Backup(body)).await? {
-        ControlFlow::Continue(answer) => answer,
+    let terms = OrderTerms { hold: !poolers.is_empty(), force: args.force, ..OrderTerms::default() };
+    let mut run = match operation::submit(&session, &view, leader, &order, terms).await? {
         ControlFlow::Break(end) => return Ok(end),
+        ControlFlow::Continue(run) if args.no_wait => return run.detach(),
+        ControlFlow::Continue(run) => run,
     };
-    if args.no_wait {
-        session.result("Started; `backup list` shows the result")?;
-        return Ok(Exit::Done);
-    }
-    let accepted = (answer.as_str(), BackupWork::Restore);
-    let mut ended = backups::wait_for(&session, &view, &client, leader, accepted, Some(RestorePhase::Ready)).await?;
-    if ended.ended.is_none() {
-        let replace = async {
-            let go = MemberRequest::Backup(Map::from_iter([("do".to_owned(), "go".into())]));
-            // After a refusal, the result says why the restore has ended.
-            let _ = backups::ask(&session, &view, &client, leader, go).await?;
-            backups::wait_for_end(&session, &view, &client, leader, accepted).await
-        };
-        ended = during_restart((context, &session, &client), &view, &poolers, replace).await?;
-    }
-    report_outcome(&session, leader, &ended, cluster, &target)?;
+    run.through_pause(&poolers, HOLD_LIMIT, |_| false).await?;
+    report_outcome(&session, leader, run.until_end().await?, &target)?;
     if session.has_wait_option() { session.wait_until_healthy(&view).await } else { Ok(Exit::Done) }
 }
 
 fn report_outcome(
     session: &ClusterSession<'_>,
     leader: &MemberName,
-    state: &BackupState,
-    cluster: &str,
+    ended: EndedRun,
     target: &str,
 ) -> Result<(), CtlError> {
-    let ended = state.ended.as_ref();
-    if let Some(why) = ended.and_then(|ended| ended.problem.clone()) {
-        let error =
-            CtlError::new(format!("cluster {cluster} was not restored, and continues to run unchanged")).because(why);
-        return Err(error.next(format!("correct the cause and try again; the log of {leader} has the details")));
-    }
+    CtlError::unless_done(&ended.outcome)?;
+    let cluster = session.cluster;
     session.result(&format!("Cluster {cluster} is {target}"))?;
-    let kept = ended.map(|ended| ended.kept.join(", ")).unwrap_or_default();
+    let Ok(RestoreReport { way_back, kept }) = serde_json::from_value(ended.report) else {
+        return session.message(&format!("Another agent has completed it: {}", ended.outcome.message));
+    };
+    let kept = kept.join(", ");
     if !kept.is_empty() {
         session.message(&format!(
             "The data from before the restore are kept on {leader}; delete them when you no longer need them: {kept}"
         ))?;
     }
-    match ended.and_then(|ended| ended.way_back.as_ref()) {
+    match way_back {
         Some(options) => session.message(&format!("To undo the restore: pgherdctl restore {cluster} {options}")),
         None => Ok(()),
     }
@@ -212,8 +198,7 @@ pub(super) async fn restore_point(context: &Context<'_>, args: &RestorePointArgs
     let session = ClusterSession::new(context, cluster, context.default_group(None))?;
     let view = session.load_known().await?;
     let leader = backups::leader(&view)?;
-    let body = json!({"do": "point", "name": name}).as_object().cloned().unwrap_or_default();
-    let request = MemberRequest::Backup(body);
+    let request = backups::restore_point(name);
     if session.dry_run(std::slice::from_ref(leader), &request)? {
         return Ok(Exit::Done);
     }

@@ -10,14 +10,17 @@ use tokio::process::Command;
 use tokio::time::{Instant, timeout};
 
 use crate::api::{Client, NodeStatus};
+use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::{ClusterView, Member, MemberName, Role};
 use crate::config::backup::CommandTemplate;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::args::time_span::time_limit;
 use crate::ctl::change::advice::{after_failed_restart, next_step};
+use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::handover::{ConsumerArgs, hand_over};
 use crate::ctl::change::member_request::MemberRequest;
+use crate::ctl::change::own_run::{OwnRun, PhaseError};
 use crate::ctl::change::pooler::{PoolerArgs, Poolers, during_restart};
 use crate::ctl::change::replay::wait_for_replay;
 use crate::ctl::change::waiter::Look;
@@ -25,13 +28,15 @@ use crate::ctl::gather::server_health;
 use crate::ctl::gather::survey::{survey, survey_with_etcd};
 use crate::ctl::log::CommandEvent;
 use crate::ctl::plan::commits::Intent;
-use crate::ctl::plan::roll::{RestartedMember, RollState, RollStep, start_time};
+use crate::ctl::plan::roll::{RestartedMember, RollState, start_time};
 use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions};
 use crate::ctl::plan::targets::{self, MemberAction, MemberSelector, Selection};
 use crate::ctl::plan::{Prompt, PromptAnswer};
 use crate::ctl::view::{ClusterTiming, Groups, Mode, RoleFilter, ServerReport, Survey, find, is_plain_host};
 use crate::ctl::{Context, CtlError, Exit};
 use crate::io::interfaces::is_own;
+use crate::operations::record::RunRecord;
+use crate::operations::roll::{RollPhase, RollPorts, RollStep, RollingRestart};
 
 /// After this time, the command says for whom it waits.
 const SILENCE: Duration = Duration::from_secs(5);
@@ -66,7 +71,7 @@ pub struct RollArgs {
     /// Run this command here instead of each restart, for each member. It must restart the host
     #[arg(long, value_name = "COMMAND")]
     pub reboot: Option<String>,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation, and disregard other operations
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
@@ -90,6 +95,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RollArgs) -> Result<Exit, 
         let error = CtlError::new("in maintenance mode, no other member takes over from the leader");
         return Err(error.next(format!("pgherdctl resume {cluster}")));
     }
+    claims::check_members(&session, args.force).await?;
     context.log.add(CommandEvent::Repeatable);
     let wanted = MemberSelector::of(cluster, MemberAction::Restart, &args.members, RoleFilter::Any);
     let wanted = MemberSelector { is_strict: true, ..wanted };
@@ -107,12 +113,14 @@ pub(super) async fn run(context: &Context<'_>, args: &RollArgs) -> Result<Exit, 
         installed: BTreeMap::new(),
         new_agents: BTreeMap::new(),
         in_progress: None,
+        seen: None,
+        waiting: None,
         own_host: args.reboot.as_ref().and_then(|_| own_member(&view)),
         began: Instant::now(),
         session,
     };
     roll.read_installed(&view).await?;
-    if roll.confirm().await? { roll.run().await } else { Ok(Exit::Done) }
+    if roll.confirm().await? { roll.run(&view).await } else { Ok(Exit::Done) }
 }
 
 /// The only member on this host, if others run elsewhere.
@@ -141,9 +149,56 @@ struct Roll<'a> {
     new_agents: BTreeMap<MemberName, String>,
     /// The member that was restarted last, until all members work again.
     in_progress: Option<MemberName>,
+    /// The members at the last look, if all of them worked.
+    seen: Option<Survey>,
+    /// Since when they do not, and the last reason that was printed.
+    waiting: Option<(Instant, String)>,
     /// The member whose reboot ends this command.
     own_host: Option<MemberName>,
     began: Instant,
+}
+
+impl RollPorts for Roll<'_> {
+    type Error = PhaseError;
+
+    async fn look(&mut self) -> Result<RollStep, PhaseError> {
+        let survey = match self.survey().await {
+            Err(error) if error.exit() == Exit::Unreachable => return self.wait(error.to_string()),
+            survey => survey?,
+        };
+        let step = self.state(&survey).next_step();
+        if let RollStep::Wait(why) = step {
+            return self.wait(why);
+        }
+        if let Some(name) = self.in_progress.take() {
+            self.session.completed(&format!("restart of {name}"));
+            self.session.member_result(&name, &format!("{name} was restarted, and all members work"))?;
+        }
+        self.waiting = None;
+        self.seen = Some(survey);
+        Ok(step)
+    }
+
+    async fn take(&mut self, phase: &RollPhase, record: &RunRecord) -> Result<(), PhaseError> {
+        let Some(survey) = &self.seen.take() else { return Ok(()) };
+        let name = match phase {
+            RollPhase::SwitchOver(leader) => return PhaseError::unless_done(self.switch_over(survey, leader).await?),
+            RollPhase::Restart(name) | RollPhase::RestartLeader(name) => name,
+        };
+        // The command of `--before` is not killed: it may be installing packages.
+        self.prepare(survey, name).await?;
+        if record.cancellation().is_cancelled() {
+            return Ok(());
+        }
+        self.begin(survey, name)?;
+        match survey.view.has_lock(name) {
+            true => self.restart_leader(survey, name).await?,
+            false => self.restart(survey, name, Role::Replica).await?,
+        }
+        self.new_agents.remove(name);
+        self.in_progress = Some(name.clone());
+        Ok(())
+    }
 }
 
 impl Roll<'_> {
@@ -200,7 +255,7 @@ impl Roll<'_> {
                 session.result(&format!("No member of cluster {cluster} needs a restart"))?;
                 return Ok(false);
             }
-            RollStep::Restart(_) | RollStep::RestartLeader(_) | RollStep::SwitchOver(_) | RollStep::GiveUp(_) => {}
+            RollStep::Do(_) | RollStep::GiveUp(..) => {}
         }
         state.summary().iter().try_for_each(|line| session.message(line))?;
         self.check_commits(&state).await?;
@@ -257,75 +312,31 @@ impl Roll<'_> {
         self.session.check_commits(&state.survey.view, &intents, self.args.force).await
     }
 
-    async fn run(&mut self) -> Result<Exit, CtlError> {
-        loop {
-            let survey = self.wait_until_ready().await?;
-            if let Some(name) = self.in_progress.take() {
-                self.session.completed(&format!("restart of {name}"));
-                self.session.member_result(&name, &format!("{name} was restarted, and all members work"))?;
-            }
-            match self.state(&survey).next_step() {
-                // The state is the one with which the wait has ended.
-                RollStep::Wait(_) => {}
-                RollStep::Restart(name) => {
-                    self.prepare(&survey, &name).await?;
-                    self.begin(&survey, &name)?;
-                    self.restart(&survey, &name, Role::Replica).await?;
-                    self.new_agents.remove(&name);
-                }
-                RollStep::RestartLeader(name) => self.restart_leader(&survey, &name).await?,
-                RollStep::SwitchOver(leader) => {
-                    let end = self.switch_over(&survey, &leader).await?;
-                    if end != Exit::Done {
-                        return Ok(end);
-                    }
-                }
-                RollStep::GiveUp(name) => {
-                    let reasons = self.state(&survey).reasons(&name).join("; ");
-                    let error = CtlError::new(format!("{name} still needs a restart after several ones"));
-                    return Err(error.because(reasons).next("the log of its agent says why"));
-                }
-                RollStep::Finished => {
-                    let (cluster, late) = (self.session.cluster, self.state(&survey).awaiting_replay());
-                    self.session.result(&match late.as_slice() {
-                        [] => format!("Cluster {cluster} needs no further restart"),
-                        late => format!(
-                            "Lowered settings wait on {} until the delay of the replay is over; then: pgherdctl roll \
-                             {cluster}",
-                            targets::listed(late)
-                        ),
-                    })?;
-                    return Ok(Exit::Done);
-                }
-            }
+    async fn run(&mut self, view: &ClusterView) -> Result<Exit, CtlError> {
+        let terms = OrderTerms { force: self.args.force, ..self.session.terms(view, Vec::new()).await? };
+        let run = OwnRun::open(&self.session, &Order::Roll, &terms).await?;
+        let cluster = self.session.cluster;
+        let end = run.carry_out(RollingRestart { cluster, patience: self.args.timeout, ports: self }).await?;
+        if let Some(survey) = self.seen.as_ref().filter(|_| end == Exit::Done) {
+            self.session.result(&match self.state(survey).awaiting_replay().as_slice() {
+                [] => format!("Cluster {cluster} needs no further restart"),
+                late => format!(
+                    "Lowered settings wait on {} until the delay of the replay is over; then: pgherdctl roll {cluster}",
+                    targets::listed(late)
+                ),
+            })?;
         }
+        Ok(end)
     }
 
-    /// Returns the first state in which another member may be restarted.
-    async fn wait_until_ready(&self) -> Result<Survey, CtlError> {
-        let (began, mut said) = (Instant::now(), String::new());
-        let look = async || {
-            let why = match self.survey().await {
-                Ok(survey) => match self.state(&survey).next_step() {
-                    RollStep::Wait(why) => why,
-                    RollStep::Restart(_)
-                    | RollStep::RestartLeader(_)
-                    | RollStep::SwitchOver(_)
-                    | RollStep::GiveUp(_)
-                    | RollStep::Finished => return Ok(Look::Done(survey)),
-                },
-                Err(error) if error.exit() == Exit::Unreachable => error.to_string(),
-                Err(error) => return Err(error),
-            };
-            if began.elapsed() >= SILENCE && said != why {
-                self.session.step(self.began.elapsed(), &format!("waiting: {why}"))?;
-                said.clone_from(&why);
-            }
-            let text = format!("gave up after {} s; no other member is restarted", self.args.timeout.as_secs());
-            let next = format!("pgherdctl explain {}; then repeat the command", self.session.cluster);
-            Ok(Look::NotYet(Err(CtlError::new(text).because(why).next(next))))
-        };
-        self.session.waiter().until(self.args.timeout, look).await
+    /// Says for whom the command waits, if that takes long.
+    fn wait(&mut self, why: String) -> Result<RollStep, PhaseError> {
+        let (since, said) = self.waiting.get_or_insert_with(|| (Instant::now(), String::new()));
+        if since.elapsed() >= SILENCE && *said != why {
+            self.session.step(self.began.elapsed(), &format!("waiting: {why}"))?;
+            said.clone_from(&why);
+        }
+        Ok(RollStep::Wait(why))
     }
 
     /// Notes that the server of a member is restarted now. `count`: by a restart, and not by a switchover.
@@ -355,7 +366,6 @@ impl Roll<'_> {
     fn begin(&mut self, survey: &Survey, name: &MemberName) -> Result<(), CtlError> {
         let reasons = self.state(survey).reasons(name).join("; ");
         self.note(survey, name, 1);
-        self.in_progress = Some(name.clone());
         self.session.step(self.began.elapsed(), &format!("{name} restarts: {reasons}"))
     }
 
@@ -400,15 +410,11 @@ impl Roll<'_> {
     }
 
     /// Restarts the leader in place, while the clients of PgBouncer wait.
-    async fn restart_leader(&mut self, survey: &Survey, name: &MemberName) -> Result<(), CtlError> {
+    async fn restart_leader(&self, survey: &Survey, name: &MemberName) -> Result<(), CtlError> {
         let view = &survey.view;
-        self.prepare(survey, name).await?;
-        self.begin(survey, name)?;
         let role = find(view, name).and_then(Member::role).unwrap_or(Role::Primary);
         let poolers = self.args.poolers.addresses(view);
-        let with = (self.context, &self.session, &self.client);
-        during_restart(with, view, &poolers, self.restart(survey, name, role)).await?;
-        self.new_agents.remove(name);
+        during_restart(&self.session, &self.client, view, &poolers, self.restart(survey, name, role)).await?;
         // A standby that is restarted before it knows the lowered settings keeps the old ones.
         let members: Vec<MemberName> = self.expected.iter().cloned().collect();
         wait_for_replay(&self.session, &self.client, view, name, &members).await;
@@ -424,15 +430,7 @@ impl Roll<'_> {
             scheduled: None,
         };
         let session = ClusterSession::new(self.context, self.session.cluster, self.session.groups())?;
-        hand_over(
-            self.context,
-            session,
-            HandoverKind::Switchover,
-            &options,
-            true,
-            (&self.args.poolers, &self.args.consumers),
-        )
-        .await
+        hand_over(session, HandoverKind::Switchover, &options, true, &self.args.poolers, &self.args.consumers).await
     }
 }
 

@@ -57,8 +57,7 @@ pub struct FailoverArgs {
 pub(super) async fn run(context: &Context<'_>, args: &SwitchoverArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
-    hand_over(context, session, HandoverKind::Switchover, &args.options, args.force, (&args.poolers, &args.consumers))
-        .await
+    hand_over(session, HandoverKind::Switchover, &args.options, args.force, &args.poolers, &args.consumers).await
 }
 
 /// Runs `failover`.
@@ -66,6 +65,6 @@ pub(super) async fn failover(context: &Context<'_>, args: &FailoverArgs) -> Resu
     let options = HandoverOptions { candidate: args.candidate.clone(), ..HandoverOptions::default() };
     let cluster = context.cluster_name(args.cluster.as_deref())?;
     let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
-    let (poolers, consumers) = (PoolerArgs::none(), ConsumerArgs::default());
-    hand_over(context, session, HandoverKind::Failover, &options, args.force, (&poolers, &consumers)).await
+    hand_over(session, HandoverKind::Failover, &options, args.force, &PoolerArgs::none(), &ConsumerArgs::default())
+        .await
 }

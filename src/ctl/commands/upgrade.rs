@@ -1,36 +1,34 @@
 //! `upgrade`: upgrades a cluster to another major version of PostgreSQL, rehearses that, or takes it back.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
-use serde_json::{Map, Value, json};
+use serde::Deserialize as _;
 
 use crate::api::Client;
 use crate::cluster::backup::BackupSummary;
+use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::upgrade::{
-    AcceptedUpgrade, Rehearsal, UpgradeObstacle, UpgradeOrder, UpgradeOutcome, UpgradeState,
+    AcceptedUpgrade, Rehearsal, UpgradeObstacle, UpgradeOrder, UpgradeOutcome, UpgradeReport, UpgradeState,
 };
 use crate::cluster::{ClusterView, MemberName};
 use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::backups;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::confirm::confirm_by_name;
 use crate::ctl::change::follow::Follower;
-use crate::ctl::change::member_request::MemberRequest;
-use crate::ctl::change::pooler::{PoolerArgs, Poolers, during_pause};
-use crate::ctl::change::waiter::{Look, Waiter};
+use crate::ctl::change::member_request::{MemberRequest, fields};
+use crate::ctl::change::operation::{self, FollowedRun};
+use crate::ctl::change::pooler::{PoolerArgs, Poolers};
+use crate::ctl::gather::operations::upgrade_state;
 use crate::ctl::gather::server_health;
 use crate::ctl::plan::upgrade::{UpgradeInput, refusals, side_effects};
-use crate::ctl::view::{bytes, copied, find, pause, server_version};
+use crate::ctl::view::{bytes, find, pause, server_version};
 use crate::ctl::{Context, CtlError, Exit};
 
 mod first_backup;
 mod replicas;
 mod way_back;
-
-/// Time between two requests for the state of the upgrade.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The program gives up when the member has not answered for this time.
-const SILENCE_LIMIT: Duration = Duration::from_secs(30);
 
 /// The clients of PgBouncer wait for twice the rehearsed pause and this time at most.
 const HOLD_MARGIN: Duration = Duration::from_secs(30);
@@ -119,8 +117,7 @@ impl UpgradeArgs {
 
 /// The request with this body.
 fn request(order: &UpgradeOrder) -> MemberRequest {
-    let body: Map<String, Value> = json!(order).as_object().cloned().unwrap_or_default();
-    MemberRequest::Upgrade(body)
+    MemberRequest::Upgrade(fields(order))
 }
 
 /// Runs `upgrade`.
@@ -139,42 +136,10 @@ pub(super) async fn run(context: &Context<'_>, args: &UpgradeArgs) -> Result<Exi
     })?;
     let upgrade = Upgrade { context, args, session: &session, view: &view, client: session.client()?, leader };
     if args.cancel {
-        let request = MemberRequest::CancelUpgrade;
-        return match upgrade.ask(&request).await? {
-            Answer::Accepted(_) => session.result("Cancelled").map(|()| Exit::Done),
-            Answer::Ended(end) => Ok(end),
-        };
+        let is_meant = |order: &Order| matches!(order, Order::Upgrade(_));
+        return operation::cancel_present(&session, &view, leader, is_meant, MemberRequest::CancelUpgrade).await;
     }
     if args.rehearse { upgrade.rehearse().await } else { upgrade.run().await }
-}
-
-enum Answer {
-    /// The member has accepted the request, with this text.
-    Accepted(String),
-    /// The command is over.
-    Ended(Exit),
-}
-
-/// How far to follow an upgrade.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Milestone {
-    /// Everything is prepared.
-    Prepared,
-    /// The new version accepts writes.
-    Writable,
-    /// Nothing is left to do.
-    End,
-}
-
-impl Milestone {
-    /// What leads to it, for the message after Ctrl-C.
-    fn work(self) -> &'static str {
-        match self {
-            Self::Prepared => "the preparation (alone, it ends after a minute with the old version)",
-            Self::Writable => "the change of the version",
-            Self::End => "the work after the upgrade",
-        }
-    }
 }
 
 struct Upgrade<'a> {
@@ -187,30 +152,20 @@ struct Upgrade<'a> {
 }
 
 impl Upgrade<'_> {
-    async fn ask(&self, request: &MemberRequest) -> Result<Answer, CtlError> {
-        if self.session.dry_run(std::slice::from_ref(self.leader), request)? {
-            return Ok(Answer::Ended(Exit::Done));
-        }
-        let answer = self.session.ask_member(&self.client, self.view, self.leader, "upgrade", request).await?;
-        if answer.is_success() {
-            return Ok(Answer::Accepted(answer.text));
-        }
-        self.session.problem(&format!("{}: {}", self.leader, answer.text), None)?;
-        Ok(Answer::Ended(Exit::of_status(answer.status)))
-    }
-
-    fn accepted(&self, text: &str) -> Result<AcceptedUpgrade, CtlError> {
-        serde_json::from_str(text).map_err(|_| {
-            let error = CtlError::new(format!("{} cannot upgrade PostgreSQL", self.leader)).because(text);
-            error.next("update pgherd on this member")
+    fn accepted(&self, run: &FollowedRun<'_>) -> Result<AcceptedUpgrade, CtlError> {
+        AcceptedUpgrade::deserialize(&run.state.run.plan).map_err(|why| {
+            let error = CtlError::new(format!("{} has accepted the request, with an unexpected answer", self.leader));
+            error.because(why).with_exit(Exit::Unknown).next(format!("pgherdctl op list {}", self.session.cluster))
         })
     }
 
     async fn rehearse(&self) -> Result<Exit, CtlError> {
-        let accepted = match self.ask(&request(&self.args.order())).await? {
-            Answer::Accepted(text) => self.accepted(&text)?,
-            Answer::Ended(end) => return Ok(end),
+        let order = Order::Upgrade(self.args.order());
+        let run = match operation::submit(self.session, self.view, self.leader, &order, OrderTerms::default()).await? {
+            ControlFlow::Continue(run) => run,
+            ControlFlow::Break(end) => return Ok(end),
         };
+        let accepted = self.accepted(&run)?;
         let free = accepted.free_bytes.map_or("unknown".to_owned(), bytes);
         self.session.message(&format!(
             "{} copies its data ({}; free: {free}) and upgrades the copy from PostgreSQL {} to {}. The cluster continues \
@@ -220,16 +175,14 @@ impl Upgrade<'_> {
             server_version(accepted.from_version),
             server_version(accepted.to_version),
         ))?;
-        let ended = self.follow(&accepted, &mut 0, Milestone::End).await?;
-        match ended.outcome {
-            Some(UpgradeOutcome::Rehearsed(mut found)) => {
-                found
-                    .obstacles
-                    .extend(replicas::obstacles(self.session, &self.client, self.view, &self.args.order()).await?);
-                report(self.session, &found)
-            }
-            Some(UpgradeOutcome::Upgraded | UpgradeOutcome::Failed(_)) | None => Ok(Exit::Unknown),
-        }
+        let ended = run.until_end().await?;
+        let Ok(mut found) = Rehearsal::deserialize(&ended.report) else {
+            CtlError::unless_done(&ended.outcome)?;
+            let error = CtlError::new("what the rehearsal has found is lost, because its agent has ended");
+            return Err(error.with_exit(Exit::Unknown).next("repeat the command"));
+        };
+        found.obstacles.extend(replicas::obstacles(self.session, &self.client, self.view, &self.args.order()).await?);
+        report(self.session, &found)
     }
 
     async fn run(&self) -> Result<Exit, CtlError> {
@@ -240,7 +193,7 @@ impl Upgrade<'_> {
         let reports = server_health::ask(context, view).await?;
         let is_of_replica =
             |last: &UpgradeState| matches!(&last.outcome, Some(UpgradeOutcome::Rehearsed(it)) if it.is_only_start);
-        let last = state(client, view, self.leader).await.ok().filter(|last| !is_of_replica(last));
+        let last = upgrade_state(client, view, self.leader).await.ok().filter(|last| !is_of_replica(last));
         let found = refusals(&UpgradeInput {
             cluster: name,
             view,
@@ -263,7 +216,7 @@ impl Upgrade<'_> {
         let poolers = self.args.poolers.addresses(view);
         // Fails before anything has changed if a PgBouncer cannot be paused.
         Poolers::find(context, session, view, &poolers).await?;
-        if session.dry_run(std::slice::from_ref(self.leader), &request(&order))? {
+        if operation::dry_run(session, self.leader, &Order::Upgrade(order.clone()))? {
             return Ok(Exit::Done);
         }
         confirm_by_name(context, name, confirmed, "upgrade").await?;
@@ -273,56 +226,59 @@ impl Upgrade<'_> {
             return Ok(Exit::Failed);
         }
         self.create_restore_point(order.to).await?;
-        let accepted = match self.ask(&request(&order)).await? {
-            Answer::Accepted(text) => self.accepted(&text)?,
-            Answer::Ended(end) => return Ok(end),
-        };
-        let (follower, mut printed) = (Follower::new(session, view), 0);
-        self.follow(&accepted, &mut printed, Milestone::Prepared).await?;
-        let go = request(&UpgradeOrder { go: true, ..order.clone() });
-        let replace = async {
-            if let Answer::Ended(end) = self.ask(&go).await? {
-                return Err(CtlError::new("the upgrade was prepared and did not continue").with_exit(end));
-            }
-            self.follow(&accepted, &mut printed, Milestone::Writable).await
+        let terms = OrderTerms { hold: !poolers.is_empty(), ..OrderTerms::default() };
+        let run = match operation::submit(session, view, self.leader, &Order::Upgrade(order), terms).await? {
+            ControlFlow::Continue(run) => run,
+            ControlFlow::Break(end) => return Ok(end),
         };
         let hold = expected.map_or(UNREHEARSED_HOLD, |ms| Duration::from_millis(ms).saturating_mul(2) + HOLD_MARGIN);
-        during_pause((context, session, client), view, (&poolers, hold), replace).await?;
-        let ended = self.follow(&accepted, &mut printed, Milestone::End).await?;
-        self.conclude(&ended, follower, !keepers.is_empty()).await
+        self.follow(run, &poolers, hold).await
     }
 
-    /// Waits for the replicas, and says what is not done. `has_way_back`: one of them keeps its old data.
-    async fn conclude(
-        &self,
-        ended: &UpgradeState,
-        mut follower: Follower,
-        has_way_back: bool,
-    ) -> Result<Exit, CtlError> {
-        let (session, view, name, version) = (self.session, self.view, self.session.cluster, ended.accepted.to_version);
-        session.result(&format!("Cluster {name} has PostgreSQL {}", server_version(version)))?;
-        if let Some(ms) = ended.pause_ms {
+    /// Follows the upgrade to its end, and says what is not done. `hold`: how long clients of `poolers` may wait.
+    async fn follow(&self, mut run: FollowedRun<'_>, poolers: &[String], hold: Duration) -> Result<Exit, CtlError> {
+        let Self { session, view, .. } = *self;
+        let name = session.cluster;
+        let accepted = self.accepted(&run)?;
+        let mut follower = Follower::new(session, view);
+        let shows_writes =
+            |report: &serde_json::Value| UpgradeReport::deserialize(report).is_ok_and(|it| it.pause_ms.is_some());
+        run.through_pause(poolers, hold, shows_writes).await?;
+        // The first step is the end of the preparation.
+        let prepared_ms = run.state.run.steps.first().map_or(0, |step| step.after_ms);
+        let is_observed = !run.is_of_earlier_agent();
+        let ended = run.until_end().await?;
+        let UpgradeReport { pause_ms, remaining, .. } = UpgradeReport::deserialize(&ended.report).unwrap_or_default();
+        let verdict = match CtlError::unless_done(&ended.outcome) {
+            Err(error) if error.exit() != Exit::Partly || remaining.is_none() => return Err(error),
+            verdict => verdict,
+        };
+        let mut remaining = remaining.unwrap_or_default();
+        session.result(&format!("Cluster {name} has PostgreSQL {}", server_version(accepted.to_version)))?;
+        if let Some(ms) = pause_ms {
             session.result(&format!("No server accepted writes for {} at most", pause(ms)))?;
         }
         follower.report(session, &session.load().await?)?;
-        let behind = replicas::until_followed(session, view, version / 10_000).await?;
+        let major = accepted.to_version / 10_000;
+        let behind = match (is_observed, &verdict) {
+            (true, Ok(())) => Vec::new(),
+            (true, Err(_)) => replicas::behind(&self.client, view, major).await,
+            (false, _) => replicas::until_followed(session, view, major).await?,
+        };
         if behind.is_empty() {
             follower.until_whole(session).await?;
         }
-        let mut remaining = ended.remaining.clone();
-        if self.has_backups() {
-            // The first step is the end of the preparation.
-            let after_ms = ended.steps.first().map_or(0, |step| step.after_ms);
-            let stopped_ms = ended.accepted.accepted_ms.saturating_add_unsigned(after_ms);
-            remaining.extend(first_backup::wait(session, &self.client, stopped_ms / 1000).await?);
+        if !is_observed && self.has_backups() {
+            let since = accepted.accepted_ms.saturating_add_unsigned(prepared_ms) / 1000;
+            remaining.extend(first_backup::wait(session, &self.client, since).await?);
         }
-        if has_way_back {
+        if !self.args.keepers(view).is_empty() {
             session
                 .message(&format!("To go back: pgherdctl upgrade {name} --back. To delete the old data: --finish"))?;
         }
         print_obstacles(session, "Still to be done:", &remaining)?;
         replicas::report_behind(session, &behind, "new")?;
-        Ok(if remaining.is_empty() && behind.is_empty() { Exit::Done } else { Exit::Partly })
+        verdict.map(|()| if remaining.is_empty() && behind.is_empty() { Exit::Done } else { Exit::Partly })
     }
 
     fn has_backups(&self) -> bool {
@@ -336,66 +292,14 @@ impl Upgrade<'_> {
         }
         let time = self.context.ui.timestamp().strftime("%Y%m%dT%H%M%SZ").to_string();
         let name = format!("before-upgrade-{to}-{time}");
-        let body = json!({"do": "point", "name": name}).as_object().cloned().unwrap_or_default();
-        let request = MemberRequest::Backup(body);
-        match self.ask(&request).await? {
-            Answer::Accepted(_) => self.session.message(&format!("Restore point {name} is created")),
-            Answer::Ended(_) => Err(CtlError::new("no restore point could be created, so nothing was changed")),
+        let request = backups::restore_point(&name);
+        let answer = self.session.ask_member(&self.client, self.view, self.leader, "upgrade", &request).await?;
+        match answer.is_success() {
+            true => self.session.message(&format!("Restore point {name} is created")),
+            false => {
+                Err(CtlError::new("no restore point could be created, so nothing was changed").because(answer.text))
+            }
         }
-    }
-
-    /// Prints the steps until the milestone is reached. `printed`: how many are printed already.
-    async fn follow(
-        &self,
-        accepted: &AcceptedUpgrade,
-        printed: &mut usize,
-        until: Milestone,
-    ) -> Result<UpgradeState, CtlError> {
-        let Self { session, leader, .. } = self;
-        let what = if self.args.rehearse { "rehearsal" } else { "upgrade" };
-        let part = if self.args.rehearse { what } else { until.work() };
-        session.begin(part);
-        let progress = session.progress(&format!("{leader}: {what}"));
-        let look = async || {
-            let state = match state(&self.client, self.view, leader).await {
-                Ok(state) if state.accepted == *accepted => state,
-                other => {
-                    let why = other.err().unwrap_or_else(|| "it was restarted, or carries out another request".into());
-                    let error = CtlError::new(format!("the outcome of the {what} is unknown")).with_exit(Exit::Unknown);
-                    let next = format!("pgherdctl explain {}", session.cluster);
-                    return Ok(Look::NotYet(Err(error.because(format!("{leader}: {why}")).next(next))));
-                }
-            };
-            for step in state.steps.iter().skip(*printed) {
-                session.step(Duration::from_millis(step.after_ms), &step.text)?;
-                *printed += 1;
-            }
-            if let Some(copying) = &state.copying {
-                progress.set(&format!("{leader} copies its data: {}", copied(copying)));
-            }
-            if let Some(UpgradeOutcome::Failed(why)) = &state.outcome {
-                session.completed(part);
-                if state.is_replaced {
-                    let error =
-                        CtlError::new(format!("{leader} has the new version, and the cluster accepts no writes"));
-                    let back = format!("pgherdctl upgrade {} --back", session.cluster);
-                    let next = format!(
-                        "correct the cause on {leader}, which then completes the upgrade; for the old version: {back}"
-                    );
-                    return Err(error.because(why.as_str()).next(next).with_exit(Exit::Partly));
-                }
-                let error = CtlError::new(format!("the {what} has failed; the cluster has the old version"));
-                let next = format!("correct the cause and try again; the log of {leader} has more");
-                return Err(error.because(why.as_str()).next(next));
-            }
-            let is_reached = match until {
-                Milestone::Prepared => state.is_prepared,
-                Milestone::Writable => state.pause_ms.is_some(),
-                Milestone::End => state.outcome.is_some(),
-            };
-            Ok(if is_reached { Look::Done(state) } else { Look::Progress })
-        };
-        Waiter::every(POLL_INTERVAL).until(SILENCE_LIMIT, look).await.inspect(|_| session.completed(part))
     }
 }
 
@@ -410,14 +314,6 @@ fn announcement(cluster: &str, to: u32, pause_ms: Option<u64>, keeper: Option<&M
         "Cluster {cluster} will have PostgreSQL {to}. No server accepts writes for {pause}. If the leader's host is lost \
          in this time, no other member takes over by itself. {way_back}."
     )
-}
-
-/// The state of the upgrade, as the member reports it.
-async fn state(client: &Client, view: &ClusterView, member: &str) -> Result<UpgradeState, String> {
-    let api_url = find(view, member).and_then(|member| member.api_url());
-    let api_url = api_url.ok_or("it publishes no address of its REST API")?;
-    let answer = client.get_guarded(api_url, "/upgrade").await.map_err(|error| error.to_string())?;
-    serde_json::from_str(&answer.text).map_err(|_| answer.text)
 }
 
 fn place(database: Option<&str>) -> String {

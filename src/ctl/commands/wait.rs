@@ -99,9 +99,12 @@ async fn open_operations(
     let mut open = BTreeMap::new();
     for condition in &args.conditions {
         let Condition::Operation(id) = condition else { continue };
-        let (view, all) = operations::read(context, name, context.default_group(None)).await?;
-        let operation = operations::recorded(&all, name, id)?;
-        let (state, message) = operations::status(context, &operation, &view).await?;
+        let recorded = operations::RecordedOperations::read(context, name, context.default_group(None)).await?;
+        let (state, message) = recorded.status(context, recorded.get(name, id)?).await?;
+        // The run of a silent agent gets its outcome from the next one.
+        let is_open =
+            state == OperationState::Unreported && recorded.open_run(id).is_some_and(|run| run.owner.is_some());
+        let state = if is_open { OperationState::Running } else { state };
         match state {
             OperationState::Done => {}
             OperationState::Scheduled | OperationState::Running => {

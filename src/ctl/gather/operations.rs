@@ -5,16 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use serde::de::DeserializeOwned;
 
+use crate::api::Client;
+use crate::cluster::operations::running::{Run, RunState, Runs};
+use crate::cluster::upgrade::UpgradeState;
 use crate::cluster::{ClusterView, MemberName, Operation, Operations};
-use crate::ctl::view::{Groups, MemberReports, OperationStatus, is_backup_work, operation_status};
+use crate::ctl::view::{Groups, MemberReports, OperationStatus, find, is_backup_work, operation_status, with_runs};
 use crate::ctl::{Context, CtlError, Exit};
 use crate::dcs::DcsError;
 
 use super::{backups, survey};
 
-/// Time limit for the response of a member about its backups.
-const BACKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time limit for the response of a member about its work.
+const STATE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reads a cluster and its last operations at the same time.
 pub(crate) async fn read(
@@ -33,28 +37,88 @@ pub(crate) async fn read(
     Ok((view, operations))
 }
 
-/// The operation with this ID.
-pub(crate) fn recorded(all: &Operations, cluster: &str, id: &str) -> Result<Operation, CtlError> {
-    let unknown = || {
-        let error = CtlError::new(format!("no operation {id} of cluster {cluster} is recorded"));
-        error.with_exit(Exit::NotFound).next("`op list` shows the last ones")
-    };
-    all.get(id).cloned().ok_or_else(unknown)
+/// A cluster with all that is recorded of its operations.
+pub(crate) struct RecordedOperations {
+    pub view: ClusterView,
+    /// Oldest first.
+    pub operations: Vec<Operation>,
+    pub runs: Runs,
 }
 
-/// The state of an operation. Asks the members about what the DCS does not show.
-pub(crate) async fn status(
-    context: &Context<'_>,
-    operation: &Operation,
-    view: &ClusterView,
-) -> Result<OperationStatus, CtlError> {
-    let reports = reports(context, &[operation], view).await?;
-    Ok(operation_status(operation, view, &reports, context.ui.timestamp().as_millisecond()))
+impl RecordedOperations {
+    pub(crate) async fn read(context: &Context<'_>, cluster: &str, groups: Groups) -> Result<Self, CtlError> {
+        let dcs = context.dcs(cluster, groups)?;
+        let runs = context.call_dcs(format!("could not read cluster {cluster}"), dcs.read_runs());
+        let ((view, operations), runs) = futures::try_join!(read(context, cluster, groups), runs)?;
+        Ok(Self { view, operations: with_runs(&operations, &runs), runs })
+    }
+
+    /// The operation with this ID.
+    pub(crate) fn get(&self, cluster: &str, id: &str) -> Result<&Operation, CtlError> {
+        self.operations.iter().find(|operation| operation.id == id).ok_or_else(|| {
+            let error = CtlError::new(format!("no operation {id} of cluster {cluster} is recorded"));
+            error.with_exit(Exit::NotFound).next("`op list` shows the last ones")
+        })
+    }
+
+    /// The run of this operation, if it has not ended.
+    pub(crate) fn open_run(&self, id: &str) -> Option<&Run> {
+        self.runs.get(id).filter(|run| run.outcome.is_none())
+    }
+
+    /// The state of an operation. Asks the members about what the DCS does not show.
+    pub(crate) async fn status(
+        &self,
+        context: &Context<'_>,
+        operation: &Operation,
+    ) -> Result<OperationStatus, CtlError> {
+        let reports = self.reports(context, &[operation]).await?;
+        Ok(operation_status(operation, &self.view, &reports, context.ui.timestamp().as_millisecond()))
+    }
+
+    /// Asks the members about those of these operations that have no outcome.
+    pub(crate) async fn reports(
+        &self,
+        context: &Context<'_>,
+        operations: &[&Operation],
+    ) -> Result<MemberReports, CtlError> {
+        let without_run: Vec<_> = operations.iter().copied().filter(|it| self.runs.get(&it.id).is_none()).collect();
+        let mut reports =
+            MemberReports { runs: self.runs.clone(), ..effects(context, &without_run, &self.view).await? };
+        let open: Vec<&Run> = operations.iter().filter_map(|operation| self.open_run(&operation.id)).collect();
+        if !open.is_empty() {
+            let client = context.api(STATE_TIMEOUT)?;
+            let states = futures::future::join_all(open.iter().map(|run| run_state(&client, &self.view, run))).await;
+            // An agent that answers is not silent, whatever its clock says.
+            let renewed_ms = context.ui.timestamp().as_millisecond();
+            states.into_iter().flatten().flatten().for_each(|state| reports.runs.put(Run { renewed_ms, ..state.run }));
+        }
+        Ok(reports)
+    }
 }
 
-/// Asks the members about the operations without an outcome: when servers were started, and what became of the work in
-/// the backup repository.
-pub(crate) async fn reports(
+/// Asks the agent that carries a run out; `None`: a `pgherdctl` does.
+pub(crate) async fn run_state(client: &Client, view: &ClusterView, run: &Run) -> Option<Result<RunState, String>> {
+    let owner = run.owner.as_ref()?;
+    let id: String = form_urlencoded::byte_serialize(run.id.as_bytes()).collect();
+    Some(ask(client, view, owner, &format!("/operations/{id}")).await.map_err(|why| format!("{owner}: {why}")))
+}
+
+/// A member's running upgrade or rehearsal, or its last one.
+pub(crate) async fn upgrade_state(client: &Client, view: &ClusterView, member: &str) -> Result<UpgradeState, String> {
+    ask(client, view, member, "/upgrade").await
+}
+
+async fn ask<T: DeserializeOwned>(client: &Client, view: &ClusterView, member: &str, path: &str) -> Result<T, String> {
+    let api_url = find(view, member).and_then(|member| member.api_url());
+    let api_url = api_url.ok_or("it publishes no address of its REST API")?;
+    let answer = client.get_guarded(api_url, path).await.map_err(|error| error.to_string())?;
+    serde_json::from_str(&answer.text).map_err(|_| answer.text)
+}
+
+/// What shows the effects of operations without a run: when servers were started, and the work in the repository of an
+/// agent of an earlier version.
+async fn effects(
     context: &Context<'_>,
     operations: &[&Operation],
     view: &ClusterView,
@@ -66,7 +130,7 @@ pub(crate) async fn reports(
         reports.started_ms.extend(at.map(|at: Timestamp| (MemberName::from(reply.member), at.as_millisecond())));
     }
     for member in backup_members(operations) {
-        let state = backups::state(&context.api(BACKUP_TIMEOUT)?, view, member).await;
+        let state = backups::state(&context.api(STATE_TIMEOUT)?, view, member).await;
         reports.backups.extend(state.ok().map(|state| (member.clone(), state)));
     }
     Ok(reports)

@@ -27,7 +27,10 @@ pub(in crate::ctl) fn error(log: &CommandLog) -> CtlError {
             }
             CommandEvent::Remaining(members) if members.is_empty() => rest.clear(),
             CommandEvent::Remaining(members) => rest = format!("; not asked yet: {}", listed(&members)),
+            // It ends with the command.
+            CommandEvent::Runs(_) => follow.clear(),
             CommandEvent::Leader(_)
+            | CommandEvent::Delegated(_)
             | CommandEvent::Affects(_)
             | CommandEvent::WritePause(_)
             | CommandEvent::Tells(_) => {}

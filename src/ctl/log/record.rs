@@ -54,7 +54,9 @@ pub(in crate::ctl) fn operation(context: &Context<'_>) -> Operation {
 
 /// Adds the outcome of the command. An unknown outcome is left open: it follows from the state of the cluster.
 pub(in crate::ctl) async fn end(context: &Context<'_>, result: &Result<Exit, CtlError>) -> Result<(), CtlError> {
-    let Some((mut operation, dcs)) = recorded(&context.log) else { return Ok(()) };
+    let Some((mut operation, dcs)) = recorded(&context.log).filter(|_| !context.log.is_delegated()) else {
+        return Ok(());
+    };
     let failure = match result {
         Ok(Exit::Done) if operation.scheduled_at.is_some() => return write(context, &dcs, &operation).await,
         Ok(Exit::Done) => None,
@@ -69,6 +71,13 @@ pub(in crate::ctl) async fn end(context: &Context<'_>, result: &Result<Exit, Ctl
     let at_ms = context.ui.timestamp().as_millisecond();
     operation.outcome = Some(OperationOutcome { at_ms, result, message: failure });
     write(context, &dcs, &operation).await
+}
+
+/// After Ctrl-C, ends the run that the command was carrying out, so that its claims do not delay the next command.
+pub(in crate::ctl) async fn abandon(log: &CommandLog) {
+    if let Some(record) = log.own_run() {
+        record.close(&record.state().run.abandoned()).await;
+    }
 }
 
 /// The recorded operation, with the members and the steps that came after its beginning.

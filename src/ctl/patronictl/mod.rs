@@ -72,7 +72,7 @@ async fn restart(context: &Context<'_>, args: &RestartArgs) -> Result<Exit, CtlE
     let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
     let view = session.load().await?;
     let plan = commands::restart::plan(&session, &view, args).await?;
-    commands::restart::execute(context, &session, &view, &plan, &PoolerArgs::none()).await
+    commands::restart::execute(&session, &view, &plan, &PoolerArgs::none()).await
 }
 
 /// Removes a scheduled switchover that no member has cancelled, and ignores whether that succeeds.

@@ -1,6 +1,6 @@
 //! The plan of `roll`: which member to restart next, and whether that is allowed now. Pure.
 //!
-//! The command in `ctl/commands/roll.rs` computes the next step from the present state of all members, and stores no
+//! The procedure in `operations/roll.rs` takes the next step from the present state of all members, and stores no
 //! plan. So each step fits the cluster even after a failover, a changed setting or a restart by another client.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +15,7 @@ use crate::ctl::view::{
     ClusterTiming, Groups, ShownRole, Survey, Topic, bytes, in_state, is_replication_unknown, members, pending_reasons,
     server_version,
 };
+use crate::operations::roll::{RollPhase, RollStep};
 
 use super::switchover::candidates;
 use super::targets::listed;
@@ -27,7 +28,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// A member whose server was restarted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RestartedMember {
+pub struct RestartedMember {
     /// Start time of its server before that.
     pub start_time: Option<String>,
     /// Number of restarts. 0: it has only handed over, which restarts the server, too.
@@ -38,7 +39,8 @@ pub(crate) struct RestartedMember {
 
 /// The present state of the cluster, and what was done so far.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RollState<'a> {
+pub struct RollState<'a> {
+    /// The keys, and the answers of all members.
     pub survey: &'a Survey,
     /// All members of the cluster at the beginning.
     pub expected: &'a BTreeSet<MemberName>,
@@ -46,6 +48,7 @@ pub(crate) struct RollState<'a> {
     pub selected: &'a BTreeSet<MemberName>,
     /// Restart each selected member once, also if nothing is known to need it.
     pub is_for_all: bool,
+    /// By this command; a repeated one begins without any.
     pub restarted: &'a BTreeMap<MemberName, RestartedMember>,
     /// The installed version of PostgreSQL on each member, as far as it is known.
     pub installed: &'a BTreeMap<MemberName, u32>,
@@ -59,38 +62,21 @@ pub(crate) struct RollState<'a> {
     pub elapsed: Duration,
 }
 
-/// What to do next.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum RollStep {
-    /// Wait, because another restart would take a second member out of service. Says for whom.
-    Wait(String),
-    /// Restart this replica.
-    Restart(MemberName),
-    /// Restart the leader in place.
-    RestartLeader(MemberName),
-    /// Let another member lead instead of this one.
-    SwitchOver(MemberName),
-    /// Give up: this member still needs a restart after several ones.
-    GiveUp(MemberName),
-    /// Nothing is left to do.
-    Finished,
-}
-
 impl<'a> RollState<'a> {
     /// The next step.
-    pub(crate) fn next_step(&self) -> RollStep {
+    pub fn next_step(&self) -> RollStep {
         if let Some(why) = self.obstacle() {
             return RollStep::Wait(why);
         }
         let replica = self.replicas_to_restart().into_iter().find(|name| !self.follows_leader(name));
         let Some(name) = replica.or_else(|| self.leader_to_restart()) else { return RollStep::Finished };
         if self.restarted.get(name).is_some_and(|done| done.count >= MAX_RESTARTS) {
-            return RollStep::GiveUp(name.clone());
+            return RollStep::GiveUp(name.clone(), self.reasons(name).join("; "));
         }
         match replica {
-            Some(name) => RollStep::Restart(name.clone()),
-            None if self.restarts_in_place(name) => RollStep::RestartLeader(name.clone()),
-            None => RollStep::SwitchOver(name.clone()),
+            Some(name) => RollStep::Do(RollPhase::Restart(name.clone())),
+            None if self.restarts_in_place(name) => RollStep::Do(RollPhase::RestartLeader(name.clone())),
+            None => RollStep::Do(RollPhase::SwitchOver(name.clone())),
         }
     }
 
@@ -418,11 +404,11 @@ mod tests {
             };
             let step = state.next_step();
             let (name, word, count) = match &step {
-                RollStep::Restart(name) => (name, "", 1),
-                RollStep::RestartLeader(name) => (name, "leader ", 1),
-                RollStep::SwitchOver(name) => (name, "from ", 0),
+                RollStep::Do(RollPhase::Restart(name)) => (name, "", 1),
+                RollStep::Do(RollPhase::RestartLeader(name)) => (name, "leader ", 1),
+                RollStep::Do(RollPhase::SwitchOver(name)) => (name, "from ", 0),
                 RollStep::Finished => return (steps, model),
-                RollStep::Wait(_) | RollStep::GiveUp(_) => panic!("{step:?} after {steps:?}"),
+                RollStep::Wait(_) | RollStep::GiveUp(..) => panic!("{step:?} after {steps:?}"),
             };
             steps.push(format!("{word}{name}"));
             assert!(steps.len() <= 7, "{steps:?}");
@@ -434,7 +420,7 @@ mod tests {
                 count: done.count + count,
                 at: elapsed,
             };
-            if matches!(step, RollStep::SwitchOver(_)) {
+            if matches!(step, RollStep::Do(RollPhase::SwitchOver(_))) {
                 model.leader = chosen.unwrap_or(if member == 1 { 2 } else { 1 });
             }
             model.start(member);

@@ -32,7 +32,7 @@ pub fn list(
                 Column::left("State"),
             ];
             let row = |(operation, (state, _)): &ShownOperation<'_>| {
-                let why = cause(operation).unwrap_or_default();
+                let why = cause(operation).or_else(|| operation.reason.clone()).unwrap_or_default();
                 let why = why.strip_prefix(&format!("{} ", operation.command)).unwrap_or(&why).to_owned();
                 let texts = [operation.id.clone(), time(operation, zone, 16), subject(operation), why];
                 let state = StyledCell::shaded(state.word(), shade(*state));

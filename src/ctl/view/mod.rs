@@ -35,6 +35,7 @@ pub use members::{
 pub use mode::{ClusterTiming, Mode, lag_limit};
 pub use operations::{
     MemberReports, OperationState, OperationStatus, is_backup_work, operation_status, pause_origin, pending_request,
+    with_runs,
 };
 pub use progress::ClusterProgress;
 pub use role::{RoleFilter, ShownRole, shown_role};

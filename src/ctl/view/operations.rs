@@ -1,5 +1,5 @@
-//! The state of an operation. If its command has reported an outcome, that is the state. Otherwise the command was
-//! interrupted or still runs, and the state follows from what the cluster shows. Pure.
+//! The state of an operation. A long one has it in the record of its run. For the others, it is the outcome that the
+//! command has reported; if that was interrupted or still runs, it follows from what the cluster shows. Pure.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,6 +11,7 @@ use crate::cluster::backup::{BackupState, BackupWork, EndedWork};
 use crate::cluster::config_change::are_made;
 use crate::cluster::event::timelines;
 use crate::cluster::operations::EDIT_CONFIG;
+use crate::cluster::operations::running::{Run, RunResult, Runs};
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operation, OperationResult, Operations, Role};
 
 use super::{Groups, Mode, cause, in_state, is_expected, members};
@@ -92,6 +93,45 @@ pub struct MemberReports {
     pub started_ms: BTreeMap<MemberName, i64>,
     /// The work in the backup repository, by the member that does it.
     pub backups: BTreeMap<MemberName, BackupState>,
+    /// The long operations.
+    pub runs: Runs,
+}
+
+/// All operations, oldest first: also the runs that no command has recorded, and with the steps of their runs.
+pub fn with_runs(operations: &Operations, runs: &Runs) -> Vec<Operation> {
+    let mut all: Vec<Operation> = operations.iter().cloned().collect();
+    for run in runs.iter() {
+        for id in std::iter::once(&run.id).chain(&run.also_serves).filter(|id| operations.get(id).is_none()) {
+            let place = all.iter().rposition(|other| other.at_ms <= run.at_ms).map_or(0, |before| before + 1);
+            all.insert(place, Operation { id: id.clone(), ..run.as_operation() });
+        }
+        let steps = run.steps.iter().map(|step| format!("{:.1} s: {}", step.after_ms as f64 / 1000.0, step.text));
+        for operation in all.iter_mut().filter(|operation| run.serves(&operation.id) && operation.steps.is_empty()) {
+            operation.steps = steps.clone().collect();
+        }
+    }
+    all
+}
+
+fn run_status(run: &Run, now_ms: i64) -> OperationStatus {
+    let outcome = match (&run.outcome, &run.owner) {
+        (Some(outcome), _) => outcome.clone(),
+        (None, _) if !run.seems_silent(now_ms) => return (OperationState::Running, run.activity.clone()),
+        (None, None) => run.abandoned(),
+        (None, Some(owner)) => {
+            let last = if run.activity.is_empty() { "accepted" } else { &run.activity };
+            let text = format!("{owner} is silent (last: {last}); its next agent or the next leader finds the outcome");
+            return (OperationState::Unreported, text);
+        }
+    };
+    let state = match outcome.result {
+        RunResult::Done => OperationState::Done,
+        RunResult::Failed | RunResult::Partly => OperationState::Failed,
+        RunResult::Cancelled => OperationState::Cancelled,
+        RunResult::Unknown => OperationState::Unreported,
+    };
+    let text = if outcome.is_plain_cancellation() { outcome.message.clone() } else { outcome.text() };
+    (state, outcome.next.map_or(text.clone(), |next| format!("{text}; next: {next}")))
 }
 
 /// Finds the state. `now_ms`: the current time, in milliseconds since the epoch.
@@ -101,6 +141,12 @@ pub fn operation_status(
     reports: &MemberReports,
     now_ms: i64,
 ) -> OperationStatus {
+    // The command may have found more than its run, such as a replica's obstacle to an upgrade.
+    let has_failed = operation.outcome.as_ref().is_some_and(|outcome| outcome.result == OperationResult::Failed);
+    let recorded = reports.runs.get(&operation.id).map(|run| run_status(run, now_ms));
+    if let Some(status) = recorded.filter(|(state, _)| !(has_failed && *state == OperationState::Done)) {
+        return status;
+    }
     if let Some(outcome) = &operation.outcome {
         let state = match outcome.result {
             OperationResult::Done => OperationState::Done,
@@ -243,12 +289,12 @@ fn flush_status(
 
 /// Whether this command asks the leader for work in the backup repository.
 pub fn is_backup_work(command: &str) -> bool {
-    command == "restore" || command.starts_with("backup ")
+    matches!(command, "restore" | "recover") || command.starts_with("backup ")
 }
 
-/// The state of `restore` and of the commands of `backup`. `None`: the member does not know of this work (any more).
+/// The state of such work at an agent of an earlier version, which records no runs. `None`: it does not know of it.
 fn backup_status(operation: &Operation, backups: &BackupState) -> Option<OperationStatus> {
-    let word = operation.command.trim_start_matches("backup ");
+    let word = if operation.command == "recover" { "drill" } else { operation.command.trim_start_matches("backup ") };
     let is_requested = |work: BackupWork, at_ms: i64| {
         let is_same = if let BackupWork::Create(_) = work { word == "create" } else { word == work.as_str() };
         is_same && ACCEPTED_AFTER_MS.contains(&at_ms.saturating_sub(operation.at_ms))

@@ -158,7 +158,7 @@ pub(super) enum StateDocument {
     Failover,
     /// `sync`.
     Sync,
-    /// `operations`, which is no part of the snapshot. Patroni ignores this object.
+    /// `operations` and `runs`, which are no part of the snapshot. Patroni ignores this object.
     Operations,
 }
 

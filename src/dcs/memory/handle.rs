@@ -13,14 +13,14 @@ use tokio::time::Instant;
 
 use super::{Inner, MemoryState, MemoryWatcher};
 use crate::cluster::LeaderKey;
-use crate::cluster::{ClusterView, FailoverKey, MemberName, Operations, Session, Status, SyncState, Version};
+use crate::cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
 use crate::config::DcsConfig;
 use crate::dcs::Epochs;
 use crate::dcs::layout::{Layout, session_of_lease, write};
 use crate::dcs::renewals::{RenewalObserver, renewal_key};
 use crate::dcs::{
-    Catalog, ChangedSetting, Dcs, DcsError, HealthCheck, LastRenewal, Leadership, SessionLifetime, StoreHealth,
-    StoreServer, Timing,
+    Catalog, ChangedSetting, Dcs, DcsError, HealthCheck, LastRenewal, Leadership, RecordKey, SessionLifetime,
+    StoreHealth, StoreServer, Timing,
 };
 
 /// How the store responds to one handle.
@@ -221,18 +221,18 @@ impl Dcs for MemoryHandle {
         self.put("failsafe", write::failsafe(topology)).await
     }
 
-    async fn read_operations(&self) -> Result<(Operations, Option<Version>), DcsError> {
-        let key = self.layout().key("operations");
-        let found = self.call("reading the operations key", |state, _| state.keys.get(&key).cloned()).await?;
-        Ok(found.map_or_else(Default::default, |kv| (Operations::read(&kv.value), Some(kv.version))))
+    async fn read_record(&self, record: RecordKey) -> Result<(Vec<u8>, Option<Version>), DcsError> {
+        let key = self.layout().key(record.name());
+        let found = self.call("reading the record of operations", |state, _| state.keys.get(&key).cloned()).await?;
+        Ok(found.map_or_else(Default::default, |kv| (kv.value, Some(kv.version))))
     }
 
-    async fn write_operations(&self, operations: &Operations, expected: Option<Version>) -> Result<bool, DcsError> {
-        let key = self.layout().key("operations");
-        self.call("writing the operations key", |state, _| {
+    async fn write_record(&self, record: RecordKey, value: &[u8], expected: Option<Version>) -> Result<bool, DcsError> {
+        let key = self.layout().key(record.name());
+        self.call("writing the record of operations", |state, _| {
             let is_expected = state.keys.get(&key).map(|kv| kv.version) == expected;
             if is_expected {
-                state.put(&key, operations.to_bytes(), 0);
+                state.put(&key, value.to_vec(), 0);
             }
             is_expected
         })

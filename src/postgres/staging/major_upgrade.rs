@@ -231,11 +231,6 @@ pub(in crate::postgres) async fn fill(installation: &Installation) -> Result<(),
     Err(PgError::Program { program: "pg_upgrade".to_owned(), detail: failure })
 }
 
-/// Whether there is a new cluster that `pg_upgrade` has not filled. Blocks.
-pub fn is_prepared(data_dir: &Path) -> bool {
-    UpgradePlan::read(&staged_copy::directory(data_dir)).is_some()
-}
-
 /// Why `pg_upgrade` could not fill the new cluster. Blocks.
 pub fn failure(data_dir: &Path) -> Option<String> {
     UpgradePlan::read(&staged_copy::directory(data_dir))?.failure

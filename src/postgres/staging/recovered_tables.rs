@@ -141,6 +141,15 @@ pub async fn check(installation: &Installation, mut selection: TableSelection) -
     Ok(selection)
 }
 
+/// Whether the server has the schema or the database for these tables, and that is not an incomplete one.
+pub async fn are_copied(installation: &Installation, selection: &TableSelection) -> Result<bool, PgError> {
+    if let Some(name) = &selection.into_database {
+        return new_database::is_complete(&installation.connect(&installation.superuser_params()).await?, name).await;
+    }
+    let session = installation.connect_local(selection.dbname.as_deref(), "pgherd", CONNECT_LIMIT).await?;
+    Ok(session.query_one(HAS_SCHEMA, &[&selection.into]).await.map_err(failed)?.get(0))
+}
+
 /// Restores a backup beside the cluster, and copies tables from it into the cluster. Sets `recovered` as soon as the
 /// cluster has them.
 ///
@@ -152,7 +161,8 @@ pub async fn copy(
     installation: &Installation,
     wanted: &RestoreRequest,
     selection: &TableSelection,
-    (report, recovered): (impl Fn(RestorePhase) + Send + Sync, &OnceLock<RecoveredTables>),
+    report: impl Fn(RestorePhase) + Send + Sync,
+    recovered: &OnceLock<RecoveredTables>,
     cancel: &CancellationToken,
 ) -> Result<(), PgError> {
     discard(installation).await?;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::UnfinishedJob;
 use crate::cluster::backup::RestorePhase;
+use crate::cluster::{HistoryLine, UnfinishedJob};
 use crate::config::dynamic::CACHE_FILE;
 use crate::io::files::sync_parent;
 
@@ -20,6 +20,7 @@ use super::shared_tablespaces;
 use crate::postgres::backup::backup_engine;
 use crate::postgres::backup::backup_job::{NICENESS, RestoreJob, RestorePlace, RestorePurpose};
 use crate::postgres::client::connection::{self, PgSession};
+use crate::postgres::client::replication::parse_history;
 use crate::postgres::create::bootstrap::subscriptions::{self, SlotOwner};
 use crate::postgres::data::control_data::ControlReport;
 use crate::postgres::data::data_dir_removal::{self, RetentionLimits, link_target};
@@ -174,6 +175,19 @@ fn copy_history_files(wal_dir: &Path, copy: &Path) -> Result<(), PgError> {
         }
     }
     Ok(())
+}
+
+/// The line about the beginning of the restored copy's timeline, which has the highest number.
+pub async fn last_history_line(installation: &Installation) -> Result<HistoryLine, PgError> {
+    let wal_dir = directory(&installation.data_dir()).join("pg_wal");
+    blocking(move || {
+        let failed = |source| PgError::Io { path: wal_dir.display().to_string(), source };
+        let files = fs::read_dir(&wal_dir).map_err(failed)?.flatten().map(|entry| entry.path());
+        let last = files.filter(|path| path.extension().is_some_and(|extension| extension == "history")).max();
+        let text = last.map(fs::read_to_string).transpose().map_err(failed)?.unwrap_or_default();
+        parse_history(&text).pop().ok_or_else(|| PgError::Refused("the restored data have no new timeline".to_owned()))
+    })
+    .await
 }
 
 /// Kills the programs that work on the copy, and removes it.

@@ -81,10 +81,22 @@ async fn a_replica_leaves_and_is_forgotten() {
 #[tokio::test]
 async fn a_repeated_command_does_the_missing_step() {
     let cluster = cluster().await;
-    cluster.member("pg1").respond_to("DELETE /members/pg3", response(412, "only the leader forgets members"));
+    cluster
+        .member("pg1")
+        .respond_to("DELETE /members/pg3", response(412, "in maintenance mode, the leader drops no replication slots"));
+    let store = cluster.store.clone();
+    cluster.member("pg3").before_response(move |request| {
+        if request.path == "/leave" {
+            store.delete("/service/demo/members/pg3");
+            crate::cli_changes::fake_cluster::edit(&store, "/service/demo/config", "pause", json!(true));
+        }
+    });
     let output = run(&cluster, "leave demo pg3 --yes").await;
     assert!(output.exit == 1 && output.stdout.contains("delete /data/pgherd.left"), "{output:?}");
-    assert!(output.stderr.contains("\nnext: the leader has changed: repeat the command"), "{output:?}");
+    assert!(output.stderr.contains("in maintenance mode"), "{output:?}");
+    cluster.edit("config", "pause", json!(false));
+    // A refusal for which the keys show no reason is waited out, whatever its words.
+    cluster.member("pg1").respond_to("DELETE /members/pg3", response(412, "not yet"));
     cluster.edit("status", "retain_slots", json!(["pg1", "pg2", "pg3"]));
     let output = run(&cluster, "leave demo pg3 --yes").await;
     assert_eq!((output.exit, output.stdout.as_str()), (0, "The leader keeps nothing for pg3 any more\n"), "{output:?}");

@@ -5,10 +5,11 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pgherd::cluster::operations::running::{Run, Runs};
 use pgherd::cluster::{
     ClusterView, FailoverKey, LeaderKey, Lsn, MemberName, Operation, Operations, Session, Status, SyncState, Version,
 };
-use pgherd::dcs::{Dcs, Leadership, SessionLifetime, update_operations};
+use pgherd::dcs::{Dcs, Leadership, RecordKey, SessionLifetime, update_operations, update_runs};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -403,8 +404,11 @@ pub(crate) async fn operations_of_several_writers_are_kept(cluster: &TestCluster
     assert_eq!(a.read_operations().await.unwrap(), (Operations::default(), None));
     let mut first = Operations::default();
     first.put(operation("first"));
-    assert!(a.write_operations(&first, None).await.unwrap());
-    assert!(!b.write_operations(&Operations::default(), None).await.unwrap(), "the key exists now");
+    assert!(a.write_record(RecordKey::Operations, &first.to_bytes(), None).await.unwrap());
+    assert!(
+        !b.write_record(RecordKey::Operations, &Operations::default().to_bytes(), None).await.unwrap(),
+        "the key exists now"
+    );
     let (read, version) = b.read_operations().await.unwrap();
     assert_eq!(read, first);
     let names = ["one", "two", "three"];
@@ -413,10 +417,19 @@ pub(crate) async fn operations_of_several_writers_are_kept(cluster: &TestCluster
     assert!(added.iter().all(Result::is_ok), "{added:?}");
     let all = a.read_operations().await.unwrap().0;
     assert!(names.iter().all(|name| all.get(name).is_some()) && all.get("first").is_some(), "{all:?}");
-    assert!(!a.write_operations(&first, version).await.unwrap(), "the version is outdated");
+    assert!(
+        !a.write_record(RecordKey::Operations, &first.to_bytes(), version).await.unwrap(),
+        "the version is outdated"
+    );
+    // In Kubernetes, both keys are in one object.
+    update_runs(&*b, |runs| runs.put(Run { id: "run".to_owned(), ..Run::default() })).await.unwrap();
+    assert_eq!(a.read_operations().await.unwrap().0, all);
+    update_operations(&*a, |operations| *operations = first.clone()).await.unwrap();
+    assert!(a.read_runs().await.unwrap().get("run").is_some());
     assert_eq!(a.load().await.unwrap(), Arc::default(), "they are not part of the snapshot");
     b.delete_cluster().await.unwrap();
     assert_eq!(a.read_operations().await.unwrap().0, Operations::default());
+    assert_eq!(a.read_runs().await.unwrap(), Runs::default());
 }
 
 pub(crate) async fn a_new_ttl_means_a_new_lease(cluster: &TestCluster) {

@@ -1,4 +1,4 @@
-//! The first backup of the new version. Earlier ones cannot be restored with it.
+//! Waits for the first backup of the new version, if the leader's agent has no runner that does.
 
 use std::time::Duration;
 

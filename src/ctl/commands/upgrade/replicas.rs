@@ -3,14 +3,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{POLL_INTERVAL, SILENCE_LIMIT, request, state};
+use super::request;
 use crate::api::Client;
 use crate::cluster::upgrade::{AcceptedUpgrade, UpgradeObstacle, UpgradeOrder, UpgradeOutcome};
 use crate::cluster::{ClusterView, Member, MemberName, MemberReport};
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::waiter::{Look, Waiter};
+use crate::ctl::gather::operations::upgrade_state;
 use crate::ctl::view::ClusterTiming;
 use crate::ctl::{CtlError, Exit};
+
+/// Time between two requests for the state of the upgrade.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The program gives up when the member has not answered for this time.
+const SILENCE_LIMIT: Duration = Duration::from_secs(30);
 
 /// How much longer than `ttl` a replica that copies no data may take to stream.
 const START_MARGIN: Duration = Duration::from_secs(60);
@@ -26,7 +33,7 @@ pub(super) async fn obstacles(
     let mut found = Vec::new();
     for name in view.members.iter().filter(|it| it.runs_pgherd() && !view.has_lock(&it.name)).map(|it| &it.name) {
         let _progress = session.progress(&format!("{name} tries the new version"));
-        let obstacles = try_start(session, client, (view, name), &order).await?.unwrap_or_else(|why| {
+        let obstacles = try_start(session, client, view, name, &order).await?.unwrap_or_else(|why| {
             let what = format!("it is not known whether the new version starts: {why}");
             vec![UpgradeObstacle {
                 database: None,
@@ -43,7 +50,8 @@ pub(super) async fn obstacles(
 async fn try_start(
     session: &ClusterSession<'_>,
     client: &Client,
-    (view, name): (&ClusterView, &MemberName),
+    view: &ClusterView,
+    name: &MemberName,
     order: &UpgradeOrder,
 ) -> Result<Result<Vec<UpgradeObstacle>, String>, CtlError> {
     let answer = match session.ask_member(client, view, name, "start of the new version", &request(order)).await {
@@ -58,7 +66,7 @@ async fn try_start(
     }
     let Ok(accepted) = serde_json::from_str::<AcceptedUpgrade>(&answer.text) else { return Ok(Err(answer.text)) };
     let look = async || {
-        Ok(match state(client, view, name).await.map(|state| (state.accepted == accepted, state.outcome)) {
+        Ok(match upgrade_state(client, view, name).await.map(|state| (state.accepted == accepted, state.outcome)) {
             Ok((true, None)) => Look::Progress,
             Ok((true, Some(UpgradeOutcome::Rehearsed(found)))) => Look::Done(Ok(found.obstacles)),
             Ok((true, Some(UpgradeOutcome::Failed(why)))) => Look::Done(Err(why)),
@@ -87,16 +95,14 @@ pub(super) async fn until_followed(
             Ok(view) => view,
             Err(error) => return Ok(Look::NotYet(Err(error))),
         };
-        let (mut behind, mut is_copying) = (Vec::new(), false);
-        for member in &before.members {
-            if working_version(&client, member).await != Some(to) {
-                behind.push(member.name.clone());
-                let copying = view.member(&member.name).and_then(|now| MemberReport::of(&now.data).copying);
-                let (now, known) =
-                    (copying.map(|it| (it.percent, it.bytes)), furthest.entry(&member.name).or_default());
-                is_copying |= now > *known;
-                *known = now.max(*known);
-            }
+        let behind = behind(&client, before, to).await;
+        let mut is_copying = false;
+        for name in &behind {
+            let copying = view.member(name).and_then(|now| MemberReport::of(&now.data).copying);
+            let now = copying.map(|it| (it.percent, it.bytes));
+            let known = furthest.entry(name.clone()).or_default();
+            is_copying |= now > *known;
+            *known = now.max(*known);
         }
         Ok(match (behind.is_empty(), is_copying) {
             (true, _) => Look::Done(behind),
@@ -105,6 +111,17 @@ pub(super) async fn until_followed(
         })
     };
     session.waiter().until(ClusterTiming::of(before).ttl + START_MARGIN, look).await
+}
+
+/// The members of `before` that neither lead nor stream with the major version `to`.
+pub(super) async fn behind(client: &Client, before: &ClusterView, to: u32) -> Vec<MemberName> {
+    let mut behind = Vec::new();
+    for member in &before.members {
+        if working_version(client, member).await != Some(to) {
+            behind.push(member.name.clone());
+        }
+    }
+    behind
 }
 
 /// Names the replicas that have not followed to the `new` or the `old` version.
@@ -118,8 +135,5 @@ pub(super) fn report_behind(session: &ClusterSession<'_>, behind: &[MemberName],
 
 /// The major version of the member's server, such as 18, if that leads or streams.
 pub(super) async fn working_version(client: &Client, member: &Member) -> Option<u32> {
-    let status = client.get(member.api_url()?, None).await.ok()?;
-    let status: serde_json::Value = serde_json::from_str(&status.text).ok()?;
-    let works = status["replication_state"] == "streaming" || status["role"] == "primary";
-    u32::try_from(status["server_version"].as_u64().filter(|_| works)? / 10_000).ok()
+    client.working_version(member.api_url()?).await
 }

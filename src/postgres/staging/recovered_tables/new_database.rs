@@ -57,13 +57,17 @@ const DROP_OTHERS: &str = "
 
 const COLUMNS: &str = "SELECT count(*) FROM pg_attribute WHERE attrelid IN (SELECT t FROM taken) AND NOT attisdropped";
 
-/// Fails if the cluster has a database with this name, unless an earlier attempt has left it.
+/// Whether the cluster has a database with this name, other than one that an earlier attempt has left.
+pub(super) async fn is_complete(cluster: &PgSession, name: &str) -> Result<bool, PgError> {
+    let row = cluster.query_opt(COMMENT, &[&name]).await.map_err(failed)?;
+    Ok(row.is_some_and(|row| row.get::<_, Option<&str>>(0) != Some(INCOMPLETE)))
+}
+
+/// Fails if it has.
 pub(super) async fn check_name(cluster: &PgSession, name: &str) -> Result<(), PgError> {
-    match cluster.query_opt(COMMENT, &[&name]).await.map_err(failed)? {
-        Some(row) if row.get::<_, Option<&str>>(0) != Some(INCOMPLETE) => {
-            Err(refused(format!("there is a database {name} already; drop it, or choose another name")))
-        }
-        Some(_) | None => Ok(()),
+    match is_complete(cluster, name).await? {
+        true => Err(refused(format!("there is a database {name} already; drop it, or choose another name"))),
+        false => Ok(()),
     }
 }
 

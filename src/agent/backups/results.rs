@@ -1,0 +1,69 @@
+//! The running work and its results, as `GET /backup`, the metrics and the schedule know them.
+
+use serde::Deserialize as _;
+use tracing::warn;
+
+use super::{Backups, now};
+use crate::cluster::backup::{BackupRequestId, BackupWork, EndedWork, RunningWork};
+use crate::cluster::lost_tables::RecoveredTables;
+use crate::cluster::operations::order::Order;
+use crate::cluster::operations::running::{RunOutcome, RunState};
+use crate::cluster::restore::RestoreReport;
+use crate::ha::backup::count_failure;
+
+/// For how many earlier requests the result is kept.
+const KEPT_RESULTS: usize = 8;
+
+fn ended(work: BackupWork, problem: Option<String>) -> EndedWork {
+    EndedWork { work, request: None, at: now(), problem, way_back: None, kept: Vec::new(), recovered: None }
+}
+
+impl Backups {
+    pub(in crate::agent) fn note_beginning(&self, work: BackupWork) {
+        let mut state = self.state.lock();
+        state.published.running = Some(RunningWork { work, since: now(), phase: None, copying: None });
+        state.is_restored &= !matches!(work, BackupWork::Create(_));
+    }
+
+    pub(in crate::agent) fn note_end(&self, order: &Order, RunState { run, report, .. }: &RunState, had_turn: bool) {
+        let Some(work) = order.facts().work else { return };
+        let problem = run.outcome.as_ref().and_then(RunOutcome::problem);
+        let is_cancelled = run.cancel || !self.shared.leads();
+        let mut state = self.state.lock();
+        if had_turn {
+            state.published.running = None;
+        }
+        if had_turn && matches!(work, BackupWork::Create(_)) {
+            let before = state.published.failed.take();
+            state.published.failed =
+                problem.clone().map(|why| count_failure(before.as_ref(), now(), why, is_cancelled));
+            if problem.is_some() {
+                state.published.last_failure = Some(now());
+            }
+            state.checks.is_wal_lost = state.checks.is_wal_lost.map(|is_lost| is_lost && problem.is_some());
+        }
+        let replaced = RestoreReport::deserialize(report).ok().filter(|_| work == BackupWork::Restore);
+        if replaced.is_some() || (work == BackupWork::Restore && problem.is_none()) {
+            state.is_restored = true;
+            state.read_at = None;
+            self.wake.notify_one();
+        }
+        let RestoreReport { way_back, kept } = replaced.unwrap_or_default();
+        let request = run.actor.as_ref().map(|_| BackupRequestId { accepted_ms: run.at_ms.cast_unsigned() });
+        let recovered =
+            matches!(order, Order::Recover(_)).then(|| RecoveredTables::deserialize(report).unwrap_or_default());
+        let result = EndedWork { request, way_back, kept, recovered, ..ended(work, problem) };
+        state.published.add_result(result, KEPT_RESULTS);
+        drop(state);
+        self.publish();
+    }
+
+    /// The schedule's order was refused. It is given again in each round, so only a new reason is logged.
+    pub(super) fn note_refusal(&self, work: BackupWork, why: &str) {
+        let mut state = self.state.lock();
+        if state.published.ended.as_ref().is_none_or(|last| last.problem.as_deref() != Some(why)) {
+            warn!("{} is due, and cannot begin: {why}", work.description());
+        }
+        state.published.add_result(ended(work, Some(why.to_owned())), KEPT_RESULTS);
+    }
+}

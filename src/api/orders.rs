@@ -1,0 +1,196 @@
+//! The routes for long operations: `/operations`, and `/backup` and `/upgrade`, which give the same orders and answer
+//! with documents of their own.
+
+use hyper::StatusCode;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+
+use super::rest_backend::{CommandReply, NodeCommand, OperationCommand, RestBackend, RunSelector};
+use super::wire::ApiResponse;
+use crate::cluster::backup::{BackupKind, BackupRequestId};
+use crate::cluster::operations::order::{Order, OrderTerms};
+use crate::cluster::operations::running::Run;
+use crate::cluster::restore::RestorePoint;
+use crate::cluster::tags::is_truthy;
+use crate::cluster::upgrade::UpgradeOrder;
+
+/// The fields of [`OrderTerms`].
+const TERMS: [&str; 5] = ["id", "actor", "reason", "hold", "force"];
+
+/// Maximum length of an ID that a client chooses.
+const MAX_ID: usize = 40;
+
+type Answered = Result<ApiResponse, ApiResponse>;
+
+fn wrong(why: impl Into<String>) -> ApiResponse {
+    ApiResponse::text(StatusCode::BAD_REQUEST, why)
+}
+
+fn parse<T: DeserializeOwned>(body: &Map<String, Value>) -> Result<T, ApiResponse> {
+    serde_json::from_value(body.clone().into()).map_err(|error| wrong(error.to_string()))
+}
+
+fn parse_order(body: &Map<String, Value>) -> Result<Order, ApiResponse> {
+    let order = parse(body)?;
+    if let Order::Recover(order) = &order {
+        order.selection.check().map_err(wrong)?;
+    }
+    Ok(order)
+}
+
+/// Reads the body of `POST /operations`. `usual`: the terms that it need not name.
+fn parse_submission(mut body: Map<String, Value>, usual: OrderTerms) -> Result<(Order, OrderTerms), ApiResponse> {
+    let given: OrderTerms = parse(&body)?;
+    let is_id = |id: &String| {
+        let is_plain = id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        is_plain && (1..=MAX_ID).contains(&id.len()) && !id.starts_with('-')
+    };
+    if !given.id.as_ref().is_none_or(is_id) {
+        return Err(wrong(format!("id: it has up to {MAX_ID} letters, digits and inner hyphens")));
+    }
+    body.retain(|key, _| !TERMS.contains(&key.as_str()));
+    let order = parse_order(&body)?;
+    // A misspelt or empty target must not become a restore to the end of the WAL.
+    let known = json!(order);
+    let is_said = |value: &Value| is_truthy(value) || value.is_string();
+    if let Some((key, _)) = body.iter().find(|(key, value)| is_said(value) && known.get(key).is_none()) {
+        return Err(wrong(format!("{key}: it is empty, or this order has no such field")));
+    }
+    if matches!(&order, Order::Upgrade(order) if order.go || order.finish || order.find_old_data) {
+        return Err(wrong("go, finish and find_old_data begin no operation: send them to /upgrade"));
+    }
+    Ok((order, OrderTerms { actor: given.actor.or(usual.actor), reason: given.reason.or(usual.reason), ..given }))
+}
+
+async fn execute(
+    node: &dyn RestBackend,
+    command: OperationCommand,
+    refused: StatusCode,
+) -> Result<String, ApiResponse> {
+    match node.command(NodeCommand::Operation(command.into())).await {
+        CommandReply::Ok(text) => Ok(text),
+        CommandReply::Refused(text) => Err(ApiResponse::text(refused, text)),
+    }
+}
+
+/// Executes a command. If that is an order, the answer is what `shown` takes from its run.
+async fn accept(node: &dyn RestBackend, command: OperationCommand, shown: fn(Run) -> Value) -> Answered {
+    let is_order = matches!(command, OperationCommand::Submit(..));
+    let text = execute(node, command, StatusCode::CONFLICT).await?;
+    let run = serde_json::from_str(&text).ok().filter(|_| is_order);
+    Ok(ApiResponse::text(StatusCode::ACCEPTED, run.map_or(text, |run| shown(run).to_string())))
+}
+
+/// `POST /operations`.
+pub(super) async fn submit(node: &dyn RestBackend, body: Map<String, Value>, usual: OrderTerms) -> Answered {
+    let (order, terms) = parse_submission(body, usual)?;
+    let run = execute(node, OperationCommand::Submit(order, terms), StatusCode::CONFLICT).await?;
+    Ok(ApiResponse::full(StatusCode::ACCEPTED, "application/json", run))
+}
+
+/// `GET /operations/ID`.
+pub(super) fn state(node: &dyn RestBackend, id: &str) -> Answered {
+    let unknown = "this agent has no such operation (/operations/ID); `pgherdctl op list` shows those of all members";
+    let state = node.run(id).ok_or_else(|| ApiResponse::text(StatusCode::NOT_FOUND, unknown))?;
+    Ok(ApiResponse::json(StatusCode::OK, &state))
+}
+
+/// `POST /operations/ID`.
+pub(super) async fn go(node: &dyn RestBackend, id: String) -> Answered {
+    state(node, &id)?;
+    let text = execute(node, OperationCommand::Continue(RunSelector::Id(id)), StatusCode::CONFLICT).await?;
+    Ok(ApiResponse::text(StatusCode::ACCEPTED, text))
+}
+
+/// `DELETE` of each of the routes.
+pub(super) async fn cancel(node: &dyn RestBackend, selector: RunSelector) -> Answered {
+    let (done, refused) = match &selector {
+        RunSelector::Id(id) => state(node, id).map(|_| (StatusCode::ACCEPTED, StatusCode::CONFLICT))?,
+        RunSelector::Backups | RunSelector::Upgrade => (StatusCode::OK, StatusCode::NOT_FOUND),
+    };
+    Ok(ApiResponse::text(done, execute(node, OperationCommand::Cancel(selector), refused).await?))
+}
+
+/// `POST /backup`. The default is `{"do": "create", "type": "incremental"}`. Besides the orders, `do` can be `point`
+/// (create a restore point), `clone` (archive the WAL up to now, and return a plan), or `go` for a restore with `hold`.
+pub(super) async fn backup(node: &dyn RestBackend, body: Map<String, Value>, terms: OrderTerms) -> Answered {
+    let text = |key: &str| match body.get(key) {
+        None | Some(Value::Null) => Ok(None),
+        Some(Value::String(text)) => Ok(Some(text.clone())),
+        Some(_) => Err(wrong(format!("{key} is no text"))),
+    };
+    let is_set = |key: &str| body.get(key).is_some_and(is_truthy);
+    let submit = |order| OperationCommand::Submit(order, OrderTerms { hold: is_set("hold"), ..terms });
+    let command = match text("do")?.as_deref().unwrap_or("create") {
+        "create" => {
+            let kind = BackupKind::parse(text("type")?.as_deref().unwrap_or("incremental"));
+            submit(Order::Backup {
+                kind: kind.ok_or_else(|| wrong("type is none of full, differential, incremental"))?,
+            })
+        }
+        "restore" | "recover" if is_set("dry_run") => OperationCommand::Plan(parse_order(&body)?),
+        "restore" | "recover" | "verify" | "expire" => submit(parse_order(&body)?),
+        "drill" => submit(Order::Drill { backup: text("backup")? }),
+        "clone" => OperationCommand::PlanClone(parse(&body)?),
+        "go" => OperationCommand::Continue(RunSelector::Backups),
+        "point" => match text("name")?.filter(|name| RestorePoint::is_name(name)) {
+            Some(name) => OperationCommand::RestorePoint(name),
+            None => return Err(wrong("name: a restore point has a name of letters, digits and -_.: of up to 63")),
+        },
+        _ => return Err(wrong("do is none of create, verify, expire, restore, recover, clone, drill, point")),
+    };
+    accept(node, command, |run| json!(BackupRequestId { accepted_ms: run.at_ms.cast_unsigned() })).await
+}
+
+/// `POST /upgrade`. Here, an upgrade always waits for `go`.
+pub(super) async fn upgrade(node: &dyn RestBackend, body: Map<String, Value>, terms: OrderTerms) -> Answered {
+    let command = match parse::<UpgradeOrder>(&body)? {
+        UpgradeOrder { go: true, .. } => OperationCommand::Continue(RunSelector::Upgrade),
+        UpgradeOrder { finish: true, .. } => OperationCommand::DeleteOldData,
+        UpgradeOrder { find_old_data: true, .. } => OperationCommand::FindOldData,
+        order => OperationCommand::Submit(Order::Upgrade(order), OrderTerms { hold: true, ..terms }),
+    };
+    accept(node, command, |run| run.plan).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn submission(body: &Value) -> Result<Order, String> {
+        let parsed = parse_submission(body.as_object().unwrap().clone(), OrderTerms::default());
+        parsed.map(|(order, _)| order).map_err(|answer| answer.content().unwrap().1)
+    }
+
+    #[test]
+    fn every_order_is_read_as_it_is_written() {
+        for body in [
+            json!({"do": "create"}),
+            json!({"do": "verify", "id": "night-1", "reason": "weekly"}),
+            json!({"do": "drill", "backup": "b"}),
+            json!({"do": "restore", "to": "2026-01-31 12:00:00.25+01", "timeline": 3, "hold": true}),
+            json!({"do": "restore", "to_lsn": "0/3000060", "backup": "b"}),
+            json!({"do": "recover", "to_xid": 700, "tables": ["t"], "into": "old"}),
+            json!({"do": "upgrade", "to": 18, "rehearse": true, "force": true}),
+        ] {
+            let order = submission(&body).unwrap_or_else(|why| panic!("{body}: {why}"));
+            assert_eq!(submission(&json!(order)), Ok(order));
+        }
+    }
+
+    #[test]
+    fn what_is_not_understood_begins_nothing() {
+        for (body, named) in [
+            (json!({"to": "2026-01-31 12:00+00"}), "`do`"),
+            (json!({"do": "restore", "to_time": "2026-01-31 12:00+00"}), "to_time"),
+            (json!({"do": "restore", "to_name": ""}), "to_name"),
+            (json!({"do": "restore", "to_name": "a", "dry_run": true}), "dry_run"),
+            (json!({"do": "expire", "keep": 3}), "keep"),
+            (json!({"do": "upgrade", "to": 18, "rehearsal": true}), "rehearsal"),
+            (json!({"do": "upgrade", "to": 18, "finish": true}), "finish"),
+            (json!({"do": "verify", "id": "a/b"}), "id"),
+        ] {
+            assert!(submission(&body).is_err_and(|why| why.contains(named)), "{body}: {:?}", submission(&body));
+        }
+    }
+}

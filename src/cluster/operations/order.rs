@@ -1,0 +1,175 @@
+//! What an operator can order that takes long, and which of these orders exclude each other.
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::backup::{BackupKind, BackupWork};
+use crate::cluster::lost_tables::TableSelection;
+use crate::cluster::names::MemberName;
+use crate::cluster::restore::RestoreOrder;
+use crate::cluster::upgrade::UpgradeOrder;
+
+/// A long operation: the body of `POST /operations`. Each has its procedure in `crate::operations`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "do", rename_all = "snake_case")]
+pub enum Order {
+    /// Make a backup.
+    #[serde(rename = "create")]
+    Backup {
+        /// A full one is made instead if there is none to build on.
+        #[serde(rename = "type", default)]
+        kind: BackupKind,
+    },
+    /// Compare the checksums in the repository.
+    Verify,
+    /// Delete the backups that the retention policy does not keep.
+    Expire,
+    /// Test a backup by restoring it.
+    Drill {
+        /// `None`: the newest.
+        backup: Option<String>,
+    },
+    /// Copy lost tables from a backup.
+    Recover(RecoverOrder),
+    /// Return the cluster to an earlier time.
+    Restore(RestoreOrder),
+    /// Change the major version, or rehearse that.
+    Upgrade(UpgradeOrder),
+    /// Restart the members one after the other.
+    Roll,
+    /// Stop a member and remove it.
+    Leave {
+        /// It has a key in the DCS.
+        member: MemberName,
+    },
+    /// Remove what is left of a member.
+    Forget {
+        /// It has no key in the DCS.
+        member: MemberName,
+    },
+}
+
+/// Which tables to copy, as of when.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoverOrder {
+    /// The backup, and how far WAL is replayed on it.
+    #[serde(flatten)]
+    pub from: RestoreOrder,
+    /// The tables, and where they go.
+    #[serde(flatten)]
+    pub selection: TableSelection,
+}
+
+/// What only one operation can use at a time. Claims keep operators out of each other's way; safety does not depend on
+/// them, and a failover never waits for one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Claim {
+    /// The backup repository.
+    Repository,
+    /// The copy beside the leader's data directory.
+    StagedData,
+    /// The members and their roles: the operation changes them, or a change would destroy its work.
+    Members,
+    /// One that a later version knows.
+    #[serde(untagged)]
+    Other(String),
+}
+
+/// What becomes of an order while another operation is open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Precedence {
+    /// Both run.
+    Beside,
+    /// It begins when the other one has ended.
+    After,
+    /// It comes first, and cancels the other one if that has begun.
+    Instead,
+    /// It is refused.
+    Never,
+}
+
+/// What is known of an order without its procedure.
+#[derive(Clone, Copy, Debug)]
+pub struct OrderFacts {
+    /// The command of `pgherdctl` that gives it.
+    pub command: &'static str,
+    /// What it needs for itself from its beginning.
+    pub claims: &'static [Claim],
+    /// Its name in `GET /backup`; `None`: it needs no backups.
+    pub work: Option<BackupWork>,
+    /// `pgherdctl` carries it out, because it must work with Patroni's members, too. Otherwise an agent does.
+    pub is_for_client: bool,
+}
+
+impl Order {
+    /// The table of all orders.
+    pub fn facts(&self) -> OrderFacts {
+        use Claim::{Members, Repository, StagedData};
+        let agent = |command, claims, work| OrderFacts { command, claims, work, is_for_client: false };
+        let client = |command, claims| OrderFacts { command, claims, work: None, is_for_client: true };
+        match self {
+            Self::Backup { kind } => agent("backup create", &[Repository], Some(BackupWork::Create(*kind))),
+            Self::Verify => agent("backup verify", &[Repository], Some(BackupWork::Verify)),
+            Self::Expire => agent("backup expire", &[Repository], Some(BackupWork::Expire)),
+            Self::Drill { .. } => agent("backup drill", &[Repository, StagedData], Some(BackupWork::Drill)),
+            Self::Recover(_) => agent("recover", &[Repository, StagedData, Members], Some(BackupWork::Drill)),
+            Self::Restore(_) => agent("restore", &[Repository, StagedData, Members], Some(BackupWork::Restore)),
+            Self::Upgrade(_) => agent("upgrade", &[StagedData, Members], None),
+            Self::Roll => client("roll", &[Members]),
+            Self::Leave { .. } => client("leave", &[Members]),
+            // Another operation may be waiting for the lost member.
+            Self::Forget { .. } => client("forget", &[]),
+        }
+    }
+
+    /// Whether it concerns only the host of the member that gets it. That need not lead, and records nothing.
+    pub fn is_local(&self) -> bool {
+        matches!(self, Self::Upgrade(order) if order.try_start)
+    }
+
+    /// What becomes of this order beside an open one of the same agent, which still has the claims `held`.
+    pub fn precedence(&self, open: &Self, held: &[Claim]) -> Precedence {
+        let wanted = self.facts().claims;
+        if !wanted.iter().any(|claim| held.contains(claim)) {
+            return Precedence::Beside;
+        }
+        if !(wanted.contains(&Claim::Repository) && held.contains(&Claim::Repository)) {
+            return Precedence::Never;
+        }
+        // Other work in the repository belongs to data that a restore replaces.
+        match [self, open].map(|order| matches!(order, Self::Restore(_))) {
+            [true, true] => Precedence::Never,
+            [true, false] => Precedence::Instead,
+            [false, _] => Precedence::After,
+        }
+    }
+
+    /// The order that serves both. Of two kinds of backups, that is the one with more data.
+    pub fn combined(&self, other: &Self) -> Option<Self> {
+        if let (Self::Backup { kind }, Self::Backup { kind: wanted }) = (self, other) {
+            return Some(Self::Backup { kind: (*kind).max(*wanted) });
+        }
+        (self == other).then(|| self.clone())
+    }
+}
+
+/// Who gives an order, and on which terms. In `POST /operations`, these fields stand beside those of the order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OrderTerms {
+    /// The ID that the operation gets; `None`: a random one. A repeated request with it begins nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// As the client reports it; `None`: the agent's schedule.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub actor: Option<String>,
+    /// Free text, for `op list`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Before writes are interrupted, wait until the client has paused its PgBouncers and says to continue.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub hold: bool,
+    /// Disregard the claims of other programs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
+}

@@ -1,0 +1,49 @@
+//! Keeps a command out of the way of a long operation.
+
+use super::cluster_session::ClusterSession;
+use crate::cluster::operations::order::Claim;
+use crate::cluster::operations::running::Run;
+use crate::ctl::CtlError;
+use crate::operations::claims::holder;
+
+/// The refusal of a command that conflicts with this run.
+pub(super) fn conflict(session: &ClusterSession<'_>, run: &Run) -> CtlError {
+    let error = CtlError::new(format!("nothing was changed, because {} is going on", run.title()));
+    error.next(format!("{}; or disregard it with --force", run.advice(session.cluster)))
+}
+
+/// Fails if an operation needs the members as they are. A forced command only gets a warning. Records that cannot be
+/// read stop no command.
+pub(crate) async fn check_members(session: &ClusterSession<'_>, is_forced: bool) -> Result<(), CtlError> {
+    // The command has the claim itself.
+    if session.context().log.own_run().is_some() {
+        return Ok(());
+    }
+    if is_forced {
+        return warn_of(
+            session,
+            |run| run.holds(&[Claim::Members]),
+            "is going on, and may fail because of this command",
+        )
+        .await;
+    }
+    let _progress = session.progress("looking whether another operation is going on");
+    match holder(session.dcs().as_ref(), &[Claim::Members]).await {
+        Ok(Some(run)) => Err(conflict(session, &run)),
+        Ok(None) | Err(_) => Ok(()),
+    }
+}
+
+/// The same before a change of the leader, which also ends the work in the repository. That can be repeated.
+pub(crate) async fn check_leader(session: &ClusterSession<'_>, is_forced: bool) -> Result<(), CtlError> {
+    check_members(session, is_forced).await?;
+    let is_ended = |run: &Run| run.holds(&[Claim::Repository]) && !run.holds(&[Claim::Members]);
+    warn_of(session, is_ended, "ends with the change of the leader").await
+}
+
+async fn warn_of(session: &ClusterSession<'_>, is_wanted: fn(&Run) -> bool, effect: &str) -> Result<(), CtlError> {
+    let now_ms = session.now().timestamp().as_millisecond();
+    let runs = session.runs().await.unwrap_or_default();
+    let mut open = runs.iter().filter(|run| is_wanted(run) && !run.seems_silent(now_ms));
+    open.try_for_each(|run| session.warn(&format!("{} {effect}", run.title())))
+}

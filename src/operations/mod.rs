@@ -1,0 +1,58 @@
+//! Long operations. Each is an [`Order`], a record in the DCS, and one file here with its [`Procedure`]: the phases,
+//! a pure function that chooses the next one, and a pure postcondition.
+//!
+//! The [`runner`] does the rest for all of them: it records each phase, cancels, goes on after a crash, and alone
+//! decides that an operation is done. It stores no plan and undoes nothing, because a failover can outdate any plan.
+//! The leader's agent runs the procedures that need its data from its [`queue`], beside the loop, which never waits for
+//! one. `pgherdctl` runs [`roll`] and [`leave`].
+//!
+//! To add an operation of the agent, write its file, give it a variant and a row in `cluster/operations/order.rs`, and
+//! a line in [`carry_out`]. `POST /operations` and `pgherdctl op` know it then.
+
+use crate::cluster::backup::BackupWork;
+use crate::cluster::operations::order::Order;
+use crate::cluster::operations::running::{RunOutcome, RunResult};
+
+pub mod claims;
+pub mod host;
+pub mod procedure;
+pub mod queue;
+pub mod record;
+pub mod runner;
+
+mod backup;
+mod drill;
+pub mod leave;
+mod recover;
+mod rehearsal;
+mod restore;
+pub mod roll;
+mod upgrade;
+
+use host::OperationHost;
+use procedure::Procedure;
+use record::RunRecord;
+
+/// Runs the procedure of an order in an agent.
+async fn carry_out(order: &Order, host: &dyn OperationHost, record: &RunRecord) -> RunOutcome {
+    async fn run(mut procedure: impl Procedure, record: &RunRecord, leads: impl Fn() -> bool) -> RunOutcome {
+        runner::run(&mut procedure, record, leads).await.outcome
+    }
+    let leads = || order.is_local() || host.leads();
+    let in_repository = |work| run(backup::RepositoryWork { host, work }, record, leads);
+    match order {
+        Order::Backup { kind } => in_repository(BackupWork::Create(*kind)).await,
+        Order::Verify => in_repository(BackupWork::Verify).await,
+        Order::Expire => in_repository(BackupWork::Expire).await,
+        Order::Drill { backup } => run(drill::BackupDrill { host, backup: backup.as_deref() }, record, leads).await,
+        Order::Recover(order) => run(recover::TableRecovery { host, order }, record, leads).await,
+        Order::Restore(order) => run(restore::ClusterRestore { host, order }, record, leads).await,
+        Order::Upgrade(order) if order.rehearse || order.try_start => {
+            run(rehearsal::UpgradeRehearsal { host, order }, record, leads).await
+        }
+        Order::Upgrade(order) => run(upgrade::MajorUpgrade::new(host, order), record, leads).await,
+        Order::Roll | Order::Leave { .. } | Order::Forget { .. } => {
+            RunOutcome::new(RunResult::Failed, "only pgherdctl carries this out")
+        }
+    }
+}
