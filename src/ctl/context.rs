@@ -127,6 +127,8 @@ pub struct Context<'a> {
     pub extended: ExtendedArgs,
     /// The command's name, such as `backup create`.
     pub command: String,
+    /// Its `--group`.
+    pub group: Option<i64>,
     /// What the command has done.
     pub(super) log: Arc<CommandLog>,
     /// Another table of members for the commands that change a cluster. It goes to stdout, before each change.
@@ -154,6 +156,7 @@ impl<'a> Context<'a> {
             global: global.clone(),
             extended: global.extended.clone(),
             command: String::new(),
+            group: None,
             log: Arc::default(),
             members_table: None,
             dcs_factory,
@@ -231,8 +234,8 @@ impl<'a> Context<'a> {
     }
 
     /// The groups of a command that works on all Citus groups by default.
-    pub fn groups(&self, given: Option<i64>) -> Groups {
-        match (given, &self.settings.citus) {
+    pub fn groups(&self) -> Groups {
+        match (self.group, &self.settings.citus) {
             (Some(group), _) => Groups::One(group),
             (None, Some(_)) => Groups::All,
             (None, None) => Groups::Plain,
@@ -240,8 +243,8 @@ impl<'a> Context<'a> {
     }
 
     /// The groups of a command that works on the configured Citus group by default.
-    pub fn default_group(&self, given: Option<i64>) -> Groups {
-        match given.or(self.settings.citus.as_ref().map(|(group, _)| i64::from(*group))) {
+    pub fn default_group(&self) -> Groups {
+        match self.group.or(self.settings.citus.as_ref().map(|(group, _)| i64::from(*group))) {
             Some(group) => Groups::One(group),
             None => Groups::Plain,
         }
@@ -397,7 +400,7 @@ impl<'a> Context<'a> {
         let meant = difflib::did_you_mean(name, &clusters);
         if let (None, [only]) = (&meant, clusters.as_slice()) {
             // `switchover NODE` is a common mistake if there is one cluster.
-            let read = tokio::time::timeout(SUGGESTION_TIMEOUT, self.load(only, self.default_group(None))).await;
+            let read = tokio::time::timeout(SUGGESTION_TIMEOUT, self.load(only, self.default_group())).await;
             if read.is_ok_and(|view| view.is_ok_and(|view| view.member(name).is_some())) {
                 return Some(format!("{name} is a member of cluster {only}, and the cluster's name comes first"));
             }

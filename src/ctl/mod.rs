@@ -157,7 +157,7 @@ impl Cli {
             extended_args::override_global(&mut cli.global, &matches);
             if let commands::Command::Flush(args) = &mut cli.command {
                 args.accept_event_alone();
-                cli.invoked.cluster.clone_from(&args.cluster);
+                cli.invoked.cluster.clone_from(&args.cluster.name);
             }
         }
         Ok(cli)
@@ -246,6 +246,7 @@ pub async fn run(invocation: &Invocation, ui: &Ui, dcs_factory: DcsFactory) -> u
 }
 
 async fn run_command(mut context: Context<'_>, cli: &mut Cli) -> Result<Exit, CtlError> {
+    context.group = cli.invoked.group;
     match context.personality() {
         Personality::Patronictl => patronictl::run(context, &cli.command).await,
         Personality::Pgherdctl => {

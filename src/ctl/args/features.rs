@@ -5,8 +5,8 @@
 //! #[derive(clap::Args)]
 //! #[command(add = Features::CHANGE)]
 //! struct PauseArgs {
-//!     #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-//!     cluster: Option<String>,
+//!     #[arg(long, add = Completion::Member)]
+//!     member: Option<String>,
 //! }
 //! ```
 
@@ -121,7 +121,9 @@ pub struct InvokedCommand {
     pub name: String,
     /// The cluster, if exactly one was named.
     pub cluster: Option<String>,
-    /// Its features.
+    /// `--group`.
+    pub group: Option<i64>,
+    /// As its definition declares them.
     pub features: Features,
 }
 
@@ -136,7 +138,8 @@ impl InvokedCommand {
         let named = |id| matches.try_get_many::<String>(id).ok().flatten().into_iter().flatten().cloned();
         let clusters: Vec<String> = named("cluster").chain(named("clusters")).collect();
         let cluster = if let [only] = clusters.as_slice() { Some(only.clone()) } else { None };
-        Self { name: words.join(" "), cluster, features: command.get().copied().unwrap_or_default() }
+        let group = matches.try_get_one("group").ok().flatten().copied();
+        Self { name: words.join(" "), cluster, group, features: command.get().copied().unwrap_or_default() }
     }
 
     /// Whether the command needs a cluster and none was named.

@@ -1,5 +1,6 @@
 //! The command line: options that commands share, their values, help and usage errors.
 
+pub(super) mod cluster;
 pub(super) mod command_list;
 pub(super) mod extended_args;
 pub(super) mod features;

@@ -12,20 +12,18 @@ pub(crate) struct TargetWords<'a> {
     pub cluster: &'a mut Option<String>,
     /// The members, and after them the event of `flush`.
     pub others: &'a mut Vec<String>,
-    /// `--group`.
-    pub group: Option<i64>,
 }
 
 /// Completes the words: after that, the first one is the cluster. A cluster with that name comes before a member, so
 /// that a command has the same meaning for each form of the configuration.
 pub(crate) async fn complete(context: &Context<'_>, words: TargetWords<'_>) -> Result<(), CtlError> {
-    let TargetWords { cluster, others, group } = words;
+    let TargetWords { cluster, others } = words;
     let scope = &context.settings.scope;
     let Some(first) = cluster.clone().filter(|first| scope.as_ref() != Some(first)) else {
         *cluster = cluster.take().or_else(|| scope.clone());
         return Ok(());
     };
-    let groups = context.groups(group);
+    let groups = context.groups();
     if context.load(&first, groups).await? != ClusterView::default() {
         return Ok(());
     }

@@ -9,7 +9,8 @@ use crate::cluster::backup::{Backup, BackupKind, BackupState, BackupWork, EndedW
 use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::restore::RestorePoint;
 use crate::cluster::{ClusterView, MemberName, SystemId};
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::cluster::ClusterArgs;
+use crate::ctl::args::features::Features;
 use crate::ctl::change::backups::leader;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::member_request::MemberRequest;
@@ -82,9 +83,8 @@ pub struct TaskArgs {
 /// Arguments of all commands that start a task in the repository.
 #[derive(Clone, Debug, clap::Args)]
 pub struct CommonTaskArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Do not wait for the end
     #[arg(long)]
     pub no_wait: bool,
@@ -96,9 +96,8 @@ pub struct CommonTaskArgs {
 Examples:
   pgherdctl backup list demo")]
 pub struct ListArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Arguments of `backup cancel`.
@@ -107,9 +106,8 @@ pub struct ListArgs {
 Examples:
   pgherdctl backup cancel demo")]
 pub struct CancelArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Values of `--type`.
@@ -135,8 +133,8 @@ pub(super) async fn run(context: &Context<'_>, command: &BackupCommand) -> Resul
         | BackupCommand::ShowConfig(ShowConfigArgs { cluster, .. })
         | BackupCommand::Cancel(CancelArgs { cluster }) => cluster,
     };
-    let name = context.cluster_name(cluster.as_deref())?;
-    let session = ClusterSession::new(context, name, context.default_group(None))?;
+    let name = context.cluster_name(cluster.given())?;
+    let session = ClusterSession::new(context, name, context.default_group())?;
     let view = session.load_known().await?;
     let client = session.client()?;
     match command {

@@ -4,6 +4,7 @@ use crate::config::parameters::units;
 use crate::ctl::answers::check::{CheckLimits, findings, member_findings};
 use crate::ctl::answers::consumers::{self, Consumers};
 use crate::ctl::answers::{own_etcd, servers, worst};
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::documents::{Check, HealthFinding, Severity};
 use crate::ctl::render::answers;
@@ -21,9 +22,8 @@ Examples:
   pgherdctl check demo --only leader,replication
   pgherdctl check demo --member node2 --only replication    critical unless it is a replica that replicates")]
 pub struct CheckArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Check only these topics
     #[arg(long, value_name = "TOPIC", value_delimiter = ',', value_parser = TOPICS)]
     pub only: Vec<String>,
@@ -67,8 +67,8 @@ fn size(text: &str) -> Result<u64, String> {
 
 /// Runs `check`.
 pub(super) async fn run(context: &Context<'_>, args: &CheckArgs) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?.to_owned();
-    let views = gather::clusters(context, std::slice::from_ref(&cluster), context.groups(None), false);
+    let cluster = context.cluster_name(args.cluster.given())?.to_owned();
+    let views = gather::clusters(context, std::slice::from_ref(&cluster), context.groups(), false);
     let mut views = match gather::own_etcd::beside(context, views).await {
         Err(error) if error.is_about_silent_dcs() => {
             let etcd = gather::own_etcd::read(context).await.filter(|etcd| !etcd.has_majority);
@@ -137,7 +137,7 @@ async fn of_servers(
     if !is_wanted || !has_dcs {
         return Ok(Vec::new());
     }
-    let view = context.load(cluster, context.default_group(None)).await?;
+    let view = context.load(cluster, context.default_group()).await?;
     let reports = gather::server_health::ask(context, &view).await?;
     let consumers = Consumers::of(&view, &reports).map(|consumers| consumers.finding(&view));
     let settings = servers::rejected_settings(cluster, &reports).or_else(|| servers::different_settings(&reports));

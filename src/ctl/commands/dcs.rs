@@ -7,6 +7,7 @@ use crate::cluster::{ClusterView, Operations};
 use crate::config::secret_files::FileSetting;
 use crate::config::{Dynamic, OperatorConfig};
 use crate::ctl::answers::doctor;
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::gather::latency::measure;
 use crate::ctl::log::CommandEvent;
@@ -43,9 +44,8 @@ pub enum DcsCommand {
 Examples:
   pgherdctl dcs check demo")]
 pub struct CheckStoreArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Arguments of `dcs migrate`.
@@ -60,9 +60,8 @@ The old keys are not changed. Until you remove them, you can move back with the 
 Examples:
   pgherdctl dcs migrate demo --to NEW.yml")]
 pub struct MigrateArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Configuration file of the present DCS; the same as -c
     #[arg(id = "migrate_from", long = "from", value_name = "FILE", add = Completion::Files)]
     pub from: Option<String>,
@@ -74,15 +73,15 @@ pub struct MigrateArgs {
 /// Runs `dcs`.
 pub(super) async fn run(context: &Context<'_>, command: &DcsCommand) -> Result<Exit, CtlError> {
     match command {
-        DcsCommand::Check(args) => check(context, context.cluster_name(args.cluster.as_deref())?).await,
-        DcsCommand::Migrate(args) => migrate(context, context.cluster_name(args.cluster.as_deref())?, &args.to).await,
+        DcsCommand::Check(args) => check(context, context.cluster_name(args.cluster.given())?).await,
+        DcsCommand::Migrate(args) => migrate(context, context.cluster_name(args.cluster.given())?, &args.to).await,
         DcsCommand::Recover(args) => own_etcd::recover(context, args).await,
         DcsCommand::Replace(args) => own_etcd::replace(context, args).await,
     }
 }
 
 async fn check(context: &Context<'_>, name: &str) -> Result<Exit, CtlError> {
-    let groups = context.default_group(None);
+    let groups = context.default_group();
     let view = context.load(name, groups).await?;
     let ttl = Dynamic::from_document(&view.config_document().cloned().unwrap_or_default()).0.ttl;
     let health = context.check_health(name, groups, ttl).await?;
@@ -148,7 +147,7 @@ fn latency_line(what: &str, times: &[Duration]) -> String {
 }
 
 async fn migrate(context: &Context<'_>, name: &str, to: &Path) -> Result<Exit, CtlError> {
-    let groups = context.default_group(None);
+    let groups = context.default_group();
     let view = context.load(name, groups).await?;
     context.check_known(name, &view)?;
     let is_paused = view.config_document().is_some_and(|config| Dynamic::from_document(config).0.pause);

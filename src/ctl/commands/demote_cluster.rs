@@ -3,7 +3,8 @@
 use serde_json::{Map, Value};
 
 use crate::cluster::{ClusterView, MemberName, Role};
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::cluster::ClusterArgs;
+use crate::ctl::args::features::Features;
 use crate::ctl::change::advice::next_step;
 use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -19,10 +20,10 @@ use crate::ctl::{Context, CtlError, Exit};
 #[command(add = Features::CHANGE, after_help = "\
 Examples:
   pgherdctl demote-cluster demo --host 10.1.0.5 --port 5432")]
+#[command(mut_args = ClusterArgs::group_as_extension)]
 pub struct DemoteClusterArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Do not ask for confirmation at any point
     #[arg(long)]
     pub force: bool,
@@ -45,10 +46,10 @@ pub struct DemoteClusterArgs {
 #[command(add = Features::CHANGE, after_help = "\
 Examples:
   pgherdctl promote-cluster demo")]
+#[command(mut_args = ClusterArgs::group_as_extension)]
 pub struct PromoteClusterArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Do not ask for confirmation at any point
     #[arg(long)]
     pub force: bool,
@@ -57,12 +58,12 @@ pub struct PromoteClusterArgs {
 /// Runs `demote-cluster`.
 pub(super) async fn run(context: &Context<'_>, args: &DemoteClusterArgs) -> Result<Exit, CtlError> {
     let section = section(args)?;
-    change(context, args.cluster.as_deref(), args.force, &DEMOTE, section).await
+    change(context, args.cluster.given(), args.force, &DEMOTE, section).await
 }
 
 /// Runs `promote-cluster`.
 pub(super) async fn promote(context: &Context<'_>, args: &PromoteClusterArgs) -> Result<Exit, CtlError> {
-    change(context, args.cluster.as_deref(), args.force, &PROMOTE, Value::Null).await
+    change(context, args.cluster.given(), args.force, &PROMOTE, Value::Null).await
 }
 
 /// The `standby_cluster` section that the options describe.
@@ -156,7 +157,7 @@ async fn change(
     section: Value,
 ) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(cluster)?;
-    let session = ClusterSession::new(context, cluster, context.default_group(None))?;
+    let session = ClusterSession::new(context, cluster, context.default_group())?;
     let view = session.load_known().await?;
     let leader = find_leader(&view, direction)?;
     if section.is_null() {

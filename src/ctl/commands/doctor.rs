@@ -10,7 +10,8 @@ use crate::config::pooler::configured_poolers;
 use crate::ctl::answers::check::{self, CheckLimits};
 use crate::ctl::answers::doctor::{Latency, findings, quorum, token};
 use crate::ctl::answers::{own_etcd, servers, worst};
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::cluster::ClusterArgs;
+use crate::ctl::args::features::Features;
 use crate::ctl::change::pooler;
 use crate::ctl::documents::{Diagnosis, HealthFinding, Severity};
 use crate::ctl::gather::{self, latency::measure, server_health, survey::survey};
@@ -29,15 +30,14 @@ Exit code 1: there are critical problems; 6: there are only warnings. Results of
 Examples:
   pgherdctl doctor demo")]
 pub struct DoctorArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Runs `doctor`.
 pub(super) async fn run(context: &Context<'_>, args: &DoctorArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    let groups = context.default_group(None);
+    let name = context.cluster_name(args.cluster.given())?;
+    let groups = context.default_group();
     let names = [name.to_owned()];
     let mut views = gather::own_etcd::beside(context, gather::clusters(context, &names, groups, false)).await?;
     gather::senders::add(context, &mut views).await;

@@ -1,6 +1,7 @@
 //! `dsn`: prints the connection parameters of a member.
 
 use crate::cluster::{ClusterView, Member};
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
 use crate::ctl::documents::Dsn;
 use crate::ctl::plan::targets;
@@ -16,18 +17,14 @@ Examples:
   pgherdctl dsn demo --uri              for applications: finds the leader also after a failover
   pgherdctl dsn demo --uri -r replica   prefers replicas")]
 pub struct DsnArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
     /// Address of a member with this role [default: leader]
     #[arg(short = 'r', long, value_enum)]
     pub role: Option<RoleFilter>,
     /// Address of this member
     #[arg(short = 'm', long, value_name = "NAME", add = Completion::Member)]
     pub member: Option<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Print a URI with the addresses of all members, from which the client selects one with this role
     #[arg(long, conflicts_with = "member", add = PgherdctlOnly)]
     pub uri: bool,
@@ -41,8 +38,8 @@ pub struct DsnArgs {
 
 /// Runs `dsn`.
 pub(super) async fn run(context: &Context<'_>, args: &DsnArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    let view = context.load_known(name, context.groups(args.group)).await?;
+    let name = context.cluster_name(args.cluster.given())?;
+    let view = context.load_known(name, context.groups()).await?;
     let Some(found) = targets::any_member(&view, args.role, args.member.as_deref())? else {
         return Err(targets::no_suitable_member(&view, args.member.as_deref()));
     };

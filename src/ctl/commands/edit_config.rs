@@ -5,6 +5,7 @@ use serde_json::{Map, Value};
 use crate::cluster::{ClusterView, ConfigKey, Member, Operation, config_change};
 use crate::config::yaml::{self as yaml_text, YamlError};
 use crate::config::{TimingLimits, merge};
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::gather::server_health;
@@ -38,12 +39,8 @@ Examples:
   pgherdctl edit-config -p max_connections=200 --yes
   pgherdctl edit-config --undo                      take the last change back")]
 pub struct EditConfigArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Do not show the changes
     #[arg(short = 'q', long)]
     pub quiet: bool,
@@ -90,8 +87,8 @@ impl EditConfigArgs {
 
 /// Runs `edit-config`.
 pub(super) async fn run(context: &Context<'_>, args: &EditConfigArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    let groups = context.default_group(args.group);
+    let name = context.cluster_name(args.cluster.given())?;
+    let groups = context.default_group();
     let cluster = context.load(name, groups).await?;
     let Some(key) = cluster.config.clone() else {
         context.check_known(name, &cluster).map_err(|error| no_config(name).next(error.hint.unwrap_or_default()))?;
@@ -212,7 +209,7 @@ impl Editing<'_> {
         if demand == Demand::of(change.before.as_object()) {
             return Ok(());
         }
-        let session = ClusterSession::new(context, name, context.default_group(args.group))?;
+        let session = ClusterSession::new(context, name, context.default_group())?;
         session.check_commits(view, &[Intent::Configure(&demand)], args.force).await
     }
 
@@ -311,7 +308,7 @@ impl ConfigChange {
     ) -> Result<Self, CtlError> {
         let mut after = key.document.clone().unwrap_or_default();
         if args.undo {
-            let groups = context.default_group(args.group);
+            let groups = context.default_group();
             let (previous, undone) = undo::without_last_change(context, name, groups, &after).await?;
             if !args.quiet {
                 context.ui.message(&undone)?;

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::ctl::answers::incident::is_shown;
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::cluster::ClusterArgs;
+use crate::ctl::args::features::Features;
 use crate::ctl::events::event_reader::EventReader;
 use crate::ctl::output::pager;
 use crate::ctl::plan::past_time;
@@ -23,9 +24,8 @@ Examples:
   pgherdctl events demo --since 03:00       since 3 o'clock
   pgherdctl events --follow -f json | jq .  one JSON document per line, as it happens")]
 pub struct EventsArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Start: how long ago (90s, 10min, 2h, 1d), or a time (03:12, 2026-01-31 03:12)
     #[arg(long, value_name = "TIME", default_value = "1h")]
     pub since: String,
@@ -39,7 +39,7 @@ pub struct EventsArgs {
 
 /// Runs `events`.
 pub(super) async fn run(context: &Context<'_>, args: &EventsArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
+    let name = context.cluster_name(args.cluster.given())?;
     let now = context.ui.now();
     let parse = |option: &str, text: &str| {
         let time = past_time::parse(text, &now).map_err(|why| CtlError::usage(format!("{option}: {why}")));

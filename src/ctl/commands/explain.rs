@@ -12,6 +12,7 @@ use crate::ctl::answers::consumers::Consumers;
 use crate::ctl::answers::explain::{Question, explain, missing_stream, takeover};
 use crate::ctl::answers::own_etcd::explain_outage;
 use crate::ctl::answers::past::explain_past;
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::events::event_reader::EventReader;
 use crate::ctl::gather::members_fallback;
@@ -37,10 +38,10 @@ Examples:
   pgherdctl explain demo failover    which member would take over from the leader of cluster demo
   pgherdctl explain demo switchover  which members can be candidates of a switchover
   pgherdctl explain --at 03:12       who led at that time, and which rules decided it")]
+#[command(mut_args = ClusterArgs::with_name(|arg| arg.help("Cluster; optional if there is only one")))]
 pub struct ExplainArgs {
-    /// Cluster; optional if there is only one
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// failover, switchover, or a member's name
     #[arg(value_name = "WHAT", add = Completion::Questions)]
     pub what: Option<String>,
@@ -68,7 +69,7 @@ pub(super) async fn run(context: &Context<'_>, args: &ExplainArgs) -> Result<Exi
             }
             // The events of the members say what happens now, too. Their addresses are those of the last `list`. The
             // DCS is not asked again, so the first word counts as the name of the cluster.
-            let cluster = args.cluster.as_ref().or(context.settings.scope.as_ref());
+            let cluster = args.cluster.name.as_ref().or(context.settings.scope.as_ref());
             let is_explained = match cluster {
                 Some(cluster) => {
                     let question = args.what.as_deref().map_or(Question::Leader, named_question);
@@ -92,8 +93,8 @@ pub(super) async fn run(context: &Context<'_>, args: &ExplainArgs) -> Result<Exi
 /// Explains that the cluster's own etcd has no majority, whatever the question is.
 async fn explain_etcd(context: &Context<'_>, args: &ExplainArgs, etcd: &EtcdState) -> Result<Exit, CtlError> {
     // A single word may be a question, and only the DCS knows the other clusters.
-    let cluster = context.cluster_name(args.cluster.as_deref().filter(|_| args.what.is_some()))?;
-    let members = members_fallback::from_members(context, cluster, context.default_group(None)).await;
+    let cluster = context.cluster_name(args.cluster.given().filter(|_| args.what.is_some()))?;
+    let members = members_fallback::from_members(context, cluster, context.default_group()).await;
     if let Some(outage) = etcd.outage(cluster) {
         let explanation = explain_outage(cluster, outage, members.as_ref());
         let format = context.extended.format.unwrap_or_default();
@@ -104,7 +105,7 @@ async fn explain_etcd(context: &Context<'_>, args: &ExplainArgs, etcd: &EtcdStat
 
 /// Without the DCS, a leader cannot leave out a standby that confirms nothing. Only its status says that commits wait.
 async fn warn_about_commits(context: &Context<'_>, cluster: &str) -> Result<(), CtlError> {
-    let view = members_fallback::from_members(context, cluster, context.default_group(None)).await;
+    let view = members_fallback::from_members(context, cluster, context.default_group()).await;
     let Some(commits) = view.and_then(|view| view.first_waiting_commits()) else { return Ok(()) };
     context.ui.warn(&commits.text())
 }
@@ -114,12 +115,12 @@ async fn answer(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlEr
     if let Some(at) = &args.at {
         return explain_time(context, &cluster, &question, at).await;
     }
-    let survey = survey_with_etcd(context, &cluster, context.default_group(None)).await?;
+    let survey = survey_with_etcd(context, &cluster, context.default_group()).await?;
     let decisions = decisions(context, &survey).await?;
     let now = context.ui.timestamp();
     let mut explanation = explain(&survey, &question, &decisions, now.as_second());
     if let (Question::Leader, Some(leader)) = (&question, survey.view.leader_name()) {
-        let (_, operations) = operations::read(context, &cluster, context.default_group(None)).await?;
+        let (_, operations) = operations::read(context, &cluster, context.default_group()).await?;
         if let Some(why) = takeover(leader, &survey.view, &operations, now.as_millisecond()) {
             explanation.reasons.insert(0, why);
         }
@@ -187,7 +188,7 @@ fn named_question(word: &str) -> Question {
 
 /// The cluster and the question. A single argument can be either; without a cluster name, there must be only one.
 async fn parse_question(context: &Context<'_>, args: &ExplainArgs) -> Result<(String, Question), CtlError> {
-    match (&args.cluster, &args.what) {
+    match (&args.cluster.name, &args.what) {
         (Some(cluster), Some(what)) => Ok((cluster.clone(), named_question(what))),
         (None, _) => Ok((context.only_cluster().await?, Question::Leader)),
         (Some(word), None) if Question::of(word).is_some() => Ok((context.only_cluster().await?, named_question(word))),

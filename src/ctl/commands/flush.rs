@@ -3,6 +3,7 @@
 use crate::api::HttpResponse;
 use crate::cluster::tags::is_truthy;
 use crate::cluster::{ClusterView, MemberName, Version};
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::change::advice::next_step;
 use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
@@ -18,16 +19,13 @@ use crate::ctl::{Context, CtlError, Exit};
 Examples:
   pgherdctl flush demo switchover       the scheduled switchover
   pgherdctl flush demo node2 restart    the scheduled restart of node2")]
+#[command(mut_args = ClusterArgs::required())]
 pub struct FlushArgs {
-    /// Cluster
-    #[arg(value_name = "CLUSTER_NAME", required = true, add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Only these members, and finally the event to cancel: restart or switchover
     #[arg(value_name = "MEMBER_NAMES", add = Completion::MembersAndEvents)]
     pub members_and_event: Vec<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
     /// Flush only members with this role
     #[arg(short = 'r', long, value_enum)]
     pub role: Option<RoleFilter>,
@@ -48,7 +46,7 @@ impl FlushArgs {
     pub fn accept_event_alone(&mut self) {
         let is_event = |word: &mut String| matches!(word.as_str(), "restart" | "switchover");
         if self.members_and_event.is_empty() {
-            self.members_and_event.extend(self.cluster.take_if(is_event));
+            self.members_and_event.extend(self.cluster.name.take_if(is_event));
         }
     }
 
@@ -87,8 +85,8 @@ pub(in crate::ctl) async fn run_with(
     fall_back: impl AsyncFnOnce(&ClusterSession<'_>, Exit, Version) -> Result<Exit, CtlError>,
 ) -> Result<Exit, CtlError> {
     let (members, event) = args.split().map_err(CtlError::usage)?;
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, cluster, context.groups())?;
     let view = session.load_known().await?;
     match event {
         ScheduledEvent::Restart => flush_restarts(&session, &view, members, args).await,

@@ -2,7 +2,8 @@
 
 use crate::ctl::answers::consumers::Consumers;
 use crate::ctl::answers::forecast::forecast;
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::cluster::ClusterArgs;
+use crate::ctl::args::features::Features;
 use crate::ctl::gather::server_health;
 use crate::ctl::gather::survey::survey_with_etcd;
 use crate::ctl::output::pager;
@@ -17,15 +18,14 @@ from ttl, loop_wait and the results of `make bench`. Exit code 5: no member woul
 Examples:
   pgherdctl forecast demo")]
 pub struct ForecastArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Runs `forecast`.
 pub(super) async fn run(context: &Context<'_>, args: &ForecastArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    let survey = survey_with_etcd(context, name, context.default_group(None)).await?;
+    let name = context.cluster_name(args.cluster.given())?;
+    let survey = survey_with_etcd(context, name, context.default_group()).await?;
     let mut forecast = forecast(&survey);
     let reports = server_health::ask_for_consumers(context, &survey.view).await?;
     if let (Some(consumers), Some(next)) = (Consumers::of(&survey.view, &reports), forecast.successors.first()) {

@@ -8,6 +8,7 @@ use crate::cluster::ClusterView;
 use crate::cluster::tags::as_integer;
 use crate::config::LocalConfig;
 use crate::config::address::split_host_port;
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::documents::GeneratedFile;
 use crate::ctl::plan::targets;
@@ -60,9 +61,8 @@ pub enum GenerateCommand {
 Examples:
   pgherdctl generate haproxy demo > /etc/haproxy/demo.cfg    loaded in addition to haproxy.cfg")]
 pub struct HaproxyArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// IP address to listen on; * means all
     #[arg(long, value_name = "ADDRESS", default_value = "*", value_parser = listen_address)]
     pub listen: String,
@@ -80,9 +80,8 @@ pub struct HaproxyArgs {
 Examples:
   pgherdctl generate pgbouncer demo > /etc/pgbouncer/pgbouncer.ini")]
 pub struct PgbouncerArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Address that leads to the leader, for example HAProxy's
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:5000", value_parser = server_address)]
     pub server: (String, u16),
@@ -92,9 +91,8 @@ pub struct PgbouncerArgs {
 #[derive(Clone, Debug, clap::Args)]
 #[command(add = Features::SHOW.pgherdctl_only())]
 pub struct VirtualAddressArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// The virtual IP address with its prefix length, for example 10.0.0.100/24
     #[arg(long, value_name = "ADDRESS/BITS", value_parser = virtual_address)]
     pub address: (IpAddr, u8),
@@ -134,9 +132,8 @@ pub struct KubernetesArgs {
 Examples:
   pgherdctl generate prometheus demo")]
 pub struct PrometheusArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Arguments of `generate alerts` and `generate dashboard`, which print the same for every cluster.
@@ -149,20 +146,20 @@ pub(super) async fn run(context: &Context<'_>, command: &GenerateCommand) -> Res
     let ctl = &context.settings.ctl;
     let (program, cluster, text) = match command {
         GenerateCommand::Haproxy(args) => {
-            let cluster = Cluster::load(context, args.cluster.as_deref()).await?;
+            let cluster = Cluster::load(context, args.cluster.given()).await?;
             let (address, primary, replicas) = (args.listen.clone(), args.port, args.replica_port);
             let listen = haproxy::Listen { address, primary, replicas };
             let text = haproxy::configuration(&cluster.name, &cluster.members, &listen, ctl);
             ("haproxy", Some(cluster.name), text)
         }
         GenerateCommand::Pgbouncer(args) => {
-            let cluster = Cluster::load(context, args.cluster.as_deref()).await?;
+            let cluster = Cluster::load(context, args.cluster.given()).await?;
             let server = (args.server.0.as_str(), args.server.1);
             let text = pgbouncer::configuration(&cluster.name, server, max_connections(&cluster.view));
             ("pgbouncer", Some(cluster.name), text)
         }
         GenerateCommand::Keepalived(args) => {
-            let cluster = Cluster::load(context, args.cluster.as_deref()).await?;
+            let cluster = Cluster::load(context, args.cluster.given()).await?;
             let member = cluster.member(context, args.member.as_deref())?;
             let address = format!("{}/{}", args.address.0, args.address.1);
             let place = (address.as_str(), args.interface.as_str());
@@ -170,7 +167,7 @@ pub(super) async fn run(context: &Context<'_>, command: &GenerateCommand) -> Res
             ("keepalived", Some(cluster.name), text)
         }
         GenerateCommand::VipManager(args) => {
-            let cluster = Cluster::load(context, args.cluster.as_deref()).await?;
+            let cluster = Cluster::load(context, args.cluster.given()).await?;
             let member = cluster.member(context, args.member.as_deref())?;
             let (address, bits) = (args.address.0.to_string(), args.address.1);
             let group = context.settings.citus.as_ref().map(|(group, _)| *group);
@@ -189,7 +186,7 @@ pub(super) async fn run(context: &Context<'_>, command: &GenerateCommand) -> Res
         }
         GenerateCommand::Kubernetes(args) => ("kubernetes", None, kubernetes::configuration(&args.image)),
         GenerateCommand::Prometheus(args) => {
-            let cluster = Cluster::load(context, args.cluster.as_deref()).await?;
+            let cluster = Cluster::load(context, args.cluster.given()).await?;
             let text = prometheus::configuration(&cluster.name, &cluster.members, ctl);
             ("prometheus", Some(cluster.name), text)
         }
@@ -211,7 +208,7 @@ struct Cluster {
 impl Cluster {
     /// Reads the cluster. Prints a warning for each member that the file will not contain.
     async fn load(context: &Context<'_>, name: Option<&str>) -> Result<Self, CtlError> {
-        let (name, groups) = (context.cluster_name(name)?.to_owned(), context.default_group(None));
+        let (name, groups) = (context.cluster_name(name)?.to_owned(), context.default_group());
         let view = context.load_known(&name, groups).await?;
         let (members, without) = endpoints(&view);
         let missing = view::members(&name, groups, &view, false).parts.into_iter().flat_map(|part| part.missing);

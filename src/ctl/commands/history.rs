@@ -1,6 +1,7 @@
 //! `history`: prints the timelines of a cluster, with their leaders.
 
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::cluster::ClusterArgs;
+use crate::ctl::args::features::Features;
 use crate::ctl::gather::operations;
 use crate::ctl::output::pager;
 use crate::ctl::render::{Format, history};
@@ -13,12 +14,8 @@ use crate::ctl::{Context, CtlError, Exit};
 Examples:
   pgherdctl history demo")]
 pub struct HistoryArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Output format
     #[arg(short = 'f', long, value_enum, hide_default_value = true, default_value_t)]
     pub format: Format,
@@ -26,8 +23,8 @@ pub struct HistoryArgs {
 
 /// Runs `history`.
 pub(super) async fn run(context: &Context<'_>, args: &HistoryArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    let groups = context.default_group(args.group);
+    let name = context.cluster_name(args.cluster.given())?;
+    let groups = context.default_group();
     let (cluster, operations) = operations::read(context, name, groups).await?;
     let shown = view::history(name, &cluster);
     let (now, style) = (context.ui.now(), context.ui.stdout_style());

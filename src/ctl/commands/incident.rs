@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::ctl::answers::incident::{incident, is_shown, sort_by_cause};
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::events::event_reader::EventReader;
 use crate::ctl::output::pager;
@@ -22,9 +23,8 @@ Examples:
   pgherdctl incident demo --since 03:00 --until 03:30
   pgherdctl incident demo --html report.html   one page, with the state of all members at each step")]
 pub struct IncidentArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Start: how long ago (90s, 10min, 2h, 1d), or a time (03:12, 2026-01-31 03:12)
     #[arg(long, value_name = "TIME", default_value = "2h")]
     pub since: String,
@@ -38,7 +38,7 @@ pub struct IncidentArgs {
 
 /// Runs `incident`.
 pub(super) async fn run(context: &Context<'_>, args: &IncidentArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
+    let name = context.cluster_name(args.cluster.given())?;
     let now = context.ui.now();
     let parse = |option: &str, text: &str| {
         let time = past_time::parse(text, &now).map_err(|why| CtlError::usage(format!("{option}: {why}")));

@@ -5,7 +5,8 @@ use std::time::Duration;
 use crate::api::invitation::Authority;
 use crate::cluster::operations::invitations::{InvitationRecord, MAX_USES, USUAL_SECONDS, USUAL_USES};
 use crate::cluster::{Operation, OperationOutcome, OperationResult, Operations};
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::cluster::ClusterArgs;
+use crate::ctl::args::features::Features;
 use crate::ctl::args::time_span::duration;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::documents::{Invitation, InvitationList, OpenInvitation};
@@ -28,9 +29,8 @@ Examples:
   pgherdctl invite demo --list
   pgherdctl invite demo --revoke")]
 pub struct InviteArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// How long the invitation is valid, such as 10min; an hour by default
     #[arg(long = "for", value_name = "TIME", value_parser = duration)]
     pub duration: Option<Duration>,
@@ -47,8 +47,8 @@ pub struct InviteArgs {
 
 /// Runs `invite`.
 pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, name, context.default_group(None))?;
+    let name = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, name, context.default_group())?;
     let view = session.load_known().await?;
     if args.list {
         return list(context, &session).await;

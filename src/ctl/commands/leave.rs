@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::api::Client;
 use crate::cluster::{ClusterView, MemberName};
 use crate::config::DcsConfig;
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -44,15 +45,11 @@ If commits would wait without the member, it needs --force.
 Examples:
   pgherdctl leave demo node3")]
 pub struct LeaveArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// The member to remove
     #[arg(value_name = "MEMBER_NAME", required = true, add = Completion::Member)]
     pub member: String,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
     /// Do not ask for confirmation, and disregard other operations
     #[arg(long)]
     pub force: bool,
@@ -73,15 +70,11 @@ For a member that runs, use `leave`.
 Examples:
   pgherdctl forget demo node2")]
 pub struct ForgetArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// The member to remove
     #[arg(value_name = "MEMBER_NAME", required = true, add = Completion::Missing)]
     pub member: String,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
 }
 
 /// The member to remove, and its cluster.
@@ -96,7 +89,7 @@ struct Removal<'a> {
 
 /// Runs `leave`.
 pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit, CtlError> {
-    let removal = Removal::new(context, args.cluster.as_deref(), args.group, &args.member)?;
+    let removal = Removal::new(context, args.cluster.given(), &args.member)?;
     let removal = Removal { is_forced: args.force, ..removal };
     let view = removal.session.load_known().await?;
     let Some(member) = view.member(&removal.name) else {
@@ -115,7 +108,7 @@ pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit,
 
 /// Runs `forget`.
 pub(super) async fn forget(context: &Context<'_>, args: &ForgetArgs) -> Result<Exit, CtlError> {
-    let removal = Removal::new(context, args.cluster.as_deref(), args.group, &args.member)?;
+    let removal = Removal::new(context, args.cluster.given(), &args.member)?;
     let view = removal.session.load_known().await?;
     let (name, cluster) = (&removal.name, removal.session.cluster);
     let Some(member) = view.member(name) else { return removal.forget_absent(&view).await };
@@ -130,13 +123,8 @@ pub(super) async fn forget(context: &Context<'_>, args: &ForgetArgs) -> Result<E
 }
 
 impl<'a> Removal<'a> {
-    fn new(
-        context: &'a Context<'a>,
-        cluster: Option<&'a str>,
-        group: Option<i64>,
-        name: &str,
-    ) -> Result<Self, CtlError> {
-        let session = ClusterSession::new(context, context.cluster_name(cluster)?, context.default_group(group))?;
+    fn new(context: &'a Context<'a>, cluster: Option<&'a str>, name: &str) -> Result<Self, CtlError> {
+        let session = ClusterSession::new(context, context.cluster_name(cluster)?, context.default_group())?;
         let cache = MemberCache::new(context.environment, &context.settings, session.cluster);
         let client = session.client()?;
         context.log.add(CommandEvent::Repeatable);

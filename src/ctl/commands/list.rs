@@ -1,5 +1,6 @@
 //! `list` and `topology`: show the members of clusters, the leader first or as a tree of the replication.
 
+use crate::ctl::args::cluster::GroupArg;
 use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
 use crate::ctl::events::recent_events::RecentEvents;
 use crate::ctl::output::catch_up::CatchUpTimes;
@@ -22,9 +23,8 @@ pub struct ListArgs {
     /// Clusters; the configured scope by default
     #[arg(value_name = "CLUSTER_NAMES", add = Completion::Clusters)]
     pub clusters: Vec<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
+    #[command(flatten)]
+    pub group: GroupArg,
     /// Show more about each member
     #[arg(short = 'e', long)]
     pub extended: bool,
@@ -49,9 +49,8 @@ pub struct TopologyArgs {
     /// Clusters; the configured scope by default
     #[arg(value_name = "CLUSTER_NAMES", add = Completion::Clusters)]
     pub clusters: Vec<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
+    #[command(flatten)]
+    pub group: GroupArg,
     /// Show more about each member
     #[arg(short = 'e', long, add = PgherdctlOnly)]
     pub extended: bool,
@@ -68,7 +67,6 @@ pub struct TopologyArgs {
 pub(super) async fn run(context: &Context<'_>, args: &ListArgs) -> Result<Exit, CtlError> {
     let options = ListOptions {
         clusters: &args.clusters,
-        group: args.group,
         is_extended: args.extended,
         has_timestamp: args.timestamp,
         layout: members::MembersLayout { format: args.format, is_tree: false },
@@ -88,7 +86,6 @@ pub(super) async fn topology(context: &Context<'_>, args: &TopologyArgs) -> Resu
     };
     let options = ListOptions {
         clusters: &args.clusters,
-        group: args.group,
         is_extended: args.extended,
         has_timestamp: false,
         layout: members::MembersLayout { format, is_tree: true },
@@ -105,7 +102,6 @@ struct ListOptions<'a> {
     /// Cluster names from the command line.
     clusters: &'a [String],
     /// `--group`.
-    group: Option<i64>,
     /// Whether to show all columns.
     is_extended: bool,
     /// Whether to print the current time before the members.
@@ -132,7 +128,7 @@ async fn show(context: &Context<'_>, options: &ListOptions<'_>) -> Result<Exit, 
 
 async fn show_once(context: &Context<'_>, options: &ListOptions<'_>, clusters: &[String]) -> Result<Exit, CtlError> {
     let ui = context.ui;
-    let (groups, is_extended) = (context.groups(options.group), options.is_extended);
+    let (groups, is_extended) = (context.groups(), options.is_extended);
     let with_ages = is_extended || context.extended.check || options.watch.period().is_some();
     let views = gather::clusters_with_ages(context, clusters, groups, is_extended, with_ages);
     let mut views = gather::own_etcd::beside(context, views).await?;
@@ -157,7 +153,7 @@ async fn show_once(context: &Context<'_>, options: &ListOptions<'_>, clusters: &
         let is_table = options.layout.format == Format::Pretty && options.graph.is_none();
         let is_from_dcs = views.iter().all(|view| view.source.is_dcs());
         if let ([cluster], true) = (clusters, ui.terminals().output && is_table && is_from_dcs) {
-            let groups = context.default_group(options.group);
+            let groups = context.default_group();
             let events = options.recent_events.read(context, cluster, groups).await;
             events.map_or(Ok(()), |events| ui.data_styled(&events))?;
         }

@@ -148,12 +148,12 @@ pub enum Command {
 impl Command {
     /// The cluster and the members, if the command takes both and the first word may be either.
     pub(super) fn targets(&mut self) -> Option<TargetWords<'_>> {
-        let (cluster, others, group) = match self {
-            Self::Flush(args) => (&mut args.cluster, &mut args.members_and_event, args.group),
-            Self::Reinit(args) => (&mut args.cluster, &mut args.members, args.group),
-            Self::Reload(args) => (&mut args.cluster, &mut args.members, args.group),
-            Self::Restart(args) => (&mut args.cluster, &mut args.members, args.group),
-            Self::Roll(args) => (&mut args.cluster, &mut args.members, args.group),
+        let (cluster, others) = match self {
+            Self::Flush(args) => (&mut args.cluster.name, &mut args.members_and_event),
+            Self::Reinit(args) => (&mut args.cluster.name, &mut args.members),
+            Self::Reload(args) => (&mut args.cluster.name, &mut args.members),
+            Self::Restart(args) => (&mut args.cluster.name, &mut args.members),
+            Self::Roll(args) => (&mut args.cluster.name, &mut args.members),
             Self::Backup(_)
             | Self::Check(_)
             | Self::Clone(_)
@@ -194,7 +194,7 @@ impl Command {
             | Self::Wait(_)
             | Self::Web(_) => return None,
         };
-        Some(TargetWords { cluster, others, group })
+        Some(TargetWords { cluster, others })
     }
 
     /// Checks arguments that the parser cannot check.

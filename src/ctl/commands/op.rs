@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::cluster::{ClusterView, MemberName, Operation};
 use crate::config::Dynamic;
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::change::advice::next_step;
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -40,9 +41,8 @@ pub enum OpCommand {
 Examples:
   pgherdctl op list demo")]
 pub struct ListOperationsArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Arguments of `op show`.
@@ -54,9 +54,8 @@ pub struct ShowArgs {
     /// ID of the operation, from `op list`
     #[arg(value_name = "ID", add = Completion::Operations)]
     pub operation: String,
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Arguments of `op attach`.
@@ -68,9 +67,8 @@ pub struct AttachArgs {
     /// ID of the operation, from `op list`
     #[arg(value_name = "ID", add = Completion::Operations)]
     pub operation: String,
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Arguments of `op cancel`.
@@ -85,9 +83,8 @@ pub struct CancelArgs {
     /// ID of the operation, from `op list`
     #[arg(value_name = "ID", add = Completion::Operations)]
     pub operation: String,
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Runs `op`.
@@ -95,14 +92,14 @@ pub(super) async fn run(context: &Context<'_>, command: &OpCommand) -> Result<Ex
     match command {
         OpCommand::Attach(args) => attach(context, args).await,
         OpCommand::Cancel(args) => cancel(context, args).await,
-        OpCommand::List(args) => list(context, args.cluster.as_deref()).await,
+        OpCommand::List(args) => list(context, args.cluster.given()).await,
         OpCommand::Show(args) => show(context, args).await,
     }
 }
 
 async fn list(context: &Context<'_>, cluster: Option<&str>) -> Result<Exit, CtlError> {
     let name = context.cluster_name(cluster)?;
-    let recorded = RecordedOperations::read(context, name, context.default_group(None)).await?;
+    let recorded = RecordedOperations::read(context, name, context.default_group()).await?;
     let operations: Vec<&Operation> = recorded.operations.iter().collect();
     let reports = recorded.reports(context, &operations).await?;
     let now_ms = context.ui.timestamp().as_millisecond();
@@ -111,8 +108,8 @@ async fn list(context: &Context<'_>, cluster: Option<&str>) -> Result<Exit, CtlE
 }
 
 async fn show(context: &Context<'_>, args: &ShowArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    let recorded = RecordedOperations::read(context, name, context.default_group(None)).await?;
+    let name = context.cluster_name(args.cluster.given())?;
+    let recorded = RecordedOperations::read(context, name, context.default_group()).await?;
     let operation = recorded.get(name, &args.operation)?;
     let status = recorded.status(context, operation).await?;
     if context.extended.format.is_some_and(|format| format != Format::Pretty) {
@@ -137,8 +134,8 @@ async fn read(session: &ClusterSession<'_>) -> Result<RecordedOperations, CtlErr
 }
 
 async fn attach(context: &Context<'_>, args: &AttachArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, name, context.default_group(None))?;
+    let name = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, name, context.default_group())?;
     let first = read(&session).await?;
     let mut follower = Follower::attached(&session, &first.view, first.get(name, &args.operation)?);
     let progress = session.progress(&format!("following operation {}", args.operation));
@@ -175,8 +172,8 @@ async fn attach(context: &Context<'_>, args: &AttachArgs) -> Result<Exit, CtlErr
 }
 
 async fn cancel(context: &Context<'_>, args: &CancelArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, name, context.default_group(None))?;
+    let name = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, name, context.default_group())?;
     let recorded = read(&session).await?;
     let operation = recorded.get(name, &args.operation)?;
     if let Some(run) = recorded.open_run(&operation.id) {

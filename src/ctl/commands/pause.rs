@@ -11,7 +11,8 @@ use crate::api::HttpResponse;
 use crate::cluster::wal_on_disk::surplus;
 use crate::cluster::{ClusterView, Member, MemberName};
 use crate::config::PAUSE_UNTIL;
-use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
+use crate::ctl::args::cluster::ClusterArgs;
+use crate::ctl::args::features::{Features, PgherdctlOnly};
 use crate::ctl::args::time_span::duration;
 use crate::ctl::change::advice::next_step;
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -38,12 +39,8 @@ pub struct PauseArgs {
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(add = Features::CHANGE)]
 pub struct ResumeArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Wait until every member knows it
     #[arg(long)]
     pub wait: bool,
@@ -80,8 +77,8 @@ pub(in crate::ctl) fn verb_forms(is_pause: bool) -> (&'static str, &'static str)
 }
 
 async fn set_paused(context: &Context<'_>, args: &ResumeArgs, change: PauseChange) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.default_group(args.group))?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, cluster, context.default_group())?;
     let is_pause = change.is_pause;
     let view = session.load_known().await?;
     let before = Mode::of(view.config_document());

@@ -8,6 +8,7 @@ use std::process::Command;
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::database::member_login::member_login;
 use crate::ctl::gather::members_fallback;
@@ -26,12 +27,8 @@ Examples:
   pgherdctl psql demo
   pgherdctl psql demo -r replica -- -c 'SELECT pg_is_in_recovery()'")]
 pub struct PsqlArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Connect to a member with this role [default: leader]
     #[arg(short = 'r', long, value_enum)]
     pub role: Option<RoleFilter>,
@@ -51,8 +48,8 @@ pub struct PsqlArgs {
 
 /// Runs `psql`. It replaces this process, so this returns only with an error.
 pub(super) async fn run(context: &Context<'_>, args: &PsqlArgs) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let (view, _) = members_fallback::read_keys(context, cluster, context.groups(args.group)).await?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let (view, _) = members_fallback::read_keys(context, cluster, context.groups()).await?;
     let found = targets::any_member(&view, args.role, args.member.as_deref())?;
     let found = found.ok_or_else(|| targets::no_suitable_member(&view, args.member.as_deref()))?;
     let address = found.address.filter(|(host, _)| is_plain_host(host));

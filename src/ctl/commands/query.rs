@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use crate::cluster::ClusterView;
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::database::libpq::{self, LoginArgs};
 use crate::ctl::database::member_login::member_login;
@@ -21,12 +22,8 @@ use crate::ctl::{Context, CtlError, Exit};
 Examples:
   pgherdctl query demo -c 'SELECT pg_is_in_recovery()' -r replica")]
 pub struct QueryArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Output format (pretty, tsv, json, yaml)
     #[arg(long, value_name = "TEXT", hide_default_value = true, default_value = "tsv", add = Completion::Formats)]
     pub format: String,
@@ -117,8 +114,8 @@ pub(in crate::ctl) async fn run_with(
         None
     };
     let given = LoginArgs { user: args.username.clone(), password, database: args.dbname.clone() };
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let view = context.load_known(cluster, context.groups(args.group)).await?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let view = context.load_known(cluster, context.groups()).await?;
     let job = QueryJob { context, args, cluster, view, sql, given };
     args.watch.repeat(context, async || report(&job, ask(&job).await)).await
 }

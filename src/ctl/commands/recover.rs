@@ -5,7 +5,8 @@ use std::ops::ControlFlow;
 use crate::cluster::ClusterView;
 use crate::cluster::lost_tables::{RecoveredDatabase, RecoveredTable, RecoveredTables, TableSelection};
 use crate::cluster::operations::order::{Order, OrderTerms, RecoverOrder};
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::cluster::ClusterArgs;
+use crate::ctl::args::features::Features;
 use crate::ctl::args::restore_target::TargetArgs;
 use crate::ctl::change::backups;
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -27,9 +28,8 @@ Examples:
   pgherdctl recover demo --schema shop --dbname app --to-name before-upgrade --into old_shop
   pgherdctl recover demo --database app --to \"12:00\"")]
 pub struct RecoverArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Table, with its schema; repeat the option for several ones
     #[arg(long = "table", value_name = "TABLE", required_unless_present_any = ["schema", "database"], conflicts_with = "schema")]
     pub tables: Vec<String>,
@@ -90,8 +90,8 @@ fn purpose(selection: &TableSelection) -> String {
 pub(super) async fn run(context: &Context<'_>, args: &RecoverArgs) -> Result<Exit, CtlError> {
     let mut selection = args.selection();
     selection.check().map_err(CtlError::usage)?;
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.default_group(None))?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, cluster, context.default_group())?;
     let view = session.load_known().await?;
     selection.fullest_replica = fullest_replica(context, &session, &view).await?;
     let from = args.target.order(&session)?;

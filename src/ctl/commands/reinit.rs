@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use crate::api::{Client, NodeStatus};
 use crate::cluster::{ClusterView, CopyProgress, MemberName};
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
@@ -33,16 +34,13 @@ const STREAMING_LIMIT: Duration = Duration::from_secs(10);
 #[command(add = Features::CHANGE, after_help = "\
 Examples:
   pgherdctl reinit demo node3 --wait")]
+#[command(mut_args = ClusterArgs::required())]
 pub struct ReinitArgs {
-    /// Cluster
-    #[arg(value_name = "CLUSTER_NAME", required = true, add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Replicas to clone again
     #[arg(value_name = "MEMBER_NAMES", add = Completion::Replicas)]
     pub members: Vec<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
     /// Do not ask for confirmation at any point
     #[arg(long)]
     pub force: bool,
@@ -72,8 +70,8 @@ pub(in crate::ctl) async fn run_with(
     is_strict: bool,
     begun: impl Fn(&str, &MemberName) -> String,
 ) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, cluster, context.groups())?;
     let view = session.load_known().await?;
     let waits_for_server = is_strict && args.wait;
     // A standby leader clones the remote primary.

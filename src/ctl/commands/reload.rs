@@ -1,5 +1,6 @@
 //! `reload`: requests members to read their configuration files again.
 
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::change::member_request::MemberRequest;
@@ -12,16 +13,13 @@ use crate::ctl::{Context, CtlError, Exit};
 #[command(add = Features::CHANGE, after_help = "\
 Examples:
   pgherdctl reload demo node2")]
+#[command(mut_args = ClusterArgs::required())]
 pub struct ReloadArgs {
-    /// Cluster
-    #[arg(value_name = "CLUSTER_NAME", required = true, add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Only these members
     #[arg(value_name = "MEMBER_NAMES", add = Completion::Members)]
     pub members: Vec<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
     /// Reload only members with this role
     #[arg(short = 'r', long, value_enum)]
     pub role: Option<RoleFilter>,
@@ -32,8 +30,8 @@ pub struct ReloadArgs {
 
 /// Runs `reload`.
 pub(super) async fn run(context: &Context<'_>, args: &ReloadArgs) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, cluster, context.groups())?;
     let view = session.load_known().await?;
     let wanted =
         MemberSelector::of(session.cluster, MemberAction::Reload, &args.members, args.role.unwrap_or_default());

@@ -1,6 +1,7 @@
 //! `remove`: deletes all keys of a cluster from the DCS.
 
 use crate::cluster::ClusterView;
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
 use crate::ctl::change::cluster_session::show_members;
 use crate::ctl::gather::member_cache::MemberCache;
@@ -15,13 +16,10 @@ use crate::ctl::{Context, CtlError, Exit};
 Examples:
   pgherdctl remove demo --dry-run
   pgherdctl remove demo --confirm demo")]
+#[command(mut_args = ClusterArgs::required())]
 pub struct RemoveArgs {
-    /// Cluster
-    #[arg(value_name = "CLUSTER_NAME", required = true, add = Completion::Clusters)]
-    pub cluster: Option<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Output format
     #[arg(short = 'f', long, value_enum, hide_default_value = true, default_value_t)]
     pub format: Format,
@@ -35,12 +33,12 @@ pub struct RemoveArgs {
 
 /// Runs `remove`.
 pub(super) async fn run(context: &Context<'_>, args: &RemoveArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    let confirmed = context.typed_name(args.cluster.as_deref(), args.confirm.as_deref())?;
+    let name = context.cluster_name(args.cluster.given())?;
+    let confirmed = context.typed_name(args.cluster.given(), args.confirm.as_deref())?;
     if args.force && confirmed.is_none() && !context.extended.dry_run {
         return Err(CtlError::usage("--force alone removes nothing").next(format!("add --confirm={name}")));
     }
-    let groups = context.groups(args.group);
+    let groups = context.groups();
     let view = load_one_group(context, name, groups).await?;
     if confirmed.is_none() && context.ui.terminals().input {
         show_members(context, name, groups, &view)?;

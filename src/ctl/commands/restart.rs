@@ -3,6 +3,7 @@
 use crate::api::{Client, HttpResponse};
 use crate::cluster::tags::is_truthy;
 use crate::cluster::{ClusterView, MemberName};
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::change::advice::next_step;
 use crate::ctl::change::claims;
@@ -23,16 +24,13 @@ use crate::ctl::{Context, CtlError, Exit};
 Examples:
   pgherdctl restart demo --pending        members whose settings need a restart
   pgherdctl restart demo node2 --yes")]
+#[command(mut_args = ClusterArgs::required())]
 pub struct RestartArgs {
-    /// Cluster
-    #[arg(value_name = "CLUSTER_NAME", required = true, add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Only these members
     #[arg(value_name = "MEMBER_NAMES", add = Completion::Members)]
     pub members: Vec<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
     /// Restart only members with this role
     #[arg(short = 'r', long, value_enum)]
     pub role: Option<RoleFilter>,
@@ -60,8 +58,8 @@ pub struct RestartArgs {
 
 /// Runs `restart`.
 pub(super) async fn run(context: &Context<'_>, args: &RestartArgs) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, cluster, context.groups())?;
     let view = session.load_known().await?;
     let plan = plan(&session, &view, args).await?;
     let names: Vec<&str> = plan.members.iter().map(MemberName::as_str).collect();

@@ -8,7 +8,8 @@ use serde_json::{Map, Value, json};
 use crate::cluster::MemberName;
 use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::restore::{RestorePoint, RestoreReport};
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::cluster::ClusterArgs;
+use crate::ctl::args::features::Features;
 use crate::ctl::args::restore_target::TargetArgs;
 use crate::ctl::change::backups;
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -34,9 +35,8 @@ Examples:
   pgherdctl restore demo --to \"2026-01-31 03:10\"
   pgherdctl restore demo --to-name before-upgrade --confirm demo")]
 pub struct RestoreArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Restore target.
     #[command(flatten)]
     pub target: TargetArgs,
@@ -56,9 +56,9 @@ pub struct RestoreArgs {
 
 /// Runs `restore`.
 pub(super) async fn run(context: &Context<'_>, args: &RestoreArgs) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let confirmed = context.typed_name(args.cluster.as_deref(), args.confirm.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.default_group(None))?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let confirmed = context.typed_name(args.cluster.given(), args.confirm.as_deref())?;
+    let session = ClusterSession::new(context, cluster, context.default_group())?;
     let view = session.load_known().await?;
     let from = args.target.order(&session)?;
     let target = from.target.description();
@@ -128,10 +128,10 @@ configuration file of the new cluster's first member. SOURCE continues to run, a
 cluster has its own directory in the repository.
 Examples:
   pgherdctl clone demo test --to \"2026-01-31 03:10\"")]
+#[command(mut_args = ClusterArgs::with_name(|arg| arg.help("Cluster whose backup is used").value_name("SOURCE")))]
 pub struct CloneArgs {
-    /// Cluster whose backup is used
-    #[arg(value_name = "SOURCE", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Name of the new cluster
     #[arg(value_name = "NEW", required = true)]
     pub scope: String,
@@ -142,11 +142,11 @@ pub struct CloneArgs {
 
 /// Runs `clone`.
 pub(super) async fn clone(context: &Context<'_>, args: &CloneArgs) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
+    let cluster = context.cluster_name(args.cluster.given())?;
     if args.scope == cluster {
         return Err(CtlError::usage("the new cluster needs another name; `restore` changes the running one"));
     }
-    let session = ClusterSession::new(context, cluster, context.default_group(None))?;
+    let session = ClusterSession::new(context, cluster, context.default_group())?;
     let view = session.load_known().await?;
     let (target, words) = args.target.body(&session)?;
     let mut body = target.clone();
@@ -183,9 +183,8 @@ pub struct RestorePointArgs {
     /// Name of the restore point: letters, digits and -_.:
     #[arg(value_name = "NAME", required = true)]
     pub name: String,
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Runs `restore-point`.
@@ -194,8 +193,8 @@ pub(super) async fn restore_point(context: &Context<'_>, args: &RestorePointArgs
     if !RestorePoint::is_name(name) {
         return Err(CtlError::usage(format!("'{name}' is not a valid name: use up to 63 letters, digits and -_.:")));
     }
-    let cluster = context.cluster_name(cluster.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.default_group(None))?;
+    let cluster = context.cluster_name(cluster.given())?;
+    let session = ClusterSession::new(context, cluster, context.default_group())?;
     let view = session.load_known().await?;
     let leader = backups::leader(&view)?;
     let request = backups::restore_point(name);

@@ -13,6 +13,7 @@ use crate::api::{Client, NodeStatus};
 use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::{ClusterView, Member, MemberName, Role};
 use crate::config::backup::CommandTemplate;
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::args::time_span::time_limit;
 use crate::ctl::change::advice::{after_failed_restart, next_step};
@@ -53,15 +54,11 @@ Examples:
   pgherdctl roll demo --before 'ssh {host} sudo apt-get install -y postgresql-17'
   pgherdctl roll demo --reboot 'ssh {host} sudo systemctl reboot'")]
 pub struct RollArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Only these members
     #[arg(value_name = "MEMBER_NAMES", add = Completion::Members)]
     pub members: Vec<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
     /// The next leader; by default, the members choose one
     #[arg(long, value_name = "NAME", add = Completion::Candidates)]
     pub candidate: Option<String>,
@@ -85,8 +82,8 @@ pub struct RollArgs {
 
 /// Runs `roll`.
 pub(super) async fn run(context: &Context<'_>, args: &RollArgs) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, cluster, context.groups())?;
     let view = session.load_known().await?;
     if session.groups() == Groups::All {
         return Err(CtlError::usage("this cluster has Citus groups: name one with --group"));

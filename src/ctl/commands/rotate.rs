@@ -11,6 +11,7 @@ use crate::api::Client;
 use crate::api::login::{DatabaseUser, LoginResult};
 use crate::cluster::{ClusterView, MemberName, Operation};
 use crate::config::CtlConfig;
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::args::time_span::seconds_of_a_week;
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -59,12 +60,8 @@ pub struct RotateArgs {
     /// Whose password
     #[arg(value_name = "PASSWORD", value_enum)]
     pub password: SharedPassword,
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// File that contains only the new password
     #[arg(long, value_name = "FILE", add = Completion::Files)]
     pub new_password_file: Option<PathBuf>,
@@ -101,9 +98,9 @@ struct Rotation<'a> {
 
 /// Runs `rotate`.
 pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
+    let cluster = context.cluster_name(args.cluster.given())?;
     let new = NewPassword::find(context, args)?;
-    let session = ClusterSession::new(context, cluster, context.default_group(args.group))?;
+    let session = ClusterSession::new(context, cluster, context.default_group())?;
     let view = session.load_known().await?;
     let rotation = Rotation {
         context,

@@ -2,7 +2,8 @@
 
 use serde_json::{Map, Value};
 
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::cluster::ClusterArgs;
+use crate::ctl::args::features::Features;
 use crate::ctl::documents::Config;
 use crate::ctl::output::pager;
 use crate::ctl::render::{Format, pgherdctl, yaml};
@@ -15,18 +16,14 @@ use crate::ctl::{Context, CtlError, Exit};
 Examples:
   pgherdctl show-config demo")]
 pub struct ShowConfigArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Runs `show-config`.
 pub(super) async fn run(context: &Context<'_>, args: &ShowConfigArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    let cluster = context.load_known(name, context.default_group(args.group)).await?;
+    let name = context.cluster_name(args.cluster.given())?;
+    let cluster = context.load_known(name, context.default_group()).await?;
     // It is empty if the key contains something else than a document.
     let config = cluster.config.map(|key| key.document.unwrap_or_default()).ok_or_else(|| {
         CtlError::new(format!("cluster {name} has no configuration yet"))

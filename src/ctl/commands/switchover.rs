@@ -1,5 +1,6 @@
 //! `switchover`: changes the leader, now or at a scheduled time. `failover`: makes a given member the leader.
 
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::handover::{ConsumerArgs, hand_over};
@@ -16,12 +17,8 @@ Examples:
   pgherdctl switchover --scheduled 2030-01-31T04:00Z --yes
   pgherdctl switchover demo --pooler 10.0.0.5:6432/app    lets the clients of a PgBouncer wait")]
 pub struct SwitchoverArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     #[command(flatten)]
     pub options: HandoverOptions,
     /// Do not ask for confirmation at any point
@@ -39,12 +36,8 @@ pub struct SwitchoverArgs {
 Examples:
   pgherdctl failover demo --candidate node2")]
 pub struct FailoverArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// The new leader
     #[arg(long, value_name = "NAME", add = Completion::Candidates)]
     pub candidate: Option<String>,
@@ -55,16 +48,16 @@ pub struct FailoverArgs {
 
 /// Runs `switchover`.
 pub(super) async fn run(context: &Context<'_>, args: &SwitchoverArgs) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, cluster, context.groups())?;
     hand_over(session, HandoverKind::Switchover, &args.options, args.force, &args.poolers, &args.consumers).await
 }
 
 /// Runs `failover`.
 pub(super) async fn failover(context: &Context<'_>, args: &FailoverArgs) -> Result<Exit, CtlError> {
     let options = HandoverOptions { candidate: args.candidate.clone(), ..HandoverOptions::default() };
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, cluster, context.groups())?;
     hand_over(session, HandoverKind::Failover, &options, args.force, &PoolerArgs::none(), &ConsumerArgs::default())
         .await
 }

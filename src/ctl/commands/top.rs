@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::interval;
 
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::cluster::ClusterArgs;
+use crate::ctl::args::features::Features;
 use crate::ctl::gather::members_fallback;
 use crate::ctl::live::feed::{Feed, PERIOD, Stopwatch};
 use crate::ctl::live::{LiveCluster, Update};
@@ -34,14 +35,13 @@ The keys run the commands of the same names, which ask their usual questions.
 Examples:
   pgherdctl top demo")]
 pub struct TopArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Runs `top`.
 pub(super) async fn run(context: &Context<'_>, args: &TopArgs) -> Result<Exit, CtlError> {
-    let (ui, name, groups) = (context.ui, context.cluster_name(args.cluster.as_deref())?, context.default_group(None));
+    let (ui, name, groups) = (context.ui, context.cluster_name(args.cluster.given())?, context.default_group());
     let (keys, dcs_problem) = members_fallback::read_keys(context, name, groups).await?;
     let keys = Arc::new(keys);
     let terminals = ui.terminals();
@@ -81,7 +81,9 @@ pub(super) async fn run(context: &Context<'_>, args: &TopArgs) -> Result<Exit, C
         match action {
             Action::Draw => {}
             Action::Quit => return Ok(Exit::Done),
-            Action::Run(words) => {
+            Action::Run(mut words) => {
+                // Behind the name of the command.
+                words.splice(1..1, context.group.map(|group| format!("--group={group}")));
                 let mut command = std::pin::pin!(screen.run(context, &words));
                 loop {
                     tokio::select! {

@@ -12,6 +12,7 @@ use crate::cluster::upgrade::{
     AcceptedUpgrade, Rehearsal, UpgradeObstacle, UpgradeOrder, UpgradeOutcome, UpgradeReport, UpgradeState,
 };
 use crate::cluster::{ClusterView, MemberName};
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::change::backups;
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -55,9 +56,8 @@ Examples:
   pgherdctl upgrade demo --back
   pgherdctl upgrade demo --finish")]
 pub struct UpgradeArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// The new major version of PostgreSQL
     #[arg(long, value_name = "MAJOR", required_unless_present_any = ["cancel", "back", "finish"])]
     #[arg(value_parser = crate::config::parameters::major_of_option)]
@@ -122,8 +122,8 @@ fn request(order: &UpgradeOrder) -> MemberRequest {
 
 /// Runs `upgrade`.
 pub(super) async fn run(context: &Context<'_>, args: &UpgradeArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, name, context.default_group(None))?;
+    let name = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, name, context.default_group())?;
     let view = session.load_known().await?;
     if args.back {
         return way_back::back(context, args, &session, &view).await;
@@ -189,7 +189,7 @@ impl Upgrade<'_> {
         let Self { context, session, view, client, .. } = self;
         let (name, keepers) = (session.cluster, self.args.keepers(view));
         let order = UpgradeOrder { keepers: Some(keepers.clone()), ..self.args.order() };
-        let confirmed = context.typed_name(self.args.cluster.as_deref(), self.args.confirm.as_deref())?;
+        let confirmed = context.typed_name(self.args.cluster.given(), self.args.confirm.as_deref())?;
         let reports = server_health::ask(context, view).await?;
         let is_of_replica =
             |last: &UpgradeState| matches!(&last.outcome, Some(UpgradeOutcome::Rehearsed(it)) if it.is_only_start);

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 
 use crate::api::NodeStatus;
 use crate::cluster::ClusterView;
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
 use crate::ctl::documents::{MemberVersion, Version};
 use crate::ctl::gather::survey::{StatusReply, ask};
@@ -20,16 +21,13 @@ use crate::ctl::{Context, CtlError, Exit};
 Examples:
   pgherdctl version         the version of this program
   pgherdctl version demo    the programs and versions of the members of demo")]
+#[command(mut_args = ClusterArgs::with_name(|arg| arg.help("Cluster whose members' versions are shown")))]
 pub struct VersionArgs {
-    /// Cluster whose members' versions are shown
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Only these members
     #[arg(value_name = "MEMBER_NAMES", add = Completion::Members)]
     pub members: Vec<String>,
-    /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
-    pub group: Option<i64>,
     /// Output format
     #[arg(short = 'f', long, value_enum, hide_default_value = true, default_value_t, add = PgherdctlOnly)]
     pub format: Format,
@@ -41,8 +39,8 @@ pub(super) async fn run(context: &Context<'_>, args: &VersionArgs) -> Result<Exi
     let mut unknown = Vec::new();
     let mut known = Vec::new();
     let mut programs = Programs::new();
-    if let Some(name) = &args.cluster {
-        let cluster = context.load_known(name, context.groups(args.group)).await?;
+    if let Some(name) = &args.cluster.name {
+        let cluster = context.load_known(name, context.groups()).await?;
         let targets = targets(&cluster, &args.members);
         known = parts(&cluster).flat_map(|part| &part.members).map(|m| m.name.to_string()).collect();
         let ours = parts(&cluster).flat_map(|part| &part.members).filter(|member| member.runs_pgherd());
@@ -92,7 +90,7 @@ fn document(args: &VersionArgs, answers: &[StatusReply], programs: &Programs) ->
     Version {
         pgherdctl: crate::VERSION.to_owned(),
         compatible_with_patroni: crate::COMPATIBLE_VERSION.to_owned(),
-        cluster: args.cluster.clone(),
+        cluster: args.cluster.name.clone(),
         members: answers.iter().map(member).collect(),
     }
 }
@@ -123,7 +121,7 @@ fn formatted(args: &VersionArgs, document: &Version, now: Timestamp) -> String {
             }
             text
         }
-        Format::Tsv if args.cluster.is_none() => {
+        Format::Tsv if args.cluster.name.is_none() => {
             format!("pgherdctl\tcompatible_with_patroni\n{}\t{}", crate::VERSION, crate::COMPATIBLE_VERSION)
         }
         Format::Tsv => lines("member\tagent\tpostgresql\terror\tprogram\tstarted_at".to_owned(), &|member| {
@@ -132,7 +130,7 @@ fn formatted(args: &VersionArgs, document: &Version, now: Timestamp) -> String {
                 (pgherdctl::field(&member.name), text(&member.program), text(&member.started_at));
             format!("{name}\t{agent}\t{postgres}\t{error}\t{program}\t{started}")
         }),
-        Format::Name if args.cluster.is_none() => "pgherdctl".to_owned(),
+        Format::Name if args.cluster.name.is_none() => "pgherdctl".to_owned(),
         Format::Name => {
             let names = document.members.iter().filter(|member| member.error.is_none());
             names.map(|member| pgherdctl::field(&member.name)).collect::<Vec<_>>().join("\n")

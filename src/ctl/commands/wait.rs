@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::cluster::Lsn;
 use crate::ctl::answers::condition::{Condition, MoreFacts};
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::args::time_span::time_limit;
 use crate::ctl::change::waiter::{Look, Waiter};
@@ -29,9 +30,8 @@ Conditions:
   no-pending-restart  no changed setting needs a restart
   operation=ID        this operation of `op list` is done")]
 pub struct WaitArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Condition to wait for; can be given several times
     #[arg(long = "for", value_name = "CONDITION", required = true, add = Completion::Conditions)]
     pub conditions: Vec<Condition>,
@@ -45,7 +45,7 @@ pub struct WaitArgs {
 
 /// Runs `wait`.
 pub(super) async fn run(context: &Context<'_>, args: &WaitArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
+    let name = context.cluster_name(args.cluster.given())?;
     let progress = context.ui.progress(&format!("waiting for cluster {name}"));
     let look = async || match missing(context, name, args).await {
         Ok((missing, view)) if missing.is_empty() => Ok(Look::Done(view)),
@@ -74,7 +74,7 @@ pub(super) async fn run(context: &Context<'_>, args: &WaitArgs) -> Result<Exit, 
 
 /// The conditions that are not met yet, as text, and the cluster. The text is empty if all are met.
 async fn missing(context: &Context<'_>, name: &str, args: &WaitArgs) -> Result<(String, MembersView), CtlError> {
-    let mut view = gather::from_dcs_or_members(context, name, context.default_group(None)).await?;
+    let mut view = gather::from_dcs_or_members(context, name, context.default_group()).await?;
     let mut more = MoreFacts { open_operations: open_operations(context, name, args).await?, ..MoreFacts::default() };
     if args.conditions.iter().any(|condition| matches!(condition, Condition::Replayed(_))) {
         let addresses = view.rows().filter_map(|row| Some((row.name.clone(), row.api_url.clone()?)));
@@ -99,7 +99,7 @@ async fn open_operations(
     let mut open = BTreeMap::new();
     for condition in &args.conditions {
         let Condition::Operation(id) = condition else { continue };
-        let recorded = operations::RecordedOperations::read(context, name, context.default_group(None)).await?;
+        let recorded = operations::RecordedOperations::read(context, name, context.default_group()).await?;
         let (state, message) = recorded.status(context, recorded.get(name, id)?).await?;
         // The run of a silent agent gets its outcome from the next one.
         let is_open =

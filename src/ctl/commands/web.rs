@@ -7,6 +7,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::config::Secret;
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::gather::members_fallback;
 use crate::ctl::live::feed::{Feed, PERIOD, Stopwatch};
@@ -28,9 +29,8 @@ Examples:
   pgherdctl web demo
   pgherdctl web demo --listen 10.0.0.5:8009 --token-file /etc/pgherd/web.token")]
 pub struct WebArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Address and port; port 0 selects a free one
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8009")]
     pub listen: String,
@@ -41,7 +41,7 @@ pub struct WebArgs {
 
 /// Runs `web` until Ctrl-C.
 pub(super) async fn run(context: &Context<'_>, args: &WebArgs) -> Result<Exit, CtlError> {
-    let (ui, name, groups) = (context.ui, context.cluster_name(args.cluster.as_deref())?, context.default_group(None));
+    let (ui, name, groups) = (context.ui, context.cluster_name(args.cluster.given())?, context.default_group());
     if context.is_recording() {
         return Err(CtlError::usage("`web` has no output format").next("use `list -f json` in scripts"));
     }

@@ -111,17 +111,19 @@ impl ValueLookup {
             return Some(plain(clusters.into_iter().filter(|name| !given.contains(name)).collect()));
         }
         let sub = sub?;
+        context.group = sub.number("group");
         let named = sub.text("cluster").or_else(|| sub.texts("clusters").pop());
         if named.is_none() && context.settings.scope.is_none() {
             context.choose_scope().await.ok()?;
         }
         let cluster = context.cluster_name(named.as_deref()).ok()?.to_owned();
         if kind == Completion::Operations {
-            let (_, recorded) = operations::read(&context, &cluster, context.default_group(None)).await.ok()?;
+            let recorded =
+                operations::RecordedOperations::read(&context, &cluster, context.default_group()).await.ok()?;
             let described = |one: &Operation| (one.id.clone(), cause(one).unwrap_or_else(|| one.command.clone()));
-            return Some(recorded.iter().rev().map(described).collect());
+            return Some(recorded.operations.iter().rev().map(described).collect());
         }
-        let groups = if kind == Completion::Groups { Groups::All } else { context.groups(sub.number("group")) };
+        let groups = if kind == Completion::Groups { Groups::All } else { context.groups() };
         let view = context.load(&cluster, groups).await.ok()?;
         Some(match kind {
             Completion::Groups if view == ClusterView::default() => Vec::new(),

@@ -44,7 +44,7 @@ pub(crate) struct EventReader<'a> {
 impl<'a> EventReader<'a> {
     /// Connects to nothing yet.
     pub(crate) fn new(context: &'a Context<'a>, cluster: &'a str) -> Result<Self, CtlError> {
-        let groups = context.default_group(None);
+        let groups = context.default_group();
         Ok(Self {
             context,
             cluster,

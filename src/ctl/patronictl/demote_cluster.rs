@@ -23,7 +23,7 @@ pub(super) async fn run(
 ) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(cluster)?;
     // Of a Citus cluster, it always changes the group of the coordinator.
-    let session = ClusterSession::new(context, cluster, context.groups(None))?;
+    let session = ClusterSession::new(context, cluster, context.groups())?;
     let view = session.load().await?;
     let leader = find_leader(&view, direction)?;
     super::show_topology(&session, &view)?;

@@ -7,7 +7,7 @@ use crate::ctl::render::diff;
 use crate::ctl::{Context, CtlError, Exit};
 
 pub(super) async fn run(context: &Context<'_>, args: &EditConfigArgs) -> Result<Exit, CtlError> {
-    let (name, groups) = (context.cluster_name(args.cluster.as_deref())?, context.default_group(args.group));
+    let (name, groups) = (context.cluster_name(args.cluster.given())?, context.default_group());
     let key = context.load(name, groups).await?.config.ok_or_else(|| no_config(name))?;
     let mut change = ConfigChange::by_options(context, name, args, &key, false).await?;
     if args.uses_editor() {

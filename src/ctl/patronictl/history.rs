@@ -11,8 +11,8 @@ use crate::ctl::view::{self, HistoryView, cell_text};
 use crate::ctl::{Context, CtlError, Exit};
 
 pub(super) async fn run(context: &Context<'_>, args: &HistoryArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    let shown = view::history(name, &context.load(name, context.default_group(args.group)).await?);
+    let name = context.cluster_name(args.cluster.given())?;
+    let shown = view::history(name, &context.load(name, context.default_group()).await?);
     context.ui.data(&render(&shown, args.format))?;
     Ok(Exit::Done)
 }

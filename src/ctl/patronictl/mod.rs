@@ -31,20 +31,19 @@ pub(super) async fn run(mut context: Context<'_>, command: &Command) -> Result<E
     let context = &context;
     match command {
         Command::DemoteCluster(args) => {
-            demote_cluster::run(context, args.cluster.as_deref(), args.force, &DEMOTE, section(args)?).await
+            demote_cluster::run(context, args.cluster.given(), args.force, &DEMOTE, section(args)?).await
         }
         Command::EditConfig(args) => edit_config::run(context, args).await,
         Command::Failover(args) => {
             let options = HandoverOptions { candidate: args.candidate.clone(), ..HandoverOptions::default() };
-            switchover::run(context, args.cluster.as_deref(), args.group, HandoverKind::Failover, &options, args.force)
-                .await
+            switchover::run(context, args.cluster.given(), HandoverKind::Failover, &options, args.force).await
         }
         Command::Flush(args) => commands::flush::run_with(context, args, flush_in_dcs).await,
         Command::History(args) => history::run(context, args).await,
         Command::List(args) => show::list(context, args, false).await,
         Command::Pause(args) => pause::run(context, &args.common, true).await,
         Command::PromoteCluster(args) => {
-            demote_cluster::run(context, args.cluster.as_deref(), args.force, &PROMOTE, Value::Null).await
+            demote_cluster::run(context, args.cluster.given(), args.force, &PROMOTE, Value::Null).await
         }
         Command::Query(args) => commands::query::run_with(context, args, query::report).await,
         Command::Reinit(args) => {
@@ -56,8 +55,8 @@ pub(super) async fn run(mut context: Context<'_>, command: &Command) -> Result<E
         Command::Resume(args) => pause::run(context, args, false).await,
         Command::ShowConfig(args) => show::config(context, args).await,
         Command::Switchover(args) => {
-            let (cluster, kind) = (args.cluster.as_deref(), HandoverKind::Switchover);
-            switchover::run(context, cluster, args.group, kind, &args.options, args.force).await
+            let (cluster, kind) = (args.cluster.given(), HandoverKind::Switchover);
+            switchover::run(context, cluster, kind, &args.options, args.force).await
         }
         Command::Topology(args) => show::topology(context, args).await,
         Command::Version(args) => show::version(context, args).await,
@@ -68,8 +67,8 @@ pub(super) async fn run(mut context: Context<'_>, command: &Command) -> Result<E
 
 /// Reports the answers of the members, and does not follow the cluster.
 async fn restart(context: &Context<'_>, args: &RestartArgs) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.groups(args.group))?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, cluster, context.groups())?;
     let view = session.load().await?;
     let plan = commands::restart::plan(&session, &view, args).await?;
     commands::restart::execute(&session, &view, &plan, &PoolerArgs::none()).await

@@ -9,8 +9,8 @@ use crate::ctl::view::{ClusterTiming, Mode};
 use crate::ctl::{Context, CtlError, Exit};
 
 pub(super) async fn run(context: &Context<'_>, args: &ResumeArgs, is_pause: bool) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.default_group(args.group))?;
+    let cluster = context.cluster_name(args.cluster.given())?;
+    let session = ClusterSession::new(context, cluster, context.default_group())?;
     let view = session.load().await?;
     if Mode::of(view.config_document()).is_paused == is_pause {
         return Err(CtlError::new(unchanged(is_pause)));

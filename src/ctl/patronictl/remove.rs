@@ -10,7 +10,7 @@ use crate::ctl::{Context, CtlError, Exit};
 const CONFIRMATION: &str = "Yes I am aware";
 
 pub(super) async fn run(context: &Context<'_>, args: &RemoveArgs) -> Result<Exit, CtlError> {
-    let (name, groups) = (context.cluster_name(args.cluster.as_deref())?, context.groups(args.group));
+    let (name, groups) = (context.cluster_name(args.cluster.given())?, context.groups());
     let view = load_one_group(context, name, groups).await?;
     // A single Citus group is shown like a list of all groups.
     let shown = view::members(name, if groups == Groups::Plain { groups } else { Groups::All }, &view, false);

@@ -32,7 +32,7 @@ pub(super) async fn list(context: &Context<'_>, args: &ListArgs, is_tree: bool) 
             context.ui.data(&context.ui.now_text())?;
         }
         for name in clusters {
-            let view = gather::from_dcs(context, name, context.groups(args.group), args.extended).await?;
+            let view = gather::from_dcs(context, name, context.groups(), args.extended).await?;
             context.ui.data(&members::render(&view, MembersLayout { format: args.format, is_tree }))?;
         }
         Ok(Exit::Done)
@@ -41,8 +41,8 @@ pub(super) async fn list(context: &Context<'_>, args: &ListArgs, is_tree: bool) 
 }
 
 pub(super) async fn config(context: &Context<'_>, args: &ShowConfigArgs) -> Result<Exit, CtlError> {
-    let name = context.cluster_name(args.cluster.as_deref())?;
-    if let Some(key) = context.load(name, context.default_group(args.group)).await?.config {
+    let name = context.cluster_name(args.cluster.given())?;
+    if let Some(key) = context.load(name, context.default_group()).await?.config {
         context.ui.data(&yaml::block(&Value::Object(key.document.unwrap_or_default())))?;
     }
     Ok(Exit::Done)
@@ -50,9 +50,9 @@ pub(super) async fn config(context: &Context<'_>, args: &ShowConfigArgs) -> Resu
 
 pub(super) async fn version(context: &Context<'_>, args: &VersionArgs) -> Result<Exit, CtlError> {
     context.ui.data(&format!("patronictl version {}", crate::COMPATIBLE_VERSION))?;
-    let Some(name) = args.cluster.as_ref().filter(|name| !name.is_empty()) else { return Ok(Exit::Done) };
+    let Some(name) = args.cluster.name.as_ref().filter(|name| !name.is_empty()) else { return Ok(Exit::Done) };
     context.ui.data("")?;
-    let cluster = context.load(name, context.groups(args.group)).await?;
+    let cluster = context.load(name, context.groups()).await?;
     let answers = ask(context, targets(&cluster, &args.members)).await?;
     answers.iter().try_for_each(|answer| context.ui.data(&version_line(answer)))?;
     Ok(Exit::Done)

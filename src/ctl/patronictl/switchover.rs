@@ -12,12 +12,11 @@ use crate::ctl::{Context, CtlError, Exit};
 pub(super) async fn run(
     context: &Context<'_>,
     cluster: Option<&str>,
-    group: Option<i64>,
     kind: HandoverKind,
     options: &HandoverOptions,
     is_forced: bool,
 ) -> Result<Exit, CtlError> {
-    let mut session = ClusterSession::new(context, context.cluster_name(cluster)?, context.groups(group))?;
+    let mut session = ClusterSession::new(context, context.cluster_name(cluster)?, context.groups())?;
     let mut view = session.load().await?;
     show_topology(&session, &view)?;
     let plan = plan(context, &mut session, &mut view, kind, options, is_forced).await?;

@@ -6,6 +6,7 @@ use super::{entry, known_state, point, test_result, tsv};
 use crate::api::Client;
 use crate::cluster::ClusterView;
 use crate::cluster::backup::Backup;
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::change::backups::leader;
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -27,9 +28,8 @@ pub struct InfoArgs {
     /// Name of the backup, from `backup list`
     #[arg(value_name = "BACKUP")]
     pub backup: String,
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 /// Arguments of `backup show-config`.
@@ -38,9 +38,8 @@ pub struct InfoArgs {
 Examples:
   pgherdctl backup show-config demo")]
 pub struct ShowConfigArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Show the configuration on this member; by default on the leader, which makes the backups
     #[arg(short = 'm', long, value_name = "NAME", add = Completion::Member)]
     pub member: Option<String>,

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::cluster::printable;
+use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::member_request::does_leader_pass;
@@ -31,9 +32,8 @@ replaced without this command. Use it for one that runs with damaged data.
 Examples:
   pgherdctl dcs replace demo --host node2")]
 pub struct ReplaceArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// The host of the server; this one by default
     #[arg(long, value_name = "NAME", add = Completion::Member)]
     pub host: Option<String>,
@@ -49,9 +49,8 @@ this one, two members accept writes.
 Examples:
   pgherdctl dcs recover demo --lost node1,node2")]
 pub struct RecoverStoreArgs {
-    /// Cluster; the configured scope by default
-    #[arg(value_name = "CLUSTER_NAME", add = Completion::Clusters)]
-    pub cluster: Option<String>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
     /// Confirm that these hosts are off: all whose servers do not answer
     #[arg(long, value_name = "NAMES")]
     pub lost: Option<String>,
@@ -75,7 +74,7 @@ fn unknown_servers(why: String) -> CtlError {
 
 /// Runs `dcs replace`.
 pub(super) async fn replace(context: &Context<'_>, args: &ReplaceArgs) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
+    let cluster = context.cluster_name(args.cluster.given())?;
     let (etcd, own) = open(context)?;
     let (host, voters) = (args.host.clone().unwrap_or(own), etcd.voters().await.map_err(unknown_servers)?);
     let names = |wanted: &dyn Fn(&str, bool) -> bool| {
@@ -120,7 +119,7 @@ pub(super) async fn replace(context: &Context<'_>, args: &ReplaceArgs) -> Result
 
 /// Runs `dcs recover`.
 pub(super) async fn recover(context: &Context<'_>, args: &RecoverStoreArgs) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.as_deref())?;
+    let cluster = context.cluster_name(args.cluster.given())?;
     let (etcd, own) = open(context)?;
     let (has_majority, state) = tokio::join!(etcd.has_majority(), etcd.state());
     let state = state.map_err(unknown_servers)?;
@@ -154,7 +153,7 @@ pub(super) async fn recover(context: &Context<'_>, args: &RecoverStoreArgs) -> R
     confirm_lost(context, args, &lost, &listed).await?;
     begin_generation(context, &etcd).await?;
     context.report(&format!("etcd answers again, with one server on {own}"))?;
-    let session = ClusterSession::new(context, cluster, context.default_group(None))?;
+    let session = ClusterSession::new(context, cluster, context.default_group())?;
     let end = wait_for_leader(&session).await?;
     for name in &lost {
         session.message(&format!("If {name} does not return: pgherdctl forget {cluster} {name}"))?;

@@ -34,7 +34,7 @@ pub(super) async fn back(
         Some(upgrade) => UpgradeRecord { subscriptions: Vec::new(), ..upgrade.clone() },
         None => last_upgrade(cluster, view)?,
     };
-    let confirmed = context.typed_name(args.cluster.as_deref(), args.confirm.as_deref())?;
+    let confirmed = context.typed_name(args.cluster.given(), args.confirm.as_deref())?;
     let follower = Follower::new(session, view);
     if Mode::of(view.config_document()).is_paused {
         let error = CtlError::new("in maintenance mode, no agent stops or starts its PostgreSQL");
