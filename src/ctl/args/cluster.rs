@@ -43,3 +43,22 @@ impl ClusterArgs {
         if arg.get_id() == "group" { arg.add(PgherdctlOnly) } else { arg }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::ctl::{Cli, Personality};
+
+    #[test]
+    fn options_that_belong_together_are_shown_together() {
+        let mut commands = vec![Cli::clap(Personality::Pgherdctl)];
+        let mut with_cluster = 0;
+        while let Some(command) = commands.pop() {
+            commands.extend(command.get_subcommands().cloned());
+            let has = |id: &str| command.get_arguments().any(|arg| arg.get_id() == id && !arg.is_hide_set());
+            with_cluster += usize::from(has("cluster"));
+            assert_eq!(has("cluster") || has("clusters"), has("group"), "{command}");
+            assert!(has("extended_yes") || !["force", "confirm", "lost"].into_iter().any(has), "{command}");
+        }
+        assert!(with_cluster > 50, "{with_cluster}");
+    }
+}

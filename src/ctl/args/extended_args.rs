@@ -8,7 +8,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, ValueEnum, value_parser};
 
-use super::features::{Completion, Features, innermost};
+use super::features::{Asks, Completion, Features, innermost};
 use crate::ctl::GlobalArgs;
 use crate::ctl::output::colour::ColorChoice;
 use crate::ctl::render::Format;
@@ -70,15 +70,12 @@ impl ExtendedArgs {
         let sub = sub.args(common_args().into_iter().filter(|arg| !has_timeout || arg.get_id() != "extended_timeout"));
         let global = global_args(&sub);
         let sub = sub.args(global);
-        let has_force = sub.get_arguments().any(|arg| arg.get_long() == Some("force"));
-        let sub = match (sub.get_name(), has_force, features.reports) {
-            // They ask for the cluster's name instead of yes or no.
-            ("remove" | "restore", _, _) => sub.arg(yes().help("Ask nothing; the command must name the cluster")),
-            (_, true, _) => with_yes(sub),
-            ("forget", _, _) => sub.arg(yes().help(YES)),
-            // Commands that ask nothing accept the option in scripts.
-            (_, false, true) => sub.arg(yes().hide(true)),
-            (_, false, false) => sub,
+        let sub = match features.asks {
+            Asks::Nothing if features.reports => sub.arg(yes().hide(true)),
+            Asks::Nothing => sub,
+            Asks::Questions => with_yes(sub, "Ask nothing, and override safety checks"),
+            Asks::OnlyQuestions => with_yes(sub, "The same as --yes"),
+            Asks::ClusterName => sub.arg(yes().help("Ask nothing; the command must name the cluster")),
         };
         let has_format = sub.get_arguments().any(|arg| arg.get_long() == Some("format"));
         let sub = match (has_format, sub.get_name()) {
@@ -168,9 +165,6 @@ fn hide_unused(sub: Command, features: Features) -> Command {
     })
 }
 
-/// Commands whose `--force` overrides no checks.
-const WITHOUT_CHECKS: [&str; 4] = ["demote-cluster", "flush", "promote-cluster", "reload"];
-
 /// The help of `--yes`.
 const YES: &str = "Answer all questions with yes or their defaults; checks still stop the command";
 
@@ -178,10 +172,9 @@ fn yes() -> Arg {
     Arg::new("extended_yes").short('y').long("yes").action(ArgAction::SetTrue).help_heading(HEADING)
 }
 
-fn with_yes(sub: Command) -> Command {
-    let has_checks = !WITHOUT_CHECKS.contains(&sub.get_name());
-    let force = if has_checks { "Ask nothing, and override safety checks" } else { "The same as --yes" };
-    sub.arg(yes().help(YES)).mut_arg("force", |arg| arg.help(force))
+/// `force`: the help of `--force`.
+fn with_yes(sub: Command, force: &'static str) -> Command {
+    sub.arg(yes().help(YES)).mut_args(|arg| if arg.get_id() == "force" { arg.help(force) } else { arg })
 }
 
 /// The options of every command.

@@ -30,6 +30,22 @@ pub struct Features {
     pub is_plugin: bool,
     /// patronictl does not have the command.
     pub is_extension: bool,
+    /// What `--yes` answers.
+    pub asks: Asks,
+}
+
+/// What a command asks before it changes something.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Asks {
+    /// If it changes something, it still accepts `--yes`, for scripts.
+    #[default]
+    Nothing,
+    /// Questions. Its `--force`, if it has one, also overrides safety checks.
+    Questions,
+    /// Questions, and it has no checks that `--force` could override.
+    OnlyQuestions,
+    /// The cluster's name, because it deletes data.
+    ClusterName,
 }
 
 impl CommandExt for Features {}
@@ -44,6 +60,7 @@ impl Features {
         lists_members: false,
         is_plugin: false,
         is_extension: false,
+        asks: Asks::Nothing,
     };
 
     /// For a command that shows data of one cluster.
@@ -55,6 +72,11 @@ impl Features {
     /// The same features for a command that patronictl does not have.
     pub const fn pgherdctl_only(self) -> Self {
         Self { is_extension: true, ..self }
+    }
+
+    /// The same features for a command that asks this.
+    pub const fn asking(self, asks: Asks) -> Self {
+        Self { asks, ..self }
     }
 
     /// Whether patronictl has neither this command nor any command of this group.

@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 
 use crate::cluster::{ClusterView, MemberName, Role};
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::Features;
+use crate::ctl::args::features::{Asks, Features};
 use crate::ctl::change::advice::next_step;
 use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -17,7 +17,7 @@ use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `demote-cluster`.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(add = Features::CHANGE, after_help = "\
+#[command(add = Features::CHANGE.asking(Asks::Questions), after_help = "\
 Examples:
   pgherdctl demote-cluster demo --host 10.1.0.5 --port 5432")]
 #[command(mut_args = ClusterArgs::group_as_extension)]
@@ -43,7 +43,7 @@ pub struct DemoteClusterArgs {
 
 /// Arguments of `promote-cluster`.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(add = Features::CHANGE, after_help = "\
+#[command(add = Features::CHANGE.asking(Asks::Questions), after_help = "\
 Examples:
   pgherdctl promote-cluster demo")]
 #[command(mut_args = ClusterArgs::group_as_extension)]

@@ -6,7 +6,7 @@ use crate::cluster::{ClusterView, ConfigKey, Member, Operation, config_change};
 use crate::config::yaml::{self as yaml_text, YamlError};
 use crate::config::{TimingLimits, merge};
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
+use crate::ctl::args::features::{Asks, Completion, Features, PgherdctlOnly};
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::gather::server_health;
 use crate::ctl::log::{CommandEvent, record};
@@ -32,7 +32,7 @@ use editor::EditedText;
 
 /// Arguments of `edit-config`.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(add = Features { reports: true, ..Features::SHOW }, after_help = "\
+#[command(add = Features { reports: true, ..Features::SHOW }.asking(Asks::Questions), after_help = "\
 Examples:
   pgherdctl edit-config                             in $EDITOR
   pgherdctl edit-config -s ttl=20 --dry-run         show what would change

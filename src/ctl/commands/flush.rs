@@ -4,7 +4,7 @@ use crate::api::HttpResponse;
 use crate::cluster::tags::is_truthy;
 use crate::cluster::{ClusterView, MemberName, Version};
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::change::advice::next_step;
 use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::change::member_request::{MemberRequest, RequestOutcome};
@@ -15,7 +15,7 @@ use crate::ctl::{Context, CtlError, Exit};
 /// Arguments of `flush`.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(override_usage = "pgherdctl flush [OPTIONS] [CLUSTER_NAME] [MEMBER_NAMES]... <restart|switchover>")]
-#[command(add = Features::CHANGE, after_help = "\
+#[command(add = Features::CHANGE.asking(Asks::OnlyQuestions), after_help = "\
 Examples:
   pgherdctl flush demo switchover       the scheduled switchover
   pgherdctl flush demo node2 restart    the scheduled restart of node2")]

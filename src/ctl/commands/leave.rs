@@ -8,7 +8,7 @@ use crate::api::Client;
 use crate::cluster::{ClusterView, MemberName};
 use crate::config::DcsConfig;
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::handover::{ConsumerArgs, hand_over};
@@ -37,7 +37,7 @@ const LEASE_MARGIN: Duration = Duration::from_secs(10);
 /// Arguments of `leave`.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(allow_missing_positional = true)]
-#[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
+#[command(add = Features::CHANGE.pgherdctl_only().asking(Asks::Questions), after_help = "\
 The data of the member are kept. The command says how it can return. A leader
 first hands over. If the command is interrupted, repeat it.
 If commits would wait without the member, it needs --force.
@@ -50,7 +50,7 @@ pub struct LeaveArgs {
     /// The member to remove
     #[arg(value_name = "MEMBER_NAME", required = true, add = Completion::Member)]
     pub member: String,
-    /// Do not ask for confirmation, and disregard other operations
+    /// Do not ask for confirmation
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
@@ -62,7 +62,7 @@ pub struct LeaveArgs {
 /// Arguments of `forget`.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(allow_missing_positional = true)]
-#[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
+#[command(add = Features::CHANGE.pgherdctl_only().asking(Asks::Questions), after_help = "\
 The leader drops the replication slot of the member and no longer waits for it.
 If the member starts again, it joins again, unless the cluster has its own etcd.
 For a member that runs, use `leave`.

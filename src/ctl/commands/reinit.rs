@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::api::{Client, NodeStatus};
 use crate::cluster::{ClusterView, CopyProgress, MemberName};
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::change::member_request::MemberRequest;
@@ -31,7 +31,7 @@ const STREAMING_LIMIT: Duration = Duration::from_secs(10);
 
 /// Arguments of `reinit`.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(add = Features::CHANGE, after_help = "\
+#[command(add = Features::CHANGE.asking(Asks::Questions), after_help = "\
 Examples:
   pgherdctl reinit demo node3 --wait")]
 #[command(mut_args = ClusterArgs::required())]

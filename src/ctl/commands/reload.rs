@@ -1,7 +1,7 @@
 //! `reload`: requests members to read their configuration files again.
 
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::change::member_request::MemberRequest;
 use crate::ctl::plan::targets::{MemberAction, MemberSelector};
@@ -10,7 +10,7 @@ use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `reload`.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(add = Features::CHANGE, after_help = "\
+#[command(add = Features::CHANGE.asking(Asks::OnlyQuestions), after_help = "\
 Examples:
   pgherdctl reload demo node2")]
 #[command(mut_args = ClusterArgs::required())]

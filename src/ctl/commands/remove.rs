@@ -2,7 +2,7 @@
 
 use crate::cluster::ClusterView;
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
+use crate::ctl::args::features::{Asks, Completion, Features, PgherdctlOnly};
 use crate::ctl::change::cluster_session::show_members;
 use crate::ctl::gather::member_cache::MemberCache;
 use crate::ctl::log::{CommandEvent, Told};
@@ -12,7 +12,7 @@ use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `remove`.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(add = Features::CHANGE, after_help = "\
+#[command(add = Features::CHANGE.asking(Asks::ClusterName), after_help = "\
 Examples:
   pgherdctl remove demo --dry-run
   pgherdctl remove demo --confirm demo")]

@@ -4,7 +4,7 @@ use crate::api::{Client, HttpResponse};
 use crate::cluster::tags::is_truthy;
 use crate::cluster::{ClusterView, MemberName};
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::change::advice::next_step;
 use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
@@ -20,7 +20,7 @@ use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `restart`.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(add = Features { wait: true, ..Features::CHANGE }, after_help = "\
+#[command(add = Features { wait: true, ..Features::CHANGE }.asking(Asks::Questions), after_help = "\
 Examples:
   pgherdctl restart demo --pending        members whose settings need a restart
   pgherdctl restart demo node2 --yes")]

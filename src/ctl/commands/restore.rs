@@ -9,7 +9,7 @@ use crate::cluster::MemberName;
 use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::restore::{RestorePoint, RestoreReport};
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::Features;
+use crate::ctl::args::features::{Asks, Features};
 use crate::ctl::args::restore_target::TargetArgs;
 use crate::ctl::change::backups;
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -24,7 +24,7 @@ use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `restore`.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(add = Features { wait: true, ..Features::CHANGE }.pgherdctl_only(), after_help = "\
+#[command(add = Features { wait: true, ..Features::CHANGE }.pgherdctl_only().asking(Asks::ClusterName), after_help = "\
 The leader restores the backup and replays WAL in a separate directory while the cluster continues to run. If that \
 fails, nothing has changed. Then the leader restarts PostgreSQL with the restored data, and the replicas are cloned \
 again. Later commits are lost, but the old data directory is kept, and the output shows the command that undoes the \

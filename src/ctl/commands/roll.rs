@@ -14,7 +14,7 @@ use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::{ClusterView, Member, MemberName, Role};
 use crate::config::backup::CommandTemplate;
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::args::time_span::time_limit;
 use crate::ctl::change::advice::{after_failed_restart, next_step};
 use crate::ctl::change::claims;
@@ -44,7 +44,7 @@ const SILENCE: Duration = Duration::from_secs(5);
 
 /// Arguments of `roll`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
+#[command(add = Features::CHANGE.pgherdctl_only().asking(Asks::Questions), after_help = "\
 A member needs a restart when settings wait for it, or when a newer minor version
 of PostgreSQL or a new program of pgherd is installed. The next restart begins
 when all members replicate again. After an interruption, repeat the command.
@@ -68,7 +68,7 @@ pub struct RollArgs {
     /// Run this command here instead of each restart, for each member. It must restart the host
     #[arg(long, value_name = "COMMAND")]
     pub reboot: Option<String>,
-    /// Do not ask for confirmation, and disregard other operations
+    /// Do not ask for confirmation
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]

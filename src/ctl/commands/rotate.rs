@@ -12,7 +12,7 @@ use crate::api::login::{DatabaseUser, LoginResult};
 use crate::cluster::{ClusterView, MemberName, Operation};
 use crate::config::CtlConfig;
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::args::time_span::seconds_of_a_week;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::waiter::{Look, Waiter};
@@ -50,7 +50,7 @@ pub enum SharedPassword {
 
 /// Arguments of `rotate`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(add = Features { wait: true, ..Features::CHANGE.pgherdctl_only() }, after_help = "\
+#[command(add = Features { wait: true, ..Features::CHANGE.pgherdctl_only() }.asking(Asks::Questions), after_help = "\
 The command changes no file on other hosts. While it waits, replace the secret there, for example with Ansible or in \
 Kubernetes. It needs a superuser as `query` does: PGUSER, with PGPASSWORD or ~/.pgpass.
 Examples:

@@ -1,7 +1,7 @@
 //! `switchover`: changes the leader, now or at a scheduled time. `failover`: makes a given member the leader.
 
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::handover::{ConsumerArgs, hand_over};
 use crate::ctl::change::pooler::PoolerArgs;
@@ -10,7 +10,7 @@ use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `switchover`.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(add = Features { wait: true, ..Features::CHANGE }, after_help = "\
+#[command(add = Features { wait: true, ..Features::CHANGE }.asking(Asks::Questions), after_help = "\
 Examples:
   pgherdctl switchover                                    asks for the candidate and the time
   pgherdctl switchover demo --candidate node2 --yes
@@ -32,7 +32,7 @@ pub struct SwitchoverArgs {
 
 /// Arguments of `failover`.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(add = Features { wait: true, ..Features::CHANGE }, after_help = "\
+#[command(add = Features { wait: true, ..Features::CHANGE }.asking(Asks::Questions), after_help = "\
 Examples:
   pgherdctl failover demo --candidate node2")]
 pub struct FailoverArgs {

@@ -13,7 +13,7 @@ use crate::cluster::upgrade::{
 };
 use crate::cluster::{ClusterView, MemberName};
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::change::backups;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::confirm::confirm_by_name;
@@ -39,7 +39,7 @@ const UNREHEARSED_HOLD: Duration = Duration::from_secs(300);
 
 /// Arguments of `upgrade`.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
+#[command(add = Features::CHANGE.pgherdctl_only().asking(Asks::ClusterName), after_help = "\
 With --rehearse, the leader copies its data, upgrades the copy, tests it, and
 deletes it, while the cluster continues to run. The output names everything that
 must be solved before the upgrade (exit code 1), and how long the upgrade

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::cluster::printable;
 use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::member_request::does_leader_pass;
 use crate::ctl::change::waiter::{Look, Waiter};
@@ -25,7 +25,7 @@ const ELECTION_MARGIN: Duration = Duration::from_secs(15);
 
 /// Arguments of `dcs replace`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
+#[command(add = Features::CHANGE.pgherdctl_only().asking(Asks::Questions), after_help = "\
 For clusters that `pgherd init` has created. A server that cannot start is
 replaced without this command. Use it for one that runs with damaged data.
 
@@ -41,7 +41,7 @@ pub struct ReplaceArgs {
 
 /// Arguments of `dcs recover`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(add = Features::CHANGE.pgherdctl_only(), after_help = "\
+#[command(add = Features::CHANGE.pgherdctl_only().asking(Asks::Questions), after_help = "\
 For clusters that `pgherd init` has created. Run it as root on one host that is
 left. Make sure first that the lost hosts are off: if they run and do not reach
 this one, two members accept writes.
