@@ -7,14 +7,16 @@
 
 pub(crate) mod certificate;
 mod p521;
-mod pem_source;
 mod private_key;
 mod servers;
 
+use std::fs::File;
+use std::io::Read as _;
 use std::sync::{Arc, OnceLock};
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
+use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -25,9 +27,12 @@ use rustls::{
 };
 
 use certificate::{ChainVerifier, Side};
-pub(crate) use pem_source::PemSource;
 use servers::{InsecureVerifier, ServerTrust, is_pinned};
 pub(crate) use servers::{PresentedCertificate, TrustedIssuers, custom_verifier};
+
+/// How much of a file is read, in bytes. The CA bundle of an operating system has about 250 kB. A path may also lead to
+/// a device without an end.
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// An invalid TLS setting. The text names the file and how to fix it.
 #[derive(Debug, thiserror::Error)]
@@ -157,37 +162,17 @@ pub fn client_config(trust: Trust<'_>, identity: Option<Identity<'_>>) -> Result
         Trust::AnyName(None) => ServerTrust::system().for_any_name().verifier(),
         Trust::AnyNameOf(paths) => ServerTrust::files(paths)?.for_any_name().verifier(),
     };
-    client_config_with(verifier, identity.map(read_identity).transpose()?)
-}
-
-/// Creates a client's configuration from files or texts. Without an `authority`, the system's certificates verify the
-/// server, and if it `is_insecure`, nothing does. `identity`: a certificate and its key.
-pub(crate) fn client_config_of(
-    authority: Option<PemSource<'_>>,
-    is_insecure: bool,
-    identity: Option<(PemSource<'_>, PemSource<'_>)>,
-) -> Result<ClientConfig, TlsError> {
-    let verifier = match authority {
-        _ if is_insecure => Arc::new(InsecureVerifier),
-        Some(pem) => ServerTrust::of(pem.certificates()?, pem.name())?.verifier(),
-        None => ServerTrust::system().verifier(),
-    };
-    client_config_with(verifier, identity.map(|(cert, key)| certified_key(cert, key, None)).transpose()?)
-}
-
-fn client_config_with(
-    verifier: Arc<dyn ServerCertVerifier>,
-    identity: Option<CertifiedKey>,
-) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|source| TlsError::Unusable { path: "(none)".into(), source })?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    Ok(match identity {
-        None => builder.with_no_client_auth(),
-        Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
-    })
+    match identity {
+        None => Ok(builder.with_no_client_auth()),
+        Some(identity) => {
+            Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(read_identity(identity)?))))
+        }
+    }
 }
 
 /// Creates a server's settings. `suites` are the standard names of the cipher suites to offer; `None`: all.
@@ -213,9 +198,22 @@ pub fn server_config(
     Ok(ServerTls { config: Arc::new(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(key)))), clients })
 }
 
+fn read(path: &str) -> Result<Vec<u8>, TlsError> {
+    let mut content = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut content));
+    read.map(|_| content).map_err(|source| TlsError::Read { path: path.to_owned(), source })
+}
+
 /// Reads all certificates in a PEM file.
 pub fn read_certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    PemSource::File(path).certificates()
+    let content = |problem: String| TlsError::Content { path: path.to_owned(), problem };
+    let pem = read(path)?;
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    let found = found.map_err(|error| content(format!("not a PEM file of certificates ({error})")))?;
+    if found.is_empty() {
+        return Err(content("no certificate in it; it must be in PEM form".to_owned()));
+    }
+    Ok(found)
 }
 
 /// When the certificates in a PEM file expire, in seconds since the epoch: the first one of a chain, the last one of a
@@ -247,19 +245,18 @@ pub fn ca_verifies(ca: &str, cert: &str) -> Result<bool, TlsError> {
 
 /// Reads a certificate chain with its key. Fails if they do not match.
 pub(crate) fn read_identity(identity: Identity<'_>) -> Result<CertifiedKey, TlsError> {
-    let key = PemSource::File(identity.key.unwrap_or(identity.cert));
-    certified_key(PemSource::File(identity.cert), key, identity.password)
-}
-
-fn certified_key(cert: PemSource<'_>, key: PemSource<'_>, password: Option<&str>) -> Result<CertifiedKey, TlsError> {
-    let unusable = |source| TlsError::Unusable { path: cert.name().to_owned(), source };
-    let content = |problem| TlsError::Content { path: key.name().to_owned(), problem };
-    let chain = cert.certificates()?;
-    let key = provider().key_provider.load_private_key(private_key::read(key, password)?);
-    let key = key.map_err(|error| content(format!("the private key cannot be used ({error})")))?;
+    let unusable = |source| TlsError::Unusable { path: identity.cert.to_owned(), source };
+    let chain = read_certificates(identity.cert)?;
+    let key_path = identity.key.unwrap_or(identity.cert);
+    let key = private_key::read(key_path, identity.password)?;
+    let key = provider().key_provider.load_private_key(key).map_err(|error| TlsError::Content {
+        path: key_path.to_owned(),
+        problem: format!("the private key cannot be used ({error})"),
+    })?;
     let certified = certificate::public_key(&chain[0]).map_err(unusable)?;
     if key.public_key().is_some_and(|own| own != certified) {
-        return Err(content(format!("the private key does not belong to the certificate {}", cert.name())));
+        let problem = format!("the private key does not belong to the certificate {}", identity.cert);
+        return Err(TlsError::Content { path: key_path.to_owned(), problem });
     }
     Ok(CertifiedKey::new(chain, key))
 }

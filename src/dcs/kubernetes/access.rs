@@ -1,7 +1,8 @@
 //! The API servers, and which of them is in use.
 //!
 //! The file with the token is read again once per minute, as all Kubernetes clients do. The kubelet replaces it long
-//! before it expires. If a server rejects the credentials earlier, or does not respond, all files are read at once.
+//! before it expires. If a server rejects the credentials earlier, the files are read at once, or the login program
+//! runs again.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher as _;
@@ -9,13 +10,14 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Uri;
+use kube::Config;
 use serde_json::Value;
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::client::ApiClient;
-use super::kubeconfig::{Entry, KubeContext};
-use super::login::Login;
+use super::kubeconfig;
+use super::login::{Login, ProofSource};
 use super::requested_pause::RequestedPause;
 use crate::config::KubernetesConfig;
 use crate::dcs::DcsError;
@@ -26,24 +28,29 @@ const DENIED_PAUSE: Duration = Duration::from_secs(60);
 /// An API server, or the service in front of them, with the client that has its connections.
 struct ApiServer {
     url: String,
-    cluster: Entry,
+    config: Config,
+    runtime: Handle,
     login: Arc<Login>,
     client: ApiClient,
     requested_pause: RequestedPause,
 }
 
 impl ApiServer {
-    fn open(cluster: Entry, login: Arc<Login>) -> Result<Self, String> {
+    fn open(config: Config, login: Arc<Login>, runtime: Handle) -> Result<Self, String> {
         let requested_pause = RequestedPause::default();
-        let client = ApiClient::new(&cluster, &login, &requested_pause)?;
-        Ok(Self { url: cluster.text("server").unwrap_or_default(), cluster, login, client, requested_pause })
+        let client = ApiClient::new(&config, &login, &requested_pause, &runtime)?;
+        let url = config.cluster_url.to_string().trim_end_matches('/').to_owned();
+        Ok(Self { url, config, runtime, login, client, requested_pause })
     }
 
-    /// Replaces the client by one without connections, which reads the files with the credentials again. `false`: the
+    /// Replaces the client by one without connections, which reads the files with certificates again. `false`: the
     /// client stays as it was.
     fn reconnect(&mut self) -> bool {
-        self.login.forget_token();
-        match ApiClient::new(&self.cluster, &self.login, &self.requested_pause) {
+        // The library would run the provider's program, and block this thread.
+        if self.config.auth_info.auth_provider.as_ref().is_some_and(|it| it.config.contains_key("cmd-path")) {
+            return false;
+        }
+        match ApiClient::new(&self.config, &self.login, &self.requested_pause, &self.runtime) {
             Ok(client) => self.client = client,
             Err(error) => {
                 tracing::debug!(%error, "the connections to {} are kept", self.url);
@@ -74,7 +81,10 @@ pub(super) struct ApiServers {
 impl ApiServers {
     /// Creates the clients. No request is sent yet.
     pub(super) fn open(config: &KubernetesConfig) -> Result<Self, DcsError> {
-        let service = KubeContext::find(config).and_then(|it| ApiServer::open(it.cluster.clone(), Login::new(it)?));
+        let service = kubeconfig::find(config).and_then(|mut access| {
+            let login = Login::take_from(&mut access.auth_info)?;
+            ApiServer::open(access, login, Handle::try_current().map_err(|error| error.to_string())?)
+        });
         Ok(Self {
             service: service.map_err(|problem| DcsError::Config(format!("section `kubernetes`: {problem}")))?,
             direct: Vec::new(),
@@ -123,15 +133,25 @@ impl ApiServers {
         tracing::info!("no usable response from the API server {left}; {next} is used");
     }
 
-    /// Reads the files with the credentials again, because the server in use has rejected them. `false`: there are
-    /// none.
+    /// Obtains the credentials again, because the server in use has rejected them. `false`: they cannot have changed.
     pub(super) fn reload_credentials(&mut self) -> bool {
-        self.service.login.file().is_some() && self.in_use().reconnect()
+        self.service.login.forget_proof();
+        let has_certificate = self.service.config.auth_info.client_certificate.is_some() && self.in_use().reconnect();
+        has_certificate || !matches!(self.service.login.source, ProofSource::Kubeconfig)
     }
 
     /// What an operator can do if all servers reject the credentials.
     pub(super) fn credentials_advice(&self) -> String {
-        match self.service.login.file() {
+        let file = match &self.service.login.source {
+            ProofSource::Program(_) => {
+                return "the credentials that the kubeconfig's login program prints are rejected; log in again as for \
+                        kubectl, a restart is not necessary"
+                    .to_owned();
+            }
+            ProofSource::TokenFile(file) => Some(file),
+            ProofSource::Kubeconfig => self.service.config.auth_info.client_certificate.as_ref(),
+        };
+        match file {
             Some(file) => format!(
                 "the credentials in {file} have expired or were revoked; replace this file, a restart is not necessary \
                  (in a pod, the kubelet replaces it: see the kubelet's log, or delete the pod)"
@@ -187,12 +207,11 @@ impl ApiServers {
 
     /// Creates the client for a server behind the service. Its certificate must be valid for the name of the service.
     fn open_direct(&self, url: String) -> Option<ApiServer> {
-        let mut cluster = self.service.cluster.clone();
-        let service: Uri = self.service.url.parse().ok()?;
-        let name = service.host().map(|host| host.trim_matches(['[', ']']).to_owned());
-        cluster.settings["tls-server-name"] = cluster.text("tls-server-name").or(name).into();
-        cluster.settings["server"] = url.into();
-        ApiServer::open(cluster, Arc::clone(&self.service.login)).ok()
+        let mut config = self.service.config.clone();
+        let name = config.cluster_url.host().map(|host| host.trim_matches(['[', ']']).to_owned());
+        config.tls_server_name = config.tls_server_name.or(name);
+        config.cluster_url = url.parse().ok()?;
+        ApiServer::open(config, Arc::clone(&self.service.login), self.service.runtime.clone()).ok()
     }
 }
 

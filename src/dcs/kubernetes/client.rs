@@ -1,34 +1,32 @@
-//! HTTP with one API server: a request and its JSON response, or the events of a watch.
+//! A request to one API server and its JSON response, or the events of a watch. `kube` makes the connections. Responses
+//! are read here, because it would keep an error page or a line of any length in memory, and hide `Retry-After`.
 
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
-use hyper::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
-use hyper::{Method, Request, Uri};
-use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
-use rustls::pki_types::ServerName;
+use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue, USER_AGENT};
+use hyper::{Method, Request};
+use kube::{Client, Config};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::runtime::Handle;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
-use super::kubeconfig::{Entry, Pem};
-use super::login::Login;
+use super::login::{Login, Proof};
 use super::objects::Object;
 use super::requested_pause::RequestedPause;
 use crate::dcs::http::{MAX_RESPONSE_BYTES, excerpt};
-use crate::io::tls::{self, PemSource};
-
-/// Time limit for establishing a connection. Requests have their own timeouts.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::io::{failure, tls};
 
 /// The maximum length of a server's message in an error.
 const MAX_MESSAGE_CHARS: usize = 1000;
@@ -117,42 +115,41 @@ pub(super) enum WatchEvent {
 /// The connections to one server.
 #[derive(Clone)]
 pub(super) struct ApiClient {
-    /// Without a slash at the end. It has a path if the server is behind a gateway.
-    url: String,
-    connections: hyper_util::client::legacy::Client<HttpsConnector<HttpConnector>, Body>,
+    config: Arc<Config>,
+    /// With the proof whose certificate they present.
+    connections: Arc<Mutex<(Client, Proof)>>,
     login: Arc<Login>,
     requested_pause: RequestedPause,
+    /// All requests pass a task of the library. It runs where the DCS was opened, so that the loop needs no other
+    /// thread.
+    runtime: Handle,
 }
 
 impl ApiClient {
     /// Reads the certificates. No request is sent yet.
-    pub(super) fn new(cluster: &Entry, login: &Arc<Login>, requested_pause: &RequestedPause) -> Result<Self, String> {
-        let url = cluster.text("server").unwrap_or_default().trim_end_matches('/').to_owned();
-        if !url.parse::<Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https"))) {
-            return Err(format!("the `server` of the kubeconfig, {url:?}, is no URL like https://host:6443"));
+    pub(super) fn new(
+        config: &Config,
+        login: &Arc<Login>,
+        requested_pause: &RequestedPause,
+        runtime: &Handle,
+    ) -> Result<Self, String> {
+        let proof = login.last_proof();
+        Ok(Self {
+            connections: Arc::new(Mutex::new((connect(config, &proof, runtime)?, proof))),
+            config: Arc::new(config.clone()),
+            login: Arc::clone(login),
+            requested_pause: requested_pause.clone(),
+            runtime: runtime.clone(),
+        })
+    }
+
+    /// New connections are needed when a login program has printed another certificate.
+    fn connections_for(&self, proof: Proof) -> Result<Client, String> {
+        let mut connections = self.connections.lock();
+        if connections.1.identity != proof.identity {
+            *connections = (connect(&self.config, &proof, &self.runtime)?, proof);
         }
-        if cluster.text("proxy-url").is_some() {
-            return Err("the kubeconfig has a `proxy-url`, which is not supported; use `kubectl proxy`".to_owned());
-        }
-        let (authority, identity) = (cluster.pem("certificate-authority")?, login.identity()?);
-        let config = tls::client_config_of(
-            authority.as_ref().map(|pem| source(pem, "certificate-authority-data")),
-            cluster.settings["insecure-skip-tls-verify"] == true,
-            identity.as_ref().map(|(it, key)| (source(it, "client-certificate-data"), source(key, "client-key-data"))),
-        );
-        let mut tls =
-            HttpsConnectorBuilder::new().with_tls_config(config.map_err(|it| it.to_string())?).https_or_http();
-        if let Some(name) = cluster.text("tls-server-name") {
-            let name = ServerName::try_from(name).map_err(|error| format!("`tls-server-name`: {error}"))?;
-            tls = tls.with_server_name_resolver(FixedServerNameResolver::new(name));
-        }
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let mut builder = hyper_util::client::legacy::Client::builder(TokioExecutor::new());
-        let connections = builder.pool_timer(TokioTimer::new()).build(tls.enable_http1().wrap_connector(tcp));
-        Ok(Self { url, connections, login: Arc::clone(login), requested_pause: requested_pause.clone() })
+        Ok(connections.0.clone())
     }
 
     /// Sends a request and parses the response.
@@ -178,7 +175,7 @@ impl ApiClient {
     /// Returns the body of a response without a failure. It ends with an error after the maximum size.
     async fn open(&self, request: &ApiRequest) -> Result<BoxStream<'static, Result<Bytes, SendError>>, SendError> {
         let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(&request.query).finish();
-        let url = format!("{}{}{}{query}", self.url, request.path, if query.is_empty() { "" } else { "?" });
+        let url = format!("{}{}{query}", request.path, if query.is_empty() { "" } else { "?" });
         let accept = match request.detail {
             Detail::Whole => "application/json",
             Detail::Metadata => "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1",
@@ -191,10 +188,30 @@ impl ApiClient {
             .header(USER_AGENT, concat!("pgherd/", env!("CARGO_PKG_VERSION")))
             .header(ACCEPT, accept)
             .header(CONTENT_TYPE, if is_patch { "application/merge-patch+json" } else { "application/json" })
-            .body(request.body.as_ref().map_or_else(Body::empty, |body| body.to_string().into()));
+            .body(
+                request
+                    .body
+                    .as_ref()
+                    .map_or_else(kube::client::Body::empty, |body| body.to_string().into_bytes().into()),
+            );
         let mut built = built.map_err(no_response)?;
-        built.headers_mut().extend(self.login.headers().await.map_err(no_response)?);
-        let response = self.connections.request(built).await.map_err(no_response)?;
+        let proof = self.login.proof().await.map_err(no_response)?;
+        if let Some(token) = &proof.token {
+            let value = HeaderValue::from_str(&format!("Bearer {}", token.trim()));
+            let mut value = value.map_err(|_| no_response("the token contains characters that no token has"))?;
+            value.set_sensitive(true);
+            built.headers_mut().insert(AUTHORIZATION, value);
+        }
+        let response = self.connections_for(proof).map_err(no_response)?.send(built).await.map_err(|error| {
+            let proxy = self.config.proxy_url.as_ref().and_then(|url| url.host());
+            let cause = if let kube::Error::Service(cause) = error { cause } else { error.into() };
+            match proxy {
+                Some(proxy) => {
+                    no_response(format!("through the proxy {proxy}: {}", failure::causes(&*cause).join(": ")))
+                }
+                None => no_response(cause),
+            }
+        })?;
         self.requested_pause.observe(response.headers());
         let (code, mut left) = (response.status(), MAX_RESPONSE_BYTES);
         let chunks = Body::new(response.into_body()).into_data_stream().map(move |chunk| {
@@ -209,11 +226,15 @@ impl ApiClient {
     }
 }
 
-fn source<'a>(pem: &'a Pem, setting: &'a str) -> PemSource<'a> {
-    match pem {
-        Pem::File(path) => PemSource::File(path),
-        Pem::Text(text) => PemSource::Text { setting, text },
+fn connect(config: &Config, proof: &Proof, runtime: &Handle) -> Result<Client, String> {
+    let mut config = config.clone();
+    if let Some((certificate, key)) = &proof.identity {
+        config.auth_info.client_certificate_data = Some(BASE64.encode(certificate));
+        config.auth_info.client_key_data = Some(BASE64.encode(key).into());
     }
+    tls::install_provider();
+    let _runtime = runtime.enter();
+    Client::try_from(config).map_err(|error| error.to_string())
 }
 
 async fn whole(chunks: BoxStream<'static, Result<Bytes, SendError>>) -> Result<Vec<u8>, SendError> {

@@ -1,151 +1,104 @@
 //! Where the API server is and who logs in: from the service account inside of a pod, from a kubeconfig elsewhere.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
-use serde_json::Value;
+use hyper::Uri;
+use hyper_util::client::proxy::matcher::Matcher;
+use kube::Config;
+use kube::config::{Kubeconfig, KubeconfigError};
 
-use crate::config::address::join_host_port;
-use crate::config::{KubernetesConfig, yaml};
-use crate::io::files;
+use crate::config::KubernetesConfig;
+use crate::io::tls;
 
 /// The context that Patroni prefers if none is configured.
 const DEFAULT_CONTEXT: &str = "kind-kind";
 
-/// Where the kubelet mounts the files of a pod's service account.
-const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+/// Time limit for establishing a connection. Requests have their own timeouts.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An entry of a kubeconfig's list `clusters`, `users` or `contexts`. It contains secrets, so it has no `Debug`.
-#[derive(Clone, Default)]
-pub(super) struct Entry {
-    pub(super) settings: Value,
-    /// The directory of its file, to which its paths are relative.
-    directory: PathBuf,
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Certificates or a key.
-pub(super) enum Pem {
-    /// In a file, which may be replaced at any time.
-    File(String),
-    Text(Vec<u8>),
-}
-
-impl Entry {
-    /// The mapping with this name.
-    pub(super) fn part(&self, key: &str) -> Option<Self> {
-        let settings = self.settings.get(key).filter(|part| part.is_object())?.clone();
-        Some(Self { settings, directory: self.directory.clone() })
-    }
-
-    /// `None`: the setting is missing or empty.
-    pub(super) fn text(&self, key: &str) -> Option<String> {
-        text(&self.settings[key]).filter(|text| !text.is_empty())
-    }
-
-    pub(super) fn path(&self, key: &str) -> Option<String> {
-        Some(self.directory.join(self.text(key)?).display().to_string())
-    }
-
-    /// The content of the setting `KEY-data`, or the file of `KEY`.
-    pub(super) fn pem(&self, key: &str) -> Result<Option<Pem>, String> {
-        let Some(text) = self.text(&format!("{key}-data")) else { return Ok(self.path(key).map(Pem::File)) };
-        let decoded = BASE64.decode(text.split_whitespace().collect::<String>());
-        decoded.map(|pem| Some(Pem::Text(pem))).map_err(|_| format!("`{key}-data` is not valid base64"))
-    }
-}
-
-/// A scalar as a text: a name such as `1234` is a number in YAML.
-pub(super) fn text(value: &Value) -> Option<String> {
-    match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
-        Value::Null | Value::Array(_) | Value::Object(_) => None,
-    }
-}
-
-/// The server and the user of a context.
-#[derive(Clone)]
-pub(super) struct KubeContext {
-    pub(super) cluster: Entry,
-    pub(super) user: Entry,
-}
-
-impl KubeContext {
-    /// Finds the context that these settings and the environment name. The error contains the next step.
-    pub(super) fn find(config: &KubernetesConfig) -> Result<Self, String> {
-        let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let mut context = match (&config.kubeconfig, variable("KUBERNETES_SERVICE_HOST")) {
-            (None, Some(host)) => Self::of_pod(&host, variable("KUBERNETES_SERVICE_PORT")).map_err(|problem| {
-                format!(
-                    "the pod's service account cannot be used ({problem}); set `serviceAccountName` and leave \
-                     `automountServiceAccountToken` on in the pod's specification"
-                )
-            })?,
-            (file, _) => {
-                let paths = match (file, variable("KUBECONFIG")) {
-                    (Some(file), _) => vec![file.into()],
-                    (None, Some(list)) => std::env::split_paths(&list).collect(),
-                    (None, None) => vec![std::env::home_dir().unwrap_or_default().join(".kube/config")],
-                };
-                Self::of_files(&paths, config.context.as_deref()).map_err(|problem| {
-                    format!(
-                        "this is not a pod, and the kubeconfig cannot be used ({problem}); name one in the variable \
-                         KUBECONFIG or in `kubernetes.kubeconfig`"
-                    )
-                })?
-            }
+/// Finds the server and the user that these settings and the environment name. The error contains the next step.
+pub(super) fn find(config: &KubernetesConfig) -> Result<Config, String> {
+    let mut access = if config.kubeconfig.is_none() && variable("KUBERNETES_SERVICE_HOST").is_some() {
+        Config::incluster().map_err(|problem| {
+            format!(
+                "the pod's service account cannot be used ({problem}); set `serviceAccountName` and leave \
+                 `automountServiceAccountToken` on in the pod's specification"
+            )
+        })?
+    } else {
+        let paths = match (&config.kubeconfig, variable("KUBECONFIG")) {
+            (Some(file), _) => vec![file.into()],
+            (None, Some(list)) => std::env::split_paths(&list).collect(),
+            (None, None) => vec![std::env::home_dir().unwrap_or_default().join(".kube/config")],
         };
-        if let Some(path) = &config.cacert {
-            let path = std::path::absolute(path).map_err(|error| format!("`cacert`: {error}"))?;
-            context.cluster.settings["certificate-authority"] = path.display().to_string().into();
-            context.cluster.settings["certificate-authority-data"] = Value::Null;
-        }
-        Ok(context)
+        of_files(&paths, config.context.as_deref()).map_err(|problem| {
+            // Further lines quote the file, which contains secrets.
+            format!(
+                "this is not a pod, and the kubeconfig cannot be used ({}); name one in the variable KUBECONFIG or in \
+                 `kubernetes.kubeconfig`",
+                problem.to_string().lines().next().unwrap_or_default()
+            )
+        })?
+    };
+    if !matches!(access.cluster_url.scheme_str(), Some("http" | "https")) {
+        return Err(format!(
+            "the `server` of the kubeconfig, {}, is no URL like https://host:6443",
+            access.cluster_url
+        ));
     }
+    if let Some(path) = &config.cacert {
+        let certificates = tls::read_certificates(path).map_err(|error| format!("`cacert`: {error}"))?;
+        access.root_cert = Some(certificates.iter().map(|certificate| certificate.to_vec()).collect());
+        access.root_cert_file = Some(path.into());
+    }
+    access.connect_timeout = Some(CONNECT_TIMEOUT);
+    // Only this crate knows which requests may be repeated.
+    access.default_retry = false;
+    Ok(access)
+}
 
-    fn of_pod(host: &str, port: Option<String>) -> Result<Self, String> {
-        let port = port.and_then(|port| port.parse().ok()).ok_or("KUBERNETES_SERVICE_PORT is no port")?;
-        let server = format!("https://{}", join_host_port(host, port));
-        let token = Path::new(SERVICE_ACCOUNT).join("token");
-        files::read_small(&token).map_err(|error| format!("{}: {error}", token.display()))?;
-        let entry = |settings| Entry { settings, directory: SERVICE_ACCOUNT.into() };
-        Ok(Self {
-            cluster: entry(serde_json::json!({"server": server, "certificate-authority": "ca.crt"})),
-            user: entry(serde_json::json!({"tokenFile": "token"})),
-        })
-    }
+/// Merges the files as `kubectl` does: the first entry with a name counts, and a file may be missing.
+fn of_files(paths: &[PathBuf], context: Option<&str>) -> Result<Config, KubeconfigError> {
+    let has_any = paths.iter().any(|path| path.exists());
+    let mut present = paths.iter().filter(|path| !has_any || path.exists());
+    let mut file = present.try_fold(Kubeconfig::default(), |all, path| {
+        let mut next = Kubeconfig::read_from(path)?;
+        next.current_context.take_if(|name| name.is_empty());
+        all.merge(next)
+    })?;
+    let preferred = file.contexts.iter().any(|context| context.name == DEFAULT_CONTEXT).then_some(DEFAULT_CONTEXT);
+    file.current_context = context.or(preferred).map(str::to_owned).or(file.current_context);
+    let context = file.contexts.iter().find(|context| Some(&context.name) == file.current_context.as_ref());
+    let name = context.and_then(|named| Some(&named.context.as_ref()?.cluster));
+    let cluster = file.clusters.iter().find(|named| Some(&named.name) == name).and_then(|named| named.cluster.clone());
+    let cluster = cluster.unwrap_or_default();
+    let mut access = Config::try_from(file)?;
+    // The file is read again, because it may be replaced.
+    access.root_cert_file =
+        cluster.certificate_authority.filter(|_| cluster.certificate_authority_data.is_none()).map(PathBuf::from);
+    let proxy = cluster.proxy_url.filter(|url| !url.is_empty()).or_else(|| proxy_for(&access.cluster_url, variable));
+    access.proxy_url = proxy.map(|url| url.parse()).transpose().map_err(KubeconfigError::ParseProxyUrl)?;
+    Ok(access)
+}
 
-    /// Merges the files as `kubectl` does: the first entry with a name counts, and a file may be missing.
-    fn of_files(paths: &[PathBuf], context: Option<&str>) -> Result<Self, String> {
-        let (mut entries, mut current) = (BTreeMap::new(), None);
-        let has_any = paths.iter().any(|path| path.exists());
-        for path in paths.iter().filter(|path| !has_any || path.exists()) {
-            let failed = |problem: String| format!("{}: {problem}", path.display());
-            let content = std::fs::read_to_string(path).map_err(|error| failed(error.to_string()))?;
-            for document in content.replace("\r\n", "\n").split("\n---\n") {
-                let document = yaml::read(document).map_err(|error| failed(error.to_string()))?;
-                current = current.or(text(&document["current-context"]).filter(|name| !name.is_empty()));
-                for kind in ["cluster", "user", "context"] {
-                    for named in document[format!("{kind}s")].as_array().into_iter().flatten() {
-                        let Some(name) = text(&named["name"]).filter(|_| named[kind].is_object()) else { continue };
-                        let directory = files::directory_of(path).to_owned();
-                        entries.entry((kind, name)).or_insert(Entry { settings: named[kind].clone(), directory });
-                    }
-                }
-            }
-        }
-        let find = |kind, name: &str| {
-            entries.get(&(kind, name.to_owned())).cloned().ok_or_else(|| format!("it has no {kind} {name:?}"))
-        };
-        let preferred = find("context", DEFAULT_CONTEXT).is_ok().then_some(DEFAULT_CONTEXT);
-        let name = context.or(preferred).or(current.as_deref()).ok_or("it has no `current-context`")?;
-        let context = find("context", name)?;
-        let cluster = find("cluster", &context.text("cluster").unwrap_or_default())?;
-        // Without a user, the requests are anonymous, for example those to `kubectl proxy`.
-        Ok(Self { cluster, user: context.text("user").and_then(|name| find("user", &name).ok()).unwrap_or_default() })
-    }
+/// The proxy that the environment names for this server, as `kubectl` chooses it. The library would compare `NO_PROXY`
+/// with the address of the proxy.
+fn proxy_for(server: &Uri, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let either = |name: &str| variable(name).or_else(|| variable(&name.to_lowercase()));
+    let host = server.host()?.trim_matches(['[', ']']);
+    let is_local = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+    let exceptions = either("NO_PROXY").unwrap_or_default();
+    let is_named =
+        exceptions.split(',').map(str::trim).any(|it| it == "*" || server.authority().is_some_and(|own| own == it));
+    let proxy = either("HTTPS_PROXY").filter(|_| !is_local && !is_named)?;
+    Matcher::builder().https(&proxy).no(exceptions).build().intercept(server)?;
+    Some(if proxy.contains("://") { proxy } else { format!("http://{proxy}") })
 }
 
 #[cfg(test)]
@@ -161,21 +114,22 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("config").display().to_string();
         let file = |names: &[&str]| {
-            let clusters = names.iter().map(|name| json!({"name": name, "cluster": {"server": name}}));
+            let clusters =
+                names.iter().map(|name| json!({"name": name, "cluster": {"server": format!("https://{name}")}}));
             let contexts = names.iter().map(|name| json!({"name": name, "context": {"cluster": name, "user": "u"}}));
             let (clusters, contexts): (Vec<_>, Vec<_>) = (clusters.collect(), contexts.collect());
             json!({"clusters": clusters, "contexts": contexts, "current-context": "a"}).to_string()
         };
         let config = KubernetesConfig { kubeconfig: Some(path.clone()), ..KubernetesConfig::default() };
-        let server = |config: &KubernetesConfig| KubeContext::find(config).map(|it| it.cluster.text("server").unwrap());
-        assert!(server(&config).unwrap_err().contains("config: No such file"));
+        let server = |config: &KubernetesConfig| find(config).map(|it| it.cluster_url.host().unwrap().to_owned());
+        assert!(server(&config).unwrap_err().contains("No such file"));
         fs::write(&path, file(&["a", "b"])).unwrap();
         assert_eq!(server(&config).unwrap(), "a");
         assert_eq!(server(&KubernetesConfig { context: Some("b".into()), ..config.clone() }).unwrap(), "b");
         fs::write(&path, file(&["a", "kind-kind"])).unwrap();
         assert_eq!(server(&config).unwrap(), "kind-kind");
         let lost = server(&KubernetesConfig { context: Some("c".into()), ..config }).unwrap_err();
-        assert!(lost.contains("kubeconfig") && lost.contains("no context \"c\""), "{lost}");
+        assert!(lost.contains("kubeconfig") && lost.contains("context: c"), "{lost}");
     }
 
     #[test]
@@ -183,16 +137,42 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let paths = ["missing", "first", "other/second"].map(|name| dir.path().join(name));
         fs::create_dir(dir.path().join("other")).unwrap();
-        let first = "\u{feff}current-context: 1\r\nusers: [{name: u, user: {token: first}}]\r\n---\r\n\
+        let first = "\u{feff}current-context: 1\r\nusers: [{name: u, user: {username: first}}]\r\n---\r\n\
                      contexts: [{name: 1, context: {cluster: c, user: u}}]\r\n";
         fs::write(&paths[1], first).unwrap();
-        let second = "current-context: other\nusers: [{name: u, user: {token: second}}]\n\
-                      clusters: [{name: c, cluster: {certificate-authority: ca.pem, client-key-data: 'YQ=='}}]";
+        let second = "current-context: other\nusers: [{name: u, user: {username: second}}]\n\
+                      clusters: [{name: c, cluster: {certificate-authority: ca.pem, server: 'https://c'}}]";
         fs::write(&paths[2], second).unwrap();
-        let context = KubeContext::of_files(&paths, None).unwrap();
-        assert_eq!(context.user.text("token").unwrap(), "first");
-        let authority = context.cluster.pem("certificate-authority").unwrap();
-        assert!(matches!(authority, Some(Pem::File(path)) if Path::new(&path) == dir.path().join("other/ca.pem")));
-        assert!(matches!(context.cluster.pem("client-key").unwrap(), Some(Pem::Text(text)) if text == b"a"));
+        fs::write(dir.path().join("other/ca.pem"), "").unwrap();
+        let access = of_files(&paths, None).unwrap();
+        assert_eq!(access.auth_info.username.unwrap(), "first");
+        assert_eq!(access.root_cert_file, Some(dir.path().join("other/ca.pem")));
+    }
+
+    #[test]
+    fn an_error_does_not_quote_a_secret() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "users:\n- name: u\n  user: {token: s3cret, as-groups: {]\n").unwrap();
+        let kubeconfig = Some(file.path().display().to_string());
+        let error = find(&KubernetesConfig { kubeconfig, ..KubernetesConfig::default() }).unwrap_err();
+        assert!(error.contains("line 3") && !error.contains("s3cret"), "{error}");
+    }
+
+    #[test]
+    fn no_proxy_names_servers() {
+        for (server, exceptions, is_used) in [
+            ("https://api.example.org:6443", "", true),
+            ("https://api.example.org:6443", "proxy", true),
+            ("https://api.example.org:6443", "a, .example.org", false),
+            ("https://api.example.org:6443", "api.example.org:6443", false),
+            ("https://10.1.2.3", "10.0.0.0/8", false),
+            ("https://10.1.2.3", "*", false),
+            ("https://[::1]:6443", "", false),
+            ("http://api.example.org", "", false),
+        ] {
+            let environment = json!({"https_proxy": "me:word@proxy:3128", "NO_PROXY": exceptions});
+            let proxy = proxy_for(&server.parse().unwrap(), |name| environment[name].as_str().map(str::to_owned));
+            assert_eq!(proxy.as_deref(), is_used.then_some("http://me:word@proxy:3128"), "{server}, {exceptions}");
+        }
     }
 }

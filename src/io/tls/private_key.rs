@@ -9,7 +9,7 @@ use pkcs8::{EncryptedPrivateKeyInfoOwned, SecretDocument};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use super::{PemSource, TlsError};
+use super::TlsError;
 
 const BEGIN: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
 const END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
@@ -23,8 +23,8 @@ const CIPHER_HEADER: &str = "DEK-Info:";
 /// # Errors
 ///
 /// Fails if the file contains no usable key, or if the password is missing or wrong.
-pub(super) fn read(source: PemSource<'_>, password: Option<&str>) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let (pem, path) = (source.read()?, source.name());
+pub(super) fn read(path: &str, password: Option<&str>) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let pem = super::read(path)?;
     let content = |problem: String| TlsError::Content { path: path.to_owned(), problem };
     let text = String::from_utf8_lossy(&pem);
     let is_legacy = text.contains(LEGACY_HEADER);
@@ -134,25 +134,21 @@ mod tests {
     }
 
     fn error(name: &str, password: Option<&str>) -> String {
-        read(PemSource::File(&fixture(name)), password).unwrap_err().to_string()
+        read(&fixture(name), password).unwrap_err().to_string()
     }
 
     #[test]
     fn encrypted_keys_are_decrypted() {
-        let plain = read(PemSource::File(&fixture("plain.pem")), None).unwrap();
-        assert_eq!(read(PemSource::File(&fixture("plain.pem")), Some("anything")).unwrap(), plain);
+        let plain = read(&fixture("plain.pem"), None).unwrap();
+        assert_eq!(read(&fixture("plain.pem"), Some("anything")).unwrap(), plain);
         for name in ["locked.pem", "scrypt.pem"] {
-            assert_eq!(
-                read(PemSource::File(&fixture(name)), Some(PASSWORD)).unwrap().secret_der(),
-                plain.secret_der(),
-                "{name}"
-            );
+            assert_eq!(read(&fixture(name), Some(PASSWORD)).unwrap().secret_der(), plain.secret_der(), "{name}");
         }
     }
 
     #[test]
     fn keys_in_the_older_encrypted_format_can_be_read() {
-        let key = read(PemSource::File(&fixture("old.pem")), Some(PASSWORD)).unwrap();
+        let key = read(&fixture("old.pem"), Some(PASSWORD)).unwrap();
         assert!(matches!(key, PrivateKeyDer::Sec1(_)));
         assert!(super::super::provider().key_provider.load_private_key(key).is_ok());
     }
@@ -163,7 +159,7 @@ mod tests {
         let path = dir.path().join("both.pem").display().to_string();
         let both = ["cert.pem", "locked.pem", "cert.pem"].map(|name| std::fs::read_to_string(fixture(name)).unwrap());
         std::fs::write(&path, both.concat()).unwrap();
-        assert!(read(PemSource::File(&path), Some(PASSWORD)).is_ok());
+        assert!(read(&path, Some(PASSWORD)).is_ok());
     }
 
     #[test]
@@ -177,6 +173,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("junk.pem").display().to_string();
         std::fs::write(&path, format!("{BEGIN}\nAAAA\n{END}\n")).unwrap();
-        assert!(read(PemSource::File(&path), Some(PASSWORD)).unwrap_err().to_string().contains("cannot be decrypted"));
+        assert!(read(&path, Some(PASSWORD)).unwrap_err().to_string().contains("cannot be decrypted"));
     }
 }

@@ -210,13 +210,8 @@ impl ServerTrust {
         for path in paths {
             trusted.extend(read_certificates(path)?);
         }
-        Self::of(trusted, &paths.join(", "))
-    }
-
-    /// `name`: where the certificates are from, for messages.
-    pub(super) fn of(trusted: Vec<CertificateDer<'static>>, name: &str) -> Result<Self, TlsError> {
         let issuers = TrustedIssuers::new(&trusted, Vec::new(), Vec::new());
-        let issuers = issuers.map_err(|problem| TlsError::Content { path: name.to_owned(), problem })?;
+        let issuers = issuers.map_err(|problem| TlsError::Content { path: paths.join(", "), problem })?;
         Ok(Self { trusted, issuers: OnceLock::from(Ok(issuers)), is_any_name: false })
     }
 

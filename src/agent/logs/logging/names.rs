@@ -59,6 +59,8 @@ fn is_below(name: &str, above: &str, separator: &str) -> bool {
 pub(super) fn targets(config: &LogConfig) -> Targets {
     let root = level(&config.level);
     let mut targets = Targets::new().with_default(root.min(LevelFilter::WARN));
+    // It logs each failed request as an error, also those that are repeated with success.
+    targets = targets.with_target("kube_client::client::builder", LevelFilter::OFF);
     for (ours, theirs) in NAMES {
         let named = config.loggers.iter().filter(|(name, _)| is_below(theirs, name, "."));
         let nearest = named.max_by_key(|(name, _)| name.len());
