@@ -1,7 +1,7 @@
 //! Finds the etcd servers by their SRV records in DNS (RFC 2782).
 //!
-//! The system's resolver returns addresses only, so this module creates and parses the few DNS messages itself. It does
-//! not trust the name server: an invalid response is an error and never causes a panic.
+//! The system's resolver returns addresses only, so this module asks the name servers itself, without a cache: it is
+//! used when the known servers have failed.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
@@ -10,6 +10,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hickory_proto::op::{Header, Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::{Name, RData, RecordType};
+use hickory_proto::serialize::binary::BinDecodable as _;
 use rustls::ClientConfig;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -26,8 +29,6 @@ const RESOLVER_FILE: &str = "/etc/resolv.conf";
 const SERVICE_KINDS: [&str; 6] = ["-client-ssl", "-client", "-ssl", "", "-server-ssl", "-server"];
 /// Time limit for one query to one name server.
 const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
-const TYPE_SRV: u16 = 33;
-const NO_SUCH_NAME: u8 = 3;
 /// The maximum size of a member list.
 const MAX_MEMBER_LIST_BYTES: u64 = 1 << 20;
 
@@ -167,21 +168,11 @@ async fn query_by_tcp(server: SocketAddr, id: u16, query: &[u8]) -> io::Result<V
 }
 
 fn query(id: u16, name: &str) -> io::Result<Vec<u8>> {
-    let mut message = Vec::new();
-    // The header: one question, recursion desired.
-    for word in [id, 0x0100, 1, 0, 0, 0] {
-        message.extend(word.to_be_bytes());
-    }
-    for label in name.split('.') {
-        let length = u8::try_from(label.len()).ok().filter(|length| (1..64).contains(length));
-        let length = length.ok_or_else(|| io::Error::other(format!("`{name}` is not a valid DNS name")))?;
-        message.push(length);
-        message.extend(label.bytes());
-    }
-    message.push(0);
-    message.extend(TYPE_SRV.to_be_bytes());
-    message.extend(1u16.to_be_bytes());
-    Ok(message)
+    let invalid = |_| io::Error::other(format!("`{name}` is not a valid DNS name"));
+    let mut message = Message::new(id, MessageType::Query, OpCode::Query);
+    message.metadata.recursion_desired = true;
+    message.add_query(Query::query(Name::from_ascii(format!("{name}.")).map_err(invalid)?, RecordType::SRV));
+    message.to_vec().map_err(io::Error::other)
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -193,68 +184,27 @@ enum DnsResponse {
 }
 
 fn parse_response(id: u16, message: &[u8]) -> DnsResponse {
-    let [_, _, flags, code, ..] = *message else { return DnsResponse::Invalid };
-    if u16_at(message, 0) != Some(id) || flags & 0x80 == 0 {
+    // The rest of a truncated message may end anywhere.
+    let Ok(Header { metadata, .. }) = Header::from_bytes(message) else { return DnsResponse::Invalid };
+    if metadata.id != id || metadata.message_type != MessageType::Response {
         return DnsResponse::Invalid;
     }
-    match code & 0x0f {
-        NO_SUCH_NAME => DnsResponse::Records(Vec::new()),
-        0 if flags & 0x02 != 0 => DnsResponse::Truncated,
-        0 => read_records(message).map_or(DnsResponse::Invalid, DnsResponse::Records),
-        code => DnsResponse::Refused(format!("it refuses to answer (code {code})")),
+    match metadata.response_code {
+        ResponseCode::NXDomain => DnsResponse::Records(Vec::new()),
+        ResponseCode::NoError if metadata.truncation => DnsResponse::Truncated,
+        ResponseCode::NoError => read_records(message).map_or(DnsResponse::Invalid, DnsResponse::Records),
+        code => DnsResponse::Refused(format!("it refuses to answer (code {})", u16::from(code))),
     }
-}
-
-fn u16_at(message: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_be_bytes([*message.get(at)?, *message.get(at + 1)?]))
 }
 
 fn read_records(message: &[u8]) -> Option<Vec<SrvRecord>> {
-    let (questions, answers) = (u16_at(message, 4)?, u16_at(message, 6)?);
-    let mut at = 12;
-    for _ in 0..questions {
-        at = name_at(message, at)?.1 + 4;
-    }
-    let mut records = Vec::new();
-    for _ in 0..answers {
-        at = name_at(message, at)?.1;
-        let kind = u16_at(message, at)?;
-        let data = at + 10;
-        at = data + usize::from(u16_at(message, at + 8)?);
-        if kind == TYPE_SRV && at <= message.len() {
-            let (host, _) = name_at(message, data + 6)?;
-            records.push(SrvRecord { priority: u16_at(message, data)?, host, port: u16_at(message, data + 4)? });
-        }
-    }
-    // A single dot as the target means that the service is not available.
-    records.retain(|record| !record.host.is_empty());
-    Some(records)
-}
-
-/// Reads a name, and returns it with the offset of the following data.
-fn name_at(message: &[u8], mut at: usize) -> Option<(String, usize)> {
-    let (mut labels, mut end, mut jumps) = (Vec::new(), None, 0);
-    loop {
-        let length = *message.get(at)?;
-        match length {
-            0 => return Some((labels.join("."), end.unwrap_or(at + 1))),
-            1..64 => {
-                let label = message.get(at + 1..at + 1 + usize::from(length))?;
-                labels.push(std::str::from_utf8(label).ok()?.to_owned());
-                at += 1 + usize::from(length);
-            }
-            0xc0.. => {
-                end = end.or(Some(at + 2));
-                at = usize::from(u16_at(message, at)? & 0x3fff);
-                jumps += 1;
-            }
-            _ => return None,
-        }
-        // Limits pointers that form a loop.
-        if jumps > 16 || labels.len() > 128 {
-            return None;
-        }
-    }
+    let records = Message::from_vec(message).ok()?.answers.into_iter().filter_map(|answer| {
+        let RData::SRV(record) = answer.data else { return None };
+        let host = record.target.to_ascii().trim_end_matches('.').to_owned();
+        // A single dot as the target means that the service is not available.
+        (!host.is_empty()).then_some(SrvRecord { priority: record.priority, host, port: record.port })
+    });
+    Some(records.collect())
 }
 
 /// Returns the client URLs from the first of these servers that responds.

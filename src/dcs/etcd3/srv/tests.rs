@@ -10,6 +10,9 @@ use crate::dcs::layout::Layout;
 use crate::dcs::{Dcs, DcsError, Timing};
 use crate::store;
 
+const TYPE_SRV: u16 = 33;
+const NO_SUCH_NAME: u8 = 3;
+
 fn encoded(name: &str) -> Vec<u8> {
     let labels = name.split('.').flat_map(|label| [&[u8::try_from(label.len()).unwrap()], label.as_bytes()].concat());
     labels.chain([0]).collect()
