@@ -6,6 +6,9 @@ use crate::cluster::operations::running::Run;
 use crate::ctl::CtlError;
 use crate::operations::claims::holder;
 
+/// Environment variable with the ID of the operation that has started this program, as `roll --before` may.
+pub(crate) const PARENT: &str = "PGHERDCTL_OPERATION";
+
 /// The refusal of a command that conflicts with this run.
 pub(super) fn conflict(session: &ClusterSession<'_>, run: &Run) -> CtlError {
     let error = CtlError::new(format!("nothing was changed, because {} is going on", run.title()));
@@ -15,8 +18,8 @@ pub(super) fn conflict(session: &ClusterSession<'_>, run: &Run) -> CtlError {
 /// Fails if an operation needs the members as they are. A forced command only gets a warning. Records that cannot be
 /// read stop no command.
 pub(crate) async fn check_members(session: &ClusterSession<'_>, is_forced: bool) -> Result<(), CtlError> {
-    // The command has the claim itself.
-    if session.context().log.own_run().is_some() {
+    // The command has the claim itself, or works for one that has.
+    if session.context().log.own_run().is_some() || session.context().environment.contains_key(PARENT) {
         return Ok(());
     }
     if is_forced {

@@ -352,7 +352,7 @@ impl Roll<'_> {
     async fn prepare(&mut self, survey: &Survey, name: &MemberName) -> Result<(), CtlError> {
         let Some(command) = &self.before else { return Ok(()) };
         self.session.step(self.began.elapsed(), &format!("{name}: running the command of --before"))?;
-        let output = command.run(&survey.view, name, self.args.timeout).await?;
+        let output = command.run(&self.session, &survey.view, name, self.args.timeout).await?;
         if output.status.success() {
             return self.read_installed(&survey.view).await;
         }
@@ -369,7 +369,7 @@ impl Roll<'_> {
     /// Restarts one member. It refuses if it has another role by now; an agent that restarts hands over instead.
     async fn restart(&self, survey: &Survey, name: &MemberName, role: Role) -> Result<(), CtlError> {
         if let Some(command) = &self.reboot {
-            let output = command.run(&survey.view, name, self.args.timeout).await?;
+            let output = command.run(&self.session, &survey.view, name, self.args.timeout).await?;
             // `ssh` also fails when the host goes down before it has answered.
             if !output.status.success() {
                 self.session.warn(&command.failure(name, &output).to_string())?;
@@ -446,7 +446,13 @@ impl HostCommand {
     }
 
     /// Runs the command without a shell, and waits until it has ended. After the time limit, it is killed.
-    async fn run(&self, view: &ClusterView, name: &MemberName, limit: Duration) -> Result<Output, CtlError> {
+    async fn run(
+        &self,
+        session: &ClusterSession<'_>,
+        view: &ClusterView,
+        name: &MemberName,
+        limit: Duration,
+    ) -> Result<Output, CtlError> {
         let host = find(view, name).and_then(Member::address).map(|(host, _)| host);
         // These values come from the DCS. One that begins with a hyphen would be an option of the command.
         let Some(host) = host.filter(|host| is_plain_host(host) && !name.starts_with('-')) else {
@@ -455,7 +461,8 @@ impl HostCommand {
         };
         let words = self.template.words(&[("host", &host), ("member", name)]).unwrap_or_default();
         let (program, args) = words.split_first().map_or(("", &[][..]), |(program, args)| (program.as_str(), args));
-        let run = Command::new(program).args(args).stdin(Stdio::null()).kill_on_drop(true).output();
+        let parent = session.operation_id().map(|id| (claims::PARENT, id));
+        let run = Command::new(program).args(args).envs(parent).stdin(Stdio::null()).kill_on_drop(true).output();
         let Ok(run) = timeout(limit, run).await else {
             let text = format!("the command of {} for {name} did not end within {} s", self.option, limit.as_secs());
             return Err(CtlError::new(text).next("see on the host what it does; --timeout changes the limit"));
