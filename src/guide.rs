@@ -16,6 +16,7 @@ pages! {
     commands
     settings
     maintenance
+    long_operations
     operation
     fast_failover
     answers
