@@ -114,7 +114,7 @@ pub async fn run_agent(path: Option<&Path>, helpers: &Handle) -> Result<ExitCode
     files.log_warnings();
     let shutdown = CancellationToken::new();
     let program = Arc::new(AgentProgram::new(&shutdown));
-    let mut outcome = run_with_log(&files, &log, &notify, (shutdown, &program), helpers).await;
+    let mut outcome = run_with_log(&files, &log, &notify, shutdown, &program, helpers).await;
     if let Some(path) = program.next().filter(|_| outcome.as_ref().is_ok_and(|code| *code == ExitCode::SUCCESS)) {
         info!("the agent starts again from {}", path.display());
         log.flush(LOG_FLUSH_TIMEOUT);
@@ -136,7 +136,8 @@ async fn run_with_log(
     files: &Arc<ConfigFiles>,
     log: &Log,
     notify: &Arc<Notify>,
-    (shutdown, program): (CancellationToken, &Arc<AgentProgram>),
+    shutdown: CancellationToken,
+    program: &Arc<AgentProgram>,
     helpers: &Handle,
 ) -> Result<ExitCode, StartError> {
     let local = files.local();

@@ -197,7 +197,7 @@ impl UpgradeHost for Upgrades {
         let programs = self.programs(order)?;
         let cancel = record.cancellation();
         if order.try_start {
-            let obstacles = major_upgrade::obstacles_of_member(installation, order, (&programs, true), cancel).await?;
+            let obstacles = major_upgrade::obstacles_of_member(installation, order, &programs, true, cancel).await?;
             return Ok(Rehearsal { obstacles, is_only_start: true, ..Rehearsal::default() });
         }
         let found = major_upgrade::rehearse(installation, order, &programs, |text| record.step(text), cancel).await?;

@@ -577,7 +577,7 @@ async fn execute_handover(
     let body = request.body.required()?;
     let view = load(node).await?;
     let dynamic = settings(&node.facts(), Some(&view));
-    Ok(switchover::execute(node, (kind, &body), &view, &dynamic, request.now_ms).await)
+    Ok(switchover::execute(node, kind, &body, &view, &dynamic, request.now_ms).await)
 }
 
 async fn cancel_switchover(node: &dyn RestBackend) -> Result<ApiResponse, ApiResponse> {

@@ -213,13 +213,13 @@ impl RestServer {
         }
         let tls = self.settings.borrow().tls.clone();
         let Some(tls) = tls else {
-            return self.exchange(stream, (address, &[]), permit).await;
+            return self.exchange(stream, address, &[], permit).await;
         };
         let handshake = TlsAcceptor::from(tls.config).accept(stream);
         match tokio::time::timeout(self.head_timeout(permit), handshake).await {
             Ok(Ok(stream)) => {
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-                self.exchange(stream, (address, &chain), permit).await;
+                self.exchange(stream, address, &chain, permit).await;
             }
             Ok(Err(error)) => tracing::debug!(%address, %error, "TLS handshake failed"),
             Err(_) => tracing::debug!(%address, "TLS handshake took too long"),
@@ -236,7 +236,8 @@ impl RestServer {
     async fn exchange<S>(
         &self,
         stream: S,
-        (address, chain): (SocketAddr, &[CertificateDer<'static>]),
+        address: SocketAddr,
+        chain: &[CertificateDer<'static>],
         permit: &ConnectionPermit,
     ) where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -252,7 +253,7 @@ impl RestServer {
                 // Verify the certificate again, too: a reload may have removed its CA.
                 let has_certificate = settings.tls.as_ref().is_some_and(|tls| tls.accepts(chain));
                 let stays = may_ask_again(&request) && (has_certificate || chain.is_empty());
-                let (answer, line) = self.handle(request, (address, has_certificate), (&settings, permit)).await;
+                let (answer, line) = self.handle(request, address, has_certificate, &settings, permit).await;
                 let mut response = self.respond(&answer, &settings);
                 tracing::debug!(client = %address, request = line, status = response.status().as_u16(), "REST request");
                 if !stays {
@@ -331,8 +332,10 @@ impl RestServer {
     async fn handle(
         &self,
         request: Request<Incoming>,
-        (address, has_certificate): (SocketAddr, bool),
-        (settings, permit): (&RestSettings, &ConnectionPermit),
+        address: SocketAddr,
+        has_certificate: bool,
+        settings: &RestSettings,
+        permit: &ConnectionPermit,
     ) -> (ApiResponse, String) {
         let (head, body) = request.into_parts();
         let line = format!("{} {}", head.method, head.uri);

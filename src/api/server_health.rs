@@ -94,7 +94,7 @@ pub struct SettingOverride {
 /// The slot of a logical consumer, or its copy on a standby.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogicalSlot {
-    /// Its name.
+    /// `slot_name` of `pg_replication_slots`.
     pub name: String,
     /// Whether a client is connected to it.
     pub is_active: bool,
@@ -110,7 +110,7 @@ pub struct LogicalSlot {
 /// A replication slot that keeps WAL.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalSlot {
-    /// Its name.
+    /// `slot_name` of `pg_replication_slots`.
     pub name: String,
     /// Whether a client is connected to it.
     pub is_active: bool,

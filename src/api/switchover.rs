@@ -29,19 +29,21 @@ const REASON_DELAY: Duration = Duration::from_millis(100);
 /// Handles `POST /switchover` and `POST /failover`. `view` must be freshly read.
 pub(super) async fn execute(
     node: &dyn RestBackend,
-    requested: (HandoverKind, &Map<String, Value>),
+    requested: HandoverKind,
+    body: &Map<String, Value>,
     view: &ClusterView,
     dynamic: &Dynamic,
     now_ms: i64,
 ) -> ApiResponse {
-    match try_execute(node, requested, view, dynamic, now_ms).await {
+    match try_execute(node, requested, body, view, dynamic, now_ms).await {
         Ok(answer) | Err(answer) => answer,
     }
 }
 
 async fn try_execute(
     node: &dyn RestBackend,
-    (requested, body): (HandoverKind, &Map<String, Value>),
+    requested: HandoverKind,
+    body: &Map<String, Value>,
     view: &ClusterView,
     dynamic: &Dynamic,
     now_ms: i64,

@@ -76,7 +76,7 @@ impl RestoreTarget {
 /// A named position in the WAL. It is stored as an annotation of the backup before it in the repository.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestorePoint {
-    /// Its name.
+    /// See [`Self::is_name`].
     pub name: String,
     /// When it was created.
     pub at: i64,

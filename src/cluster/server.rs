@@ -114,7 +114,7 @@ pub enum Callback {
 /// A physical or logical slot that should exist on this server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WantedSlot {
-    /// Its name.
+    /// Up to 63 lower-case letters, digits and underscores.
     pub name: String,
     /// Database and plugin of a logical slot; `None`: a physical slot.
     pub logical: Option<(String, String)>,

@@ -103,7 +103,7 @@ pub struct OldDatabase {
 /// An index that the new version reads differently.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutdatedIndex {
-    /// Its database.
+    /// Its `datname`, without quotes.
     pub database: String,
     /// Its name with its schema, as in a statement.
     pub name: String,
@@ -264,7 +264,7 @@ pub struct Rehearsal {
 /// An index that does not match its table with the new version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultyIndex {
-    /// Its database.
+    /// Its `datname`, without quotes.
     pub database: String,
     /// Its OID, which the upgrade keeps.
     pub oid: u32,

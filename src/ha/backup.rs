@@ -242,7 +242,8 @@ pub fn restore_base<'a>(
 pub fn base_before_upgrade<'a>(
     backups: &'a [Backup],
     order: &RestoreOrder,
-    (own, old_end): (Option<&SystemId>, Option<OldEnd>),
+    own: Option<&SystemId>,
+    old_end: Option<OldEnd>,
 ) -> Option<(&'a Backup, Timeline)> {
     let point = |backup: &'a Backup| {
         backup.points.iter().find(|point| matches!(&order.target, RestoreTarget::Name(name) if *name == point.name))
@@ -461,7 +462,7 @@ mod tests {
         backups[1].points.push(RestorePoint { name: "last".into(), at: 3_000, timeline: Timeline(5), lsn: Lsn(9) });
         let found = |target, backup: Option<&str>| {
             let order = RestoreOrder { target, timeline: None, backup: backup.map(str::to_owned) };
-            base_before_upgrade(&backups, &order, (new.as_ref(), None))
+            base_before_upgrade(&backups, &order, new.as_ref(), None)
                 .map(|(backup, timeline)| (backup.ended, timeline.0))
         };
         let time = |second| RestoreTarget::Time(jiff::Timestamp::from_second(second).unwrap());
@@ -471,7 +472,7 @@ mod tests {
         let end = Some(OldEnd { at_ms: 3_600_000, checkpoint: Lsn(9), timeline: Some(Timeline(6)) });
         let by_record = [3_500, 3_700].map(|second| {
             let order = RestoreOrder { target: time(second), timeline: None, backup: None };
-            base_before_upgrade(&backups, &order, (new.as_ref(), end)).map(|(_, timeline)| timeline.0)
+            base_before_upgrade(&backups, &order, new.as_ref(), end).map(|(_, timeline)| timeline.0)
         });
         assert_eq!(by_record, [Some(6), None]);
         assert_eq!(found(RestoreTarget::Name("last".into()), Some("1000")), Some((1_000, 5)));

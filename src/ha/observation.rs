@@ -113,7 +113,7 @@ pub struct LastRenewal {
 /// This member's own configuration, as far as decisions need it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeConfig {
-    /// Its name.
+    /// The setting `name`, which is also that of its key in the DCS.
     pub name: MemberName,
     /// Name of the cluster.
     #[serde(default)]

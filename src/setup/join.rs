@@ -181,7 +181,7 @@ impl Joining<'_> {
             say(&format!("This host needs {file}, too: copy it from {}", answer.name));
         }
         unused.iter().try_for_each(|server| server.give_way(writer))?;
-        write_files(&answer, |_| true, (writer, places, &host))?;
+        write_files(&answer, |_| true, writer, places, &host)?;
         writer.directory(&places.config.join(Places::secrets(&answer.scope)), Access::All)?;
         let mut document = moved(&answer, places);
         merge::patch(&mut document, &host.member(places, &data_dir, &programs).settings());
@@ -224,7 +224,7 @@ impl Joining<'_> {
             self.undo_removal(&answer)?;
         }
         say_ports(&host, true);
-        write_files(&answer, |path| path.starts_with(places.tls()), (writer, places, &host))?;
+        write_files(&answer, |path| path.starts_with(places.tls()), writer, places, &host)?;
         write_witness(writer, places, &answer.document)
     }
 }
@@ -233,7 +233,9 @@ impl Joining<'_> {
 fn write_files(
     answer: &JoinAnswer,
     is_wanted: impl Fn(&Path) -> bool,
-    (writer, places, host): (&Writer, &Places, &Host),
+    writer: &Writer,
+    places: &Places,
+    host: &Host,
 ) -> Result<(), Failure> {
     writer.directory(&places.config, Access::All)?;
     // The authority comes first: without it, the next call takes the other files for those of an earlier cluster.

@@ -237,7 +237,7 @@ impl Backups {
         let all = all.map_err(|error| format!("the repository could not be read: {error}"))?;
         let own = self.shared.read(|state| state.instance.system_id.clone());
         let old_end = self.server.installation().config().upgrade.as_ref().and_then(|upgrade| upgrade.old_end);
-        let found = ha::backup::base_before_upgrade(&all, order, (own.as_ref(), old_end));
+        let found = ha::backup::base_before_upgrade(&all, order, own.as_ref(), old_end);
         Ok(found.map(|(backup, timeline)| (backup.clone(), timeline)))
     }
 

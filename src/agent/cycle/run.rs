@@ -132,7 +132,7 @@ impl Runner {
     /// agent. `fence`: what the previous agent has stored.
     pub fn add_witnesses(&mut self, host: Arc<dyn WitnessHost>, process: u64, fence: Option<Epoch>) -> Arc<Witnesses> {
         let (dcs, helpers) = (Arc::clone(&self.executor.ports.dcs), self.executor.ports.helpers.clone());
-        let witnesses = Arc::new(Witnesses::new((host, process, fence), dcs, helpers, self.shared_state()));
+        let witnesses = Arc::new(Witnesses::new(host, process, fence, dcs, helpers, self.shared_state()));
         Arc::clone(self.executor.witnesses.insert(witnesses))
     }
 

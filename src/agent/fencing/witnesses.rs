@@ -119,7 +119,9 @@ pub struct Witnesses {
 impl Witnesses {
     /// `process`: a random number for this agent. `fence`: what the previous agent has stored.
     pub(crate) fn new(
-        (host, process, fence): (Arc<dyn WitnessHost>, u64, Option<Epoch>),
+        host: Arc<dyn WitnessHost>,
+        process: u64,
+        fence: Option<Epoch>,
         dcs: Arc<dyn Leadership>,
         helpers: Handle,
         shared: Arc<SharedState>,

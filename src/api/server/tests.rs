@@ -609,7 +609,7 @@ async fn a_client_that_is_still_sending_receives_the_refusal() {
     let (mut ours, theirs) = tokio::io::duplex(1 << 16);
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
     let permit = ConnectionLimiter::new(ConnectionLimits::default()).acquire(address.ip(), false).unwrap();
-    let serving = server.exchange(theirs, (address, &[]), &permit);
+    let serving = server.exchange(theirs, address, &[], &permit);
     let sending = async move {
         ours.write_all(b"PATCH /config HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n").await.unwrap();
         for _ in 0..10 {
@@ -632,7 +632,7 @@ async fn over_a_pipe(node: FakeNode, request: &str) -> (String, Duration) {
     let begun = tokio::time::Instant::now();
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
     let permit = ConnectionLimiter::new(ConnectionLimits::default()).acquire(address.ip(), false).unwrap();
-    let serving = server.exchange(theirs, (address, &[]), &permit);
+    let serving = server.exchange(theirs, address, &[], &permit);
     let asking = async move {
         ours.write_all(request.as_bytes()).await.unwrap();
         let mut answer = Vec::new();

@@ -9,7 +9,7 @@ const NOW_MS: i64 = 1_795_132_800_000;
 async fn ask(node: &FakeNode, kind: HandoverKind, body: Value) -> (u16, String) {
     let view = node.view.lock().clone().unwrap();
     let settings = node.facts.lock().dynamic.clone();
-    let answer = execute(node, (kind, &object(body)), &view, &settings, NOW_MS).await;
+    let answer = execute(node, kind, &object(body), &view, &settings, NOW_MS).await;
     (answer.status.as_u16(), answer.content().unwrap().1)
 }
 

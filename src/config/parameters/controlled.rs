@@ -14,7 +14,7 @@ use super::units;
 /// A parameter that the cluster controls.
 #[derive(Clone, Copy, Debug)]
 pub struct ControlledParameter {
-    /// Its name.
+    /// As in `postgresql.conf`.
     pub name: &'static str,
     /// The value when none or an invalid one is configured. `None`: the value follows from the member's settings.
     pub default: Option<&'static str>,

@@ -113,7 +113,7 @@ pub(super) async fn run(context: &Context<'_>, args: &EditConfigArgs) -> Result<
         change = match editing.review(&change).await? {
             Verdict::Store => {
                 let store = Box::pin(store(context, name, groups, &key, &change));
-                return in_force::verified(context, (name, &cluster), &change, store).await;
+                return in_force::verified(context, name, &cluster, &change, store).await;
             }
             Verdict::Edit => editing.edit(change).await?,
             Verdict::End(exit) => return Ok(exit),

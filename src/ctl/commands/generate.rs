@@ -162,8 +162,8 @@ pub(super) async fn run(context: &Context<'_>, command: &GenerateCommand) -> Res
             let cluster = Cluster::load(context, args.cluster.given()).await?;
             let member = cluster.member(context, args.member.as_deref())?;
             let address = format!("{}/{}", args.address.0, args.address.1);
-            let place = (address.as_str(), args.interface.as_str());
-            let text = keepalived::configuration(&cluster.name, (member, &cluster.members), place, ctl);
+            let text =
+                keepalived::configuration(&cluster.name, member, &cluster.members, &address, &args.interface, ctl);
             ("keepalived", Some(cluster.name), text)
         }
         GenerateCommand::VipManager(args) => {

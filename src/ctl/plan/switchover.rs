@@ -140,7 +140,7 @@ pub(crate) fn plan(
         if let Some(warning) = &warning {
             answers.confirm(format!("{warning}. Shall it be replaced?"), &format!("Aborting {}", kind.word()))?;
         }
-        confirm(input, kind, (leader.as_deref(), candidate.as_deref(), scheduled.as_ref()), answers)?;
+        confirm(input, kind, leader.as_deref(), candidate.as_deref(), scheduled.as_ref(), answers)?;
     }
     let recipient = leader.as_deref().or(candidate.as_deref()).unwrap_or_default().into();
     let warning = warning.filter(|_| input.is_confirmed);
@@ -273,7 +273,9 @@ fn select_time(
 fn confirm(
     input: &PlanInput<'_>,
     kind: HandoverKind,
-    (leader, candidate, scheduled): (Option<&str>, Option<&str>, Option<&Schedule>),
+    leader: Option<&str>,
+    candidate: Option<&str>,
+    scheduled: Option<&Schedule>,
     answers: &mut PromptAnswers<'_>,
 ) -> Result<(), NotReady> {
     let word = kind.word();

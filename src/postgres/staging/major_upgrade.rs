@@ -110,7 +110,7 @@ pub async fn prepare(
     programs: &Path,
     cancel: &CancellationToken,
 ) -> Result<SystemId, PgError> {
-    let mut obstacles = obstacles_of_member(installation, order, (programs, true), cancel).await?;
+    let mut obstacles = obstacles_of_member(installation, order, programs, true, cancel).await?;
     obstacles.extend(losses_of_server(installation, order).await?);
     obstacles.extend(inventory::known_losses(installation, &order.accepted_losses).await?);
     refuse(&obstacles)?;

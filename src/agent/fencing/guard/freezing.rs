@@ -67,7 +67,9 @@ impl Freezing {
         &mut self,
         now: Duration,
         has_agent: bool,
-        (data_dir, config, known): (&Path, Option<&Path>, KnownServer),
+        data_dir: &Path,
+        config: Option<&Path>,
+        known: KnownServer,
     ) -> Option<Version> {
         let renumbered = self.collect(now);
         let must_freeze = self.rules.must_freeze(as_ms(now));

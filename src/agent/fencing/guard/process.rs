@@ -115,8 +115,7 @@ fn serve(mut agent: AgentConnection, alarm: &Alarm, setup: &GuardSetup) {
                 logic.agent_ended(since_boot());
             }
         }
-        if let Some(version) = freezing.act(now, agent.is_connected, (&setup.data_dir, setup.config.as_deref(), known))
-        {
+        if let Some(version) = freezing.act(now, agent.is_connected, &setup.data_dir, setup.config.as_deref(), known) {
             logic.leader_server.iter_mut().for_each(|server| server.key = Some(version));
         }
         if let Some(stop) = logic.due(now) {

@@ -34,7 +34,8 @@ struct Expected {
 /// Runs `store`. Then waits until the servers have loaded the change, and fails if one rejects it.
 pub(super) async fn verified(
     context: &Context<'_>,
-    (cluster, view): (&str, &ClusterView),
+    cluster: &str,
+    view: &ClusterView,
     change: &ConfigChange,
     store: impl Future<Output = Result<Exit, CtlError>>,
 ) -> Result<Exit, CtlError> {

@@ -60,7 +60,7 @@ pub(super) async fn back(
     if stranded.is_some() {
         fail_over(session, view, &home).await?;
     }
-    conclude(session, (view, follower), &upgrade, &home).await
+    conclude(session, view, follower, &upgrade, &home).await
 }
 
 const UNKNOWN: &str = "the way back is ordered, and it is not known how far the members have come";
@@ -80,7 +80,8 @@ async fn fail_over(session: &ClusterSession<'_>, view: &ClusterView, home: &Memb
 /// Waits until all members of `before` have the old version.
 async fn conclude(
     session: &ClusterSession<'_>,
-    (before, mut follower): (&ClusterView, Follower),
+    before: &ClusterView,
+    mut follower: Follower,
     upgrade: &UpgradeRecord,
     home: &MemberName,
 ) -> Result<Exit, CtlError> {

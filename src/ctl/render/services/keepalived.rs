@@ -11,8 +11,10 @@ use super::{ca_file, primary_url};
 /// the leader's is in the state FAULT, so it never takes the address.
 pub fn configuration(
     cluster: &str,
-    (member, members): (&Endpoint, &[Endpoint]),
-    (address, interface): (&str, &str),
+    member: &Endpoint,
+    members: &[Endpoint],
+    address: &str,
+    interface: &str,
     ctl: &CtlConfig,
 ) -> String {
     let (cluster, url) = (identifier(cluster), primary_url(member));
@@ -91,7 +93,7 @@ mod tests {
     fn unicast_needs_addresses_of_one_family() {
         let uses_unicast = |hosts: [&str; 2], address: &str| {
             let members = hosts.map(endpoint);
-            let text = configuration("demo", (&members[0], &members), (address, "eth0"), &CtlConfig::default());
+            let text = configuration("demo", &members[0], &members, address, "eth0", &CtlConfig::default());
             text.contains("unicast_peer")
         };
         assert!(uses_unicast(["10.0.0.1", "10.0.0.2"], "10.0.0.100/24"));

@@ -66,7 +66,7 @@ pub async fn find_outdated(
     let with_given_up: BTreeSet<&String> = work.given_up().map(|index| &index.database).collect();
     for database in with_given_up.into_iter().filter(|name| present.contains(name)) {
         let known: Vec<OutdatedIndex> = work.given_up().filter(|it| it.database == *database).cloned().collect();
-        let still = still_outdated(installation, (database, versions), &known).await;
+        let still = still_outdated(installation, database, versions, &known).await;
         if let Err(error) = &still {
             completion.remaining.push(unknown_state(database, error));
         }
@@ -94,7 +94,8 @@ fn unknown_state(database: &str, error: &PgError) -> UpgradeObstacle {
 /// Those of `known` that still have their files.
 async fn still_outdated(
     installation: &Installation,
-    (database, versions): (&str, (u32, u32)),
+    database: &str,
+    versions: (u32, u32),
     known: &[OutdatedIndex],
 ) -> Result<Vec<OutdatedIndex>, PgError> {
     let session = &connect(installation, database).await?;

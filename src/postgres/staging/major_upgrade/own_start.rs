@@ -57,11 +57,12 @@ struct Library {
 pub async fn obstacles_of_member(
     installation: &Installation,
     order: &UpgradeOrder,
-    (programs, with_libraries): (&Path, bool),
+    programs: &Path,
+    with_libraries: bool,
     cancel: &CancellationToken,
 ) -> Result<Vec<UpgradeObstacle>, PgError> {
     staged_copy::discard(installation).await?;
-    let found = try_start(installation, order, (programs, with_libraries), cancel).await;
+    let found = try_start(installation, order, programs, with_libraries, cancel).await;
     let removed = staged_copy::discard(installation).await;
     let mut found = found.and_then(|found| removed.map(|()| found))?;
     found.extend(losses::shared_archive(installation, cancel).await?);
@@ -71,7 +72,8 @@ pub async fn obstacles_of_member(
 async fn try_start(
     installation: &Installation,
     order: &UpgradeOrder,
-    (programs, with_libraries): (&Path, bool),
+    programs: &Path,
+    with_libraries: bool,
     cancel: &CancellationToken,
 ) -> Result<Vec<UpgradeObstacle>, PgError> {
     let session = installation.connect(&installation.superuser_params()).await?;

@@ -73,7 +73,7 @@ pub async fn rehearse(
     let mut rehearsal = rehearsed?;
     removed?;
     done("the copy is removed".to_owned());
-    rehearsal.obstacles.extend(obstacles_of_member(installation, order, (programs, false), cancel).await?);
+    rehearsal.obstacles.extend(obstacles_of_member(installation, order, programs, false, cancel).await?);
     rehearsal.obstacles.extend(losses::losses_of_server(installation, order).await?);
     rehearsal.changes.extend(unknown_parameters(installation, order.to * 10_000)?);
     rehearsal.obstacles.sort();

@@ -32,7 +32,8 @@ const DATABASES: &str = "SELECT DISTINCT datname::text FROM pg_shdepend JOIN pg_
 /// to the database `dbname`, to which `session` is connected.
 pub(super) async fn create(
     installation: &Installation,
-    (session, dbname): (&PgSession, &str),
+    session: &PgSession,
+    dbname: &str,
     owner: Option<&str>,
     grants: &BTreeSet<String>,
 ) -> Result<ConnParams, PgError> {

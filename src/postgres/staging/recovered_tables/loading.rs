@@ -51,7 +51,7 @@ pub(super) async fn load(
     for table in texts(&transfer.copy.query(TABLES, &[&schema]).await.map_err(failed)?) {
         rows.insert(table.clone(), count(transfer.copy, &table).await?);
     }
-    let why = match attempt(transfer, (into, &distrust), schema, &rows).await {
+    let why = match attempt(transfer, into, &distrust, schema, &rows).await {
         Ok(more) => return Ok(Loaded { rows, left_out: [left_out, more].concat() }),
         Err(error @ PgError::Program { .. }) => error,
         Err(error) => return Err(error),
@@ -63,7 +63,7 @@ pub(super) async fn load(
     tracing::warn!("the tables are copied again, without {}: {why}", removed.join(", "));
     reset.await?;
     left_out.extend(removed.into_iter().map(|what| format!("{what} (the tables could not be loaded with it)")));
-    left_out.extend(attempt(transfer, (into, &distrust), schema, &rows).await?);
+    left_out.extend(attempt(transfer, into, &distrust, schema, &rows).await?);
     Ok(Loaded { rows, left_out })
 }
 
@@ -74,7 +74,8 @@ async fn count(session: &PgSession, table: &str) -> Result<i64, PgError> {
 /// Returns what was left out.
 async fn attempt(
     transfer: &Transfer<'_>,
-    (into, distrust): (&str, &Distrust),
+    into: &str,
+    distrust: &Distrust,
     schema: Option<&str>,
     rows: &BTreeMap<String, i64>,
 ) -> Result<Vec<String>, PgError> {
@@ -184,7 +185,7 @@ impl Loading<'_> {
             return self.execute(run, program.env("PGOPTIONS", options)).await;
         };
         let loaded = async {
-            let params = loader::create(installation, (&self.target, self.into), owner.as_deref(), grants).await?;
+            let params = loader::create(installation, &self.target, self.into, owner.as_deref(), grants).await?;
             let program = self.program("pg_restore", Some(&params))?.arg("--no-owner");
             self.execute(run, program).await
         };
