@@ -51,6 +51,9 @@ pub(super) struct Backups {
 #[derive(Default)]
 struct RepositoryState {
     published: BackupState,
+    /// When the role of the last round began. Work in the repository may outlast a restart of the server, and after an
+    /// upgrade the repository must be prepared for other data.
+    role_since: Option<Instant>,
     /// The section `backup` of the configuration in the last round.
     config: Option<BackupConfig>,
     /// When the repository was last read.
@@ -75,8 +78,8 @@ struct RepositoryChecks {
 }
 
 impl RepositoryState {
-    /// Begins a round. Forgets what was checked in the repository if this member does not lead, or if the
-    /// configuration has changed: PostgreSQL may archive to another repository, which must be prepared first.
+    /// Begins a round. Forgets what was checked in the repository unless this member has led since the last one, or
+    /// if the configuration has changed: PostgreSQL may archive to another repository, which must be prepared.
     fn begin_round(&mut self, leads: bool, config: Option<BackupConfig>) {
         if !leads || self.config != config {
             self.checks = RepositoryChecks::default();
@@ -217,7 +220,9 @@ impl Backups {
     async fn refresh(&self, stop: &CancellationToken) -> bool {
         let Some(_refreshing) = stop.run_until_cancelled(self.refreshing.lock()).await else { return false };
         let leads = self.shared.leads_as_primary();
-        self.state.lock().begin_round(leads, self.server.installation().config().backup.clone());
+        let since = self.shared.role_changes().borrow().since;
+        let has_led = self.state.lock().role_since.replace(since) == Some(since);
+        self.state.lock().begin_round(leads && has_led, self.server.installation().config().backup.clone());
         if leads && !self.state.lock().checks.is_prepared {
             let prepared = backup_engine::prepare(self.server.installation(), stop).await;
             self.state.lock().checks.is_prepared = prepared.is_ok();
@@ -285,7 +290,12 @@ impl Backups {
             let seconds = |limit: Duration| i64::try_from(limit.as_secs()).unwrap_or(i64::MAX);
             let has_tests = !policy.tests.is_empty() && !policy.untested_after.is_zero();
             let untested_after = has_tests.then(|| seconds(policy.untested_after));
-            state.summary(now(), seconds(policy.stale_after), untested_after)
+            let mut summary = state.summary(now(), seconds(policy.stale_after), untested_after);
+            // What a replica has read may be older than the first backup.
+            let may_lead = self.shared.read(|state| !state.settings.is_standby_cluster());
+            let is_empty = summary.last.is_none() && summary.problem.is_none();
+            summary.is_unread |= may_lead && is_empty && !self.state.lock().checks.is_read;
+            summary
         });
         if self.shared.read(|state| state.backup != summary) {
             self.shared.update(|state| state.backup = summary);

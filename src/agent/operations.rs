@@ -19,7 +19,7 @@ use crate::api::{CommandReply, OperationCommand, RunSelector};
 use crate::cluster::ClusterView;
 use crate::cluster::backup::{BackupState, RestorePhase};
 use crate::cluster::operations::order::Order;
-use crate::cluster::operations::running::{Run, RunOutcome, RunState};
+use crate::cluster::operations::running::{Run, RunOutcome, RunResult, RunState};
 use crate::cluster::restore::RestoreOrder;
 use crate::cluster::upgrade::{AcceptedUpgrade, Rehearsal, UpgradeOutcome, UpgradeReport, UpgradeState};
 use crate::dcs::Dcs;
@@ -120,6 +120,14 @@ impl AgentOperations {
         let RunState { run, copying, report } = open.or_else(|| self.host.last_upgrade.lock().clone())?;
         let rehearsal = Rehearsal::deserialize(&report).ok();
         let report = UpgradeReport::deserialize(&report).ok().filter(|_| rehearsal.is_none()).unwrap_or_default();
+        let result = run.outcome.as_ref().map(|outcome| outcome.result).filter(|_| rehearsal.is_none());
+        let is_replaced = report.is_replaced || matches!(result, Some(RunResult::Done | RunResult::Partly));
+        // The document cannot say that the outcome is unknown, nor a success without its pause.
+        if (result == Some(RunResult::Unknown) && !is_replaced)
+            || (result == Some(RunResult::Done) && report.pause_ms.is_none())
+        {
+            return None;
+        }
         let outcome = match (run.outcome.as_ref().map(RunOutcome::problem), rehearsal) {
             _ if report.remaining.is_some() => Some(UpgradeOutcome::Upgraded),
             (None, _) => None,
@@ -130,9 +138,9 @@ impl AgentOperations {
             accepted: AcceptedUpgrade::deserialize(&run.plan).ok()?,
             steps: run.steps,
             copying,
-            is_prepared: run.awaits_go || run.is_irreversible || report.is_replaced,
+            is_prepared: run.awaits_go || run.is_irreversible || is_replaced,
             pause_ms: report.pause_ms,
-            is_replaced: report.is_replaced,
+            is_replaced,
             remaining: report.remaining.unwrap_or_default(),
             outcome,
         })
@@ -170,7 +178,18 @@ impl AgentOperations {
     fn cancel(&self, selector: &RunSelector) -> Result<(), String> {
         let open = || self.queue.cancel(|order, run| run.outcome.is_none() && selected(selector)(order, run));
         match selector {
-            RunSelector::Id(_) => self.queue.cancel(selected(selector)).ok_or("this agent has no such operation")?,
+            RunSelector::Id(_) => {
+                self.queue.cancel(selected(selector)).ok_or("this agent has no such operation")??;
+                // A new leader does the work after an upgrade beside the run that it has inherited.
+                if self
+                    .queue
+                    .state(|order, run| selector.selects(order, run) && RunSelector::Upgrade.selects(order, run))
+                    .is_some()
+                {
+                    self.host.upgrades.cancel_later_work();
+                }
+                Ok(())
+            }
             RunSelector::Backups => open().ok_or("no backup work is running that could be cancelled")?,
             RunSelector::Upgrade => {
                 let later = self.host.upgrades.cancel_later_work().then_some(Ok(()));

@@ -40,6 +40,9 @@ fn parse_order(body: &Map<String, Value>) -> Result<Order, ApiResponse> {
 
 /// Reads the body of `POST /operations`. `usual`: the terms that it need not name.
 fn parse_submission(mut body: Map<String, Value>, usual: OrderTerms) -> Result<(Order, OrderTerms), ApiResponse> {
+    for (key, value) in &body {
+        serde_json::from_value::<OrderTerms>(json!({key: value})).map_err(|error| wrong(format!("{key}: {error}")))?;
+    }
     let given: OrderTerms = parse(&body)?;
     let is_id = |id: &String| {
         let is_plain = id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
@@ -50,11 +53,14 @@ fn parse_submission(mut body: Map<String, Value>, usual: OrderTerms) -> Result<(
     }
     body.retain(|key, _| !TERMS.contains(&key.as_str()));
     let order = parse_order(&body)?;
-    // A misspelt or empty target must not become a restore to the end of the WAL.
     let known = json!(order);
     let is_said = |value: &Value| is_truthy(value) || value.is_string();
     if let Some((key, _)) = body.iter().find(|(key, value)| is_said(value) && known.get(key).is_none()) {
         return Err(wrong(format!("{key}: it is empty, or this order has no such field")));
+    }
+    // A script's unset variable must not become a restore to the end of the WAL.
+    if known.get("to_end").is_some() && !body.get("to_end").is_some_and(is_truthy) {
+        return Err(wrong("choose a target: to, to_name, to_lsn, to_xid, immediate or to_end"));
     }
     if matches!(&order, Order::Upgrade(order) if order.go || order.finish || order.find_old_data) {
         return Err(wrong("go, finish and find_old_data begin no operation: send them to /upgrade"));
@@ -167,6 +173,7 @@ mod tests {
         for body in [
             json!({"do": "create"}),
             json!({"do": "verify", "id": "night-1", "reason": "weekly"}),
+            json!({"do": "restore", "to_end": true}),
             json!({"do": "drill", "backup": "b"}),
             json!({"do": "restore", "to": "2026-01-31 12:00:00.25+01", "timeline": 3, "hold": true}),
             json!({"do": "restore", "to_lsn": "0/3000060", "backup": "b"}),
@@ -185,6 +192,9 @@ mod tests {
             (json!({"do": "restore", "to_time": "2026-01-31 12:00+00"}), "to_time"),
             (json!({"do": "restore", "to_name": ""}), "to_name"),
             (json!({"do": "restore", "to_name": "a", "dry_run": true}), "dry_run"),
+            (json!({"do": "restore", "to": null}), "choose a target"),
+            (json!({"do": "recover", "to_xid": 0, "schema": "a", "into": "b"}), "choose a target"),
+            (json!({"do": "verify", "hold": "yes"}), "hold"),
             (json!({"do": "expire", "keep": 3}), "keep"),
             (json!({"do": "upgrade", "to": 18, "rehearsal": true}), "rehearsal"),
             (json!({"do": "upgrade", "to": 18, "finish": true}), "finish"),

@@ -202,7 +202,7 @@ impl Endpoint {
     /// Whether the body is optional. A chunked body is not read, so it must be refused instead of being treated as
     /// missing.
     pub(super) fn has_optional_body(self) -> bool {
-        matches!(self, Self::Restart | Self::Reinitialize | Self::Backup)
+        matches!(self, Self::Restart | Self::Reinitialize | Self::Backup | Self::Submit)
     }
 
     /// Returns the time after which the server answers even without a result.
@@ -298,7 +298,7 @@ async fn try_answer(
         Endpoint::Upgrade => orders::upgrade(node, request.body.required()?, terms).await,
         Endpoint::CancelUpgrade => orders::cancel(node, RunSelector::Upgrade).await,
         Endpoint::CancelBackup => orders::cancel(node, RunSelector::Backups).await,
-        Endpoint::Submit => orders::submit(node, request.body.required()?, terms).await,
+        Endpoint::Submit => orders::submit(node, request.body.optional()?, terms).await,
         Endpoint::RunState => orders::state(node, &id()),
         Endpoint::ContinueRun => orders::go(node, id()).await,
         Endpoint::CancelRun => orders::cancel(node, RunSelector::Id(id())).await,

@@ -148,16 +148,16 @@ impl TryFrom<Map<String, Value>> for RestoreOrder {
 
 impl From<RestoreOrder> for Map<String, Value> {
     fn from(order: RestoreOrder) -> Self {
-        let target: Option<(&str, Value)> = match order.target {
-            RestoreTarget::Time(at) => Some(("to", at.to_string().into())),
-            RestoreTarget::Name(name) => Some(("to_name", name.into())),
-            RestoreTarget::Lsn(lsn) => Some(("to_lsn", lsn.to_string().into())),
-            RestoreTarget::Xid(xid) => Some(("to_xid", xid.to_string().into())),
-            RestoreTarget::Immediate => Some(("immediate", true.into())),
-            RestoreTarget::End => None,
+        let target: (&str, Value) = match order.target {
+            RestoreTarget::Time(at) => ("to", at.to_string().into()),
+            RestoreTarget::Name(name) => ("to_name", name.into()),
+            RestoreTarget::Lsn(lsn) => ("to_lsn", lsn.to_string().into()),
+            RestoreTarget::Xid(xid) => ("to_xid", xid.to_string().into()),
+            RestoreTarget::Immediate => ("immediate", true.into()),
+            RestoreTarget::End => ("to_end", true.into()),
         };
         let timeline = order.timeline.map(|timeline| ("timeline", timeline.0.into()));
-        let fields = [target, timeline, order.backup.map(|name| ("backup", name.into()))];
+        let fields = [Some(target), timeline, order.backup.map(|name| ("backup", name.into()))];
         fields.into_iter().flatten().map(|(key, value)| (key.to_owned(), value)).collect()
     }
 }

@@ -8,7 +8,7 @@ use crate::cluster::backup::{
 };
 use crate::cluster::restore::{Branch, RestoreOrder, RestorePoint, RestoreTarget};
 use crate::cluster::upgrade::OldEnd;
-use crate::cluster::{ClusterView, Lag, Member, SystemId, Timeline};
+use crate::cluster::{ClusterView, Lag, Lsn, Member, SystemId, Timeline};
 use crate::config::BackupPolicy;
 use crate::config::backup::{BackupTarget, crontab};
 
@@ -205,6 +205,11 @@ pub fn restore_base<'a>(
         // pgBackRest and PostgreSQL compare whole seconds.
         RestoreTarget::Time(at) => backup.ended < at.as_second(),
         RestoreTarget::Lsn(lsn) => backup.end_lsn <= *lsn,
+        // A script need not report positions.
+        RestoreTarget::Name(name) if backup.end_lsn == Lsn::ZERO => {
+            let is_noted = backup.points.iter().any(|point| point.name == *name);
+            is_noted || point(name).is_none_or(|point| backup.ended < point.at)
+        }
         RestoreTarget::Name(name) => point(name).is_none_or(|point| backup.end_lsn <= point.lsn),
         RestoreTarget::Xid(_) | RestoreTarget::Immediate | RestoreTarget::End => true,
     };

@@ -65,7 +65,7 @@ impl Procedure for RepositoryWork<'_> {
 
     fn next(&self, at: &Position<Self>, seen: &Self::Seen) -> Next<RepositoryPhase> {
         match at.last {
-            None => Next::Do(RepositoryPhase::Open),
+            None => seen.0.resume(RepositoryPhase::Open),
             Some((RepositoryPhase::Open, PhaseEnd::Complete)) => seen.0.resume(RepositoryPhase::Work),
             Some((_, PhaseEnd::Open)) if self.postcondition(at, seen).is_err() => seen.0.resume(RepositoryPhase::Open),
             Some(_) => Next::Conclude,

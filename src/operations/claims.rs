@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::cluster::operations::order::Claim;
-use crate::cluster::operations::running::{Run, SILENCE};
+use crate::cluster::operations::running::{Run, RunOutcome, Runs, SILENCE};
 use crate::dcs::{Dcs, DcsError, update_runs};
 
 /// How often a record is read while it is watched.
@@ -30,12 +30,25 @@ pub(super) async fn is_held(dcs: &dyn Dcs, run: &Run, claims: &[Claim]) -> Resul
         return Ok(false);
     }
     let Some(renewed) = next_write(dcs, run).await? else {
-        if run.owner.is_none() {
-            update_runs(dcs, |runs| runs.change(&run.id, |run| run.end(run.abandoned()))).await?;
-        }
-        return Ok(false);
+        return Ok(run.owner.is_none() && !end_unless_renewed(dcs, run, &run.abandoned()).await?);
     };
     Ok(renewed.holds(claims))
+}
+
+/// Ends a run with this outcome if its owner is silent. Returns whether that is so.
+pub async fn end_if_silent(dcs: &dyn Dcs, run: &Run, outcome: &RunOutcome) -> Result<bool, DcsError> {
+    Ok(next_write(dcs, run).await?.is_none() && end_unless_renewed(dcs, run, outcome).await?)
+}
+
+async fn end_unless_renewed(dcs: &dyn Dcs, seen: &Run, outcome: &RunOutcome) -> Result<bool, DcsError> {
+    let end = |runs: &mut Runs| {
+        let is_silent = runs.get(&seen.id).is_none_or(|now| now.renewed_ms == seen.renewed_ms);
+        if is_silent {
+            runs.change(&seen.id, |run| run.end(outcome.clone()));
+        }
+        is_silent
+    };
+    update_runs(dcs, end).await
 }
 
 /// Waits until a run is renewed or has ended, and returns it. `None`: its owner is silent, or the record is gone.

@@ -37,7 +37,7 @@ impl Procedure for BackupDrill<'_> {
 
     fn next(&self, at: &Position<Self>, own: &OwnMember) -> Next<DrillPhase> {
         match at.last {
-            None => Next::Do(DrillPhase::Test),
+            None => own.resume(DrillPhase::Test),
             Some((DrillPhase::Test, PhaseEnd::Complete)) => Next::Do(DrillPhase::Discard),
             Some((phase, PhaseEnd::Open)) => own.resume(phase),
             Some(_) => Next::Conclude,

@@ -140,7 +140,7 @@ pub struct OwnMember {
 }
 
 impl OwnMember {
-    /// Goes on with a phase after a restart of the agent, if this member leads again.
+    /// Goes on with a phase if this member leads, or does so again after a restart of its agent.
     pub(super) fn resume<Phase>(&self, phase: Phase) -> Next<Phase> {
         match (self.is_primary, self.is_deposed) {
             (true, _) => Next::Do(phase),

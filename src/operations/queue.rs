@@ -13,7 +13,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tracing::{info, warn};
 
 use super::host::OperationHost;
-use super::record::{OpenError, RecordStore, RunOrigin, RunRecord};
+use super::record::{OpenError, RecordStore, RunOrigin, RunRecord, is_denial};
 use super::{carry_out, claims};
 use crate::cluster::operations::order::{Claim, Order, OrderTerms, Precedence};
 use crate::cluster::operations::running::{CANCELLED, RENEWAL, Run, RunOutcome, RunResult, RunState, Runs};
@@ -125,15 +125,15 @@ impl OperationQueue {
             return Err(format!("no agent carries this out: run `pgherdctl {}`", facts.command));
         }
         let id = terms.id.clone().unwrap_or_else(random::short_id);
-        let repeated = || self.state(|_, run| run.serves(&id) && run.command == facts.command).map(|state| state.run);
-        if let Some(run) = repeated() {
-            return Ok(run);
+        let given = order.clone();
+        if let Some(answer) = self.repeated(&id, &given) {
+            return answer;
         }
         self.check_room(&order)?;
         let plan = self.host.check(&mut order).await?;
         let _admitting = self.admitting.lock().await;
-        if let Some(run) = repeated() {
-            return Ok(run);
+        if let Some(answer) = self.repeated(&id, &given) {
+            return answer;
         }
         self.check_room(&order)?;
         if let Some(record) = self.combine(&order, &id)? {
@@ -159,6 +159,13 @@ impl OperationQueue {
         }
         self.add(order, record);
         Ok(run)
+    }
+
+    /// The answer to an order whose ID is known: the run, if that serves it.
+    fn repeated(&self, id: &str, order: &Order) -> Option<Result<Run, String>> {
+        let run = self.state(|_, run| run.serves(id))?.run;
+        let is_same = run.order().is_some_and(|known| known.combined(order) == Some(known));
+        Some(if is_same { Ok(run) } else { Err(format!("the ID is that of {}, with another order", run.title())) })
     }
 
     /// What an order does until its turn; `None`: it can begin.
@@ -225,6 +232,7 @@ impl OperationQueue {
         let work = async {
             let turn = record.cancellation().run_until_cancelled(self.turn(&record, &mut order)).await;
             had_turn = turn.is_some();
+            *record.staged_data.lock() = turn.flatten();
             if is_own && had_turn {
                 self.host.began(&order);
             }
@@ -232,6 +240,7 @@ impl OperationQueue {
             outcome.unwrap_or_else(|_| RunOutcome::new(RunResult::Unknown, "it ended abnormally; see the agent's log"))
         };
         let outcome = record.renewed_during(work).await;
+        record.staged_data.lock().take();
         // A client that sees the outcome may give the next order at once, so the claims in the DCS end first.
         let mut is_written = record.close(&outcome).await;
         if self.store.stop.is_cancelled() {
@@ -284,7 +293,7 @@ impl OperationQueue {
     /// Takes up the open runs of this member's previous agent; as the leader, also those of silent members. To be
     /// called at the start, and whenever this member becomes the leader.
     pub async fn take_up(self: &Arc<Self>) {
-        while self.look_for_open_runs().await.unwrap_or_else(|error| matches!(error, DcsError::Unavailable { .. })) {
+        while self.look_for_open_runs().await.unwrap_or_else(|error| !is_denial(&error)) {
             tokio::time::sleep(RENEWAL).await;
         }
     }
@@ -314,6 +323,7 @@ impl OperationQueue {
         run.resumptions = run.resumptions.saturating_add(1);
         if origin == RunOrigin::Inherited {
             run.claims.clear();
+            run.is_irreversible = false;
             // Nor may the next agent of this member perform a phase of it.
             run.resumptions = u32::MAX;
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::Serialize;
+use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
@@ -64,6 +65,10 @@ pub struct RunRecord {
     cause: OnceLock<String>,
     /// Cancelled when the run need not wait for the request to continue.
     pub(super) go: CancellationToken,
+    /// The lock for the copy beside the data directory, while the run has that claim.
+    pub(super) staged_data: Mutex<Option<OwnedMutexGuard<()>>>,
+    /// Another program has ended the run, or owns it.
+    is_taken: AtomicBool,
     /// A write has succeeded, so the DCS has a record that others rely on.
     is_stored: AtomicBool,
     /// Keeps the writes in their order. Contains the outcome, which the DCS gets before `state`.
@@ -84,6 +89,8 @@ impl RunRecord {
             store,
             cause: OnceLock::new(),
             go,
+            staged_data: Mutex::default(),
+            is_taken: AtomicBool::new(false),
             is_stored: matches!(origin, RunOrigin::Resumed | RunOrigin::Inherited).into(),
             writing: tokio::sync::Mutex::default(),
         }
@@ -181,7 +188,7 @@ impl RunRecord {
         }
     }
 
-    /// Writes the record, and learns what others have written into it. `false`: the DCS has an outdated one.
+    /// Writes the record, and learns what others have written into it. `false`: it has to be repeated.
     pub(super) async fn write(&self) -> bool {
         if self.origin == RunOrigin::Local || self.store.stop.is_cancelled() {
             return true;
@@ -193,13 +200,16 @@ impl RunRecord {
         });
         outcome.iter().for_each(|outcome| own.end(outcome.clone()));
         match limited(update_runs(&*self.store.dcs, |runs| merge(runs, own.clone()))).await {
-            Ok(Merged::Taken) => self.interrupt("its record was not renewed in time, so others have given it up"),
+            Ok(Merged::Taken) => {
+                self.is_taken.store(true, Ordering::Relaxed);
+                self.interrupt("its record was not renewed in time, so others have given it up");
+            }
             // A refusal is no loss: the next write brings the request again.
             Ok(Merged::Cancelled) => drop(self.cancel(CANCELLED)),
             Ok(Merged::Written) => {}
             Err(error) => {
                 debug!("the record of {} is not written: {error}", own.title());
-                return !self.is_stored.load(Ordering::Relaxed);
+                return is_denial(&error) && !self.is_stored.load(Ordering::Relaxed);
             }
         }
         self.is_stored.store(true, Ordering::Relaxed);
@@ -229,7 +239,7 @@ impl RunRecord {
         let is_written = self.write().await;
         // `pgherdctl` completes the entries of its own runs.
         let has_entry = run.owner.is_some() && run.actor.is_some() && self.origin != RunOrigin::Local;
-        if is_written && has_entry && !self.store.stop.is_cancelled() {
+        if is_written && has_entry && !self.is_taken.load(Ordering::Relaxed) && !self.store.stop.is_cancelled() {
             let outcome = outcome.recorded(self.store.clock.now_ms());
             let add = |all: &mut Operations| {
                 let open = all.iter().filter(|entry| run.serves(&entry.id) && entry.outcome.is_none()).cloned();
@@ -263,6 +273,11 @@ fn merge(runs: &mut Runs, mut own: Run) -> Merged {
     let merged = if own.cancel { Merged::Cancelled } else { Merged::Written };
     runs.put(own);
     merged
+}
+
+/// Whether the permissions in the DCS leave the key out. Operations then work without records.
+pub(super) fn is_denial(error: &DcsError) -> bool {
+    matches!(error, DcsError::Denied { .. })
 }
 
 async fn limited<T>(call: impl Future<Output = Result<T, DcsError>>) -> Result<T, DcsError> {

@@ -2,6 +2,7 @@
 //! outcome is what the postcondition says of the observed cluster.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -83,7 +84,8 @@ impl<P: Procedure> ProcedureRunner<'_, P> {
                 Ok(seen) => seen,
                 Err(error) => {
                     let unknown = Shortfall::unknown("the state of the cluster is not known");
-                    return self.fall_short(unknown, Some(Halt::Failed(error)));
+                    let earlier = halt.filter(|halt| matches!(halt, Halt::Failed(_)));
+                    return self.fall_short(unknown, earlier.or(Some(Halt::Failed(error))), true);
                 }
             };
             let next = if halt.is_none() { self.procedure.next(&self.at, &seen) } else { Next::Conclude };
@@ -98,13 +100,14 @@ impl<P: Procedure> ProcedureRunner<'_, P> {
                     Ok(state) => return RunEnd { outcome: RunOutcome::new(RunResult::Done, state), error: None },
                     Err(shortfall) => {
                         halt.get_or_insert(Halt::Finished);
+                        self.free_claims();
                         shortfall
                     }
                 },
             };
             let is_cancelled = halt.is_some() && self.record.with_run(|run| run.cancel);
             if is_cancelled || patience.is_over(&shortfall) {
-                return self.fall_short(shortfall, halt);
+                return self.fall_short(shortfall, halt, leads());
             }
             let RunOutcome { message, cause, .. } = shortfall.outcome;
             self.record.with_run(|run| run.activity = format!("waiting: {}", cause.unwrap_or(message)));
@@ -112,20 +115,31 @@ impl<P: Procedure> ProcedureRunner<'_, P> {
         }
     }
 
-    /// Whether this process may perform phases. An order that only waited when its agent died does not begin: that may
-    /// be days ago.
+    /// The wait for a postcondition may take hours.
+    fn free_claims(&self) {
+        if self.at.last.as_ref().is_some_and(|(phase, _)| self.procedure.describe(phase).frees_members) {
+            self.record.with_run(|run| run.claims.clear());
+            self.record.staged_data.lock().take();
+        }
+    }
+
+    /// Whether this process may perform phases. An order that changes the cluster and only waited when its agent died
+    /// does not begin: that may be days ago.
     fn may_go_on(&self) -> bool {
         match self.record.origin {
             RunOrigin::Ordered | RunOrigin::Local => true,
             RunOrigin::Resumed => {
-                let is_under_way = self.at.last.as_ref().is_some_and(|(_, end)| *end != PhaseEnd::Failed);
+                let is_under_way = match &self.at.last {
+                    Some((_, end)) => *end != PhaseEnd::Failed,
+                    None => !self.record.with_run(|run| run.holds(&[Claim::Members])),
+                };
                 is_under_way && self.record.with_run(|run| run.resumptions <= MAX_RESUMPTIONS && !run.cancel)
             }
             RunOrigin::Inherited => false,
         }
     }
 
-    fn fall_short(&self, shortfall: Shortfall, halt: Option<Halt<P::Error>>) -> RunEnd<P::Error> {
+    fn fall_short(&self, shortfall: Shortfall, halt: Option<Halt<P::Error>>, leads: bool) -> RunEnd<P::Error> {
         let mut outcome = shortfall.outcome;
         if outcome.result == RunResult::Failed && self.record.with_run(|run| run.cancel) {
             outcome.result = RunResult::Cancelled;
@@ -137,7 +151,7 @@ impl<P: Procedure> ProcedureRunner<'_, P> {
             Some(Halt::Interrupted(cause)) => (Some(cause), None),
             Some(Halt::Finished) | None => {
                 let crash = || was_left.then(|| "its agent ended before it was complete".to_owned());
-                (outcome.cause.take().or_else(crash), None)
+                (outcome.cause.take().or_else(crash).or_else(|| (!leads).then(|| NOT_LEADER.to_owned())), None)
             }
         };
         RunEnd { outcome: RunOutcome { cause, ..outcome }, error }
@@ -147,21 +161,14 @@ impl<P: Procedure> ProcedureRunner<'_, P> {
         let facts = self.procedure.describe(&phase);
         let record = self.record;
         if facts.awaits_go {
-            wait_for_go(record).await;
+            wait_for_go(record, &leads).await;
         }
         self.begin(&phase, &facts).await.map_err(Halt::Interrupted)?;
         self.has_performed = true;
-        let watch_leadership = async {
-            while facts.is_irreversible || leads() {
-                sleep(LEADER_CHECK_INTERVAL).await;
-            }
-            record.interrupt(NOT_LEADER);
-            std::future::pending().await
-        };
         let result = tokio::select! {
             biased;
             result = self.procedure.perform(&phase, &mut self.at.notes, record) => result,
-            never = watch_leadership => never,
+            never = watch_leadership(record, || facts.is_irreversible || leads()) => match never {},
         };
         self.move_to(Some((phase, if result.is_ok() { PhaseEnd::Complete } else { PhaseEnd::Failed })));
         result.map_err(|error| record.interruption().map_or(Halt::Failed(error), Halt::Interrupted))
@@ -200,17 +207,27 @@ impl<P: Procedure> ProcedureRunner<'_, P> {
 
 const NOT_LEADER: &str = "its member is not the leader any more";
 
-async fn wait_for_go(record: &RunRecord) {
+async fn watch_leadership(record: &RunRecord, leads: impl Fn() -> bool) -> Infallible {
+    while leads() {
+        sleep(LEADER_CHECK_INTERVAL).await;
+    }
+    record.interrupt(NOT_LEADER);
+    std::future::pending().await
+}
+
+async fn wait_for_go(record: &RunRecord, leads: impl Fn() -> bool) {
     if record.go.is_cancelled() {
         return;
     }
     record.with_run(|run| {
         run.awaits_go = true;
-        run.activity = format!("waiting for its command to pause PgBouncer, for {} s at most", GO_LIMIT.as_secs());
+        run.activity =
+            format!("waiting up to {} s for its client to pause connections and let it continue", GO_LIMIT.as_secs());
     });
     tokio::select! {
         () = record.go.cancelled() => {}
         () = record.cancellation().cancelled() => {}
+        never = watch_leadership(record, leads) => match never {},
         () = sleep(GO_LIMIT) => record.interrupt("the request to continue did not come"),
     }
     record.with_run(|run| run.awaits_go = false);

@@ -204,6 +204,9 @@ impl Procedure for MajorUpgrade<'_> {
         record: &RunRecord,
     ) -> Result<(), String> {
         let upgrades = self.host.upgrades();
+        // An upper limit of the time without writes, if another agent has stopped the old server.
+        let since_preparation =
+            |notes: &UpgradeNotes| record.now().abs_diff(notes.prepared).saturating_add(1).saturating_mul(1000);
         match phase {
             UpgradePhase::Prepare => {
                 notes.to_id = Some(upgrades.prepare(self.order, record).await?);
@@ -216,10 +219,12 @@ impl Procedure for MajorUpgrade<'_> {
             }
             UpgradePhase::Replace => upgrades.replace_data(self.order).await?,
             UpgradePhase::Commit => {
-                self.report.pause_ms = upgrades.commit(record).await?;
+                self.report.pause_ms = upgrades.commit(record).await?.or_else(|| Some(since_preparation(notes)));
                 record.step(format!("this member accepts writes with PostgreSQL {}", self.order.to));
             }
             UpgradePhase::Complete => {
+                self.report.pause_ms.get_or_insert_with(|| since_preparation(notes));
+                record.report(&self.report);
                 let remaining = self.report.remaining.insert(upgrades.complete(record).await?);
                 notes.has_remainder = !remaining.is_empty();
                 remaining.iter().for_each(|obstacle| record.step(format!("not done: {obstacle}")));

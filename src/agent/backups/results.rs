@@ -7,7 +7,7 @@ use super::{Backups, now};
 use crate::cluster::backup::{BackupRequestId, BackupWork, EndedWork, RunningWork};
 use crate::cluster::lost_tables::RecoveredTables;
 use crate::cluster::operations::order::Order;
-use crate::cluster::operations::running::{RunOutcome, RunState};
+use crate::cluster::operations::running::{RunOutcome, RunResult, RunState};
 use crate::cluster::restore::RestoreReport;
 use crate::ha::backup::count_failure;
 
@@ -43,7 +43,12 @@ impl Backups {
             state.checks.is_wal_lost = state.checks.is_wal_lost.map(|is_lost| is_lost && problem.is_some());
         }
         let replaced = RestoreReport::deserialize(report).ok().filter(|_| work == BackupWork::Restore);
-        if replaced.is_some() || (work == BackupWork::Restore && problem.is_none()) {
+        let result = run.outcome.as_ref().map(|outcome| outcome.result);
+        // In this document, a restore with a problem has changed nothing, and a recovery has copied nothing.
+        let is_unchanged = matches!(result, Some(RunResult::Failed | RunResult::Cancelled));
+        let is_recovery = matches!(order, Order::Recover(_));
+        let problem = problem.filter(|_| is_unchanged || !(is_recovery || work == BackupWork::Restore));
+        if work == BackupWork::Restore && !is_unchanged {
             state.is_restored = true;
             state.read_at = None;
             self.wake.notify_one();
@@ -51,9 +56,13 @@ impl Backups {
         let RestoreReport { way_back, kept } = replaced.unwrap_or_default();
         let request = run.actor.as_ref().map(|_| BackupRequestId { accepted_ms: run.at_ms.cast_unsigned() });
         let recovered =
-            matches!(order, Order::Recover(_)).then(|| RecoveredTables::deserialize(report).unwrap_or_default());
-        let result = EndedWork { request, way_back, kept, recovered, ..ended(work, problem) };
-        state.published.add_result(result, KEPT_RESULTS);
+            RecoveredTables::deserialize(report).ok().or_else(|| is_unchanged.then(RecoveredTables::default));
+        let recovered = recovered.filter(|_| is_recovery && result != Some(RunResult::Unknown));
+        // Without a result, a client says that the outcome is unknown.
+        if !(work == BackupWork::Restore && result == Some(RunResult::Unknown)) {
+            let result = EndedWork { request, way_back, kept, recovered, ..ended(work, problem) };
+            state.published.add_result(result, KEPT_RESULTS);
+        }
         drop(state);
         self.publish();
     }

@@ -127,3 +127,20 @@ fn another_repository_is_prepared() {
     state.begin_round(false, backup_config("pgbackrest", "b"));
     assert!(!state.checks.is_prepared);
 }
+
+/// An upgrade has restarted the server during a backup, so no round has seen it stopped.
+#[tokio::test]
+async fn the_repository_is_prepared_again_after_a_restart_between_two_rounds() {
+    let root = tempfile::tempdir().unwrap();
+    let backups = worker(&root.path().join("data"));
+    let is_prepared_after_round = async || {
+        backups.refresh(&CancellationToken::new()).await;
+        std::mem::replace(&mut backups.state.lock().checks.is_prepared, true)
+    };
+    lead(&backups, Some(true));
+    assert!(!is_prepared_after_round().await, "there is no engine");
+    assert!(is_prepared_after_round().await);
+    lead(&backups, None);
+    lead(&backups, Some(true));
+    assert!(!is_prepared_after_round().await);
+}

@@ -149,7 +149,12 @@ impl Order {
         if let (Self::Backup { kind }, Self::Backup { kind: wanted }) = (self, other) {
             return Some(Self::Backup { kind: (*kind).max(*wanted) });
         }
-        (self == other).then(|| self.clone())
+        let mut other = other.clone();
+        // The agent has completed the name of the only database.
+        if let (Self::Recover(own), Self::Recover(other)) = (self, &mut other) {
+            other.selection.dbname = other.selection.dbname.take().or_else(|| own.selection.dbname.clone());
+        }
+        (*self == other).then(|| self.clone())
     }
 }
 

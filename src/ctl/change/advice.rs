@@ -32,7 +32,10 @@ pub(crate) fn next_step(status: u16, body: &str) -> Option<&'static str> {
     by_text.or(match status {
         401 => Some("set ctl.authentication (or restapi.authentication) to the REST API's user name and password"),
         403 => Some("add this host to restapi.allowlist of the member, or run the command on a member"),
-        409 => Some("another client changed it at the same time: try again"),
+        // A refusal with a reason of its own is no conflict of two writers.
+        409 if body.is_empty() || body.starts_with('<') => {
+            Some("another client changed it at the same time: try again")
+        }
         500.. => Some("see the log of the member's agent"),
         _ => None,
     })

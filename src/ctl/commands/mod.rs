@@ -135,7 +135,7 @@ pub enum Command {
     Top(top::TopArgs),
     /// Show the members of a cluster as a tree
     Topology(list::TopologyArgs),
-    /// Rehearse the upgrade to another major version of PostgreSQL
+    /// Upgrade to another major version of PostgreSQL, or rehearse that
     Upgrade(upgrade::UpgradeArgs),
     /// Show the version of this program, or of a cluster's members
     Version(version::VersionArgs),

@@ -137,13 +137,18 @@ async fn attach(context: &Context<'_>, args: &AttachArgs) -> Result<Exit, CtlErr
     let name = context.cluster_name(args.cluster.given())?;
     let session = ClusterSession::new(context, name, context.default_group())?;
     let first = read(&session).await?;
-    let mut follower = Follower::attached(&session, &first.view, first.get(name, &args.operation)?);
+    let operation = first.get(name, &args.operation)?;
+    // A run has its own steps, and its own condition for the end.
+    let mut follower = match first.runs.get(&operation.id) {
+        Some(_) => Follower::new(&session, &first.view),
+        None => Follower::attached(&session, &first.view, operation),
+    };
     let progress = session.progress(&format!("following operation {}", args.operation));
     let look = async || {
         let mut recorded = read(&session).await?;
         if let Some(mut run) = recorded.open_run(&args.operation).cloned() {
             let ended = FollowedRun::new(&session, &recorded.view, run.clone())?.until_end();
-            run.end(follower.during(&session, Box::pin(ended)).await?.outcome);
+            run.end(Box::pin(ended).await?.outcome);
             recorded.runs.put(run);
         } else {
             follower.report(&session, &recorded.view)?;

@@ -24,6 +24,9 @@ pub struct CommandOutcome {
     pub leader: Option<String>,
     /// For how long no server accepted writes; null if the leader did not change, or if it was not measured.
     pub write_pause_seconds: Option<f64>,
+    /// Only after `--no-wait`: the ID of the operation that goes on. `done` then means that it was accepted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub operation: Option<String>,
     /// Messages about the command as a whole.
     pub messages: Vec<String>,
     /// The result for each member, if the command works on members.

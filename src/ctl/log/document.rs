@@ -20,6 +20,8 @@ struct RecordedResults {
     leader_before: Option<String>,
     leader: Option<String>,
     write_pause_ms: Option<u64>,
+    /// The ID of the operation, if that outlasts the command.
+    operation: Option<String>,
 }
 
 impl RecordedResults {
@@ -27,7 +29,8 @@ impl RecordedResults {
     fn of(log: &CommandLog, done: Exit) -> Self {
         let leaders: Vec<_> = log.leaders().into_iter().map(|name| name.map(|name| name.to_string())).collect();
         let (leader_before, leader) = (leaders.first().cloned().flatten(), leaders.last().cloned().flatten());
-        let mut results = Self { leader_before, leader, ..Self::default() };
+        let operation = log.operation_id().filter(|_| log.is_delegated());
+        let mut results = Self { leader_before, leader, operation, ..Self::default() };
         for event in log.events() {
             if let CommandEvent::WritePause(ms) = event {
                 results.write_pause_ms = Some(ms);
@@ -106,6 +109,7 @@ struct DocumentHead<'a> {
 
 fn outcome(head: DocumentHead<'_>, end: Exit, results: RecordedResults) -> CommandOutcome {
     CommandOutcome {
+        operation: results.operation,
         command: head.command.unwrap_or_default().to_owned(),
         cluster: head.cluster.map(str::to_owned),
         result: end,

@@ -1,5 +1,6 @@
 //! Where the API server is and who logs in: from the service account inside of a pod, from a kubeconfig elsewhere.
 
+use std::error::Error;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,7 +8,11 @@ use std::time::Duration;
 use hyper::Uri;
 use hyper_util::client::proxy::matcher::Matcher;
 use kube::Config;
-use kube::config::{Kubeconfig, KubeconfigError};
+use kube::config::{AuthInfo, Cluster, ExecAuthCluster, Kubeconfig};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::config::KubernetesConfig;
 use crate::io::tls;
@@ -64,27 +69,57 @@ pub(super) fn find(config: &KubernetesConfig) -> Result<Config, String> {
 }
 
 /// Merges the files as `kubectl` does: the first entry with a name counts, and a file may be missing.
-fn of_files(paths: &[PathBuf], context: Option<&str>) -> Result<Config, KubeconfigError> {
+fn of_files(paths: &[PathBuf], context: Option<&str>) -> Result<Config, Box<dyn Error>> {
     let has_any = paths.iter().any(|path| path.exists());
     let mut present = paths.iter().filter(|path| !has_any || path.exists());
-    let mut file = present.try_fold(Kubeconfig::default(), |all, path| {
+    let file = present.try_fold(Kubeconfig::default(), |all, path| {
         let mut next = Kubeconfig::read_from(path)?;
         next.current_context.take_if(|name| name.is_empty());
         all.merge(next)
     })?;
     let preferred = file.contexts.iter().any(|context| context.name == DEFAULT_CONTEXT).then_some(DEFAULT_CONTEXT);
-    file.current_context = context.or(preferred).map(str::to_owned).or(file.current_context);
-    let context = file.contexts.iter().find(|context| Some(&context.name) == file.current_context.as_ref());
-    let name = context.and_then(|named| Some(&named.context.as_ref()?.cluster));
-    let cluster = file.clusters.iter().find(|named| Some(&named.name) == name).and_then(|named| named.cluster.clone());
-    let cluster = cluster.unwrap_or_default();
-    let mut access = Config::try_from(file)?;
+    let name = context.or(preferred).or(file.current_context.as_deref()).ok_or("it has no `current-context`")?;
+    let context = file.contexts.iter().find(|named| named.name == name).and_then(|named| named.context.as_ref());
+    let context = context.ok_or_else(|| format!("it has no context {name:?}"))?;
+    let cluster = file.clusters.iter().find(|named| named.name == context.cluster).and_then(|it| it.cluster.as_ref());
+    let cluster = cluster.ok_or_else(|| format!("it has no cluster {:?}", context.cluster))?;
+    // Without a user, the requests are anonymous, for example those to `kubectl proxy`.
+    let user = file.auth_infos.iter().find(|named| Some(&named.name) == context.user.as_ref());
+    of_context(cluster, user.and_then(|named| named.auth_info.as_ref()).unwrap_or(&AuthInfo::default()))
+}
+
+/// The library's own conversion fails for values of `NO_PROXY` that `kubectl` accepts.
+fn of_context(cluster: &Cluster, user: &AuthInfo) -> Result<Config, Box<dyn Error>> {
+    let cluster = without_empty_texts(cluster)?;
+    let info = ExecAuthCluster::try_from(&cluster)?;
+    let mut access = Config::new(cluster.server.ok_or("its cluster has no `server`")?.parse()?);
+    let read = |pem: &Vec<u8>| CertificateDer::pem_slice_iter(pem).map(|it| it.map(|it| it.to_vec())).collect();
+    let authorities: Option<Result<_, _>> = info.certificate_authority_data.as_ref().map(read);
+    access.root_cert = authorities.transpose()?;
     // The file is read again, because it may be replaced.
     access.root_cert_file =
         cluster.certificate_authority.filter(|_| cluster.certificate_authority_data.is_none()).map(PathBuf::from);
-    let proxy = cluster.proxy_url.filter(|url| !url.is_empty()).or_else(|| proxy_for(&access.cluster_url, variable));
-    access.proxy_url = proxy.map(|url| url.parse()).transpose().map_err(KubeconfigError::ParseProxyUrl)?;
+    access.accept_invalid_certs = cluster.insecure_skip_tls_verify == Some(true);
+    access.tls_server_name = cluster.tls_server_name;
+    access.auth_info = without_empty_texts(user)?;
+    if let Some(program) = access.auth_info.exec.as_mut().filter(|program| program.provide_cluster_info) {
+        program.cluster = Some(info);
+    }
+    // The URL may contain a password, so no error quotes it. With SOCKS5, the proxy always resolves the name.
+    let parse = |url: String| {
+        let url = url.replacen("socks5h://", "socks5://", 1).parse::<Uri>().ok();
+        let url = url.filter(|url| matches!(url.scheme_str(), Some("http" | "https" | "socks5")));
+        url.ok_or("`proxy-url` or HTTPS_PROXY is no URL with http, https or socks5")
+    };
+    access.proxy_url = cluster.proxy_url.or_else(|| proxy_for(&access.cluster_url, variable)).map(parse).transpose()?;
     Ok(access)
+}
+
+/// For `kubectl`, an empty setting is a missing one.
+fn without_empty_texts<T: Serialize + DeserializeOwned>(settings: &T) -> serde_json::Result<T> {
+    let mut settings = serde_json::to_value(settings)?;
+    settings.as_object_mut().into_iter().for_each(|all| all.retain(|_, value| *value != ""));
+    serde_json::from_value(settings)
 }
 
 /// The proxy that the environment names for this server, as `kubectl` chooses it. The library would compare `NO_PROXY`
@@ -129,7 +164,7 @@ mod tests {
         fs::write(&path, file(&["a", "kind-kind"])).unwrap();
         assert_eq!(server(&config).unwrap(), "kind-kind");
         let lost = server(&KubernetesConfig { context: Some("c".into()), ..config }).unwrap_err();
-        assert!(lost.contains("kubeconfig") && lost.contains("context: c"), "{lost}");
+        assert!(lost.contains("kubeconfig") && lost.contains("no context \"c\""), "{lost}");
     }
 
     #[test]
@@ -137,7 +172,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let paths = ["missing", "first", "other/second"].map(|name| dir.path().join(name));
         fs::create_dir(dir.path().join("other")).unwrap();
-        let first = "\u{feff}current-context: 1\r\nusers: [{name: u, user: {username: first}}]\r\n---\r\n\
+        let first = "\u{feff}current-context: 1\r\nusers: [{name: u, user: {username: first, token: ''}}]\r\n---\r\n\
                      contexts: [{name: 1, context: {cluster: c, user: u}}]\r\n";
         fs::write(&paths[1], first).unwrap();
         let second = "current-context: other\nusers: [{name: u, user: {username: second}}]\n\
@@ -145,6 +180,7 @@ mod tests {
         fs::write(&paths[2], second).unwrap();
         fs::write(dir.path().join("other/ca.pem"), "").unwrap();
         let access = of_files(&paths, None).unwrap();
+        assert!(access.auth_info.token.is_none());
         assert_eq!(access.auth_info.username.unwrap(), "first");
         assert_eq!(access.root_cert_file, Some(dir.path().join("other/ca.pem")));
     }
@@ -156,6 +192,8 @@ mod tests {
         let kubeconfig = Some(file.path().display().to_string());
         let error = find(&KubernetesConfig { kubeconfig, ..KubernetesConfig::default() }).unwrap_err();
         assert!(error.contains("line 3") && !error.contains("s3cret"), "{error}");
+        let cluster = serde_json::from_value(json!({"server": "https://a", "proxy-url": "ftp://me:s3cret@b"})).unwrap();
+        assert!(!of_context(&cluster, &AuthInfo::default()).unwrap_err().to_string().contains("s3cret"));
     }
 
     #[test]

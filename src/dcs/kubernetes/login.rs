@@ -62,10 +62,7 @@ impl Login {
     pub(super) fn take_from(user: &mut AuthInfo) -> Result<Arc<Self>, String> {
         let program = user.exec.take();
         // As with `kubectl`, the file comes before the token, unless it is missing.
-        let file = user
-            .token_file
-            .take()
-            .filter(|path| !path.is_empty() && (user.token.is_none() || Path::new(path).exists()));
+        let file = user.token_file.take().filter(|path| user.token.is_none() || Path::new(path).exists());
         if let Some(path) = file {
             user.token = None;
             return Self::new(ProofSource::TokenFile(path));

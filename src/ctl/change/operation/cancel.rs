@@ -11,6 +11,7 @@ use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::member_request::MemberRequest;
 use crate::ctl::{CtlError, Exit};
 use crate::dcs::update_runs;
+use crate::operations::claims::end_if_silent;
 
 /// How long a run may take to end: it first completes the restart of a member, or deletes a copy of the data.
 const END_LIMIT: Duration = Duration::from_secs(120);
@@ -31,7 +32,13 @@ pub(crate) async fn cancel(
     if let Some(owner) = owner {
         // The member decides who may do that.
         let request = MemberRequest::CancelRun(id.clone());
-        let answer = session.ask_member(&session.client()?, view, owner, "cancelling", &request).await?;
+        let answer = session.ask_member(&session.client()?, view, owner, "cancelling", &request).await;
+        if answer.as_ref().map_or(true, |answer| answer.status == 501)
+            && let Some(outcome) = give_up(session, view, run).await?
+        {
+            return Ok(outcome);
+        }
+        let answer = answer.map_err(|error| error.next(&attach))?;
         if !answer.is_success() {
             let exit = Exit::of_status(answer.status);
             let next = next_step(answer.status, &answer.text).filter(|_| exit == Exit::Denied);
@@ -55,6 +62,20 @@ pub(crate) async fn cancel(
         true => Err(cannot(&format!("it is done: {}", outcome.message))),
         false => Ok(outcome),
     }
+}
+
+/// Ends the record of a silent agent if the leader is one that takes no runs over: Patroni, or an earlier version.
+async fn give_up(session: &ClusterSession<'_>, view: &ClusterView, run: &Run) -> Result<Option<RunOutcome>, CtlError> {
+    let Some(leader) = view.leader_name() else { return Ok(None) };
+    let request = MemberRequest::CancelRun(run.id.clone());
+    let answer = session.ask_member(&session.client()?, view, leader, "cancelling", &request).await;
+    if !answer.is_ok_and(|answer| answer.status == 501) {
+        return Ok(None);
+    }
+    let outcome =
+        RunOutcome::new(RunResult::Unknown, format!("its agent has ended, and {leader} cannot find its outcome"));
+    let is_ended = end_if_silent(session.dcs().as_ref(), run, &outcome).await;
+    Ok(is_ended.map_err(|error| CtlError::dcs("could not end its record", error))?.then_some(outcome))
 }
 
 /// Cancels the leader's present run of such an order. `request` does so for work without a record.

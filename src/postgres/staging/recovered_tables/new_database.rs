@@ -57,17 +57,20 @@ const DROP_OTHERS: &str = "
 
 const COLUMNS: &str = "SELECT count(*) FROM pg_attribute WHERE attrelid IN (SELECT t FROM taken) AND NOT attisdropped";
 
-/// Whether the cluster has a database with this name, other than one that an earlier attempt has left.
+/// Whether the cluster has this database, and it was filled. One that is only just created has neither the comment nor
+/// permissions of its own.
 pub(super) async fn is_complete(cluster: &PgSession, name: &str) -> Result<bool, PgError> {
-    let row = cluster.query_opt(COMMENT, &[&name]).await.map_err(failed)?;
+    let row = cluster.query_opt(&format!("{COMMENT} AND datacl IS NOT NULL"), &[&name]).await.map_err(failed)?;
     Ok(row.is_some_and(|row| row.get::<_, Option<&str>>(0) != Some(INCOMPLETE)))
 }
 
-/// Fails if it has.
+/// Fails if the cluster has a database with this name, unless an earlier attempt has left it.
 pub(super) async fn check_name(cluster: &PgSession, name: &str) -> Result<(), PgError> {
-    match is_complete(cluster, name).await? {
-        true => Err(refused(format!("there is a database {name} already; drop it, or choose another name"))),
-        false => Ok(()),
+    match cluster.query_opt(COMMENT, &[&name]).await.map_err(failed)? {
+        Some(row) if row.get::<_, Option<&str>>(0) != Some(INCOMPLETE) => {
+            Err(refused(format!("there is a database {name} already; drop it, or choose another name")))
+        }
+        Some(_) | None => Ok(()),
     }
 }
 
