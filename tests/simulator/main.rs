@@ -14,6 +14,7 @@ mod generator;
 mod images;
 mod member;
 mod model;
+mod operations;
 mod postgres;
 mod probe;
 mod process;

@@ -31,9 +31,9 @@ use crate::servers::Servers;
 use crate::witnesses::{Freezing, SavedFence, SimHost};
 
 /// The simulated wall clock, which may be wrong.
-struct SimClock {
-    began: Instant,
-    off_by_ms: Arc<Mutex<i64>>,
+pub(crate) struct SimClock {
+    pub(crate) began: Instant,
+    pub(crate) off_by_ms: Arc<Mutex<i64>>,
 }
 
 impl Clock for SimClock {

@@ -9,6 +9,7 @@ mod events;
 mod fake_cluster;
 mod fake_member;
 mod leave;
+mod long_operations;
 mod old_patroni;
 mod ours;
 mod outcomes;

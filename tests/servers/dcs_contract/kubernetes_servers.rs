@@ -211,7 +211,7 @@ pub(crate) async fn create_token(server: &Server, namespace: &str, secret: &str)
 }
 
 /// Writes a kubeconfig with these credentials. Returns the settings that name it.
-fn with_credentials(config: &KubernetesConfig, path: &Path, user: Value) -> KubernetesConfig {
+pub(crate) fn with_credentials(config: &KubernetesConfig, path: &Path, user: Value) -> KubernetesConfig {
     let text = std::fs::read_to_string(config.kubeconfig.as_ref().unwrap()).unwrap();
     let mut kubeconfig: Value = serde_json::from_str(&text).unwrap();
     kubeconfig["users"][0]["user"] = user;

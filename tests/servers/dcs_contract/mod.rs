@@ -16,6 +16,7 @@ mod foreign_answers;
 mod idle;
 mod kubernetes;
 mod kubernetes_chart;
+mod kubernetes_logins;
 mod kubernetes_servers;
 mod overloaded;
 mod patroni;

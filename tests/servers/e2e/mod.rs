@@ -2,7 +2,7 @@
 
 mod archive;
 mod archive_end;
-mod backup;
+pub(crate) mod backup;
 mod bootstrap;
 mod callbacks;
 mod cascading;
@@ -34,6 +34,7 @@ mod interrupted_bootstrap;
 mod large;
 mod load_balancers;
 mod local_access;
+mod long_operations;
 mod many_objects;
 mod migration;
 mod migration_guide;

@@ -1,0 +1,353 @@
+//! The real procedures, runner and queue beside the real loop. Each order meets each fault in each of its phases, and
+//! is then given again. What `op show` says must be what the simulated servers have.
+
+use std::time::Duration;
+
+use pgherd::cluster::operations::order::{Order, OrderTerms};
+use pgherd::cluster::operations::running::{RunResult, SILENCE};
+use pgherd::ctl::view::{OperationState, is_expected};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::seeds::in_paused_time;
+use crate::simulation::SimResult;
+
+mod client;
+mod host;
+mod stage;
+
+use stage::Stage;
+
+/// The orders that can meet each other, as [`order`] names them.
+const ORDERS: [&str; 9] = ["create", "verify", "expire", "drill", "recover", "restore", "upgrade", "roll", "leave"];
+
+/// `leave` is for the leader, so that it has all phases.
+fn order(name: &str, stage: &Stage) -> Order {
+    let body = match name {
+        "rehearse" => json!({"do": "upgrade", "to": 18, "rehearse": true}),
+        "upgrade" => json!({"do": name, "to": 18}),
+        _ => json!({"do": name, "tables": ["t"], "into": "old", "member": stage.sim.name(stage.sim.leader().unwrap())}),
+    };
+    serde_json::from_value(body).unwrap()
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    /// The leader's agent is killed, and started again at once.
+    Agent,
+    /// The leader's host is down until another member leads, if one may.
+    Host,
+    /// The leader reaches nobody for that time.
+    Partition,
+    Switchover,
+    Cancel,
+    /// `pgherdctl` is killed. An agent's run has none that it needs, unless it is held.
+    Client,
+}
+
+impl Fault {
+    const ALL: [Self; 6] = [Self::Agent, Self::Host, Self::Partition, Self::Switchover, Self::Cancel, Self::Client];
+
+    /// Returns whether a cancellation is accepted.
+    async fn inject(self, stage: &mut Stage, id: &str) -> SimResult<bool> {
+        stage.until("a leader", |stage| stage.sim.leader().is_some()).await?;
+        let leader = stage.sim.leader().unwrap();
+        match self {
+            Self::Agent => stage.sim.kill_agent(leader),
+            Self::Host => stage.sim.members[leader].power_off(),
+            Self::Partition => stage.sim.isolate(leader, true),
+            Self::Switchover => stage.sim.request_failover(&json!({"leader": stage.sim.name(leader)})),
+            Self::Cancel => return Ok(stage.cancel(id).await),
+            Self::Client => stage.clients.clear(),
+        }
+        let is_long = matches!(self, Self::Host | Self::Partition);
+        stage.run_for(Duration::from_millis(if is_long { 45_000 } else { 100 })).await?;
+        stage.sim.isolate(leader, false);
+        stage.sim.ensure_agent(leader);
+        Ok(false)
+    }
+}
+
+/// Whether the cluster has what the order promises.
+async fn is_reached(order: &Order, stage: &Stage) -> bool {
+    let view = stage.dcs.load().await.unwrap();
+    let leader = stage.sim.leader().unwrap();
+    let world = stage.world.lock();
+    let board = stage.board.lock();
+    let servers = &stage.sim.servers.state().servers[..3];
+    let has = |record: u64| servers[leader].wal.contains(&record);
+    match order {
+        Order::Backup { .. } => !world.backups.is_empty(),
+        Order::Recover(_) => world.tables.is_some_and(has),
+        Order::Restore(_) => !servers[leader].recovery_ends.is_empty() && !world.removed.is_some_and(has),
+        Order::Upgrade(order) if order.rehearse => world.effects.contains(&"rehearsal"),
+        Order::Upgrade(_) => servers.iter().all(|server| server.is_upgraded),
+        Order::Roll => servers.iter().zip(&board.pending).all(|(server, pending)| server.incarnation != *pending),
+        Order::Leave { member } | Order::Forget { member } => {
+            view.member(member).is_none() && !is_expected(&view, member) && board.is_host_removed
+        }
+        Order::Verify | Order::Expire | Order::Drill { .. } => {
+            order.facts().work.is_some_and(|work| world.effects.contains(&work.as_str()))
+        }
+    }
+}
+
+/// Waits until all members that have not left work.
+async fn settle(stage: &mut Stage) -> SimResult {
+    let is_whole = |stage: &Stage| {
+        let leader = stage.sim.leader().and_then(|leader| stage.sim.shared_state(leader));
+        let left = stage.board.lock().left;
+        let servers = &stage.sim.servers.state().servers;
+        let works = |index: usize| left == Some(index) || servers[index].is_writable() || servers[index].is_streaming();
+        leader.is_some_and(|leader| leader.leads_as_primary()) && (0..3).all(works)
+    };
+    stage.until("a whole cluster", is_whole).await?;
+    stage.run_for(Duration::from_secs(6)).await?;
+    stage.until("a whole cluster", is_whole).await
+}
+
+fn phase(stage: &Stage, id: &str) -> Value {
+    stage.run(id).position["last"][0].clone()
+}
+
+/// The phases of an undisturbed run, each with its duration.
+async fn phases(name: &str) -> SimResult<Vec<(Value, Duration)>> {
+    let mut stage = Stage::new().await?;
+    let order = order(name, &stage);
+    let id = stage.give(&order, OrderTerms::default()).await?.unwrap();
+    let mut found = Vec::new();
+    stage.until("a phase", |stage| !phase(stage, &id).is_null()).await?;
+    while stage.run(&id).outcome.is_none() {
+        let began = Instant::now();
+        let present = phase(&stage, &id);
+        stage.until("the next phase", |stage| phase(stage, &id) != present).await?;
+        found.push((present, began.elapsed()));
+    }
+    assert_eq!(stage.shown(&id).await.0, OperationState::Done, "{:?}", stage.run(&id));
+    assert!(is_reached(&order, &stage).await);
+    Ok(found)
+}
+
+/// Lets the fault strike this long after the beginning of the phase. Returns the result of the first attempt.
+async fn disturb(name: &str, at: &Value, after: Duration, fault: Fault) -> SimResult<RunResult> {
+    let mut stage = Stage::new().await?;
+    let order = order(name, &stage);
+    let id = stage.give(&order, OrderTerms::default()).await?.unwrap();
+    stage.until("the phase", |stage| phase(stage, &id) == *at).await?;
+    stage.run_for(after).await?;
+    let is_cancelled = fault.inject(&mut stage, &id).await?;
+    let (state, text) = if fault == Fault::Client {
+        stage.run_for(SILENCE + Duration::from_secs(1)).await?;
+        stage.shown(&id).await
+    } else {
+        stage.outcome(&id).await?
+    };
+    settle(&mut stage).await?;
+    let result = stage.run(&id).outcome.map_or(RunResult::Unknown, |outcome| outcome.result);
+    let has_effect = is_reached(&order, &stage).await;
+    // The others only look, or a fault may have their effect: a crash restarts a server, too.
+    let changes_data = ["create", "recover", "restore", "upgrade"].contains(&name);
+    let is_true = match result {
+        RunResult::Done => state == OperationState::Done && has_effect,
+        RunResult::Failed => state == OperationState::Failed && !(changes_data && has_effect),
+        RunResult::Cancelled => state == OperationState::Cancelled && is_cancelled && !(changes_data && has_effect),
+        RunResult::Partly => state == OperationState::Failed && (name == "leave" || (name == "upgrade" && has_effect)),
+        RunResult::Unknown => state == OperationState::Unreported && order.facts().is_for_client,
+    };
+    let has_copy = stage.sim.servers.state().servers.iter().any(|server| server.restored_copy.is_some());
+    if !is_true || has_copy {
+        return Err(stage.sim.failure(format!("{result:?}: {text}; effect: {has_effect}; a copy is left: {has_copy}")));
+    }
+    if result != RunResult::Done && !(changes_data && has_effect) {
+        let again = stage.give(&order, OrderTerms::default()).await?.map_err(|why| stage.sim.failure(why))?;
+        let (state, text) = stage.outcome(&again).await?;
+        if state != OperationState::Done || !is_reached(&order, &stage).await {
+            return Err(stage.sim.failure(format!("the repeated order is {state:?}: {text}")));
+        }
+    }
+    Ok(result)
+}
+
+/// `resumes`: it is completed after each restart of its agent.
+fn survives_every_fault_in_every_phase(name: &str, count: usize, resumes: bool) {
+    let phases = in_paused_time(phases(name)).unwrap();
+    assert_eq!(phases.len(), count, "{phases:?}");
+    let faults = &Fault::ALL[..if ["roll", "leave"].contains(&name) { 6 } else { 5 }];
+    let mut wrong = Vec::new();
+    for (phase, duration) in &phases {
+        // Before and after the effect of the work. The loop replaces the data in several steps.
+        let tenths: &[u32] = if phase == "replace" { &[0, 2, 4, 6, 8] } else { &[1, 8] };
+        for (tenths, fault) in tenths.iter().flat_map(|tenths| faults.iter().map(move |fault| (*tenths, *fault))) {
+            let why = match in_paused_time(disturb(name, phase, *duration * tenths / 10, fault)) {
+                Ok(result) if resumes && fault == Fault::Agent && result != RunResult::Done => format!("{result:?}"),
+                Ok(_) => continue,
+                Err(failure) => failure.message,
+            };
+            wrong.push(format!("{fault:?} at {tenths}/10 of {phase}: {why}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+macro_rules! disturbed {
+    ($($name:ident: $phases:literal phases, resumes: $resumes:literal;)*) => {
+        mod disturbed {
+            $(#[test]
+            fn $name() {
+                super::survives_every_fault_in_every_phase(stringify!($name), $phases, $resumes);
+            })*
+        }
+    };
+}
+
+disturbed! {
+    create: 2 phases, resumes: true;
+    verify: 2 phases, resumes: true;
+    expire: 2 phases, resumes: true;
+    drill: 2 phases, resumes: true;
+    recover: 2 phases, resumes: false;
+    restore: 3 phases, resumes: false;
+    rehearse: 1 phases, resumes: false;
+    upgrade: 4 phases, resumes: false;
+    roll: 3 phases, resumes: false;
+    leave: 4 phases, resumes: false;
+}
+
+/// What becomes of the second order: it runs `b`eside the first, `w`aits, `d`isplaces it, or is `r`efused.
+async fn meet(first: &str, second: &str) -> SimResult<char> {
+    let mut stage = Stage::new().await?;
+    let [first, second] = [first, second].map(|name| order(name, &stage));
+    let one = stage.give(&first, OrderTerms::default()).await?.unwrap();
+    stage.until("a phase", |stage| !phase(stage, &one).is_null()).await?;
+    let Ok(two) = stage.give(&second, OrderTerms::default()).await? else {
+        assert_eq!(stage.outcome(&one).await?.0, OperationState::Done, "{first:?}");
+        return Ok('r');
+    };
+    stage.until("its turn", |stage| !phase(stage, &two).is_null() || stage.run(&two).outcome.is_some()).await?;
+    Ok(match stage.run(&one).outcome.map(|outcome| outcome.result) {
+        None => 'b',
+        Some(RunResult::Done) => 'w',
+        Some(RunResult::Cancelled) => 'd',
+        Some(RunResult::Failed | RunResult::Partly | RunResult::Unknown) => '!',
+    })
+}
+
+#[test]
+fn the_second_order_runs_waits_or_is_refused() {
+    let row =
+        |first| format!("{first} {}", String::from_iter(ORDERS.map(|it| in_paused_time(meet(first, it)).unwrap())));
+    let expected = [
+        "create wwwwwdbbb",
+        "verify wwwwwdbbb",
+        "expire wwwwwdbbb",
+        "drill wwwwwdrbb",
+        "recover wwwwwdrrr",
+        "restore wwwwwrrrr",
+        "upgrade bbbrrrrrr",
+        "roll bbbbrrrrr",
+        "leave bbbbrrrrr",
+    ];
+    assert_eq!(ORDERS.map(row), expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_that_only_says_so_is_not_done() -> SimResult {
+    for (name, liar) in [
+        ("create", "incremental"),
+        ("recover", "tables"),
+        ("restore", "replace"),
+        ("upgrade", "replace"),
+        ("upgrade", "schedule"),
+    ] {
+        let mut stage = Stage::new().await?;
+        stage.world.lock().liar = Some(liar);
+        let id = stage.give(&order(name, &stage), OrderTerms::default()).await?.unwrap();
+        assert_ne!(stage.outcome(&id).await?.0, OperationState::Done, "{name}, {liar}");
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn held_data_are_replaced_only_on_request() -> SimResult {
+    for (name, is_continued) in [("restore", true), ("restore", false), ("upgrade", true), ("upgrade", false)] {
+        let mut stage = Stage::new().await?;
+        let order = order(name, &stage);
+        let id = stage.give(&order, OrderTerms { hold: true, ..OrderTerms::default() }).await?.unwrap();
+        assert!(!stage.leader_queue().go(|_, _| true), "it is too early");
+        stage.until("the pause", |stage| stage.run(&id).awaits_go).await?;
+        assert!(!is_continued || stage.leader_queue().go(|_, _| true));
+        let (state, text) = stage.outcome(&id).await?;
+        assert_eq!([state == OperationState::Done, is_reached(&order, &stage).await], [is_continued; 2], "{text}");
+        assert!(is_continued || text.contains("the request to continue did not come"), "{text}");
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_orders_are_combined_and_a_restore_comes_first() -> SimResult {
+    let mut stage = Stage::new().await?;
+    let [verify, create, expire, restore] = ["verify", "create", "expire", "restore"].map(|name| order(name, &stage));
+    let full = serde_json::from_value(json!({"do": "create", "type": "full"})).unwrap();
+    let mut ids = Vec::new();
+    for order in [&verify, &create, &expire, &full, &verify, &restore] {
+        ids.push(stage.give(order, OrderTerms::default()).await?.unwrap());
+    }
+    assert!(stage.cancel(&ids[2]).await);
+    let mut words = Vec::new();
+    for id in &ids {
+        words.push(stage.outcome(id).await?.0.word());
+    }
+    assert_eq!(words, ["cancelled", "done", "cancelled", "done", "done", "done"]);
+    assert_eq!(stage.world.lock().effects, ["stage", "point", "full", "verify"]);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_that_kills_its_agent_is_given_up() -> SimResult {
+    let mut stage = Stage::new().await?;
+    let id = stage.give(&Order::Verify, OrderTerms::default()).await?.unwrap();
+    for _ in 0..3 {
+        stage.run_for(host::WORK_TIME / 2).await?;
+        assert_eq!(stage.run(&id).outcome, None);
+        Fault::Agent.inject(&mut stage, &id).await?;
+    }
+    assert_eq!(stage.outcome(&id).await?.0, OperationState::Failed);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_crash_only_waiting_orders_that_change_no_data_begin() -> SimResult {
+    let mut stage = Stage::new().await?;
+    let mut ids = Vec::new();
+    for name in ["create", "verify", "drill", "recover"] {
+        ids.push(stage.give(&order(name, &stage), OrderTerms::default()).await?.unwrap());
+    }
+    Fault::Agent.inject(&mut stage, &ids[0]).await?;
+    for (id, word) in ids.iter().zip(["done", "done", "done", "failed"]) {
+        assert_eq!(stage.outcome(id).await?.0.word(), word, "{:?}", stage.run(id));
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upgrade_that_waits_for_its_backup_is_in_the_way_of_nothing() -> SimResult {
+    let mut stage = Stage::new().await?;
+    stage.world.lock().liar = Some("schedule");
+    let upgrade = stage.give(&order("upgrade", &stage), OrderTerms::default()).await?.unwrap();
+    stage.until("the wait", |stage| stage.run(&upgrade).activity.contains("no backup")).await?;
+    let drill = stage.give(&order("drill", &stage), OrderTerms::default()).await?.unwrap();
+    assert_eq!((stage.outcome(&drill).await?.0, stage.run(&upgrade).outcome), (OperationState::Done, None));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_id_stands_for_one_order() -> SimResult {
+    let mut stage = Stage::new().await?;
+    let id = stage.give(&order("rehearse", &stage), OrderTerms::default()).await?.unwrap();
+    stage.outcome(&id).await?;
+    let terms = OrderTerms { id: Some(id), ..OrderTerms::default() };
+    let again = async |name| stage.leader_queue().submit(order(name, &stage), terms.clone()).await;
+    assert!(again("rehearse").await.is_ok_and(|run| run.outcome.is_some()));
+    assert!(again("upgrade").await.is_err_and(|why| why.contains("another order")));
+    Ok(())
+}
