@@ -244,6 +244,7 @@ impl OperationHost for AgentHost {
                     && receiver.is_some_and(|receiver| receiver.status.as_deref() == Some("streaming")),
                 is_deposed,
                 system_id: instance.system_id.clone(),
+                timeline: instance.monitor.as_ref().and_then(|monitor| monitor.timeline),
                 is_replacing,
                 trouble: [&instance.failure, &instance.turns_away, &instance.obstacle]
                     .into_iter()

@@ -12,9 +12,9 @@ use crate::cluster::backup::{BackupState, BackupWork};
 use crate::cluster::lost_tables::{RecoveredTables, TableSelection};
 use crate::cluster::operations::order::{Order, RecoverOrder};
 use crate::cluster::operations::running::RunState;
-use crate::cluster::restore::RestoreOrder;
+use crate::cluster::restore::{RestoreOrder, RestoreReport};
 use crate::cluster::upgrade::{Rehearsal, UpgradeObstacle, UpgradeOrder};
-use crate::cluster::{ClusterView, HistoryLine, Member, MemberName, Role, SystemId};
+use crate::cluster::{ClusterView, HistoryLine, Member, MemberName, Role, SystemId, Timeline};
 
 /// How long a cluster may take to have a writable leader again: a lease ends, and a server recovers from a crash.
 pub(super) const LEADER_LIMIT: Duration = Duration::from_secs(180);
@@ -86,9 +86,9 @@ pub trait BackupHost: Send + Sync {
     /// Creates a restore point. Returns the options of `pgherdctl restore` that lead to it.
     async fn mark_way_back(&self, record: &RunRecord) -> Result<String, String>;
 
-    /// Lets the loop restart the server on the restored data. Returns the directories with the old ones. After an
-    /// error, the old ones are still in place.
-    async fn replace_data(&self, record: &RunRecord) -> Result<Vec<String>, String>;
+    /// Lets the loop restart the server on the restored data. The report has a way back if the archive has all commits
+    /// of the old ones. After an error, these are still in place.
+    async fn replace_data(&self, record: &RunRecord) -> Result<RestoreReport, String>;
 }
 
 /// `pg_upgrade`, and what comes before and after it.
@@ -133,6 +133,8 @@ pub struct OwnMember {
     pub is_deposed: bool,
     /// That of its data.
     pub system_id: Option<SystemId>,
+    /// That of its server; `None`: it does not answer.
+    pub timeline: Option<Timeline>,
     /// The copy is replacing its data, or has, and the DCS does not show that yet.
     pub is_replacing: bool,
     /// Why its server accepts no connections.

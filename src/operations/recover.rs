@@ -90,8 +90,8 @@ impl Procedure for TableRecovery<'_> {
         let unknown = unknown.next(format!("look for them in {}", self.place()));
         match (&seen.has_copy, end) {
             (Ok(true), PhaseEnd::Open | PhaseEnd::Complete) => Ok(format!("the tables are in {}", self.place())),
-            // Either the answer to the last commit was lost, or somebody else has taken the name.
-            (Ok(true), PhaseEnd::Failed) => Err(unknown),
+            // The last commit was not acknowledged, so a failover may still undo it; or another client took the name.
+            (Ok(true), PhaseEnd::Failed) => Err(unknown.after(LEADER_LIMIT)),
             (Ok(false), PhaseEnd::Failed) => Err(failure),
             (Ok(false), PhaseEnd::Open) => Err(failure.after(PUBLISH_LIMIT)),
             (Ok(false), PhaseEnd::Complete) => {

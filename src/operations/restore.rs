@@ -36,9 +36,17 @@ pub(super) struct RestoreNotes {
     mark: Option<(Timeline, Lsn)>,
     /// See [`RestoreReport::way_back`].
     way_back: Option<String>,
-    /// The agent that has made the copy still runs. The next one deletes it.
+    /// The way back leads to the last commit. Otherwise it leads to the restore point, after which clients still wrote.
+    is_way_back_whole: bool,
+    /// The cluster's timeline when this agent began the copy. The next agent deletes the copy.
     #[serde(skip)]
-    has_copy: bool,
+    copied_on: Option<Timeline>,
+}
+
+const NO_ANSWER: &str = "the leader's PostgreSQL does not answer";
+
+fn unchanged(own: &OwnMember) -> Shortfall {
+    own.failure(format!("cluster {} was not restored, and its data are unchanged", own.scope))
 }
 
 impl Procedure for ClusterRestore<'_> {
@@ -52,19 +60,23 @@ impl Procedure for ClusterRestore<'_> {
         Ok((self.host.member(), if is_needed { self.host.cluster().await } else { None }))
     }
 
-    fn next(&self, at: &Position<Self>, _: &Self::Seen) -> Next<ReplacementPhase> {
-        match at.last {
-            None => Next::Do(ReplacementPhase::Stage),
-            Some((ReplacementPhase::Stage, _)) if at.notes.has_copy => Next::Do(ReplacementPhase::MarkWayBack),
-            Some((ReplacementPhase::MarkWayBack, _)) if at.notes.has_copy => Next::Do(ReplacementPhase::Replace),
-            Some(_) => Next::Conclude,
+    fn next(&self, at: &Position<Self>, (own, _): &Self::Seen) -> Next<ReplacementPhase> {
+        let phase = match (at.last, at.notes.copied_on) {
+            (None, _) => ReplacementPhase::Stage,
+            (Some((ReplacementPhase::Stage, _)), Some(_)) => ReplacementPhase::MarkWayBack,
+            (Some((ReplacementPhase::MarkWayBack, _)), Some(_)) => ReplacementPhase::Replace,
+            (Some(_), _) => return Next::Conclude,
+        };
+        if own.timeline.is_some() || own.is_deposed {
+            return Next::Do(phase);
         }
+        Next::Wait(unchanged(own).because(NO_ANSWER.to_owned()).after(LEADER_LIMIT))
     }
 
     fn describe(&self, phase: &ReplacementPhase) -> PhaseFacts {
         match phase {
             ReplacementPhase::Stage => PhaseFacts::of("restoring a backup beside the data"),
-            // Commits after the restore point would be on no way back.
+            // The point is the way back if the agent dies, so few commits should follow it.
             ReplacementPhase::MarkWayBack => {
                 PhaseFacts { awaits_go: true, ..PhaseFacts::of("creating the restore point that leads back") }
             }
@@ -81,10 +93,10 @@ impl Procedure for ClusterRestore<'_> {
         let backups = self.host.backups();
         match phase {
             ReplacementPhase::Stage => {
+                notes.copied_on = Some(self.host.member().timeline.ok_or(NO_ANSWER)?);
                 backups.open(record).await?;
                 let line = backups.stage(self.order, record).await?;
                 notes.mark = Some((line.timeline, line.switch));
-                notes.has_copy = true;
             }
             // The old data directory is kept in any case.
             ReplacementPhase::MarkWayBack => match backups.mark_way_back(record).await {
@@ -92,7 +104,16 @@ impl Procedure for ClusterRestore<'_> {
                 Err(why) => record.step(format!("no restore point could be created before the restore: {why}")),
             },
             ReplacementPhase::Replace => {
-                let kept = backups.replace_data(record).await?;
+                // The copy has taken the next numbers, so two different timelines would have the same one.
+                if self.host.member().timeline.is_some_and(|now| Some(now) != notes.copied_on) {
+                    return Err("the cluster has begun another timeline since the backup was restored".to_owned());
+                }
+                let RestoreReport { way_back, kept } = backups.replace_data(record).await?;
+                notes.is_way_back_whole = way_back.is_some();
+                notes.way_back = way_back.or(notes.way_back.take());
+                if !notes.is_way_back_whole {
+                    record.step("keep the old data: only they are known to have the last commits before the stop");
+                }
                 record.report(&RestoreReport { way_back: notes.way_back.clone(), kept });
             }
         }
@@ -101,7 +122,7 @@ impl Procedure for ClusterRestore<'_> {
 
     fn postcondition(&self, at: &Position<Self>, (own, view): &Self::Seen) -> Result<String, Shortfall> {
         let cluster = &own.scope;
-        let unchanged = own.failure(format!("cluster {cluster} was not restored, and its data are unchanged"));
+        let unchanged = unchanged(own);
         let (Some((ReplacementPhase::Replace, end)), Some(mark)) = (at.last, at.notes.mark) else {
             return Err(unchanged);
         };
@@ -116,7 +137,8 @@ impl Procedure for ClusterRestore<'_> {
         };
         let history = view.history.as_ref().map(History::lines).unwrap_or_default();
         if history.iter().any(|line| (line.timeline, line.switch) == mark) {
-            let way_back = |options| format!("; to undo the restore: pgherdctl restore {cluster} {options}");
+            let loss = if at.notes.is_way_back_whole { "" } else { ", without the last commits before it" };
+            let way_back = |options| format!("; to undo the restore{loss}: pgherdctl restore {cluster} {options}");
             let way_back = at.notes.way_back.as_ref().map(way_back).unwrap_or_default();
             return Ok(format!("cluster {cluster} is {}{way_back}", self.order.target.description()));
         }

@@ -351,3 +351,31 @@ async fn an_id_stands_for_one_order() -> SimResult {
     assert!(again("upgrade").await.is_err_and(|why| why.contains("another order")));
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_replaces_no_data_that_have_begun_another_timeline() -> SimResult {
+    for is_crash in [false, true] {
+        let mut stage = Stage::new().await?;
+        let order = order("restore", &stage);
+        let id = stage.give(&order, OrderTerms { hold: true, ..OrderTerms::default() }).await?.unwrap();
+        stage.until("the pause", |stage| stage.run(&id).awaits_go).await?;
+        let leader = stage.sim.leader().unwrap();
+        let timeline = |stage: &Stage| stage.sim.servers.state().servers[leader].history.len();
+        let before = timeline(&stage);
+        if is_crash {
+            stage.sim.servers.kill(leader);
+            settle(&mut stage).await?;
+        }
+        for next in [(leader + 1) % 3, leader].into_iter().filter(|_| !is_crash) {
+            let from = stage.sim.name(stage.sim.leader().unwrap());
+            stage.sim.request_failover(&json!({"leader": from, "member": stage.sim.name(next)}));
+            settle(&mut stage).await?;
+        }
+        assert!(stage.sim.leader() == Some(leader) && timeline(&stage) > before, "{}", stage.sim.dump());
+        stage.leader_queue().go(|_, _| true);
+        let (state, text) = stage.outcome(&id).await?;
+        assert!(text.contains(if is_crash { "another timeline" } else { "not the leader" }), "{text}");
+        assert_eq!((state, is_reached(&order, &stage).await), (OperationState::Failed, false));
+    }
+    Ok(())
+}

@@ -12,11 +12,11 @@ use tracing::warn;
 
 use super::restoring::{point_name, refused};
 use super::{Backups, now};
-use crate::cluster::HistoryLine;
 use crate::cluster::backup::{BackupState, BackupWork, RestorePhase};
 use crate::cluster::lost_tables::{RecoveredTables, TableSelection};
 use crate::cluster::operations::order::RecoverOrder;
-use crate::cluster::restore::{Drill, RestoreOrder};
+use crate::cluster::restore::{Drill, RestoreOrder, RestoreReport};
+use crate::cluster::{HistoryLine, Lsn};
 use crate::ha::backup::stall_limit;
 use crate::ha::{self, RequestKind};
 use crate::operations::host::BackupHost;
@@ -25,6 +25,7 @@ use crate::postgres::PgError;
 use crate::postgres::backup::backup_engine;
 use crate::postgres::data::data_dir_removal;
 use crate::postgres::staging::{recovered_tables, staged_copy};
+use crate::postgres::wal::waldump;
 
 /// How often the progress of running work is looked at.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -134,16 +135,27 @@ impl BackupHost for Backups {
         Ok(format!("--to-name {} --timeline {}", point.name, point.timeline))
     }
 
-    async fn replace_data(&self, record: &RunRecord) -> Result<Vec<String>, String> {
+    async fn replace_data(&self, record: &RunRecord) -> Result<RestoreReport, String> {
         self.set_phase(RestorePhase::Replacing, record);
         let reply = self.shared.ask(RequestKind::LeadRestored).await;
         let data_dir = self.server.installation().data_dir();
         check_replaced(reply, staged_copy::exists(&data_dir))?;
-        Ok(data_dir_removal::newest_copy(&data_dir))
+        let kept = data_dir_removal::newest_copy(&data_dir);
+        Ok(RestoreReport { way_back: self.way_back_to(kept.first()).await, kept })
     }
 }
 
 impl Backups {
+    /// The options of `pgherdctl restore` that lead to the last commit of the data in this directory.
+    async fn way_back_to(&self, data_dir: Option<&String>) -> Option<String> {
+        let (timeline, lsn) = waldump::archived_end(self.server.installation(), data_dir?).await?;
+        // Without positions, a backup of the restored data would be chosen.
+        let state = self.state.lock();
+        let unplaced = state.published.last().filter(|backup| backup.end_lsn == Lsn::ZERO);
+        let backup = unplaced.map(|backup| format!(" --backup {}", backup.name)).unwrap_or_default();
+        Some(format!("--to-lsn {lsn} --timeline {timeline}{backup}"))
+    }
+
     fn set_phase(&self, phase: RestorePhase, record: &RunRecord) {
         record.step(phase.description());
         if let Some(running) = &mut self.state.lock().published.running {

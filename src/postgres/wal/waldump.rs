@@ -10,7 +10,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{ControlData, Lsn, Timeline};
 
-use super::wal_files::segment_name;
+use super::archive_gap::is_ready;
+use super::wal_files::{segment_name, segment_size};
+use crate::config::PostgresConfig;
 use crate::postgres::installation::Installation;
 use crate::postgres::processes::programs::ProgramOutput;
 use crate::postgres::{PgError, blocking};
@@ -81,6 +83,19 @@ pub async fn shutdown_lsns(installation: &Installation, control: &ControlData) -
     let checkpoint = control.checkpoint;
     let previous = switch_before(installation, control.checkpoint_timeline?, checkpoint).await;
     Some((checkpoint, previous.unwrap_or(checkpoint)))
+}
+
+/// The last record that a primary has archived before it was shut down, if no commit follows it. `data_dir`: where its
+/// data are now.
+pub async fn archived_end(installation: &Installation, data_dir: &str) -> Option<(Timeline, Lsn)> {
+    let config = PostgresConfig { data_dir: data_dir.to_owned(), ..PostgresConfig::clone(&installation.config()) };
+    let stopped = Installation::new(config.into());
+    let control = stopped.control_data().await.ok()?;
+    let timeline = control.checkpoint_timeline?;
+    let (_, switch) = shutdown_lsns(&stopped, &control).await.filter(|(checkpoint, switch)| switch < checkpoint)?;
+    let size = segment_size(&stopped).await.ok()?;
+    let is_waiting = is_ready(&stopped.wal_dir(), &segment_name(timeline, switch.0 / size, size));
+    (!is_waiting).then_some((timeline, switch))
 }
 
 async fn switch_before(installation: &Installation, timeline: Timeline, checkpoint: Lsn) -> Option<Lsn> {

@@ -10,9 +10,9 @@ use pgherd::cluster::backup::{Backup, BackupKind, BackupState, BackupWork};
 use pgherd::cluster::lost_tables::{RecoveredTables, TableSelection};
 use pgherd::cluster::operations::order::{Order, RecoverOrder};
 use pgherd::cluster::operations::running::RunState;
-use pgherd::cluster::restore::RestoreOrder;
+use pgherd::cluster::restore::{RestoreOrder, RestoreReport};
 use pgherd::cluster::upgrade::{Rehearsal, UpgradeObstacle, UpgradeOrder};
-use pgherd::cluster::{ClusterView, HistoryLine, Member, SystemId, UnfinishedJob};
+use pgherd::cluster::{ClusterView, HistoryLine, Member, SystemId, Timeline, UnfinishedJob};
 use pgherd::dcs::Dcs;
 use pgherd::ha::RequestKind;
 use pgherd::operations::host::{BackupHost, OperationHost, OwnMember, UpgradeHost};
@@ -108,6 +108,7 @@ impl OperationHost for ModelHost {
             is_deposed,
             system_id: Some(id(if server.is_upgraded { UPGRADED_ID } else { SYSTEM_ID })),
             is_replacing: matches!(server.unfinished, Some(UnfinishedJob::Replacement | UnfinishedJob::Restored)),
+            timeline: server.history.last().filter(|_| server.is_up()).map(|(number, _)| Timeline(*number)),
             trouble: None,
         })
     }
@@ -202,8 +203,8 @@ impl BackupHost for ModelHost {
         self.slowly("point", record, |_| {}).await.map(|()| "--to-name before".to_owned())
     }
 
-    async fn replace_data(&self, _: &RunRecord) -> Result<Vec<String>, String> {
-        self.replace(RequestKind::LeadRestored).await.map(|()| Vec::new())
+    async fn replace_data(&self, _: &RunRecord) -> Result<RestoreReport, String> {
+        self.replace(RequestKind::LeadRestored).await.map(|()| RestoreReport::default())
     }
 }
 
