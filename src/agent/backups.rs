@@ -276,6 +276,11 @@ impl Backups {
                     backup.points.push(point.clone());
                 }
             }
+            // Another leader has made a backup since this member's last attempt.
+            let failed_at = state.published.last_failure;
+            if backups.iter().any(|backup| Some(backup.started) > failed_at && !backup.is_from_future(now())) {
+                state.published.failed = None;
+            }
             state.published.backups = Some(backups);
         }
         drop(state);

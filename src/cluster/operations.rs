@@ -253,8 +253,9 @@ impl Operations {
             let known = operation.leader_change.as_ref();
             known.is_some_and(|known| known.timeline == change.timeline && known.to == change.to)
         };
-        // Timelines begin again with an upgrade to another major version.
-        let mut since_upgrade = self.0.iter_mut().rev().take_while(|it| it.command != "upgrade");
+        // Each major version has timelines of its own.
+        let mut since_upgrade =
+            self.0.iter_mut().rev().take_while(|it| !matches!(it.command.as_str(), "upgrade" | "upgrade --back"));
         if let Some(operation) = since_upgrade.find(is_known) {
             // A later agent of the same member knows less.
             if change.pause_ms.is_some() || operation.leader_change.as_ref().is_some_and(|it| it.at_ms == change.at_ms)

@@ -270,7 +270,7 @@ async fn run_as_pgherdctl(context: &mut Context<'_>, cli: &mut Cli) -> Result<Ex
         }
         invoked.cluster = command.targets().and_then(|words| words.cluster.clone());
     }
-    context.command.clone_from(&invoked.name);
+    context.command = format!("{}{}", invoked.name, command.mode());
     let is_change = invoked.features.reports;
     if is_change {
         let cluster = invoked.cluster.as_ref().or(context.settings.scope.as_ref());

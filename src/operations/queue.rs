@@ -130,7 +130,11 @@ impl OperationQueue {
             return answer;
         }
         self.check_room(&order)?;
-        let plan = self.host.check(&mut order).await?;
+        let plan = self.host.check(&mut order).await.map_err(|why| {
+            // The server is down on purpose.
+            let replacing = self.state(|_, run| run.is_irreversible).map(|state| state.run);
+            replacing.map_or(why, |run| format!("{} is replacing the data; try again when it has", run.title()))
+        })?;
         let _admitting = self.admitting.lock().await;
         if let Some(answer) = self.repeated(&id, &given) {
             return answer;

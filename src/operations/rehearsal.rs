@@ -57,7 +57,7 @@ impl Procedure for UpgradeRehearsal<'_> {
 
     fn postcondition(&self, at: &Position<Self>, own: &OwnMember) -> Result<String, Shortfall> {
         let Some(found) = &at.notes.found else {
-            return Err(own.failure("the rehearsal has failed; the cluster has the old version"));
+            return Err(own.failure("the rehearsal was not completed; the cluster has the old version"));
         };
         if found.obstacles.is_empty() {
             return Ok(format!("the rehearsal on {} has found no obstacle to PostgreSQL {}", own.name, self.order.to));

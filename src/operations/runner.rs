@@ -110,7 +110,7 @@ impl<P: Procedure> ProcedureRunner<'_, P> {
                 return self.fall_short(shortfall, halt, leads());
             }
             let RunOutcome { message, cause, .. } = shortfall.outcome;
-            self.record.with_run(|run| run.activity = format!("waiting: {}", cause.unwrap_or(message)));
+            self.record.with_run(|run| run.activity = format!("waiting; so far, {}", cause.unwrap_or(message)));
             patience.pause().await;
         }
     }
@@ -219,10 +219,11 @@ async fn wait_for_go(record: &RunRecord, leads: impl Fn() -> bool) {
     if record.go.is_cancelled() {
         return;
     }
+    let text = format!("ready; given up unless its client lets it continue within {} s", GO_LIMIT.as_secs());
+    record.step(&text);
     record.with_run(|run| {
         run.awaits_go = true;
-        run.activity =
-            format!("waiting up to {} s for its client to pause connections and let it continue", GO_LIMIT.as_secs());
+        run.activity = text;
     });
     tokio::select! {
         () = record.go.cancelled() => {}

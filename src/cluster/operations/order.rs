@@ -114,6 +114,7 @@ impl Order {
             Self::Drill { .. } => agent("backup drill", &[Repository, StagedData], Some(BackupWork::Drill)),
             Self::Recover(_) => agent("recover", &[Repository, StagedData, Members], Some(BackupWork::Drill)),
             Self::Restore(_) => agent("restore", &[Repository, StagedData, Members], Some(BackupWork::Restore)),
+            Self::Upgrade(order) if order.rehearse => agent("upgrade --rehearse", &[StagedData, Members], None),
             Self::Upgrade(_) => agent("upgrade", &[StagedData, Members], None),
             Self::Roll => client("roll", &[Members]),
             Self::Leave { .. } => client("leave", &[Members]),

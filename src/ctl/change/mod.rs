@@ -11,5 +11,6 @@ pub(super) mod member_request;
 pub(super) mod operation;
 pub(super) mod own_run;
 pub(super) mod pooler;
+pub(super) mod recovered_tables;
 pub(super) mod replay;
 pub(super) mod waiter;

@@ -94,7 +94,7 @@ pub(crate) async fn submit<'a>(
     }
     let is_held = terms.hold || earlier.as_ref().is_some_and(EarlierRequest::always_holds);
     session.begin(&match is_held {
-        true => format!("the preparation of `{action}` (alone, it is given up after a minute, and changes nothing)"),
+        true => format!("`{action}`, which alone is given up before it changes anything,"),
         false => format!("`{action}`"),
     });
     Ok(ControlFlow::Continue(FollowedRun { earlier, ..FollowedRun::new(session, view, run)? }))
@@ -132,13 +132,20 @@ impl<'a> FollowedRun<'a> {
         let Self { session, view, .. } = *self;
         let client = self.client.clone();
         let go = self.earlier.as_ref().map_or(MemberRequest::ContinueRun(id), EarlierRequest::go);
+        let mut is_paused = false;
         let replace = async {
+            is_paused = true;
             // After a refusal, the outcome says why the run has ended.
             session.ask_member(&client, view, &owner, &command, &go).await?;
             session.begin(&format!("`{command}`"));
             self.until(|state| shows_writes(&state.report)).await
         };
-        during_pause(session, &client, view, poolers, hold, Box::pin(replace)).await
+        let result = during_pause(session, &client, view, poolers, hold, Box::pin(replace)).await;
+        if !is_paused && self.earlier.is_none() {
+            // Otherwise it is in the way of the next attempt for a minute.
+            let _ = Box::pin(cancel(session, view, &self.state.run)).await;
+        }
+        result
     }
 
     /// Prints the steps until the run has ended.

@@ -197,6 +197,11 @@ impl Command {
         Some(TargetWords { cluster, others })
     }
 
+    /// The option that makes the command another operation, with a blank before it; for the record.
+    pub(super) fn mode(&self) -> &'static str {
+        if let Self::Upgrade(args) = self { args.mode() } else { "" }
+    }
+
     /// Checks arguments that the parser cannot check.
     pub fn check(&self) -> Result<(), String> {
         match self {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::cluster::operations::order::Order;
+use crate::cluster::operations::running::Run;
 use crate::cluster::{ClusterView, MemberName, Operation};
 use crate::config::Dynamic;
 use crate::ctl::args::cluster::ClusterArgs;
@@ -11,8 +13,9 @@ use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::follow::Follower;
 use crate::ctl::change::member_request::MemberRequest;
 use crate::ctl::change::operation::{self, FollowedRun};
+use crate::ctl::change::recovered_tables;
 use crate::ctl::change::waiter::Look;
-use crate::ctl::gather::operations::RecordedOperations;
+use crate::ctl::gather::operations::{RecordedOperations, run_state};
 use crate::ctl::output::pager;
 use crate::ctl::render::{Format, operations as render};
 use crate::ctl::view::{OperationState, is_backup_work, operation_status, pending_request, with_runs};
@@ -166,6 +169,9 @@ async fn attach(context: &Context<'_>, args: &AttachArgs) -> Result<Exit, CtlErr
     let colon = if message.is_empty() { "" } else { ": " };
     session.result(&format!("Operation {} is {}{colon}{message}", args.operation, state.word()))?;
     if state == OperationState::Done {
+        if let Some(run) = first.runs.get(&args.operation) {
+            print_report(&session, &first.view, run).await?;
+        }
         follower.until_whole(&session).await?;
     }
     Ok(match state {
@@ -174,6 +180,17 @@ async fn attach(context: &Context<'_>, args: &AttachArgs) -> Result<Exit, CtlErr
         OperationState::Failed if exit == Some(Exit::Partly) => Exit::Partly,
         OperationState::Failed | OperationState::Cancelled => Exit::Failed,
     })
+}
+
+/// The tables of a recovery do not fit into its record. Only its agent knows them, until it ends.
+async fn print_report(session: &ClusterSession<'_>, view: &ClusterView, run: &Run) -> Result<(), CtlError> {
+    if let Some(Ok(state)) = run_state(&session.client()?, view, run).await
+        && let Some(Order::Recover(order)) = state.run.order()
+        && let Ok(recovered) = serde_json::from_value(state.report)
+    {
+        recovered_tables::print(session, &recovered, &order.selection)?;
+    }
+    Ok(())
 }
 
 async fn cancel(context: &Context<'_>, args: &CancelArgs) -> Result<Exit, CtlError> {
@@ -201,7 +218,8 @@ async fn cancel(context: &Context<'_>, args: &CancelArgs) -> Result<Exit, CtlErr
 fn has_unrecorded_upgrade_work(recorded: &RecordedOperations, operation: &Operation) -> bool {
     let setting = recorded.view.config_document().and_then(|document| Dynamic::from_document(document).0.upgrade);
     let is_unknown = operation.outcome.is_none() && recorded.runs.get(&operation.id).is_none();
-    recorded.operations.iter().rfind(|other| other.command == "upgrade") == Some(operation)
+    recorded.operations.iter().rfind(|other| matches!(other.command.as_str(), "upgrade" | "upgrade --rehearse"))
+        == Some(operation)
         && (is_unknown || setting.is_some_and(|upgrade| upgrade.later.is_some()))
 }
 
@@ -212,7 +230,8 @@ async fn cancel_request(
     operation: &Operation,
 ) -> Result<(), CtlError> {
     let view = &recorded.view;
-    let (state, message) = recorded.status(session.context(), operation).await?;
+    let reports = recorded.reports(session.context(), &[operation]).await?;
+    let (state, message) = operation_status(operation, view, &reports, session.now().timestamp().as_millisecond());
     let cannot = |why: String| CtlError::new(format!("operation {} cannot be cancelled: {why}", operation.id));
     if !state.is_open() {
         let colon = if message.is_empty() { "" } else { ": " };
@@ -235,7 +254,6 @@ async fn cancel_request(
         }
     } else if let Some(leader) = operation.leader.as_ref().filter(|_| is_backup_work(&operation.command)) {
         // An agent of an earlier version cancels whatever it is doing, so this must be seen to be its present work.
-        let reports = recorded.reports(session.context(), &[operation]).await?;
         if operation_status(operation, view, &reports, i64::MAX).0 != OperationState::Running {
             return Err(cannot(format!("{leader} has not begun it")).next("repeat this command"));
         }

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use crate::cluster::ClusterView;
-use crate::cluster::lost_tables::{RecoveredDatabase, RecoveredTable, RecoveredTables, TableSelection};
+use crate::cluster::lost_tables::{RecoveredTables, TableSelection};
 use crate::cluster::operations::order::{Order, OrderTerms, RecoverOrder};
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::Features;
@@ -11,9 +11,9 @@ use crate::ctl::args::restore_target::TargetArgs;
 use crate::ctl::change::backups;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::member_request::fields;
-use crate::ctl::change::operation;
+use crate::ctl::change::{operation, recovered_tables};
 use crate::ctl::gather::server_health;
-use crate::ctl::view::{bytes, counted};
+use crate::ctl::view::bytes;
 use crate::ctl::{Context, CtlError, Exit};
 
 /// Arguments of `recover`.
@@ -117,11 +117,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RecoverArgs) -> Result<Exi
         session.result(&format!("Done: {}", ended.outcome.message))?;
         return session.warn("what was not copied is unknown: the agent has ended").map(|()| Exit::Done);
     };
-    match &recovered.database {
-        Some(database) => report_database(&session, &recovered, database)?,
-        None => report(&session, &recovered, selection.into_database.is_none())?,
-    }
-    recovered.warnings.iter().try_for_each(|warning| session.warn(warning))?;
+    recovered_tables::print(&session, &recovered, &selection)?;
     Ok(Exit::Done)
 }
 
@@ -140,89 +136,4 @@ async fn fullest_replica(
         }
     }
     Ok(known.into_iter().min_by_key(|(_, free)| *free))
-}
-
-/// Prints statements so that they can be pasted: each on a line of its own, and several as one transaction.
-fn advise(session: &ClusterSession<'_>, purpose: &str, statements: &[String]) -> Result<(), CtlError> {
-    match statements {
-        [] => Ok(()),
-        [one] => session.verbatim(&format!("{purpose}: {one};")),
-        several => {
-            session.message(&format!("{purpose}:"))?;
-            let all = std::iter::once("BEGIN").chain(several.iter().map(String::as_str)).chain(["COMMIT"]);
-            all.into_iter().try_for_each(|statement| session.verbatim(&format!("  {statement};")))
-        }
-    }
-}
-
-fn report_database(
-    session: &ClusterSession<'_>,
-    recovered: &RecoveredTables,
-    database: &RecoveredDatabase,
-) -> Result<(), CtlError> {
-    const NEVER_COPIED: &str = "publications, subscriptions, the database's settings, and the permission to connect";
-    let RecoveredDatabase { original, copy, .. } = database;
-    let (tables, size) = (counted(database.tables.unsigned_abs(), "table"), bytes(database.bytes.unsigned_abs()));
-    session.result(&format!("Database {original} copied into {copy}: {tables}, {size}"))?;
-    if !database.missing_roles.is_empty() {
-        let roles = database.missing_roles.join(", ");
-        session.warn(&format!("these roles are gone, and their permissions were not copied: {roles}"))?;
-    }
-    let left_out: Vec<&str> = recovered.left_out.iter().map(String::as_str).chain([NEVER_COPIED]).collect();
-    report_left_out(session, &left_out)?;
-    advise(session, "To let the others in", &database.grants)?;
-    if database.exists {
-        return Ok(());
-    }
-    advise(session, "To put it back", &[format!("ALTER DATABASE {copy} RENAME TO {original}")])
-}
-
-/// `is_beside`: the copies are in the database of the originals.
-fn report(session: &ClusterSession<'_>, recovered: &RecoveredTables, is_beside: bool) -> Result<(), CtlError> {
-    let number = counted(recovered.tables.len() as u64, "table");
-    session.result(&format!("{number} copied into database {}", recovered.dbname))?;
-    for table in &recovered.tables {
-        let rows = counted(table.rows.unsigned_abs(), "row");
-        let size = bytes(table.bytes.unsigned_abs());
-        session.message(&format!("{}: {rows}, {size}, from {}", table.copy, table.original))?;
-    }
-    report_left_out(session, &recovered.left_out.iter().map(String::as_str).collect::<Vec<_>>())?;
-    if !recovered.also_gone.is_empty() {
-        session
-            .message(&format!("Also gone since then: {}; --database brings them", recovered.also_gone.join(", ")))?;
-    }
-    if !is_beside {
-        return Ok(());
-    }
-    let (present, gone): (Vec<_>, Vec<_>) = recovered.tables.iter().partition(|table| table.exists);
-    let statements =
-        |tables: &[&RecoveredTable]| -> Vec<String> { tables.iter().flat_map(|it| it.statements.clone()).collect() };
-    advise(session, if gone.len() == 1 { "To put it back" } else { "To put them back" }, &statements(&gone))?;
-    advise(session, "To add the rows that the remaining tables lack", &statements(&present))?;
-    if !recovered.definitions.is_empty() {
-        session.message("Then, to create what was not copied, as far as what it refers to exists:")?;
-        recovered.definitions.iter().try_for_each(|statement| session.verbatim(&format!("  {statement};")))?;
-    }
-    for RecoveredTable { original, copy, schema, exists, .. } in
-        recovered.tables.iter().filter(|it| it.statements.is_empty())
-    {
-        session.message(&match exists {
-            true => format!("{original} still exists; compare its rows with those of {copy}"),
-            // The agent has an earlier version.
-            false => format!("Move {copy} and its partitions to the schema {schema}"),
-        })?;
-    }
-    Ok(())
-}
-
-/// Prints what was not copied, in lines if one would be long.
-fn report_left_out(session: &ClusterSession<'_>, left_out: &[&str]) -> Result<(), CtlError> {
-    match left_out.len() {
-        0 => Ok(()),
-        1..=2 => session.message(&format!("Not copied: {}", left_out.join(", "))),
-        _ => {
-            session.message("Not copied:")?;
-            left_out.iter().try_for_each(|what| session.message(&format!("  {what}")))
-        }
-    }
 }

@@ -188,6 +188,7 @@ impl RollPorts for Roll<'_> {
             return Ok(());
         }
         self.begin(survey, name)?;
+        record.step(format!("{name} restarts"));
         match survey.view.has_lock(name) {
             true => self.restart_leader(survey, name).await?,
             false => self.restart(survey, name, Role::Replica).await?,
@@ -313,7 +314,15 @@ impl Roll<'_> {
         let terms = OrderTerms { force: self.args.force, ..self.session.terms(view, Vec::new()).await? };
         let run = OwnRun::open(&self.session, &Order::Roll, &terms).await?;
         let cluster = self.session.cluster;
-        let end = run.carry_out(RollingRestart { cluster, patience: self.args.timeout, ports: self }).await?;
+        let end = run.carry_out(RollingRestart { cluster, patience: self.args.timeout, ports: self }).await;
+        // A repeated command cannot see for whom the operator's commands have run.
+        let is_left = |name: &&MemberName| self.restarted.get(*name).is_none_or(|done| done.count == 0);
+        let left: Vec<MemberName> = self.selected.iter().filter(is_left).cloned().collect();
+        if !matches!(end, Ok(Exit::Done)) && (self.before.is_some() || self.reboot.is_some()) && !left.is_empty() {
+            self.session
+                .message(&format!("Not begun: {}. To go on with these only, name them", targets::listed(&left)))?;
+        }
+        let end = end?;
         if let Some(survey) = self.seen.as_ref().filter(|_| end == Exit::Done) {
             self.session.result(&match self.state(survey).awaiting_replay().as_slice() {
                 [] => format!("Cluster {cluster} needs no further restart"),
@@ -352,6 +361,7 @@ impl Roll<'_> {
     async fn prepare(&mut self, survey: &Survey, name: &MemberName) -> Result<(), CtlError> {
         let Some(command) = &self.before else { return Ok(()) };
         self.session.step(self.began.elapsed(), &format!("{name}: running the command of --before"))?;
+        self.session.completed(&format!("start of the command of --before for {name}"));
         let output = command.run(&self.session, &survey.view, name, self.args.timeout).await?;
         if output.status.success() {
             return self.read_installed(&survey.view).await;

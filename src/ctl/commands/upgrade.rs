@@ -14,13 +14,13 @@ use crate::cluster::upgrade::{
 use crate::cluster::{ClusterView, MemberName};
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Asks, Completion, Features};
-use crate::ctl::change::backups;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::confirm::confirm_by_name;
 use crate::ctl::change::follow::Follower;
 use crate::ctl::change::member_request::{MemberRequest, fields};
 use crate::ctl::change::operation::{self, FollowedRun};
 use crate::ctl::change::pooler::{PoolerArgs, Poolers};
+use crate::ctl::change::{backups, claims};
 use crate::ctl::gather::operations::upgrade_state;
 use crate::ctl::gather::server_health;
 use crate::ctl::plan::upgrade::{UpgradeInput, refusals, side_effects};
@@ -98,6 +98,16 @@ pub struct UpgradeArgs {
 }
 
 impl UpgradeArgs {
+    pub(super) fn mode(&self) -> &'static str {
+        let modes = [
+            (self.rehearse, " --rehearse"),
+            (self.back, " --back"),
+            (self.finish, " --finish"),
+            (self.cancel, " --cancel"),
+        ];
+        modes.into_iter().find(|(is_given, _)| *is_given).map_or("", |(_, option)| option)
+    }
+
     fn order(&self) -> UpgradeOrder {
         let (drop_extensions, drop_slots) = (self.drop_extensions.clone(), self.drop_slots.clone());
         let (to, rehearse) = (self.to.unwrap_or_default(), self.rehearse);
@@ -126,6 +136,8 @@ pub(super) async fn run(context: &Context<'_>, args: &UpgradeArgs) -> Result<Exi
     let session = ClusterSession::new(context, name, context.default_group())?;
     let view = session.load_known().await?;
     if args.back {
+        // It may be the way out of an upgrade that is still open.
+        claims::check_leader(&session, true).await?;
         return way_back::back(context, args, &session, &view).await;
     }
     if args.finish {

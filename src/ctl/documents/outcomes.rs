@@ -24,8 +24,7 @@ pub struct CommandOutcome {
     pub leader: Option<String>,
     /// For how long no server accepted writes; null if the leader did not change, or if it was not measured.
     pub write_pause_seconds: Option<f64>,
-    /// Only after `--no-wait`: the ID of the operation that goes on. `done` then means that it was accepted.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// After `--no-wait`, the ID of the operation that goes on, and `done` means that it was accepted; else null.
     pub operation: Option<String>,
     /// Messages about the command as a whole.
     pub messages: Vec<String>,

@@ -545,7 +545,7 @@ mod tests {
                 *status = NodeStatus::parse(&Value::Object(status.data.clone()).to_string()).unwrap();
             }
         };
-        assert_eq!(waits(&|_| {}, None), "Restart(MemberName(\"b\"))");
+        assert_eq!(waits(&|_| {}, None), "Do(Restart(MemberName(\"b\")))");
         assert_eq!(waits(&|survey| drop(survey.statuses.remove("c")), None), "c is missing");
         assert_eq!(waits(&set("state", json!("starting")), None), "c is starting");
         assert_eq!(waits(&set("replication_state", json!(null)), None), "c does not stream");

@@ -11,6 +11,7 @@ use crate::cluster::backup::{BackupState, BackupWork, EndedWork};
 use crate::cluster::config_change::are_made;
 use crate::cluster::event::timelines;
 use crate::cluster::operations::EDIT_CONFIG;
+use crate::cluster::operations::order::Order;
 use crate::cluster::operations::running::{Run, RunResult, Runs};
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Operation, OperationResult, Operations, Role};
 
@@ -121,7 +122,9 @@ fn run_status(run: &Run, now_ms: i64) -> OperationStatus {
         (None, Some(owner)) => {
             let last = if run.activity.is_empty() { "accepted" } else { &run.activity };
             let text = format!("{owner} is silent (last: {last}); its next agent or the next leader finds the outcome");
-            return (OperationState::Unreported, text);
+            let is_upgrade = matches!(run.order(), Some(Order::Upgrade(order)) if !order.rehearse);
+            let way_out = if is_upgrade { "; if its host is lost and nobody leads: `upgrade --back`" } else { "" };
+            return (OperationState::Unreported, text + way_out);
         }
     };
     let state = match outcome.result {

@@ -615,7 +615,7 @@ async fn the_leader_is_asked_about_an_interrupted_backup() {
     let running = json!({"running": {"work": "restore", "since": 1}});
     cluster.member("pg1").respond_to("GET /backup", response(200, &running.to_string()));
     let output = run(&cluster, "op cancel x2").await;
-    assert!(output.exit == 1 && output.stderr.contains("next: backup cancel"), "{output:?}");
+    assert!(output.exit == 0 && cluster.requests().contains(&"pg1: DELETE /backup".to_owned()), "{output:?}");
 }
 
 #[tokio::test]

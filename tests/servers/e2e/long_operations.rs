@@ -5,11 +5,13 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use std::time::Instant;
 
 use crate::e2e::backup::{SCRIPT, backups, count};
 use crate::e2e::upgrade::{install, wait_for_version};
 use crate::e2e::upgrade_members::{UPGRADE, assert_says, run};
 use crate::support::harness::{AgentKind, Cluster, Store, signal, stderr};
+use crate::support::writer::{Writer, assert_nothing_lost};
 
 const LONG: Duration = Duration::from_secs(90);
 
@@ -114,7 +116,7 @@ async fn accepted_work_is_running_until_it_fails_or_is_cancelled() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_command_destroys_the_work_of_a_restore() {
     let cluster = with_backups().await;
-    for (order, result) in [(RECOVER, "the tables are in schema recovered"), (RESTORE, "to undo the restore")] {
+    for (order, result) in [(RECOVER, "recovered.t: 1 row"), (RESTORE, "to undo the restore")] {
         let id = begin_held(&cluster, order).await;
         for command in ["switchover e2e --yes", "leave e2e n0 --yes", "roll e2e --before true --yes"] {
             assert_says(&ctl(&cluster, command), 1, &[&format!("pgherdctl op attach {id} e2e")]);
@@ -123,14 +125,24 @@ async fn no_command_destroys_the_work_of_a_restore() {
         assert_says(&ctl(&cluster, &format!("op attach {id} e2e")), 0, &[result]);
     }
     cluster.assert_rows(count(&cluster, 0).await, "1");
+}
 
-    // The way back is in the record. It works in maintenance mode, too.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_way_back_from_a_restore_has_every_commit() {
+    let cluster = with_backups().await;
+    let writer = Writer::start(&cluster).await;
+    writer.wait_acknowledged_after(Instant::now(), LONG).await;
+    // The restored data lack the writer's table, so all its commits are from before the stop.
+    assert_says(&ctl(&cluster, RESTORE), 0, &[]);
+    let acknowledged = writer.finish().await;
     let shown = cluster.run_ctl(&["op", "show", &last_id(&cluster)]);
-    let undo = shown.lines().find_map(|line| line.split("to undo the restore: pgherdctl ").nth(1)).unwrap();
+    let undo = shown.lines().find_map(|line| line.split("to undo the restore: pgherdctl ").nth(1)).expect(&shown);
+    cluster.until("a backup of the restored data", LONG, async || backups(&cluster, 0).await.len() > 1).await;
     cluster.wait_healthy(LONG).await;
+    // That works in maintenance mode, too.
     cluster.run_ctl(&["pause", "--wait"]);
     assert_says(&ctl(&cluster, &format!("{undo} --confirm e2e")), 0, &[]);
-    cluster.assert_rows(count(&cluster, 0).await, "2");
+    assert_nothing_lost(&cluster, acknowledged).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
