@@ -99,6 +99,11 @@ impl Procedure for RepositoryWork<'_> {
 
     fn postcondition(&self, at: &Position<Self>, (own, state): &Self::Seen) -> Result<String, Shortfall> {
         let failure = || own.failure(format!("{} was not completed", self.work.description()));
+        // An engine reports damage and its own failure in the same way.
+        if matches!((self.work, at.last), (BackupWork::Verify, Some((RepositoryPhase::Work, PhaseEnd::Failed)))) {
+            let next = format!("if files are damaged or missing: pgherdctl backup create {} --type full", own.scope);
+            return Err(Shortfall::failed("the repository has not passed the verification").next(next));
+        }
         let Some((RepositoryPhase::Work, end @ (PhaseEnd::Open | PhaseEnd::Complete))) = at.last else {
             return Err(failure());
         };

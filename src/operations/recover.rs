@@ -86,6 +86,11 @@ impl Procedure for TableRecovery<'_> {
     fn postcondition(&self, at: &Position<Self>, seen: &SeenTables) -> Result<String, Shortfall> {
         let failure = seen.own.failure("no table was copied");
         let Some((RecoverPhase::Copy, end)) = at.last else { return Err(failure) };
+        // Only a primary whose agent lives can drop what it has begun.
+        let failure = match end == PhaseEnd::Open || !seen.own.is_primary {
+            true => failure.next("try again, which also replaces an incomplete copy that may have been left"),
+            false => failure,
+        };
         let unknown = Shortfall::unknown("it is not known whether the tables were copied");
         let unknown = unknown.next(format!("look for them in {}", self.place()));
         match (&seen.has_copy, end) {
