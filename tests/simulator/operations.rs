@@ -354,7 +354,7 @@ async fn an_id_stands_for_one_order() -> SimResult {
 
 #[tokio::test(start_paused = true)]
 async fn a_copy_replaces_no_data_that_have_begun_another_timeline() -> SimResult {
-    for is_crash in [false, true] {
+    for is_outage in [false, true] {
         let mut stage = Stage::new().await?;
         let order = order("restore", &stage);
         let id = stage.give(&order, OrderTerms { hold: true, ..OrderTerms::default() }).await?.unwrap();
@@ -362,11 +362,17 @@ async fn a_copy_replaces_no_data_that_have_begun_another_timeline() -> SimResult
         let leader = stage.sim.leader().unwrap();
         let timeline = |stage: &Stage| stage.sim.servers.state().servers[leader].history.len();
         let before = timeline(&stage);
-        if is_crash {
-            stage.sim.servers.kill(leader);
+        if is_outage {
+            // The primary demotes itself, and is promoted again before its key expires.
+            (0..3).for_each(|member| stage.sim.set_dcs_reachable(member, false));
+            let up = stage.sim.servers.state().servers[leader].phase;
+            stage.until("the demotion", |stage| stage.sim.servers.state().servers[leader].phase != up).await?;
+            stage.sim.set_dcs_reachable(leader, true);
+            stage.until("the promotion", |stage| timeline(stage) > before).await?;
+            (0..3).for_each(|member| stage.sim.set_dcs_reachable(member, true));
             settle(&mut stage).await?;
         }
-        for next in [(leader + 1) % 3, leader].into_iter().filter(|_| !is_crash) {
+        for next in [(leader + 1) % 3, leader].into_iter().filter(|_| !is_outage) {
             let from = stage.sim.name(stage.sim.leader().unwrap());
             stage.sim.request_failover(&json!({"leader": from, "member": stage.sim.name(next)}));
             settle(&mut stage).await?;
@@ -374,7 +380,7 @@ async fn a_copy_replaces_no_data_that_have_begun_another_timeline() -> SimResult
         assert!(stage.sim.leader() == Some(leader) && timeline(&stage) > before, "{}", stage.sim.dump());
         stage.leader_queue().go(|_, _| true);
         let (state, text) = stage.outcome(&id).await?;
-        assert!(text.contains(if is_crash { "another timeline" } else { "not the leader" }), "{text}");
+        assert!(text.contains(if is_outage { "another timeline" } else { "not the leader" }), "{text}");
         assert_eq!((state, is_reached(&order, &stage).await), (OperationState::Failed, false));
     }
     Ok(())

@@ -565,6 +565,6 @@ mod tests {
                 status.data.remove("pending_restart");
             }
         };
-        assert_eq!(waits(&only_c, Some(stuck)), "GiveUp(MemberName(\"c\"))");
+        assert_eq!(waits(&only_c, Some(stuck)), r#"GiveUp(MemberName("c"), "max_connections 60 -> 70")"#);
     }
 }
