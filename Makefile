@@ -50,7 +50,7 @@ help:
 
 # Incremental compilation and line tables would make the first build longer.
 demo: setup-demo
-	@[ -e target/debug/pgherd ] || echo 'Building pgherd. This takes about 3 minutes on two cores, but only the first time.'
+	@[ -e target/debug/pgherd ] || echo 'Building pgherd. This takes about 6 minutes on two cores, but only the first time.'
 	CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false $(CARGO) build --bins
 	./target/debug/pgherd demo $(DEMO)
 
