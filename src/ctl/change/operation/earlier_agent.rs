@@ -75,11 +75,12 @@ impl EarlierRequest {
     }
 }
 
-fn outcome(run: &Run, problem: Option<String>) -> RunOutcome {
+/// `left`: what a failure leaves, as the end of the message.
+fn outcome(run: &Run, problem: Option<String>, left: &str) -> RunOutcome {
     let Run { command, owner, .. } = run;
     let Some(cause) = problem else { return RunOutcome::new(RunResult::Done, format!("`{command}` is complete")) };
     let next = owner.as_ref().map(|name| format!("correct the cause and try again; the log of {name} has the details"));
-    RunOutcome { result: RunResult::Failed, message: format!("`{command}` has failed"), cause: Some(cause), next }
+    RunOutcome { result: RunResult::Failed, message: format!("`{command}` has failed{left}"), cause: Some(cause), next }
 }
 
 fn show_backups(now: &BackupState, work: BackupWork, id: BackupRequestId, state: &mut RunState) -> Result<(), String> {
@@ -91,7 +92,11 @@ fn show_backups(now: &BackupState, work: BackupWork, id: BackupRequestId, state:
     if let Some(ended) = now.ended.iter().chain(&now.earlier).find(is_requested) {
         let EndedWork { problem, way_back, kept, recovered, .. } = ended.clone();
         state.report = recovered.map_or_else(|| json!(RestoreReport { way_back, kept }), |tables| json!(tables));
-        state.run.end(outcome(&state.run, problem));
+        let left = match work {
+            BackupWork::Restore | BackupWork::Drill => "; the cluster continues to run unchanged",
+            BackupWork::Create(_) | BackupWork::Verify | BackupWork::Expire => "",
+        };
+        state.run.end(outcome(&state.run, problem, left));
         return Ok(());
     }
     let running = now.running.ok_or("the member has not started it")?;
@@ -108,20 +113,21 @@ fn show_upgrade(now: UpgradeState, state: &mut RunState) {
     state.copying = now.copying;
     let remaining = (now.outcome == Some(UpgradeOutcome::Upgraded)).then_some(now.remaining);
     state.report = json!(UpgradeReport { is_replaced, pause_ms, remaining });
+    let left = "; the cluster has the old version";
     let ended = match now.outcome {
         None => return,
         Some(UpgradeOutcome::Rehearsed(found)) => {
             state.report = json!(found);
-            outcome(&state.run, None)
+            outcome(&state.run, None, left)
         }
-        Some(UpgradeOutcome::Upgraded) => outcome(&state.run, None),
+        Some(UpgradeOutcome::Upgraded) => outcome(&state.run, None, left),
         Some(UpgradeOutcome::Failed(why)) if is_replaced => RunOutcome {
             result: RunResult::Partly,
             message: "the leader has the new version, and the cluster accepts no writes".to_owned(),
             cause: Some(why),
             next: Some("correct the cause there; `upgrade --back` leads to the old version".to_owned()),
         },
-        Some(UpgradeOutcome::Failed(why)) => outcome(&state.run, Some(why)),
+        Some(UpgradeOutcome::Failed(why)) => outcome(&state.run, Some(why), left),
     };
     state.run.end(ended);
 }
