@@ -1,7 +1,7 @@
 //! Finds the operation that is in another one's way.
 //!
 //! A claim ends when its owner stops renewing the record. The clocks of two hosts may differ by any time, so the age of
-//! a record decides nothing: whoever meets a claim watches the record until it changes, or for [`SILENCE`].
+//! a record decides nothing: a blocked command watches the record until it changes, or for [`SILENCE`].
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub async fn holder(dcs: &dyn Dcs, claims: &[Claim]) -> Result<Option<Run>, DcsE
     Ok(None)
 }
 
-/// Whether a run keeps one of these claims. That of a silent `pgherdctl` is ended here, because nobody else would.
+/// Whether a run keeps one of these claims. Ends the run of a silent `pgherdctl`, which has no successor.
 pub(super) async fn is_held(dcs: &dyn Dcs, run: &Run, claims: &[Claim]) -> Result<bool, DcsError> {
     if !run.holds(claims) {
         return Ok(false);

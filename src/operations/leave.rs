@@ -62,7 +62,7 @@ pub struct MemberRemoval<'a, P> {
     pub name: &'a MemberName,
     /// The operator has agreed that it is stopped. Otherwise it had no key, and stays if it returns.
     pub may_stop: bool,
-    /// It is the only member, so nobody is left to forget it, and its host keeps etcd.
+    /// It is the only member, so no leader remains to forget it, and its host keeps etcd.
     pub is_last: bool,
 }
 

@@ -37,7 +37,7 @@ enum Fault {
     Agent,
     /// The leader's host is down until another member leads, if one may.
     Host,
-    /// The leader reaches nobody for that time.
+    /// The leader is cut off from the DCS and the other members for that time.
     Partition,
     Switchover,
     Cancel,

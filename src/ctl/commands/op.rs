@@ -253,7 +253,7 @@ async fn cancel_request(
             cancel_at(session, view, member, MemberRequest::CancelRestart).await?;
         }
     } else if let Some(leader) = operation.leader.as_ref().filter(|_| is_backup_work(&operation.command)) {
-        // An agent of an earlier version cancels whatever it is doing, so this must be seen to be its present work.
+        // An earlier agent cancels its present work without an ID, so that work must be this operation.
         if operation_status(operation, view, &reports, i64::MAX).0 != OperationState::Running {
             return Err(cannot(format!("{leader} has not begun it")).next("repeat this command"));
         }

@@ -89,7 +89,7 @@ impl RecordedOperations {
         if !open.is_empty() {
             let client = context.api(STATE_TIMEOUT)?;
             let states = futures::future::join_all(open.iter().map(|run| run_state(&client, &self.view, run))).await;
-            // An agent that answers is not silent, whatever its clock says.
+            // An agent that answers is alive, even if its clock makes the record look old.
             let renewed_ms = context.ui.timestamp().as_millisecond();
             states.into_iter().flatten().flatten().for_each(|state| reports.runs.put(Run { renewed_ms, ..state.run }));
         }

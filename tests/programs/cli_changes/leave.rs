@@ -95,7 +95,7 @@ async fn a_repeated_command_does_the_missing_step() {
     assert!(output.exit == 1 && output.stdout.contains("delete /data/pgherd.left"), "{output:?}");
     assert!(output.stderr.contains("in maintenance mode"), "{output:?}");
     cluster.edit("config", "pause", json!(false));
-    // A refusal for which the keys show no reason is waited out, whatever its words.
+    // The command treats a refusal as temporary unless the DCS keys show a reason for it.
     cluster.member("pg1").respond_to("DELETE /members/pg3", response(412, "not yet"));
     cluster.edit("status", "retain_slots", json!(["pg1", "pg2", "pg3"]));
     let output = run(&cluster, "leave demo pg3 --yes").await;
