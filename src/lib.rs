@@ -10,8 +10,9 @@
 //!
 //! ```text
 //! programs     pgherdctl · pgherd                 arguments, runtime, exit code
-//! applications ctl · agent · demo · etcd · setup  connect the modules below
-//! procedures   operations                         long operations, and their runner
+//! applications ctl · agent · demo · setup         connect the modules below
+//! procedures   operations · etcd                  long operations; the cluster's own etcd servers
+//! services     service                            systemd, and the change to a new program
 //! modules      ha · api · postgres · dcs · store  one task each; ha has no I/O
 //! system       io                                 clocks, files, TLS; not for ha
 //! data         cluster · config                   plain data: no async, I/O, clock, randomness or logging
@@ -35,6 +36,7 @@ pub mod ha;
 pub mod io;
 pub mod operations;
 pub mod postgres;
+mod service;
 pub mod setup;
 pub mod store;
 

@@ -51,8 +51,6 @@ use super::logs::logging::{self, Log};
 use super::operations::AgentOperations;
 use super::ports::{ConfigSource, Ports, ReloadScope};
 use super::service::departure;
-use super::service::notify::{self, Notify};
-use super::service::replacement::AgentProgram;
 use super::service::volume;
 use super::serving::live_status::LiveStatusCache;
 use super::serving::login_check::LoginCheck;
@@ -61,6 +59,8 @@ use super::serving::rest_backend::AgentNode;
 use super::serving::server_health::ServerHealthReader;
 use super::serving::shared_load::SharedLoad;
 use super::shared_state::SharedState;
+use crate::service::notify::{self, Notify};
+use crate::service::replacement::AgentProgram;
 
 /// Pause between two attempts to read the DCS at startup. After a power failure, the cluster waits for this.
 const DCS_RETRY: Duration = Duration::from_secs(1);

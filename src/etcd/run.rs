@@ -16,11 +16,11 @@ use super::obstacle::{self, Obstacle};
 use super::process::{EtcdProcess, StartAs, has_data, move_data_aside};
 use super::settings::{EtcdSettings, SettingsError};
 use super::version::EtcdVersion;
-use crate::agent::service::notify::{self, Notify};
 use crate::cluster::printable;
 use crate::config::etcd_servers::ServerList;
 use crate::io::distribution::Software;
 use crate::io::{files, random, tls};
+use crate::service::notify::{self, Notify};
 
 mod announcement;
 mod comparison;

@@ -16,7 +16,6 @@ use serde_json::Value;
 use tokio::net::UnixDatagram;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::agent::service::notify;
 use crate::api::{Client, NodeStatus};
 use crate::cluster::{CopyProgress, printable};
 use crate::config::LocalConfig;
@@ -25,6 +24,7 @@ use crate::io::child::{Child, describe_exit};
 use crate::io::failure::{Failure, FailureKind};
 use crate::io::random;
 use crate::io::stop_request::StopRequest;
+use crate::service::notify;
 
 use super::places::Places;
 use super::{client, mounts, output, say};

@@ -19,20 +19,10 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("store", &["config", "io"]),
     // Procedures reach servers only through traits, so that the simulator can run them.
     ("operations", &["cluster", "config", "io", "dcs"]),
-    ("agent", &["cluster", "config", "io", "ha", "api", "postgres", "dcs", "store", "operations"]),
+    ("service", &["cluster", "config", "postgres::processes::programs"]),
+    ("agent", &["cluster", "config", "io", "ha", "api", "postgres", "dcs", "store", "operations", "service", "etcd"]),
     // The service for etcd runs its server as the agent runs PostgreSQL, and follows an update as the agent does.
-    (
-        "etcd",
-        &[
-            "cluster",
-            "config",
-            "io",
-            "dcs",
-            "postgres::processes::supervisor",
-            "agent::service::notify",
-            "agent::service::replacement",
-        ],
-    ),
+    ("etcd", &["cluster", "config", "io", "dcs", "postgres::processes::supervisor", "service"]),
     // `init` and `join` probe the host as the agent does, and find PostgreSQL's programs as it does.
     (
         "setup",
@@ -47,7 +37,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "agent::service::departure",
             "agent::commands::generate",
             "agent::commands::host_probe",
-            "agent::service::notify",
+            "service::notify",
             "ctl::view",
             "postgres::create::adoption",
             "postgres::data::data_dir",

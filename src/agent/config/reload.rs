@@ -19,7 +19,7 @@ use crate::agent::fencing::failsafe_term::FailsafeTerm;
 use crate::agent::file_thread::{FileJob, FileThread};
 use crate::agent::logs::logging::Log;
 use crate::agent::ports::{ConfigSource, EffectiveConfig, ReloadScope};
-use crate::agent::service::notify::Notify;
+use crate::service::notify::Notify;
 
 /// The local files, and everything outside of the loop that depends on them.
 pub(crate) struct LocalSettings {

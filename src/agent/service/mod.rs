@@ -2,6 +2,4 @@
 
 pub(crate) mod departure;
 pub mod first_process;
-pub mod notify;
-pub(crate) mod replacement;
 pub(super) mod volume;

@@ -38,8 +38,8 @@ use crate::agent::fencing::guard;
 use crate::agent::logs::logging::Log;
 use crate::agent::operations::AgentOperations;
 use crate::agent::ports::{Ports, ReloadScope};
-use crate::agent::service::replacement::AgentProgram;
 use crate::agent::shared_state::SharedState;
+use crate::service::replacement::AgentProgram;
 
 /// How long a health check waits for PostgreSQL: load balancers ask often and have short timeouts.
 const HEALTH_TIMEOUT: Duration = Duration::from_millis(30);

@@ -73,12 +73,20 @@ pub(super) fn targets(config: &LogConfig) -> Targets {
     targets
 }
 
-/// The modules that a name in `log.loggers` may mean. `restored_copy` is an alias.
+/// The modules that a name in `log.loggers` may mean. `restored_copy` is an alias, as are the modules of
+/// `service` below `agent`.
 fn modules(name: &str) -> Vec<String> {
     let path = name.replace('.', "::").replace("postgres::restored_copy", "postgres::staged_copy");
+    if let Some(module @ ("notify" | "replacement")) = path.strip_prefix("pgherd::agent::").map(without_service) {
+        return vec![format!("pgherd::service::{module}")];
+    }
     let below = FOLDERS.iter().find_map(|(layer, folders)| Some((layer, folders, path.strip_prefix(layer)?)));
     let Some((layer, folders, module)) = below else { return vec![path] };
     folders.iter().map(|folder| format!("{layer}{folder}::{module}")).chain([path.clone()]).collect()
+}
+
+fn without_service(module: &str) -> &str {
+    module.trim_start_matches("service::")
 }
 
 fn level(text: &str) -> LevelFilter {

@@ -24,7 +24,7 @@ pub(crate) struct AgentProgram {
     /// SIGTERM and SIGINT cancel it.
     signalled: CancellationToken,
     /// Ends the loop, for a signal or for a restart.
-    pub(in crate::agent) stop: CancellationToken,
+    pub(crate) stop: CancellationToken,
     is_requested: AtomicBool,
 }
 

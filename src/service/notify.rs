@@ -26,7 +26,7 @@ pub fn socket_name(environment: &EnvVars) -> Option<String> {
 
 /// Returns how often systemd must hear from this process: twice within `WatchdogSec=` of the unit. `None`: systemd does
 /// not expect it.
-pub(in crate::agent) fn watchdog_interval(environment: &EnvVars) -> Option<Duration> {
+pub(crate) fn watchdog_interval(environment: &EnvVars) -> Option<Duration> {
     let number = |name: &str| environment.get(name).and_then(|text| text.parse::<u64>().ok());
     // The variables may have been inherited from another service.
     let is_ours = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
@@ -51,14 +51,14 @@ impl Notify {
     }
 
     /// Sets the result of [`watchdog_interval`].
-    pub(in crate::agent) fn with_watchdog(mut self, interval: Option<Duration>) -> Self {
+    pub(crate) fn with_watchdog(mut self, interval: Option<Duration>) -> Self {
         self.watchdog_interval = interval;
         self
     }
 
     /// Notifies systemd regularly for as long as the agent `works`. systemd kills an agent that is silent for too long,
     /// and starts it again. Returns at once if systemd does not expect this.
-    pub(in crate::agent) async fn keep_alive(&self, works: impl Fn() -> bool) {
+    pub(crate) async fn keep_alive(&self, works: impl Fn() -> bool) {
         let Some(interval) = self.watchdog_interval.filter(|_| self.socket.is_some()) else { return };
         loop {
             let is_working = works();
@@ -71,7 +71,7 @@ impl Notify {
     }
 
     /// Keeps the line of `systemctl status` up to date. Returns at once if there is no systemd.
-    pub(in crate::agent) async fn show_status(&self, status: impl Fn() -> String) {
+    pub(crate) async fn show_status(&self, status: impl Fn() -> String) {
         while self.socket.is_some() {
             tokio::time::sleep(STATUS_INTERVAL).await;
             self.send(&format!("STATUS={}", printable::line(&status())));
@@ -79,12 +79,12 @@ impl Notify {
     }
 
     /// The agent is ready, after the start or a reload.
-    pub(in crate::agent) fn ready(&self) {
+    pub(crate) fn ready(&self) {
         self.send(&format!("READY=1\nMAINPID={}\nSTATUS=pgherd {} is running", std::process::id(), crate::VERSION));
     }
 
     /// A reload has started.
-    pub(in crate::agent) fn reloading(&self) {
+    pub(crate) fn reloading(&self) {
         // The time tells systemd to which reload the message belongs.
         let micros =
             clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(0, |now| now.tv_sec() * 1_000_000 + now.tv_nsec() / 1000);
@@ -92,7 +92,7 @@ impl Notify {
     }
 
     /// The agent is shutting down.
-    pub(in crate::agent) fn stopping(&self) {
+    pub(crate) fn stopping(&self) {
         self.send("STOPPING=1\nSTATUS=stopping PostgreSQL");
     }
 
