@@ -76,7 +76,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l witness -d 'Only 
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -s y -l yes -d 'Restart an existing server without a question'
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dry-run -d 'Check everything and print what would be written'
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -s h -l help -d 'Print help (see more with \'--help\')'
-complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l token -d 'The token of the invitation; without it, a terminal asks for it' -r
+complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l token -d 'The token of the invitation; other users can see an argument, so prefer the variable. Without one, a terminal asks for it' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l token-file -d 'A file with the token' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l address -d 'Address of this host that the others reach; by default that of the way to other hosts. A host that is set up moves to it' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l name -d 'Name of the member; by default the host name without its domain' -r

@@ -1,4 +1,4 @@
-# One of three members of a cluster in which all connections use TLS, and everything needs a password or a certificate.
+# One of three members of a cluster in which all connections use TLS, and all but the status needs a password or a certificate.
 # The other hosts have the same file with their own `name` and their address instead of 10.0.0.1, and the same files in
 # /etc/pgherd/secrets. These files in /etc/pgherd/tls must be readable for the user postgres:
 #   ca.pem    the certificate authority of all servers

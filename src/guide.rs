@@ -24,6 +24,7 @@ pages! {
     load_balancers
     backups
     restore
+    security
     secrets
     compatibility
     figures

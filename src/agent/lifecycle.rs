@@ -50,8 +50,12 @@ use super::fencing::witnesses::host::OwnHost;
 use super::logs::logging::{self, Log};
 use super::operations::AgentOperations;
 use super::ports::{ConfigSource, Ports, ReloadScope};
+use super::rotation;
+use super::rotation::driver::RotationDriver;
+use super::rotation::member::MemberRotation;
 use super::service::departure;
 use super::service::volume;
+use super::serving::gateway::Gateway;
 use super::serving::live_status::LiveStatusCache;
 use super::serving::login_check::LoginCheck;
 use super::serving::postgres_log::PostgresLog;
@@ -112,6 +116,7 @@ pub async fn run_agent(path: Option<&Path>, helpers: &Handle) -> Result<ExitCode
     info!("pgherd {} (compatible with Patroni {})", crate::VERSION, crate::COMPATIBLE_VERSION);
     let notify = Arc::new(Notify::new(systemd.as_deref()).with_watchdog(watchdog_interval));
     files.log_warnings();
+    rotation::member::take_over(&files);
     let shutdown = CancellationToken::new();
     let program = Arc::new(AgentProgram::new(&shutdown));
     let mut outcome = run_with_log(&files, &log, &notify, shutdown, &program, helpers).await;
@@ -183,9 +188,8 @@ async fn run_with_log(
     log.record_warnings(&shared.events);
     shared.events.store(&server.installation().data_dir(), &local.scope, &local.name);
     let rest_shutdown = CancellationToken::new();
-    let (operations, _operations) = AgentOperations::start(&server, &shared, &ports, peers, &rest_shutdown);
-    let parts = NodeParts { shared: Arc::clone(&shared), ports, operations, program: Arc::clone(program) };
-    let node = Arc::new(create_node(files, log, &server, parts));
+    let parts = NodeParts { shared: Arc::clone(&shared), ports, peers, program: Arc::clone(program) };
+    let (node, _operations) = start_node(files, log, &server, parts, &rest_shutdown);
     let serving = super::serving::rest::serve(Arc::clone(files), Arc::clone(&node), rest_shutdown.clone());
     let api = spawn::task_on(helpers, serving).await.unwrap_or_else(|died| resume_unwind(died.into_panic()));
     let api = api.map_err(StartError)?;
@@ -265,14 +269,29 @@ fn create_server(
 struct NodeParts {
     shared: Arc<SharedState>,
     ports: Ports,
-    operations: Arc<AgentOperations>,
+    peers: Arc<RestPeers>,
     program: Arc<AgentProgram>,
 }
 
-/// Creates the backend of the REST server.
-fn create_node(files: &Arc<ConfigFiles>, log: &Log, server: &Arc<Server>, parts: NodeParts) -> AgentNode {
-    let NodeParts { shared, ports, operations, program } = parts;
-    AgentNode {
+/// Creates the backend of the REST server, and starts the work beside the loop. That is cancelled with `stop`, and
+/// aborted with the handles.
+fn start_node(
+    files: &Arc<ConfigFiles>,
+    log: &Log,
+    server: &Arc<Server>,
+    parts: NodeParts,
+    stop: &CancellationToken,
+) -> (Arc<AgentNode>, [AbortOnDropHandle<()>; 2]) {
+    let NodeParts { shared, ports, peers, program } = parts;
+    let gateway = Arc::new(Gateway::new(files, &shared));
+    let rotation = Arc::new(MemberRotation::new(files, server, &shared));
+    let driver = RotationDriver::new(files, &gateway, &rotation);
+    let (operations, work) = AgentOperations::start(server, &shared, &ports, peers, driver, stop);
+    let following = Arc::clone(&rotation);
+    let following = AbortOnDropHandle::new(spawn::task_on(&ports.helpers, async move { following.follow().await }));
+    let node = AgentNode {
+        gateway,
+        rotation,
         shared,
         live_status: LiveStatusCache::new(Arc::clone(&ports.postgres)),
         ports,
@@ -286,7 +305,8 @@ fn create_node(files: &Arc<ConfigFiles>, log: &Log, server: &Arc<Server>, parts:
         server_health: ServerHealthReader::new(Arc::clone(server)),
         shared_load: SharedLoad::default(),
         forecast: LastForecast::default(),
-    }
+    };
+    (Arc::new(node), [work, following])
 }
 
 /// Tells systemd that the loop works, as `GET /liveness` does. This runs on the loop's thread, so a blocked thread is

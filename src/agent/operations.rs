@@ -13,6 +13,7 @@ use tracing::warn;
 use super::backups::Backups;
 use super::cycle::peers::RestPeers;
 use super::ports::Ports;
+use super::rotation::driver::RotationDriver;
 use super::shared_state::SharedState;
 use super::upgrades::Upgrades;
 use crate::api::{CommandReply, OperationCommand, RunSelector};
@@ -27,6 +28,7 @@ use crate::io::spawn;
 use crate::operations::host::{BackupHost, OperationHost, OwnMember, UpgradeHost};
 use crate::operations::queue::OperationQueue;
 use crate::operations::record::RecordStore;
+use crate::operations::rotate::RotationHost;
 use crate::postgres::Server;
 use crate::postgres::staging::staged_copy;
 
@@ -42,6 +44,7 @@ struct AgentHost {
     dcs: Arc<dyn Dcs>,
     backups: Arc<Backups>,
     upgrades: Upgrades,
+    rotation: RotationDriver,
     /// The last upgrade or rehearsal that has ended. The queue forgets it after some backups.
     last_upgrade: Mutex<Option<RunState>>,
 }
@@ -54,6 +57,7 @@ impl AgentOperations {
         shared: &Arc<SharedState>,
         ports: &Ports,
         peers: Arc<RestPeers>,
+        rotation: RotationDriver,
         stop: &CancellationToken,
     ) -> (Arc<Self>, AbortOnDropHandle<()>) {
         let dcs = || Arc::clone(&ports.dcs);
@@ -63,6 +67,7 @@ impl AgentOperations {
             dcs: dcs(),
             backups: Arc::new(Backups::new(Arc::clone(server), Arc::clone(shared))),
             upgrades: Upgrades::new(Arc::clone(server), Arc::clone(shared), dcs(), peers, stop.clone()),
+            rotation,
             last_upgrade: Mutex::default(),
         });
         let store = RecordStore { dcs: dcs(), clock: Arc::clone(&ports.clock), stop: stop.clone() };
@@ -264,6 +269,11 @@ impl OperationHost for AgentHost {
         if let Order::Upgrade(order) = order {
             return Ok(json!(self.upgrades.check(order).await?));
         }
+        if let Order::RotateAuthority(order) = order
+            && order.hosts.is_empty()
+        {
+            order.hosts = self.rotation.look().await?.into_iter().map(|host| host.name).collect();
+        }
         match order.facts().work {
             Some(work) => Ok(self.backups.check(order, work).await.map(|_| Value::Null)?),
             None if self.leads() => Ok(Value::Null),
@@ -296,5 +306,9 @@ impl OperationHost for AgentHost {
 
     fn upgrades(&self) -> &dyn UpgradeHost {
         &self.upgrades
+    }
+
+    fn rotation(&self) -> &dyn RotationHost {
+        &self.rotation
     }
 }

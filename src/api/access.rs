@@ -1,17 +1,15 @@
-//! The settings of the `restapi` section as the server uses them, and the access checks.
+//! The settings of the `restapi` section as the server uses them, and the checks of where a request comes from.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::StreamExt;
 use hyper::StatusCode;
-use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, HeaderName, HeaderValue};
+use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, HeaderName, HeaderValue, ORIGIN};
+use hyper::http::request::Parts;
 use parking_lot::Mutex;
-use subtle::ConstantTimeEq as _;
 use tokio::time::Instant;
 
 use crate::cluster::ClusterView;
@@ -22,6 +20,8 @@ use crate::io::tls::{self, ClientAuth, Identity, ServerTls, TlsError};
 use crate::io::web_page;
 use crate::{COMPATIBLE_VERSION, VERSION};
 
+use super::identity::LoginRules;
+use super::permissions::{Endpoint, Route};
 use super::wire::ApiResponse;
 
 /// Timeout for resolving a name of the allowlist or of a member.
@@ -30,12 +30,11 @@ const RESOLVE_LIMIT: Duration = Duration::from_secs(2);
 /// How long the members' resolved addresses are used for the check of clients.
 const RESOLVED_TTL: Duration = Duration::from_secs(2);
 
-/// How long the previous password is accepted after a change of its file. The members' passwords change one after
-/// another, and they must accept each other's requests in between.
-const OLD_PASSWORD_TIME: Duration = Duration::from_secs(300);
-
 /// How often the members' addresses are resolved for [`MemberAddresses`], at most.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Patroni's answer to an address outside of the allowlist.
+pub const ADDRESS_DENIED: &str = "Access is denied";
 
 /// A network in CIDR notation, or a single address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,11 +97,7 @@ fn netmask_bits(text: &str) -> Option<u8> {
 #[derive(Clone)]
 pub struct RestSettings {
     pub(super) tls: Option<ServerTls>,
-    verify_client: VerifyClient,
-    /// `user:password` in base64.
-    credentials: Option<String>,
-    /// The previous credentials, and until when they are accepted.
-    old_credentials: Option<(String, Instant)>,
+    pub(super) logins: LoginRules,
     allowlist: Vec<Network>,
     has_allowlist: bool,
     allows_members: bool,
@@ -129,17 +124,14 @@ impl RestSettings {
         if tls.is_some() {
             headers.extend(config.https_extra_headers.clone());
         }
-        let credentials = config.authentication.as_ref();
         let own_hosts = [&config.listen, &config.connect_address].map(|address| split_host_port(address, 0));
         let own_names = own_hosts
             .into_iter()
             .flatten()
             .flat_map(|(hosts, _)| hosts.split(',').map(str::to_owned).collect::<Vec<_>>());
         Ok(Self {
+            logins: LoginRules::new(config),
             tls,
-            verify_client: config.verify_client,
-            credentials: credentials.map(|(user, password)| BASE64.encode(format!("{user}:{}", password.reveal()))),
-            old_credentials: None,
             allowlist: allowlist(&config.allowlist).await,
             has_allowlist: !config.allowlist.is_empty(),
             allows_members: config.allowlist_include_members,
@@ -153,18 +145,16 @@ impl RestSettings {
     /// Also accepts the credentials of the previous settings for some time.
     #[must_use]
     pub fn with_old_credentials(mut self, before: &Self) -> Self {
-        self.old_credentials = match &before.credentials {
-            Some(old) if self.credentials != before.credentials => {
-                Some((old.clone(), Instant::now() + OLD_PASSWORD_TIME))
-            }
-            _ => before.old_credentials.clone(),
-        };
+        self.logins.keep_old_password(&before.logins);
         self
     }
 
-    /// Checks the client's address, then which website has sent the request, the client's certificate, and its
-    /// credentials.
-    pub(super) async fn check(&self, caller: &Caller<'_>, view: Option<&ClusterView>) -> Result<(), ApiResponse> {
+    /// Checks the client's address, and which website has sent the request.
+    pub(super) async fn check_source(
+        &self,
+        caller: &Caller<'_>,
+        view: Option<&ClusterView>,
+    ) -> Result<(), ApiResponse> {
         self.check_address(caller, view).await?;
         if let Some(origin) = caller.other_site
             && !self.allows_site(origin, caller.is_command)
@@ -173,32 +163,14 @@ impl RestSettings {
                            Access-Control-Allow-Origin of restapi.http_extra_headers";
             return Err(ApiResponse::text(StatusCode::FORBIDDEN, message));
         }
-        let must_verify = self.tls.is_some() && self.verify_client != VerifyClient::None;
-        let has_login = must_verify || self.credentials.is_some();
-        if let Some(host) = caller.page_host.filter(|_| !has_login)
+        if let Some(host) = caller.page_host.filter(|_| !self.logins.asks_for_one())
             && !self.is_own_name(web_page::host_name(host))
         {
             let message = "a page at a name that is not one of this member has sent this request; open the page by the \
                            IP address, name the host in restapi.connect_address, or set restapi.authentication";
             return Err(ApiResponse::text(StatusCode::FORBIDDEN, message));
         }
-        if must_verify && !caller.has_certificate {
-            return Err(ApiResponse::text(StatusCode::FORBIDDEN, "client certificate required"));
-        }
-        let Some(wanted) = &self.credentials else { return Ok(()) };
-        let old = self.old_credentials.as_ref().filter(|(_, until)| Instant::now() < *until);
-        // In constant time, so that the duration does not reveal the credentials.
-        let is_equal = |given: &[u8], wanted: &str| bool::from(given.ct_eq(wanted.as_bytes()));
-        let is_valid = |given: &[u8]| is_equal(given, wanted) || old.is_some_and(|(old, _)| is_equal(given, old));
-        let message = match caller.authorization {
-            None => "no auth header received",
-            Some(header) => match header.strip_prefix(b"Basic ") {
-                Some(given) if is_valid(given) => return Ok(()),
-                _ => "not authenticated",
-            },
-        };
-        let answer = ApiResponse::text(StatusCode::UNAUTHORIZED, message);
-        Err(answer.with_header("WWW-Authenticate", "Basic realm=\"Patroni\""))
+        Ok(())
     }
 
     /// Whether the operator lets this website use the API. `*` only permits reading: with it, browsers still send
@@ -230,7 +202,7 @@ impl RestSettings {
         {
             return Ok(());
         }
-        Err(ApiResponse::text(StatusCode::FORBIDDEN, "Access is denied"))
+        Err(ApiResponse::text(StatusCode::FORBIDDEN, ADDRESS_DENIED))
     }
 }
 
@@ -239,10 +211,6 @@ impl RestSettings {
 pub(super) struct Caller<'a> {
     /// The client's address.
     pub(super) address: IpAddr,
-    /// The client has presented a certificate, and it was verified.
-    pub(super) has_certificate: bool,
-    /// The `Authorization` header.
-    pub(super) authorization: Option<&'a [u8]>,
     /// The `Origin` of another website, if a browser sends the request for its page; empty if unknown. An operator's
     /// browser reaches members that the website cannot reach, and adds the credentials that it knows.
     pub(super) other_site: Option<&'a [u8]>,
@@ -252,6 +220,19 @@ pub(super) struct Caller<'a> {
     pub(super) is_command: bool,
     /// The request is `POST /failsafe`, which must work without knowing the members.
     pub(super) is_failsafe: bool,
+}
+
+impl<'a> Caller<'a> {
+    pub(super) fn of(head: &'a Parts, route: Route, address: IpAddr) -> Self {
+        Self {
+            address,
+            other_site: web_page::is_from_other_site(&head.method, &head.headers)
+                .then(|| head.headers.get(ORIGIN).map_or(&b""[..], HeaderValue::as_bytes)),
+            page_host: web_page::host_of_page(&head.headers),
+            is_command: route.changes_something(),
+            is_failsafe: route.endpoint == Endpoint::FailsafeRequest,
+        }
+    }
 }
 
 /// Checks whether the configured certificate, key and CA can be used.
@@ -395,13 +376,7 @@ fn api_host(api_url: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
-    use crate::config::LocalConfig;
-
-    const NODE: &str = "{scope: a, name: b, postgresql: {listen: 'a:1', data_dir: /d}, \
-                        restapi: {listen: '127.0.0.1:1', authentication: {username: u, password: SECRET}}}";
 
     #[test]
     fn networks() {
@@ -435,36 +410,5 @@ mod tests {
         tokio::time::advance(RESOLVED_TTL).await;
         assert!(members.contains(&view, address).await);
         assert!(!members.contains(&ClusterView::default(), address).await, "the members have changed");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_old_password_is_accepted_for_some_time() {
-        let settings = async |password: &str| {
-            let (local, _) =
-                LocalConfig::build(&[(String::new(), NODE.replace("SECRET", password))], &BTreeMap::new()).unwrap();
-            RestSettings::load(&local.restapi).await.unwrap()
-        };
-        let is_accepted = async |settings: &RestSettings, password: &str| {
-            let header = format!("Basic {}", BASE64.encode(format!("u:{password}")));
-            let address = IpAddr::from([127, 0, 0, 1]);
-            let authorization = Some(header.as_bytes());
-            let caller = Caller {
-                address,
-                has_certificate: false,
-                authorization,
-                other_site: None,
-                page_host: None,
-                is_command: true,
-                is_failsafe: false,
-            };
-            settings.check(&caller, None).await.is_ok()
-        };
-        let first = settings("one").await;
-        let second = settings("two").await.with_old_credentials(&first);
-        let again = settings("two").await.with_old_credentials(&second);
-        assert!(is_accepted(&again, "one").await && is_accepted(&again, "two").await);
-        assert!(!is_accepted(&again, "three").await && !is_accepted(&first, "two").await);
-        tokio::time::advance(OLD_PASSWORD_TIME).await;
-        assert!(!is_accepted(&again, "one").await && is_accepted(&again, "two").await);
     }
 }

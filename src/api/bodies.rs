@@ -10,7 +10,8 @@ use hyper::header::CONTENT_LENGTH;
 use hyper::{HeaderMap, StatusCode};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::routes::{Endpoint, RequestBody};
+use super::permissions::Route;
+use super::request::RequestBody;
 use super::wire::ApiResponse;
 
 /// A body up to this size does not count towards the limit, so that requests from members are always read.
@@ -89,19 +90,19 @@ impl BodyBuffers {
     /// Reads the body of an authorised request. The second value holds its permits.
     pub(super) async fn read(
         &self,
-        endpoint: Endpoint,
+        route: Route,
         headers: &HeaderMap,
         body: Incoming,
     ) -> Result<(RequestBody, BodyPermits), ApiResponse> {
-        let Some(announced) = headers.get(CONTENT_LENGTH).filter(|_| endpoint.changes_something()) else {
+        let Some(announced) = headers.get(CONTENT_LENGTH).filter(|_| route.changes_something()) else {
             return Ok((RequestBody(None), None));
         };
         let announced = announced.to_str().ok().and_then(|text| text.trim().parse::<usize>().ok());
-        let longest = if endpoint.takes_document() { self.limits.document } else { self.limits.length };
+        let longest = if route.endpoint.takes_document() { self.limits.document } else { self.limits.length };
         match announced {
             None => Err(ApiResponse::error_page(StatusCode::BAD_REQUEST)),
             Some(length) if length > longest => Err(ApiResponse::error_page(StatusCode::PAYLOAD_TOO_LARGE)),
-            Some(_) if endpoint.ignores_body() => Ok((RequestBody(None), None)),
+            Some(_) if route.endpoint.ignores_body() => Ok((RequestBody(None), None)),
             Some(length) => match tokio::time::timeout(self.limits.time, self.collect(body, length)).await {
                 Ok(read) => read,
                 Err(_) => Err(ApiResponse::error_page(StatusCode::REQUEST_TIMEOUT)),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use reqwest::{Method, Url};
@@ -16,6 +17,12 @@ use super::rest_backend::FailsafeRequest;
 
 /// Maximum size of a response. The largest real one is a configuration document.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
+
+/// The header that names the recorded operation to which a request belongs.
+pub(super) const OPERATION_HEADER: &str = "pgherd-operation";
+
+/// The ID of the operation that a client's requests belong to, from when it is recorded.
+pub type OperationTag = Arc<OnceLock<String>>;
 
 /// Why a request got no answer or could not be sent.
 #[derive(Debug, thiserror::Error)]
@@ -200,6 +207,7 @@ pub struct Client {
     credential_policy: CredentialPolicy,
     timeout: Duration,
     expected: ExpectedPeer,
+    operation: OperationTag,
 }
 
 impl Client {
@@ -209,7 +217,7 @@ impl Client {
     /// The credentials are sent with requests whose permission the member checks. If the configuration contains a CA or
     /// a certificate for the REST API, they are only sent over https, unless `insecure` is set.
     pub fn new(config: &CtlConfig, timeout: Duration) -> Result<Self, ClientError> {
-        let expects_tls = config.cacert.is_some() || config.has_tls_server;
+        let expects_tls = config.cacert.is_some() || config.authority.is_some() || config.has_tls_server;
         let credential_policy =
             if expects_tls && !config.insecure { CredentialPolicy::ChangesOverTls } else { CredentialPolicy::Changes };
         let authentication = config.authentication.clone();
@@ -221,6 +229,7 @@ impl Client {
             credential_policy,
             timeout,
             expected: ExpectedPeer::default(),
+            operation: OperationTag::default(),
         })
     }
 
@@ -252,7 +261,7 @@ impl Client {
             (false, Some(path)) => Trust::File(path),
             (false, None) => Trust::System,
         };
-        Self::build(config, trust)
+        Self::build(config, config.authority.as_deref().filter(|_| !config.insecure).map_or(trust, Trust::Text))
     }
 
     fn build(config: &CtlConfig, trust: Trust<'_>) -> Result<reqwest::Client, ClientError> {
@@ -278,6 +287,12 @@ impl Client {
     pub fn with_credentials_of(&self, older: &Self) -> Option<Self> {
         let is_changed = older.authentication.is_some() && older.authentication != self.authentication;
         is_changed.then(|| Self { authentication: older.authentication.clone(), ..self.clone() })
+    }
+
+    /// Returns the same client for the requests of this operation.
+    #[must_use]
+    pub fn for_operation(self, operation: OperationTag) -> Self {
+        Self { operation, ..self }
     }
 
     /// Returns the same client with another timeout.
@@ -372,6 +387,11 @@ impl Client {
         self.send(Method::PATCH, url(api_url, Some(path))?, body).await
     }
 
+    /// Sends a `PUT` request to a path of the member's server.
+    pub async fn put(&self, api_url: &str, path: &str, body: &Value) -> Result<HttpResponse, ClientError> {
+        self.send(Method::PUT, url(api_url, Some(path))?, Some(body)).await
+    }
+
     /// Sends `POST /failsafe`. The inner result is the member's WAL position (`None`: unknown) if it accepts this
     /// primary, or else the reason for its refusal.
     pub async fn failsafe(
@@ -422,7 +442,11 @@ impl Client {
         let credentials = self.credentials(is_guarded, &url);
         let http = self.verifying.as_ref().filter(|_| credentials.is_some()).unwrap_or(&self.http);
         let is_withheld = self.authentication.is_some() && credentials.is_none() && is_guarded;
+        let operation = self.operation.get().filter(|_| method != Method::GET);
         let mut request = http.request(method, url.clone()).timeout(self.timeout);
+        if let Some(id) = operation {
+            request = request.header(OPERATION_HEADER, id);
+        }
         if let Some((user, password)) = credentials {
             request = request.basic_auth(user, Some(password.reveal()));
         }

@@ -10,23 +10,27 @@ use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::cluster::access::{AccessRole, Logins, NamedLogin, Requester, digest};
 use crate::cluster::backup::BackupState;
-use crate::cluster::operations::running::RunState;
+use crate::cluster::operations::running::{Run, RunState};
+use crate::cluster::rotation::HostReport;
 use crate::cluster::upgrade::UpgradeState;
 use crate::cluster::{
-    ClusterView, ConfigKey, FailoverKey, Lsn, Member, MemberName, MemberReport, Operation, PeerAnswer, PostgresState,
+    ClusterView, ConfigKey, FailoverKey, Lsn, Member, MemberName, MemberReport, Operations, PeerAnswer, PostgresState,
     Role, SystemId, Tags, Timeline, Version,
 };
-use crate::config::Dynamic;
+use crate::config::{Dynamic, Secret};
 use crate::dcs::DcsError;
 use crate::dcs::layout::{keys_from_dump, view_from_keys};
 
+use super::gateway::{DcsGateway, DcsRead, DcsWrite, KnownLogins, Verified, Written};
 use super::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
 use super::login::{DatabaseUser, LoginResult};
 use super::rest_backend::{
     CommandReply, FailoverForecast, FailsafeRefusal, FailsafeRequest, LiveStatus, NodeCommand, NodeFacts, RestBackend,
-    RoleState,
+    RoleState, RunSelector,
 };
+use super::rotation::{RotationMember, RotationRequest};
 use super::server_health::ServerHealth;
 
 pub(super) fn object(value: Value) -> Map<String, Value> {
@@ -145,7 +149,9 @@ pub(super) enum RecordedCall {
     Wake,
     Reload,
     NodeCommand(NodeCommand),
-    Operation(Operation),
+    Dcs(DcsWrite),
+    Rotation,
+    Token,
     Failsafe(MemberName),
 }
 
@@ -163,6 +169,10 @@ pub(super) struct FakeNode {
     pub(super) after_failover: Mutex<Option<FailoverHook>>,
     /// How long a command takes.
     pub(super) command_duration: Mutex<Duration>,
+    pub(super) operations: Mutex<Operations>,
+    /// The lines for the log and the events.
+    pub(super) audited: Mutex<Vec<String>>,
+    pub(super) open_run: Mutex<Option<Run>>,
     role: watch::Sender<RoleState>,
     calls: Mutex<Vec<RecordedCall>>,
 }
@@ -180,6 +190,9 @@ impl FakeNode {
             accepts_writes: Mutex::new(true),
             after_failover: Mutex::new(None),
             command_duration: Mutex::new(Duration::ZERO),
+            operations: Mutex::default(),
+            audited: Mutex::default(),
+            open_run: Mutex::default(),
             role: watch::channel(RoleState { leads: true, is_primary: Some(true), since: Instant::now() }).0,
             calls: Mutex::new(Vec::new()),
         }
@@ -220,7 +233,7 @@ impl FakeNode {
         std::mem::take(&mut *self.calls.lock())
     }
 
-    fn record(&self, what: RecordedCall) {
+    fn note(&self, what: RecordedCall) {
         self.calls.lock().push(what);
     }
 
@@ -268,12 +281,12 @@ impl RestBackend for FakeNode {
     }
 
     async fn write_config(&self, document: &Map<String, Value>, expected: Option<Version>) -> Result<bool, DcsError> {
-        self.record(RecordedCall::Config(document.clone(), expected));
+        self.note(RecordedCall::Config(document.clone(), expected));
         Ok(*self.accepts_writes.lock())
     }
 
     async fn write_failover(&self, request: &FailoverKey, expected: Option<Version>) -> Result<bool, DcsError> {
-        self.record(RecordedCall::Failover(request.clone(), expected));
+        self.note(RecordedCall::Failover(request.clone(), expected));
         if let Some(view) = self.view.lock().as_mut() {
             view.failover = Some(request.clone());
             if let Some(hook) = self.after_failover.lock().as_mut() {
@@ -283,8 +296,21 @@ impl RestBackend for FakeNode {
         Ok(*self.accepts_writes.lock())
     }
 
-    async fn record_operation(&self, operation: &Operation) {
-        self.record(RecordedCall::Operation(operation.clone()));
+    async fn record(&self, change: &(dyn for<'a> Fn(&'a mut Operations) + Sync)) -> bool {
+        change(&mut self.operations.lock());
+        true
+    }
+
+    fn audit(&self, text: &str, _: bool) {
+        self.audited.lock().push(text.to_owned());
+    }
+
+    fn gateway(&self) -> &dyn DcsGateway {
+        self
+    }
+
+    fn rotation(&self) -> &dyn RotationMember {
+        self
     }
 
     fn journal(&self) -> Vec<String> {
@@ -315,8 +341,10 @@ impl RestBackend for FakeNode {
         self.backups().map(|_| "[demo]\n".to_owned())
     }
 
-    fn run(&self, _: &str) -> Option<RunState> {
-        None
+    fn run(&self, selector: &RunSelector) -> Option<RunState> {
+        let run =
+            self.open_run.lock().clone().filter(|run| run.order().is_some_and(|it| selector.selects(&it, run)))?;
+        Some(RunState { run, ..RunState::default() })
     }
 
     fn upgrade(&self) -> Option<UpgradeState> {
@@ -324,22 +352,22 @@ impl RestBackend for FakeNode {
     }
 
     fn wake(&self) {
-        self.record(RecordedCall::Wake);
+        self.note(RecordedCall::Wake);
     }
 
     fn reload(&self) {
-        self.record(RecordedCall::Reload);
+        self.note(RecordedCall::Reload);
     }
 
     async fn command(&self, command: NodeCommand) -> CommandReply {
         let command_duration = *self.command_duration.lock();
         tokio::time::sleep(command_duration).await;
-        self.record(RecordedCall::NodeCommand(command));
+        self.note(RecordedCall::NodeCommand(command));
         self.reply.lock().clone()
     }
 
-    async fn join(&self, request: JoinRequest) -> Result<JoinAnswer, JoinRefusal> {
-        Err(JoinRefusal { status: 403, message: format!("{} may not join", request.name) })
+    async fn join(&self, request: JoinRequest, _: &Requester) -> Result<JoinAnswer, JoinRefusal> {
+        Err(JoinRefusal { status: 409, message: format!("{} is in use", request.name) })
     }
 
     async fn ask_peers(&self, peers: &BTreeMap<MemberName, String>) -> BTreeMap<MemberName, PeerAnswer> {
@@ -352,7 +380,50 @@ impl RestBackend for FakeNode {
         if self.facts().holds_lock {
             return Err(FailsafeRefusal::RunningAsLeader);
         }
-        self.record(RecordedCall::Failsafe(request.name));
+        self.note(RecordedCall::Failsafe(request.name));
         Ok(Some(Lsn(77)))
+    }
+}
+
+#[async_trait]
+impl DcsGateway for FakeNode {
+    async fn read(&self, _: DcsRead) -> Result<Value, DcsError> {
+        Ok(json!(self.load().await?))
+    }
+
+    async fn write(&self, change: DcsWrite, _: &Verified) -> Result<Written, DcsError> {
+        self.note(RecordedCall::Dcs(change));
+        Ok(Written::Done)
+    }
+
+    /// One for each role, whose word is its name and its password.
+    async fn logins(&self, _: Duration) -> KnownLogins {
+        let mut logins = Logins::default();
+        for role in AccessRole::ALL {
+            let (name, issuer) = (role.to_string(), String::new());
+            logins.issue(&NamedLogin { digest: digest(&name), name, role, at_ms: 0, issuer }).unwrap();
+        }
+        KnownLogins { logins: logins.into(), problem: self.load().await.err().map(|error| error.to_string()) }
+    }
+
+    async fn token(&self, _: u32) -> Result<String, String> {
+        self.note(RecordedCall::Token);
+        Ok("token".to_owned())
+    }
+}
+
+#[async_trait]
+impl RotationMember for FakeNode {
+    async fn report(&self) -> HostReport {
+        HostReport::default()
+    }
+
+    async fn take(&self, _: RotationRequest) -> Result<(), String> {
+        self.note(RecordedCall::Rotation);
+        Ok(())
+    }
+
+    fn other_passwords(&self) -> Vec<Secret> {
+        Vec::new()
     }
 }

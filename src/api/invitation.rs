@@ -24,6 +24,9 @@ use crate::io::tls::{self, TlsError};
 /// Length of the CA's fingerprint and of the proof in a token, in bytes.
 const HALF: usize = 16;
 
+/// The variable from which `pgherd join` takes its token. Unlike an argument, other users of the host cannot read it.
+pub const TOKEN_VARIABLE: &str = "PGHERD_TOKEN";
+
 /// A token that a new host presents. It is a secret, so it has no `Debug`.
 pub struct Invitation {
     ca: [u8; HALF],
@@ -159,7 +162,16 @@ pub struct JoinRequest {
     /// Ports on which it listens while it asks, so that the member can check whether it reaches them.
     #[serde(default)]
     pub ports: Vec<u16>,
-    /// The host only wants to know what it would get.
+    /// A random number that the host keeps. With it, a repeated request is the same use of the invitation.
+    #[serde(default)]
+    pub nonce: Option<String>,
+    /// A witness gets a certificate for this key, given as PEM. `None`: it has one.
+    #[serde(default)]
+    pub public_key: Option<String>,
+    /// The host returns to the cluster, and needs no secret.
+    #[serde(default)]
+    pub has_files: bool,
+    /// The host only wants to know what it would get. The answer contains no secret.
     #[serde(default)]
     pub is_dry_run: bool,
     /// The host only wants an etcd server. It may have a member with its name already.
@@ -178,13 +190,20 @@ pub struct JoinAnswer {
     pub server_version: Option<u32>,
     /// The directory of the member's configuration. Paths in `document` may begin with it.
     pub directory: String,
-    /// The member's configuration.
+    /// The member's configuration; only the names of the cluster and of its backups if the host gets no secrets.
     pub document: Map<String, Value>,
-    /// The files below `directory` that the configuration names, by their paths relative to it.
+    /// The files below `directory` that the configuration names, by their paths relative to it. They are empty in a dry
+    /// run.
     pub files: Vec<JoinFile>,
     /// The client URLs of the etcd servers that the hosts of the cluster run; `None`: the cluster has another DCS.
     #[serde(default)]
     pub etcd_servers: Option<Vec<String>>,
+    /// The oldest version among these servers.
+    #[serde(default)]
+    pub etcd_version: Option<String>,
+    /// The certificate for [`JoinRequest::public_key`], with its issuers.
+    #[serde(default)]
+    pub certificate: Option<String>,
     /// Files that the configuration names elsewhere. The operator has to copy them.
     #[serde(default)]
     pub other_files: Vec<String>,

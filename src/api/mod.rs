@@ -13,14 +13,21 @@ pub mod client;
 mod connection_limiter;
 #[cfg(test)]
 mod fake;
+pub mod gateway;
+mod gateway_routes;
 pub mod health;
+pub mod identity;
 pub mod invitation;
 pub mod login;
 mod metrics;
 mod orders;
+mod permissions;
 mod record;
+mod refusals;
+mod request;
 pub mod requests;
 pub mod rest_backend;
+pub mod rotation;
 mod routes;
 mod server;
 pub mod server_health;
@@ -33,6 +40,7 @@ mod wire;
 
 pub use access::RestSettings;
 pub use client::{Client, ClientError, HttpResponse, NodeStatus};
+pub use permissions::role_for_order;
 pub use rest_backend::{
     ABSENT, CommandReply, FailoverForecast, FailsafeRefusal, FailsafeRequest, FileStatus, LiveStatus, NodeCommand,
     NodeFacts, OperationCommand, RestBackend, RoleState, RunSelector,

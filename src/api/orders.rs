@@ -5,6 +5,8 @@ use hyper::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
+use super::permissions::Endpoint;
+use super::request::ApiRequest;
 use super::rest_backend::{CommandReply, NodeCommand, OperationCommand, RestBackend, RunSelector};
 use super::wire::ApiResponse;
 use crate::cluster::backup::{BackupKind, BackupRequestId};
@@ -38,17 +40,19 @@ fn parse_order(body: &Map<String, Value>) -> Result<Order, ApiResponse> {
     Ok(order)
 }
 
-/// Reads the body of `POST /operations`. `usual`: the terms that it need not name.
-fn parse_submission(mut body: Map<String, Value>, usual: OrderTerms) -> Result<(Order, OrderTerms), ApiResponse> {
+/// Whether a client may choose this ID.
+pub(super) fn is_id(id: &str) -> bool {
+    let is_plain = id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    is_plain && (1..=MAX_ID).contains(&id.len()) && !id.starts_with('-')
+}
+
+/// Reads the body of `POST /operations`.
+fn parse_submission(mut body: Map<String, Value>) -> Result<(Order, OrderTerms), ApiResponse> {
     for (key, value) in &body {
         serde_json::from_value::<OrderTerms>(json!({key: value})).map_err(|error| wrong(format!("{key}: {error}")))?;
     }
     let given: OrderTerms = parse(&body)?;
-    let is_id = |id: &String| {
-        let is_plain = id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        is_plain && (1..=MAX_ID).contains(&id.len()) && !id.starts_with('-')
-    };
-    if !given.id.as_ref().is_none_or(is_id) {
+    if !given.id.as_deref().is_none_or(is_id) {
         return Err(wrong(format!("id: it has up to {MAX_ID} letters, digits and inner hyphens")));
     }
     body.retain(|key, _| !TERMS.contains(&key.as_str()));
@@ -65,98 +69,109 @@ fn parse_submission(mut body: Map<String, Value>, usual: OrderTerms) -> Result<(
     if matches!(&order, Order::Upgrade(order) if order.go || order.finish || order.find_old_data) {
         return Err(wrong("go, finish and find_old_data begin no operation: send them to /upgrade"));
     }
-    Ok((order, OrderTerms { actor: given.actor.or(usual.actor), reason: given.reason.or(usual.reason), ..given }))
+    Ok((order, given))
 }
 
-async fn execute(
-    node: &dyn RestBackend,
-    command: OperationCommand,
-    refused: StatusCode,
-) -> Result<String, ApiResponse> {
-    match node.command(NodeCommand::Operation(command.into())).await {
-        CommandReply::Ok(text) => Ok(text),
-        CommandReply::Refused(text) => Err(ApiResponse::text(refused, text)),
+/// The command in a request; `None`: its route is not one of these. Access check, record and handler all read this.
+pub(super) fn command(request: &ApiRequest) -> Option<Result<OperationCommand, ApiResponse>> {
+    let id = || RunSelector::Id(request.second_segment().unwrap_or_default());
+    let submit = |(order, terms)| OperationCommand::Submit(order, terms);
+    let parsers: [(Endpoint, &dyn Fn() -> Result<OperationCommand, ApiResponse>); 7] = [
+        (Endpoint::Submit, &|| parse_submission(request.body.optional()?).map(submit)),
+        (Endpoint::Backup, &|| parse_backup(&request.body.optional()?)),
+        (Endpoint::Upgrade, &|| parse_upgrade(&request.body.required()?)),
+        (Endpoint::ContinueRun, &|| Ok(OperationCommand::Continue(id()))),
+        (Endpoint::CancelRun, &|| Ok(OperationCommand::Cancel(id()))),
+        (Endpoint::CancelBackup, &|| Ok(OperationCommand::Cancel(RunSelector::Backups))),
+        (Endpoint::CancelUpgrade, &|| Ok(OperationCommand::Cancel(RunSelector::Upgrade))),
+    ];
+    parsers.into_iter().find(|(endpoint, _)| *endpoint == request.endpoint()).map(|(_, parse)| parse())
+}
+
+/// Executes that command. `usual`: the terms of an order that its body does not name.
+pub(super) async fn answer(node: &dyn RestBackend, request: &ApiRequest, usual: OrderTerms) -> Answered {
+    let mut command = command(request).ok_or_else(|| wrong("this is no request for a long operation"))??;
+    let (mut done, mut refused, mut is_order) = (StatusCode::ACCEPTED, StatusCode::CONFLICT, false);
+    match &mut command {
+        OperationCommand::Submit(_, given) => {
+            let id = given.id.take().or(usual.id);
+            (*given, is_order) = (OrderTerms { id, hold: given.hold, force: given.force, ..usual }, true);
+        }
+        OperationCommand::Continue(RunSelector::Id(id)) | OperationCommand::Cancel(RunSelector::Id(id)) => {
+            state(node, id)?;
+        }
+        OperationCommand::Cancel(RunSelector::Backups | RunSelector::Upgrade) => {
+            (done, refused) = (StatusCode::OK, StatusCode::NOT_FOUND);
+        }
+        OperationCommand::Continue(RunSelector::Backups | RunSelector::Upgrade)
+        | OperationCommand::Plan(_)
+        | OperationCommand::PlanClone(_)
+        | OperationCommand::RestorePoint(_)
+        | OperationCommand::FindOldData
+        | OperationCommand::DeleteOldData => {}
     }
-}
-
-/// Executes a command. If that is an order, the answer is what `shown` takes from its run.
-async fn accept(node: &dyn RestBackend, command: OperationCommand, shown: fn(Run) -> Value) -> Answered {
-    let is_order = matches!(command, OperationCommand::Submit(..));
-    let text = execute(node, command, StatusCode::CONFLICT).await?;
+    let text = match node.command(NodeCommand::Operation(command.into())).await {
+        CommandReply::Ok(text) => text,
+        CommandReply::Refused(text) => return Err(ApiResponse::text(refused, text)),
+    };
+    if request.endpoint() == Endpoint::Submit {
+        return Ok(ApiResponse::full(done, "application/json", text));
+    }
+    // The older routes answer an order with a document of their own.
+    let shown = |run: Run| match request.endpoint() == Endpoint::Upgrade {
+        true => run.plan,
+        false => json!(BackupRequestId { accepted_ms: run.at_ms.cast_unsigned() }),
+    };
     let run = serde_json::from_str(&text).ok().filter(|_| is_order);
-    Ok(ApiResponse::text(StatusCode::ACCEPTED, run.map_or(text, |run| shown(run).to_string())))
-}
-
-/// `POST /operations`.
-pub(super) async fn submit(node: &dyn RestBackend, body: Map<String, Value>, usual: OrderTerms) -> Answered {
-    let (order, terms) = parse_submission(body, usual)?;
-    let run = execute(node, OperationCommand::Submit(order, terms), StatusCode::CONFLICT).await?;
-    Ok(ApiResponse::full(StatusCode::ACCEPTED, "application/json", run))
+    Ok(ApiResponse::text(done, run.map_or(text, |run| shown(run).to_string())))
 }
 
 /// `GET /operations/ID`.
 pub(super) fn state(node: &dyn RestBackend, id: &str) -> Answered {
     let unknown = "this agent has no such operation (/operations/ID); `pgherdctl op list` shows those of all members";
-    let state = node.run(id).ok_or_else(|| ApiResponse::text(StatusCode::NOT_FOUND, unknown))?;
+    let state = node.run(&RunSelector::Id(id.to_owned()));
+    let state = state.ok_or_else(|| ApiResponse::text(StatusCode::NOT_FOUND, unknown))?;
     Ok(ApiResponse::json(StatusCode::OK, &state))
-}
-
-/// `POST /operations/ID`.
-pub(super) async fn go(node: &dyn RestBackend, id: String) -> Answered {
-    state(node, &id)?;
-    let text = execute(node, OperationCommand::Continue(RunSelector::Id(id)), StatusCode::CONFLICT).await?;
-    Ok(ApiResponse::text(StatusCode::ACCEPTED, text))
-}
-
-/// `DELETE` of each of the routes.
-pub(super) async fn cancel(node: &dyn RestBackend, selector: RunSelector) -> Answered {
-    let (done, refused) = match &selector {
-        RunSelector::Id(id) => state(node, id).map(|_| (StatusCode::ACCEPTED, StatusCode::CONFLICT))?,
-        RunSelector::Backups | RunSelector::Upgrade => (StatusCode::OK, StatusCode::NOT_FOUND),
-    };
-    Ok(ApiResponse::text(done, execute(node, OperationCommand::Cancel(selector), refused).await?))
 }
 
 /// `POST /backup`. The default is `{"do": "create", "type": "incremental"}`. Besides the orders, `do` can be `point`
 /// (create a restore point), `clone` (archive the WAL up to now, and return a plan), or `go` for a restore with `hold`.
-pub(super) async fn backup(node: &dyn RestBackend, body: Map<String, Value>, terms: OrderTerms) -> Answered {
+fn parse_backup(body: &Map<String, Value>) -> Result<OperationCommand, ApiResponse> {
     let text = |key: &str| match body.get(key) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
         Some(_) => Err(wrong(format!("{key} is no text"))),
     };
     let is_set = |key: &str| body.get(key).is_some_and(is_truthy);
-    let submit = |order| OperationCommand::Submit(order, OrderTerms { hold: is_set("hold"), ..terms });
-    let command = match text("do")?.as_deref().unwrap_or("create") {
+    let submit = |order| OperationCommand::Submit(order, OrderTerms { hold: is_set("hold"), ..OrderTerms::default() });
+    Ok(match text("do")?.as_deref().unwrap_or("create") {
         "create" => {
             let kind = BackupKind::parse(text("type")?.as_deref().unwrap_or("incremental"));
             submit(Order::Backup {
                 kind: kind.ok_or_else(|| wrong("type is none of full, differential, incremental"))?,
             })
         }
-        "restore" | "recover" if is_set("dry_run") => OperationCommand::Plan(parse_order(&body)?),
-        "restore" | "recover" | "verify" | "expire" => submit(parse_order(&body)?),
+        "restore" | "recover" if is_set("dry_run") => OperationCommand::Plan(parse_order(body)?),
+        "restore" | "recover" | "verify" | "expire" => submit(parse_order(body)?),
         "drill" => submit(Order::Drill { backup: text("backup")? }),
-        "clone" => OperationCommand::PlanClone(parse(&body)?),
+        "clone" => OperationCommand::PlanClone(parse(body)?),
         "go" => OperationCommand::Continue(RunSelector::Backups),
         "point" => match text("name")?.filter(|name| RestorePoint::is_name(name)) {
             Some(name) => OperationCommand::RestorePoint(name),
             None => return Err(wrong("name: a restore point has a name of letters, digits and -_.: of up to 63")),
         },
         _ => return Err(wrong("do is none of create, verify, expire, restore, recover, clone, drill, point")),
-    };
-    accept(node, command, |run| json!(BackupRequestId { accepted_ms: run.at_ms.cast_unsigned() })).await
+    })
 }
 
 /// `POST /upgrade`. Here, an upgrade always waits for `go`.
-pub(super) async fn upgrade(node: &dyn RestBackend, body: Map<String, Value>, terms: OrderTerms) -> Answered {
-    let command = match parse::<UpgradeOrder>(&body)? {
+fn parse_upgrade(body: &Map<String, Value>) -> Result<OperationCommand, ApiResponse> {
+    Ok(match parse::<UpgradeOrder>(body)? {
         UpgradeOrder { go: true, .. } => OperationCommand::Continue(RunSelector::Upgrade),
         UpgradeOrder { finish: true, .. } => OperationCommand::DeleteOldData,
         UpgradeOrder { find_old_data: true, .. } => OperationCommand::FindOldData,
-        order => OperationCommand::Submit(Order::Upgrade(order), OrderTerms { hold: true, ..terms }),
-    };
-    accept(node, command, |run| run.plan).await
+        order => OperationCommand::Submit(Order::Upgrade(order), OrderTerms { hold: true, ..OrderTerms::default() }),
+    })
 }
 
 #[cfg(test)]
@@ -164,7 +179,7 @@ mod tests {
     use super::*;
 
     fn submission(body: &Value) -> Result<Order, String> {
-        let parsed = parse_submission(body.as_object().unwrap().clone(), OrderTerms::default());
+        let parsed = parse_submission(body.as_object().unwrap().clone());
         parsed.map(|(order, _)| order).map_err(|answer| answer.content().unwrap().1)
     }
 

@@ -9,20 +9,23 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::cluster::access::Requester;
 use crate::cluster::backup::BackupState;
 use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::operations::running::{Run, RunState};
 use crate::cluster::restore::RestoreOrder;
 use crate::cluster::upgrade::UpgradeState;
 use crate::cluster::{
-    ClusterView, FailoverKey, Lsn, MemberName, MemberReport, Operation, PeerAnswer, PendingValue, PostgresState,
+    ClusterView, FailoverKey, Lsn, MemberName, MemberReport, Operations, PeerAnswer, PendingValue, PostgresState,
     ReinitRequest, RestartRequest, Role, ScheduledRestart, SystemId, Tags, Timeline, Version, WalOnDisk,
 };
 use crate::config::Dynamic;
 use crate::dcs::DcsError;
 
+use super::gateway::DcsGateway;
 use super::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
 use super::login::{DatabaseUser, LoginResult};
+use super::rotation::RotationMember;
 use super::server_health::ServerHealth;
 
 /// What the REST server needs from the agent: facts and the execution of commands. The rules of the REST API are not
@@ -61,9 +64,18 @@ pub trait RestBackend: Send + Sync + 'static {
     /// Writes the failover key (an empty request as `{}`) under the same condition.
     async fn write_failover(&self, request: &FailoverKey, expected: Option<Version>) -> Result<bool, DcsError>;
 
-    /// Adds an operation to those of the cluster, or replaces the one with its ID. A failure is logged and does not
-    /// stop the command. Takes at most a few seconds.
-    async fn record_operation(&self, operation: &Operation);
+    /// Changes the recorded operations of the cluster, and returns whether that has succeeded. A failure is logged and
+    /// does not stop the command. Takes at most a few seconds.
+    async fn record(&self, change: &(dyn for<'a> Fn(&'a mut Operations) + Sync)) -> bool;
+
+    /// Writes a line about a request into the log and the events.
+    fn audit(&self, text: &str, is_refusal: bool);
+
+    /// The DCS, for clients without access to it.
+    fn gateway(&self) -> &dyn DcsGateway;
+
+    /// This member's part in `rotate authority`.
+    fn rotation(&self) -> &dyn RotationMember;
 
     /// Returns the last decisions with their inputs, as JSON lines without secrets, oldest first.
     fn journal(&self) -> Vec<String>;
@@ -96,8 +108,8 @@ pub trait RestBackend: Send + Sync + 'static {
     /// Returns the running upgrade to another major version, or the result of the last one; `None`: there was none.
     fn upgrade(&self) -> Option<UpgradeState>;
 
-    /// Returns a long operation of this agent; `None`: it has none with this ID, or has forgotten it.
-    fn run(&self, id: &str) -> Option<RunState>;
+    /// Returns a long operation of this agent; `None`: it has no such one, or has forgotten it.
+    fn run(&self, selector: &RunSelector) -> Option<RunState>;
 
     /// Starts the next cycle at once.
     fn wake(&self);
@@ -110,7 +122,7 @@ pub trait RestBackend: Send + Sync + 'static {
     async fn command(&self, command: NodeCommand) -> CommandReply;
 
     /// Lets a new host join the cluster: checks its invitation, and returns what the host needs.
-    async fn join(&self, request: JoinRequest) -> Result<JoinAnswer, JoinRefusal>;
+    async fn join(&self, request: JoinRequest, client: &Requester) -> Result<JoinAnswer, JoinRefusal>;
 
     /// Requests the status of other members, given by name and `api_url`, at the same time. Takes at most two seconds.
     async fn ask_peers(&self, peers: &BTreeMap<MemberName, String>) -> BTreeMap<MemberName, PeerAnswer>;

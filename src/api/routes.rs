@@ -1,268 +1,65 @@
-//! The endpoints of the REST API: routing and handlers.
+//! The endpoints of the REST API: their handlers.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use hyper::body::Bytes;
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
+use crate::cluster::access::AccessRole;
 use crate::cluster::operations::order::OrderTerms;
 use crate::cluster::tags::is_truthy;
 use crate::cluster::{ClusterView, MemberName, PostgresState, Role};
-use crate::config::{Dynamic, PAUSE_UNTIL, merge};
+use crate::config::{PAUSE_UNTIL, merge};
 use crate::dcs::DcsError;
 use crate::io::web_page;
 
+use super::gateway::{Verified, Versioned};
+use super::gateway_routes;
 use super::health::{self, Query};
 use super::invitation::JoinRefusal;
 use super::login::DatabaseUser;
 use super::metrics;
 use super::orders;
-use super::requests::{HandoverKind, RestartOrder, parse_body, parse_reinitialize, parse_restart, parse_schedule};
-use super::rest_backend::{
-    CommandReply, FailsafeRefusal, FailsafeRequest, NodeCommand, NodeFacts, RestBackend, RunSelector,
-};
+use super::permissions::{Endpoint, role_for_command, role_for_handover, role_for_patch};
+use super::request::{ApiRequest, RequestBody};
+use super::requests::{HandoverKind, RestartOrder, parse_reinitialize, parse_restart, parse_schedule};
+use super::rest_backend::{CommandReply, FailsafeRefusal, FailsafeRequest, NodeCommand, NodeFacts, RestBackend};
 use super::snapshot::{settings, with_status_snapshot};
 use super::status::cluster_document;
 use super::switchover;
 use super::watch;
 use super::wire::ApiResponse;
 
-/// Time limit for a restart. It is complete when PostgreSQL accepts connections again, and the shutdown checkpoint
-/// alone may take long.
-const RESTART_DEADLINE: Duration = Duration::from_secs(3600);
-
-/// Time limit for creating a restore point, which includes archiving its WAL.
-const ARCHIVE_DEADLINE: Duration = Duration::from_secs(150);
-
-/// All endpoints.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Endpoint {
-    Health,
-    Watch,
-    Liveness,
-    Readiness,
-    Status,
-    Cluster,
-    History,
-    Config,
-    Failsafe,
-    Metrics,
-    Journal,
-    Events,
-    PostgresLog,
-    Login,
-    ServerHealth,
-    Decision,
-    Page,
-    Backups,
-    BackupConfig,
-    Backup,
-    CancelBackup,
-    UpgradeState,
-    Upgrade,
-    CancelUpgrade,
-    Submit,
-    RunState,
-    ContinueRun,
-    CancelRun,
-    PatchConfig,
-    PutConfig,
-    Reload,
-    Restart,
-    CancelRestart,
-    Reinitialize,
-    Leave,
-    Forget,
-    Join,
-    Handover(HandoverKind),
-    CancelSwitchover,
-    FailsafeRequest,
-    Sigterm,
-    Mpp,
-}
-
-/// Finds the endpoint by method and first path segment. Unknown paths are health checks if the method allows it, as
-/// with Patroni. `None`: the method is not supported for this path.
-pub(super) fn route(method: &Method, path: &str) -> Option<Endpoint> {
-    let segment = path.trim_start_matches('/').split('/').next().unwrap_or_default();
-    Some(match (method.as_str(), segment) {
-        ("GET", "patroni") => Endpoint::Status,
-        ("GET", "cluster") => Endpoint::Cluster,
-        ("GET", "history") => Endpoint::History,
-        ("GET", "config") => Endpoint::Config,
-        ("GET", "failsafe") => Endpoint::Failsafe,
-        ("GET", "metrics") => Endpoint::Metrics,
-        ("GET", "journal") => Endpoint::Journal,
-        ("GET", "events") => Endpoint::Events,
-        ("GET", "postgres_log") => Endpoint::PostgresLog,
-        ("GET", "login") => Endpoint::Login,
-        ("GET", "server_health") => Endpoint::ServerHealth,
-        ("GET", "decision") => Endpoint::Decision,
-        ("GET", "ui") => Endpoint::Page,
-        ("GET", "backup") => Endpoint::Backups,
-        ("GET", "backup_config") => Endpoint::BackupConfig,
-        ("POST", "backup") => Endpoint::Backup,
-        ("DELETE", "backup") => Endpoint::CancelBackup,
-        ("GET", "upgrade") => Endpoint::UpgradeState,
-        ("POST", "upgrade") => Endpoint::Upgrade,
-        ("DELETE", "upgrade") => Endpoint::CancelUpgrade,
-        ("POST", "operations") if second_segment(path).is_some() => Endpoint::ContinueRun,
-        ("POST", "operations") => Endpoint::Submit,
-        ("GET", "operations") => Endpoint::RunState,
-        ("DELETE", "operations") => Endpoint::CancelRun,
-        ("GET", "liveness") => Endpoint::Liveness,
-        ("GET", "readiness") => Endpoint::Readiness,
-        ("GET" | "HEAD" | "OPTIONS", "watch") => Endpoint::Watch,
-        ("GET" | "HEAD" | "OPTIONS", _) => Endpoint::Health,
-        ("PATCH", "config") => Endpoint::PatchConfig,
-        ("PUT", "config") => Endpoint::PutConfig,
-        ("POST", "reload") => Endpoint::Reload,
-        ("POST", "restart") => Endpoint::Restart,
-        ("DELETE", "restart") => Endpoint::CancelRestart,
-        ("POST", "reinitialize") => Endpoint::Reinitialize,
-        ("POST", "leave") => Endpoint::Leave,
-        ("DELETE", "members") => Endpoint::Forget,
-        ("POST", "join") => Endpoint::Join,
-        ("POST", "switchover") => Endpoint::Handover(HandoverKind::Switchover),
-        ("POST", "failover") => Endpoint::Handover(HandoverKind::Failover),
-        ("DELETE", "switchover") => Endpoint::CancelSwitchover,
-        ("POST", "failsafe") => Endpoint::FailsafeRequest,
-        ("POST", "sigterm") => Endpoint::Sigterm,
-        ("POST", "citus" | "mpp") => Endpoint::Mpp,
-        _ => return None,
-    })
-}
-
-impl Endpoint {
-    /// Whether the access checks apply: to all requests that change something, to journal, events, log and
-    /// configuration, which reveal much more than a status, and to requests that take connections of the server. Not to
-    /// a host that joins: it has an invitation instead of the login.
-    pub(super) fn is_guarded(self) -> bool {
-        let takes_connection = matches!(self, Self::Login | Self::ServerHealth);
-        let reveals_more = matches!(
-            self,
-            Self::Journal | Self::Events | Self::PostgresLog | Self::BackupConfig | Self::UpgradeState | Self::RunState
-        );
-        (self.changes_something() && self != Self::Join) || takes_connection || reveals_more
+/// The role that a request needs if its body or its subject asks for more than its route.
+pub(super) fn role_for_body(node: &dyn RestBackend, request: &ApiRequest) -> Option<AccessRole> {
+    if request.endpoint() == Endpoint::PatchConfig {
+        return Some(role_for_patch(&request.body.required().ok()?));
     }
-
-    /// Whether the request may change something.
-    pub(super) fn changes_something(self) -> bool {
-        !matches!(
-            self,
-            Self::Health
-                | Self::Watch
-                | Self::Liveness
-                | Self::Readiness
-                | Self::Status
-                | Self::Cluster
-                | Self::History
-                | Self::Config
-                | Self::Failsafe
-                | Self::Metrics
-                | Self::Journal
-                | Self::Events
-                | Self::PostgresLog
-                | Self::Login
-                | Self::ServerHealth
-                | Self::Decision
-                | Self::Page
-                | Self::Backups
-                | Self::BackupConfig
-                | Self::UpgradeState
-                | Self::RunState
-        )
+    if request.endpoint() == Endpoint::WriteFailover {
+        let Versioned { value, .. } = request.body.parse().ok()?;
+        return Some(role_for_handover(&value, node.snapshot().as_deref()));
     }
-
-    /// Whether the body is a document of the dynamic configuration.
-    pub(super) fn takes_document(self) -> bool {
-        matches!(self, Self::PatchConfig | Self::PutConfig)
-    }
-
-    /// Whether the body has no effect.
-    pub(super) fn ignores_body(self) -> bool {
-        matches!(
-            self,
-            Self::Reload
-                | Self::CancelRestart
-                | Self::CancelSwitchover
-                | Self::CancelBackup
-                | Self::CancelUpgrade
-                | Self::ContinueRun
-                | Self::CancelRun
-                | Self::Sigterm
-                | Self::Leave
-                | Self::Forget
-        )
-    }
-
-    /// Whether the body is optional. A chunked body is not read, so it must be refused instead of being treated as
-    /// missing.
-    pub(super) fn has_optional_body(self) -> bool {
-        matches!(self, Self::Restart | Self::Reinitialize | Self::Backup | Self::Submit)
-    }
-
-    /// Returns the time after which the server answers even without a result.
-    pub(super) fn deadline(self, dynamic: &Dynamic) -> Duration {
-        let spare = 2 * dynamic.retry_timeout + Duration::from_secs(10);
-        match self {
-            Self::Restart => RESTART_DEADLINE,
-            // The size of the data is measured first.
-            Self::Backup | Self::Upgrade | Self::Submit => spare.max(ARCHIVE_DEADLINE),
-            Self::Handover(_) => 2 * dynamic.loop_wait.max(Duration::from_secs(10)) + 2 * spare,
-            // The loop answers these, and a task that is being cancelled may delay it.
-            Self::Reinitialize | Self::CancelRestart | Self::Leave | Self::Forget => 2 * dynamic.loop_wait + 2 * spare,
-            _ => spare,
-        }
-    }
-}
-
-/// The body of a request; `None`: the client sent none.
-#[derive(Clone, Debug, Default)]
-pub(super) struct RequestBody(pub(super) Option<Bytes>);
-
-impl RequestBody {
-    fn required(&self) -> Result<Map<String, Value>, ApiResponse> {
-        let bytes = self.0.as_ref().ok_or_else(|| ApiResponse::error_page(StatusCode::LENGTH_REQUIRED))?;
-        let body = parse_body(bytes)?;
-        if body.is_empty() { Err(ApiResponse::error_page(StatusCode::BAD_REQUEST)) } else { Ok(body) }
-    }
-
-    fn optional(&self) -> Result<Map<String, Value>, ApiResponse> {
-        match &self.0 {
-            Some(bytes) if !bytes.is_empty() => parse_body(bytes),
-            _ => Ok(Map::new()),
-        }
-    }
-}
-
-/// A parsed request.
-#[derive(Clone, Debug)]
-pub(super) struct ApiRequest {
-    pub(super) endpoint: Endpoint,
-    pub(super) is_get: bool,
-    pub(super) path: String,
-    pub(super) query: Query,
-    pub(super) body: RequestBody,
-    /// The current time, in milliseconds since the epoch.
-    pub(super) now_ms: i64,
+    Some(role_for_command(node, &orders::command(request)?.ok()?))
 }
 
 /// Answers a request that has passed the access checks. `terms`: those of an order in it.
-pub(super) async fn answer(node: &dyn RestBackend, request: &ApiRequest, terms: OrderTerms) -> ApiResponse {
-    try_answer(node, request, terms).await.unwrap_or_else(|answer| answer)
+pub(super) async fn answer(
+    node: &dyn RestBackend,
+    request: &ApiRequest,
+    client: &Verified,
+    terms: OrderTerms,
+) -> ApiResponse {
+    try_answer(node, request, client, terms).await.unwrap_or_else(|answer| answer)
 }
 
 async fn try_answer(
     node: &dyn RestBackend,
     request: &ApiRequest,
+    client: &Verified,
     terms: OrderTerms,
 ) -> Result<ApiResponse, ApiResponse> {
-    let id = || second_segment(&request.path).unwrap_or_default();
-    match request.endpoint {
+    match request.endpoint() {
         Endpoint::Health => Ok(health_check(node, request).await),
         Endpoint::Watch => Ok(watch::answer(node, &request.path, &request.query).await),
         Endpoint::Liveness => Ok(ApiResponse::status_only(health::liveness(&node.facts(), Instant::now()))),
@@ -271,13 +68,7 @@ async fn try_answer(
             Ok(with_status_snapshot(node, true, |snapshot| ApiResponse::json(StatusCode::OK, &snapshot.document()))
                 .await)
         }
-        Endpoint::Metrics => Ok(with_status_snapshot(node, true, |snapshot| {
-            let forecast = node.failover_forecast().map(|forecast| metrics::forecast(snapshot.facts, &forecast));
-            let backups = node.backups().map(|state| metrics::backups(snapshot.facts, &state));
-            let page = metrics::render(snapshot) + &forecast.unwrap_or_default() + &backups.unwrap_or_default();
-            ApiResponse::full(StatusCode::OK, metrics::CONTENT_TYPE, page)
-        })
-        .await),
+        Endpoint::Metrics => Ok(metrics_page(node).await),
         Endpoint::Journal => Ok(journal(node)),
         Endpoint::Events => Ok(events(node, &request.query)),
         Endpoint::PostgresLog => postgres_log(node, request).await,
@@ -290,18 +81,18 @@ async fn try_answer(
             Some(text) => ApiResponse::full(StatusCode::OK, "text/plain", text),
             None => no_backups(),
         }),
-        Endpoint::Backup => orders::backup(node, request.body.optional()?, terms).await,
         Endpoint::UpgradeState => Ok(match node.upgrade() {
             Some(state) => ApiResponse::json(StatusCode::OK, &state),
             None => ApiResponse::text(StatusCode::NOT_FOUND, "no upgrade was requested since this agent started"),
         }),
-        Endpoint::Upgrade => orders::upgrade(node, request.body.required()?, terms).await,
-        Endpoint::CancelUpgrade => orders::cancel(node, RunSelector::Upgrade).await,
-        Endpoint::CancelBackup => orders::cancel(node, RunSelector::Backups).await,
-        Endpoint::Submit => orders::submit(node, request.body.optional()?, terms).await,
-        Endpoint::RunState => orders::state(node, &id()),
-        Endpoint::ContinueRun => orders::go(node, id()).await,
-        Endpoint::CancelRun => orders::cancel(node, RunSelector::Id(id())).await,
+        Endpoint::Backup
+        | Endpoint::CancelBackup
+        | Endpoint::Upgrade
+        | Endpoint::CancelUpgrade
+        | Endpoint::Submit
+        | Endpoint::ContinueRun
+        | Endpoint::CancelRun => orders::answer(node, request, terms).await,
+        Endpoint::RunState => orders::state(node, &request.second_segment().unwrap_or_default()),
         Endpoint::Cluster => cluster(node).await,
         Endpoint::History => history(node).await,
         Endpoint::Config => config(node).await,
@@ -313,14 +104,38 @@ async fn try_answer(
         Endpoint::CancelRestart => Ok(run_command(node, NodeCommand::CancelRestart, 200, 404).await),
         Endpoint::Reinitialize => reinitialize(node, &request.body).await,
         Endpoint::Leave => Ok(run_command(node, NodeCommand::Leave, 202, 412).await),
-        Endpoint::Forget => forget(node, &request.path).await,
-        Endpoint::Join => join(node, &request.body).await,
+        Endpoint::Forget => forget(node, request).await,
+        Endpoint::Join => join(node, &request.body, client).await,
         Endpoint::Handover(kind) => execute_handover(node, kind, request).await,
         Endpoint::CancelSwitchover => cancel_switchover(node).await,
         Endpoint::FailsafeRequest => accept_failsafe(node, &request.body).await,
+        Endpoint::ReadDcs => gateway_routes::read(node, request).await,
+        Endpoint::WriteConfig
+        | Endpoint::WriteFailover
+        | Endpoint::WriteRecord
+        | Endpoint::RemoveHost
+        | Endpoint::IssueLogin
+        | Endpoint::RevokeLogin => gateway_routes::write(node, request, client).await,
+        Endpoint::Logins => gateway_routes::logins(node, client).await,
+        Endpoint::Token => gateway_routes::token(node, request).await,
+        Endpoint::RotationState => Ok(ApiResponse::json(StatusCode::OK, &node.rotation().report().await)),
+        Endpoint::RotationStep => match node.rotation().take(request.body.parse()?).await {
+            Ok(()) => Ok(ApiResponse::text(StatusCode::OK, "done")),
+            Err(why) => Err(ApiResponse::text(StatusCode::CONFLICT, why)),
+        },
         Endpoint::Sigterm => Ok(ApiResponse::text(StatusCode::ACCEPTED, "shutdown scheduled")),
         Endpoint::Mpp => request.body.required().map(|_| ApiResponse::text(StatusCode::OK, "OK")),
     }
+}
+
+async fn metrics_page(node: &dyn RestBackend) -> ApiResponse {
+    with_status_snapshot(node, true, |snapshot| {
+        let forecast = node.failover_forecast().map(|forecast| metrics::forecast(snapshot.facts, &forecast));
+        let backups = node.backups().map(|state| metrics::backups(snapshot.facts, &state));
+        let page = metrics::render(snapshot) + &forecast.unwrap_or_default() + &backups.unwrap_or_default();
+        ApiResponse::full(StatusCode::OK, metrics::CONTENT_TYPE, page)
+    })
+    .await
 }
 
 async fn health_check(node: &dyn RestBackend, request: &ApiRequest) -> ApiResponse {
@@ -538,30 +353,15 @@ async fn reinitialize(node: &dyn RestBackend, body: &RequestBody) -> Result<ApiR
     Ok(run_command(node, NodeCommand::Reinitialize(request), 200, 503).await)
 }
 
-/// The member that a path such as `/members/node1` names.
-pub(super) fn named_member(path: &str) -> Option<MemberName> {
-    second_segment(path).map(MemberName::from)
-}
-
-/// `None` if the path has fewer or more segments than two.
-fn second_segment(path: &str) -> Option<String> {
-    // In a path, unlike in a query, `+` is no blank.
-    let name = health::percent_decode(&path.trim_start_matches('/').split_once('/')?.1.replace('+', "%2B"));
-    (!name.is_empty() && !name.contains('/')).then_some(name)
-}
-
-async fn forget(node: &dyn RestBackend, path: &str) -> Result<ApiResponse, ApiResponse> {
-    let Some(name) = named_member(path) else {
+async fn forget(node: &dyn RestBackend, request: &ApiRequest) -> Result<ApiResponse, ApiResponse> {
+    let Some(name) = request.second_segment().map(MemberName::from) else {
         return Err(ApiResponse::text(StatusCode::BAD_REQUEST, "the path names no member: DELETE /members/NAME"));
     };
     Ok(run_command(node, NodeCommand::Forget(name), 200, 412).await)
 }
 
-async fn join(node: &dyn RestBackend, body: &RequestBody) -> Result<ApiResponse, ApiResponse> {
-    let body = Value::Object(body.required()?);
-    let request = serde_json::from_value(body);
-    let request = request.map_err(|error| ApiResponse::text(StatusCode::BAD_REQUEST, error.to_string()))?;
-    Ok(match node.join(request).await {
+async fn join(node: &dyn RestBackend, body: &RequestBody, client: &Verified) -> Result<ApiResponse, ApiResponse> {
+    Ok(match node.join(body.parse()?, &client.requester).await {
         Ok(answer) => ApiResponse::json(StatusCode::OK, &answer),
         Err(JoinRefusal { status, message }) => {
             ApiResponse::text(StatusCode::from_u16(status).unwrap_or(StatusCode::FORBIDDEN), message)

@@ -4,8 +4,8 @@
 //! hangs occupies its connection for a bounded time. Everything that can be slow (a client, PostgreSQL, the DCS) has a
 //! time limit, after which the server responds or closes the connection.
 //!
-//! The access checks only need the head of a request. The body of a refused request, or one that no handler reads, is
-//! never stored.
+//! The head of a request decides whether its client may use the route. Otherwise the body is never stored, nor is one
+//! that no handler reads.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -18,9 +18,8 @@ use std::time::Duration;
 use axum::body::Body as AxumBody;
 use hyper::body::{Bytes, Incoming};
 use hyper::ext::ReasonPhrase;
-use hyper::header::{
-    AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue, ORIGIN, SERVER, TRANSFER_ENCODING, USER_AGENT,
-};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue, SERVER, TRANSFER_ENCODING, USER_AGENT};
+use hyper::http::request::Parts;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -33,17 +32,22 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
+use crate::cluster::access::{AccessRole, Requester};
 use crate::config::RestApiConfig;
 use crate::io::clock::{Clock, SystemClock};
-use crate::io::web_page;
+use crate::io::tls;
 
 use super::access::{Caller, MemberAddresses, RestSettings};
 use super::bodies::{BodyBuffers, BodyLimits};
 use super::connection_limiter::{Activity, ConnectionLimiter, ConnectionLimits, ConnectionPermit};
+use super::gateway::Verified;
 use super::health::parse_query;
-use super::record::{Origin, answer_and_record};
+use super::identity::{Proof, check_role};
+use super::permissions::{Needs, Route, route};
+use super::record::{Origin, Refusals, answer_and_record};
+use super::request::ApiRequest;
 use super::rest_backend::RestBackend;
-use super::routes::{ApiRequest, Endpoint, route};
+use super::routes::role_for_body;
 use super::wire::{ApiResponse, ResponseShape};
 
 /// Maximum size of a request's head, and of a connection's read and write buffers, in bytes.
@@ -93,6 +97,7 @@ pub struct RestServer {
     settings: watch::Receiver<Arc<RestSettings>>,
     limits: ServerLimits,
     bodies: BodyBuffers,
+    refusals: Arc<Refusals>,
 }
 
 /// Opens the listening socket of `restapi.listen`. For all addresses it uses one socket for IPv6 and IPv4, or an IPv4
@@ -140,7 +145,7 @@ impl RestServer {
     /// Creates a server with the default limits.
     pub fn new(node: Arc<dyn RestBackend>, settings: watch::Receiver<Arc<RestSettings>>) -> Self {
         let limits = ServerLimits::default();
-        Self { node, settings, limits, bodies: BodyBuffers::new(limits.body) }
+        Self { node, settings, limits, bodies: BodyBuffers::new(limits.body), refusals: Arc::default() }
     }
 
     /// Replaces the limits.
@@ -253,7 +258,9 @@ impl RestServer {
                 // Verify the certificate again, too: a reload may have removed its CA.
                 let has_certificate = settings.tls.as_ref().is_some_and(|tls| tls.accepts(chain));
                 let stays = may_ask_again(&request) && (has_certificate || chain.is_empty());
-                let (answer, line) = self.handle(request, address, has_certificate, &settings, permit).await;
+                let name = chain.first().filter(|_| has_certificate).map(tls::subject_name);
+                let line = format!("{} {}", request.method(), request.uri());
+                let answer = self.handle(request, address.ip(), name.as_deref(), &settings, permit).await;
                 let mut response = self.respond(&answer, &settings);
                 tracing::debug!(client = %address, request = line, status = response.status().as_u16(), "REST request");
                 if !stays {
@@ -328,63 +335,69 @@ impl RestServer {
         }
     }
 
-    /// Handles a request. Returns the response, and the request line for the log.
+    /// Handles a request. `certificate`: the common name of the client's verified one.
     async fn handle(
         &self,
         request: Request<Incoming>,
-        address: SocketAddr,
-        has_certificate: bool,
+        address: IpAddr,
+        certificate: Option<&str>,
         settings: &RestSettings,
         permit: &ConnectionPermit,
-    ) -> (ApiResponse, String) {
+    ) -> ApiResponse {
         let (head, body) = request.into_parts();
-        let line = format!("{} {}", head.method, head.uri);
-        let Some(endpoint) = route(&head.method, head.uri.path()) else {
-            return (ApiResponse::unsupported(&head.method), line);
-        };
-        if endpoint.is_guarded() {
-            let caller = Caller {
-                address: address.ip(),
-                has_certificate,
-                authorization: head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes),
-                other_site: web_page::is_from_other_site(&head.method, &head.headers)
-                    .then(|| head.headers.get(ORIGIN).map_or(&b""[..], HeaderValue::as_bytes)),
-                page_host: web_page::host_of_page(&head.headers),
-                is_command: endpoint.changes_something(),
-                is_failsafe: endpoint == Endpoint::FailsafeRequest,
-            };
-            let view = self.node.snapshot();
-            if let Err(answer) = settings.check(&caller, view.as_deref()).await {
-                return (answer, line);
+        let Some(route) = route(&head.method, head.uri.path()) else { return ApiResponse::unsupported(&head.method) };
+        let mut origin = Origin::of(head.method.as_str(), head.uri.path(), &head.headers);
+        let requester = Requester { login: None, address: address.to_canonical().to_string() };
+        let mut client = Verified { requester, role: AccessRole::Look };
+        let answer = async {
+            if route.needs != Needs::Nothing {
+                settings.check_source(&Caller::of(&head, route, address), self.node.snapshot().as_deref()).await?;
             }
-        }
-        // A restart whose conditions were ignored would be a different command.
-        if endpoint.has_optional_body() && head.headers.contains_key(TRANSFER_ENCODING) {
-            return (ApiResponse::error_page(StatusCode::LENGTH_REQUIRED), line);
-        }
-        let (body, _memory) = match self.bodies.read(endpoint, &head.headers, AxumBody::new(body)).await {
-            Ok(read) => read,
-            Err(answer) => return (answer, line),
+            if let Needs::Role(role) = route.needs {
+                let proof = Proof::of(&head.headers, certificate);
+                let identified = settings.logins.identify(&proof, &*self.node, role).await;
+                (client.requester.login, client.role) = identified.inspect_err(|_| {
+                    origin.actor = proof.user().map(str::to_owned).or(origin.actor.take());
+                })?;
+                check_role(&client, role)?;
+            }
+            self.serve(route, (head, body), &client, origin.clone(), permit).await
         };
-        permit.set_activity(if endpoint.changes_something() { Activity::Command } else { Activity::ReadRequest });
+        let answer = answer.await.unwrap_or_else(|refusal| refusal);
+        self.refusals.note(&*self.node, &origin, &client.requester, &answer).await;
+        answer
+    }
+
+    /// Reads the body of a request whose head has passed the access checks, and answers it.
+    async fn serve(
+        &self,
+        route: Route,
+        (head, body): (Parts, Incoming),
+        client: &Verified,
+        origin: Origin,
+        permit: &ConnectionPermit,
+    ) -> Result<ApiResponse, ApiResponse> {
+        // A restart whose conditions were ignored would be a different command.
+        if route.endpoint.has_optional_body() && head.headers.contains_key(TRANSFER_ENCODING) {
+            return Err(ApiResponse::error_page(StatusCode::LENGTH_REQUIRED));
+        }
+        let (body, _memory) = self.bodies.read(route, &head.headers, AxumBody::new(body)).await?;
+        permit.set_activity(if route.changes_something() { Activity::Command } else { Activity::ReadRequest });
         let request = ApiRequest {
-            endpoint,
+            route,
             is_get: head.method == Method::GET,
             path: head.uri.path().to_owned(),
             query: head.uri.query().map(parse_query).unwrap_or_default(),
             body,
             now_ms: SystemClock.now_ms(),
         };
-        let deadline = endpoint.deadline(&self.node.facts().dynamic);
-        let origin = Origin::of(&head.headers, address.ip());
-        let answer = match tokio::time::timeout(deadline, answer_and_record(&*self.node, &request, origin)).await {
-            Ok(answer) => answer,
-            Err(_) => {
-                let message = format!("no result within {} s; what was begun may go on", deadline.as_secs());
-                ApiResponse::text(StatusCode::SERVICE_UNAVAILABLE, message)
-            }
-        };
-        (answer, line)
+        role_for_body(&*self.node, &request).map_or(Ok(()), |role| check_role(client, role))?;
+        let deadline = route.endpoint.deadline(&self.node.facts().dynamic);
+        let answer = tokio::time::timeout(deadline, answer_and_record(&*self.node, &request, client, origin));
+        answer.await.map_err(|_| {
+            let message = format!("no result within {} s; what was begun may go on", deadline.as_secs());
+            ApiResponse::text(StatusCode::SERVICE_UNAVAILABLE, message)
+        })
     }
 }
 
@@ -461,6 +474,9 @@ fn to_http(
     response
 }
 
+#[cfg(test)]
+#[path = "server/role_tests.rs"]
+mod role_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

@@ -57,6 +57,9 @@ fn run(cli: Cli) -> Result<ExitCode, Box<dyn Error>> {
     {
         return Ok(supervisor::run(args.agent, program, rest)?.into());
     }
+    if let Some(Command::Join(args)) = &cli.command {
+        setup::hide_token(args);
+    }
     if cli.validate_config {
         return Ok(report(&validate::validate_for(&cli), cli.print));
     }

@@ -1,7 +1,7 @@
 //! The etcd servers that the hosts of a cluster run themselves: where they are, which of them answer, and what the loss
 //! of a host would mean.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// The number of voters for this number of hosts.
 pub fn wanted_voters(hosts: usize) -> usize {
@@ -13,7 +13,7 @@ pub fn wanted_voters(hosts: usize) -> usize {
 }
 
 /// The cluster's own etcd, as one host sees it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct EtcdState {
     /// Whether a server that answers has a leader, which needs a majority of the voters.
@@ -32,7 +32,7 @@ pub struct EtcdState {
 }
 
 /// A host of the cluster's own etcd.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct EtcdHost {
     /// Its name; the URL of its server if the host was removed from the cluster.
@@ -48,7 +48,7 @@ pub struct EtcdHost {
 }
 
 /// The part that a host has in etcd.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum EtcdSeat {

@@ -44,6 +44,8 @@ pub enum EventKind {
     Backup,
     /// An operator has changed the cluster, or a new leader has recorded why it leads.
     Operation,
+    /// An agent has accepted a request that changes something, or the token of an invitation.
+    Access,
     /// An agent has decided something.
     Decision,
     /// An agent has nothing to do: its server leads or follows.
@@ -72,6 +74,7 @@ impl EventKind {
             Self::Config => "config",
             Self::Backup => "backup",
             Self::Operation => "operation",
+            Self::Access => "access",
             Self::Decision => "decision",
             Self::Idle => "idle",
             Self::Warning => "warning",
@@ -93,6 +96,7 @@ impl EventKind {
             | Self::Config
             | Self::Backup => true,
             Self::Operation
+            | Self::Access
             | Self::Decision
             | Self::Idle
             | Self::Warning

@@ -3,6 +3,7 @@
 //! Nothing here does I/O, waits, reads a clock or logs. Every type is plain data, comparable and serialisable to JSON,
 //! so that the observation of a cycle can be stored and decided again later.
 
+pub mod access;
 pub mod addresses;
 pub mod archiving;
 pub mod backup;
@@ -28,6 +29,7 @@ mod report;
 mod requests;
 pub mod restore;
 mod role;
+pub mod rotation;
 pub mod server;
 pub mod slots;
 pub mod standby_names;

@@ -1,16 +1,18 @@
 //! The key `operations`: the last changes of the cluster, with actor, reason, outcome and cost. Patroni ignores it.
 //!
 //! One list contains the commands of operators and the changes of the leader, because an operator's switchover is both.
-//! Two kinds of programs write it. Each write replaces the key only if it has not changed since it was read:
+//! Several programs write it. Each write replaces the key only if it has not changed since it was read:
 //!
 //! * `pgherdctl` adds an operation before it sends the first request, and the outcome when the command ends. If the
 //!   command is killed in between, the outcome follows from the state of the cluster. A long operation has a record
 //!   in [`running`], whose owner adds the outcome.
+//! * A member adds the login and the address that it has verified, or an entry of its own: see [`attested`].
 //! * A new leader adds its [`LeaderChange`], to the operation that requested it or as an operation of its own.
 //!
 //! The texts come from any client that may write the DCS. So they are limited in length here, and must be escaped
 //! before they are printed.
 
+mod attested;
 pub mod invitations;
 pub mod order;
 pub mod running;
@@ -19,6 +21,7 @@ pub mod step;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::access::Requester;
 use super::config_change::SettingChange;
 use super::leader_change::{Cause, LeaderChange};
 use super::names::MemberName;
@@ -26,8 +29,8 @@ use super::timeline::Timeline;
 
 use invitations::InvitationRecord;
 
-/// Maximum number of operations with a change of the leader, of invitations, and of other commands. Frequent commands
-/// must not displace the others.
+/// Maximum number of operations with a change of the leader, of invitations, of refusals, and of other commands.
+/// Frequent ones must not displace the others.
 const MAX_EACH: usize = 20;
 
 /// Maximum size of the whole document in bytes. Agents read it with the other keys of the cluster.
@@ -42,6 +45,12 @@ const MAX_CONFIG_BYTES: usize = 6 * 1024;
 
 /// The command that changes the dynamic configuration.
 pub const EDIT_CONFIG: &str = "edit-config";
+
+/// How the command of a refused request begins. Earlier agents keep that when they rewrite the key.
+pub const REFUSED: &str = "refused ";
+
+/// Maximum number of different requests that belong to one operation.
+const MAX_REQUESTS: usize = 12;
 
 /// Maximum number of members that an operation names.
 const MAX_MEMBERS: usize = 10;
@@ -71,6 +80,12 @@ pub struct Operation {
     /// Who requested it, as that client reported it; `None`: the members decided on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub actor: Option<String>,
+    /// What a member has verified of that client; `None`: it has written to the DCS itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requester: Option<Requester>,
+    /// Method and path of each request that members have accepted for it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub requests: Vec<String>,
     /// The operator's reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
@@ -125,6 +140,11 @@ pub enum OperationResult {
 }
 
 impl Operation {
+    /// Who has requested it, with a name that is only claimed marked as such. `None`: the members decided on it.
+    pub fn by(&self) -> Option<String> {
+        Requester::describe(self.requester.as_ref(), self.actor.as_deref())
+    }
+
     /// Whether a change of the leader at this time, in milliseconds since the epoch, can belong to this request.
     pub fn may_have_caused(&self, change_ms: i64) -> bool {
         self.scheduled_at.is_some() || change_ms.abs_diff(self.at_ms) < REQUEST_MS
@@ -232,8 +252,10 @@ impl Operations {
             Some(OperationResult::Done) | None => {}
         }
         match self.0.iter_mut().find(|known| known.id == operation.id) {
-            // Only the leader writes this field.
+            // Only members write these fields.
             Some(known) => {
+                operation.requester = known.requester.take().or(operation.requester);
+                operation.requests = std::mem::take(&mut known.requests);
                 operation.leader_change = operation.leader_change.or_else(|| known.leader_change.take());
                 // The command of a cancelled operation would report a failure.
                 let is_cancelled = |outcome: &OperationOutcome| outcome.result == OperationResult::Cancelled;
@@ -284,8 +306,9 @@ impl Operations {
     }
 
     fn trim(&mut self) {
-        let kind = |operation: &Operation| (operation.leader_change.is_some(), operation.invitation.is_some());
-        for wanted in [(true, false), (false, true), (false, false)] {
+        let kind =
+            |it: &Operation| (it.leader_change.is_some(), it.invitation.is_some(), !it.command.starts_with(REFUSED));
+        for wanted in [(true, false, true), (false, true, true), (false, false, true), (false, false, false)] {
             let is_kind = |operation: &Operation| kind(operation) == wanted;
             let mut excess = self.0.iter().filter(|it| is_kind(it)).count().saturating_sub(MAX_EACH);
             self.0.retain(|operation| {
@@ -295,7 +318,8 @@ impl Operations {
             });
         }
         while self.0.len() > 1 && self.to_bytes().len() > MAX_BYTES {
-            // Commands go first, and changes of the leader last. The last operation stays, because it may be new.
+            // Refusals go first, then commands, and changes of the leader last.
+            // The last operation stays, because it may be new.
             let least = (0..self.0.len() - 1).min_by_key(|at| kind(&self.0[*at]));
             self.0.remove(least.unwrap_or(0));
         }
@@ -403,6 +427,17 @@ mod tests {
         assert!(all.to_bytes().len() <= MAX_BYTES && (10..MAX_EACH).contains(&count), "{count}");
         assert!(all.leader_change(Timeline(2), "b").is_some() && all.get("19").unwrap().members.is_empty());
         assert_eq!(Operations::read(&all.to_bytes()), all);
+    }
+
+    #[test]
+    fn refusals_displace_no_command() {
+        let mut all = Operations::default();
+        all.put(request("kept", 10, None));
+        for number in 0..10 * MAX_EACH {
+            let (command, reason) = (format!("{REFUSED}POST /restart"), Some("é".repeat(MAX_TEXT)));
+            all.put(Operation { command, actor: reason.clone(), reason, ..request(&number.to_string(), 10, None) });
+        }
+        assert!(all.get("kept").is_some() && all.iter().count() <= MAX_EACH + 1);
     }
 
     #[test]

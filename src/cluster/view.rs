@@ -101,6 +101,35 @@ impl ClusterView {
         self.member(self.leader_name()?)
     }
 
+    /// The members that the keys `leader` and `sync` name, and that have no key of their own.
+    pub fn absent_members(&self) -> Vec<&MemberName> {
+        let mut absent: Vec<&MemberName> = Vec::new();
+        for name in self.leader_name().into_iter().chain(&self.sync.leader).chain(&self.sync.voters) {
+            let is_there = self.members.iter().any(|member| member.name.matches(name));
+            if !name.is_empty() && !is_there && absent.iter().all(|other| !other.matches(name)) {
+                absent.push(name);
+            }
+        }
+        absent
+    }
+
+    /// The replication slots that are kept for further members without a key.
+    pub fn absent_slots(&self) -> Vec<&String> {
+        let known = self.members.iter().map(|member| &member.name).chain(self.absent_members());
+        let known: Vec<String> = known.map(MemberName::slot_name).collect();
+        let is_permanent = |slot: &str| {
+            let mut sections = ["slots", "permanent_slots", "permanent_replication_slots"].into_iter();
+            sections.any(|section| self.config_document().and_then(|it| it.get(section)?.get(slot)).is_some())
+        };
+        self.status.retain_slots.iter().flatten().filter(|slot| !known.contains(slot) && !is_permanent(slot)).collect()
+    }
+
+    /// The names of both.
+    pub fn expected_names(&self) -> Vec<String> {
+        let named = self.absent_members().into_iter().map(ToString::to_string);
+        named.chain(self.absent_slots().into_iter().cloned()).collect()
+    }
+
     /// The system identifier, once the bootstrap has finished.
     pub fn system_id(&self) -> Option<SystemId> {
         SystemId::parse(self.initialize.as_deref()?)

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
+use crate::cluster::access::AccessRole;
 use crate::cluster::standby_names::PLACEHOLDER;
 use crate::cluster::tags::{as_boolish, as_integer, is_truthy};
 use crate::cluster::{MemberName, Tags};
@@ -104,6 +105,9 @@ pub struct RestApiConfig {
     pub ciphers: Option<String>,
     /// Whether clients need a certificate.
     pub verify_client: VerifyClient,
+    /// The roles of client certificates, by common name. `None`: every verified one administers, unless it also needs
+    /// a password. Patroni has no such setting.
+    pub certificate_roles: Option<BTreeMap<String, AccessRole>>,
     /// Addresses, networks and host names that may call protected endpoints; empty means all.
     pub allowlist: Vec<String>,
     /// Also allow the addresses of the cluster's members.
@@ -174,6 +178,8 @@ pub struct CtlConfig {
     pub insecure: bool,
     /// CA certificate file.
     pub cacert: Option<String>,
+    /// The text of such a file, which has priority. Only `pgherdctl` uses it. Patroni has no such setting.
+    pub authority: Option<String>,
     /// Client certificate file.
     pub certfile: Option<String>,
     /// Key file of the client certificate.
@@ -182,6 +188,8 @@ pub struct CtlConfig {
     pub keyfile_password: Option<Secret>,
     /// Password file for SQL statements of `pgherdctl`, in libpq's format. Patroni has no such setting.
     pub passfile: Option<String>,
+    /// REST APIs of members, through which `pgherdctl` works if no DCS is configured. Patroni has no such setting.
+    pub members: Vec<String>,
     /// Whether this member's REST API uses TLS; if so, those of the other members are expected to do the same.
     pub has_tls_server: bool,
 }
@@ -493,6 +501,7 @@ impl RestApiConfig {
             cafile: section.text("cafile"),
             ciphers: section.text("ciphers"),
             verify_client,
+            certificate_roles: certificate_roles(section, verify_client),
             allowlist: allowlist(section),
             allowlist_include_members: section.flag("allowlist_include_members", false),
             http_extra_headers: section.text_map("http_extra_headers"),
@@ -535,6 +544,23 @@ fn connect_address(section: &Section<'_>, listen: &str) -> String {
         section.reject_value("connect_address", "has no port, so other members use 80, or 443 with TLS");
     }
     address
+}
+
+/// Reads `restapi.certificate_roles`. What is not understood gives no role, and never leaves the setting out.
+fn certificate_roles(section: &Section<'_>, verify_client: VerifyClient) -> Option<BTreeMap<String, AccessRole>> {
+    const KEY: &str = "certificate_roles";
+    section.value(KEY)?;
+    if verify_client == VerifyClient::None {
+        section.warn(KEY, "restapi.certificate_roles has no effect; set restapi.verify_client");
+    }
+    let entry = |(name, word): (String, String)| {
+        let role = AccessRole::of(&word.to_lowercase());
+        if role.is_none() {
+            section.warn(KEY, format!("restapi.{KEY}: {name} has no role; write look, operate or administer"));
+        }
+        Some((name, role?))
+    };
+    Some(section.text_map(KEY).into_iter().filter_map(entry).collect())
 }
 
 /// Reads `restapi.allowlist`. An empty string admits no client, because it may come from an unset variable.
@@ -585,10 +611,12 @@ impl CtlConfig {
             authentication: basic_authentication(section).or_else(|| basic_authentication(restapi)),
             insecure: section.flag("insecure", false),
             cacert: section.text("cacert").or_else(|| restapi.text("cafile")),
+            authority: section.text("authority"),
             certfile,
             keyfile: section.text("keyfile").filter(|_| has_certificate),
             keyfile_password: section.secret("keyfile_password").filter(|_| has_certificate),
             passfile: section.text("passfile"),
+            members: section.addresses("members").unwrap_or_default(),
             has_tls_server: restapi.text("certfile").is_some(),
         }
     }

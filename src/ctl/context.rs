@@ -4,12 +4,14 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use crate::api::client::Client;
+use crate::api::gateway::DcsRead;
 use crate::cluster::ClusterView;
 use crate::config::difflib;
-use crate::config::{DcsConfig, OperatorConfig, Severity};
+use crate::config::{CtlConfig, DcsConfig, OperatorConfig, Severity};
 use crate::dcs::{
     Backend, Catalog, ClusterLocation, Dcs, DcsError, HealthCheck, StoreHealth, Timing, connect_as_operator,
     open_catalog, open_health_check,
@@ -21,6 +23,7 @@ use super::exit::Exit;
 use super::log::{CommandEvent, CommandLog, Told, terminal};
 use super::render::Format;
 use super::settings;
+use super::through_members::ThroughMembers;
 use super::ui::Ui;
 use super::view::{Groups, MembersView};
 use super::{GlobalArgs, Personality};
@@ -30,6 +33,9 @@ const DCS_RETRY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Time limit of one DCS call. It is longer than the client's own limit and applies if that fails.
 pub(super) const DCS_CALL_TIMEOUT: Duration = Duration::from_millis(4500);
+
+/// Time limit for a member that uses the DCS for this program. It may measure the latency for four seconds.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the program looks for a similar cluster name before it reports an unknown cluster.
 const SUGGESTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -114,6 +120,7 @@ fn scope_and_group(cluster: &str, groups: Groups) -> (Cow<'_, str>, Option<u32>)
 }
 
 /// The context of a command.
+#[derive(Clone)]
 pub struct Context<'a> {
     /// The terminal.
     pub ui: &'a Ui,
@@ -134,6 +141,8 @@ pub struct Context<'a> {
     /// Another table of members for the commands that change a cluster. It goes to stdout, before each change.
     pub(super) members_table: Option<fn(&MembersView) -> String>,
     dcs_factory: DcsFactory,
+    /// See [`ThroughMembers`].
+    preferred_member: Arc<AtomicUsize>,
 }
 
 impl<'a> Context<'a> {
@@ -160,7 +169,34 @@ impl<'a> Context<'a> {
             log: Arc::default(),
             members_table: None,
             dcs_factory,
+            preferred_member: Arc::default(),
         })
+    }
+
+    /// The same context with the passwords and certificates that the files have now.
+    pub(super) fn with_present_files(&self) -> Result<Self, CtlError> {
+        let (present, _) = settings::read(&self.global, self.environment, self.personality())?;
+        Ok(Self { settings: OperatorConfig { scope: self.settings.scope.clone(), ..present }, ..self.clone() })
+    }
+
+    /// The REST APIs through which the command reaches the DCS; empty if it uses access of its own.
+    pub(super) fn gateways(&self) -> Vec<String> {
+        let CtlConfig { members, cacert, authority, .. } = &self.settings.ctl;
+        if self.settings.dcs != DcsConfig::Missing && self.extended.gateways.is_empty() {
+            return Vec::new();
+        }
+        let scheme = if cacert.is_some() || authority.is_some() { "https" } else { "http" };
+        let with_scheme = |url: &String| if url.contains("://") { url.clone() } else { format!("{scheme}://{url}") };
+        self.extended.gateways.iter().chain(members).map(with_scheme).collect()
+    }
+
+    /// `None`: the command has access to the DCS itself.
+    pub(super) fn through_members(&self, cluster: &str) -> Result<Option<ThroughMembers>, CtlError> {
+        let urls = self.gateways();
+        if urls.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(ThroughMembers::new(self.api(MEMBER_TIMEOUT)?, cluster, urls, Arc::clone(&self.preferred_member))))
     }
 
     /// Finds a program in `PATH`. An absolute path is accepted, too.
@@ -252,14 +288,20 @@ impl<'a> Context<'a> {
 
     /// Opens the DCS of a cluster. The first call connects.
     pub fn dcs(&self, cluster: &str, groups: Groups) -> Result<Arc<dyn Dcs>, CtlError> {
+        if let Some(members) = self.through_members(cluster)? {
+            return Ok(Arc::new(members));
+        }
         let opened = self.dcs_factory.open(&self.settings, cluster, groups, self.retry_timeout()?);
         opened.map_err(|error| CtlError::dcs(format!("cannot reach cluster {cluster}"), error))
     }
 
     /// Checks the DCS of a cluster with this `ttl`: its servers and the permissions of the members.
     pub async fn check_health(&self, cluster: &str, groups: Groups, ttl: Duration) -> Result<StoreHealth, CtlError> {
-        let timing = Timing { ttl, retry_timeout: self.retry_timeout()?, ..Timing::default() };
         let what = || format!("could not check the DCS of cluster {cluster}");
+        if let Some(members) = self.through_members(cluster)? {
+            return self.call_dcs(what(), members.read(DcsRead::Health)).await;
+        }
+        let timing = Timing { ttl, retry_timeout: self.retry_timeout()?, ..Timing::default() };
         let opened = self.dcs_factory.open_health_check(&self.settings, cluster, groups, timing);
         let health_check = opened.map_err(|error| CtlError::dcs(what(), error))?;
         self.call_dcs(what(), health_check.check_health()).await
@@ -302,6 +344,10 @@ impl<'a> Context<'a> {
 
     /// Reads all clusters of the namespace with one DCS read.
     pub async fn load_all(&self, groups: Groups) -> Result<BTreeMap<String, ClusterView>, CtlError> {
+        if !self.gateways().is_empty() {
+            let name = self.only_cluster().await?;
+            return Ok([(name.clone(), self.load(&name, groups).await?)].into());
+        }
         let group = match groups {
             Groups::Plain => None,
             Groups::All => Some(0),
@@ -324,7 +370,7 @@ impl<'a> Context<'a> {
         })?;
         Ok(match self.personality() {
             Personality::Patronictl => client.as_patronictl(),
-            Personality::Pgherdctl => client,
+            Personality::Pgherdctl => client.for_operation(Arc::clone(&self.log.operation)),
         })
     }
 
@@ -349,6 +395,11 @@ impl<'a> Context<'a> {
     /// The names of all clusters in the namespace.
     pub(super) async fn clusters(&self) -> Result<Vec<String>, CtlError> {
         let what = || format!("could not look for clusters in namespace {}", self.settings.namespace.trim_matches('/'));
+        if !self.gateways().is_empty() {
+            let no_scope =
+                || CtlError::usage("no cluster was named").next("name it, or set `scope` in the configuration");
+            return Ok(vec![self.settings.scope.clone().ok_or_else(no_scope)?]);
+        }
         let dcs = self.catalog()?;
         self.call_dcs(what(), dcs.names()).await
     }
@@ -453,7 +504,7 @@ fn no_dcs() -> CtlError {
         Available implementations: consul, etcd, etcd3, exhibitor, kubernetes, raft, zookeeper";
     CtlError::usage(patroni_message)
         .for_pgherdctl("the configuration does not say where the DCS is")
-        .next("name the configuration file of a member with -c, or the DCS with -d etcd3://HOST:PORT")
+        .next("name the configuration file of a member or of a login with -c, or the DCS with -d etcd3://HOST:PORT")
 }
 
 /// patronictl refuses an unknown log level in the environment. pgherdctl has no log.

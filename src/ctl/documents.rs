@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::view::ShownRole;
+use crate::cluster::access::AccessRole;
 
 mod answers;
 mod backups;
@@ -192,6 +193,34 @@ pub struct OpenInvitation {
     pub hosts: Vec<String>,
 }
 
+/// The named logins of the REST API: `login list`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct LoginList {
+    /// The cluster.
+    pub cluster: String,
+    /// The logins, oldest first.
+    pub logins: Vec<LoginEntry>,
+}
+
+impl Document for LoginList {
+    const KIND: &'static str = "LoginList";
+}
+
+/// A login, without its password.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct LoginEntry {
+    /// Its user name.
+    pub name: String,
+    /// What it may do.
+    pub role: AccessRole,
+    /// When it was issued.
+    pub issued_at: Option<String>,
+    /// The login that has issued it.
+    pub issuer: String,
+}
+
 /// Versions: `version`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -311,6 +340,7 @@ mod tests {
             schema::<Dsn>(),
             schema::<Invitation>(),
             schema::<InvitationList>(),
+            schema::<LoginList>(),
             schema::<GeneratedFile>(),
             schema::<Version>(),
             schema::<QueryResults>(),

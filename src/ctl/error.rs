@@ -52,6 +52,15 @@ pub struct CtlError {
     source: Option<Box<dyn Error + Send + Sync>>,
 }
 
+/// A member has not done in the DCS what it was asked for. This is the `source` of a [`DcsError`], whose own text would
+/// blame the DCS.
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+pub(super) struct MemberFailure {
+    pub(super) text: String,
+    pub(super) advice: Option<&'static str>,
+}
+
 impl CtlError {
     fn of(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
@@ -144,6 +153,12 @@ impl CtlError {
             DcsError::Config(_) => Exit::Usage,
         };
         let about = (exit == Exit::Unreachable).then(|| Box::new(ErrorSubject::SilentDcs));
+        if let Some(failure) =
+            std::error::Error::source(&error).and_then(|source| source.downcast_ref::<MemberFailure>())
+        {
+            let hint = failure.advice.map(str::to_owned);
+            return Self { about, hint, ..Self::new(what).because(failure.text.clone()).with_exit(exit) };
+        }
         Self { about, ..Self::new(what).because(error).next(hint).with_exit(exit) }
     }
 

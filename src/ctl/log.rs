@@ -10,6 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::exit::Exit;
+use crate::api::client::OperationTag;
 use crate::cluster::{MemberName, Operation};
 use crate::dcs::Dcs;
 use crate::operations::record::RunRecord;
@@ -65,12 +66,19 @@ pub(super) enum Told {
 
 /// The events of the running command, oldest first.
 #[derive(Default)]
-pub(super) struct CommandLog(Mutex<Vec<CommandEvent>>);
+pub(super) struct CommandLog {
+    events: Mutex<Vec<CommandEvent>>,
+    /// The ID under which the command is recorded, for its requests.
+    pub(super) operation: OperationTag,
+}
 
 impl CommandLog {
     /// Adds an event.
     pub(super) fn add(&self, event: CommandEvent) {
-        self.0.lock().push(event);
+        if let CommandEvent::Recorded(operation, _) = &event {
+            self.operation.get_or_init(|| operation.id.clone());
+        }
+        self.events.lock().push(event);
     }
 
     /// Adds the leader if it has changed. A command may read the DCS for hours.
@@ -82,7 +90,7 @@ impl CommandLog {
 
     /// The ID under which the command is recorded, if it has changed something.
     pub(super) fn operation_id(&self) -> Option<String> {
-        self.select(|event| if let CommandEvent::Recorded(it, _) = event { Some(it.id.clone()) } else { None }).pop()
+        self.operation.get().cloned()
     }
 
     /// The run that the command is carrying out.
@@ -99,10 +107,10 @@ impl CommandLog {
     }
 
     fn select<T>(&self, value: impl FnMut(&CommandEvent) -> Option<T>) -> Vec<T> {
-        self.0.lock().iter().filter_map(value).collect()
+        self.events.lock().iter().filter_map(value).collect()
     }
 
     fn events(&self) -> Vec<CommandEvent> {
-        self.0.lock().clone()
+        self.events.lock().clone()
     }
 }

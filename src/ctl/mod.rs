@@ -42,6 +42,7 @@ mod personality;
 mod plan;
 pub mod render;
 mod settings;
+mod through_members;
 mod top;
 mod ui;
 pub mod view;

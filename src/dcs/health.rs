@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
 
 use super::DcsError;
 
 /// One server of the store.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreServer {
     /// Its address.
     pub address: String,
@@ -16,7 +17,7 @@ pub struct StoreServer {
 }
 
 /// A permission that members need.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequiredPermission {
     /// The permission in the terms of the store.
     pub what: String,
@@ -25,7 +26,7 @@ pub struct RequiredPermission {
 }
 
 /// The result of a health check.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreHealth {
     /// The known servers that count for the majority.
     pub servers: Vec<StoreServer>,

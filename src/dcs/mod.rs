@@ -39,6 +39,7 @@ use async_trait::async_trait;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
+use crate::cluster::access::Logins;
 use crate::cluster::operations::running::Runs;
 use crate::cluster::{
     ClusterView, FailoverKey, LeaderKey, MemberName, Operations, Session, Status, SyncState, Version,
@@ -60,6 +61,7 @@ mod hosts_file;
 mod http;
 mod keyed;
 mod kubernetes;
+pub mod latency;
 pub mod layout;
 pub mod memory;
 mod operations;
@@ -74,7 +76,7 @@ pub use connect::{
 };
 pub use error::DcsError;
 pub use health::{HealthCheck, RequiredPermission, StoreHealth, StoreServer};
-pub use operations::{RecordKey, update_operations, update_runs};
+pub use operations::{RecordKey, update_logins, update_operations, update_runs};
 pub use renewals::LastRenewal;
 
 /// Selects the configured server that a member uses first: the index is this number modulo the number of servers.
@@ -188,6 +190,11 @@ pub trait Dcs: Send + Sync {
     /// Reads `runs`.
     async fn read_runs(&self) -> Result<Runs, DcsError> {
         Ok(Runs::read(&self.read_record(RecordKey::Runs).await?.0))
+    }
+
+    /// Reads `logins`.
+    async fn read_logins(&self) -> Result<Logins, DcsError> {
+        Ok(Logins::read(&self.read_record(RecordKey::Logins).await?.0))
     }
 
     /// Returns the state of these sessions. Sessions that have ended are left out. Only etcd's v3 API shows it: the

@@ -1,19 +1,22 @@
-//! Changes the keys `operations` and `runs`, which several programs write.
+//! Changes the keys `operations`, `runs` and `logins`, which several programs write.
 
 use super::{Dcs, DcsError};
 use crate::cluster::Operations;
+use crate::cluster::access::Logins;
 use crate::cluster::operations::running::Runs;
 
 /// How often a change is applied again to what another writer has written in the meantime.
 const TRIES: usize = 10;
 
-/// A key with the records of operations.
+/// A key that Patroni does not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordKey {
     /// See [`Operations`].
     Operations,
     /// See [`Runs`].
     Runs,
+    /// See [`Logins`].
+    Logins,
 }
 
 impl RecordKey {
@@ -22,6 +25,7 @@ impl RecordKey {
         match self {
             Self::Operations => "operations",
             Self::Runs => "runs",
+            Self::Logins => "logins",
         }
     }
 }
@@ -45,6 +49,14 @@ pub async fn update_runs<D: Dcs + ?Sized, T: Send>(
     change: impl Fn(&mut Runs) -> T + Send + Sync,
 ) -> Result<T, DcsError> {
     update(dcs, RecordKey::Runs, Runs::read, Runs::to_bytes, change).await
+}
+
+/// Like [`update_operations`], for the key `logins`.
+pub async fn update_logins<D: Dcs + ?Sized, T: Send>(
+    dcs: &D,
+    change: impl Fn(&mut Logins) -> T + Send + Sync,
+) -> Result<T, DcsError> {
+    update(dcs, RecordKey::Logins, Logins::read, Logins::to_bytes, change).await
 }
 
 async fn update<D: Dcs + ?Sized, V: Clone + PartialEq, T>(

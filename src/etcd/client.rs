@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::version::EtcdVersion;
+use crate::cluster::rotation::{ServiceReport, WitnessOrder};
 use crate::dcs::divergence::Applied;
 
 /// Time limit for each request.
@@ -35,6 +36,11 @@ const WAITING: &str = "/pgherd/waiting/";
 const PROBLEMS: &str = "/pgherd/problems/";
 const GENERATION: &str = "/pgherd/generation";
 const TURN: &str = "/pgherd/turn";
+const ROTATION: &str = "/pgherd/rotation";
+const ROTATING: &str = "/pgherd/rotating/";
+
+/// How long the order of a rotation outlives an agent that has not ended it, in seconds.
+const ROTATION_TTL: i64 = 600;
 
 /// The key of a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +93,10 @@ pub(super) struct View {
     pub(super) waiting: BTreeSet<String>,
     /// By host: what its service reports as an obstacle.
     pub(super) problems: BTreeMap<String, String>,
+    /// Set during `rotate authority`.
+    pub(super) rotation: Option<WitnessOrder>,
+    /// By host: what its service reports then.
+    pub(super) rotating: BTreeMap<String, ServiceReport>,
     /// The URL of the server that has answered.
     pub(super) source: String,
 }
@@ -213,6 +223,10 @@ impl Connections {
             let key = String::from_utf8_lossy(pair.key());
             if key == GENERATION {
                 view.generation = String::from_utf8_lossy(pair.value()).parse().unwrap_or_default();
+            } else if key == ROTATION {
+                view.rotation = serde_json::from_slice(pair.value()).ok();
+            } else if let Some(name) = key.strip_prefix(ROTATING) {
+                view.rotating.extend(serde_json::from_slice(pair.value()).ok().map(|it| (name.to_owned(), it)));
             } else if let Some(name) = key.strip_prefix(WAITING) {
                 view.waiting.insert(name.to_owned());
             } else if let Some(name) = key.strip_prefix(PROBLEMS) {
@@ -262,6 +276,29 @@ impl Connections {
             None => client.delete(key, None).await.map(drop),
         })
         .await
+    }
+
+    /// Writes a key that ends after this number of seconds.
+    async fn put_for(&self, url: &str, key: &str, value: &(impl Serialize + Sync), ttl: i64) -> Result<(), String> {
+        let value = serde_json::to_vec(value).unwrap_or_default();
+        self.ask(url, async |client| {
+            let lease = client.lease_grant(ttl, None).await?.id();
+            client.put(key, value, Some(PutOptions::new().with_lease(lease))).await.map(drop)
+        })
+        .await
+    }
+
+    /// Gives the services an order; `None`: withdraws it.
+    pub(super) async fn order_rotation(&self, url: &str, order: Option<&WitnessOrder>) -> Result<(), String> {
+        match order {
+            Some(order) => self.put_for(url, ROTATION, order, ROTATION_TTL).await,
+            None => self.ask(url, async |client| client.delete(ROTATION, None).await).await.map(drop),
+        }
+    }
+
+    /// The report ends soon after its service.
+    pub(super) async fn report_rotation(&self, url: &str, name: &str, report: &ServiceReport) -> Result<(), String> {
+        self.put_for(url, &format!("{ROTATING}{name}"), report, WAITING_TTL).await
     }
 
     /// Whether any cluster in this etcd has a member with this name.

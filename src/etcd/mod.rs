@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! settings  the file that describes this host
-//! run       the loop: reads the state, does the duty of this host, leads the others; recovery; programs; updates
+//! run       the loop: reads the state, does the duty of this host, leads the others; recovery; programs; updates;
+//!           the replacement of certificates
 //! duty      what this host has to do (pure)
 //! obstacle  what keeps etcd from running on this host, apart from its data
 //! step      the next change of the list of servers (pure); for the service beside etcd's leader
@@ -16,6 +17,7 @@
 //! The hosts of a cluster are the keys `/pgherd/hosts/NAME`. A host without a server holds the key
 //! `/pgherd/waiting/NAME` while its service runs, and one with an obstacle has `/pgherd/problems/NAME`.
 //! `/pgherd/generation` exists after a recovery, and `/pgherd/turn` while a host restarts its server for an update.
+//! `/pgherd/rotation` and `/pgherd/rotating/NAME` exist during `rotate authority`.
 
 mod client;
 mod duty;
@@ -27,4 +29,4 @@ pub mod settings;
 mod step;
 mod version;
 
-pub use operator::{OwnEtcd, check_program};
+pub use operator::{OwnEtcd, ServiceReports, check_program};

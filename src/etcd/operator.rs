@@ -1,6 +1,7 @@
-//! What `pgherdctl` does with the cluster's own etcd: it removes hosts, replaces a server, and orders a recovery.
+//! What `pgherdctl` and the agent do with the cluster's own etcd: they remove hosts, replace a server, order a
+//! recovery, and reach the services during `rotate authority`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -9,10 +10,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::client::{ClientFiles, Connections, View};
+use super::client::{ClientFiles, Connections, HostKey, View};
 use super::settings::recovery_file;
-use super::version::ProgramVersion;
+use super::version::{EtcdVersion, ProgramVersion};
 use crate::cluster::etcd_state::{EtcdHost, EtcdSeat, EtcdState, wanted_voters};
+use crate::cluster::member::parse_conn_url;
+use crate::cluster::rotation::{ServiceReport, WitnessOrder};
 use crate::config::DcsConfig;
 use crate::config::address::split_host_port;
 use crate::config::etcd_servers::{STATE_DIRECTORY, ServerList};
@@ -29,6 +32,9 @@ fn new_address(url: &str) -> Option<String> {
     let similar = interfaces::addresses().into_iter().filter(|new| new.is_ipv4() == old.is_ipv4());
     Some(if let [new] = *Vec::from_iter(similar) { new.to_string() } else { "ADDRESS".to_owned() })
 }
+
+/// By host: its address, and what its service reports during a rotation.
+pub type ServiceReports = BTreeMap<String, (String, Option<ServiceReport>)>;
 
 /// The etcd servers that `pgherd etcd` runs, as this host knows them.
 pub struct OwnEtcd {
@@ -158,6 +164,33 @@ impl OwnEtcd {
         }
     }
 
+    /// The oldest version among the servers that answer.
+    pub async fn oldest_version(&self) -> Option<String> {
+        let answers = join_all(self.list.servers.iter().map(|url| self.connections.status(url))).await;
+        answers.into_iter().filter_map(|answer| answer.ok()?.version).min().map(|version| version.to_string())
+    }
+
+    /// Whether the services are told to report, and what they do report.
+    pub async fn rotation_reports(&self) -> Result<(bool, ServiceReports), String> {
+        let mut view = self.view().await?;
+        let host = |(name, host): (String, HostKey)| {
+            let address = parse_conn_url(&host.client_url).map(|(address, ..)| address).unwrap_or_default();
+            let report = view.rotating.remove(&name);
+            (name, (address, report))
+        };
+        Ok((view.rotation.is_some(), view.hosts.into_iter().map(host).collect()))
+    }
+
+    /// Gives the services an order. They report until [`Self::end_rotation`].
+    pub async fn order_rotation(&self, order: &WitnessOrder) -> Result<(), String> {
+        self.connections.order_rotation(&self.view().await?.source, Some(order)).await
+    }
+
+    /// Withdraws that order.
+    pub async fn end_rotation(&self) -> Result<(), String> {
+        self.connections.order_rotation(&self.view().await?.source, None).await
+    }
+
     /// The number of voting servers that a majority knows.
     pub async fn count_voters(&self) -> Result<usize, String> {
         Ok(self.view().await?.members.iter().filter(|member| !member.is_learner).count())
@@ -182,17 +215,13 @@ impl OwnEtcd {
     }
 }
 
-/// Checks whether the installed etcd can join these servers; without any, whether it is installed. `tls` is a directory
-/// with `ca.pem`, `node.pem` and `node.key`.
-pub async fn check_program(servers: &[String], tls: &Path) -> Result<(), String> {
+/// Checks whether the installed etcd can join servers whose oldest one has this version; without any, whether it is
+/// installed.
+pub async fn check_program(oldest: Option<&str>) -> Result<(), String> {
     let installed = ProgramVersion::default().read_installed().await;
     let installed = installed.ok_or_else(|| format!("etcd is not installed; {}", Software::Etcd.advice()))?;
     installed.obstacle_to_run().map_or(Ok(()), Err)?;
-    let files = ClientFiles { ca: tls.join("ca.pem"), cert: tls.join("node.pem"), key: tls.join("node.key") };
-    let connections = Connections::new(files);
-    let answers = join_all(servers.iter().map(|url| connections.status(url))).await;
-    let oldest = answers.into_iter().filter_map(|answer| answer.ok()?.version).min();
-    oldest.and_then(|oldest| installed.obstacle_to_join(oldest)).map_or(Ok(()), Err)
+    oldest.and_then(EtcdVersion::parse).and_then(|oldest| installed.obstacle_to_join(oldest)).map_or(Ok(()), Err)
 }
 
 fn read(file: &Path) -> Result<ServerList, String> {

@@ -37,6 +37,8 @@ pub(super) enum StartAs {
 pub(super) struct EtcdProcess {
     child: Child,
     started: Instant,
+    /// The content of the CA's file before the start. etcd reads its own certificate again, but never this file.
+    pub(super) authorities: String,
 }
 
 impl EtcdProcess {
@@ -53,7 +55,8 @@ impl EtcdProcess {
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
             command.env_remove(name);
         }
-        Ok(Self { child: command.spawn()?, started: Instant::now() })
+        let authorities = fs::read_to_string(&settings.ca_file).unwrap_or_default();
+        Ok(Self { child: command.spawn()?, started: Instant::now(), authorities })
     }
 
     /// Its exit status, if it has ended, and how long it has run.

@@ -19,6 +19,7 @@ use super::version::EtcdVersion;
 use crate::cluster::printable;
 use crate::config::etcd_servers::ServerList;
 use crate::io::distribution::Software;
+use crate::io::tls::host_files::HostFiles;
 use crate::io::{files, random, tls};
 use crate::service::notify::{self, Notify};
 
@@ -27,6 +28,7 @@ mod comparison;
 mod lead;
 mod program;
 mod recovery;
+mod rotation;
 mod update;
 
 /// The pause between two looks at the state.
@@ -130,6 +132,7 @@ struct Service {
     is_forced: bool,
     programs: program::ProgramChoice,
     update: update::Update,
+    last_report: rotation::LastReport,
     started: Instant,
     notify: Notify,
     is_ready: bool,
@@ -160,6 +163,7 @@ impl Service {
             is_forced: false,
             programs: program::ProgramChoice::default(),
             update: update::Update::new(),
+            last_report: None,
             started: Instant::now(),
             notify: Notify::new(notify::socket_name(&environment).as_deref()),
             is_ready: false,
@@ -169,6 +173,8 @@ impl Service {
 
     /// Returns when this host was removed from the cluster, or etcd has stopped for a new program of pgherd.
     async fn work(&mut self) -> Result<(), EtcdError> {
+        let files = HostFiles::beside(&self.settings.ca_file);
+        files.complete();
         self.find_successor().await?.map_or(Ok(()), |view| self.write_servers(&view))?;
         // With data, etcd starts before a majority is known: the other hosts may be waiting for this server.
         self.check_host(None).await;
@@ -177,6 +183,7 @@ impl Service {
         }
         loop {
             self.note_end()?;
+            files.complete();
             let view = match self.find_successor().await? {
                 None => self.look().await,
                 successor => successor,
@@ -213,6 +220,7 @@ impl Service {
             if let Some(view) = view.as_ref().filter(|_| !self.is_kept_out()) {
                 self.register(own, view).await?;
                 self.publish_problem(view).await;
+                self.follow_rotation(view).await;
             }
             self.do_duty(duty, view.as_ref()).await?;
             let has_learner = view.as_ref().is_some_and(|view| view.members.iter().any(|member| member.is_learner));

@@ -5,8 +5,11 @@
 //! certificates, is within its validity period, and (for servers) has the requested name. `certificate` supports X.509
 //! version 1 and names that are only in the subject; `p521` supports the curve P-521, which ring does not have.
 
+pub(crate) mod authority;
 pub(crate) mod certificate;
+pub(crate) mod host_files;
 mod p521;
+pub(crate) mod presented;
 mod private_key;
 mod servers;
 
@@ -82,6 +85,8 @@ pub enum Trust<'a> {
     Insecure,
     /// Servers with a certificate that this file verifies.
     File(&'a str),
+    /// The same for the text of such a file.
+    Text(&'a str),
     /// Servers with a certificate that the system's trusted certificates verify. They are read on the first connection.
     System,
     /// Like `File` or `System`, but the server's name is not checked.
@@ -157,6 +162,10 @@ pub fn client_config(trust: Trust<'_>, identity: Option<Identity<'_>>) -> Result
     let verifier = match trust {
         Trust::Insecure => Arc::new(InsecureVerifier),
         Trust::File(path) => ServerTrust::file(path)?.verifier(),
+        Trust::Text(text) => {
+            let setting = "ctl.authority";
+            ServerTrust::of(parse_certificates(setting, text.as_bytes())?, setting)?.verifier()
+        }
         Trust::System => ServerTrust::system().verifier(),
         Trust::AnyName(Some(path)) => ServerTrust::file(path)?.for_any_name().verifier(),
         Trust::AnyName(None) => ServerTrust::system().for_any_name().verifier(),
@@ -206,9 +215,13 @@ fn read(path: &str) -> Result<Vec<u8>, TlsError> {
 
 /// Reads all certificates in a PEM file.
 pub fn read_certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    parse_certificates(path, &read(path)?)
+}
+
+/// `path`: where the text comes from, for errors.
+fn parse_certificates(path: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let content = |problem: String| TlsError::Content { path: path.to_owned(), problem };
-    let pem = read(path)?;
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let found = found.map_err(|error| content(format!("not a PEM file of certificates ({error})")))?;
     if found.is_empty() {
         return Err(content("no certificate in it; it must be in PEM form".to_owned()));
@@ -230,6 +243,11 @@ pub fn expiry(path: &str, is_ca_list: bool) -> Result<i64, TlsError> {
 pub fn common_name(path: &str) -> Result<Option<String>, TlsError> {
     let chain = read_certificates(path)?;
     certificate::common_name(&chain[0]).map_err(|source| TlsError::Unusable { path: path.to_owned(), source })
+}
+
+/// The common name of a certificate's subject; empty if it has none.
+pub(crate) fn subject_name(certificate: &CertificateDer<'_>) -> String {
+    certificate::common_name(certificate).ok().flatten().unwrap_or_default()
 }
 
 /// Whether a server's certificate is valid for this name or address.

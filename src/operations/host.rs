@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::procedure::{Next, Shortfall};
 use super::record::RunRecord;
+use super::rotate::RotationHost;
 use crate::cluster::backup::{BackupState, BackupWork};
 use crate::cluster::lost_tables::{RecoveredTables, TableSelection};
 use crate::cluster::operations::order::{Order, RecoverOrder};
@@ -54,6 +55,9 @@ pub trait OperationHost: Send + Sync {
 
     /// The work with another major version.
     fn upgrades(&self) -> &dyn UpgradeHost;
+
+    /// The certificates and passwords of all hosts.
+    fn rotation(&self) -> &dyn RotationHost;
 }
 
 /// The backup repository, and the copies that are restored from it.

@@ -27,6 +27,7 @@ mod recover;
 mod rehearsal;
 mod restore;
 pub mod roll;
+pub mod rotate;
 mod upgrade;
 
 use host::OperationHost;
@@ -38,7 +39,7 @@ async fn carry_out(order: &Order, host: &dyn OperationHost, record: &RunRecord) 
     async fn run(mut procedure: impl Procedure, record: &RunRecord, leads: impl Fn() -> bool) -> RunOutcome {
         runner::run(&mut procedure, record, leads).await.outcome
     }
-    let leads = || order.is_local() || host.leads();
+    let leads = || order.is_local() || order.is_portable() || host.leads();
     let in_repository = |work| run(backup::RepositoryWork { host, work }, record, leads);
     match order {
         Order::Backup { kind } => in_repository(BackupWork::Create(*kind)).await,
@@ -51,6 +52,11 @@ async fn carry_out(order: &Order, host: &dyn OperationHost, record: &RunRecord) 
             run(rehearsal::UpgradeRehearsal { host, order }, record, leads).await
         }
         Order::Upgrade(order) => run(upgrade::MajorUpgrade::new(host, order), record, leads).await,
+        Order::RotateAuthority(order) => {
+            let own = host.member();
+            run(rotate::AuthorityRotation::new(host.rotation(), order, record, (own.name, own.scope)), record, leads)
+                .await
+        }
         Order::Roll | Order::Leave { .. } | Order::Forget { .. } => {
             RunOutcome::new(RunResult::Failed, "only pgherdctl carries this out")
         }

@@ -325,6 +325,7 @@ impl OperationQueue {
         }
         let mut run = Run { owner: name, awaits_go: false, ..left.clone() };
         run.resumptions = run.resumptions.saturating_add(1);
+        let origin = if run.order().is_some_and(|order| order.is_portable()) { RunOrigin::Resumed } else { origin };
         if origin == RunOrigin::Inherited {
             run.claims.clear();
             run.is_irreversible = false;

@@ -27,6 +27,9 @@ const WRITE_TRIES: usize = 3;
 /// After that many crashes, no phase is repeated: it may be their cause.
 const MAX_RESUMPTIONS: u32 = 2;
 
+/// The same for an order whose phases are short, and which any member goes on with.
+const MAX_PORTABLE_RESUMPTIONS: u32 = 20;
+
 /// The end of a run.
 pub struct RunEnd<E> {
     /// To be recorded with [`RunRecord::close`].
@@ -128,6 +131,9 @@ impl<P: Procedure> ProcedureRunner<'_, P> {
     fn may_go_on(&self) -> bool {
         match self.record.origin {
             RunOrigin::Ordered | RunOrigin::Local => true,
+            RunOrigin::Resumed if self.record.with_run(|run| run.order().is_some_and(|order| order.is_portable())) => {
+                self.record.with_run(|run| run.resumptions <= MAX_PORTABLE_RESUMPTIONS && !run.cancel)
+            }
             RunOrigin::Resumed => {
                 let is_under_way = match &self.at.last {
                     Some((_, end)) => *end != PhaseEnd::Failed,

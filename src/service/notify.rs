@@ -17,10 +17,10 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The variable with the socket's name. Child processes must not inherit it: systemd expects messages from the agent
 /// only.
-pub const VARIABLE: &str = "NOTIFY_SOCKET";
+pub(crate) const VARIABLE: &str = "NOTIFY_SOCKET";
 
 /// Returns the socket's name; `None` if there is none.
-pub fn socket_name(environment: &EnvVars) -> Option<String> {
+pub(crate) fn socket_name(environment: &EnvVars) -> Option<String> {
     environment.get(VARIABLE).filter(|name| !name.is_empty()).cloned()
 }
 
@@ -34,7 +34,7 @@ pub(crate) fn watchdog_interval(environment: &EnvVars) -> Option<Duration> {
 }
 
 /// The connection to systemd.
-pub struct Notify {
+pub(crate) struct Notify {
     socket: Option<UnixDatagram>,
     watchdog_interval: Option<Duration>,
 }
@@ -42,7 +42,7 @@ pub struct Notify {
 impl Notify {
     /// Opens the socket, a path or an abstract name (`@name`). Must be called after the log is started, which reports
     /// errors.
-    pub fn new(name: Option<&str>) -> Self {
+    pub(crate) fn new(name: Option<&str>) -> Self {
         let socket = name.and_then(|name| {
             let opened = open(name);
             opened.inspect_err(|error| warn!("systemd cannot be notified: {VARIABLE}={name}: {error}")).ok()
@@ -97,7 +97,7 @@ impl Notify {
     }
 
     /// Sends lines such as `READY=1`.
-    pub fn send(&self, message: &str) {
+    pub(crate) fn send(&self, message: &str) {
         let Some(socket) = &self.socket else { return };
         if let Err(error) = socket.send(message.as_bytes()) {
             debug!("a message to systemd was not sent: {message:?}: {error}");

@@ -10,9 +10,8 @@ use nix::unistd::User;
 
 use crate::io::child::as_user;
 use crate::io::failure::Failure;
+use crate::io::tls::authority::KeyedCertificate;
 use crate::io::{files, random};
-
-use super::identity::KeyedCertificate;
 
 /// Who may read a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +62,10 @@ impl Writer {
             Access::Service if self.user.is_some() => (0o640, self.user.as_ref().map(|user| user.gid.as_raw())),
             Access::Service | Access::Owner => (0o600, None),
         };
+        if path.is_symlink() && self.user.is_some() {
+            // The services' user may have made it, to get a file of root.
+            return Err(Failure::new(format!("{} is a link to an empty or missing file; delete it", path.display())));
+        }
         let owner = self.user.as_ref().filter(|_| access == Access::Owner);
         // The file gets its content when it has its owner.
         if !path.exists() {
@@ -89,6 +92,13 @@ impl Writer {
         fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(failed)?;
         let user = self.user.as_ref();
         chown(path, user.map(|user| user.uid.as_raw()), user.map(|user| user.gid.as_raw())).map_err(failed)
+    }
+
+    /// Makes the user of the services the owner of a directory. Root must then write there only as that user.
+    pub(super) fn give_directory(&self, path: &Path) -> Result<(), Failure> {
+        let Some(user) = self.user.as_ref().filter(|_| !self.is_dry_run && path.is_dir()) else { return Ok(()) };
+        let failed = |error| Failure::new(format!("cannot give {} to {}", path.display(), user.name)).because(error);
+        chown(path, Some(user.uid.as_raw()), None).map_err(failed)
     }
 
     /// Creates a certificate and its key, unless the certificate exists. It is written last: without it, an interrupted

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 
 use crate::agent::commands::cli::{HostArgs, InitArgs};
-use crate::api::invitation::Authority;
+use crate::api::invitation::{Authority, TOKEN_VARIABLE};
 use crate::cluster::operations::invitations::{USUAL_SECONDS, USUAL_USES};
 use crate::cluster::{Operation, Operations};
 use crate::config::LocalConfig;
@@ -19,6 +19,7 @@ use crate::etcd;
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::failure::{Failure, FailureKind};
 use crate::io::stop_request::StopRequest;
+use crate::io::tls::authority::{KeyedCertificate, SigningAuthority};
 use crate::io::{files, random};
 use crate::postgres::version;
 
@@ -29,7 +30,7 @@ use super::files::{Access, Writer};
 use super::host::{self, Host, HostKind, MAJOR, Programs, USUAL_PORT, check_name};
 use super::places::Places;
 use super::{
-    existing, external_dcs, identity, introduce, leftovers, member_text, new_address, peers, read_member, say,
+    existing, external_dcs, hand_over, introduce, leftovers, member_text, new_address, peers, read_member, say,
     say_ports, services, write_etcd, write_identity, write_member, write_witness, written,
 };
 
@@ -48,7 +49,7 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
         let text = format!("the cluster cannot have the name {cluster}, because {} has another use", file.display());
         return Err(Failure::new(text));
     }
-    let has_moved = new_address::follow(&args.host, &places, &writer).await?;
+    let has_moved = new_address::follow(&args.host, &places, &writer, None).await?;
     if args.witness {
         return init_witness(args, &places, &writer).await;
     }
@@ -59,6 +60,7 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
     if writer.is_dry_run {
         return Ok(());
     }
+    hand_over(&writer, &places)?;
     if args.accept_loss {
         accept_loss(&file, cluster)?;
     }
@@ -145,7 +147,7 @@ async fn init_witness(args: &InitArgs, places: &Places, writer: &Writer) -> Resu
     })?;
     if !places.etcd().exists() {
         let host = Host::beside(&args.host, &local, places)?;
-        etcd::check_program(&[], &places.tls()).await.map_err(Failure::new)?;
+        etcd::check_program(None).await.map_err(Failure::new)?;
         say_ports(&host, true);
         write_etcd(writer, places, &host, None)?;
     }
@@ -181,7 +183,7 @@ async fn invite(places: &Places, local: &LocalConfig, option: &str) -> Result<()
     let address = shell_quote(local.restapi.connect_address.trim_end_matches(":8008"));
     let dir = if places.dir.is_some() { " --dir DIR" } else { "" };
     say(&format!("\nRun this on up to {USUAL_USES} other hosts within an hour. Keep it secret until then:"));
-    say(&format!("pgherd join {address}{option}{dir} --token {token}"));
+    say(&format!("{TOKEN_VARIABLE}={token} pgherd join {address}{option}{dir}"));
     Ok(())
 }
 
@@ -190,7 +192,7 @@ async fn write(args: &InitArgs, places: &Places, writer: &Writer) -> Result<(), 
     leftovers::check_without_ca(places)?;
     let dcs = match &args.dcs {
         Some(source) => Some(external_dcs::settings(source, &args.cluster).await?),
-        None => etcd::check_program(&[], &places.tls()).await.map(|()| None).map_err(Failure::new)?,
+        None => etcd::check_program(None).await.map(|()| None).map_err(Failure::new)?,
     };
     let repository = args.backup.as_deref().map(|directory| repository(directory, writer)).transpose()?;
     let backups = repository.as_deref().map(|repository| Backups::read(repository, &args.cluster, writer));
@@ -207,7 +209,9 @@ async fn write(args: &InitArgs, places: &Places, writer: &Writer) -> Result<(), 
     unused.iter().try_for_each(|server| server.give_way(writer))?;
     let (tls, secrets) = (places.tls(), Places::secrets(&args.cluster));
     writer.directory(&places.config, Access::All)?;
-    writer.identity(&tls.join("ca.pem"), &tls.join("ca.key"), || identity::authority(&args.cluster))?;
+    writer.identity(&tls.join("ca.pem"), &tls.join("ca.key"), || {
+        SigningAuthority::new(&args.cluster).map(|new| KeyedCertificate { certificate: new.certificate, key: new.key })
+    })?;
     write_identity(writer, places, &host)?;
     PASSWORDS.iter().try_for_each(|name| writer.password(&places.config.join(&secrets).join(name)))?;
     let servers = ("hosts_file", Value::from(places.servers().display().to_string()));

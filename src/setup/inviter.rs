@@ -2,26 +2,26 @@
 
 use std::io::IsTerminal as _;
 use std::net::{IpAddr, TcpListener};
-use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::CertificateDer;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsConnector;
 
 use crate::agent::commands::cli::JoinArgs;
-use crate::api::HttpResponse;
+use crate::api::access::ADDRESS_DENIED;
 use crate::api::invitation::{Invitation, JoinAnswer, JoinRequest, JoinService};
+use crate::api::{ClientError, HttpResponse};
 use crate::config::address::{join_host_port, split_host_port};
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::failure::{Failure, FailureKind};
 use crate::io::secret_file;
 use crate::io::terminal::read_password;
-use crate::io::tls::{self, Trust};
+use crate::io::tls::authority::{self, KeyedCertificate, SigningAuthority, pem};
+use crate::io::tls::host_files::{CA, CA_KEY, CERTIFICATE, NONCE};
+use crate::io::{random, tls};
 
+use super::files::{Access, Writer, has_content};
 use super::host::{self, Host};
 use super::places::Places;
 use super::{client, leftovers, peers};
@@ -42,6 +42,27 @@ const NAME_IN_USE: u16 = 409;
 /// How many numbers are tried after a host name that another member on the same host has.
 const NAMES: u32 = 9;
 
+/// What a host asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Nothing: it only checks.
+    Check,
+    /// The files of a member.
+    Files,
+    /// A certificate for this public key.
+    Certificate(String),
+    /// To be a host of the cluster again, with the files that it has.
+    Return,
+}
+
+fn foreign(member: &str) -> Failure {
+    let text = format!(
+        "{member} is not the cluster of this token, so nothing was sent. Check the address, or get a new line with \
+         `pgherdctl invite`"
+    );
+    Failure::new(text).of_kind(FailureKind::Denied)
+}
+
 /// A member of the cluster that has made the invitation.
 pub(super) struct Inviter<'a> {
     args: &'a JoinArgs,
@@ -49,13 +70,16 @@ pub(super) struct Inviter<'a> {
     api_url: String,
     /// The CA's certificate, as a file for the client.
     ca: tempfile::NamedTempFile,
+    places: &'a Places,
+    /// See [`JoinRequest::nonce`].
+    nonce: String,
     /// The address of this host on the way to the cluster.
     pub(super) address: IpAddr,
 }
 
 impl<'a> Inviter<'a> {
     /// Connects to the member, and compares its CA with the token. Nothing is sent to another server.
-    pub(super) async fn begin(args: &'a JoinArgs, invitation: Invitation) -> Result<Self, Failure> {
+    pub(super) async fn begin(args: &'a JoinArgs, places: &'a Places, invitation: Invitation) -> Result<Self, Failure> {
         let target = member_address(&args.member);
         let (host, port) = target.ok_or_else(|| Failure::new(format!("{:?} is no address", args.member)))?;
         let shown = join_host_port(&host, port);
@@ -64,19 +88,17 @@ impl<'a> Inviter<'a> {
                 .because(error)
                 .of_kind(FailureKind::Unreachable)
         })?;
-        let ca = chain.iter().find(|certificate| invitation.is_from(certificate)).ok_or_else(|| {
-            Failure::new(format!(
-                "{shown} is not the cluster of this token, so nothing was sent. Check the address, or get a new line with \
-                 `pgherdctl invite`"
-            )).of_kind(FailureKind::Denied)
-        })?;
+        let ca = chain.iter().find(|certificate| invitation.is_from(certificate)).ok_or_else(|| foreign(&shown))?;
         let failed = |error: std::io::Error| Failure::new("cannot write a temporary file").because(error);
         let file = tempfile::NamedTempFile::new().map_err(failed)?;
         std::fs::write(file.path(), pem(ca)).map_err(failed)?;
         // The token has proved the cluster, whose certificates need not have the name that DNS has for the member.
         let is_named = chain.first().is_some_and(|certificate| tls::is_for(certificate, &host));
         let api_url = format!("https://{}", if is_named { shown } else { join_host_port(&peer.to_string(), port) });
-        Ok(Self { args, invitation, api_url, ca: file, address })
+        let kept = secret_file::read(&places.tls().join(NONCE)).map(|secret| secret.text);
+        let nonce = kept.or_else(|_| random::password());
+        let nonce = nonce.map_err(|error| Failure::new("cannot read /dev/urandom").because(error))?;
+        Ok(Self { args, invitation, api_url, ca: file, places, nonce, address })
     }
 
     /// The member's cluster; `None`: it does not say.
@@ -90,7 +112,7 @@ impl<'a> Inviter<'a> {
     pub(super) async fn check(&self, host: &mut Host) -> Result<JoinAnswer, Failure> {
         let mut attempt = 1;
         loop {
-            let mut answer = self.ask(host, true).await?;
+            let mut answer = self.ask(host, Purpose::Check).await?;
             // With the address of a lost host, the member has taken the listeners of `ask` for that one's programs.
             let is_own = |it: &JoinService| it.host.parse() == Ok(host.address) && host.ports().contains(&it.port);
             answer.services.retain(|service| !is_own(service));
@@ -103,8 +125,42 @@ impl<'a> Inviter<'a> {
         }
     }
 
+    /// Uses the invitation. If the answer is lost, the same command gets it again without another use.
+    pub(super) async fn enter(
+        &self,
+        host: &mut Host,
+        purpose: Purpose,
+        writer: &Writer,
+    ) -> Result<JoinAnswer, Failure> {
+        writer.create(&self.places.tls().join(NONCE), &self.nonce, Access::Owner)?;
+        self.ask(host, purpose).await
+    }
+
+    /// The same for a witness. Also returns a new certificate with its key, if it `needs` one.
+    pub(super) async fn enter_as_witness(
+        &self,
+        host: &mut Host,
+        needs: bool,
+        writer: &Writer,
+    ) -> Result<(JoinAnswer, Option<KeyedCertificate>), Failure> {
+        if !needs && has_content(&self.places.tls().join(CERTIFICATE)) {
+            return Ok((self.enter(host, Purpose::Return, writer).await?, None));
+        }
+        let key = authority::new_key()?;
+        let answer = self.enter(host, Purpose::Certificate(authority::public_key(&key)?), writer).await?;
+        if let Some(certificate) = answer.certificate.clone() {
+            return Ok((answer, Some(KeyedCertificate { certificate, key })));
+        }
+        // A member of an earlier version sends the key of the authority instead, which is not stored.
+        let text = |name| answer.files.iter().find(|it| it.path.ends_with(name)).map(|it| it.text.clone());
+        let (certificate, key) = text(CA).zip(text(CA_KEY)).ok_or_else(|| Failure::new("no certificate was sent"))?;
+        let own = SigningAuthority { certificate, key, cross: String::new() }.for_host(&host.name, host.address)?;
+        Ok((answer, Some(own)))
+    }
+
     /// Sends the invitation. If another member on the same machine has the host's name, a number follows it.
-    pub(super) async fn ask(&self, host: &mut Host, is_dry_run: bool) -> Result<JoinAnswer, Failure> {
+    pub(super) async fn ask(&self, host: &mut Host, purpose: Purpose) -> Result<JoinAnswer, Failure> {
+        let is_dry_run = purpose == Purpose::Check;
         let client = client(self.ca.path())?;
         let first = host.name.clone();
         let may_rename = is_dry_run && self.args.host.dir.is_some() && self.args.host.name.is_none();
@@ -117,13 +173,25 @@ impl<'a> Inviter<'a> {
                 name: host.name.clone(),
                 address: host.address,
                 ports: host.ports(),
+                nonce: Some(self.nonce.clone()),
+                public_key: if let Purpose::Certificate(key) = &purpose { Some(key.clone()) } else { None },
+                has_files: purpose == Purpose::Return,
                 is_dry_run,
                 is_witness: self.args.witness,
             };
             let body = serde_json::to_value(&request).map_err(|error| Failure::new("no request").because(error))?;
             let answer = client.post(&self.api_url, "/join", Some(&body)).await;
-            let answer = answer.map_err(|error| {
-                Failure::new("the cluster does not answer").because(error).of_kind(FailureKind::Unreachable)
+            let answer = answer.map_err(|error| match &error {
+                // Every server can show the authority's certificate, but only a member has one that it has signed.
+                ClientError::Unreachable { problem, .. } if problem.contains("invalid peer certificate") => {
+                    foreign(&self.api_url).because(error)
+                }
+                ClientError::Unreachable { .. }
+                | ClientError::Tls(_)
+                | ClientError::Setup(_)
+                | ClientError::Address(_) => {
+                    Failure::new("the cluster does not answer").because(error).of_kind(FailureKind::Unreachable)
+                }
             })?;
             match answer {
                 HttpResponse { status: 200, text, .. } => {
@@ -158,6 +226,8 @@ pub(super) async fn invitation(args: &JoinArgs, places: &Places) -> Result<Invit
 /// Explains a refusal and the next step.
 fn refused(status: u16, text: &str) -> Failure {
     let next = match status {
+        403 if text == ADDRESS_DENIED => "add the address of this host to restapi.allowlist of that member",
+        423 | 426 => return Failure::new(text),
         403 => "get a new line with `pgherdctl invite` on a member",
         NAME_IN_USE => "choose another one with --name",
         422 => "open the way in the firewall, or choose another address with --address",
@@ -182,9 +252,7 @@ async fn read_token(args: &JoinArgs) -> Result<String, Failure> {
         return read.map_err(|problem| Failure::new(format!("{} {problem}", path.display())));
     }
     if !std::io::stdin().is_terminal() {
-        return Err(
-            Failure::new("no token; use --token or --token-file, or set PGHERD_TOKEN").of_kind(FailureKind::Usage)
-        );
+        return Err(Failure::new("no token; set PGHERD_TOKEN, or use --token-file").of_kind(FailureKind::Usage));
     }
     read_password("Token: ").await.map_err(|error| Failure::new("the token cannot be read").because(error))
 }
@@ -192,23 +260,13 @@ async fn read_token(args: &JoinArgs) -> Result<String, Failure> {
 /// The certificates that a server presents, and the own and the other address of the connection.
 async fn presented(host: &str, port: u16) -> Result<(Vec<CertificateDer<'static>>, IpAddr, IpAddr), Failure> {
     let failed = |error: std::io::Error| Failure::new("no connection with TLS").because(error);
-    let config = tls::client_config(Trust::Insecure, None).map_err(|error| Failure::new("no TLS").because(error))?;
-    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
-    let name = name.map_err(|error| Failure::new("no valid host name").because(error))?;
+    let host = host.trim_matches(['[', ']']);
     let connect = async {
-        let stream = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
+        let stream = TcpStream::connect((host, port)).await?;
         let (address, peer) = (stream.local_addr()?.ip().to_canonical(), stream.peer_addr()?.ip().to_canonical());
-        let session = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
-        let chain = session.get_ref().1.peer_certificates().unwrap_or_default();
-        Ok((chain.iter().map(|certificate| certificate.clone().into_owned()).collect(), address, peer))
+        Ok((tls::presented::certificates(stream, host).await?, address, peer))
     };
     timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| Failure::new("no answer in time"))?.map_err(failed)
-}
-
-fn pem(certificate: &CertificateDer<'_>) -> String {
-    let text = BASE64.encode(certificate);
-    let lines: Vec<&str> = (0..text.len()).step_by(64).map(|at| &text[at..text.len().min(at + 64)]).collect();
-    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
 #[cfg(test)]

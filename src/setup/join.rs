@@ -1,5 +1,7 @@
 //! `pgherd join`: adds this host to a cluster.
 
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,21 +11,22 @@ use tokio::time::{Instant, sleep};
 
 use crate::agent::commands::cli::JoinArgs;
 use crate::agent::service::departure;
-use crate::api::invitation::{Invitation, JoinAnswer};
+use crate::api::invitation::{Invitation, JoinAnswer, TOKEN_VARIABLE};
 use crate::config::etcd_servers::ServerList;
 use crate::config::{LocalConfig, merge};
 use crate::etcd::settings::{EtcdSettings, forget_removal};
 use crate::io::failure::{Failure, FailureKind};
 use crate::io::stop_request::StopRequest;
+use crate::io::tls::host_files::{CERTIFICATE, KEY};
 
 use super::debian::DebianServer;
 use super::files::{Access, Writer, has_content};
 use super::host::{self, Host, HostKind, Programs, USUAL_PORT};
-use super::inviter::{Inviter, invitation};
+use super::inviter::{Inviter, Purpose, invitation};
 use super::places::Places;
 use super::{
-    backups, introduce, new_address, peers, say, say_ports, services, write_etcd, write_identity, write_member,
-    write_witness, written,
+    backups, hand_over, introduce, new_address, peers, say, say_ports, services, write_etcd, write_identity,
+    write_member, write_witness, written,
 };
 
 /// How long three etcd servers may take to work together.
@@ -31,6 +34,28 @@ const ETCD_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The pause between two looks at the list of etcd servers, which its service writes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// If the token is among the arguments, where every user of the host can read it, runs this program again with the
+/// token in its environment instead. Otherwise, and after a failure, this returns.
+pub fn hide_token(args: &JoinArgs) {
+    let given: Vec<OsString> = std::env::args_os().collect();
+    let (Some(token), Ok(program)) = (&args.token, std::env::current_exe()) else { return };
+    let others = without_token(&given);
+    if let Some((name, rest)) = others.split_first().filter(|_| others.len() < given.len()) {
+        let error = std::process::Command::new(program).arg0(name).args(rest).env(TOKEN_VARIABLE, token).exec();
+        say(&format!("Warning: other users of this host can see the token: {error}"));
+    }
+}
+
+fn without_token(args: &[OsString]) -> Vec<&OsString> {
+    let is_token = |index: usize| {
+        let is_option = |index: usize| args[index] == "--token";
+        is_option(index)
+            || (index > 0 && is_option(index - 1))
+            || args[index].as_encoded_bytes().starts_with(b"--token=")
+    };
+    args.iter().enumerate().filter(|(index, _)| !is_token(*index)).map(|(_, arg)| arg).collect()
+}
 
 /// Adds this host to the cluster, or starts the member that an earlier call has added.
 ///
@@ -46,7 +71,7 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
     let prepare = async {
         let invitation =
             OptionFuture::from(joining.has_token().then(|| invitation(args, &places))).await.transpose()?;
-        has_moved = new_address::follow(&args.host, &places, &writer).await?;
+        has_moved = new_address::follow(&args.host, &places, &writer, Some(args)).await?;
         if is_witness { joining.witness(invitation).await.map(|()| None) } else { joining.member(invitation).await }
     };
     let local = tokio::select! {
@@ -56,6 +81,7 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
     if writer.is_dry_run {
         return Ok(());
     }
+    hand_over(&writer, &places)?;
     let report = async || {
         let file = local.as_ref().map_or_else(|| places.witness(), |local| places.member(&local.scope));
         if !has_moved || new_address::wait_for_etcd(&file).await {
@@ -85,8 +111,8 @@ impl Joining<'_> {
     /// Connects to the member. Without an invitation, a terminal asks for its token.
     async fn inviter(&self, given: Option<Invitation>) -> Result<Inviter<'_>, Failure> {
         match given {
-            Some(invitation) => Inviter::begin(self.args, invitation).await,
-            None => Inviter::begin(self.args, invitation(self.args, self.places).await?).await,
+            Some(invitation) => Inviter::begin(self.args, self.places, invitation).await,
+            None => Inviter::begin(self.args, self.places, invitation(self.args, self.places).await?).await,
         }
     }
 
@@ -119,7 +145,10 @@ impl Joining<'_> {
         let note = host::data_dir(&local).join(departure::FILE);
         let has_left = departure::has_left(host::data_dir(&local), &local) || self.places.server_list().is_removed;
         let answer = match (inviter, Host::configured(&local, self.places)) {
-            (Some(Ok(inviter)), Some(mut host)) => inviter.ask(&mut host, self.writer.is_dry_run).await,
+            (Some(Ok(inviter)), Some(mut host)) if self.writer.is_dry_run => {
+                inviter.ask(&mut host, Purpose::Check).await
+            }
+            (Some(Ok(inviter)), Some(mut host)) => inviter.enter(&mut host, Purpose::Return, self.writer).await,
             (Some(Err(error)), _) => Err(error),
             (Some(Ok(_)), None) => Err(Failure::new("the addresses in its configuration are no IP addresses")),
             (None, _) => Err(Failure::new("it needs a new line from `pgherdctl invite`")),
@@ -170,9 +199,9 @@ impl Joining<'_> {
         let data_dir = data_dir.unwrap_or_else(|| places.data(&answer.scope, programs.major));
         peers::check_data_dir(&answer, &data_dir)?;
         host::check_writable(&data_dir, writer)?;
-        peers::check_etcd(&answer, &host).await?;
+        peers::check_etcd(&answer).await?;
         if !writer.is_dry_run {
-            answer = inviter.ask(&mut host, false).await?;
+            answer = inviter.enter(&mut host, Purpose::Files, writer).await?;
         }
         introduce(&host, answer.etcd_servers.is_some(), programs.major, &data_dir);
         backups::warn_unless_shared(&answer, writer).await;
@@ -181,7 +210,9 @@ impl Joining<'_> {
             say(&format!("This host needs {file}, too: copy it from {}", answer.name));
         }
         unused.iter().try_for_each(|server| server.give_way(writer))?;
-        write_files(&answer, |_| true, writer, places, &host)?;
+        write_files(&answer, |_| true, writer, places)?;
+        write_identity(writer, places, &host)?;
+        answer.etcd_servers.as_ref().map_or(Ok(()), |servers| write_etcd(writer, places, &host, Some(servers)))?;
         writer.directory(&places.config.join(Places::secrets(&answer.scope)), Access::All)?;
         let mut document = moved(&answer, places);
         merge::patch(&mut document, &host.member(places, &data_dir, &programs).settings());
@@ -189,8 +220,8 @@ impl Joining<'_> {
         Ok(answer.scope)
     }
 
-    /// Writes the certificates, the settings of etcd, and those of `pgherdctl`, unless they exist. A witness stores no
-    /// passwords.
+    /// Writes the certificates, the settings of etcd, and those of `pgherdctl`, unless they exist. A witness gets
+    /// neither passwords nor the key of the authority.
     async fn witness(&self, invitation: Option<Invitation>) -> Result<(), Failure> {
         let Self { args, places, writer } = *self;
         let (is_set_up, is_removed) = (has_content(&places.witness()), places.server_list().is_removed);
@@ -218,24 +249,26 @@ impl Joining<'_> {
         if answer.etcd_servers.is_none() {
             return Err(Failure::new("the hosts of this cluster run no etcd, so it needs no witness"));
         }
-        peers::check_etcd(&answer, &host).await?;
+        peers::check_etcd(&answer).await?;
+        let mut own = None;
         if !writer.is_dry_run {
-            answer = inviter.ask(&mut host, false).await?;
+            (answer, own) = inviter.enter_as_witness(&mut host, false, writer).await?;
             self.undo_removal(&answer)?;
         }
         say_ports(&host, true);
-        write_files(&answer, |path| path.starts_with(places.tls()), writer, places, &host)?;
+        write_files(&answer, |path| path == places.ca(), writer, places)?;
+        writer.identity(&places.tls().join(CERTIFICATE), &places.tls().join(KEY), || Ok(own.unwrap_or_default()))?;
+        write_etcd(writer, places, &host, answer.etcd_servers.as_deref())?;
         write_witness(writer, places, &answer.document)
     }
 }
 
-/// Writes the wanted files of the answer, this host's certificate, and the settings of its etcd server.
+/// Writes the wanted files of the answer.
 fn write_files(
     answer: &JoinAnswer,
     is_wanted: impl Fn(&Path) -> bool,
     writer: &Writer,
     places: &Places,
-    host: &Host,
 ) -> Result<(), Failure> {
     writer.directory(&places.config, Access::All)?;
     // The authority comes first: without it, the next call takes the other files for those of an earlier cluster.
@@ -251,8 +284,7 @@ fn write_files(
             writer.create(&path, &file.text, access)?;
         }
     }
-    write_identity(writer, places, host)?;
-    answer.etcd_servers.as_ref().map_or(Ok(()), |servers| write_etcd(writer, places, host, Some(servers)))
+    Ok(())
 }
 
 /// A path that another host sent, below the own directory.

@@ -8,7 +8,6 @@ mod existing_server;
 mod external_dcs;
 mod files;
 mod host;
-mod identity;
 mod init;
 mod inviter;
 mod join;
@@ -34,14 +33,15 @@ use crate::config::{CtlConfig, LocalConfig, yaml};
 use crate::etcd::settings::EtcdSettings;
 use crate::io::failure::{Failure, FailureKind};
 use crate::io::terminal::print_line;
+use crate::io::tls::authority::KeyedCertificate;
+use crate::io::tls::host_files::HostFiles;
 
 use files::{Access, Writer};
 use host::Host;
-use identity::KeyedCertificate;
 use places::Places;
 
 pub use init::init;
-pub use join::join;
+pub use join::{hide_token, join};
 pub use reset::reset;
 
 /// How long the REST API of this or another member may take to answer.
@@ -95,12 +95,13 @@ fn client(ca: &Path) -> Result<Client, Failure> {
 
 /// Makes a certificate for this host with the CA that is already here.
 fn certify(places: &Places, name: &str, address: IpAddr) -> Result<KeyedCertificate, Failure> {
-    let read = |file: &str| {
-        let path = places.tls().join(file);
-        std::fs::read_to_string(&path)
-            .map_err(|error| Failure::new(format!("cannot read {}", path.display())).because(error))
-    };
-    identity::for_host(&KeyedCertificate { certificate: read("ca.pem")?, key: read("ca.key")? }, name, address)
+    HostFiles::beside(&places.ca()).authority().map_err(Failure::new)?.for_host(name, address)
+}
+
+/// Lets the services replace the certificates and the passwords, for `rotate authority`. They can read them anyway.
+fn hand_over(writer: &Writer, places: &Places) -> Result<(), Failure> {
+    let secrets = places.members().into_iter().map(|cluster| places.config.join(Places::secrets(&cluster)));
+    secrets.chain([places.tls()]).try_for_each(|directory| writer.give_directory(&directory))
 }
 
 /// Writes that certificate, unless the host has one.

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::agent::commands::cli::HostArgs;
+use crate::agent::commands::cli::{HostArgs, JoinArgs};
 use crate::cluster::member::parse_conn_url;
 use crate::config::address::{join_host_port, split_host_port};
 use crate::config::{LocalConfig, yaml};
@@ -18,22 +18,30 @@ use crate::io::failure::{Failure, FailureKind};
 use crate::io::files;
 use crate::io::interfaces::is_own;
 use crate::io::reach::reach;
+use crate::io::tls::authority::KeyedCertificate;
+use crate::io::tls::host_files::{CA_KEY, CERTIFICATE, KEY};
 
 use super::files::Writer;
-use super::host::{self, Host, listen_address};
+use super::host::{self, Host, HostKind, listen_address};
+use super::inviter::{Inviter, invitation};
 use super::places::Places;
-use super::{certify, client, external_dcs, say, services, written};
+use super::{certify, client, external_dcs, hand_over, say, services, written};
 
 /// How long the other hosts may take to replace a server.
 const ETCD_PATIENCE: Duration = Duration::from_secs(40);
 
 /// Writes the address of `--address` into all files of a host that is set up. An interrupted call can be repeated.
-/// Returns whether the host has moved.
+/// Returns whether the host has moved. `join`: the command, if it names a member.
 ///
 /// # Errors
 ///
 /// Without the option, the host has lost its address.
-pub(super) async fn follow(args: &HostArgs, places: &Places, writer: &Writer) -> Result<bool, Failure> {
+pub(super) async fn follow(
+    args: &HostArgs,
+    places: &Places,
+    writer: &Writer,
+    join: Option<&JoinArgs>,
+) -> Result<bool, Failure> {
     let members = places.members().iter().map(|cluster| written(places, cluster)).collect::<Result<Vec<_>, _>>()?;
     let etcd = EtcdSettings::read(&places.etcd()).ok();
     // A `connect_address` may be that of a router, so only etcd's shows that the host has lost its address.
@@ -55,10 +63,14 @@ pub(super) async fn follow(args: &HostArgs, places: &Places, writer: &Writer) ->
         say(&format!("would move {name} from {old} to {new}"));
         return Ok(false);
     }
-    let identity = certify(places, &name, new)?;
+    let identity = match join.zip(etcd.as_ref()).filter(|_| !places.tls().join(CA_KEY).exists()) {
+        Some((join, etcd)) => certify_witness(join, etcd, new, places, writer).await?,
+        None => certify(places, &name, new)?,
+    };
     services::stop(places, &members, "stop")?;
-    replace(&places.tls().join("node.key"), &identity.key)?;
-    replace(&places.tls().join("node.pem"), &identity.certificate)?;
+    hand_over(writer, places)?;
+    writer.replace_as_user(&places.tls().join(KEY), &identity.key, "077")?;
+    writer.replace_as_user(&places.tls().join(CERTIFICATE), &identity.certificate, "022")?;
     if let Some(etcd) = etcd {
         move_etcd(etcd, new, places, writer)?;
     }
@@ -71,6 +83,26 @@ pub(super) async fn follow(args: &HostArgs, places: &Places, writer: &Writer) ->
     say(&format!("{name} has moved from {old} to {new}"));
     say_if_alone(places, new).await;
     Ok(true)
+}
+
+/// A witness has no key of the authority, so a member signs its new address, for an invitation.
+async fn certify_witness(
+    join: &JoinArgs,
+    etcd: &EtcdSettings,
+    address: IpAddr,
+    places: &Places,
+    writer: &Writer,
+) -> Result<KeyedCertificate, Failure> {
+    if join.token.is_none() && join.token_file.is_none() {
+        let text = "a witness needs an invitation for another address: run the line of `pgherdctl invite` with \
+                    --witness and this --address";
+        return Err(Failure::new(text).of_kind(FailureKind::Usage));
+    }
+    let join = JoinArgs { witness: true, ..join.clone() };
+    let inviter = Inviter::begin(&join, places, invitation(&join, places).await?).await?;
+    let (name, etcd_port) = (etcd.name.clone(), etcd.client_port);
+    let mut host = Host { name, address, port: 0, api_port: 0, etcd_port, kind: HostKind::Witness };
+    Ok(inviter.enter_as_witness(&mut host, true, writer).await?.1.unwrap_or_default())
 }
 
 /// Names the way for a cluster whose other etcd servers are not at their addresses either.

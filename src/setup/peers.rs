@@ -16,8 +16,7 @@ use crate::io::failure::{Failure, FailureKind};
 use crate::io::files;
 use crate::io::reach::reach;
 
-use super::host::{Host, occupied};
-use super::identity::{self, KeyedCertificate};
+use super::host::occupied;
 
 /// By how much the clocks of two hosts may differ, in milliseconds.
 const CLOCK_TOLERANCE_MS: i64 = 60_000;
@@ -45,19 +44,12 @@ pub(super) async fn check(answer: &JoinAnswer, now_ms: i64) -> Result<(), Failur
     .of_kind(FailureKind::Unreachable))
 }
 
-/// Checks whether this host's etcd can join the cluster's servers. They tell their version only to one of its hosts.
-pub(super) async fn check_etcd(answer: &JoinAnswer, host: &Host) -> Result<(), Failure> {
-    let Some(servers) = &answer.etcd_servers else { return Ok(()) };
-    let text =
-        |path: &str| answer.files.iter().find(|it| it.path == path).map(|it| it.text.clone()).unwrap_or_default();
-    let ca = KeyedCertificate { certificate: text("tls/ca.pem"), key: text("tls/ca.key") };
-    let own = identity::for_host(&ca, &host.name, host.address)?;
-    let failed = |error: std::io::Error| Failure::new("cannot write a temporary file").because(error);
-    let directory = tempfile::tempdir().map_err(failed)?;
-    for (name, text) in [("ca.pem", &ca.certificate), ("node.pem", &own.certificate), ("node.key", &own.key)] {
-        files::create_private(&directory.path().join(name), text.as_bytes()).map_err(failed)?;
+/// Checks whether this host's etcd can join the cluster's servers.
+pub(super) async fn check_etcd(answer: &JoinAnswer) -> Result<(), Failure> {
+    match answer.etcd_servers {
+        Some(_) => etcd::check_program(answer.etcd_version.as_deref()).await.map_err(Failure::new),
+        None => Ok(()),
     }
-    etcd::check_program(servers, directory.path()).await.map_err(Failure::new)
 }
 
 /// Checks whether the cluster's data can be in this directory, or are there already.

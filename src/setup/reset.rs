@@ -11,6 +11,7 @@ use crate::config::LocalConfig;
 use crate::etcd::OwnEtcd;
 use crate::io::failure::Failure;
 use crate::io::files;
+use crate::io::tls::host_files;
 use crate::postgres::data::data_dir_removal::failed_copies;
 use crate::postgres::version;
 
@@ -94,7 +95,7 @@ fn own_files(places: &Places) -> Vec<PathBuf> {
         drop_in.into_iter().chain([places.member(cluster), places.config.join(Places::secrets(cluster))])
     };
     let of_etcd = [places.witness(), places.etcd(), places.etcd_data(), places.servers()];
-    let certificates = ["node.pem", "node.key", "ca.key", "ca.pem"].map(|name| places.tls().join(name));
+    let certificates = host_files::ALL.map(|name| places.tls().join(name));
     let members = places.members();
     members.iter().flat_map(of_member).chain(of_etcd).chain(certificates).filter(|path| path.exists()).collect()
 }

@@ -91,7 +91,7 @@ const CTL: &[(&str, &[&str])] = &[
     ("plan", &["view", "plan", "error", "exit", "args::features::Completion"]),
     ("answers", &["view", "answers", "documents"]),
     ("render", &["view", "render", "documents"]),
-    ("gather", &["view", "gather", "Context", "CtlError", "ErrorKind", "Exit"]),
+    ("gather", &["view", "gather", "through_members", "Context", "CtlError", "ErrorKind", "Exit"]),
 ];
 
 /// Names that must not appear in the layers that decide.

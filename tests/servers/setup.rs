@@ -268,9 +268,9 @@ fn shell(script: &str) -> String {
 
 /// The address and the token in the line that invites other hosts.
 fn invitation(output: &str) -> (String, String) {
-    let line = output.lines().find(|line| line.starts_with("pgherd join ")).unwrap();
-    let words: Vec<&str> = line.split(' ').collect();
-    (words[2].to_owned(), words[words.len() - 1].to_owned())
+    let line = output.lines().find(|line| line.starts_with("PGHERD_TOKEN=")).unwrap();
+    let words: Vec<&str> = line.split([' ', '=']).collect();
+    (words[4].to_owned(), words[1].to_owned())
 }
 
 #[test]

@@ -14,16 +14,19 @@ use crate::simulation::SimResult;
 
 mod client;
 mod host;
+mod rotation;
 mod stage;
 
 use stage::Stage;
 
 /// The orders that can meet each other, as [`order`] names them.
-const ORDERS: [&str; 9] = ["create", "verify", "expire", "drill", "recover", "restore", "upgrade", "roll", "leave"];
+const ORDERS: [&str; 10] =
+    ["create", "verify", "expire", "drill", "recover", "restore", "upgrade", "roll", "leave", "rotate"];
 
 /// `leave` is for the leader, so that it has all phases.
 fn order(name: &str, stage: &Stage) -> Order {
     let body = match name {
+        "rotate" => return rotation::order(stage),
         "rehearse" => json!({"do": "upgrade", "to": 18, "rehearse": true}),
         "upgrade" => json!({"do": name, "to": 18}),
         _ => json!({"do": name, "tables": ["t"], "into": "old", "member": stage.sim.name(stage.sim.leader().unwrap())}),
@@ -86,6 +89,7 @@ async fn is_reached(order: &Order, stage: &Stage) -> bool {
         Order::Leave { member } | Order::Forget { member } => {
             view.member(member).is_none() && !is_expected(&view, member) && board.is_host_removed
         }
+        Order::RotateAuthority(_) => world.files.is_rotated(&servers[leader].wal),
         Order::Verify | Order::Expire | Order::Drill { .. } => {
             order.facts().work.is_some_and(|work| world.effects.contains(&work.as_str()))
         }
@@ -151,7 +155,10 @@ async fn disturb(name: &str, at: &Value, after: Duration, fault: Fault) -> SimRe
         RunResult::Done => state == OperationState::Done && has_effect,
         RunResult::Failed => state == OperationState::Failed && !(changes_data && has_effect),
         RunResult::Cancelled => state == OperationState::Cancelled && is_cancelled && !(changes_data && has_effect),
-        RunResult::Partly => state == OperationState::Failed && (name == "leave" || (name == "upgrade" && has_effect)),
+        RunResult::Partly => {
+            state == OperationState::Failed
+                && (["leave", "rotate"].contains(&name) || (name == "upgrade" && has_effect))
+        }
         RunResult::Unknown => state == OperationState::Unreported && order.facts().is_for_client,
     };
     let has_copy = stage.sim.servers.state().servers.iter().any(|server| server.restored_copy.is_some());
@@ -209,6 +216,7 @@ disturbed! {
     restore: 3 phases, resumes: false;
     rehearse: 1 phases, resumes: false;
     upgrade: 4 phases, resumes: false;
+    rotate: 7 phases, resumes: true;
     roll: 3 phases, resumes: false;
     leave: 4 phases, resumes: false;
 }
@@ -237,15 +245,16 @@ fn the_second_order_runs_waits_or_is_refused() {
     let row =
         |first| format!("{first} {}", String::from_iter(ORDERS.map(|it| in_paused_time(meet(first, it)).unwrap())));
     let expected = [
-        "create wwwwwdbbb",
-        "verify wwwwwdbbb",
-        "expire wwwwwdbbb",
-        "drill wwwwwdrbb",
-        "recover wwwwwdrrr",
-        "restore wwwwwrrrr",
-        "upgrade bbbrrrrrr",
-        "roll bbbbrrrrr",
-        "leave bbbbrrrrr",
+        "create wwwwwdbbbb",
+        "verify wwwwwdbbbb",
+        "expire wwwwwdbbbb",
+        "drill wwwwwdrbbb",
+        "recover wwwwwdrrrr",
+        "restore wwwwwrrrrr",
+        "upgrade bbbrrrrrrr",
+        "roll bbbbrrrrrr",
+        "leave bbbbrrrrrr",
+        "rotate bbbbrrrrrr",
     ];
     assert_eq!(ORDERS.map(row), expected);
 }

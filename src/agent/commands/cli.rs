@@ -173,7 +173,8 @@ pub struct JoinArgs {
     /// Any member that runs, with the port of its REST API unless that is 8008
     #[arg(value_name = "ADDRESS[:PORT]")]
     pub member: String,
-    /// The token of the invitation; without it, a terminal asks for it
+    /// The token of the invitation; other users can see an argument, so prefer the variable. Without one, a terminal
+    /// asks for it
     #[arg(long, value_name = "TOKEN", env = "PGHERD_TOKEN", hide_env_values = true, allow_hyphen_values = true)]
     pub token: Option<String>,
     /// A file with the token

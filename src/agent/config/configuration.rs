@@ -31,6 +31,7 @@ use crate::io::files;
 use crate::postgres::client::libpq;
 
 use super::named_files::{FileVersions, NamedFiles, SecretScope};
+use super::rotating::RotatingPasswords;
 use crate::agent::cycle::member_urls::MemberUrls;
 use crate::agent::cycle::task::chain;
 use crate::agent::fencing::failsafe_term::FailsafeTerm;
@@ -60,6 +61,7 @@ pub(crate) struct ConfigFiles {
     findings: Vec<Finding>,
     promises: PromiseRecord,
     host_address: OnceLock<Option<IpAddr>>,
+    pub(in crate::agent) rotating: Mutex<RotatingPasswords>,
 }
 
 impl ConfigFiles {
@@ -85,6 +87,7 @@ impl ConfigFiles {
             postgres: Mutex::new(None),
             findings: loaded.findings,
             promises: PromiseRecord::default(),
+            rotating: Mutex::default(),
         };
         Ok(files)
     }
@@ -117,6 +120,13 @@ impl ConfigFiles {
         let document = self.merged.lock().document.clone();
         let files = self.named_files.lock();
         (document, files.settings.clone())
+    }
+
+    /// Whether the REST API's previous password still counts for some minutes. It does if that of this setting comes
+    /// from a file, unless `rotate authority` has written it.
+    pub(crate) fn keeps_old_password(&self, setting: &str) -> bool {
+        let present = self.local().restapi.authentication.clone().map(|(_, password)| password);
+        self.origins().is_secret_file(setting) && (present.is_none() || present != self.rotating.lock().rotated)
     }
 
     /// File and line of each setting as last read.

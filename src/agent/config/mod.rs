@@ -5,4 +5,5 @@ pub(super) mod connection_check;
 pub(super) mod file_watch;
 pub(super) mod named_files;
 pub(super) mod reload;
+pub(super) mod rotating;
 pub(super) mod settings;

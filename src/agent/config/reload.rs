@@ -52,9 +52,8 @@ impl LocalSettings {
         }
         match peer_client(&local) {
             Ok(client) => {
-                let origins = self.files.origins();
                 let passwords = ["ctl.authentication.password", "restapi.authentication.password"];
-                self.peers.replace(client, passwords.iter().any(|setting| origins.is_secret_file(setting)));
+                self.peers.replace(client, passwords.iter().any(|setting| self.files.keeps_old_password(setting)));
             }
             Err(error) => error!(error = field(&error), "requests to other members use the old settings"),
         }

@@ -166,6 +166,13 @@ impl EventLog {
         state.add(&event);
     }
 
+    /// Records a request that this member has accepted.
+    pub(crate) fn access(&self, text: &str) {
+        let mut state = self.0.lock();
+        let event = Event::new(SystemClock.now_ms(), EventKind::Access, Some(&state.member), text);
+        state.add(&event);
+    }
+
     /// Records the end of the agent, and waits until the file contains it, at most for `limit`.
     pub(crate) fn end(&self, limit: Duration) {
         let (sender, written) = channel();
@@ -264,9 +271,10 @@ impl EventLogState {
         }
     }
 
-    /// Counts an event, and returns whether it was recorded too often. Changes of the leader are always recorded.
+    /// Counts an event, and returns whether it was recorded too often. Changes of the leader and accepted
+    /// requests are always recorded.
     fn is_repeated(&mut self, event: &Event) -> bool {
-        if event.kind == EventKind::Leader {
+        if matches!(event.kind, EventKind::Leader | EventKind::Access) {
             return false;
         }
         let shape: String = event.text.chars().filter(|c| !c.is_ascii_digit()).take(100).collect();

@@ -1,26 +1,32 @@
-//! `POST /join`: lets a new host join the cluster. It gets the configuration of this member and the files that this
-//! names, above all the CA with its key, with which it makes a certificate of its own.
+//! `POST /join`: lets a new host join the cluster. A member gets the configuration of this one and the files that this
+//! names, above all the CA with its key, with which it makes a certificate of its own. A witness gets only a
+//! certificate. No secret is sent before the use of the invitation is counted and recorded, both in one write.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use serde_json::Value;
 
 use crate::api::RestBackend as _;
 use crate::api::invitation::{Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, JoinService, NoToken};
+use crate::cluster::access::{Requester, digest};
 use crate::cluster::member::parse_conn_url;
+use crate::cluster::operations::invitations::InvalidInvitation;
 use crate::cluster::{ClusterView, MemberName, Operation, OperationOutcome, OperationResult, Operations, PeerAnswer};
 use crate::config::etcd_servers::ServerList;
 use crate::config::new_member::ETCD_SETTINGS;
 use crate::config::secret_files::FileSetting;
 use crate::config::yaml;
 use crate::dcs::update_operations;
+use crate::etcd::OwnEtcd;
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::reach::reach;
 use crate::io::spawn;
+use crate::io::tls::authority::Subject;
+use crate::io::tls::host_files::{CA, CROSS, HostFiles};
 use crate::io::{files, random};
 
 use super::rest_backend::AgentNode;
@@ -42,15 +48,22 @@ fn refusal(status: u16, message: impl Into<String>) -> JoinRefusal {
 
 impl AgentNode {
     /// Checks the invitation and the new host, and collects what the host needs.
-    pub(crate) async fn admit(&self, request: JoinRequest) -> Result<JoinAnswer, JoinRefusal> {
+    pub(crate) async fn admit(&self, request: JoinRequest, client: &Requester) -> Result<JoinAnswer, JoinRefusal> {
         let me = self.facts().name;
         let cannot = |message: String| refusal(501, format!("{me} cannot invite hosts: {message}"));
         let (files, scope, token) = (Arc::clone(&self.files), self.scope.clone(), request.token.clone());
         let until = match blocking(move || check_token(&files, &scope, &token)).await.map_err(&cannot)? {
             Ok(until) => until,
-            Err(message) => return Err(turn_away(&request, message).await),
+            Err(message) => return Err(turn_away(message).await),
         };
-        self.use_invitation(until, &request, true).await?;
+        self.use_invitation(until, &request, client, true).await?;
+        if request.is_witness && request.nonce.is_none() {
+            return Err(refusal(426, "this pgherd wants the key of the authority, which no witness gets; update it"));
+        }
+        if !self.files.rotating.lock().restapi.is_empty() {
+            let next = format!("when `pgherdctl rotate authority {}` is complete, get a new invitation", self.scope);
+            return Err(refusal(423, format!("the cluster is replacing its authority; {next}")));
+        }
         let view = self.load().await.map_err(|error| refusal(503, chain(&error)))?;
         self.check_name(&view, &request).await?;
         let server_version = self.live(true).await.map(|live| live.server_version);
@@ -61,36 +74,67 @@ impl AgentNode {
         check_distinct(&view, &list, &request.name)?;
         let services = reached(services(&view, parts.etcd_servers.as_deref().unwrap_or_default())).await;
         let (data_bytes, locales) = self.server_health.databases().await.unzip();
-        let now_ms = SystemClock.now_ms();
+        let etcd = self.gateway.own_etcd().await.ok().flatten().filter(|_| request.is_dry_run);
+        let etcd_version = OptionFuture::from(etcd.as_ref().map(OwnEtcd::oldest_version)).await.flatten();
+        let certificate = self.certify_witness(&request).await?;
         if !request.is_dry_run {
-            self.use_invitation(until, &request, false).await?;
-            tracing::info!(name = ?request.name, address = %request.address, "a host joins the cluster");
-            self.record_operation(&operation(&request, now_ms)).await;
+            self.use_invitation(until, &request, client, false).await?;
         }
         Ok(JoinAnswer {
             name: me.to_string(),
             scope: self.scope.clone(),
             server_version,
             services,
-            now_ms: Some(now_ms),
+            now_ms: Some(SystemClock.now_ms()),
             system_id: view.initialize.clone(),
             data_bytes,
             locales: locales.unwrap_or_default(),
-            ..parts
+            etcd_version,
+            certificate,
+            ..only_needed(parts, &request)
         })
     }
 
-    /// Counts the host as a use of its invitation. `is_trial`: only finds out whether that is possible.
-    async fn use_invitation(&self, until: u32, request: &JoinRequest, is_trial: bool) -> Result<(), JoinRefusal> {
-        let host = format!("{:.63} ({})", request.name, request.address);
-        let count = |operations: &mut Operations| match is_trial {
-            true => operations.clone().use_invitation(until, &host),
-            false => operations.use_invitation(until, &host),
+    /// Records a request with a valid token, and counts the host as a use. `is_trial`: only finds out whether it could.
+    async fn use_invitation(
+        &self,
+        until: u32,
+        request: &JoinRequest,
+        client: &Requester,
+        is_trial: bool,
+    ) -> Result<(), JoinRefusal> {
+        let (host, nonce) = (format!("{:.63} ({})", request.name, request.address), request.nonce.as_deref());
+        // A host checks several times, which is one entry.
+        let check_id = || digest(&format!("{until} {host} {}", client.address))[..6].to_owned();
+        let (id, at_ms) = (if is_trial { check_id() } else { random::short_id() }, SystemClock.now_ms());
+        let count = |operations: &mut Operations| {
+            let invitation = match is_trial {
+                true => operations.clone().use_invitation(until, &host, nonce),
+                false => operations.use_invitation(until, &host, nonce),
+            };
+            let requester = Requester { login: Some(format!("invitation {}", invitation?)), ..client.clone() };
+            let entry = Operation { id: id.clone(), at_ms, ..operation(request, requester, is_trial) };
+            if request.is_dry_run || !is_trial {
+                operations.put(Operation { outcome: Some(done(at_ms)), ..entry.clone() });
+            }
+            Ok::<_, InvalidInvitation>(entry)
         };
         match update_operations(&*self.ports.dcs, count).await.map_err(|error| refusal(503, chain(&error)))? {
-            Ok(()) => Ok(()),
-            Err(invalid) => Err(turn_away(request, invalid.to_string()).await),
+            Ok(entry) => {
+                let what = if is_trial { "check of the new host" } else { entry.command.as_str() };
+                self.audit(&format!("{what} {host} by {}", entry.by().unwrap_or_default()), false);
+                Ok(())
+            }
+            Err(invalid) => Err(turn_away(invalid.to_string()).await),
         }
+    }
+
+    async fn certify_witness(&self, request: &JoinRequest) -> Result<Option<String>, JoinRefusal> {
+        let key = request.public_key.clone().filter(|_| request.is_witness && !request.is_dry_run);
+        let Some((key, ca)) = key.zip(self.files.local().ctl.cacert.clone()) else { return Ok(None) };
+        let subject = Subject::witness(&request.name, request.address);
+        let sign = move || HostFiles::beside(Path::new(&ca)).authority()?.sign(&subject, &key).map_err(|it| chain(&it));
+        blocking(sign).await.map(Some).map_err(|why| refusal(400, why))
     }
 
     /// A new member may only have the name of one that is gone. A witness may have that of the member on its host.
@@ -111,12 +155,31 @@ impl AgentNode {
     }
 }
 
-/// Logs and delays the refusal of a token.
-async fn turn_away(request: &JoinRequest, message: String) -> JoinRefusal {
-    // Anybody can send the name, so the log does not contain it.
-    tracing::warn!(address = %request.address, "a host may not join: {message}");
+/// Delays the refusal of a token. The server records it.
+async fn turn_away(message: String) -> JoinRefusal {
     tokio::time::sleep(REFUSAL_DELAY).await;
     refusal(403, message)
+}
+
+/// Leaves out the secrets unless the host becomes a member now.
+fn only_needed(mut answer: JoinAnswer, request: &JoinRequest) -> JoinAnswer {
+    if request.is_witness {
+        answer.files.retain(|file| Path::new(&file.path).ends_with(CA));
+        answer.other_files.clear();
+    } else if !request.is_dry_run && !request.has_files {
+        return answer;
+    }
+    answer.files.iter_mut().filter(|file| !Path::new(&file.path).ends_with(CA)).for_each(|file| file.text.clear());
+    // Any other setting may contain a command with a password.
+    answer.document.retain(|key, _| ["scope", "namespace", "backup"].contains(&key.as_str()));
+    if let Some(backup) = answer.document.get_mut("backup").and_then(Value::as_object_mut) {
+        backup.retain(|key, value| ["repository", "stanza"].contains(&key.as_str()) && value.is_string());
+    }
+    if request.is_dry_run && request.nonce.is_none() {
+        // An earlier pgherd would ask these servers with the key of the authority.
+        answer.etcd_servers = None;
+    }
+    answer
 }
 
 /// A new host may not have the name of another one whose etcd server runs, such as a witness.
@@ -159,17 +222,24 @@ fn check_token(config: &ConfigFiles, scope: &str, token: &str) -> Result<Result<
     Ok(invitation.and_then(|invitation| authority.check(scope, &invitation, now).map_err(|error| error.to_string())))
 }
 
-/// The record of an accepted host, for `op list`.
-fn operation(request: &JoinRequest, at_ms: i64) -> Operation {
+/// The record of an accepted token, for `op list`.
+fn operation(request: &JoinRequest, requester: Requester, is_trial: bool) -> Operation {
+    let option = match (is_trial, request.is_witness) {
+        (true, _) => " --dry-run",
+        (false, true) => " --witness",
+        (false, false) => "",
+    };
     Operation {
-        id: random::short_id(),
-        at_ms,
-        command: "join".to_owned(),
+        command: format!("join{option}"),
         actor: Some(request.address.to_string()),
         members: vec![MemberName::from(request.name.as_str())],
-        outcome: Some(OperationOutcome { at_ms, result: OperationResult::Done, message: None }),
+        requester: Some(requester),
         ..Operation::default()
     }
+}
+
+fn done(at_ms: i64) -> OperationOutcome {
+    OperationOutcome { at_ms, result: OperationResult::Done, message: None }
 }
 
 /// The programs of the cluster to which a new member connects.
@@ -223,6 +293,8 @@ fn collect(config: &ConfigFiles) -> Result<(JoinAnswer, ServerList), String> {
     let (document, named) = config.document_and_files();
     let mut paths: Vec<PathBuf> = named.into_iter().map(|FileSetting { path, .. }| path.into()).collect();
     paths.extend(local.ctl.cacert.as_deref().map(Authority::key_file));
+    let cross = local.ctl.cacert.as_ref().map(|ca| HostFiles::beside(Path::new(ca)).path(CROSS));
+    paths.extend(cross.filter(|path| path.exists()));
     paths.sort_unstable();
     paths.dedup();
     let (mut inside, mut other_files) = (Vec::new(), Vec::new());

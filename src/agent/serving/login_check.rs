@@ -1,7 +1,7 @@
 //! Answers `GET /login`: logs in to PostgreSQL as one of the configured users. `pgherdctl rotate` asks this before and
 //! after it changes a password.
 //!
-//! Only clients that may send commands may ask. One request at a time makes a connection, so that requests cannot take
+//! Only clients with a login may ask. One request at a time makes a connection, so that requests cannot take
 //! all connections of a server.
 
 use std::sync::Arc;
@@ -52,7 +52,7 @@ impl LoginCheck {
 
 /// The leader's server. It is named as a member, so that it gets no password in clear text unless the members' access
 /// rules ask for that: another host may have taken its address.
-fn server_of(leader: Option<&Member>) -> Result<Upstream, String> {
+pub(in crate::agent) fn server_of(leader: Option<&Member>) -> Result<Upstream, String> {
     let known = leader.and_then(|leader| Some((leader.name.clone(), leader.address()?)));
     let (name, (host, port)) = known.ok_or_else(|| "the address of the leader is not known".to_owned())?;
     Ok(Upstream { member: Some(name), host: Some(host), port: Some(port), ..Upstream::default() })

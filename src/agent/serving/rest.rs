@@ -55,9 +55,8 @@ pub(crate) async fn serve(
             };
             match loaded {
                 Ok(settings) => {
-                    let is_from_file = files.origins().is_secret_file("restapi.authentication.password");
-                    let settings =
-                        if is_from_file { settings.with_old_credentials(&sender.borrow()) } else { settings };
+                    let keeps_old = files.keeps_old_password("restapi.authentication.password");
+                    let settings = if keeps_old { settings.with_old_credentials(&sender.borrow()) } else { settings };
                     sender.send_replace(Arc::new(settings));
                 }
                 Err(error) => {

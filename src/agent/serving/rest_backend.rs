@@ -10,15 +10,18 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::api;
+use crate::api::gateway::DcsGateway;
 use crate::api::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
 use crate::api::login::{DatabaseUser, LoginResult};
+use crate::api::rotation::RotationMember;
 use crate::api::server_health::ServerHealth;
 use crate::api::{FailoverForecast, FailsafeRefusal, FailsafeRequest, LiveStatus, NodeCommand, NodeFacts, RoleState};
+use crate::cluster::access::Requester;
 use crate::cluster::backup::BackupState;
 use crate::cluster::operations::running::RunState;
 use crate::cluster::upgrade::UpgradeState;
 use crate::cluster::{
-    ClusterView, FailoverKey, InstanceState, Lsn, MemberName, MemberReport, Operation, PeerAnswer, Version,
+    ClusterView, FailoverKey, InstanceState, Lsn, MemberName, MemberReport, Operations, PeerAnswer, Version,
 };
 use crate::config::DcsConfig;
 use crate::dcs::{DcsError, update_operations};
@@ -26,6 +29,7 @@ use crate::ha::{Reply, RequestKind};
 use crate::io::clock::since_boot;
 use crate::io::spawn;
 
+use super::gateway::{Gateway, audit};
 use super::live_status::LiveStatusCache;
 use super::login_check::LoginCheck;
 use super::postgres_log::PostgresLog;
@@ -38,6 +42,7 @@ use crate::agent::fencing::guard;
 use crate::agent::logs::logging::Log;
 use crate::agent::operations::AgentOperations;
 use crate::agent::ports::{Ports, ReloadScope};
+use crate::agent::rotation::member::MemberRotation;
 use crate::agent::shared_state::SharedState;
 use crate::service::replacement::AgentProgram;
 
@@ -78,6 +83,8 @@ pub(crate) struct AgentNode {
     pub(crate) files: Arc<ConfigFiles>,
     pub(crate) shared_load: SharedLoad,
     pub(crate) forecast: LastForecast,
+    pub(crate) gateway: Arc<Gateway>,
+    pub(crate) rotation: Arc<MemberRotation>,
 }
 
 #[async_trait]
@@ -186,14 +193,27 @@ impl api::RestBackend for AgentNode {
         self.ports.dcs.write_failover(request, expected).await
     }
 
-    async fn record_operation(&self, operation: &Operation) {
-        let write = update_operations(&*self.ports.dcs, |operations| operations.put(operation.clone()));
-        let why = match tokio::time::timeout(RECORD_TIMEOUT, write).await {
-            Ok(Ok(())) => return,
+    async fn record(&self, change: &(dyn for<'a> Fn(&'a mut Operations) + Sync)) -> bool {
+        let why = match tokio::time::timeout(RECORD_TIMEOUT, update_operations(&*self.ports.dcs, change)).await {
+            Ok(Ok(())) => return true,
             Ok(Err(error)) => chain(&error),
             Err(_) => format!("no answer within {RECORD_TIMEOUT:?}"),
         };
-        tracing::warn!("the command `{}` of a REST client is not recorded: {why}", operation.command);
+        tracing::warn!("a request is only in the log and the events, not in `op list`: {why}");
+        false
+    }
+
+    fn audit(&self, text: &str, is_refusal: bool) {
+        // The events contain the warnings of the log.
+        if is_refusal { tracing::warn!("{text}") } else { audit(&self.shared, text) }
+    }
+
+    fn gateway(&self) -> &dyn DcsGateway {
+        &*self.gateway
+    }
+
+    fn rotation(&self) -> &dyn RotationMember {
+        &*self.rotation
     }
 
     fn journal(&self) -> Vec<String> {
@@ -246,8 +266,8 @@ impl api::RestBackend for AgentNode {
         self.operations.upgrade_state()
     }
 
-    fn run(&self, id: &str) -> Option<RunState> {
-        self.operations.state(&api::RunSelector::Id(id.to_owned()))
+    fn run(&self, selector: &api::RunSelector) -> Option<RunState> {
+        self.operations.state(selector)
     }
 
     fn wake(&self) {
@@ -286,8 +306,8 @@ impl api::RestBackend for AgentNode {
         }
     }
 
-    async fn join(&self, request: JoinRequest) -> Result<JoinAnswer, JoinRefusal> {
-        self.admit(request).await
+    async fn join(&self, request: JoinRequest, client: &Requester) -> Result<JoinAnswer, JoinRefusal> {
+        self.admit(request, client).await
     }
 
     async fn ask_peers(&self, peers: &BTreeMap<MemberName, String>) -> BTreeMap<MemberName, PeerAnswer> {

@@ -22,6 +22,7 @@ pub(super) fn config() -> RestApiConfig {
         cafile: None,
         ciphers: None,
         verify_client: VerifyClient::None,
+        certificate_roles: None,
         allowlist: Vec::new(),
         allowlist_include_members: false,
         http_extra_headers: BTreeMap::new(),
@@ -62,7 +63,7 @@ impl TestServer {
     }
 
     /// Sends text and returns the whole response.
-    async fn raw(&self, request: &str) -> String {
+    pub(super) async fn raw(&self, request: &str) -> String {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut answer = String::new();
@@ -91,7 +92,7 @@ impl TestServer {
     }
 }
 
-fn parse_response(answer: &str) -> (u16, String, String) {
+pub(super) fn parse_response(answer: &str) -> (u16, String, String) {
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no head in {answer:?}"));
     let code = head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status line");
     (code, head.to_lowercase(), body.to_owned())
@@ -224,27 +225,23 @@ async fn configuration_is_patched_and_replaced() {
     assert_eq!(server.send("PUT", "/config", r#"{"a": 1}"#).await.0, 502);
 }
 
-/// The operations that a request is recorded as. Each is written before and after the command.
+/// The operations that a request is recorded as.
 async fn recorded(server: &TestServer, request: &str, headers: &str, body: &str) -> Vec<Operation> {
     let length = format!("Content-Length: {}\r\n", body.len());
     server.raw(&format!("{request} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{length}{headers}\r\n{body}")).await;
-    let operation = |call| if let RecordedCall::Operation(operation) = call { Some(operation) } else { None };
-    server.node.calls().into_iter().filter_map(operation).collect()
+    std::mem::take(&mut *server.node.operations.lock()).iter().cloned().collect()
 }
 
 #[tokio::test]
-async fn requests_with_a_reason_are_recorded() {
-    let mut config = config();
-    let server = TestServer::start(FakeNode::leader(), &config).await;
-    let reason = "Pgherd-Reason: new kernel\r\n";
+async fn the_record_of_a_request_has_its_reason_members_and_outcome() {
+    let server = leader().await;
     let members = |operation: &Operation| operation.members.iter().map(ToString::to_string).collect::<Vec<_>>();
-    let operations = recorded(&server, "POST /restart", reason, "").await;
-    let [begun, ended] = operations.as_slice() else { panic!("{operations:?}") };
-    assert_eq!((begun.command.as_str(), begun.reason.as_deref()), ("restart", Some("new kernel")));
-    assert_eq!((begun.actor.as_deref(), begun.outcome.as_ref()), (Some("127.0.0.1"), None));
-    assert_eq!((members(begun).join(" ").as_str(), begun.leader.as_deref()), ("pg1", Some("pg1")));
+    let operations = recorded(&server, "POST /restart", "Pgherd-Reason: new kernel\r\n", "").await;
+    let [ended] = operations.as_slice() else { panic!("{operations:?}") };
+    assert_eq!((ended.command.as_str(), ended.reason.as_deref()), ("restart", Some("new kernel")));
+    assert_eq!((ended.actor.as_deref(), ended.id.len()), (Some("127.0.0.1"), 6));
+    assert_eq!((members(ended).join(" ").as_str(), ended.leader.as_deref()), ("pg1", Some("pg1")));
     assert_eq!(ended.outcome.as_ref().map(|outcome| outcome.result), Some(OperationResult::Done));
-    assert_eq!((&begun.id, begun.id.len()), (&ended.id, 6));
 
     let actor = "Pgherd-Actor: deploy 17\r\n";
     let later = r#"{"leader": "pg1", "candidate": "pg1", "scheduled_at": "2099-01-01T00:00Z"}"#;
@@ -252,15 +249,6 @@ async fn requests_with_a_reason_are_recorded() {
     assert_eq!((refused.actor.as_deref(), members(&refused).join(" ").as_str()), (Some("deploy 17"), "pg1"));
     assert_eq!(refused.scheduled_at.as_deref(), Some("2099-01-01T00:00Z"));
     assert_eq!(refused.outcome.map(|outcome| outcome.result), Some(OperationResult::Failed));
-
-    // Not recorded: a request without these headers, one that changes nothing, and one of another member.
-    for (request, headers) in [("POST /reload", ""), ("GET /patroni", reason), ("POST /failsafe", reason)] {
-        assert!(recorded(&server, request, headers, "{}").await.is_empty(), "{request}");
-    }
-    // A client that may not change the cluster cannot write records either.
-    config.authentication = Some(("u".to_owned(), Secret::new("p")));
-    let guarded = TestServer::start(FakeNode::leader(), &config).await;
-    assert!(recorded(&guarded, "POST /reload", reason, "").await.is_empty());
 }
 
 #[tokio::test]
@@ -662,7 +650,7 @@ async fn every_wait_has_a_limit() {
 #[test]
 fn every_endpoint_has_a_deadline_that_outlasts_the_dcs() {
     let dynamic = dynamic(json!({"retry_timeout": 10, "loop_wait": 60}));
-    let endpoint = |method: &str, path: &str| route(&method.parse().unwrap(), path).unwrap();
+    let endpoint = |method: &str, path: &str| route(&method.parse().unwrap(), path).unwrap().endpoint;
     assert!(endpoint("GET", "/cluster").deadline(&dynamic) > dynamic.retry_timeout);
     let switchover = endpoint("POST", "/switchover").deadline(&dynamic);
     assert!(switchover > 2 * dynamic.loop_wait + dynamic.retry_timeout && switchover < Duration::from_secs(600));

@@ -5,6 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::access::digest;
+
 use super::{Operation, OperationOutcome, OperationResult, Operations};
 
 /// How long an invitation is valid unless the operator chooses another time, in seconds.
@@ -26,6 +28,9 @@ pub struct InvitationRecord {
     /// The hosts that have used it, each with name and address.
     #[serde(default)]
     pub hosts: Vec<String>,
+    /// The digest of each host's random number, by which its repeated request is recognised.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nonces: Vec<String>,
     /// An operator has ended it.
     #[serde(default)]
     pub is_revoked: bool,
@@ -79,21 +84,24 @@ impl Operations {
         until
     }
 
-    /// Counts a host as a use of the invitation with this end. A host that asks again is the same use.
-    pub fn use_invitation(&mut self, until: u32, host: &str) -> Result<(), InvalidInvitation> {
-        let mut records = self.0.iter_mut().filter_map(|operation| operation.invitation.as_mut());
-        let record = records.find(|record| record.until == until).ok_or(InvalidInvitation::Unrecorded)?;
+    /// Counts a host as a use of the invitation with this end, and returns the ID of that invitation. A request with
+    /// the `nonce` and the host of an earlier one is the same use: a name and an address could be claimed by anyone.
+    pub fn use_invitation(&mut self, until: u32, host: &str, nonce: Option<&str>) -> Result<String, InvalidInvitation> {
+        let mut records = self.0.iter_mut().filter_map(|it| Some((&it.id, it.invitation.as_mut()?)));
+        let (id, record) = records.find(|(_, record)| record.until == until).ok_or(InvalidInvitation::Unrecorded)?;
         if record.is_revoked {
             return Err(InvalidInvitation::Revoked);
         }
-        if record.hosts.iter().any(|known| known == host) {
-            return Ok(());
+        let nonce = nonce.map(|nonce| digest(&format!("{nonce} {host}"))[..32].to_owned());
+        if nonce.as_ref().is_some_and(|nonce| record.nonces.contains(nonce)) {
+            return Ok(id.clone());
         }
         if record.hosts.len() >= usize::from(record.uses.min(MAX_USES)) {
             return Err(InvalidInvitation::UsedUp);
         }
         record.hosts.push(host.to_owned());
-        Ok(())
+        record.nonces.extend(nonce);
+        Ok(id.clone())
     }
 
     /// Ends all invitations. Returns how many were open at this time, in seconds since the epoch.
@@ -117,15 +125,27 @@ mod tests {
         let mut operations = Operations::default();
         let (first, second) = (operations.invite(&operation(1), 60, 2), operations.invite(&operation(2), 60, 2));
         assert_eq!((first, second), (1_060, 1_061));
-        let used = ["a", "a", "b", "c", "a"].map(|host| operations.use_invitation(first, host));
-        assert_eq!(used, [Ok(()), Ok(()), Ok(()), Err(InvalidInvitation::UsedUp), Ok(())]);
-        assert_eq!(operations.use_invitation(7, "a"), Err(InvalidInvitation::Unrecorded));
+        for (host, nonce, is_accepted) in [
+            ("a", Some("1"), true),
+            ("a", Some("1"), true),
+            ("b", None, true),
+            ("c", Some("3"), false),
+            ("a", Some("1"), true),
+            ("a", Some("2"), false),
+            ("a", None, false),
+            ("b", None, false),
+            ("c", Some("1"), false),
+        ] {
+            let expected = if is_accepted { Ok("1".to_owned()) } else { Err(InvalidInvitation::UsedUp) };
+            assert_eq!(operations.use_invitation(first, host, nonce), expected, "{host} {nonce:?}");
+        }
+        assert_eq!(operations.use_invitation(7, "a", None), Err(InvalidInvitation::Unrecorded));
         assert_eq!(Operations::read(&operations.to_bytes()), operations);
         assert_eq!(operations.clone().revoke_invitations(1_062), 0, "expired");
         assert_eq!(operations.revoke_invitations(1_061), 1);
-        assert_eq!(operations.use_invitation(first, "a"), Err(InvalidInvitation::Revoked));
+        assert_eq!(operations.use_invitation(first, "a", None), Err(InvalidInvitation::Revoked));
         let third = operations.invite(&operation(3), 60, 1);
-        assert_eq!((third, operations.use_invitation(third, "a")), (1_062, Ok(())));
+        assert_eq!((third, operations.use_invitation(third, "a", None)), (1_062, Ok("3".to_owned())));
         assert!(operations.invite(&operation(4), u64::MAX, 1) < operations.invite(&operation(5), u64::MAX, 1));
     }
 
@@ -134,6 +154,6 @@ mod tests {
         let mut operations = Operations::default();
         let until = operations.invite(&operation(0), 60, 1);
         (1..100).for_each(|id| operations.put(Operation { steps: vec!["x".repeat(200); 20], ..operation(id) }));
-        assert_eq!(operations.use_invitation(until, "a"), Ok(()));
+        assert_eq!(operations.use_invitation(until, "a", None), Ok("0".to_owned()));
     }
 }

@@ -2,10 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::access::Requester;
 use crate::cluster::backup::{BackupKind, BackupWork};
 use crate::cluster::lost_tables::TableSelection;
 use crate::cluster::names::MemberName;
 use crate::cluster::restore::RestoreOrder;
+use crate::cluster::rotation::RotationOrder;
 use crate::cluster::upgrade::UpgradeOrder;
 
 /// A long operation: the body of `POST /operations`. Each has its procedure in `crate::operations`.
@@ -34,6 +36,8 @@ pub enum Order {
     Restore(RestoreOrder),
     /// Change the major version, or rehearse that.
     Upgrade(UpgradeOrder),
+    /// Replace the certificate authority, the certificates and the passwords.
+    RotateAuthority(RotationOrder),
     /// Restart the members one after the other.
     Roll,
     /// Stop a member and remove it.
@@ -116,6 +120,7 @@ impl Order {
             Self::Restore(_) => agent("restore", &[Repository, StagedData, Members], Some(BackupWork::Restore)),
             Self::Upgrade(order) if order.rehearse => agent("upgrade --rehearse", &[StagedData, Members], None),
             Self::Upgrade(_) => agent("upgrade", &[StagedData, Members], None),
+            Self::RotateAuthority(_) => agent("rotate authority", &[Members], None),
             Self::Roll => client("roll", &[Members]),
             Self::Leave { .. } => client("leave", &[Members]),
             // Another operation may be waiting for the lost member.
@@ -126,6 +131,11 @@ impl Order {
     /// Whether it concerns only the host of the member that gets it. That need not lead, and records nothing.
     pub fn is_local(&self) -> bool {
         matches!(self, Self::Upgrade(order) if order.try_start)
+    }
+
+    /// Whether any leader can go on with it, any number of times: its phases need nothing that only one host has.
+    pub fn is_portable(&self) -> bool {
+        matches!(self, Self::RotateAuthority(_))
     }
 
     /// What becomes of this order beside an open one of the same agent, which still has the claims `held`.
@@ -169,6 +179,9 @@ pub struct OrderTerms {
     /// As the client reports it; `None`: the agent's schedule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub actor: Option<String>,
+    /// What the member has verified of the client. No body can set it.
+    #[serde(skip)]
+    pub requester: Option<Requester>,
     /// Free text, for `op list`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,

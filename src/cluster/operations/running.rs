@@ -13,6 +13,7 @@ use serde_json::{Map, Value};
 use super::order::{Claim, Order, OrderTerms};
 use super::step::RunStep;
 use super::{MAX_STEPS, MAX_TEXT, Operation, OperationOutcome, OperationResult, cut};
+use crate::cluster::access::Requester;
 use crate::cluster::copying::CopyProgress;
 use crate::cluster::names::MemberName;
 
@@ -49,6 +50,9 @@ pub struct Run {
     pub command: String,
     /// See [`OrderTerms::actor`].
     pub actor: Option<String>,
+    /// See [`OrderTerms::requester`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub requester: Option<Requester>,
     /// See [`OrderTerms::reason`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
@@ -180,6 +184,7 @@ impl Run {
             at_ms,
             command: facts.command.to_owned(),
             actor: terms.actor.clone(),
+            requester: terms.requester.clone(),
             reason: terms.reason.clone(),
             order: serde_json::json!(order),
             claims: facts.claims.to_vec(),
@@ -208,10 +213,10 @@ impl Run {
         u128::try_from(now_ms.saturating_sub(self.renewed_ms)).is_ok_and(|age| age > SILENCE.as_millis())
     }
 
-    /// For messages: `operation 306375 (restore by ann@host)`.
+    /// For messages: `operation 306375 (restore by ann from 10.0.0.5)`.
     pub fn title(&self) -> String {
-        let by = self.actor.as_ref().map_or_else(|| "by schedule".to_owned(), |actor| format!("by {actor}"));
-        format!("operation {} ({} {by})", self.id, self.command)
+        let by = Requester::describe(self.requester.as_ref(), self.actor.as_deref());
+        format!("operation {} ({} by {})", self.id, self.command, by.as_deref().unwrap_or("schedule"))
     }
 
     /// What an operator can do whose command conflicts with this run.
@@ -238,8 +243,8 @@ impl Run {
 
     /// The entry for `op list`, if the key `operations` has none.
     pub fn as_operation(&self) -> Operation {
-        let Self { id, at_ms, command, actor, reason, owner, .. } = self.clone();
-        Operation { id, at_ms, command, actor, reason, leader: owner, ..Operation::default() }
+        let Self { id, at_ms, command, actor, requester, reason, owner, .. } = self.clone();
+        Operation { id, at_ms, command, actor, requester, reason, leader: owner, ..Operation::default() }
     }
 
     fn limit(&mut self) {

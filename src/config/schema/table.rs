@@ -139,6 +139,7 @@ const LOG: &[SchemaEntry] = &[
 const CTL: &[SchemaEntry] = &[
     May("insecure", Flag),
     May("cacert", Text),
+    May("authority", Text),
     May("certfile", Text),
     May("keyfile", Text),
     May("keyfile_password", Text),
@@ -158,6 +159,7 @@ const RESTAPI: &[SchemaEntry] = &[
     May("verify_client", words(&["none", "optional", "required"])),
     May("allowlist", List(&Text)),
     May("allowlist_include_members", Flag),
+    May("certificate_roles", Mapping),
     May("http_extra_headers", Mapping),
     May("https_extra_headers", Mapping),
     May("request_queue_size", strictly_within(0, 4096)),

@@ -104,7 +104,7 @@ pub fn clock_corrections(ahead_ms: &BTreeMap<String, i64>) -> BTreeMap<String, i
 pub fn operation_events(operation: &Operation) -> Vec<Event> {
     let event = |at_ms, member: Option<&MemberName>, text: &str| Event::new(at_ms, EventKind::Operation, member, text);
     let mut events = Vec::new();
-    if let Some(actor) = &operation.actor {
+    if let Some(actor) = operation.by() {
         let names = operation.members.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
         let mut text = format!("{} requested by {actor}", operation.command);
         text.extend((!names.is_empty()).then(|| format!(" for {names}")));
@@ -233,7 +233,7 @@ mod tests {
         assert_eq!(
             lines,
             expected(&[
-                (10, "switchover requested by me@vm for b: kernel"),
+                (10, "switchover requested by me@vm (claimed) for b: kernel"),
                 (20, "accepts writes on timeline 4; requested by an operator; no writes for 0.2 s"),
                 (30, "switchover done"),
             ])

@@ -9,7 +9,7 @@ const TASKS: [(&str, &[&str]); 10] = [
     ("Change the leader", &["switchover", "failover", "op"]),
     ("Maintain members", &["roll", "upgrade", "restart", "reload", "reinit", "pause", "resume", "flush"]),
     ("Add and remove members", &["invite", "leave", "forget"]),
-    ("Configure the cluster", &["edit-config", "rotate"]),
+    ("Configure the cluster and who may use it", &["edit-config", "login", "rotate"]),
     ("Back up and restore", &["backup", "recover", "restore", "restore-point", "clone"]),
     ("Connect, monitor, and wait in scripts", &["dsn", "psql", "query", "generate", "check", "wait"]),
     ("Change to another program, DCS or site", &["migrate", "dcs", "demote-cluster", "promote-cluster"]),

@@ -38,6 +38,8 @@ pub struct ExtendedArgs {
     pub format: Option<Format>,
     /// `--member-url`: members to ask if the DCS does not answer.
     pub member_urls: Vec<String>,
+    /// `--member-url` of `check` and `doctor`: members through which to read the DCS, before those of `ctl.members`.
+    pub gateways: Vec<String>,
     /// `list --role`: show only members with this role.
     pub role: Option<RoleFilter>,
     /// `list --member`: show only these members.
@@ -97,6 +99,7 @@ impl ExtendedArgs {
         let sub = if features.dry_run { sub.arg(dry_run()) } else { sub };
         let sub = if features.wait { sub.arg(wait()) } else { sub };
         let sub = if features.lists_members { sub.args(list_args()) } else { sub };
+        let sub = if features.is_remote { sub.arg(gateway()) } else { sub };
         hide_unused(sub, features)
     }
 
@@ -111,6 +114,7 @@ impl ExtendedArgs {
             context: value(matches, after, "extended_context"),
             format: after.and_then(format),
             member_urls: values(after, "extended_member_url"),
+            gateways: values(after, "extended_gateway"),
             role: after.and_then(|sub| sub.try_get_one("extended_role").ok().flatten().copied()),
             members: values(after, "extended_member"),
             check: is_set(after, "extended_check"),
@@ -242,6 +246,12 @@ fn reason() -> Arg {
 fn wait() -> Arg {
     let arg = Arg::new("extended_wait").long("wait").action(ArgAction::SetTrue).help_heading(HEADING);
     arg.help("Wait until every member runs and replicates again, and show them")
+}
+
+fn gateway() -> Arg {
+    let arg = Arg::new("extended_gateway").long("member-url").value_name("URL").action(ArgAction::Append);
+    arg.help("Ask this member's REST API, with a login, in place of the DCS; may be given several times")
+        .help_heading(HEADING)
 }
 
 /// The options of `list` and `topology`.

@@ -26,6 +26,8 @@ pub struct Features {
     pub wait: bool,
     /// The command has `--role`, `--member`, `--check` and `--member-url`.
     pub lists_members: bool,
+    /// The command has `--member-url`, for a host that has a login and no access to the DCS.
+    pub is_remote: bool,
     /// The command has the exit codes of a monitoring plugin and prints errors to stdout, too.
     pub is_plugin: bool,
     /// patronictl does not have the command.
@@ -58,6 +60,7 @@ impl Features {
         dry_run: false,
         wait: false,
         lists_members: false,
+        is_remote: false,
         is_plugin: false,
         is_extension: false,
         asks: Asks::Nothing,

@@ -1,6 +1,7 @@
 //! Suggests the next step after a member has refused a request, by its status code and text. Pure.
 
 use crate::api::client::PASSWORD_WITHHELD;
+use crate::api::identity::NEEDS_ROLE;
 
 /// What the operator can do next; `None` if nothing obvious helps.
 pub(crate) fn next_step(status: u16, body: &str) -> Option<&'static str> {
@@ -31,6 +32,8 @@ pub(crate) fn next_step(status: u16, body: &str) -> Option<&'static str> {
     let by_text = BY_TEXT.iter().find(|(words, _)| contains(body, words)).map(|(_, next)| *next);
     by_text.or(match status {
         401 => Some("set ctl.authentication (or restapi.authentication) to the REST API's user name and password"),
+        403 if body.contains(NEEDS_ROLE) => Some("use a login with that role; `pgherdctl login list` shows them"),
+        403 if body.contains("certificate") => Some("set ctl.certfile and ctl.keyfile to one that the member accepts"),
         403 => Some("add this host to restapi.allowlist of the member, or run the command on a member"),
         // A refusal with a reason of its own is no conflict of two writers.
         409 if body.is_empty() || body.starts_with('<') => {

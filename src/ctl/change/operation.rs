@@ -71,7 +71,7 @@ pub(crate) async fn submit<'a>(
     let action = order.facts().command;
     let request = MemberRequest::Submit(order.clone().into(), terms.clone());
     let mut answer = session.ask_member(&client, view, leader, action, &request).await?;
-    let is_earlier = answer.status == 501;
+    let is_earlier = answer.status == 501 && !matches!(order, Order::RotateAuthority(_));
     if is_earlier {
         answer = session.ask_member(&client, view, leader, action, &earlier_agent::request(order, terms.hold)).await?;
     }
@@ -192,6 +192,14 @@ impl<'a> FollowedRun<'a> {
             return request.refresh(&self.client, self.view, &mut self.state).await.map_err(Some);
         }
         let before = &self.state.run;
+        // A rotation replaces the password and the certificate with which this command has begun.
+        let is_rotation = matches!(before.order(), Some(Order::RotateAuthority(_)));
+        let renewed = is_rotation.then(|| self.session.context().with_present_files().ok()).flatten();
+        let renewed =
+            renewed.as_ref().and_then(|it| ClusterSession::new(it, self.session.cluster, self.session.groups()).ok());
+        if let Some(client) = renewed.as_ref().and_then(|session| session.client().ok()) {
+            self.client = client;
+        }
         let why = match run_state(&self.client, self.view, before).await {
             Some(Ok(state)) => {
                 self.state = state;
@@ -200,7 +208,7 @@ impl<'a> FollowedRun<'a> {
             Some(Err(why)) => Some(why),
             None => None,
         };
-        let runs = self.session.runs().await.map_err(|error| error.to_string())?;
+        let runs = renewed.as_ref().unwrap_or(self.session).runs().await.map_err(|error| error.to_string())?;
         let run = runs.get(&before.id).filter(|run| run.renewed_ms != before.renewed_ms || run.outcome.is_some());
         self.state.run = run.ok_or(why)?.clone();
         Ok(())

@@ -11,6 +11,7 @@ use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::operations::running::{Run, RunResult};
 use crate::ctl::log::CommandEvent;
 use crate::ctl::{Context, CtlError, Exit};
+use crate::dcs::DcsError;
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::operations::procedure::Procedure;
 use crate::operations::record::{OpenError, RecordStore, RunOrigin, RunRecord};
@@ -67,6 +68,10 @@ impl<'a> OwnRun<'a> {
         match record.open(|_| !terms.force).await {
             Ok(()) => {}
             Err(OpenError::Conflict(other)) => return Err(conflict(session, &other)),
+            // The role is too low, so no step must begin.
+            Err(OpenError::Dcs(error @ DcsError::Denied { .. })) if !session.context().gateways().is_empty() => {
+                return Err(CtlError::dcs("nothing was changed", error));
+            }
             Err(OpenError::Dcs(error)) => session.warn(&format!("other commands cannot see this one: {error}"))?,
         }
         session.context().log.add(CommandEvent::Runs(Some(Arc::clone(&record))));

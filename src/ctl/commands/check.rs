@@ -15,7 +15,7 @@ const OF_SERVERS: [&str; 3] = ["settings", consumers::TOPIC, "addresses"];
 
 /// Arguments of `check`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(add = Features { is_plugin: true, ..Features::SHOW }.pgherdctl_only(), after_help = "\
+#[command(add = Features { is_plugin: true, is_remote: true, ..Features::SHOW }.pgherdctl_only(), after_help = "\
 Exit codes are those of monitoring plugins (Nagios, Icinga, Zabbix and others): 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.
 Examples:
   pgherdctl check demo --members 3 --lag 16MB --critical-lag 1GB

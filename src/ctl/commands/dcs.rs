@@ -12,7 +12,7 @@ use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::gather::latency::measure;
 use crate::ctl::log::CommandEvent;
 use crate::ctl::{Context, CtlError, Exit};
-use crate::dcs::{Dcs, DcsError, StoreHealth, update_operations};
+use crate::dcs::{Dcs, DcsError, StoreHealth, update_logins, update_operations};
 use crate::io::secret_file;
 
 mod own_etcd;
@@ -88,8 +88,9 @@ async fn check(context: &Context<'_>, name: &str) -> Result<Exit, CtlError> {
     if let Some((text, next)) = doctor::divergence(&health) {
         return Err(CtlError::new(text).next(next));
     }
-    let section = context.settings.dcs.section();
-    context.report(&format!("The DCS (section `{section}`) answers, and a majority of its servers agrees."))?;
+    let section = format!("section `{}`", context.settings.dcs.section());
+    let section = if context.gateways().is_empty() { section.as_str() } else { "as a member sees it" };
+    context.report(&format!("The DCS ({section}) answers, and a majority of its servers agrees."))?;
     for line in health_lines(&health, ttl) {
         context.report(&line)?;
     }
@@ -158,6 +159,9 @@ async fn migrate(context: &Context<'_>, name: &str, to: &Path) -> Result<Exit, C
         );
     }
     let settings = read_config(to)?;
+    if !context.gateways().is_empty() {
+        return Err(CtlError::usage("a login does not reach the DCS itself").next("run this on a member, as root"));
+    }
     let new = context.dcs_of(&settings, name, groups)?;
     let current = context.call_dcs(format!("could not read {}", to.display()), new.load()).await?;
     if !current.members.is_empty() || current.leader_name().is_some() {
@@ -182,9 +186,11 @@ async fn migrate(context: &Context<'_>, name: &str, to: &Path) -> Result<Exit, C
     let copy_operations = async {
         let (known, _) = old.read_operations().await?;
         let add = |all: &mut Operations| known.iter().for_each(|operation| all.put(operation.clone()));
-        update_operations(new.as_ref(), add).await
+        update_operations(new.as_ref(), add).await?;
+        let logins = old.read_logins().await?;
+        update_logins(new.as_ref(), |all| all.clone_from(&logins)).await
     };
-    context.write_dcs(format!("could not copy the operations of cluster {name}"), copy_operations).await?;
+    context.write_dcs(format!("could not copy the operations and logins of cluster {name}"), copy_operations).await?;
     let current = context.call_dcs("could not read the new keys".to_owned(), new.load()).await?;
     if !has_same_keys(&view, &current) {
         let error = CtlError::new("the new DCS does not contain the keys that were written to it");

@@ -25,7 +25,7 @@ const SAMPLES: usize = 10;
 
 /// Arguments of `doctor`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(add = Features::SHOW.pgherdctl_only(), after_help = "\
+#[command(add = Features { is_remote: true, ..Features::SHOW }.pgherdctl_only(), after_help = "\
 Exit code 1: there are critical problems; 6: there are only warnings. Results of `unknown` do not change it.
 Examples:
   pgherdctl doctor demo")]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::api::invitation::Authority;
+use crate::api::invitation::{Authority, TOKEN_VARIABLE};
 use crate::cluster::operations::invitations::{InvitationRecord, MAX_USES, USUAL_SECONDS, USUAL_USES};
 use crate::cluster::{Operation, OperationOutcome, OperationResult, Operations};
 use crate::ctl::args::cluster::ClusterArgs;
@@ -12,6 +12,7 @@ use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::documents::{Invitation, InvitationList, OpenInvitation};
 use crate::ctl::log::record;
 use crate::ctl::render::{Format, operations as render, pgherdctl};
+use crate::ctl::through_members::ThroughMembers;
 use crate::ctl::{Context, CtlError, Exit};
 
 /// The port of the REST API that `pgherd join` assumes.
@@ -20,7 +21,7 @@ const API_PORT: &str = ":8008";
 /// Arguments of `invite`.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(add = Features::SHOW.pgherdctl_only(), after_help = "\
-Run it on a member, as root: it needs the key of the cluster's CA. Until its end,
+Run it on a member as root, or with a login that administers. Until its end,
 an invitation gives access to all data.
 
 Examples:
@@ -45,6 +46,12 @@ pub struct InviteArgs {
     pub revoke: bool,
 }
 
+/// Who has the key of the CA, and makes the token.
+enum Issuer {
+    ThisHost(Authority),
+    Member(ThroughMembers),
+}
+
 /// Runs `invite`.
 pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.given())?;
@@ -56,11 +63,14 @@ pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit
     if args.revoke {
         return revoke(context, &session).await;
     }
-    let authority = Authority::read(context.settings.ctl.cacert.as_deref()).map_err(|error| {
-        CtlError::new("this host cannot invite others")
-            .because(error)
-            .next(format!("on a host that `pgherd init` or `pgherd join` has set up, as root: pgherdctl invite {name}"))
-    })?;
+    let issuer = match context.through_members(name)? {
+        Some(members) => Issuer::Member(members),
+        None => Issuer::ThisHost(Authority::read(context.settings.ctl.cacert.as_deref()).map_err(|error| {
+            let next =
+                format!("on a member that `pgherd init` or `pgherd join` has set up, as root: pgherdctl invite {name}");
+            CtlError::new("this host cannot invite others").because(error).next(next)
+        })?),
+    };
     let members = view.leader_member().into_iter().chain(&view.members);
     let address = members.filter_map(|member| member.api_url()?.strip_prefix("https://")?.split('/').next()).next();
     let address = address.ok_or_else(|| {
@@ -71,9 +81,15 @@ pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit
     let (operation, uses) = (record::operation(context), args.uses.unwrap_or(USUAL_USES));
     let invite = |operations: &mut Operations| operations.invite(&operation, seconds, uses);
     let until = session.change_operations("the invitation could not be recorded", invite).await?;
-    let token = authority.invite(name, until).to_string();
+    let token = match issuer {
+        Issuer::ThisHost(authority) => authority.invite(name, until).to_string(),
+        Issuer::Member(members) => {
+            context.log.operation.get_or_init(|| operation.id.clone());
+            context.call_dcs("no member has made a token".to_owned(), members.token(until)).await?
+        }
+    };
     let address = address.strip_suffix(API_PORT).unwrap_or(address).to_owned();
-    let command = format!("pgherd join {} --token {token}", crate::config::backup::shell_quote(&address));
+    let command = format!("{TOKEN_VARIABLE}={token} pgherd join {}", crate::config::backup::shell_quote(&address));
     let text = match context.extended.format {
         None | Some(Format::Pretty) => pgherdctl::field(&command),
         Some(format) => {

@@ -23,7 +23,6 @@ use crate::ctl::plan::targets;
 use crate::ctl::plan::{Prompt, PromptAnswer};
 use crate::ctl::view::{ClusterTiming, Mode, agent, is_expected, members, span};
 use crate::ctl::{Context, CtlError, Exit};
-use crate::etcd::OwnEtcd;
 
 mod own_etcd;
 mod phases;
@@ -299,8 +298,7 @@ impl<'a> Removal<'a> {
         let (cluster, operations) = (session.cluster, session.operations().await?);
         let is_removal = |command: &str| matches!(command, "leave" | "forget");
         let was_removed = operations.iter().any(|it| is_removal(&it.command) && it.members.contains(name));
-        let etcd = OwnEtcd::open(&self.context.settings.dcs).ok().flatten();
-        let is_host = etcd.is_some_and(|etcd| etcd.list.hosts.contains_key(name.as_str()));
+        let is_host = self.is_etcd_host().await;
         if !(is_cached || was_removed || is_host) {
             return Err(self.unknown(view));
         }
@@ -319,8 +317,25 @@ impl<'a> Removal<'a> {
         let end = self.carry_out(view, None).await?;
         if end == Exit::Done {
             session.member_result(name, &format!("Nothing is left of {name} in cluster {cluster}"))?;
+            self.say_what_it_keeps()?;
         }
         Ok(end)
+    }
+
+    /// A removal takes no secret away from the host.
+    fn say_what_it_keeps(&self) -> Result<(), CtlError> {
+        let (name, cluster, ctl) = (&self.name, self.session.cluster, &self.context.settings.ctl);
+        let has_authority = ctl.authority.is_some() || ctl.cacert.as_ref().is_some_and(|ca| ca.ends_with("tls/ca.pem"));
+        let kept = match has_authority {
+            true => format!(
+                "its certificate, and if it had a member, the data, the passwords and the authority's key. They give \
+                 full control; to shut it out: pgherdctl rotate authority {cluster}"
+            ),
+            false => "the data, the passwords and its access to the DCS; to replace the passwords, see: pgherdctl \
+                      rotate --help"
+                .to_owned(),
+        };
+        self.session.message(&format!("The host of {name} keeps {kept}"))
     }
 
     /// The error for a name that the cluster does not know.
@@ -341,6 +356,7 @@ impl<'a> Removal<'a> {
             return Ok(end);
         }
         session.member_result(name, &format!("The leader keeps nothing for {name} any more"))?;
+        self.say_what_it_keeps()?;
         let view =
             session.load_after_request(&format!("{name} is removed, but the state of the cluster is unknown")).await?;
         match view.leader_name().filter(|_| candidates(&view).is_empty()) {

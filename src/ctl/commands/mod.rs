@@ -23,6 +23,7 @@ mod incident;
 mod invite;
 mod leave;
 pub(super) mod list;
+mod login;
 mod migrate;
 mod op;
 pub(super) mod pause;
@@ -92,6 +93,9 @@ pub enum Command {
     /// Show the members of a cluster
     #[command(visible_alias = "status")]
     List(list::ListArgs),
+    /// Issue, list and revoke logins that may look, operate or administer
+    #[command(subcommand)]
+    Login(login::LoginCommand),
     /// Prepare the change from Patroni to pgherd, or back
     #[command(subcommand)]
     Migrate(migrate::MigrateCommand),
@@ -125,7 +129,7 @@ pub enum Command {
     /// End maintenance mode
     #[command(after_help = "Examples:\n  pgherdctl resume demo --wait")]
     Resume(pause::ResumeArgs),
-    /// Change a password that all members use, and check that they have the new one
+    /// Replace a password, or the certificate authority with all passwords
     Rotate(rotate::RotateArgs),
     /// Show the cluster's dynamic configuration
     ShowConfig(show_config::ShowConfigArgs),
@@ -173,6 +177,7 @@ impl Command {
             | Self::Invite(_)
             | Self::Leave(_)
             | Self::List(_)
+            | Self::Login(_)
             | Self::Migrate(_)
             | Self::Op(_)
             | Self::Pause(_)
@@ -199,6 +204,9 @@ impl Command {
 
     /// The option that makes the command another operation, with a blank before it; for the record.
     pub(super) fn mode(&self) -> &'static str {
+        if matches!(self, Self::Rotate(args) if args.password == rotate::SharedPassword::Authority) {
+            return " authority";
+        }
         if let Self::Upgrade(args) = self { args.mode() } else { "" }
     }
 
@@ -250,6 +258,7 @@ pub(super) async fn run(context: &Context<'_>, command: &Command) -> Result<Exit
         Command::Invite(args) => invite::run(context, args).await,
         Command::Leave(args) => leave::run(context, args).await,
         Command::List(args) => list::run(context, args).await,
+        Command::Login(args) => login::run(context, args).await,
         Command::Migrate(args) => migrate::run(context, args),
         Command::Op(args) => op::run(context, args).await,
         Command::Pause(args) => pause::run(context, args).await,

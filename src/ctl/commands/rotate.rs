@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::api::Client;
 use crate::api::login::{DatabaseUser, LoginResult};
+use crate::cluster::rotation::USUAL_WAIT;
 use crate::cluster::{ClusterView, MemberName, Operation};
 use crate::config::CtlConfig;
 use crate::ctl::args::cluster::ClusterArgs;
@@ -20,6 +21,7 @@ use crate::ctl::log::{CommandEvent, record};
 use crate::ctl::plan::{Prompt, PromptAnswer};
 use crate::ctl::{Context, CtlError, Exit};
 
+mod authority;
 mod new_password;
 mod role;
 
@@ -46,18 +48,22 @@ pub enum SharedPassword {
     Rewind,
     /// The user of the REST API
     Restapi,
+    /// All of these, the certificate authority and every certificate; it shuts removed hosts out
+    Authority,
 }
 
 /// Arguments of `rotate`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(add = Features { wait: true, ..Features::CHANGE.pgherdctl_only() }.asking(Asks::Questions), after_help = "\
-The command changes no file on other hosts. While it waits, replace the secret there, for example with Ansible or in \
+With `authority`, the agents of a cluster that `pgherd init` has created replace their files themselves, and go on \
+after Ctrl-C. Otherwise the command changes no file on other hosts. While it waits, replace the secret there, for example with Ansible or in \
 Kubernetes. It needs a superuser as `query` does: PGUSER, with PGPASSWORD or ~/.pgpass.
 Examples:
+  pgherdctl rotate authority demo
   pgherdctl rotate replication demo --generate new.txt --dry-run
   pgherdctl rotate replication demo --generate new.txt")]
 pub struct RotateArgs {
-    /// Whose password
+    /// Whose password, or `authority`
     #[arg(value_name = "PASSWORD", value_enum)]
     pub password: SharedPassword,
     #[command(flatten)]
@@ -76,9 +82,15 @@ pub struct RotateArgs {
     /// Make a random password, and write it into this existing file, from which members on this host read it
     #[arg(long, value_name = "FILE", conflicts_with = "new_password_file", add = Completion::Files)]
     pub generate_into: Option<PathBuf>,
-    /// How long to wait until all members have the new password
-    #[arg(long, value_name = "SECONDS", default_value_t = 150, value_parser = seconds_of_a_week)]
+    /// How long to wait until all members have the new password; with `authority`, for a host that is absent
+    #[arg(long, value_name = "SECONDS", default_value_t = USUAL_WAIT, value_parser = seconds_of_a_week)]
     pub within: u64,
+    /// With `authority`: do not revoke this named login; can be repeated
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub keep_login: Vec<String>,
+    /// With `authority`: do not wait for the end
+    #[arg(long)]
+    pub no_wait: bool,
     /// Do not ask for confirmation at any point
     #[arg(long)]
     pub force: bool,
@@ -98,6 +110,20 @@ struct Rotation<'a> {
 
 /// Runs `rotate`.
 pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit, CtlError> {
+    let user = match args.password {
+        SharedPassword::Authority => return Box::pin(authority::run(context, args)).await,
+        SharedPassword::Superuser => Some(DatabaseUser::Superuser),
+        SharedPassword::Replication => Some(DatabaseUser::Replication),
+        SharedPassword::Rewind => Some(DatabaseUser::Rewind),
+        SharedPassword::Restapi => None,
+    };
+    if args.no_wait || !args.keep_login.is_empty() {
+        return Err(CtlError::usage("only `rotate authority` has --keep-login and --no-wait").next("leave them out"));
+    }
+    if user.is_none() && !context.gateways().is_empty() {
+        let error = CtlError::usage("this checks the login of the members, which the configuration does not have");
+        return Err(error.next("run it on a member, as root; or use: pgherdctl rotate authority"));
+    }
     let cluster = context.cluster_name(args.cluster.given())?;
     let new = NewPassword::find(context, args)?;
     let session = ClusterSession::new(context, cluster, context.default_group())?;
@@ -111,11 +137,9 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
         session,
         view,
     };
-    let end = match args.password {
-        SharedPassword::Superuser => rotation.database(DatabaseUser::Superuser).await?,
-        SharedPassword::Replication => rotation.database(DatabaseUser::Replication).await?,
-        SharedPassword::Rewind => rotation.database(DatabaseUser::Rewind).await?,
-        SharedPassword::Restapi => rotation.rest_api().await?,
+    let end = match user {
+        Some(user) => rotation.database(user).await?,
+        None => rotation.rest_api().await?,
     };
     let waits = end == Exit::Done && rotation.session.has_wait_option() && !context.extended.dry_run;
     if waits { rotation.session.wait_until_healthy(&rotation.view).await } else { Ok(end) }

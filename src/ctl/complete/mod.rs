@@ -245,6 +245,7 @@ mod tests {
         "delimiter",
         "duration",
         "host",
+        "extended_gateway",
         "extended_member_url",
         "extended_timeout",
         "password_file",

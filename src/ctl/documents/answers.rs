@@ -40,6 +40,7 @@ impl Severity {
             | EventKind::Config
             | EventKind::Backup
             | EventKind::Operation
+            | EventKind::Access
             | EventKind::Decision
             | EventKind::Idle
             | EventKind::Agent

@@ -28,8 +28,14 @@ pub struct OperationEntry {
     pub started_at: Option<String>,
     /// The command; `failover` if the members decided on it.
     pub command: String,
-    /// Who requested it; null if the members decided on it.
+    /// Who requested it, as that client claims; null if the members decided on it.
     pub actor: Option<String>,
+    /// The login that a member has verified; null if there was none, or if the client has written to the DCS itself.
+    pub login: Option<String>,
+    /// The address of the client's connection to that member.
+    pub address: Option<String>,
+    /// Method and path of the requests that members have accepted for it.
+    pub requests: Vec<String>,
     /// The reason that the operator gave.
     pub comment: Option<String>,
     /// The members that it changes; for a change of the leader, the candidate.

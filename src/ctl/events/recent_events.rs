@@ -90,7 +90,7 @@ mod tests {
         let restart = Operation { id: "x".into(), at_ms: 15, command: "restart".into(), actor, ..Operation::default() };
         operations.put(restart);
         let stopped = cluster().member_field("b", "state", json!("stopped"));
-        let expected = ["restart requested by ann@vm", "replica, running -> replica, stopped"];
+        let expected = ["restart requested by ann@vm (claimed)", "replica, running -> replica, stopped"];
         assert_eq!(update(stopped, &operations, 20), expected);
         for now_ms in 30..40 {
             let leader = if now_ms % 2 == 0 { "b" } else { "a" };

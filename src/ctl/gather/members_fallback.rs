@@ -146,7 +146,7 @@ fn targets(context: &Context<'_>, cache: &MemberCache, groups: Groups) -> Vec<Fa
     let is_new = |host: &FallbackTarget| targets.iter().all(|it| it.api_url != host.api_url && it.name != host.name);
     hosts.retain(|host| targets.is_empty() || (host.name.as_deref() == own && is_new(host)));
     targets.extend(hosts);
-    for url in &context.extended.member_urls {
+    for url in context.gateways().iter().chain(&context.extended.member_urls) {
         let api_url = complete_url(url);
         if targets.iter().all(|target| target.api_url != api_url) {
             targets.push(FallbackTarget { name: None, group: default_group, api_url, address: None });

@@ -10,6 +10,7 @@ pub(super) mod lag_times;
 pub(super) mod last_contact;
 mod last_seen;
 pub(super) mod latency;
+pub(super) mod logins;
 pub(super) mod member_cache;
 mod member_responses;
 pub(super) mod members_fallback;

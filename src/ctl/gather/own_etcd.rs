@@ -1,14 +1,74 @@
 //! Asks the etcd servers that the hosts of the cluster run. That needs no majority of them.
 
+use crate::api::gateway::{DcsRead, EtcdHosts};
 use crate::cluster::etcd_state::EtcdState;
+use crate::ctl::through_members::ThroughMembers;
 use crate::ctl::view::{KnownFrom, MembersView};
 use crate::ctl::{Context, CtlError};
 use crate::etcd::OwnEtcd;
+use crate::io::failure::chain;
+
+/// The cluster's own etcd, for a command on one of its hosts or with a login.
+pub(crate) enum EtcdAccess {
+    Own(Box<OwnEtcd>),
+    Members(ThroughMembers),
+}
+
+impl EtcdAccess {
+    /// `None`: the configuration names another DCS.
+    pub(crate) fn open(context: &Context<'_>, cluster: &str) -> Result<Option<Self>, String> {
+        if let Some(members) = context.through_members(cluster).map_err(|error| error.to_string())? {
+            return Ok(Some(Self::Members(members)));
+        }
+        Ok(OwnEtcd::open(&context.settings.dcs)?.map(|etcd| Self::Own(etcd.into())))
+    }
+
+    async fn ask(members: &ThroughMembers) -> Result<Option<EtcdHosts>, String> {
+        members.read(DcsRead::Etcd).await.map_err(|error| chain(&error))
+    }
+
+    async fn state(&self) -> Option<EtcdState> {
+        match self {
+            Self::Own(etcd) => etcd.state().await.ok(),
+            Self::Members(members) => {
+                Self::ask(members).await.ok()?.map(|it| EtcdState { has_units: it.has_units, ..it.state })
+            }
+        }
+    }
+
+    /// Whether one of etcd's hosts has this name.
+    pub(crate) async fn has_host(&self, name: &str) -> bool {
+        match self {
+            Self::Own(etcd) => etcd.list.hosts.contains_key(name),
+            Self::Members(_) => self.state().await.is_some_and(|state| state.hosts.iter().any(|it| it.name == name)),
+        }
+    }
+
+    /// As [`OwnEtcd::remove_host`]. Also `false` if the operator runs the servers.
+    pub(crate) async fn remove_host(&self, name: &str) -> Result<bool, String> {
+        match self {
+            Self::Own(etcd) => Ok(etcd.list.own_host.is_some() && etcd.remove_host(name).await?),
+            Self::Members(members) if Self::ask(members).await?.is_none() => Ok(false),
+            Self::Members(members) => members.remove_host(name).await.map_err(|error| chain(&error)),
+        }
+    }
+
+    /// As [`OwnEtcd::has_no_surplus`].
+    pub(crate) async fn has_no_surplus(&self) -> bool {
+        match self {
+            Self::Own(etcd) => etcd.has_no_surplus().await,
+            Self::Members(members) => {
+                matches!(Self::ask(members).await, Ok(Some(EtcdHosts { has_no_surplus: true, .. })))
+            }
+        }
+    }
+}
 
 /// `None`: the cluster has another DCS, this computer is none of its hosts, or this user may not ask.
 pub(crate) async fn read(context: &Context<'_>) -> Option<EtcdState> {
+    let cluster = context.settings.scope.as_deref().unwrap_or_default();
     // The future is large, and most commands contain this one.
-    Box::pin(OwnEtcd::open(&context.settings.dcs).ok()??.state()).await.ok()
+    Box::pin(EtcdAccess::open(context, cluster).ok()??.state()).await
 }
 
 /// Adds the state of etcd to the clusters that `views` reads at the same time.

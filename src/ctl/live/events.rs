@@ -34,7 +34,7 @@ pub(super) fn describe(operation: &Operation, change: &LeaderChange) -> Vec<Stri
     let instead = from.map_or_else(String::new, |from| format!(" instead of {from}"));
     let mut sentences = vec![format!("{} leads{instead} since timeline {}.", change.to, change.timeline)];
     let reason = operation.reason.as_ref().map_or_else(String::new, |reason| format!(" ({reason})"));
-    let cause = match &operation.actor {
+    let cause = match operation.by() {
         Some(actor) => Some(format!("requested by {actor}{reason}")),
         None => change.cause.describe(change.from.as_ref().map_or("the old leader", |from| from.as_str())),
     };

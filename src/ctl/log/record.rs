@@ -42,11 +42,14 @@ pub(in crate::ctl) async fn begin(
 
 /// The running command as a new operation.
 pub(in crate::ctl) fn operation(context: &Context<'_>) -> Operation {
+    // A named login says more than the user of this computer.
+    let is_named = !context.gateways().is_empty() && !context.environment.contains_key(ACTOR);
+    let login = context.settings.ctl.authentication.as_ref().filter(|_| is_named);
     Operation {
         id: random::short_id(),
         at_ms: context.ui.timestamp().as_millisecond(),
         command: context.command.clone(),
-        actor: Some(actor(context.environment)),
+        actor: Some(login.map_or_else(|| actor(context.environment), |(user, _)| user.clone())),
         reason: context.extended.reason.clone(),
         ..Operation::default()
     }
@@ -101,11 +104,13 @@ async fn write(context: &Context<'_>, dcs: &Arc<dyn Dcs>, operation: &Operation)
     let write = update_operations(dcs.as_ref(), |operations| operations.put(operation.clone()));
     match context.call_dcs(what, write).await {
         Ok(()) => Ok(()),
+        // A role that may not record changes nothing either; the refusal of its request says so.
+        Err(error) if error.exit() == Exit::Denied && !context.gateways().is_empty() => Ok(()),
         Err(error) => context.ui.warn(&format!("{error}: {}", error.causes().join(": "))),
     }
 }
 
-/// Who runs this program. This is not proof: anybody who may write the DCS can claim any name.
+/// Who runs this program. It is only a claim, and is shown as such.
 fn actor(environment: &BTreeMap<String, String>) -> String {
     let variable = |name: &&str| environment.get(*name).filter(|value| !value.is_empty()).cloned();
     if let Some(name) = variable(&ACTOR) {

@@ -9,6 +9,7 @@ pub mod events;
 pub mod grid;
 pub mod history;
 pub mod incident;
+pub mod logins;
 pub mod members;
 pub mod migration;
 pub mod operations;

@@ -41,15 +41,27 @@ pub fn list(
             pgherdctl::table(&columns, &operations.iter().map(row).collect::<Vec<_>>(), style)
         }
         Format::Tsv => {
-            let head = "id\tstarted_at\tcommand\tmembers\tactor\tcomment\tstate\tmessage".to_owned();
+            let head = "id\tstarted_at\tcommand\tmembers\tactor\tcomment\tstate\tmessage\tlogin\taddress".to_owned();
             let line = |(operation, status): &ShownOperation<'_>| {
                 let entry = entry(operation, status);
                 let (actor, comment) = (entry.actor.unwrap_or_default(), entry.comment.unwrap_or_default());
                 let members = entry.members.join(",");
                 let started_at = entry.started_at.unwrap_or_default();
-                [entry.id, started_at, entry.command, members, actor, comment, entry.state, entry.message]
-                    .map(|field| pgherdctl::field(&field))
-                    .join("\t")
+                let (login, address) = (entry.login.unwrap_or_default(), entry.address.unwrap_or_default());
+                [
+                    entry.id,
+                    started_at,
+                    entry.command,
+                    members,
+                    actor,
+                    comment,
+                    entry.state,
+                    entry.message,
+                    login,
+                    address,
+                ]
+                .map(|field| pgherdctl::field(&field))
+                .join("\t")
             };
             std::iter::once(head).chain(operations.iter().map(line)).collect::<Vec<_>>().join("\n")
         }
@@ -77,6 +89,7 @@ pub fn one((operation, (state, message)): &ShownOperation<'_>, zone: &TimeZone, 
     line("state", &format!("{}{colon}{message}", state.word()), shade(*state));
     let members: Vec<&str> = operation.members.iter().map(|name| name.as_str()).collect();
     line("members", &members.join(", "), Shade::Plain);
+    line("requests", &operation.requests.join(", "), Shade::Plain);
     if let Some(change) = &operation.leader_change {
         let from = change.from.as_ref().map(|from| format!("{from} -> ")).unwrap_or_default();
         line("leader", &format!("{from}{}, timeline {}", change.to, change.timeline), Shade::Plain);
@@ -155,6 +168,9 @@ fn entry(operation: &Operation, (state, message): &OperationStatus) -> Operation
         started_at: Timestamp::from_millisecond(operation.at_ms).ok().map(|at| at.to_string()),
         command: operation.command.clone(),
         actor: operation.actor.clone(),
+        login: operation.requester.as_ref().and_then(|requester| requester.login.clone()),
+        address: operation.requester.as_ref().map(|requester| requester.address.clone()),
+        requests: operation.requests.clone(),
         comment: operation.reason.clone(),
         members: operation.members.iter().map(ToString::to_string).collect(),
         scheduled_at: operation.scheduled_at.clone(),

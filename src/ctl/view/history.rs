@@ -46,7 +46,7 @@ fn leader_change<'a>(line: &[Value; 5], next: Option<u64>, operations: &'a Opera
 
 /// Why this operation took place, as one line: the operator's command, or the failure. `None`: it is not known.
 pub fn cause(operation: &Operation) -> Option<String> {
-    if let Some(actor) = &operation.actor {
+    if let Some(actor) = operation.by() {
         let reason = operation.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
         return Some(format!("{} by {actor}{reason}", operation.command));
     }

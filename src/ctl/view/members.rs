@@ -250,28 +250,11 @@ pub fn part(group: i64, cluster: &ClusterView) -> Part {
 
 /// Members that other keys name and that have no member key. That key expires if the agent does not renew it.
 fn missing(cluster: &ClusterView) -> Vec<MissingMember> {
-    let mut missing: Vec<(MemberName, KnownFrom)> = Vec::new();
-    let sync = cluster.sync.leader.iter().chain(&cluster.sync.voters).map(|name| (name, KnownFrom::Sync));
-    for (name, from) in cluster.leader_name().map(|name| (name, KnownFrom::Leader)).into_iter().chain(sync) {
-        let is_there = cluster.members.iter().any(|member| member.name.matches(name));
-        if !name.is_empty() && !is_there && missing.iter().all(|(other, _)| !other.matches(name)) {
-            missing.push((name.clone(), from));
-        }
-    }
-    let named: Vec<String> = missing.iter().map(|(name, _)| name.slot_name()).collect();
-    let has_key = |slot: &&String| cluster.members.iter().any(|member| member.name.slot_name() == **slot);
-    let is_permanent = |slot: &&String| {
-        let sections = ["slots", "permanent_slots", "permanent_replication_slots"];
-        let document = cluster.config_document();
-        sections.iter().any(|section| {
-            document
-                .is_some_and(|document| document.get(*section).is_some_and(|slots| slots.get(slot.as_str()).is_some()))
-        })
-    };
-    let slots = cluster.status.retain_slots.iter().flatten();
-    let slots = slots.filter(|slot| !has_key(slot) && !named.contains(slot) && !is_permanent(slot));
-    let slots = slots.map(|slot| (slot.to_string(), KnownFrom::Slot));
-    let names = missing.into_iter().map(|(name, from)| (name.to_string(), from)).chain(slots);
+    let named = cluster.absent_members().into_iter().map(|name| {
+        let known_from = if cluster.has_lock(name) { KnownFrom::Leader } else { KnownFrom::Sync };
+        (name.to_string(), known_from)
+    });
+    let names = named.chain(cluster.absent_slots().into_iter().map(|slot| (slot.clone(), KnownFrom::Slot)));
     names.map(|(name, known_from)| MissingMember { name, known_from, since: None }).collect()
 }
 

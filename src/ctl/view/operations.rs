@@ -380,7 +380,7 @@ mod tests {
             operations.put(Operation { id: id.to_owned(), actor, reason, outcome, ..operation(command, &[]) });
             pause_origin(&operations, &TimeZone::UTC)
         };
-        let expected = Some("1970-01-01 00:00 by ann@vm: new kernel".to_owned());
+        let expected = Some("1970-01-01 00:00 by ann@vm (claimed): new kernel".to_owned());
         assert_eq!(origin("1", "restart", OperationResult::Done), None);
         assert_eq!(origin("2", "pause", OperationResult::Done), expected);
         assert_eq!(origin("3", "resume", OperationResult::Failed), expected);

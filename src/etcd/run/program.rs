@@ -58,7 +58,7 @@ impl Service {
     }
 
     /// The same, if there is a copy of its program that runs.
-    async fn kept_version(&mut self) -> Option<EtcdVersion> {
+    pub(super) async fn kept_version(&mut self) -> Option<EtcdVersion> {
         let last = self.last_version()?;
         self.programs.kept.read(&self.settings.kept_program()).await.filter(|kept| *kept == last)
     }

@@ -1,4 +1,4 @@
-//! After an update of etcd's program or of pgherd, the servers restart one after the other.
+//! After an update of etcd's program, of pgherd or of the trusted authorities, the servers restart one after the other.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
@@ -12,6 +12,7 @@ use super::{EtcdError, Service};
 use crate::cluster::etcd_state::wanted_voters;
 use crate::etcd::client::View;
 use crate::etcd::version::EtcdVersion;
+use crate::io::tls;
 use crate::service::replacement::AgentProgram;
 
 /// How long etcd's leader lets the other servers go first, so that the leadership changes only once.
@@ -69,14 +70,17 @@ impl Service {
         };
         let obstacle = self.programs.obstacle(installed, running);
         let new_pgherd = self.update.own.replaced_version().await;
-        if obstacle.is_some() || (installed <= running && new_pgherd.is_none()) {
+        let has_new_ca = self.has_new_authorities();
+        if !has_new_ca && (obstacle.is_some() || (installed <= running && new_pgherd.is_none())) {
             self.is_blocked(obstacle, DO_NOT_RESTART).await;
             self.update.noticed = None;
             return Ok(());
         }
         let waited = self.update.noticed.get_or_insert_with(Instant::now).elapsed();
         let Some((oldest, leads)) = self.versions_of_whole(view).await else { return Ok(()) };
-        let is_blocked = self.is_blocked(installed.obstacle(oldest), DO_NOT_RESTART).await;
+        // With a version that must not start, the kept program does.
+        let is_blocked = !(has_new_ca && obstacle.is_some() && self.kept_version().await.is_some())
+            && self.is_blocked(obstacle.or_else(|| installed.obstacle(oldest)), DO_NOT_RESTART).await;
         if is_blocked || (leads && view.members.len() > 1 && waited < LEADER_DELAY) {
             return Ok(());
         }
@@ -90,13 +94,24 @@ impl Service {
             Some(version) if self.update.own.restart().await.is_ok() => {
                 tracing::info!("the service restarts, because a new program of pgherd is installed, {version}");
             }
+            Some(_) | None if has_new_ca => {
+                tracing::info!("etcd restarts, because {} has changed", self.settings.ca_file.display());
+            }
             Some(_) | None => {
                 tracing::info!("etcd restarts, because version {installed} is installed and {running} runs")
             }
         }
-        self.update.turn = Some(lease);
+        (self.update.turn, self.update.noticed) = (Some(lease), None);
         self.stop().await;
         Ok(())
+    }
+
+    /// Whether the server trusts other authorities than its file has now. A file that would shut this host out is
+    /// still being written, or is a mistake.
+    fn has_new_authorities(&self) -> bool {
+        let [ca, own] = [&self.settings.ca_file, &self.settings.cert_file].map(|path| path.display().to_string());
+        let is_other = |text: String| self.process.as_ref().is_some_and(|process| process.authorities != text);
+        std::fs::read_to_string(&ca).is_ok_and(is_other) && tls::ca_verifies(&ca, &own).unwrap_or(false)
     }
 
     /// When the server answers, records its version, and lets the next host restart.

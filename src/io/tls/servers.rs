@@ -210,8 +210,13 @@ impl ServerTrust {
         for path in paths {
             trusted.extend(read_certificates(path)?);
         }
+        Self::of(trusted, &paths.join(", "))
+    }
+
+    /// `origin`: the file or the setting that the certificates come from.
+    pub(super) fn of(trusted: Vec<CertificateDer<'static>>, origin: &str) -> Result<Self, TlsError> {
         let issuers = TrustedIssuers::new(&trusted, Vec::new(), Vec::new());
-        let issuers = issuers.map_err(|problem| TlsError::Content { path: paths.join(", "), problem })?;
+        let issuers = issuers.map_err(|problem| TlsError::Content { path: origin.to_owned(), problem })?;
         Ok(Self { trusted, issuers: OnceLock::from(Ok(issuers)), is_any_name: false })
     }
 

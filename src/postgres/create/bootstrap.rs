@@ -14,12 +14,13 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::PostgresState;
 use crate::cluster::tags::is_truthy;
 use crate::config::backup::BACKUP_METHOD;
-use crate::config::{BootstrapConfig, Credentials, Secret};
+use crate::config::{BootstrapConfig, Credentials, PostgresConfig, Secret};
 
 use super::clone::{python_text, restore_configuration};
 use super::{new_access, unnamed_user};
 use crate::postgres::backup::backup_engine;
 use crate::postgres::client::connection::in_time;
+use crate::postgres::client::passwords;
 use crate::postgres::conf::access_files;
 use crate::postgres::data::data_dir_removal;
 use crate::postgres::installation::Installation;
@@ -250,7 +251,7 @@ pub async fn ensure_superuser(installation: &Installation, client: &Client) -> R
     if non_empty(superuser.username.as_deref()).is_none() || superuser.password.is_none() {
         return Ok(());
     }
-    silence_statement_log(client).await?;
+    passwords::silence(client).await?;
     ensure_role(client, superuser, "SUPERUSER LOGIN").await
 }
 
@@ -263,7 +264,7 @@ pub async fn post_bootstrap(
     cancel: &CancellationToken,
 ) -> Result<(), PgError> {
     let config = installation.config();
-    silence_statement_log(client).await?;
+    passwords::silence(client).await?;
     if let Some(command) = &bootstrap.post_bootstrap {
         run_script(installation, command, cancel).await?;
     }
@@ -291,22 +292,20 @@ fn non_empty(text: Option<&str>) -> Option<&str> {
     text.filter(|text| !text.is_empty())
 }
 
-/// Keeps statements about users out of the server's log. Also stops commits from waiting for standbys, which do not
-/// exist yet.
-async fn silence_statement_log(client: &Client) -> Result<(), PgError> {
-    for setting in [
-        "synchronous_commit TO 'local'",
-        "log_statement TO 'none'",
-        "log_min_duration_statement TO -1",
-        "log_min_error_statement TO 'panic'",
-    ] {
-        execute(client, &format!("SET {setting}")).await?;
+/// Gives the configured users their present passwords in data from an earlier time. The old ones would lock the agents
+/// out, and let in a host that was shut out since.
+pub(in crate::postgres) async fn renew_passwords(config: &PostgresConfig, client: &Client) -> Result<(), PgError> {
+    passwords::silence(client).await?;
+    let mut verifiers = Vec::new();
+    for user in config.rewind.iter().chain([&config.replication, &config.superuser]) {
+        let password = non_empty(user.password.as_ref().map(Secret::reveal));
+        let Some((name, password)) = non_empty(user.username.as_deref()).zip(password) else { continue };
+        let query = "SELECT 1 FROM pg_catalog.pg_authid WHERE rolname = $1 AND rolpassword IS NOT NULL";
+        if in_time("statement about users", client.query_opt(query, &[&name])).await?.is_some() {
+            verifiers.push((name, Secret::new(verifier(client, name, password).await?)));
+        }
     }
-    for setting in ["pg_stat_statements.track_utility TO 'off'", "pgaudit.log TO 'none'"] {
-        // These settings belong to extensions that may not be loaded, so errors are ignored.
-        let _ = execute(client, &format!("SET {setting}")).await;
-    }
-    Ok(())
+    passwords::set(client, &Vec::from_iter(verifiers.iter().map(|(name, verifier)| (*name, verifier)))).await
 }
 
 /// Creates a role, or changes it to these attributes. Sends only a verifier of the password, so that the clear text

@@ -21,6 +21,7 @@ use crate::postgres::backup::backup_engine;
 use crate::postgres::backup::backup_job::{NICENESS, RestoreJob, RestorePlace, RestorePurpose};
 use crate::postgres::client::connection::{self, PgSession};
 use crate::postgres::client::replication::parse_history;
+use crate::postgres::create::bootstrap::renew_passwords;
 use crate::postgres::create::bootstrap::subscriptions::{self, SlotOwner};
 use crate::postgres::data::control_data::ControlReport;
 use crate::postgres::data::data_dir_removal::{self, RetentionLimits, link_target};
@@ -118,8 +119,11 @@ async fn restore_all(
     if !wanted.replaces_data_dir {
         return check(&server, installation, report, cancel).await;
     }
-    let disable = async |session: PgSession| subscriptions::disable(&session, SlotOwner::ThisCluster).await;
-    server.run(&[], disable, cancel).await?;
+    let adapt = async |session: PgSession| {
+        subscriptions::disable(&session, SlotOwner::ThisCluster).await?;
+        renew_passwords(&installation.config(), &session).await
+    };
+    server.run(&[], adapt, cancel).await?;
     // Start once more and replay to the end of the copy's own WAL. This creates a second new timeline, whose history
     // shows where the first one began. Members that have WAL after that point recognise it; see
     // `History::is_discarded`.

@@ -48,7 +48,8 @@ async fn commands_that_change_members_respect_a_claim_whatever_its_clock_says() 
         "leave demo pg3 --yes",
     ] {
         let output = run(&cluster, command).await;
-        let is_refused = output.exit == 1 && output.stderr.contains("operation 77 (restore by ann) is going on");
+        let is_refused =
+            output.exit == 1 && output.stderr.contains("operation 77 (restore by ann (claimed)) is going on");
         assert!(is_refused && output.stderr.contains("pgherdctl op cancel 77 demo"), "{command}: {output:?}");
     }
     assert_eq!(changes(&cluster), [""; 0]);

@@ -171,9 +171,10 @@ fn a_cluster_moves_to_its_own_etcd() {
         (1..3).for_each(|host| lab.join(host, 0, &[]));
         let dirs = [0, 1, 2].map(|host| lab.dir(host).display().to_string());
         let said = lab.beside(0, &["init", CLUSTER, "--witness", "--dir", &dirs[0]], "Ctrl-C");
-        let line = said.lines().find(|line| line.starts_with("pgherd join")).unwrap();
+        let line = said.lines().find(|line| line.starts_with("PGHERD_TOKEN=")).unwrap();
         for (host, dir) in dirs.iter().enumerate().skip(1) {
-            lab.beside(host, &line.replace("DIR", dir).split(' ').skip(1).collect::<Vec<_>>(), "Ctrl-C");
+            let args = lab::join_arguments(&line.replace("DIR", dir));
+            lab.beside(host, &args.iter().map(String::as_str).collect::<Vec<_>>(), "Ctrl-C");
         }
         lab.wait("3 etcd servers", |lab| lab.etcd_servers(0) == 3);
         lab.succeeds(0, &["pause", CLUSTER, "--wait"]);

@@ -92,6 +92,12 @@ pub fn text(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
+/// The arguments of `pgherd` that do the same as the printed line of an invitation.
+pub fn join_arguments(line: &str) -> Vec<String> {
+    let (token, args) = line.strip_prefix("PGHERD_TOKEN=").and_then(|rest| rest.split_once(" pgherd ")).unwrap();
+    args.split_whitespace().chain(["--token", token]).map(str::to_owned).collect()
+}
+
 impl Lab {
     fn new() -> Self {
         network::build(COUNT);
@@ -113,8 +119,8 @@ impl Lab {
         self.dir.path().join(name(host))
     }
 
-    /// A program on a host, as the unprivileged user.
-    fn on(&self, host: usize, program: &str) -> Command {
+    /// A program on a host, as the unprivileged user. Others than pgherd's need their path.
+    pub fn on(&self, host: usize, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         let set_name = "hostname \"$0\" && exec \"$@\"";
         command.arg(format!("--net={}", namespace(host))).args(["unshare", "--uts", "sh", "-c", set_name, &name(host)]);
@@ -238,8 +244,7 @@ impl Lab {
 
     /// The arguments with which a new host joins.
     pub fn invitation(&self, host: usize, options: &[&str]) -> Vec<String> {
-        let line = self.succeeds(host, &[&["invite", CLUSTER], options].concat());
-        line.split_whitespace().skip(1).map(str::to_owned).collect()
+        join_arguments(&self.succeeds(host, &[&["invite", CLUSTER], options].concat()))
     }
 
     /// Lets a host join with an invitation from another one.

@@ -7,6 +7,8 @@ mod fast_failover;
 mod faults;
 mod lab;
 mod life;
+mod logins;
+mod rotation;
 mod services;
 mod systemd;
 mod writer;

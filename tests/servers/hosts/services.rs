@@ -117,8 +117,8 @@ fn debians_server_with_data_is_taken_over_and_an_empty_one_gives_way() {
         assert!(said.contains("host1 leads cluster demo"), "{said}");
         assert!(first.refusal("pgherd init demo --port 5555").contains("edit /etc/pgherd/demo.yml"));
 
-        let line = said.lines().find(|line| line.starts_with("pgherd join")).unwrap();
-        assert!(said.lines().all(|line| line.len() <= 80 || line.starts_with("pgherd join")), "{said}");
+        let line = said.lines().find(|line| line.starts_with("PGHERD_TOKEN=")).unwrap();
+        assert!(said.lines().all(|line| line.len() <= 80 || line.starts_with("PGHERD_TOKEN=")), "{said}");
         let joined = second.succeeds(line);
         println!("{said}\n{joined}");
         assert!(joined.contains("Stopped and disabled Debian's empty server"), "{joined}");

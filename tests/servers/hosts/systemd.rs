@@ -15,7 +15,7 @@ const ALL: [usize; 3] = [0, 1, 2];
 /// The guide's way to three hosts. Returns what `init` has printed.
 fn create(hosts: &Machines, options: &str) -> String {
     let said = hosts.succeeds(0, &format!("pgherd init demo {options}"));
-    let line = said.lines().find(|line| line.starts_with("pgherd join")).unwrap();
+    let line = said.lines().find(|line| line.starts_with("PGHERD_TOKEN=")).unwrap();
     (1..3).for_each(|host| drop(hosts.succeeds(host, line)));
     hosts.wait_healthy(0);
     said

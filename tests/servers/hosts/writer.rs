@@ -39,8 +39,12 @@ pub struct Writer {
 }
 
 pub fn psql(host: usize, password: &str) -> Command {
+    psql_as(host, "postgres", password)
+}
+
+fn psql_as(host: usize, user: &str, password: &str) -> Command {
     let target = format!(
-        "host={} user=postgres dbname=postgres sslmode=require connect_timeout=2 tcp_user_timeout=3000 \
+        "host={} user={user} dbname=postgres sslmode=require connect_timeout=2 tcp_user_timeout=3000 \
          keepalives_idle=1 keepalives_interval=1",
         address(host)
     );
@@ -50,8 +54,8 @@ pub fn psql(host: usize, password: &str) -> Command {
 }
 
 /// Writes rows whenever the host has the primary, until the connection or a statement fails.
-fn write(host: usize, password: &str, log: &Log) {
-    let mut client = psql(host, password).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+fn write(host: usize, user: &str, password: &str, log: &Log) {
+    let mut client = psql_as(host, user, password).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let (mut input, mut lines) = (client.stdin.take().unwrap(), BufReader::new(client.stdout.take().unwrap()).lines());
     let mut has_written = false;
     while !log.is_over.load(Ordering::Relaxed) {
@@ -75,7 +79,13 @@ fn write(host: usize, password: &str, log: &Log) {
 impl Writer {
     /// Creates the table `written` on host 0 and begins to write.
     pub fn start(hosts: usize, password: &str) -> Self {
-        assert!(psql(0, password).args(["-c", "CREATE TABLE written (number int)"]).status().unwrap().success());
+        Self::start_as(hosts, "postgres", password)
+    }
+
+    /// The same as another user.
+    pub fn start_as(hosts: usize, user: &'static str, password: &str) -> Self {
+        let created = psql_as(0, user, password).args(["-c", "CREATE TABLE written (number int)"]).status();
+        assert!(created.unwrap().success());
         let log = Arc::new(Log {
             is_over: AtomicBool::new(false),
             numbers: AtomicU32::new(0),
@@ -86,7 +96,7 @@ impl Writer {
             let (log, password) = (Arc::clone(&log), password.to_owned());
             std::thread::spawn(move || {
                 while !log.is_over.load(Ordering::Relaxed) {
-                    write(host, &password, &log);
+                    write(host, user, &password, &log);
                     std::thread::sleep(CONNECT_PAUSE);
                 }
             })

@@ -17,9 +17,11 @@ use pgherd::dcs::Dcs;
 use pgherd::ha::RequestKind;
 use pgherd::operations::host::{BackupHost, OperationHost, OwnMember, UpgradeHost};
 use pgherd::operations::record::RunRecord;
+use pgherd::operations::rotate::RotationHost;
 use serde_json::Value;
 use tokio::time::sleep;
 
+use super::rotation::HostFiles;
 use crate::backups::backup;
 use crate::postgres::{SYSTEM_ID, UPGRADED_ID};
 use crate::server::Server;
@@ -40,6 +42,7 @@ pub(super) struct World {
     pub(super) effects: Vec<&'static str>,
     /// This work reports a success without any effect.
     pub(super) liar: Option<&'static str>,
+    pub(super) files: HostFiles,
 }
 
 pub(super) struct ModelHost {
@@ -140,6 +143,10 @@ impl OperationHost for ModelHost {
     }
 
     fn upgrades(&self) -> &dyn UpgradeHost {
+        self
+    }
+
+    fn rotation(&self) -> &dyn RotationHost {
         self
     }
 }

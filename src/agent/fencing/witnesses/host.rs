@@ -56,8 +56,8 @@ pub(in crate::agent) struct OwnHost {
     surroundings: Mutex<Surroundings>,
     /// When a wrong signature was last logged.
     complained: Mutex<Option<Instant>>,
-    /// The last password for replication, and its key.
-    key: Mutex<Option<(String, DatagramKey)>>,
+    /// The passwords for replication that are accepted, with their keys.
+    keys: Mutex<Vec<(String, DatagramKey)>>,
 }
 
 impl OwnHost {
@@ -69,7 +69,7 @@ impl OwnHost {
             port: watch::Sender::new(Port::Closed),
             surroundings: Mutex::new(read_surroundings(files, server)),
             complained: Mutex::default(),
-            key: Mutex::default(),
+            keys: Mutex::default(),
         };
         let fence = files::read_own(&host.fence_file()).ok().and_then(|text| serde_json::from_str(&text).ok());
         let random = random::password().ok().and_then(|digits| u64::from_str_radix(digits.get(..16)?, 16).ok());
@@ -135,7 +135,7 @@ impl OwnHost {
         loop {
             if let Some((length, source)) = udp.receive(&mut buffer).await {
                 let (me, bytes) = (&self.files.local().name, &buffer[..length]);
-                match self.key().and_then(|key| key.open(me, bytes)) {
+                match self.keys().iter().find_map(|key| key.open(me, bytes)) {
                     Some(received) => return received,
                     None => self.complain(me, bytes, source),
                 }
@@ -165,11 +165,18 @@ impl OwnHost {
         config.replication.password.as_ref().map(|secret| secret.reveal().to_owned()).filter(|text| !text.is_empty())
     }
 
-    fn key(&self) -> Option<DatagramKey> {
-        let (password, mut last) = (self.password()?, self.key.lock());
-        last.take_if(|(of, _)| *of != password);
-        let derive = || (password.clone(), DatagramKey::new(&self.files.local().scope, &password));
-        Some(last.get_or_insert_with(derive).1.clone())
+    /// The key of the configured password, and during `rotate authority` those that other members may use.
+    fn keys(&self) -> Vec<DatagramKey> {
+        let Some(own) = self.password() else { return Vec::new() };
+        let rotating = self.files.rotating.lock().replication.clone();
+        let mut known = self.keys.lock();
+        let key = |password: String| {
+            let found = known.iter().find(|(of, _)| *of == password).map(|(_, key)| key.clone());
+            let key = found.unwrap_or_else(|| DatagramKey::new(&self.files.local().scope, &password));
+            (password, key)
+        };
+        *known = [own].into_iter().chain(rotating.iter().map(|it| it.reveal().to_owned())).map(key).collect();
+        known.iter().map(|(_, key)| key.clone()).collect()
     }
 }
 
@@ -233,7 +240,7 @@ impl WitnessHost for OwnHost {
     }
 
     fn send(&self, to: &MemberName, api_url: &str, message: &Message) {
-        let bytes = self.key().and_then(|key| key.seal(&self.files.local().name, to, message));
+        let bytes = self.keys().first().and_then(|key| key.seal(&self.files.local().name, to, message));
         if let (Port::Open(udp), Some(bytes)) = (&*self.port.borrow(), bytes) {
             udp.send(api_url, &bytes);
         }

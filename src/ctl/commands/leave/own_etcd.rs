@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use futures::future::OptionFuture;
+
 use super::Removal;
 use crate::ctl::change::waiter::Waiter;
-use crate::ctl::gather::own_etcd;
+use crate::ctl::gather::own_etcd::{self, EtcdAccess};
 use crate::ctl::{CtlError, Exit};
-use crate::etcd::OwnEtcd;
 
 /// How long the other hosts may take to remove the server. If it is the only one, they first start another.
 const REMOVAL_LIMIT: Duration = Duration::from_secs(60);
@@ -23,12 +24,16 @@ impl Removal<'_> {
     }
 
     /// How the member can return if its host leaves etcd, too. A start of its agent is not sufficient then.
-    pub(super) fn way_back_by_invitation(&self) -> Option<String> {
-        let etcd = OwnEtcd::open(&self.context.settings.dcs).ok()??;
-        etcd.list.hosts.contains_key(self.name.as_str()).then(|| {
+    pub(super) async fn way_back_by_invitation(&self) -> Option<String> {
+        self.is_etcd_host().await.then(|| {
             let cluster = self.session.cluster;
             format!("Its data are kept. To let it return, run there the line of: pgherdctl invite {cluster}")
         })
+    }
+
+    pub(super) async fn is_etcd_host(&self) -> bool {
+        let etcd = EtcdAccess::open(self.context, self.session.cluster).ok().flatten();
+        OptionFuture::from(etcd.as_ref().map(|etcd| etcd.has_host(&self.name))).await.unwrap_or(false)
     }
 
     /// Lets the other hosts replace or remove the server, and waits for that. Then the host may be switched off.
@@ -39,9 +44,8 @@ impl Removal<'_> {
             let next = format!("pgherdctl list {}; then repeat this command", session.cluster);
             error.because(why).with_exit(Exit::Partly).next(next)
         };
-        let Some(etcd) = OwnEtcd::open(&self.context.settings.dcs).map_err(unfinished)? else { return Ok(()) };
-        // A file of servers that the operator keeps.
-        if etcd.list.own_host.is_none() || !etcd.remove_host(name).await.map_err(unfinished)? {
+        let Some(etcd) = EtcdAccess::open(self.context, session.cluster).map_err(unfinished)? else { return Ok(()) };
+        if !etcd.remove_host(name).await.map_err(unfinished)? {
             return Ok(());
         }
         let _progress = session.progress("waiting until etcd does without this host");

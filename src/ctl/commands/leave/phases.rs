@@ -75,7 +75,7 @@ impl RemovalRequests<'_> {
             _ => return session.report_refusal("departure", name, &answer),
         }
         session.begin(&format!("shutdown of {name}"));
-        let way_back = self.removal.way_back_by_invitation().filter(|_| self.view.members.len() > 1);
+        let way_back = self.removal.way_back_by_invitation().await.filter(|_| self.view.members.len() > 1);
         let progress = session.progress(&format!("waiting until {name} has stopped"));
         self.stopping = Some((way_back.unwrap_or(answer.text), progress));
         Ok(Exit::Done)

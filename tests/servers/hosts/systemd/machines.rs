@@ -151,7 +151,7 @@ impl Machines {
     /// Lets a host join with the line that another one prints.
     pub fn join(&self, host: usize, from: usize) {
         let invitation = self.succeeds(from, "pgherdctl invite");
-        self.succeeds(host, invitation.lines().find(|line| line.starts_with("pgherd join")).unwrap());
+        self.succeeds(host, invitation.lines().find(|line| line.starts_with("PGHERD_TOKEN=")).unwrap());
     }
 
     /// The output of a statement on the leader.

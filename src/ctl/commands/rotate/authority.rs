@@ -1,0 +1,112 @@
+//! `rotate authority`: shows what will change, gives the order, and says what is left for the operator. The agents do
+//! the work, see `operations::rotate`.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use super::RotateArgs;
+use crate::cluster::access::{AccessRole, NamedLogin};
+use crate::cluster::operations::order::{Order, OrderTerms};
+use crate::cluster::rotation::RotationOrder;
+use crate::cluster::upgrade::UPGRADE;
+use crate::cluster::{ClusterView, MemberName};
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::operation;
+use crate::ctl::gather::{logins, own_etcd};
+use crate::ctl::log::CommandEvent;
+use crate::ctl::plan::{Prompt, PromptAnswer};
+use crate::ctl::{Context, CtlError, Exit};
+
+pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit, CtlError> {
+    if args.new_password_file.is_some() || args.generate.is_some() || args.generate_into.is_some() {
+        let error = CtlError::usage("the members make the new passwords of `rotate authority`, and keep them");
+        return Err(error.next("leave out the option with the file"));
+    }
+    let session = ClusterSession::new(context, context.cluster_name(args.cluster.given())?, context.default_group())?;
+    let (cluster, view) = (session.cluster, session.load_known().await?);
+    let no_leader = || CtlError::new(format!("cluster {cluster} has no leader")).next("pgherdctl explain");
+    let leader = view.leader_name().ok_or_else(no_leader)?;
+    let (_, known) = logins::read(&context.api(logins::ANSWER_LIMIT)?, &view).await?;
+    if let Some(unknown) = args.keep_login.iter().find(|name| known.logins.iter().all(|login| login.name != **name)) {
+        let error = CtlError::new(format!("cluster {cluster} has no login {unknown}")).with_exit(Exit::NotFound);
+        return Err(error.next(format!("pgherdctl login list {cluster}")));
+    }
+    // This command needs its own login to the end.
+    let own = context.settings.ctl.authentication.as_ref().map(|(user, _)| user);
+    let is_kept = |login: &NamedLogin| args.keep_login.contains(&login.name) || own == Some(&login.name);
+    let (kept, revoked): (Vec<_>, Vec<_>) = known.logins.into_iter().partition(is_kept);
+    let order =
+        RotationOrder { hosts: hosts(context, &view).await, keep_logins: names(&kept), within: Some(args.within) };
+    // A member refuses and records the order of a lower role, which therefore needs no question.
+    if known.role == AccessRole::Administer {
+        confirm(&session, &view, &order, &revoked, args.force).await?;
+    }
+    let terms = OrderTerms { force: args.force, ..OrderTerms::default() };
+    let followed = match operation::submit(&session, &view, leader, &Order::RotateAuthority(order), terms).await? {
+        ControlFlow::Break(end) => return Ok(end),
+        ControlFlow::Continue(followed) if args.no_wait => return followed.detach(),
+        ControlFlow::Continue(followed) => followed,
+    };
+    let outcome = followed.until_end().await?.outcome;
+    // The agent has recorded the outcome, and the connection of this command to etcd is no longer accepted.
+    context.log.add(CommandEvent::Delegated(true));
+    CtlError::unless_done(&outcome)?;
+    session.result(&format!("Done: {}", outcome.message))?;
+    let ca = context.settings.ctl.cacert.as_deref().unwrap_or("tls/ca.pem of a member");
+    session.result(&format!(
+        "That is {ca}. Applications work with the old one, but until they have the new one, the owner of a removed \
+         host could pose as a server to them"
+    ))?;
+    for NamedLogin { name, role, .. } in &revoked {
+        session.result(&format!("To issue {name} again: pgherdctl login create {name} {cluster} --role {role}"))?;
+    }
+    if !kept.is_empty() {
+        let text = "Kept, with the old ca.pem in their files; to replace that, revoke them and issue them again";
+        session.result(&format!("{text}: {}", listed(&kept)))?;
+    }
+    if !context.extended.wait {
+        return Ok(Exit::Done);
+    }
+    let renewed = context.with_present_files()?;
+    ClusterSession::new(&renewed, cluster, session.groups())?.wait_until_healthy(&view).await
+}
+
+fn names(logins: &[NamedLogin]) -> Vec<String> {
+    logins.iter().map(|login| login.name.clone()).collect()
+}
+
+fn listed(logins: &[NamedLogin]) -> String {
+    names(logins).join(", ")
+}
+
+/// The members, also absent ones, and the hosts of the cluster's own etcd.
+async fn hosts(context: &Context<'_>, view: &ClusterView) -> Vec<String> {
+    let of_etcd = own_etcd::read(context).await.into_iter().flat_map(|etcd| etcd.hosts).map(|host| host.name);
+    let all = view.members.iter().map(|member| member.name.to_string()).chain(of_etcd).chain(view.expected_names());
+    let mut slots = BTreeSet::new();
+    let mut hosts: Vec<String> = all.filter(|name| slots.insert(MemberName::from(name.as_str()).slot_name())).collect();
+    hosts.sort();
+    hosts
+}
+
+async fn confirm(
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+    order: &RotationOrder,
+    revoked: &[NamedLogin],
+    is_forced: bool,
+) -> Result<(), CtlError> {
+    session.message(&format!("Only these hosts get new certificates and passwords: {}", order.hosts.join(", ")))?;
+    session.message("Applications go on working, unless they log in as one of the agents' database users.")?;
+    if !revoked.is_empty() {
+        session.message(&format!("These logins are revoked, unless --keep-login names them: {}", listed(revoked)))?;
+    }
+    if view.config_document().is_some_and(|document| document.contains_key(UPGRADE)) {
+        session.warn("data from before the last upgrade keep the old passwords, so `upgrade --back` may not work")?;
+    }
+    let question = Prompt::Confirm { text: format!("Replace the authority of cluster {}?", session.cluster) };
+    if !session.is_confirmed(is_forced) && session.ask(&question).await? != PromptAnswer::Confirm(true) {
+        return Err(CtlError::new("not confirmed: nothing was changed"));
+    }
+    Ok(())
+}

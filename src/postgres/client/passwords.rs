@@ -1,0 +1,70 @@
+//! The passwords of the agents' own users in a server.
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use tokio_postgres::Client;
+
+use super::connection::in_time;
+use crate::config::Secret;
+use crate::postgres::PgError;
+
+const WHAT: &str = "statement about users";
+
+/// A role, and what `pg_authid` stores for its password.
+pub type Verifier<'a> = (&'a str, &'a Secret);
+
+/// Keeps statements about users out of the server's log and statistics. Also stops commits from waiting for standbys,
+/// which may not exist yet, or may need these users first.
+pub async fn silence(client: &Client) -> Result<(), PgError> {
+    for setting in [
+        "synchronous_commit TO 'local'",
+        "log_statement TO 'none'",
+        "log_min_duration_statement TO -1",
+        "log_min_error_statement TO 'panic'",
+        "track_activities TO 'off'",
+    ] {
+        in_time(WHAT, client.batch_execute(&format!("SET {setting}"))).await?;
+    }
+    for setting in [
+        "pg_stat_statements.track_utility TO 'off'",
+        "pgaudit.log TO 'none'",
+        "log_transaction_sample_rate TO 0",
+        "log_min_duration_sample TO -1",
+    ] {
+        // These settings belong to later versions, or to extensions that may not be loaded, so errors are ignored.
+        let _ = in_time(WHAT, client.batch_execute(&format!("SET {setting}"))).await;
+    }
+    Ok(())
+}
+
+/// Sets all of them in one transaction.
+pub async fn set(client: &Client, verifiers: &[Verifier<'_>]) -> Result<(), PgError> {
+    silence(client).await?;
+    let statement = |(role, verifier): &Verifier<'_>| {
+        format!("ALTER ROLE {} PASSWORD {};", escape_identifier(role), escape_literal(verifier.reveal()))
+    };
+    let statements: String = verifiers.iter().map(statement).collect();
+    in_time(WHAT, client.batch_execute(&format!("BEGIN READ WRITE; {statements} COMMIT"))).await
+}
+
+/// Whether the server has all of them.
+pub async fn are_set(client: &Client, verifiers: &[Verifier<'_>]) -> Result<bool, PgError> {
+    for (role, verifier) in verifiers {
+        let query = "SELECT rolpassword FROM pg_catalog.pg_authid WHERE rolname OPERATOR(pg_catalog.=) $1";
+        let row = in_time(WHAT, client.query_opt(query, &[role])).await?;
+        if row.is_none_or(|row| row.get::<_, Option<&str>>(0) != Some(verifier.reveal())) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Ends the sessions of these roles that come neither from this host nor from one of the `addresses`. Returns where
+/// they came from.
+pub async fn end_other_sessions(client: &Client, roles: &[&str], addresses: &[String]) -> Result<Vec<String>, PgError> {
+    let query = "SELECT pg_catalog.host(client_addr), pg_catalog.pg_terminate_backend(pid) \
+                 FROM pg_catalog.pg_stat_activity WHERE usename::text = ANY ($1) \
+                 AND NOT client_addr << ANY ('{127.0.0.0/8, ::ffff:127.0.0.0/104, ::/127}'::inet[]) \
+                 AND pg_catalog.replace(pg_catalog.host(client_addr), '::ffff:', '') <> ALL ($2)";
+    let rows = in_time(WHAT, client.query(query, &[&roles, &addresses])).await?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
+}
