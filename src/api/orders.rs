@@ -22,6 +22,7 @@ const TERMS: [&str; 5] = ["id", "actor", "reason", "hold", "force"];
 /// Maximum length of an ID that a client chooses.
 const MAX_ID: usize = 40;
 
+type Parsed = Result<OperationCommand, ApiResponse>;
 type Answered = Result<ApiResponse, ApiResponse>;
 
 fn wrong(why: impl Into<String>) -> ApiResponse {
@@ -73,10 +74,10 @@ fn parse_submission(mut body: Map<String, Value>) -> Result<(Order, OrderTerms),
 }
 
 /// The command in a request; `None`: its route is not one of these. Access check, record and handler all read this.
-pub(super) fn command(request: &ApiRequest) -> Option<Result<OperationCommand, ApiResponse>> {
+pub(super) fn command(request: &ApiRequest) -> Option<Parsed> {
     let id = || RunSelector::Id(request.second_segment().unwrap_or_default());
     let submit = |(order, terms)| OperationCommand::Submit(order, terms);
-    let parsers: [(Endpoint, &dyn Fn() -> Result<OperationCommand, ApiResponse>); 7] = [
+    let parsers: [(Endpoint, &dyn Fn() -> Parsed); 7] = [
         (Endpoint::Submit, &|| parse_submission(request.body.optional()?).map(submit)),
         (Endpoint::Backup, &|| parse_backup(&request.body.optional()?)),
         (Endpoint::Upgrade, &|| parse_upgrade(&request.body.required()?)),
@@ -136,7 +137,7 @@ pub(super) fn state(node: &dyn RestBackend, id: &str) -> Answered {
 
 /// `POST /backup`. The default is `{"do": "create", "type": "incremental"}`. Besides the orders, `do` can be `point`
 /// (create a restore point), `clone` (archive the WAL up to now, and return a plan), or `go` for a restore with `hold`.
-fn parse_backup(body: &Map<String, Value>) -> Result<OperationCommand, ApiResponse> {
+fn parse_backup(body: &Map<String, Value>) -> Parsed {
     let text = |key: &str| match body.get(key) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
@@ -165,7 +166,7 @@ fn parse_backup(body: &Map<String, Value>) -> Result<OperationCommand, ApiRespon
 }
 
 /// `POST /upgrade`. Here, an upgrade always waits for `go`.
-fn parse_upgrade(body: &Map<String, Value>) -> Result<OperationCommand, ApiResponse> {
+fn parse_upgrade(body: &Map<String, Value>) -> Parsed {
     Ok(match parse::<UpgradeOrder>(body)? {
         UpgradeOrder { go: true, .. } => OperationCommand::Continue(RunSelector::Upgrade),
         UpgradeOrder { finish: true, .. } => OperationCommand::DeleteOldData,

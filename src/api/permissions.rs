@@ -61,6 +61,7 @@ pub(super) enum Endpoint {
     WriteFailover,
     WriteRecord,
     RemoveHost,
+    HasRole,
     Logins,
     IssueLogin,
     RevokeLogin,
@@ -138,6 +139,7 @@ pub(super) const ROUTES: &[Route] = &[
     guarded("PUT", "/dcs/failover", Endpoint::WriteFailover, Operate),
     guarded("PUT", "/dcs/operations", Endpoint::WriteRecord, Operate),
     guarded("PUT", "/dcs/runs", Endpoint::WriteRecord, Operate),
+    guarded("GET", "/roles/operate", Endpoint::HasRole, Operate),
     // It may give up acknowledged commits.
     guarded("POST", "/failover", Endpoint::Handover(HandoverKind::Failover), Administer),
     guarded("PUT", "/config", Endpoint::PutConfig, Administer),
@@ -149,6 +151,7 @@ pub(super) const ROUTES: &[Route] = &[
     guarded("DELETE", "/members", Endpoint::Forget, Administer),
     guarded("DELETE", "/hosts", Endpoint::RemoveHost, Administer),
     guarded("POST", "/invitations", Endpoint::Token, Administer),
+    guarded("GET", "/roles/administer", Endpoint::HasRole, Administer),
     guarded("PUT", "/logins", Endpoint::IssueLogin, Administer),
     guarded("DELETE", "/logins", Endpoint::RevokeLogin, Administer),
     guarded("GET", "/authority", Endpoint::RotationState, Administer),

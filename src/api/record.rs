@@ -270,6 +270,7 @@ fn command(endpoint: Endpoint) -> Option<(&'static str, Target)> {
         | Endpoint::BackupConfig
         | Endpoint::UpgradeState
         | Endpoint::ReadDcs
+        | Endpoint::HasRole
         | Endpoint::Logins
         | Endpoint::RotationState => None,
     }

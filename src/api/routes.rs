@@ -116,6 +116,7 @@ async fn try_answer(
         | Endpoint::RemoveHost
         | Endpoint::IssueLogin
         | Endpoint::RevokeLogin => gateway_routes::write(node, request, client).await,
+        Endpoint::HasRole => Ok(ApiResponse::json(StatusCode::OK, &true)),
         Endpoint::Logins => gateway_routes::logins(node, client).await,
         Endpoint::Token => gateway_routes::token(node, request).await,
         Endpoint::RotationState => Ok(ApiResponse::json(StatusCode::OK, &node.rotation().report().await)),

@@ -54,6 +54,9 @@ pub struct ServerHealth {
     /// Whether every user of the host may send commands to the REST API.
     #[serde(default)]
     pub is_api_open_to_host: bool,
+    /// Whether the member has the secrets of a `rotate authority` that is not complete.
+    #[serde(default)]
+    pub is_rotating: bool,
     /// A digest of `pg_hba.conf`; `None`: unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_digest: Option<String>,

@@ -67,6 +67,8 @@ pub struct HostReport {
     pub pending: Option<String>,
     /// Why it cannot take part, and what helps.
     pub obstacle: Option<String>,
+    /// It presents a chain to as many earlier authorities as it can, so the next rotation ends the oldest.
+    pub is_chain_full: bool,
     /// The addresses from which it may connect.
     pub addresses: Vec<String>,
 }

@@ -41,6 +41,7 @@ mod patronictl;
 mod personality;
 mod plan;
 pub mod render;
+mod roles;
 mod settings;
 mod through_members;
 mod top;
@@ -272,6 +273,7 @@ async fn run_as_pgherdctl(context: &mut Context<'_>, cli: &mut Cli) -> Result<Ex
         invoked.cluster = command.targets().and_then(|words| words.cluster.clone());
     }
     context.command = format!("{}{}", invoked.name, command.mode());
+    Box::pin(roles::check(context)).await?;
     let is_change = invoked.features.reports;
     if is_change {
         let cluster = invoked.cluster.as_ref().or(context.settings.scope.as_ref());

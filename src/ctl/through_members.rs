@@ -17,6 +17,7 @@ use super::change::advice::next_step;
 use super::error::MemberFailure;
 use crate::api::gateway::{DcsRead, Versioned};
 use crate::api::{Client, ClientError, HttpResponse};
+use crate::cluster::access::AccessRole;
 use crate::cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
 use crate::dcs::{Dcs, DcsError, RecordKey, SessionLifetime};
 
@@ -26,9 +27,9 @@ const HEAD_START: Duration = Duration::from_millis(700);
 impl MemberFailure {
     fn error(status: Option<u16>, text: String) -> DcsError {
         let advice = match status {
-            None => {
-                Some("check that the hosts in ctl.members run and are reached, and that ctl.cacert is their ca.pem")
-            }
+            None => Some(
+                "check that the hosts in ctl.members run and are reached, and that the file has their present ca.pem",
+            ),
             Some(401) => Some("the login is revoked, or its password is wrong; `pgherdctl login create` issues one"),
             Some(403) => next_step(403, &text),
             Some(503) => Some("`pgherdctl list` shows what the members know without their DCS"),
@@ -81,15 +82,23 @@ impl ThroughMembers {
         self.urls.iter().enumerate().cycle().skip(self.preferred.load(Ordering::Relaxed)).take(self.urls.len())
     }
 
-    /// Returns the first usable answer.
+    /// Reads a part of the DCS.
     pub(crate) async fn read<T: DeserializeOwned>(&self, subject: DcsRead) -> Result<T, DcsError> {
         let cluster: String = form_urlencoded::byte_serialize(self.cluster.as_bytes()).collect();
         let query = if cluster.is_empty() { "" } else { "?cluster=" };
-        let path = format!("/dcs/{}{query}{cluster}", subject.word());
+        self.get(&format!("/dcs/{}{query}{cluster}", subject.word())).await
+    }
+
+    /// Fails unless the login has this role. The record of the refusal names the command.
+    pub(super) async fn check_role(&self, role: AccessRole, command: &str) -> Result<(), DcsError> {
+        self.get::<bool>(&format!("/roles/{role}/{}", command.replace(' ', "/"))).await.map(drop)
+    }
+
+    /// Returns the first usable answer.
+    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, DcsError> {
         let (mut left, mut asked) = (Vec::from_iter(self.in_order()).into_iter(), FuturesUnordered::new());
         let mut failure = None;
         loop {
-            let path = &path;
             asked.extend(
                 left.next().map(|(index, url)| async move { (index, self.client.get_guarded(url, path).await) }),
             );

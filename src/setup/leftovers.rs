@@ -14,8 +14,8 @@ pub(super) fn check_invitation(places: &Places, invitation: &Invitation) -> Resu
         return Ok(());
     }
     Err(Failure::new(format!(
-        "this host has the files of another cluster than that of the token ({}), so nothing was started. To set them \
-         aside, run this, and then join again: {}",
+        "this host has the files of another cluster than that of the token, or from before its `rotate authority` \
+         ({}), so nothing was started. To set them aside, run this, and then join again: {}",
         places.ca().display(),
         places.reset_command()
     )))

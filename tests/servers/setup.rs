@@ -337,6 +337,22 @@ fn with_another_dcs() {
     machine.succeeds(2, &["query", "-c", outdated]);
     let is_named = |found: String| found.contains("by synchronous_commit") && found.contains("now: shop on node1");
     assert!((0..30).any(|_| is_named(text(&machine.ctl(2, &["doctor"])))), "{}", text(&machine.ctl(2, &["doctor"])));
+    a_restore_does_not_bring_old_passwords_back(&machine);
+}
+
+fn a_restore_does_not_bring_old_passwords_back(machine: &Machine) {
+    let old = fs::read_to_string(machine.dir(1).join("secrets/demo/superuser")).unwrap();
+    let uri = machine.succeeds(1, &["dsn", "--uri", "--user", "postgres", "--database", "postgres"]);
+    let opens = || {
+        let mut psql = Command::new(prerequisites::postgres_programs().unwrap().join("psql"));
+        psql.args([uri.trim(), "-Xwc", "SELECT"]).env("PGPASSWORD", old.trim()).output().unwrap().status.success()
+    };
+    machine.succeeds(1, &["restore-point", "before"]);
+    assert!(opens());
+    machine.succeeds(1, &["rotate", "authority", "--yes"]);
+    assert!(!opens());
+    machine.succeeds(2, &["restore", "demo", "--to-name", "before", "--yes", "--wait"]);
+    assert!(!opens());
 }
 
 #[test]

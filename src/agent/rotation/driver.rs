@@ -16,7 +16,7 @@ use super::member::{MemberRotation, blocking};
 use crate::agent::config::configuration::ConfigFiles;
 use crate::agent::serving::gateway::Gateway;
 use crate::api::Client;
-use crate::api::rotation::{NewPassword, NewSecrets, RotationMember as _, RotationRequest};
+use crate::api::rotation::{NewPassword, NewSecrets, PATH, RotationMember as _, RotationRequest, report_of};
 use crate::cluster::member::parse_conn_url;
 use crate::cluster::rotation::{HostReport, ServiceReport, Stage, StagedAuthority, WitnessOrder};
 use crate::cluster::{ClusterView, Member, MemberName};
@@ -28,8 +28,6 @@ use crate::io::random;
 use crate::io::tls::authority::{self, Subject};
 use crate::operations::record::RunRecord;
 use crate::operations::rotate::{RotatingHost, RotationHost};
-
-const PATH: &str = "/authority";
 
 /// Time limit for the answer of a member, which asks its PostgreSQL for it.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
@@ -101,20 +99,7 @@ impl RotationDriver {
     }
 
     async fn ask(client: &Client, view: &ClusterView, member: &Member) -> (RotatingHost, Way) {
-        let unable = |why: &str| Ok(HostReport { obstacle: Some(why.to_owned()), ..HostReport::default() });
-        let api_url = member.api_url().unwrap_or_default();
-        let report = match (member.runs_pgherd(), api_url.starts_with("https://")) {
-            (false, _) => unable("it runs Patroni; replace its certificates and passwords by hand"),
-            (true, false) => unable("its REST API has no certificate, so the cluster has no authority to replace"),
-            (true, true) => match client.get_guarded(api_url, PATH).await {
-                Err(error) => Err(error.to_string()),
-                Ok(answer) if answer.json().is_some_and(|json| json.get("patroni").is_some()) => {
-                    unable("it runs an earlier version of pgherd; update it, and run `pgherdctl roll`")
-                }
-                Ok(answer) => serde_json::from_str(&answer.text)
-                    .map_err(|_| format!("it answers with code {}: {:.200}", answer.status, answer.text)),
-            },
-        };
+        let (report, api_url) = (report_of(client, member).await, member.api_url().unwrap_or_default());
         (RotatingHost { leads: view.has_lock(&member.name), ..host(&member.name, report) }, Way::Member(api_url.into()))
     }
 

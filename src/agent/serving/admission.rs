@@ -47,39 +47,50 @@ fn refusal(status: u16, message: impl Into<String>) -> JoinRefusal {
 }
 
 impl AgentNode {
-    /// Checks the invitation and the new host, and collects what the host needs.
+    /// Checks the invitation, and answers and records its use.
     pub(crate) async fn admit(&self, request: JoinRequest, client: &Requester) -> Result<JoinAnswer, JoinRefusal> {
-        let me = self.facts().name;
-        let cannot = |message: String| refusal(501, format!("{me} cannot invite hosts: {message}"));
         let (files, scope, token) = (Arc::clone(&self.files), self.scope.clone(), request.token.clone());
-        let until = match blocking(move || check_token(&files, &scope, &token)).await.map_err(&cannot)? {
+        let checked = blocking(move || check_token(&files, &scope, &token)).await;
+        let until = match checked.map_err(|why| self.cannot_invite(&why))? {
             Ok(until) => until,
             Err(message) => return Err(turn_away(message).await),
         };
-        self.use_invitation(until, &request, client, true).await?;
+        let (mut known, _) = self.ports.dcs.read_operations().await.map_err(|error| refusal(503, chain(&error)))?;
+        if let Err(invalid) = known.use_invitation(until, &host_of(&request), request.nonce.as_deref()) {
+            return Err(turn_away(invalid.to_string()).await);
+        }
+        let answer = self.answer_host(&request).await;
+        let recorded = self.record_use(until, &request, client, answer.as_ref().err()).await;
+        answer.and_then(|answer| recorded.map(|()| answer))
+    }
+
+    fn cannot_invite(&self, why: &str) -> JoinRefusal {
+        refusal(501, format!("{} cannot invite hosts: {why}", self.facts().name))
+    }
+
+    /// Checks the new host, and collects what it needs.
+    async fn answer_host(&self, request: &JoinRequest) -> Result<JoinAnswer, JoinRefusal> {
+        let me = self.facts().name;
         if request.is_witness && request.nonce.is_none() {
             return Err(refusal(426, "this pgherd wants the key of the authority, which no witness gets; update it"));
         }
         if !self.files.rotating.lock().restapi.is_empty() {
-            let next = format!("when `pgherdctl rotate authority {}` is complete, get a new invitation", self.scope);
-            return Err(refusal(423, format!("the cluster is replacing its authority; {next}")));
+            let next = format!("let it end, or repeat `pgherdctl rotate authority {}`", self.scope);
+            return Err(refusal(423, format!("a rotation of the authority is not complete; {next}, and invite again")));
         }
         let view = self.load().await.map_err(|error| refusal(503, chain(&error)))?;
-        self.check_name(&view, &request).await?;
+        self.check_name(&view, request).await?;
         let server_version = self.live(true).await.map(|live| live.server_version);
         let files = Arc::clone(&self.files);
-        let (parts, list) = blocking(move || collect(&files)).await.map_err(cannot)?;
-        check_ports(&me, &request, if parts.etcd_servers.is_some() { MAX_PORTS } else { MEMBER_PORTS }).await?;
-        check_host_name(&list, &request).await?;
+        let (parts, list) = blocking(move || collect(&files)).await.map_err(|why| self.cannot_invite(&why))?;
+        check_ports(&me, request, if parts.etcd_servers.is_some() { MAX_PORTS } else { MEMBER_PORTS }).await?;
+        check_host_name(&list, request).await?;
         check_distinct(&view, &list, &request.name)?;
         let services = reached(services(&view, parts.etcd_servers.as_deref().unwrap_or_default())).await;
         let (data_bytes, locales) = self.server_health.databases().await.unzip();
         let etcd = self.gateway.own_etcd().await.ok().flatten().filter(|_| request.is_dry_run);
         let etcd_version = OptionFuture::from(etcd.as_ref().map(OwnEtcd::oldest_version)).await.flatten();
-        let certificate = self.certify_witness(&request).await?;
-        if !request.is_dry_run {
-            self.use_invitation(until, &request, client, false).await?;
-        }
+        let certificate = self.certify_witness(request).await?;
         Ok(JoinAnswer {
             name: me.to_string(),
             scope: self.scope.clone(),
@@ -91,38 +102,40 @@ impl AgentNode {
             locales: locales.unwrap_or_default(),
             etcd_version,
             certificate,
-            ..only_needed(parts, &request)
+            ..only_needed(parts, request)
         })
     }
 
-    /// Records a request with a valid token, and counts the host as a use. `is_trial`: only finds out whether it could.
-    async fn use_invitation(
+    /// Records a request with a valid token. It counts as a use unless it is a dry run or `refused`.
+    async fn record_use(
         &self,
         until: u32,
         request: &JoinRequest,
         client: &Requester,
-        is_trial: bool,
+        refused: Option<&JoinRefusal>,
     ) -> Result<(), JoinRefusal> {
-        let (host, nonce) = (format!("{:.63} ({})", request.name, request.address), request.nonce.as_deref());
+        let (host, nonce, at_ms) = (host_of(request), request.nonce.as_deref(), SystemClock.now_ms());
+        let counts = !request.is_dry_run && refused.is_none();
         // A host checks several times, which is one entry.
         let check_id = || digest(&format!("{until} {host} {}", client.address))[..6].to_owned();
-        let (id, at_ms) = (if is_trial { check_id() } else { random::short_id() }, SystemClock.now_ms());
+        let id = if counts { random::short_id() } else { check_id() };
+        let message = refused.map(|refusal| refusal.message.clone());
+        let result = if message.is_some() { OperationResult::Failed } else { OperationResult::Done };
+        let outcome = Some(OperationOutcome { at_ms, result, message: message.clone() });
         let count = |operations: &mut Operations| {
-            let invitation = match is_trial {
-                true => operations.clone().use_invitation(until, &host, nonce),
-                false => operations.use_invitation(until, &host, nonce),
+            let invitation = match counts {
+                true => operations.use_invitation(until, &host, nonce),
+                false => operations.clone().use_invitation(until, &host, nonce),
             };
             let requester = Requester { login: Some(format!("invitation {}", invitation?)), ..client.clone() };
-            let entry = Operation { id: id.clone(), at_ms, ..operation(request, requester, is_trial) };
-            if request.is_dry_run || !is_trial {
-                operations.put(Operation { outcome: Some(done(at_ms)), ..entry.clone() });
-            }
+            let entry = Operation { id: id.clone(), at_ms, outcome: outcome.clone(), ..operation(request, requester) };
+            operations.put(entry.clone());
             Ok::<_, InvalidInvitation>(entry)
         };
         match update_operations(&*self.ports.dcs, count).await.map_err(|error| refusal(503, chain(&error)))? {
             Ok(entry) => {
-                let what = if is_trial { "check of the new host" } else { entry.command.as_str() };
-                self.audit(&format!("{what} {host} by {}", entry.by().unwrap_or_default()), false);
+                let end = message.map(|why| format!(": failed: {why}")).unwrap_or_default();
+                self.audit(&format!("{} {host} by {}{end}", entry.command, entry.by().unwrap_or_default()), false);
                 Ok(())
             }
             Err(invalid) => Err(turn_away(invalid.to_string()).await),
@@ -223,8 +236,8 @@ fn check_token(config: &ConfigFiles, scope: &str, token: &str) -> Result<Result<
 }
 
 /// The record of an accepted token, for `op list`.
-fn operation(request: &JoinRequest, requester: Requester, is_trial: bool) -> Operation {
-    let option = match (is_trial, request.is_witness) {
+fn operation(request: &JoinRequest, requester: Requester) -> Operation {
+    let option = match (request.is_dry_run, request.is_witness) {
         (true, _) => " --dry-run",
         (false, true) => " --witness",
         (false, false) => "",
@@ -238,8 +251,9 @@ fn operation(request: &JoinRequest, requester: Requester, is_trial: bool) -> Ope
     }
 }
 
-fn done(at_ms: i64) -> OperationOutcome {
-    OperationOutcome { at_ms, result: OperationResult::Done, message: None }
+/// The new host, as the record of an invitation names it.
+fn host_of(request: &JoinRequest) -> String {
+    format!("{:.63} ({})", request.name, request.address)
 }
 
 /// The programs of the cluster to which a new member connects.

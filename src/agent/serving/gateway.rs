@@ -35,12 +35,14 @@ const LOGINS_LIMIT: Duration = Duration::from_secs(2);
 /// Number of reads and of writes that measure the latency.
 const SAMPLES: usize = 10;
 
+/// With the settings for which it was opened. A reload may bring new certificates.
+type Connection = (Arc<LocalConfig>, Arc<dyn Dcs>);
+
 /// The agent as a client of the DCS.
 pub(crate) struct Gateway {
     files: Arc<ConfigFiles>,
     shared: Arc<SharedState>,
-    /// With the settings for which it was opened. A reload may bring new certificates.
-    connection: Mutex<Option<(Arc<LocalConfig>, Arc<dyn Dcs>)>>,
+    connection: Mutex<Option<Connection>>,
     /// With the times at which their last read began and ended.
     logins: Mutex<(KnownLogins, Option<[Instant; 2]>)>,
 }

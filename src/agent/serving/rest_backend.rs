@@ -250,6 +250,7 @@ impl api::RestBackend for AgentNode {
             installed_agent,
             watchdog: self.shared.read(|state| state.watchdog_works),
             is_api_open_to_host: self.files.local().restapi.is_open_to_host(),
+            is_rotating: !self.files.rotating.lock().restapi.is_empty(),
             ..health
         })
     }

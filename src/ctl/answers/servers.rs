@@ -52,6 +52,7 @@ pub fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFinding> 
     findings.extend(permanent_slots(survey, &known));
     findings.extend(hints(&known, cluster));
     findings.extend(open_hosts(&known));
+    findings.extend(rotation(&known, cluster));
     findings.extend(trusting_rules(&known, cluster));
     findings.extend(watchdogs(survey, &known));
     findings.extend(old_data(survey, &known));
@@ -378,6 +379,14 @@ fn open_hosts(known: &Known<'_>) -> Option<HealthFinding> {
     })
 }
 
+/// Reports a `rotate authority` that is not complete.
+fn rotation(known: &Known<'_>, cluster: &str) -> Option<HealthFinding> {
+    known.iter().any(|(_, report)| report.health.is_rotating).then(|| {
+        let text = "`rotate authority` is not complete: old files still open the cluster, and no host can join";
+        HealthFinding::new("rotation", Severity::Warning, text).next(format!("pgherdctl rotate authority {cluster}"))
+    })
+}
+
 /// Reports access rules that let users in without a password; `None` if none is known.
 fn trusting_rules(known: &Known<'_>, cluster: &str) -> Option<HealthFinding> {
     let first = |report: &ServerReport| report.health.trusting_rules.as_ref()?.first().cloned();
@@ -470,8 +479,9 @@ mod tests {
             |kept_bytes| WalSlot { name: "s".to_owned(), kept_bytes, kept_seconds: Some(3_600), ..WalSlot::default() };
         let gigabytes = |count: u64| count << 30;
         type Change<'a> = &'a dyn Fn(&mut ServerReport);
-        let cases: [(Change<'_>, &str, Severity, &str); 14] = [
+        let cases: [(Change<'_>, &str, Severity, &str); 15] = [
             (&|it| it.health.free_bytes = Some(60 << 20), "disk", Severity::Warning, "are free for the WAL of b"),
+            (&|it| it.health.is_rotating = true, "rotation", Severity::Warning, "old files still open"),
             (&|it| it.health.is_api_open_to_host = true, "access", Severity::Warning, "user of the host of b may"),
             (
                 &|it| it.health.trusting_rules = Some(vec!["local all all trust".to_owned()]),

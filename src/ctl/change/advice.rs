@@ -31,6 +31,9 @@ pub(crate) fn next_step(status: u16, body: &str) -> Option<&'static str> {
     ];
     let by_text = BY_TEXT.iter().find(|(words, _)| contains(body, words)).map(|(_, next)| *next);
     by_text.or(match status {
+        401 if body.contains("not authenticated") => Some(
+            "check ctl.authentication (or restapi.authentication); Patroni and an earlier pgherd know no named logins",
+        ),
         401 => Some("set ctl.authentication (or restapi.authentication) to the REST API's user name and password"),
         403 if body.contains(NEEDS_ROLE) => Some("use a login with that role; `pgherdctl login list` shows them"),
         403 if body.contains("certificate") => Some("set ctl.certfile and ctl.keyfile to one that the member accepts"),

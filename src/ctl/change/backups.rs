@@ -6,6 +6,7 @@ use crate::api::Client;
 use crate::cluster::restore::RestorePlan;
 use crate::cluster::{ClusterView, MemberName};
 
+use super::advice::next_step;
 use super::cluster_session::ClusterSession;
 use super::member_request::{LivenessCheck, MemberRequest, RequestOutcome, fields, send};
 use crate::ctl::view::find;
@@ -51,6 +52,10 @@ pub(crate) async fn plan(
                 session.warn(&format!("it is not known whether the archive has all WAL for this restore: {why}"))?;
             }
             Ok(plan)
+        }
+        _ if Exit::of_status(answer.status) == Exit::Denied => {
+            let next = next_step(answer.status, &answer.text).unwrap_or_default();
+            Err(cannot(answer.text).with_exit(Exit::Denied).next(next))
         }
         _ => Err(cannot(answer.text).next("nothing was done; `backup list` shows what can be restored")),
     }

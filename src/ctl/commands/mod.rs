@@ -202,10 +202,13 @@ impl Command {
         Some(TargetWords { cluster, others })
     }
 
-    /// The option that makes the command another operation, with a blank before it; for the record.
+    /// The option that makes the command another operation, with a blank before it; for its record and role.
     pub(super) fn mode(&self) -> &'static str {
         if matches!(self, Self::Rotate(args) if args.password == rotate::SharedPassword::Authority) {
             return " authority";
+        }
+        if matches!(self, Self::Invite(args) if args.list) {
+            return " --list";
         }
         if let Self::Upgrade(args) = self { args.mode() } else { "" }
     }

@@ -33,7 +33,8 @@ pub(crate) async fn ask(client: &Client, api_url: &str) -> Result<Option<LoginsA
 
 /// The answer of the first member that has one, with the address of its REST API.
 pub(crate) async fn read(client: &Client, view: &ClusterView) -> Result<(String, LoginsAnswer), CtlError> {
-    let mut failure = CtlError::new("no member runs a version of pgherd that knows named logins");
+    let mut failure = CtlError::new("all members run Patroni or an earlier version of pgherd")
+        .next("install this version on their hosts, and run: pgherdctl roll");
     let replicas = view.members.iter().filter(|member| !view.has_lock(&member.name));
     for api_url in view.leader_member().into_iter().chain(replicas).filter_map(|member| member.api_url()) {
         match ask(client, api_url).await {

@@ -11,14 +11,14 @@ use crate::io::failure::chain;
 /// The cluster's own etcd, for a command on one of its hosts or with a login.
 pub(crate) enum EtcdAccess {
     Own(Box<OwnEtcd>),
-    Members(ThroughMembers),
+    Members(Box<ThroughMembers>),
 }
 
 impl EtcdAccess {
     /// `None`: the configuration names another DCS.
     pub(crate) fn open(context: &Context<'_>, cluster: &str) -> Result<Option<Self>, String> {
         if let Some(members) = context.through_members(cluster).map_err(|error| error.to_string())? {
-            return Ok(Some(Self::Members(members)));
+            return Ok(Some(Self::Members(members.into())));
         }
         Ok(OwnEtcd::open(&context.settings.dcs)?.map(|etcd| Self::Own(etcd.into())))
     }

@@ -166,6 +166,11 @@ impl SigningAuthority {
         Ok(Self { certificate, key: key.serialize_pem(), cross: signed + &earlier })
     }
 
+    /// Whether its successor has no chain to the oldest authority that this one has a chain to.
+    pub(crate) fn is_chain_full(&self) -> bool {
+        certificates(&self.cross).len() >= EARLIER_AUTHORITIES
+    }
+
     pub(crate) fn id(&self) -> String {
         only_id(&self.certificate)
     }

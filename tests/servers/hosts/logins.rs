@@ -104,6 +104,11 @@ fn a_login_does_what_its_role_allows_and_is_recorded() {
             }
             assert!(record.contains("refused "), "{record}");
         }
+        for words in ["restore demo --to-end -y", "recover --table t --to-end", "rotate authority --dry-run", "invite"]
+        {
+            let refused = as_login(lab, "look", words);
+            assert!(refused.status.code() == Some(4) && text(&refused).contains("role administer"), "{refused:?}");
+        }
         assert!(as_login(lab, "administer", "login revoke look").status.success());
         assert_eq!(as_login(lab, "look", "op list").status.code(), Some(4));
     });
@@ -147,6 +152,7 @@ fn a_secret_leaves_only_for_a_member_and_is_counted() {
         assert!(lines.iter().any(|(_, line)| line.contains("pgherd join")), "{lines:?}");
         assert!(lines.iter().all(|(_, line)| !line.contains(token) && !has_secret(line)), "{lines:?}");
 
+        assert_eq!(ask_to_join(lab, 4, token, json!({"name": name(0)})).0, "409");
         // Only the same request may be repeated.
         for _ in 0..2 {
             let (code, body) = ask_to_join(lab, 1, token, json!({}));
@@ -162,6 +168,8 @@ fn a_secret_leaves_only_for_a_member_and_is_counted() {
             assert!(code == "403" && body.contains("used up"), "{code} {body}");
         }
         let entries = entries(lab);
+        let is_failure = |entry: &Value| entry["address"] == address(4) && entry["state"] == "failed";
+        assert!(entries.iter().any(is_failure), "{entries:#?}");
         for (command, host) in [("join --dry-run", 1), ("join --witness", 2), ("join", 1), ("refused POST /join", 3)] {
             let is_it = |entry: &Value| entry["command"] == command && entry["address"] == address(host);
             assert!(entries.iter().any(is_it), "{command}: {entries:#?}");

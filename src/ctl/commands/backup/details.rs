@@ -8,6 +8,7 @@ use crate::cluster::ClusterView;
 use crate::cluster::backup::Backup;
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
+use crate::ctl::change::advice::next_step;
 use crate::ctl::change::backups::leader;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::documents::{BackupDetails, GeneratedFile, RestorePointEntry};
@@ -144,6 +145,10 @@ pub(super) async fn show_config(
     };
     let answer = client.get_guarded(api_url, "/backup_config").await;
     let answer = answer.map_err(|error| cannot(error.to_string()).with_exit(Exit::Unreachable))?;
+    if Exit::of_status(answer.status) == Exit::Denied {
+        let next = next_step(answer.status, &answer.text).unwrap_or_default();
+        return Err(cannot(answer.text).with_exit(Exit::Denied).next(next));
+    }
     if !answer.is_success() {
         return Err(cannot(answer.text));
     }

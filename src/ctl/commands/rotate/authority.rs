@@ -4,7 +4,10 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use futures::future::join_all;
+
 use super::RotateArgs;
+use crate::api::rotation::report_of;
 use crate::cluster::access::{AccessRole, NamedLogin};
 use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::rotation::RotationOrder;
@@ -39,6 +42,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
         RotationOrder { hosts: hosts(context, &view).await, keep_logins: names(&kept), within: Some(args.within) };
     // A member refuses and records the order of a lower role, which therefore needs no question.
     if known.role == AccessRole::Administer {
+        check_members(&session, &view).await?;
         confirm(&session, &view, &order, &revoked, args.force).await?;
     }
     let terms = OrderTerms { force: args.force, ..OrderTerms::default() };
@@ -47,6 +51,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
         ControlFlow::Continue(followed) if args.no_wait => return followed.detach(),
         ControlFlow::Continue(followed) => followed,
     };
+    let id = followed.state.run.id.clone();
     let outcome = followed.until_end().await?.outcome;
     // The agent has recorded the outcome, and the connection of this command to etcd is no longer accepted.
     context.log.add(CommandEvent::Delegated(true));
@@ -58,7 +63,8 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
          host could pose as a server to them"
     ))?;
     for NamedLogin { name, role, .. } in &revoked {
-        session.result(&format!("To issue {name} again: pgherdctl login create {name} {cluster} --role {role}"))?;
+        let command = format!("pgherdctl login create {name} {cluster} --role {role} --output {name}-{id}.yml");
+        session.result(&format!("To issue {name} again: {command}"))?;
     }
     if !kept.is_empty() {
         let text = "Kept, with the old ca.pem in their files; to replace that, revoke them and issue them again";
@@ -89,6 +95,25 @@ async fn hosts(context: &Context<'_>, view: &ClusterView) -> Vec<String> {
     hosts
 }
 
+/// Fails for what the leader would find, too, and warns if clients may lose their way to the cluster.
+async fn check_members(session: &ClusterSession<'_>, view: &ClusterView) -> Result<(), CtlError> {
+    let client = session.context().api(logins::ANSWER_LIMIT)?;
+    let reports = join_all(view.members.iter().map(|member| report_of(&client, member))).await;
+    let reports = || view.members.iter().zip(&reports).filter_map(|(member, it)| Some((member, it.as_ref().ok()?)));
+    let obstacles = reports().filter_map(|(member, it)| Some(format!("{}: {}", member.name, it.obstacle.as_ref()?)));
+    let obstacles: Vec<String> = obstacles.collect();
+    if !obstacles.is_empty() {
+        return Err(CtlError::new("nothing was changed").because(obstacles.join("; ")));
+    }
+    if reports().any(|(_, report)| report.is_chain_full) {
+        session.warn(
+            "a ca.pem from before the last three rotations stops working; first replace it wherever applications or \
+             the files of logins still have it",
+        )?;
+    }
+    Ok(())
+}
+
 async fn confirm(
     session: &ClusterSession<'_>,
     view: &ClusterView,
@@ -97,7 +122,7 @@ async fn confirm(
     is_forced: bool,
 ) -> Result<(), CtlError> {
     session.message(&format!("Only these hosts get new certificates and passwords: {}", order.hosts.join(", ")))?;
-    session.message("Applications go on working, unless they log in as one of the agents' database users.")?;
+    session.message("Applications that log in as one of the agents' database users will need the new password.")?;
     if !revoked.is_empty() {
         session.message(&format!("These logins are revoked, unless --keep-login names them: {}", listed(revoked)))?;
     }
