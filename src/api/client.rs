@@ -183,6 +183,9 @@ const MAX_REFUSAL_CHARS: usize = 300;
 pub const PASSWORD_WITHHELD: &str =
     "the password was not sent over plain http, because the configuration has certificates";
 
+/// The TLS alert of a member with `verify_client: required`, as the error of a request names it.
+pub const CERTIFICATE_REQUIRED: &str = "CertificateRequired";
+
 /// Which requests carry the credentials.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CredentialPolicy {

@@ -177,6 +177,18 @@ pub struct JoinRequest {
     /// The host only wants an etcd server. It may have a member with its name already.
     #[serde(default)]
     pub is_witness: bool,
+    /// Takes the place of the token for a witness that only has another address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moves: Option<WitnessProof>,
+}
+
+/// Shows that a request comes from a host of the cluster. It needs no DCS, which may depend on that host.
+#[derive(Serialize, Deserialize)]
+pub struct WitnessProof {
+    /// Its present certificate, as PEM.
+    pub certificate: String,
+    /// A signing request of the same key for the new address, as PEM.
+    pub request: String,
 }
 
 /// What a new member needs.

@@ -16,6 +16,7 @@ mod fake;
 pub mod gateway;
 mod gateway_routes;
 pub mod health;
+pub mod host_report;
 pub mod identity;
 pub mod invitation;
 pub mod login;

@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
-use super::client::Client;
-use crate::cluster::Member;
 use crate::cluster::rotation::HostReport;
 use crate::config::Secret;
 
@@ -75,25 +73,4 @@ pub trait RotationMember: Send + Sync {
 
     /// The passwords of the REST API that other members may send during a rotation. Must not block.
     fn other_passwords(&self) -> Vec<Secret>;
-}
-
-/// The path of both requests.
-pub const PATH: &str = "/authority";
-
-/// Asks a member what it has. The error says why it is absent.
-pub async fn report_of(client: &Client, member: &Member) -> Result<HostReport, String> {
-    let unable = |why: &str| Ok(HostReport { obstacle: Some(why.to_owned()), ..HostReport::default() });
-    let api_url = member.api_url().unwrap_or_default();
-    if !member.runs_pgherd() {
-        return unable("it runs Patroni; replace its certificates and passwords by hand");
-    }
-    if !api_url.starts_with("https://") {
-        return unable("its REST API has no certificate, so the cluster has no authority to replace");
-    }
-    let answer = client.get_guarded(api_url, PATH).await.map_err(|error| error.to_string())?;
-    if answer.json().is_some_and(|json| json.get("patroni").is_some()) {
-        return unable("it runs an earlier version of pgherd; update it, and run `pgherdctl roll`");
-    }
-    serde_json::from_str(&answer.text)
-        .map_err(|_| format!("it answers with code {}: {:.200}", answer.status, answer.text))
 }

@@ -1,7 +1,7 @@
 //! The replacement of a cluster's certificate authority and passwords: the order, and how far each host has come. An
 //! authority is named by the fingerprint of its certificate. Nothing here is a secret.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -67,10 +67,19 @@ pub struct HostReport {
     pub pending: Option<String>,
     /// Why it cannot take part, and what helps.
     pub obstacle: Option<String>,
+    /// What opens the cluster from this host, and is not replaced.
+    pub kept: Vec<String>,
     /// It presents a chain to as many earlier authorities as it can, so the next rotation ends the oldest.
     pub is_chain_full: bool,
     /// The addresses from which it may connect.
     pub addresses: Vec<String>,
+}
+
+/// The warning about what none of these hosts replaces; `None`: there is nothing.
+pub fn not_replaced<'a>(reports: impl Iterator<Item = &'a HostReport>) -> Option<String> {
+    let kept: BTreeSet<&str> = reports.flat_map(|report| &report.kept).map(String::as_str).collect();
+    let kept = Some(Vec::from_iter(kept).join(" and ")).filter(|text| !text.is_empty())?;
+    Some(format!("a removed host keeps full control until you change {kept} yourself"))
 }
 
 impl HostReport {

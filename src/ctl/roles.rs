@@ -6,7 +6,7 @@ use crate::cluster::access::AccessRole::{self, Administer, Look, Operate};
 
 /// The first row with the first words of a command applies. All others only look.
 const COMMANDS: [(AccessRole, &[&str]); 3] = [
-    (Look, &["invite --list", "dcs check", "op attach"]),
+    (Look, &["invite --list", "dcs check", "op attach", "wait"]),
     (
         Operate,
         &[

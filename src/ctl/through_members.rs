@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use super::change::advice::next_step;
 use super::error::MemberFailure;
+use crate::api::client::CERTIFICATE_REQUIRED;
 use crate::api::gateway::{DcsRead, Versioned};
 use crate::api::{Client, ClientError, HttpResponse};
 use crate::cluster::access::AccessRole;
@@ -45,6 +46,9 @@ impl MemberFailure {
 
     fn of(url: &str, answer: Result<HttpResponse, ClientError>) -> DcsError {
         match answer {
+            Err(error) if error.to_string().contains(CERTIFICATE_REQUIRED) => {
+                Self::error(Some(403), format!("{url}: client certificate required"))
+            }
             Err(error) => Self::error(None, error.to_string()),
             // Patroni and earlier agents answer an unknown path with their status, or with a page.
             Ok(answer) if answer.text.starts_with(['{', '<']) => {

@@ -16,7 +16,7 @@ use super::procedure::{Next, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
 use crate::cluster::MemberName;
 use crate::cluster::operations::running::RunResult;
-use crate::cluster::rotation::{HostReport, RotationOrder, Stage, StagedAuthority, USUAL_WAIT};
+use crate::cluster::rotation::{HostReport, RotationOrder, Stage, StagedAuthority, USUAL_WAIT, not_replaced};
 
 /// How often the same phase is performed in a row. A host may restart during one.
 const MAX_TRIES: u32 = 8;
@@ -137,7 +137,13 @@ impl<'a> AuthorityRotation<'a> {
             true => Shortfall::partly("the rotation is not complete: the cluster works, but old files still open it"),
             false => Shortfall::failed("no certificate and no password was changed"),
         };
-        shortfall.because(why).next(format!("repeat it: pgherdctl rotate authority {}", self.own.1))
+        shortfall.because(why).next(format!("repeat it: {}", self.command()))
+    }
+
+    /// The command that gives this order again.
+    fn command(&self) -> String {
+        let kept = self.order.keep_logins.iter().map(|name| format!(" --keep-login {name}"));
+        format!("pgherdctl rotate authority {}{}", self.own.1, String::from_iter(kept))
     }
 
     /// Why no host may go on now.
@@ -152,10 +158,10 @@ impl<'a> AuthorityRotation<'a> {
             return Some(stop(why));
         }
         if let Some(why) = listed(hosts, |host| host.report.clone().err()) {
-            let absent = hosts.iter().filter(|host| host.report.is_err());
+            let absent = hosts.iter().filter(|host| host.report.is_err() && !host.leads && *self.own.0 != *host.name);
             let forget: String = absent.map(|host| format!("pgherdctl forget {cluster} {}; ", host.name)).collect();
-            let next = format!("start these hosts and repeat it; or without them: {forget}pgherdctl rotate authority");
-            return Some(stop(why).next(format!("{next} {cluster}")).after(within));
+            let next = format!("start these hosts and repeat it; or without them: {forget}{}", self.command());
+            return Some(if forget.is_empty() { stop(why) } else { stop(why).next(next) }.after(within));
         }
         let pending = |host: &RotatingHost| {
             let is_outdated = trusted.zip(host.server_trusts.as_deref()).is_some_and(|(new, old)| new != old);
@@ -234,7 +240,7 @@ impl Procedure for AuthorityRotation<'_> {
             RotationPhase::Begin(_) => "making a new authority and new passwords",
             RotationPhase::Advance(Stage::Unprepared | Stage::Prepared, _) => "sending them to the members",
             RotationPhase::Advance(Stage::Certified, _) => "replacing the certificates",
-            RotationPhase::Advance(Stage::Trusting, _) => "replacing ca.pem; etcd's servers then restart in turn",
+            RotationPhase::Advance(Stage::Trusting, _) => "replacing ca.pem; own etcd servers then restart in turn",
             RotationPhase::Advance(Stage::Switched, _) => "changing the passwords",
             RotationPhase::Advance(Stage::Finished, _) => "ending the old passwords and their sessions",
             RotationPhase::Revoke => "revoking logins and invitations",
@@ -284,7 +290,9 @@ impl Procedure for AuthorityRotation<'_> {
         match self.choose(&at.notes, hosts) {
             Next::Conclude => {
                 let names = hosts.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", ");
-                Ok(format!("{names} accept only new certificates and passwords; now give applications the new ca.pem"))
+                let kept = not_replaced(reports(hosts).map(|(_, report)| report)).map(|text| format!("; {text}"));
+                let next = format!("now give applications the new ca.pem{}", kept.unwrap_or_default());
+                Ok(format!("{names} accept only new certificates and passwords; {next}"))
             }
             Next::Wait(shortfall) => Err(shortfall.after(Duration::ZERO)),
             Next::Do(phase) => {

@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::agent::commands::cli::JoinArgs;
 use crate::api::access::ADDRESS_DENIED;
+use crate::api::client::CERTIFICATE_REQUIRED;
 use crate::api::invitation::{Invitation, JoinAnswer, JoinRequest, JoinService};
 use crate::api::{ClientError, HttpResponse};
 use crate::config::address::{join_host_port, split_host_port};
@@ -27,7 +28,7 @@ use super::places::Places;
 use super::{client, leftovers, peers};
 
 /// The port of the REST API, if the address names none.
-const API_PORT: u16 = 8008;
+pub(super) const API_PORT: u16 = 8008;
 
 /// How long to wait for a connection to the cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -178,6 +179,7 @@ impl<'a> Inviter<'a> {
                 has_files: purpose == Purpose::Return,
                 is_dry_run,
                 is_witness: self.args.witness,
+                moves: None,
             };
             let body = serde_json::to_value(&request).map_err(|error| Failure::new("no request").because(error))?;
             let answer = client.post(&self.api_url, "/join", Some(&body)).await;
@@ -185,6 +187,11 @@ impl<'a> Inviter<'a> {
                 // Every server can show the authority's certificate, but only a member has one that it has signed.
                 ClientError::Unreachable { problem, .. } if problem.contains("invalid peer certificate") => {
                     foreign(&self.api_url).because(error)
+                }
+                ClientError::Unreachable { problem, .. } if problem.contains(CERTIFICATE_REQUIRED) => {
+                    let text =
+                        "a new host has no certificate yet; set restapi.verify_client of that member to optional";
+                    Failure::new(text).because(error).of_kind(FailureKind::Denied)
                 }
                 ClientError::Unreachable { .. }
                 | ClientError::Tls(_)
@@ -211,7 +218,7 @@ impl<'a> Inviter<'a> {
 }
 
 /// Host and port of a member, also from an IPv6 address without brackets, or from the URL of its REST API.
-fn member_address(text: &str) -> Option<(String, u16)> {
+pub(super) fn member_address(text: &str) -> Option<(String, u16)> {
     let text = text.split_once("://").map_or(text, |(_, rest)| rest).split('/').next()?.trim();
     if text.parse::<IpAddr>().is_ok() { Some((text.to_owned(), API_PORT)) } else { split_host_port(text, API_PORT) }
 }

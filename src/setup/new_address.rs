@@ -9,6 +9,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::agent::commands::cli::{HostArgs, JoinArgs};
+use crate::api::invitation::{JoinAnswer, WitnessProof};
 use crate::cluster::member::parse_conn_url;
 use crate::config::address::{join_host_port, split_host_port};
 use crate::config::{LocalConfig, yaml};
@@ -18,12 +19,12 @@ use crate::io::failure::{Failure, FailureKind};
 use crate::io::files;
 use crate::io::interfaces::is_own;
 use crate::io::reach::reach;
-use crate::io::tls::authority::KeyedCertificate;
-use crate::io::tls::host_files::{CA_KEY, CERTIFICATE, KEY};
+use crate::io::tls::authority::{self, KeyedCertificate};
+use crate::io::tls::host_files::{CA_KEY, CERTIFICATE, HostFiles, KEY};
 
 use super::files::Writer;
 use super::host::{self, Host, HostKind, listen_address};
-use super::inviter::{Inviter, invitation};
+use super::inviter::{API_PORT, Inviter, invitation, member_address};
 use super::places::Places;
 use super::{certify, client, external_dcs, hand_over, say, services, written};
 
@@ -85,7 +86,7 @@ pub(super) async fn follow(
     Ok(true)
 }
 
-/// A witness has no key of the authority, so a member signs its new address, for an invitation.
+/// A witness has no key of the authority, so a member signs its new address: for its present key, or for an invitation.
 async fn certify_witness(
     join: &JoinArgs,
     etcd: &EtcdSettings,
@@ -94,15 +95,42 @@ async fn certify_witness(
     writer: &Writer,
 ) -> Result<KeyedCertificate, Failure> {
     if join.token.is_none() && join.token_file.is_none() {
-        let text = "a witness needs an invitation for another address: run the line of `pgherdctl invite` with \
-                    --witness and this --address";
-        return Err(Failure::new(text).of_kind(FailureKind::Usage));
+        return ask_members(&join.member, &etcd.name, address, places).await;
     }
     let join = JoinArgs { witness: true, ..join.clone() };
     let inviter = Inviter::begin(&join, places, invitation(&join, places).await?).await?;
     let (name, etcd_port) = (etcd.name.clone(), etcd.client_port);
     let mut host = Host { name, address, port: 0, api_port: 0, etcd_port, kind: HostKind::Witness };
     Ok(inviter.enter_as_witness(&mut host, true, writer).await?.1.unwrap_or_default())
+}
+
+/// Asks the `given` member, and then the hosts of etcd at the same port.
+async fn ask_members(given: &str, name: &str, address: IpAddr, places: &Places) -> Result<KeyedCertificate, Failure> {
+    let files = HostFiles::beside(&places.ca());
+    let (certificate, key) = (files.read(CERTIFICATE).map_err(Failure::new)?, files.read(KEY).map_err(Failure::new)?);
+    let proof = WitnessProof { certificate, request: authority::request(&key, address)? };
+    let body = json!({"token": "", "name": name, "address": address, "is_witness": true, "moves": proof});
+    let (given, client) = (member_address(given), client(&places.ca())?);
+    let port = given.as_ref().map_or(API_PORT, |(_, port)| *port);
+    let others = places.server_list().hosts.into_values().filter_map(|url| Some((parse_conn_url(&url)?.0, port)));
+    let mut failures = Vec::new();
+    for member in given.into_iter().chain(others).map(|(host, port)| join_host_port(&host, port)) {
+        match client.post(&format!("https://{member}"), "/join", Some(&body)).await {
+            Ok(answer) => match serde_json::from_str(&answer.text) {
+                Ok(JoinAnswer { certificate: Some(certificate), .. }) => {
+                    return Ok(KeyedCertificate { certificate, key });
+                }
+                Ok(_) | Err(_) => failures.push(format!("{member}: {:.200}", answer.text)),
+            },
+            Err(error) => failures.push(error.to_string()),
+        }
+    }
+    let text = format!(
+        "no member has signed the new address ({}). Name one that runs, or run the line of `pgherdctl invite` with \
+         --witness and this --address",
+        failures.join("; ")
+    );
+    Err(Failure::new(text).of_kind(FailureKind::Unreachable))
 }
 
 /// Names the way for a cluster whose other etcd servers are not at their addresses either.

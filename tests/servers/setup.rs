@@ -174,6 +174,7 @@ fn three_members() {
     let dir = machine.dir(9).display().to_string();
     let refused = command(&["join", address, "--token", &wrong, "--dir", &dir]).output().unwrap();
     assert!(!refused.status.success() && text(&refused).contains("is not the cluster of this token"), "{refused:?}");
+    the_certificate_of_the_authority_proves_nothing(&machine, token);
 
     for (member, name) in [(2, "node2"), (3, "node3")] {
         let joined = machine.start(member, &with_ports(&["join", address, "--token", token, "--name", name], &ports()));
@@ -217,6 +218,26 @@ fn three_members() {
         .succeeds(1, &["query", "demo", "-U", "postgres", "-c", "SELECT count(*) FROM kept", "--format", "json"]);
     let rows: Value = serde_json::from_str(&rows).unwrap();
     assert!(rows.to_string().contains('2'), "{rows}");
+}
+
+/// Every server can present it beside a certificate of its own.
+fn the_certificate_of_the_authority_proves_nothing(machine: &Machine, token: &str) {
+    let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let file = machine.dir.path().join("impostor.pem");
+    fs::write(&file, own.cert.pem() + &own.signing_key.serialize_pem()).unwrap();
+    let address = format!("127.0.0.1:{}", prerequisites::free_port());
+    let mut server = Command::new("openssl");
+    server.args(["s_server", "-quiet", "-www", "-accept", &address, "-cert"]).arg(&file);
+    let mut server = server.arg("-cert_chain").arg(machine.dir(1).join("tls/ca.pem")).spawn().unwrap();
+    let began = Instant::now();
+    while std::net::TcpStream::connect(&address).is_err() && began.elapsed() < LIMIT {
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    let mut join = command(&with_ports(&["join", &address], &ports()));
+    let refused = join.arg("--dir").arg(machine.dir(9)).env("PGHERD_TOKEN", token).output().unwrap();
+    server.kill().and_then(|()| server.wait()).unwrap();
+    let is_told = text(&refused).contains("is not the cluster of this token") && text(&refused).contains("certificate");
+    assert!(refused.status.code() == Some(4) && is_told, "{refused:?}");
 }
 
 /// `edit-config` says what keeps a setting from being in force, and its advice ends that.
@@ -349,10 +370,37 @@ fn a_restore_does_not_bring_old_passwords_back(machine: &Machine) {
     };
     machine.succeeds(1, &["restore-point", "before"]);
     assert!(opens());
-    machine.succeeds(1, &["rotate", "authority", "--yes"]);
+    what_would_stay_open_stops_a_rotation(machine);
+    let done = machine.succeeds(1, &["rotate", "authority", "--yes"]);
+    assert!(done.contains("until you change the access to the DCS"), "{done}");
     assert!(!opens());
     machine.succeeds(2, &["restore", "demo", "--to-name", "before", "--yes", "--wait"]);
     assert!(!opens());
+}
+
+/// Each of these settings of a standby is named until it is taken back.
+fn what_would_stay_open_stops_a_rotation(machine: &Machine) {
+    let (file, copy) = (machine.dir(2).join("demo.yml"), machine.dir(2).join("copy.pem"));
+    fs::copy(machine.dir(2).join("tls/ca.pem"), &copy).unwrap();
+    let original = fs::read_to_string(&file).unwrap();
+    let reload = |document: &str, is_applied: &dyn Fn(&Output) -> bool| {
+        fs::write(&file, document).unwrap();
+        machine.succeeds(1, &["reload", "demo", "node2", "--yes"]);
+        let (began, plan) = (Instant::now(), || machine.ctl(1, &["rotate", "authority", "--dry-run"]));
+        while !is_applied(&plan()) {
+            assert!(began.elapsed() < LIMIT, "{document}: {}", text(&plan()));
+        }
+    };
+    for (path, value) in [
+        (&["restapi", "cafile"][..], copy.to_str().unwrap()),
+        (&["postgresql", "parameters", "ssl_ca_file"], copy.to_str().unwrap()),
+        (&["postgresql", "recovery_conf", "recovery_min_apply_delay"], "1h"),
+    ] {
+        let mut document = serde_json::json!(pgherd::config::yaml::read(&original).unwrap());
+        *path.iter().fold(&mut document, |place, key| &mut place[key]) = value.into();
+        reload(&document.to_string(), &|plan| !plan.status.success() && text(plan).contains(path[path.len() - 1]));
+    }
+    reload(&original, &|plan| plan.status.success());
 }
 
 #[test]

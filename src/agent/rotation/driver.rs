@@ -16,7 +16,8 @@ use super::member::{MemberRotation, blocking};
 use crate::agent::config::configuration::ConfigFiles;
 use crate::agent::serving::gateway::Gateway;
 use crate::api::Client;
-use crate::api::rotation::{NewPassword, NewSecrets, PATH, RotationMember as _, RotationRequest, report_of};
+use crate::api::host_report::{PATH, report_of};
+use crate::api::rotation::{NewPassword, NewSecrets, RotationMember as _, RotationRequest};
 use crate::cluster::member::parse_conn_url;
 use crate::cluster::rotation::{HostReport, ServiceReport, Stage, StagedAuthority, WitnessOrder};
 use crate::cluster::{ClusterView, Member, MemberName};
@@ -92,7 +93,7 @@ impl RotationDriver {
         Self { files: Arc::clone(files), gateway: Arc::clone(gateway), own: Arc::clone(own), seen: Mutex::default() }
     }
 
-    /// A client with the present files. It verifies every member, whatever `ctl.insecure` says.
+    /// A client with the present files. It verifies every member, also with `ctl.insecure`.
     async fn client(&self) -> Result<Client, String> {
         let config = CtlConfig { insecure: false, ..self.files.local().ctl.clone() };
         blocking(move || Client::new(&config, ANSWER_LIMIT).map_err(|error| chain(&error))).await

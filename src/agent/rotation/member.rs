@@ -185,6 +185,7 @@ impl MemberRotation {
                 uses_passwords: copy.is_some() && !FOR_OTHERS.iter().any(|section| lacking.contains(section)),
                 staged: copy.map(|staged| staged.name()),
                 pending: unread.map(|(path, _)| format!("its agent has not read {path} again")),
+                kept: files.kept.clone(),
                 is_chain_full: files.tls.authority()?.is_chain_full(),
                 addresses: interfaces::addresses().iter().map(ToString::to_string).collect(),
                 ..HostReport::default()

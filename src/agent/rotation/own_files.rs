@@ -11,7 +11,7 @@ use crate::api::rotation::{NewSecrets, RESTAPI};
 use crate::cluster::rotation::StagedAuthority;
 use crate::config::new_member::ETCD_SETTINGS;
 use crate::config::secret_files::FileSetting;
-use crate::config::{DcsConfig, PostgresConfig, Secret};
+use crate::config::{DcsConfig, PostgresConfig, Secret, VerifyClient};
 use crate::io::tls::authority::{self, SigningAuthority};
 use crate::io::tls::host_files::{CA, CA_KEY, CERTIFICATE, HostFiles, KEY, STAGED, check_writable};
 use crate::io::{files, secret_file};
@@ -25,7 +25,7 @@ pub(super) struct Staged {
 }
 
 impl Staged {
-    /// `None`: there are none. It needs only the place of `ca.pem`, so an agent finds them whatever else has changed.
+    /// `None`: there are none. It needs only the place of `ca.pem`, so an agent also finds them after other changes.
     pub(super) fn read(tls: &HostFiles) -> Result<Option<Self>, String> {
         if !tls.path(STAGED).exists() {
             return Ok(None);
@@ -64,6 +64,8 @@ pub(super) struct OwnFiles {
     pub(super) users: BTreeMap<String, (String, PathBuf)>,
     /// PostgreSQL presents the host's certificate.
     pub(super) serves_postgres: bool,
+    /// See [`HostReport::kept`](crate::cluster::rotation::HostReport::kept).
+    pub(super) kept: Vec<String>,
 }
 
 impl OwnFiles {
@@ -95,14 +97,28 @@ impl OwnFiles {
             |file: &&FileSetting| [CA, CERTIFICATE, KEY].iter().any(|it| tls.path(it) == Path::new(&file.path));
         let other = named.iter().filter(is_shared).map(|file| file.setting.as_str()).find(|setting| !follows(setting));
         let parameter = |name: &str| server.parameters.get(name).cloned();
-        if let Some(setting) = other.or(is(&parameter("ssl_ca_file"), CA).then_some("the parameter ssl_ca_file")) {
+        let of_postgres = parameter("ssl_ca_file").map(|path| Path::new(&server.data_dir).join(path));
+        let of_clients =
+            [("restapi.cafile", local.restapi.cafile.as_ref().map(PathBuf::from)), ("ssl_ca_file", of_postgres)];
+        let id = tls.trusts()?;
+        let trusts = |path: &PathBuf| files::read_small(path).is_ok_and(|text| authority::contains(&text, &id));
+        if let Some((setting, _)) = of_clients.iter().find(|(_, path)| path.as_ref().is_some_and(trusts)) {
+            return Err(format!(
+                "its {setting} lets in clients of the cluster's authority, also those of a removed host; put only an \
+                 authority of its own into that file"
+            ));
+        }
+        if let Some(setting) = other {
             return Err(format!("{setting} uses its certificates with programs that get no new ones; give it others"));
         }
         if local.ctl.authentication != local.restapi.authentication {
             return Err("its ctl.authentication is not its restapi.authentication; delete the former".to_owned());
         }
         let serves_postgres = is(&parameter("ssl_cert_file"), CERTIFICATE);
-        let own = Self { users: users(config, server, &named)?, serves_postgres, tls };
+        let asks_clients = local.restapi.verify_client != VerifyClient::None;
+        let kept = [(!has_own_etcd, "the access to the DCS"), (asks_clients, "client certificates for the REST API")];
+        let kept = kept.into_iter().filter(|(applies, _)| *applies).map(|(_, what)| what.to_owned()).collect();
+        let own = Self { users: users(config, server, &named)?, serves_postgres, kept, tls };
         let passwords = own.users.values().map(|(_, path)| files::directory_of(path));
         check_writable(&Vec::from_iter(BTreeSet::from_iter(passwords.chain([own.tls.directory()]))))?;
         Ok(own)

@@ -3,6 +3,7 @@
 //! certificate. No secret is sent before the use of the invitation is counted and recorded, both in one write.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +12,15 @@ use futures::future::{OptionFuture, join_all};
 use serde_json::Value;
 
 use crate::api::RestBackend as _;
-use crate::api::invitation::{Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, JoinService, NoToken};
+use crate::api::invitation::{
+    Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, JoinService, NoToken, WitnessProof,
+};
 use crate::cluster::access::{Requester, digest};
 use crate::cluster::member::parse_conn_url;
 use crate::cluster::operations::invitations::InvalidInvitation;
-use crate::cluster::{ClusterView, MemberName, Operation, OperationOutcome, OperationResult, Operations, PeerAnswer};
+use crate::cluster::{
+    ClusterView, Member, MemberName, Operation, OperationOutcome, OperationResult, Operations, PeerAnswer,
+};
 use crate::config::etcd_servers::ServerList;
 use crate::config::new_member::ETCD_SETTINGS;
 use crate::config::secret_files::FileSetting;
@@ -49,6 +54,9 @@ fn refusal(status: u16, message: impl Into<String>) -> JoinRefusal {
 impl AgentNode {
     /// Checks the invitation, and answers and records its use.
     pub(crate) async fn admit(&self, request: JoinRequest, client: &Requester) -> Result<JoinAnswer, JoinRefusal> {
+        if let Some(proof) = request.moves {
+            return self.sign_new_address(request.name, request.address, proof, client).await;
+        }
         let (files, scope, token) = (Arc::clone(&self.files), self.scope.clone(), request.token.clone());
         let checked = blocking(move || check_token(&files, &scope, &token)).await;
         let until = match checked.map_err(|why| self.cannot_invite(&why))? {
@@ -62,6 +70,44 @@ impl AgentNode {
         let answer = self.answer_host(&request).await;
         let recorded = self.record_use(until, &request, client, answer.as_ref().err()).await;
         answer.and_then(|answer| recorded.map(|()| answer))
+    }
+
+    /// Answers a witness that has moved. It gets no secret, and no address that a member has.
+    async fn sign_new_address(
+        &self,
+        name: String,
+        address: IpAddr,
+        proof: WitnessProof,
+        client: &Requester,
+    ) -> Result<JoinAnswer, JoinRefusal> {
+        let (ca, subject) = (self.files.local().ctl.cacert.clone(), Subject::witness(&name, address));
+        let sign = move || {
+            let authority = HostFiles::beside(Path::new(&ca.unwrap_or_default())).authority()?;
+            Ok(authority.sign_again(&subject, &proof.certificate, &proof.request))
+        };
+        let Some(certificate) = blocking(sign).await.map_err(|why| self.cannot_invite(&why))? else {
+            return Err(turn_away("that is no certificate of this cluster, or not its key".to_owned()).await);
+        };
+        let view = self.shared.snapshot().unwrap_or_default();
+        let is_there = |member: &&Member| member.address().is_some_and(|(host, _)| host.parse() == Ok(address));
+        if let Some(member) = view.members.iter().find(is_there) {
+            return Err(refusal(403, format!("{address} is the address of {}", member.name)));
+        }
+        let (requester, at_ms) =
+            (Requester { login: Some(format!("CN={name}")), ..client.clone() }, SystemClock.now_ms());
+        let entry = Operation {
+            id: random::short_id(),
+            at_ms,
+            command: "join --address".to_owned(),
+            actor: Some(requester.name().to_owned()),
+            requester: Some(requester),
+            members: vec![name.as_str().into()],
+            outcome: Some(OperationOutcome { at_ms, result: OperationResult::Done, message: None }),
+            ..Operation::default()
+        };
+        self.audit(&format!("join --address {address} by {}", entry.by().unwrap_or_default()), false);
+        self.record(&|operations| operations.put(entry.clone())).await;
+        Ok(JoinAnswer { certificate: Some(certificate), ..JoinAnswer::default() })
     }
 
     fn cannot_invite(&self, why: &str) -> JoinRefusal {

@@ -10,6 +10,7 @@ use super::*;
 use crate::api::client::{Client, ClientError, HttpResponse};
 use crate::api::fake::FakeNode;
 use crate::cluster::PeerAnswer;
+use crate::cluster::access::AccessRole::{Administer, Look, Operate};
 use crate::config::{CtlConfig, VerifyClient};
 use crate::io::tls::{self, Identity, Trust};
 
@@ -105,6 +106,20 @@ async fn a_certificate_that_is_its_own_ca_is_trusted_when_it_is_exactly_that_one
     assert_eq!(reload(&server, "[::ffff:127.0.0.1]", &any_name).await.unwrap().status, 202);
     assert!(reload(&server, "localhost", &certs.client("stranger.pem", Some("own.pem"))).await.is_err());
     assert!(reload(&server, "localhost", &certs.client("own.pem", Some("stranger.pem"))).await.is_err());
+}
+
+#[tokio::test]
+async fn a_client_certificate_has_the_role_of_its_name() {
+    let certs = Certificates::new();
+    let name = tls::common_name(&certs.path("client.pem").unwrap()).unwrap().unwrap();
+    for (listed, role, code) in [(&*name, Operate, 202), (&*name, Look, 403), ("other", Administer, 403)] {
+        let config = certs.server("server.pem", VerifyClient::Optional, "ca.pem");
+        let config = RestApiConfig { certificate_roles: Some([(listed.to_owned(), role)].into()), ..config };
+        let server = TestServer::start(FakeNode::leader(), &config).await;
+        let answer = reload(&server, "localhost", &certs.client("ca.pem", Some("client.pem"))).await.unwrap();
+        let lines = server.node.audited.lock().clone();
+        assert!(answer.status == code && lines[0].contains(&format!("CN={name}")), "{role}: {answer:?} {lines:?}");
+    }
 }
 
 #[tokio::test]

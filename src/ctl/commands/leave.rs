@@ -298,8 +298,9 @@ impl<'a> Removal<'a> {
         let (cluster, operations) = (session.cluster, session.operations().await?);
         let is_removal = |command: &str| matches!(command, "leave" | "forget");
         let was_removed = operations.iter().any(|it| is_removal(&it.command) && it.members.contains(name));
+        let was_lost = operations.iter().any(|it| it.command == "dcs recover" && it.members.contains(name));
         let is_host = self.is_etcd_host().await;
-        if !(is_cached || was_removed || is_host) {
+        if !(is_cached || was_removed || was_lost || is_host) {
             return Err(self.unknown(view));
         }
         if self.context.extended.dry_run {
@@ -317,19 +318,24 @@ impl<'a> Removal<'a> {
         let end = self.carry_out(view, None).await?;
         if end == Exit::Done {
             session.member_result(name, &format!("Nothing is left of {name} in cluster {cluster}"))?;
-            self.say_what_it_keeps()?;
+            self.say_what_it_keeps().await?;
         }
         Ok(end)
     }
 
     /// A removal takes no secret away from the host.
-    fn say_what_it_keeps(&self) -> Result<(), CtlError> {
+    async fn say_what_it_keeps(&self) -> Result<(), CtlError> {
         let (name, cluster, ctl) = (&self.name, self.session.cluster, &self.context.settings.ctl);
         let has_authority = ctl.authority.is_some() || ctl.cacert.as_ref().is_some_and(|ca| ca.ends_with("tls/ca.pem"));
+        let also = if crate::ctl::gather::own_etcd::read(self.context).await.is_some() {
+            ""
+        } else {
+            ", end its access to the DCS, and run"
+        };
         let kept = match has_authority {
             true => format!(
                 "its certificate, and if it had a member, the data, the passwords and the authority's key. They give \
-                 full control; to shut it out: pgherdctl rotate authority {cluster}"
+                 full control; to shut it out{also}: pgherdctl rotate authority {cluster}"
             ),
             false => "the data, the passwords and its access to the DCS; to replace the passwords, see: pgherdctl \
                       rotate --help"
@@ -356,7 +362,7 @@ impl<'a> Removal<'a> {
             return Ok(end);
         }
         session.member_result(name, &format!("The leader keeps nothing for {name} any more"))?;
-        self.say_what_it_keeps()?;
+        self.say_what_it_keeps().await?;
         let view =
             session.load_after_request(&format!("{name} is removed, but the state of the cluster is unknown")).await?;
         match view.leader_name().filter(|_| candidates(&view).is_empty()) {

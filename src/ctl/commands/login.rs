@@ -266,6 +266,11 @@ impl Logins<'_> {
                     continue;
                 }
                 Ok(Some(Err(why))) => why,
+                // It reads the logins when it gets a request.
+                Err(error) if new.is_some() && error.exit() == Exit::Unreachable => {
+                    self.session.warn(&format!("{name} does not answer, so the login was not tried there"))?;
+                    continue;
+                }
                 Err(error) => error.causes().join(": "),
             };
             self.session.member_problem(name, Exit::Partly, &format!("{name} {consequence}: {why}"), None)?;

@@ -203,14 +203,17 @@ impl Command {
     }
 
     /// The option that makes the command another operation, with a blank before it; for its record and role.
-    pub(super) fn mode(&self) -> &'static str {
+    pub(super) fn mode(&self) -> String {
+        if let Self::Login(login::LoginCommand::Create(args)) = self {
+            return format!(" --role {}", args.role);
+        }
         if matches!(self, Self::Rotate(args) if args.password == rotate::SharedPassword::Authority) {
-            return " authority";
+            return " authority".to_owned();
         }
         if matches!(self, Self::Invite(args) if args.list) {
-            return " --list";
+            return " --list".to_owned();
         }
-        if let Self::Upgrade(args) = self { args.mode() } else { "" }
+        if let Self::Upgrade(args) = self { args.mode().to_owned() } else { String::new() }
     }
 
     /// Checks arguments that the parser cannot check.

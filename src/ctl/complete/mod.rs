@@ -246,6 +246,8 @@ mod tests {
         "duration",
         "host",
         "extended_gateway",
+        "keep_login",
+        "login",
         "extended_member_url",
         "extended_timeout",
         "password_file",

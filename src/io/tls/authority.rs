@@ -11,14 +11,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use jiff::{Timestamp, ToSpan as _, Zoned, tz::TimeZone};
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    SanType, SubjectPublicKeyInfo, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SubjectPublicKeyInfo, date_time_ymd,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use sha2::{Digest as _, Sha256};
 use x509_parser::extensions::GeneralName;
 
+use super::servers::ServerTrust;
 use crate::io::failure::Failure;
 use crate::io::{interfaces, random};
 
@@ -107,6 +108,17 @@ pub(crate) fn public_key(key: &str) -> Result<String, Failure> {
     Ok(KeyPair::from_pem(key).map_err(failed)?.public_key_pem())
 }
 
+/// Shows that the owner of this key wants a certificate for this address: a signing request, as PEM.
+pub(crate) fn request(key: &str, address: IpAddr) -> Result<String, Failure> {
+    let parameters = CertificateParams::new([address.to_string()]).map_err(failed)?;
+    parameters.serialize_request(&KeyPair::from_pem(key).map_err(failed)?).and_then(|it| it.pem()).map_err(failed)
+}
+
+/// Whether the text of several certificates contains this authority.
+pub(crate) fn contains(text: &str, authority: &str) -> bool {
+    certificates(text).iter().any(|certificate| id(certificate) == authority)
+}
+
 impl Subject {
     /// This host. A name in DNS may lead to any of its addresses.
     fn own(name: &str, address: IpAddr) -> Self {
@@ -191,6 +203,24 @@ impl SigningAuthority {
     /// Makes the certificate for a host's public key. The CA's own one is the last in the same text: a new host
     /// recognises the cluster by it.
     pub(crate) fn sign(&self, subject: &Subject, public_key: &str) -> Result<String, Failure> {
+        self.sign_key(subject, &SubjectPublicKeyInfo::from_pem(public_key).map_err(failed)?)
+    }
+
+    /// The same for a witness with another address. `None` unless this authority has signed its `present` certificate,
+    /// and the key of that one has signed the [`request`].
+    pub(crate) fn sign_again(&self, subject: &Subject, present: &str, request: &str) -> Option<String> {
+        let (own, request) =
+            (certificates(present).into_iter().next()?, CertificateSigningRequestParams::from_pem(request).ok()?);
+        let trust = ServerTrust::of(certificates(&self.certificate), "ca.pem").ok()?.for_any_name();
+        let (_, parsed) = x509_parser::parse_x509_certificate(&own).ok()?;
+        let is_proved = trust.accepts(std::slice::from_ref(&own))
+            && super::subject_name(&own) == subject.name
+            && parsed.public_key().raw == request.public_key.subject_public_key_info()
+            && subject.addresses.iter().all(|it| request.params.subject_alt_names.contains(&SanType::IpAddress(*it)));
+        is_proved.then(|| self.sign_key(subject, &request.public_key).ok())?
+    }
+
+    fn sign_key(&self, subject: &Subject, key: &impl PublicKeyData) -> Result<String, Failure> {
         let mut parameters = parameters(&subject.name)?;
         parameters.subject_alt_names = subject.addresses.iter().copied().map(SanType::IpAddress).collect();
         // A name that is valid for a member need not be one in DNS.
@@ -199,8 +229,7 @@ impl SigningAuthority {
         parameters.use_authority_key_identifier_extension = true;
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let key = SubjectPublicKeyInfo::from_pem(public_key).map_err(failed)?;
-        let certificate = parameters.signed_by(&key, &self.issuer()?).map_err(failed)?;
+        let certificate = parameters.signed_by(key, &self.issuer()?).map_err(failed)?;
         Ok(certificate.pem() + &self.cross + self.certificate.trim_start())
     }
 }
@@ -209,6 +238,26 @@ impl SigningAuthority {
 mod tests {
     use super::*;
     use crate::io::tls;
+
+    #[test]
+    fn only_the_owner_of_a_certificate_gets_it_for_another_address() {
+        let (ca, other) = (SigningAuthority::new("demo").unwrap(), SigningAuthority::new("demo").unwrap());
+        let [old, new, third] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"].map(|address| address.parse().unwrap());
+        let (host, stranger) = (ca.for_host("w", old).unwrap(), other.for_host("w", old).unwrap());
+        let successor = ca.successor("demo").unwrap();
+        for (ca, name, certificate, key, asked, is_signed) in [
+            (&ca, "w", &host.certificate, &host.key, new, true),
+            (&ca, "x", &host.certificate, &host.key, new, false),
+            (&ca, "w", &host.certificate, &host.key, third, false),
+            (&ca, "w", &host.certificate, &stranger.key, new, false),
+            (&ca, "w", &stranger.certificate, &stranger.key, new, false),
+            (&successor, "w", &host.certificate, &host.key, new, false),
+        ] {
+            let subject = Subject::witness(name, new);
+            let signed = ca.sign_again(&subject, certificate, &request(key, asked).unwrap());
+            assert_eq!(signed.map(|it| Subject::of(&it).unwrap()), is_signed.then_some(subject), "{name} {asked}");
+        }
+    }
 
     #[test]
     fn the_ca_verifies_the_certificates_of_its_hosts_only() {

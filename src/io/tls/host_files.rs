@@ -53,7 +53,8 @@ pub(crate) fn check_writable(directories: &[&Path]) -> Result<(), String> {
         return Ok(());
     }
     let user = User::from_uid(geteuid()).ok().flatten().map_or_else(|| geteuid().to_string(), |user| user.name);
-    Err(format!("its services may not replace their files; run there, as root: chown {user} {}", closed.join(" ")))
+    let command = format!("chown {user} {0} && chmod u+w {0}", closed.join(" "));
+    Err(format!("its services may not replace their files; run there, as root: {command}"))
 }
 
 impl HostFiles {

@@ -163,7 +163,8 @@ pub async fn scheduled_switchover_is_cancelled(cluster: &Cluster) {
     let scheduled = last(cluster);
     assert_eq!(scheduled["state"], "scheduled", "{scheduled}");
     cluster.run_ctl(&["op", "cancel", scheduled["id"].as_str().unwrap()]);
-    assert_eq!(last(cluster)["state"], "cancelled");
+    assert!(cluster.run_ctl(&["op", "show", scheduled["id"].as_str().unwrap()]).contains("cancelled"));
+    assert_eq!(last(cluster)["command"], "flush", "the member records who has cancelled it");
     assert!(!cluster.run_ctl(&["list"]).contains("2090"), "the request is still there");
     assert_eq!(cluster.ctl(&["op", "cancel", scheduled["id"].as_str().unwrap()]).status.code(), Some(1));
 }

@@ -71,6 +71,18 @@ const COMMANDS: [(&str, &[&str]); 3] = [
     ),
 ];
 
+/// A file with only the login and `ca.pem` is enough.
+fn monitor_with_member_url(lab: &Lab) {
+    let file = |login: &str| lab.dir(LAPTOP).with_file_name(format!("{login}.yml"));
+    let issued = pgherd::config::yaml::read(&fs::read_to_string(file("look")).unwrap()).unwrap();
+    let ctl = json!({"authentication": issued["ctl"]["authentication"], "cacert": lab.dir(0).join("tls/ca.pem")});
+    fs::write(file("short"), json!({"ctl": ctl}).to_string()).unwrap();
+    for command in ["check", "doctor"] {
+        let seen = as_login(lab, "short", &format!("{command} {CLUSTER} --member-url {}:8008", address(1)));
+        assert!(seen.status.success(), "{command}: {seen:?}");
+    }
+}
+
 fn entries(lab: &Lab) -> Vec<Value> {
     let list: Value = serde_json::from_str(&lab.succeeds(0, &["op", "list", "-f", "json"])).unwrap();
     list["operations"].as_array().unwrap().clone()
@@ -81,6 +93,7 @@ fn a_login_does_what_its_role_allows_and_is_recorded() {
     lab::run(|lab| {
         create(lab);
         COMMANDS.iter().for_each(|(role, _)| issue(lab, role, role));
+        monitor_with_member_url(lab);
         for (level, (role, commands)) in COMMANDS.iter().enumerate() {
             for words in *commands {
                 if let Some((lower, _)) = level.checked_sub(1).map(|level| COMMANDS[level]) {

@@ -158,6 +158,9 @@ fn recover(lab: &mut Lab, left: usize, lost: &[usize], candidate: usize) {
         } else {
             assert!(recovered.contains(&format!("{} leads", name(left))), "{recovered}");
         }
+        let is_known =
+            |host: &usize| lab.ctl(left, &["forget", CLUSTER, &name(*host), "--dry-run"]).status.code() != Some(3);
+        assert!(lost.iter().all(is_known), "{recovered}");
         lab.wait("write", |lab| query(lab, left, "CREATE TABLE IF NOT EXISTS recovered ()").status.success());
     });
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::cluster::Operation;
 use crate::cluster::printable;
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Asks, Completion, Features};
@@ -10,6 +11,7 @@ use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::member_request::does_leader_pass;
 use crate::ctl::change::waiter::{Look, Waiter};
 use crate::ctl::log::CommandEvent;
+use crate::ctl::log::record;
 use crate::ctl::view::ClusterTiming;
 use crate::ctl::{Context, CtlError, Exit};
 use crate::etcd::OwnEtcd;
@@ -154,6 +156,9 @@ pub(super) async fn recover(context: &Context<'_>, args: &RecoverStoreArgs) -> R
     begin_generation(context, &etcd).await?;
     context.report(&format!("etcd answers again, with one server on {own}"))?;
     let session = ClusterSession::new(context, cluster, context.default_group())?;
+    // `forget` finds the lost hosts there, of which the new etcd may know nothing else.
+    let members = lost.iter().map(|name| (*name).into()).collect();
+    record::begin(context, session.dcs(), Operation { members, ..Operation::default() }).await?;
     let end = wait_for_leader(&session).await?;
     for name in &lost {
         session.message(&format!("If {name} does not return: pgherdctl forget {cluster} {name}"))?;

@@ -7,10 +7,10 @@ use std::ops::ControlFlow;
 use futures::future::join_all;
 
 use super::RotateArgs;
-use crate::api::rotation::report_of;
+use crate::api::host_report::report_of;
 use crate::cluster::access::{AccessRole, NamedLogin};
 use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::rotation::RotationOrder;
+use crate::cluster::rotation::{RotationOrder, not_replaced};
 use crate::cluster::upgrade::UPGRADE;
 use crate::cluster::{ClusterView, MemberName};
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -105,6 +105,7 @@ async fn check_members(session: &ClusterSession<'_>, view: &ClusterView) -> Resu
     if !obstacles.is_empty() {
         return Err(CtlError::new("nothing was changed").because(obstacles.join("; ")));
     }
+    not_replaced(reports().map(|(_, report)| report)).map_or(Ok(()), |text| session.warn(&text))?;
     if reports().any(|(_, report)| report.is_chain_full) {
         session.warn(
             "a ca.pem from before the last three rotations stops working; first replace it wherever applications or \
