@@ -2,7 +2,7 @@
 //!
 //! Each has the login that this member has verified, and the address of the connection. The headers prove nothing, so
 //! their name is kept as a claim. `pgherdctl` records its command itself and names that entry, which then gets the
-//! verified login and the request. [`Operations`](crate::cluster::Operations) limits the length of the texts, and
+//! verified login and the request. [`Operations`] limits the length of the texts, and
 //! programs that print them escape them.
 
 use hyper::StatusCode;

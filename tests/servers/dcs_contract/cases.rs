@@ -5,11 +5,12 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pgherd::cluster::access::{AccessRole, NamedLogin, digest};
 use pgherd::cluster::operations::running::{Run, Runs};
 use pgherd::cluster::{
     ClusterView, FailoverKey, LeaderKey, Lsn, MemberName, Operation, Operations, Session, Status, SyncState, Version,
 };
-use pgherd::dcs::{Dcs, Leadership, RecordKey, SessionLifetime, update_operations, update_runs};
+use pgherd::dcs::{Dcs, Leadership, RecordKey, SessionLifetime, update_logins, update_operations, update_runs};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -421,15 +422,20 @@ pub(crate) async fn operations_of_several_writers_are_kept(cluster: &TestCluster
         !a.write_record(RecordKey::Operations, &first.to_bytes(), version).await.unwrap(),
         "the version is outdated"
     );
-    // In Kubernetes, both keys are in one object.
+    // In Kubernetes, the three keys are in one object.
+    let (name, role, issuer) = ("ann".to_owned(), AccessRole::Look, String::new());
+    let login = NamedLogin { name, role, digest: digest("secret"), at_ms: 0, issuer };
+    update_logins(&*a, |logins| logins.issue(&login)).await.unwrap().unwrap();
     update_runs(&*b, |runs| runs.put(Run { id: "run".to_owned(), ..Run::default() })).await.unwrap();
     assert_eq!(a.read_operations().await.unwrap().0, all);
     update_operations(&*a, |operations| *operations = first.clone()).await.unwrap();
     assert!(a.read_runs().await.unwrap().get("run").is_some());
+    assert_eq!(b.read_logins().await.unwrap().verify("ann", "secret"), Some(role));
     assert_eq!(a.load().await.unwrap(), Arc::default(), "they are not part of the snapshot");
     b.delete_cluster().await.unwrap();
     assert_eq!(a.read_operations().await.unwrap().0, Operations::default());
     assert_eq!(a.read_runs().await.unwrap(), Runs::default());
+    assert_eq!(a.read_logins().await.unwrap().iter().count(), 0);
 }
 
 pub(crate) async fn a_new_ttl_means_a_new_lease(cluster: &TestCluster) {
