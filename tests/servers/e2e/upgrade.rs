@@ -281,6 +281,9 @@ async fn two_members_with_rows() -> Option<Cluster> {
 async fn an_interrupted_upgrade_ends_with_one_version_and_all_rows() {
     let Some(mut cluster) = two_members_with_rows().await else { return };
     interrupt(&mut cluster, &LINKING).await;
+    // While the first operation is open, the second is refused.
+    let has_ended = async || !cluster.run_ctl(&["op", "list", "-f", "json"]).contains(r#""state": "running""#);
+    cluster.until("the outcome of the first upgrade", LONG, has_ended).await;
     interrupt(&mut cluster, &REPLACED).await;
     let is_completed = async || !cluster.run_ctl(&["show-config", "e2e"]).contains("later:");
     cluster.until("the work after the upgrade", LONG, is_completed).await;
