@@ -66,6 +66,7 @@ fn the_package_leads_to_an_application_that_survives_its_leaders() {
         hosts.succeeds(1, "pgherd --validate-config -i /etc/pgherd/demo.yml");
         hosts.succeeds(1, "PATRONI_LOG_LEVEL=INFO PATRONI_NAME= pgherdctl dsn; ! DCS_URL= pgherdctl dsn");
         hosts.until(0, "systemctl status pgherd@demo | grep 'Status: \"primary, running'");
+        hosts.succeeds(1, "cd; pgherdctl login create ann --role administer; pgherdctl -c ann.yml rotate authority -y");
         let (writer, before) = (start_writer(&hosts), boot_id(&hosts, 0));
         hosts.run(0, "systemctl reboot");
         wait_for_boot(&hosts, 0, &before);
