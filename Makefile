@@ -39,7 +39,8 @@ help:
 	@echo 'make test-statefulset  runs a StatefulSet with the controllers and the scheduler of Kubernetes (needs root)'
 	@echo
 	@echo 'make bench             write outages of pgherd and Patroni; with DCS=consul (zookeeper, kubernetes, etcd, etcd3) on that DCS,'
-	@echo '                       with BACKUP=1 those of pgherd with and without a running backup; COMMITS=1: the cost of quorum mode'
+	@echo '                       with BACKUP=1 those of pgherd with and without a running backup; COMMITS=1: the cost of quorum mode;'
+	@echo '                       BUSY=1: those of a server under load, with their parts (takes hours, needs 50 GB in /tmp)'
 	@echo 'make bench-pooler      transactions of pgbench that fail during 20 switchovers with --pooler'
 	@echo 'make bench-at-rest     memory, processor time, DCS and REST requests of pgherd and Patroni'
 	@echo 'make bench-ctl         time, memory and DCS reads of pgherdctl and patronictl'
@@ -155,7 +156,7 @@ generated:
 
 bench: setup-test
 	$(if $(DCS),PGHERD_BENCH_DCS=$(DCS)) $(if $(BACKUP),PGHERD_BENCH_BACKUP=1) $(if $(COMMITS),PGHERD_BENCH_COMMITS=1) \
-	  $(CARGO) bench --bench write_outage
+	  $(if $(BUSY),PGHERD_BENCH_BUSY=1) $(CARGO) bench --bench write_outage
 
 bench-pooler: setup-test
 	PGHERD_TEST_NO_SKIP=1 PGHERD_POOLER_SWITCHOVERS=20 $(CARGO) test --test servers through_haproxy_and_pgbouncer -- --nocapture

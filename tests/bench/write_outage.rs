@@ -3,12 +3,15 @@
 //! `make bench` prints a table of medians. `PGHERD_BENCH_ROUNDS` sets the number of rounds (default 5).
 //! `PGHERD_BENCH_ONLY` selects the tables whose title contains this text. `make bench DCS=consul` (or `etcd`, `etcd3`,
 //! `kubernetes`, `zookeeper`) prints one row for that kind of DCS instead. `make bench BACKUP=1` prints the outages of
-//! pgherd with and without a running backup, `make bench COMMITS=1` what a commit costs in quorum mode.
+//! pgherd with and without a running backup, `make bench COMMITS=1` what a commit costs in quorum mode, `make bench
+//! BUSY=1` the outages of a server under load, with their parts.
 
 #![allow(clippy::unwrap_used, unreachable_pub, reason = "a failed step is a failed run; the harness is shared")]
 #![allow(clippy::disallowed_methods, reason = "processes use the real clock")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the table and the progress")]
 
+#[path = "write_outage/busy.rs"]
+mod busy;
 #[path = "write_outage/commits.rs"]
 mod commits;
 #[path = "write_outage/one_dcs.rs"]
@@ -63,6 +66,9 @@ fn main() {
     }
     if std::env::var_os("PGHERD_BENCH_BACKUP").is_some() {
         return runtime.block_on(with_backup::print_table(rounds.unwrap_or(3)));
+    }
+    if std::env::var_os("PGHERD_BENCH_BUSY").is_some() {
+        return runtime.block_on(busy::print_table(rounds.unwrap_or(3)));
     }
     if std::env::var_os("PGHERD_BENCH_COMMITS").is_some() {
         return runtime.block_on(commits::print_table());

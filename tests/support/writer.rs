@@ -75,6 +75,15 @@ impl Writer {
         times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     }
 
+    /// The acknowledgements before and after the longest time without one that overlaps the time from `since` to
+    /// `until`.
+    pub fn gap_around(&self, since: Instant, until: Instant) -> (Instant, Instant) {
+        let acknowledged = self.acknowledged.lock();
+        let gaps = acknowledged.windows(2).map(|pair| (pair[0].1, pair[1].1));
+        let overlapping = gaps.filter(|(from, to)| *to >= since && *from <= until);
+        overlapping.max_by_key(|(from, to)| *to - *from).expect("rows were acknowledged before and after")
+    }
+
     /// The number of connections that accepted writes and were lost, or did not acknowledge a write in time.
     pub fn interruptions(&self) -> usize {
         self.interruptions.load(Ordering::SeqCst)
