@@ -50,6 +50,7 @@ use super::fencing::witnesses::host::OwnHost;
 use super::logs::logging::{self, Log};
 use super::operations::AgentOperations;
 use super::ports::{ConfigSource, Ports, ReloadScope};
+use super::prewarm::Prewarm;
 use super::rotation;
 use super::rotation::driver::RotationDriver;
 use super::rotation::member::MemberRotation;
@@ -281,8 +282,10 @@ fn start_node(
     server: &Arc<Server>,
     parts: NodeParts,
     stop: &CancellationToken,
-) -> (Arc<AgentNode>, [AbortOnDropHandle<()>; 2]) {
+) -> (Arc<AgentNode>, [AbortOnDropHandle<()>; 3]) {
     let NodeParts { shared, ports, peers, program } = parts;
+    let prewarm = Prewarm::new(Arc::clone(&shared), Arc::clone(server), Arc::clone(&peers));
+    let prewarm = AbortOnDropHandle::new(spawn::task_on(&ports.helpers, prewarm.run()));
     let gateway = Arc::new(Gateway::new(files, &shared));
     let rotation = Arc::new(MemberRotation::new(files, server, &shared));
     let driver = RotationDriver::new(files, &gateway, &rotation);
@@ -306,7 +309,7 @@ fn start_node(
         shared_load: SharedLoad::default(),
         forecast: LastForecast::default(),
     };
-    (Arc::new(node), [work, following])
+    (Arc::new(node), [work, following, prewarm])
 }
 
 /// Tells systemd that the loop works, as `GET /liveness` does. This runs on the loop's thread, so a blocked thread is

@@ -10,6 +10,7 @@ pub mod lifecycle;
 mod logs;
 mod operations;
 mod ports;
+mod prewarm;
 mod rotation;
 pub mod service;
 mod serving;

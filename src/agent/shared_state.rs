@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::api::{FailsafeRefusal, FailsafeRequest, RoleState};
 use crate::cluster::backup::BackupSummary;
+use crate::cluster::hot_pages::HotPages;
 use crate::cluster::{
     ClusterView, Commits, InstanceState, Lsn, MemberName, Role, ScheduledRestart, Version, WalOnDisk,
 };
@@ -117,6 +118,10 @@ pub struct AgentState {
     pub(super) are_names_overridden: bool,
     /// See [`crate::cluster::MemberReport::namesakes`].
     pub namesakes: Vec<String>,
+    /// The last list of a primary's hot pages, with its time in milliseconds since the epoch.
+    pub(super) hot_pages: Option<(i64, Arc<HotPages>)>,
+    /// See [`crate::cluster::MemberReport::is_warming`].
+    pub(super) is_warming: bool,
 }
 
 impl AgentState {
@@ -173,6 +178,8 @@ impl SharedState {
             is_watchdog_unusable: false,
             watchdog_works: None,
             fast_failover: None,
+            hot_pages: None,
+            is_warming: false,
             unable_from: None,
             last_decision: (0, String::new()),
             advice: None,

@@ -126,6 +126,7 @@ impl NodeStatus {
         PeerAnswer::Answered {
             in_recovery: !is_primary,
             position: if is_primary { Lsn::ZERO } else { Lsn(received.max(replayed)) },
+            backlog_bytes: received.saturating_sub(replayed),
             timeline: timeline.filter(|n| *n > 0).map(Timeline),
             tags,
             watchdog_failed: self.data.get("watchdog_failed").is_some_and(crate::cluster::tags::is_truthy),
@@ -542,7 +543,7 @@ mod tests {
             "role": "replica", "timeline": 3, "tags": {"nofailover": true},
             "xlog": {"received_location": 10, "replayed_location": 12}
         }));
-        let PeerAnswer::Answered { in_recovery, position, timeline, tags, watchdog_failed } = answer else {
+        let PeerAnswer::Answered { in_recovery, position, timeline, tags, watchdog_failed, .. } = answer else {
             panic!("no answer")
         };
         assert!(in_recovery && tags.nofailover() && !watchdog_failed);

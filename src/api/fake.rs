@@ -241,6 +241,7 @@ impl FakeNode {
         let answer = PeerAnswer::Answered {
             in_recovery: true,
             position: Lsn(1),
+            backlog_bytes: 0,
             timeline: None,
             tags: Tags(object(tags)),
             watchdog_failed: false,
@@ -327,6 +328,10 @@ impl RestBackend for FakeNode {
 
     async fn check_login(&self, user: DatabaseUser) -> Result<LoginResult, String> {
         Ok(LoginResult { login: user.word().to_owned(), problem: None, host: None })
+    }
+
+    fn hot_pages(&self) -> Option<Arc<crate::cluster::hot_pages::HotPages>> {
+        Some(Arc::default())
     }
 
     async fn server_health(&self) -> Result<ServerHealth, String> {

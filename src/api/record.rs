@@ -264,6 +264,7 @@ fn command(endpoint: Endpoint) -> Option<(&'static str, Target)> {
         | Endpoint::PostgresLog
         | Endpoint::Login
         | Endpoint::ServerHealth
+        | Endpoint::HotPages
         | Endpoint::Decision
         | Endpoint::Page
         | Endpoint::Backups

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::cluster::access::Requester;
 use crate::cluster::backup::BackupState;
+use crate::cluster::hot_pages::HotPages;
 use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::operations::running::{Run, RunState};
 use crate::cluster::restore::RestoreOrder;
@@ -98,6 +99,9 @@ pub trait RestBackend: Send + Sync + 'static {
     ///
     /// Returns the reason if the server does not answer, or if another request reads the same.
     async fn server_health(&self) -> Result<ServerHealth, String>;
+
+    /// Returns the last list of this primary's hot pages.
+    fn hot_pages(&self) -> Option<Arc<HotPages>>;
 
     /// Returns the state of the cluster's backups; `None` if none are configured on this member.
     fn backups(&self) -> Option<BackupState>;

@@ -74,6 +74,7 @@ async fn try_answer(
         Endpoint::PostgresLog => postgres_log(node, request).await,
         Endpoint::Login => login(node, &request.query).await,
         Endpoint::ServerHealth => server_health(node).await,
+        Endpoint::HotPages => hot_pages(node),
         Endpoint::Decision => Ok(decision(&node.facts())),
         Endpoint::Page => Ok(page()),
         Endpoint::Backups => Ok(backups(node)),
@@ -249,6 +250,11 @@ async fn server_health(node: &dyn RestBackend) -> Result<ApiResponse, ApiRespons
         Ok(health) => Ok(ApiResponse::json(StatusCode::OK, &health)),
         Err(why) => Err(ApiResponse::text(StatusCode::SERVICE_UNAVAILABLE, why)),
     }
+}
+
+fn hot_pages(node: &dyn RestBackend) -> Result<ApiResponse, ApiResponse> {
+    let missing = || ApiResponse::text(StatusCode::SERVICE_UNAVAILABLE, "this member has no list of hot pages");
+    node.hot_pages().map(|pages| ApiResponse::json(StatusCode::OK, &*pages)).ok_or_else(missing)
 }
 
 /// Returns the last decision as the log shows it.

@@ -18,6 +18,8 @@ pub struct Commits {
     pub unsteady: Names,
     /// Some have lately waited for the replay of a standby, as with `synchronous_commit: remote_apply`.
     pub await_replay: bool,
+    /// A commit waits, and for a second no standby's host has acknowledged a packet of replication.
+    pub is_replication_cut: bool,
 }
 
 impl Commits {

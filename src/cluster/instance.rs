@@ -168,6 +168,12 @@ pub struct WalSender {
     /// The standby's IP address; `None` for a Unix socket.
     #[serde(default)]
     pub address: Option<String>,
+    /// The standby's port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// How many attempts in a row the standby's host has not acknowledged. Only read while a commit is overdue.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retransmissions: Option<u32>,
 }
 
 /// The result of the monitoring query.
@@ -190,6 +196,9 @@ pub struct Monitor {
     pub replay_paused: bool,
     /// The timeline of the last checkpoint in the control file.
     pub control_timeline: Option<Timeline>,
+    /// The WAL that a primary would replay after a crash: that since the beginning of its last checkpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery_bytes: Option<u64>,
     /// The WAL receiver, if it runs.
     pub receiver: Option<WalReceiver>,
     /// `restore_command` is set.
@@ -206,6 +215,9 @@ pub struct Monitor {
     pub senders: Vec<WalSender>,
     /// The server's `synchronous_commit`.
     pub synchronous_commit: String,
+    /// A role, a database or a subscription has a `synchronous_commit` that waits for no standby.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_local_commits: bool,
     /// The server's `synchronous_standby_names`.
     pub synchronous_standby_names: String,
     /// The checkpointer is busy with a checkpoint or restartpoint and may not have reloaded the settings. Commits begin
@@ -301,6 +313,9 @@ pub struct InstanceState {
     pub is_postmaster_unknown: bool,
     /// The server accepts connections.
     pub accepts_connections: bool,
+    /// One of its processes has crashed, so the postmaster starts all of them again, with crash recovery.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_restarting_backends: bool,
     /// For how long the server has accepted no writes, in milliseconds: since it was told to stop, or was found dead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_ms: Option<u64>,

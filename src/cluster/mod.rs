@@ -5,6 +5,7 @@
 
 pub mod access;
 pub mod addresses;
+mod after_crash;
 pub mod archiving;
 pub mod backup;
 #[doc(hidden)]
@@ -15,6 +16,7 @@ pub mod copying;
 pub mod etcd_state;
 pub mod event;
 pub mod faulty_setting;
+pub mod hot_pages;
 mod instance;
 pub mod leader_change;
 pub mod lost_tables;
@@ -44,6 +46,7 @@ mod version;
 mod view;
 pub mod wal_on_disk;
 
+pub use after_crash::AfterCrash;
 pub use archiving::Archiving;
 pub use commit_wait::{CommitWait, Commits, WaitCause};
 pub use config_change::SettingChange;
@@ -59,7 +62,7 @@ pub use member::Member;
 pub use names::{MemberName, SystemId};
 pub use operations::{Operation, OperationOutcome, OperationResult, Operations};
 pub use peer::PeerAnswer;
-pub use report::{MemberReport, WITNESSED};
+pub use report::{CHOOSING_WITNESSES, MemberReport, NO_OTHER_MEMBER, NO_PRIMARY, NO_STANDBY, WITNESSED};
 pub use requests::{FailoverKey, ReinitRequest, RestartRequest, ScheduledRestart};
 pub use role::{PostgresState, Role};
 pub use server::{

@@ -17,6 +17,9 @@ pub enum PeerAnswer {
         in_recovery: bool,
         /// The higher of received and replayed; zero for a primary.
         position: Lsn,
+        /// How much of it the server has yet to replay.
+        #[serde(default)]
+        backlog_bytes: u64,
         /// The member's timeline.
         timeline: Option<Timeline>,
         /// Its current tags (the member key may be older).

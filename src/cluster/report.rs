@@ -5,15 +5,30 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use super::after_crash::AfterCrash;
 use super::archiving::Archiving;
 use super::backup::BackupSummary;
 use super::commit_wait::CommitWait;
 use super::copying::CopyProgress;
 use super::faulty_setting::FaultySetting;
 use super::instance::InstanceState;
+use super::role::Role;
+use super::view::ClusterView;
 
 /// The value of [`MemberReport::fast_failover`] while the leader has witnesses.
 pub const WITNESSED: &str = "on";
+
+/// Its value while nothing prevents witnesses, and they have not all answered yet.
+pub const CHOOSING_WITNESSES: &str = "the witnesses are being chosen";
+
+/// Its value while `/sync` names no standby.
+pub const NO_STANDBY: &str = "commits wait for no standby";
+
+/// Its value while the leader's server is down or a standby.
+pub const NO_PRIMARY: &str = "there is no primary";
+
+/// Its value while the leader is alone.
+pub const NO_OTHER_MEMBER: &str = "there is no other member";
 
 /// The fields of one member. Those that are `None` or `false` are not written.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -47,6 +62,13 @@ pub struct MemberReport {
     pub is_guard_missing: bool,
     /// Only of a leader whose settings ask for witnesses: [`WITNESSED`], or why it has no witnesses.
     pub fast_failover: Option<String>,
+    /// Only in the key of a leader whose server works: what a crash of it would cost.
+    pub after_crash: Option<AfterCrash>,
+    /// Only in the key of a primary: when it has listed its hot pages, in milliseconds since the epoch.
+    pub hot_pages: Option<i64>,
+    /// Only in the key of a standby: it is loading the leader's last list of hot pages.
+    #[serde(rename = "warming")]
+    pub is_warming: bool,
     /// Only of a primary: its commits wait for standbys that do not confirm them.
     pub commit_wait: Option<CommitWait>,
     /// The standby's `recovery_min_apply_delay`, in milliseconds, if it has one.
@@ -79,6 +101,20 @@ impl MemberReport {
             usable.retain(|key, value| Self::deserialize(&json!({key: value})).is_ok());
             Self::deserialize(&usable).unwrap_or_default()
         })
+    }
+
+    /// What the leader reports of its witnesses. It writes its key after the others, so a reason that these disprove
+    /// is about to end.
+    pub fn witnesses_of_leader(view: &ClusterView) -> Option<String> {
+        let leader = view.leader_member()?;
+        let state = Self::of(&leader.data).fast_failover?;
+        let is_outdated = match state.as_str() {
+            NO_STANDBY => !view.sync.voters.is_empty(),
+            NO_PRIMARY => leader.is_running() && leader.role() == Some(Role::Primary),
+            NO_OTHER_MEMBER => view.members.len() > 1,
+            _ => false,
+        };
+        Some(if is_outdated { CHOOSING_WITNESSES.to_owned() } else { state })
     }
 
     /// The fields to write.

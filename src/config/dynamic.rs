@@ -65,6 +65,9 @@ pub struct Dynamic {
     /// When the other members are witnesses of the leader. Journals of versions without the setting read as `Off`.
     #[serde(default)]
     pub fast_failover: FastFailover,
+    /// The standbys keep the leader's hot pages in memory.
+    #[serde(default)]
+    pub prewarm: bool,
     /// Maintenance mode.
     pub pause: bool,
     /// When maintenance mode ends by itself (`pause_until`), in milliseconds since the epoch. `None`: it does not.
@@ -138,6 +141,7 @@ impl Default for Dynamic {
             synchronous_node_count: 1,
             failsafe_mode: false,
             fast_failover: FastFailover::Auto,
+            prewarm: true,
             pause: false,
             pause_until_ms: None,
             member_slots_ttl: Duration::from_secs(1800),
@@ -213,6 +217,7 @@ impl Dynamic {
                 .unwrap_or(1),
             failsafe_mode: top.flag("failsafe_mode", false),
             fast_failover: FastFailover::read(top),
+            prewarm: top.flag("prewarm", true),
             pause: top.flag("pause", false),
             pause_until_ms: pause_until_ms(top),
             member_slots_ttl: seconds(top, "member_slots_ttl", 1800),
@@ -231,6 +236,12 @@ impl Dynamic {
             upgrade: top.value(UPGRADE).and_then(|record| UpgradeRecord::deserialize(record).ok()),
             ..defaults
         }
+    }
+
+    /// Whether an operator has set `primary_start_timeout`, under one of its names.
+    pub fn has_start_timeout(&self) -> bool {
+        let (name, old_name) = OLD_NAMES[0];
+        [name, old_name].iter().any(|name| self.document.get(*name).is_some_and(|value| !value.is_null()))
     }
 
     /// How long a stop may go on without progress before it becomes an immediate shutdown.

@@ -37,6 +37,7 @@ impl Observation {
             | Step::KeepFailoverCandidate { .. }
             | Step::RecordLeaderChange(_)
             | Step::Publish(_)
+            | Step::Resign(_)
             | Step::ActivateWatchdog
             | Step::SetSyncNames(_)
             | Step::AskPeers(_)

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::cluster::{
-    Callback, LeaderChange, MemberName, Recovery, Role, SlotCopyUpdate, SlotSync, Status, StopMode, SyncState,
+    Callback, Cause, LeaderChange, MemberName, Recovery, Role, SlotCopyUpdate, SlotSync, Status, StopMode, SyncState,
     Timeline, Upstream, Version, WantedSlot,
 };
 
@@ -77,6 +77,8 @@ pub enum Step {
     TakeLeader,
     /// Delete the leader key. The status is written first, if there is one.
     ReleaseLeader(Option<Status>),
+    /// As soon as the running stop has ended all writes, ask the witnesses to delete the leader key.
+    Resign(Cause),
     /// Arm the watchdog; outcome in `done.watchdog`.
     ActivateWatchdog,
     /// Write `status`.
@@ -248,6 +250,7 @@ impl Step {
             Self::AcquireLeader
             | Self::TakeLeader
             | Self::ReleaseLeader(_)
+            | Self::Resign(_)
             | Self::ActivateWatchdog
             | Self::RaceInitialize(_)
             | Self::SetInitialize(_)

@@ -54,7 +54,7 @@ impl Step {
         match self {
             Self::Begin(task) => Some(task.effect()),
             Self::AcquireLeader | Self::TakeLeader => Some(Effect::TakeKey),
-            Self::ReleaseLeader(_) => Some(Effect::ReleaseKey),
+            Self::ReleaseLeader(_) | Self::Resign(_) => Some(Effect::ReleaseKey),
             Self::QuitNow => Some(Effect::Stop),
             Self::RemoveDataDir | Self::AbandonBootstrap | Self::DiscardUnfinished | Self::ReplaceData | Self::ReturnToOldData => {
                 Some(Effect::Discard)

@@ -27,6 +27,7 @@ pub(super) fn continue_without_dcs(cx: &mut Context<'_>) -> RuleResult {
     let Some(answers) = cx.done().failsafe.clone() else {
         let others = cx.seen.failsafe.iter().filter(|(name, _)| *name != cx.me());
         let others = others.map(|(name, api_url)| (name.clone(), api_url.clone())).collect();
+        cx.memory.leader_health.asked_failsafe_ms = Some(cx.now());
         cx.step(Step::AskFailsafe(others));
         return Flow::ask("the members whether we may lead on");
     };

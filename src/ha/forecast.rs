@@ -16,12 +16,12 @@ use super::decide;
 use super::decision::{Step, Verdict};
 use super::election::failover_possible;
 use super::memory::{KnownCluster, Memory};
-use super::observation::{NodeConfig, Observation, Snapshot, StepOutcomes, Watchdog};
+use super::observation::{Handover, NodeConfig, Observation, Snapshot, StepOutcomes, Watchdog};
 
 mod faults;
 mod requirements;
 
-pub use faults::{Fault, FaultForecast, Fencing, Outage, is_guarded};
+pub use faults::{Crash, Fault, FaultForecast, Fencing, Outage, is_guarded};
 pub use requirements::Requirement;
 
 /// The state of a cluster as it is visible from outside.
@@ -133,7 +133,8 @@ impl ForecastInput<'_> {
         view: &Arc<ClusterView>,
         answers: &BTreeMap<MemberName, PeerAnswer>,
     ) -> Option<Observation> {
-        let Some(PeerAnswer::Answered { in_recovery, position, timeline, tags, watchdog_failed }) = answers.get(name)
+        let Some(PeerAnswer::Answered { in_recovery, position, timeline, tags, watchdog_failed, .. }) =
+            answers.get(name)
         else {
             return None;
         };
@@ -181,6 +182,7 @@ impl ForecastInput<'_> {
             last_renewal: None,
             fenced: None,
             served_ago_ms: None,
+            handover: Handover::default(),
             task: None,
             ended: None,
             requests: Vec::new(),

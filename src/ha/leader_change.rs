@@ -182,6 +182,13 @@ pub(super) fn crashed(cx: &mut Context<'_>) {
     }
 }
 
+/// The demotion that has just begun is due to the network, for which commits have waited since some time.
+pub(super) fn cut_off(cx: &mut Context<'_>) {
+    if let Some(end) = &mut cx.memory.leader_change.end {
+        (end.cause, end.has_hung) = (Cause::Host, true);
+    }
+}
+
 /// The leader key is being released. `wal_end`: the end of the stopped server's WAL, if it is known.
 pub(super) fn released(cx: &mut Context<'_>, wal_end: Option<Lsn>) {
     // If no demotion has stopped the server, it has failed. If it goes on, it is a standby that was not promoted.
@@ -276,6 +283,7 @@ pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
         is_host_alive,
         cause_by_answer: answer.and_then(cause_by_answer),
         is_deposed: from.is_some() && cx.seen.fenced == from,
+        resigned_for: cx.seen.handover.resignation.as_ref().filter(|(by, _)| from.as_ref() == Some(by)).map(|it| it.1),
         is_resumed: false,
         unlocked_ms,
         last_commit_ms: last_commit_ms(cx),
@@ -328,6 +336,7 @@ pub(super) fn promoted_again(cx: &mut Context<'_>, view: &ClusterView) {
         is_host_alive: true,
         cause_by_answer: None,
         is_deposed: false,
+        resigned_for: None,
         unlocked_ms: cx.now(),
         last_commit_ms: last_commit_ms(cx),
         earlier_commit_ms: None,
@@ -436,7 +445,8 @@ fn record_takeover(cx: &mut Context<'_>, takeover: &mut Takeover, timeline: Time
     let measured =
         own_stop.filter(is_measured).and_then(|end| measured_pause(end.at_ms, released_after_ms, at_ms, free_ms));
     // A leader that was cut off from its standbys has acknowledged nothing long before it stopped.
-    let was_cut_off = is_synchronous && cause == Cause::Dcs && !takeover.is_host_alive;
+    let was_cut_off =
+        is_synchronous && cause == Cause::Dcs && !takeover.is_host_alive && takeover.resigned_for.is_none();
     let waited = takeover.last_commit(at_ms, free_ms, ttl_ms).filter(|_| was_cut_off).map(|at| at.abs_diff(at_ms));
     let measured = measured.map(|ms| ms.max(waited.unwrap_or(0)));
     // A server that hangs is noticed up to a cycle late.
@@ -507,6 +517,9 @@ impl Takeover {
 
     /// The cause if the old leader has not reported one. `old`: its member key, if that still exists.
     fn likely_cause(&self, old: Option<&Member>) -> Cause {
+        if let Some(cause) = self.resigned_for {
+            return cause;
+        }
         match old {
             _ if self.is_deposed => Cause::Host,
             Some(old) if !old.runs_pgherd() => Cause::Unknown,

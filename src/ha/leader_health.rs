@@ -11,6 +11,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::AfterCrash;
+
 /// The longest pause between two attempts.
 const LONGEST_PAUSE_MS: u64 = 30_000;
 
@@ -43,6 +45,26 @@ pub struct LeaderHealth {
     pub no_new_connections: Option<Progress>,
     /// A promotion was ordered and is not complete: the replayed position.
     pub promotion: Option<Progress>,
+    /// The last cycle in which the server was a working primary.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_primary: Option<LastPrimary>,
+    /// Since when the server has been left to its crash recovery instead of a failover, monotonic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovering_since_ms: Option<u64>,
+    /// When the members were last asked to let this one lead without the DCS, monotonic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub asked_failsafe_ms: Option<u64>,
+}
+
+/// What the leader has noted when its server last worked as a primary.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastPrimary {
+    /// What it publishes for forecasts.
+    pub after_crash: AfterCrash,
+    /// A failover loses nothing, and by their keys enough standbys can be elected.
+    pub has_successor: bool,
+    /// The other members that stream.
+    pub standbys: usize,
 }
 
 /// A server that does not respond.

@@ -231,6 +231,9 @@ pub struct Takeover {
     /// The old leader's witnesses did not hear it, and have given it up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_deposed: bool,
+    /// The cause with which the old leader has left its key to the witnesses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resigned_for: Option<Cause>,
     /// An earlier agent of this member took the leader key, so the time until `unlocked_ms` was not measured.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_resumed: bool,

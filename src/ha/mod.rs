@@ -40,6 +40,7 @@ mod context;
 mod departure;
 mod election;
 mod failsafe;
+mod handover;
 mod invariants;
 mod leader_change;
 mod pause_end;
@@ -62,8 +63,8 @@ pub use memory::{
     LeaderChangeMemory, Memory, PastPromises, RewindState, StalledReceiver, Takeover,
 };
 pub use observation::{
-    EndedTask, FailsafePeer, LastRenewal, LockOutcome, NodeConfig, Observation, OperatorRequest, RequestKind,
-    RunningTask, Snapshot, StepOutcomes, TaskOutcome, Watchdog,
+    EndedTask, FailsafePeer, Handover, LastRenewal, LinkFault, LockOutcome, NodeConfig, Observation, OperatorRequest,
+    RequestKind, RunningTask, Snapshot, StepOutcomes, TaskOutcome, Watchdog,
 };
 pub use reason::{Ahead, Doubt, Line, Reason, WalEnd};
 pub use returning::wal_on_disk;

@@ -8,8 +8,8 @@ use serde_json::{Map, Value};
 
 use crate::cluster::backup::{BackupServer, BackupSummary};
 use crate::cluster::{
-    ClusterView, Divergence, FollowChange, HistoryLine, InstanceState, Lsn, MemberName, PeerAnswer, ReinitRequest,
-    RestartRequest, RewindOutcome, ScheduledRestart, StartOutcome, StopProgress, Tags, as_ms,
+    Cause, ClusterView, Divergence, FollowChange, HistoryLine, InstanceState, Lsn, MemberName, PeerAnswer,
+    ReinitRequest, RestartRequest, RewindOutcome, ScheduledRestart, StartOutcome, StopProgress, Tags, Version, as_ms,
 };
 use crate::config::Dynamic;
 
@@ -46,6 +46,9 @@ pub struct Observation {
     /// If this member had witnesses when it last led: how long ago its server was last seen running and not frozen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub served_ago_ms: Option<u64>,
+    /// What the witnesses know about a leader that hands over by itself.
+    #[serde(default, skip_serializing_if = "Handover::is_empty")]
+    pub handover: Handover,
     /// The long task, if one runs.
     pub task: Option<RunningTask>,
     /// The task that has ended since the last decision.
@@ -65,6 +68,35 @@ pub struct Observation {
     pub is_leaving: bool,
     /// Outcomes of the steps that were executed in this cycle.
     pub done: StepOutcomes,
+}
+
+/// What the witnesses know about a leader that hands over by itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Handover {
+    /// The network of this leader is worse than that of the other members.
+    pub link_fault: Option<LinkFault>,
+    /// The version of its leader key that this member has left to the witnesses.
+    pub resigned_key: Option<Version>,
+    /// Another member that has just done so, and why.
+    pub resignation: Option<(MemberName, Cause)>,
+}
+
+/// Why another member would be a better leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LinkFault {
+    /// No standby acknowledges the packets of replication, while all witnesses answer.
+    Replication,
+    /// The leader loses packets to all witnesses, which lose none among themselves.
+    PacketLoss,
+}
+
+impl Handover {
+    /// Whether there is nothing to tell.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// A primary that continues without the DCS because this member, among others, has agreed.

@@ -72,10 +72,12 @@ pub(super) fn member_value(seen: &Observation, memory: &Memory) -> Map<String, V
 
 fn report(seen: &Observation, memory: &Memory) -> MemberReport {
     let awaits_upstream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_upstream);
+    let last_primary = memory.leader_health.last_primary.as_ref();
     MemberReport {
         is_api_open: seen.node.is_api_open,
         connecting_since: memory.stream.connecting_since.filter(|_| awaits_upstream),
         namesakes: memory.sync.namesakes.keys().cloned().collect(),
+        after_crash: last_primary.filter(|_| seen.instance.is_primary() == Some(true)).map(|it| it.after_crash.clone()),
         streams_from: unexpected_upstream(seen).map(ToString::to_string),
         // Only the leader publishes the backups, because it creates them.
         backup: seen.backup.clone().filter(|_| seen.leads()),

@@ -226,6 +226,8 @@ lines! {
     StoppedStartupTimeout => "stopped PostgreSQL because of startup timeout",
     StoppedUnableToLead => "stopped PostgreSQL because another member can lead and this one cannot",
     StoppedToFailOver => "stopped PostgreSQL to fail over after a crash",
+    StoppedForFailingLinks => "stopped PostgreSQL because the other members have a better network",
+    RemovedResignedKey => "removed the leader key that was left to the witnesses",
     StoppedLostKeyWhileStarting => "stopped PostgreSQL while starting up because leader key was lost",
     TerminatedCrashRecovery => "terminated crash recovery because of startup timeout",
     TryingToBootstrap => "trying to bootstrap a new cluster",

@@ -9,6 +9,7 @@
 //! * 115 and 120 come before 130: while the stop of a demotion runs, the lease must be renewed and then released.
 //! * 130 to 220 continue what has been started. Only after them the data directory and the server are judged by their
 //!   state.
+//! * 150 comes before every rule that starts or promotes a server with the leader key.
 //! * 225 comes before 300: a leader whose server does not work releases the key before anything is repaired.
 //! * 300 to 330 check whether the data may be used at all, and 400 and 410 start a server on them.
 //! * 500 to 610 apply to a running server. One of them always decides.
@@ -25,6 +26,7 @@ mod demotion;
 mod downgrading;
 pub(super) mod empty_data_dir;
 mod following;
+mod handing_over;
 mod holding_lock;
 mod identity;
 mod in_doubt;
@@ -105,6 +107,12 @@ pub const TABLE: &[Rule] = &[
         decide: Always(promoting::without_lock),
     },
     Rule {
+        number: 150,
+        sentence: "this member has left its leader key to the witnesses",
+        may: &[ReleaseKey, Stop],
+        decide: WithView(handing_over::resigned),
+    },
+    Rule {
         number: 200,
         sentence: "the leader's server is starting",
         may: &[Stop],
@@ -145,6 +153,12 @@ pub const TABLE: &[Rule] = &[
         sentence: "the leader's server does not work",
         may: &[Stop],
         decide: Always(unhealthy_leader::unhealthy_leader),
+    },
+    Rule {
+        number: 230,
+        sentence: "the leader's network fails, and that of the standbys works",
+        may: &[Stop, ReleaseKey],
+        decide: Always(handing_over::with_failing_links),
     },
     Rule {
         number: 300,

@@ -23,6 +23,7 @@ mod early_end;
 mod failsafe;
 mod following;
 mod forecast;
+mod handover;
 mod in_doubt;
 mod leader_change;
 mod lost_data;
@@ -69,6 +70,7 @@ pub(super) fn scenario(me: &str, view: ClusterView) -> Scenario {
         last_renewal: None,
         fenced: None,
         served_ago_ms: None,
+        handover: Handover::default(),
         task: None,
         ended: None,
         requests: Vec::new(),
@@ -193,6 +195,7 @@ fn answer(position: u64) -> PeerAnswer {
     PeerAnswer::Answered {
         in_recovery: true,
         position: Lsn(position),
+        backlog_bytes: 0,
         timeline: Some(Timeline(1)),
         tags: Tags::new(),
         watchdog_failed: false,

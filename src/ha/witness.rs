@@ -32,10 +32,14 @@
 //! Two rules leave the decision to the lease where (C) is in doubt. They only withhold promises, so the proof does not
 //! depend on them: a leader whose timers or guard are late asks for a veto, and a witness promises nothing while the
 //! leader's PostgreSQL answers it.
+//!
+//! A leader that has stopped its server can also [resign](Resignation). That needs only (A).
 
 mod fitness;
 mod freezer;
 mod leader;
+mod links;
+mod resignation;
 mod witnessing;
 
 #[cfg(test)]
@@ -45,14 +49,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{MemberName, Version};
+use crate::cluster::{Cause, MemberName, NO_OTHER_MEMBER, NO_PRIMARY, NO_STANDBY, Version};
 use crate::config::FastFailover;
 
-use super::Observation;
+use super::observation::Observation;
 
 pub use fitness::{DcsServers, Lateness, Surroundings};
 pub use freezer::Freezer;
 pub use leader::{Bond, Leader};
+pub use links::{LeaderLinks, WitnessLinks};
+pub use resignation::{HeardResignation, Resignation};
 pub use witnessing::Witness;
 
 /// The time between two heartbeats.
@@ -97,6 +103,12 @@ pub enum Message {
     Refusal { epoch: Epoch, is_deposing: bool },
     /// A witness tells the others that it does not hear the leader.
     Silence { epoch: Epoch, has_promised: bool },
+    /// The leader loses packets, and asks whether these members do so among themselves.
+    Compare { witnesses: BTreeSet<MemberName> },
+    /// The answer.
+    Compared { is_lossless: bool },
+    /// The leader's server has stopped, and never writes again with this version of the key.
+    Resignation { version: Version, cause: Cause },
 }
 
 /// What the agent has to do for the leader or the witness.
@@ -133,6 +145,8 @@ pub struct Situation {
     pub guarded: Option<Version>,
     /// See [`Lateness`].
     pub is_late: bool,
+    /// The leader has left its key to the witnesses, whose deletion a renumbering would prevent.
+    pub has_resigned: bool,
     /// Why the DCS, as last seen, is unfit for `auto`.
     pub dcs_obstacle: Option<&'static str>,
 }
@@ -157,11 +171,11 @@ impl Situation {
             (missing.is_some(), missing.unwrap_or_default()),
             (settings.pause, "maintenance mode is on"),
             (settings.standby_cluster.is_some(), "this is a standby cluster"),
-            (self.others.is_empty(), "there is no other member"),
+            (self.others.is_empty(), NO_OTHER_MEMBER),
             (self.others.len() > MAX_WITNESSES, "there are more than 9 members"),
-            (is_auto && !waits, "commits wait for no standby"),
+            (is_auto && !waits, NO_STANDBY),
             (is_auto && unfit.is_some(), unfit.unwrap_or_default()),
-            (!seen.instance.is_postmaster_alive || seen.instance.is_recovery_configured, "there is no primary"),
+            (!seen.instance.is_postmaster_alive || seen.instance.is_recovery_configured, NO_PRIMARY),
         ];
         self.obstacle = obstacles.into_iter().find_map(|(applies, text)| applies.then_some(text));
     }

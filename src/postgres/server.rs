@@ -11,6 +11,7 @@ mod failure;
 mod file_check;
 mod files;
 mod follow;
+mod hot_pages;
 mod new_connections;
 mod probe;
 mod promote;

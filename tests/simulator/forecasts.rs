@@ -16,7 +16,7 @@ use crate::rng::SeededRng;
 use crate::scenarios::delayed_release::leader_key;
 use crate::seeds::in_paused_time;
 use crate::servers::MemberSetup;
-use crate::simulation::{ClusterSetup, SimResult, Simulation};
+use crate::simulation::{BUSY_BYTES, ClusterSetup, SimResult, Simulation};
 
 /// Default number of simulations. The environment variable `RUNS` changes it.
 const RUNS: u64 = 50;
@@ -120,6 +120,7 @@ async fn play(seed: u64) -> SimResult<bool> {
     let ttl = Duration::from_secs(config["ttl"].as_u64().unwrap());
     let is_synchronous = config["synchronous_mode"] != json!(false);
     let setup = ClusterSetup { members: members(&mut rng), config, ..ClusterSetup::plain(0, rng.seed()) };
+    let setup = ClusterSetup { recovery_bytes: Some(seed % 2 * BUSY_BYTES), ..setup };
     let mut sim = Simulation::healthy(setup).await?;
     sim.run_until("settled cluster", MINUTE, Simulation::is_settled).await?;
     // In failsafe mode, a member does not race during the first `ttl` after the start of its agent.

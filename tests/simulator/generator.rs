@@ -6,12 +6,12 @@ use std::time::Duration;
 use pgherd::cluster::Tags;
 use serde_json::{Value, json};
 
-use crate::events::{MemberIndex, Network, Operator, Process};
+use crate::events::{Event, MemberIndex, Network, Operator, Process};
 use crate::rng::SeededRng;
 use crate::sabotage::Sabotage;
 use crate::schedule::Step;
 use crate::servers::MemberSetup;
-use crate::simulation::{ClusterSetup, SimResult, Simulation};
+use crate::simulation::{BUSY_BYTES, ClusterSetup, SimResult, Simulation};
 
 mod common;
 mod special;
@@ -42,6 +42,7 @@ pub(crate) async fn play(seed: u64, sabotage: Option<Sabotage>) -> SimResult<Sim
         lacks_archive: rng.percent(25),
         has_remote: false,
         may_forget: seed % 4 == 3 || sabotage == Some(Sabotage::TrustMissingKey),
+        recovery_bytes: sabotage.is_none().then(|| recovery_bytes(seed)),
         sabotage,
     };
     let mut sim = Simulation::healthy(setup).await?;
@@ -49,6 +50,7 @@ pub(crate) async fn play(seed: u64, sabotage: Option<Sabotage>) -> SimResult<Sim
     let special: Vec<_> = special.collect();
     // Numbers of their own keep the other events of a seed the same.
     let mut image_rng = SeededRng::new(!seed);
+    let mut handover_rng = SeededRng::new(seed.reverse_bits());
     let has_images = image_rng.percent(50) && sabotage.is_none();
     for _ in 0..4 + rng.below(8) {
         for set in &special {
@@ -67,6 +69,10 @@ pub(crate) async fn play(seed: u64, sabotage: Option<Sabotage>) -> SimResult<Sim
         }
         sim.apply_all(common::event(&mut rng, &sim)).await?;
         wait(&mut rng, &mut sim).await?;
+        if sabotage.is_none() && handover_rng.percent(15) {
+            sim.apply(handover_fault(&mut handover_rng, &sim)).await?;
+            wait(&mut handover_rng, &mut sim).await?;
+        }
         if has_images && image_rng.percent(50) {
             sim.apply(Process::TakeImage(pick_target(&mut image_rng, &sim, 50))).await?;
         }
@@ -79,6 +85,11 @@ pub(crate) async fn play(seed: u64, sabotage: Option<Sabotage>) -> SimResult<Sim
     Ok(sim)
 }
 
+/// Two clusters of three are busy.
+fn recovery_bytes(seed: u64) -> u64 {
+    if seed.is_multiple_of(3) { 0 } else { BUSY_BYTES }
+}
+
 /// The time between two rounds.
 async fn wait(rng: &mut SeededRng, sim: &mut Simulation) -> SimResult {
     let most = if rng.percent(50) { 2_000 } else { 25_000 };
@@ -89,6 +100,18 @@ async fn wait(rng: &mut SeededRng, sim: &mut Simulation) -> SimResult {
 fn pick_target(rng: &mut SeededRng, sim: &Simulation, percent: u64) -> MemberIndex {
     let leader = sim.leader().filter(|_| rng.percent(percent));
     MemberIndex(leader.unwrap_or_else(|| rng.index(sim.len())))
+}
+
+/// A fault after which the leader may hand over by itself.
+fn handover_fault(rng: &mut SeededRng, sim: &Simulation) -> Event {
+    let member = pick_target(rng, sim, 85);
+    match rng.below(5) {
+        0 => Process::KillServer(member).into(),
+        1 => Process::KillBackend(member).into(),
+        2 => Network::CutReplication(member).into(),
+        3 => Network::LosePackets(member).into(),
+        _ => Network::NoDcs(member).into(),
+    }
 }
 
 /// A synchronous standby lacks commits, and can reach nothing but the DCS when the leader dies. In quorum mode it is a

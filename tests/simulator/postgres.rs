@@ -180,6 +180,11 @@ impl Postgres for SimPostgres {
             let mut state = self.servers.state();
             let unclean = u64::from(!state.servers[self.index].is_clean) * 400;
             let time = Duration::from_millis(state.rng.between(50, 600) + unclean) + state.start_delay[self.index];
+            let time = if unclean > 0 && plan.recovery == Recovery::None {
+                time + state.recovery_time(self.index)
+            } else {
+                time
+            };
             let fails = state.failing_starts[self.index] > 0;
             state.failing_starts[self.index] = state.failing_starts[self.index].saturating_sub(1);
             if state.is_paused() && plan.recovery == Recovery::None {

@@ -42,7 +42,9 @@ impl SimPostgres {
                 sent_lsn: end,
                 pid: Some(receiver.pid),
                 slot: Some(name.slot_name()),
-                address: None,
+                retransmissions: (!state.replicates(self.index, member) || !state.replicates(member, self.index))
+                    .then_some(3),
+                ..WalSender::default()
             });
         }
         senders.extend(state.standbys.namesake.map(|member| WalSender {
@@ -73,6 +75,7 @@ impl SimPostgres {
             flush_lsn: Lsn(if server.in_recovery { 0 } else { server.lsn() }),
             replay_lsn: standby,
             receive_lsn: standby,
+            recovery_bytes: state.recovery_bytes.filter(|_| !server.in_recovery),
             senders: self.senders(state),
             synchronous_standby_names: server.sync_names.text.clone(),
             is_checkpointer_busy: !server.sync_names.text.is_empty()
@@ -128,6 +131,7 @@ impl SimPostgres {
             state: Some(server.operation.unwrap_or(by_phase)),
             is_postmaster_alive: !is_down,
             accepts_connections: server.is_up() && !server.is_frozen,
+            is_restarting_backends: server.is_restarting_backends && !server.in_recovery,
             postmaster_start_time: None,
             monitor: self.monitor(&state),
             control: (is_down && server.has_data).then(|| ControlData {
@@ -170,6 +174,7 @@ pub(crate) fn peer_answer(servers: &Servers, member: usize, agent: Option<&Share
     PeerAnswer::Answered {
         in_recovery: server.in_recovery,
         position: if server.in_recovery { Lsn(server.lsn()) } else { Lsn::ZERO },
+        backlog_bytes: 0,
         timeline: Some(Timeline(server.timeline())),
         tags: state.tags[member].published(),
         watchdog_failed: false,

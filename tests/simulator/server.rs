@@ -97,6 +97,8 @@ pub(crate) struct Server {
     pub(crate) has_standby_signal: bool,
     pub(crate) crashed: bool,
     pub(crate) start_failed: bool,
+    /// The server is starting because one of its processes has crashed.
+    pub(crate) is_restarting_backends: bool,
     pub(crate) upstream: Option<MemberName>,
     /// The upstream is the remote primary, which is not a member.
     pub(crate) follows_remote: bool,
@@ -272,7 +274,7 @@ impl Server {
     pub(crate) fn end(&mut self, is_clean: bool) {
         self.was_in_recovery = self.in_recovery;
         self.is_clean = is_clean;
-        self.phase = Phase::Down;
+        (self.phase, self.is_restarting_backends) = (Phase::Down, false);
         self.checkpoint_until = None;
         self.receiver = None;
         self.promotes_at = None;

@@ -143,6 +143,12 @@ pub(crate) struct SimState {
     pub(crate) stop_hangs: Vec<bool>,
     /// A standby receives no WAL although its connection looks alive and its agent responds.
     pub(crate) receives_no_wal: Vec<bool>,
+    /// No packet of replication gets to or from this member. Its other connections work.
+    pub(crate) is_replication_cut: Vec<bool>,
+    /// Three datagrams of ten to and from this member are lost, and its commits wait for repeated packets.
+    pub(crate) loses_packets: Vec<bool>,
+    /// See [`ClusterSetup::recovery_bytes`].
+    pub(crate) recovery_bytes: Option<u64>,
     pub(crate) standbys: StandbyFaults,
     /// The last commit that a server has acknowledged to clients: its position in the WAL and the row.
     last_acknowledged: Vec<Option<(usize, u64)>>,
@@ -233,6 +239,9 @@ impl Servers {
                 stop_delay: vec![Duration::ZERO; n],
                 stop_hangs: vec![false; n],
                 receives_no_wal: vec![false; n],
+                is_replication_cut: vec![false; n],
+                loses_packets: vec![false; n],
+                recovery_bytes: setup.recovery_bytes,
                 standbys: StandbyFaults::new(n),
                 last_acknowledged: vec![None; n],
                 last_handover: None,
@@ -298,6 +307,25 @@ impl Servers {
             }
             server.crashed = server.is_up();
             server.end(false);
+        }
+        self.notify[member].notify_one();
+    }
+
+    /// A process of a running server is killed, and the postmaster starts all of them again.
+    pub(crate) fn kill_backend(&self, member: usize) {
+        let mut state = self.state();
+        let ready = Instant::now() + Duration::from_millis(300) + state.recovery_time(member);
+        if !state.servers[member].is_up()
+            || state.servers[member].is_frozen
+            || state.servers[member].promotes_at.is_some()
+        {
+            return;
+        }
+        let server = &mut state.servers[member];
+        server.end(false);
+        (server.phase, server.is_restarting_backends) = (Phase::Starting { ready, fails: false }, true);
+        for receiver in state.servers.iter_mut().map(|standby| &mut standby.receiver) {
+            receiver.take_if(|receiver| receiver.from == member);
         }
         self.notify[member].notify_one();
     }
@@ -438,6 +466,12 @@ impl SimState {
         self.resumed_at[member].is_some_and(|at| at.elapsed() < GUARD_DELAY)
     }
 
+    /// The time that this server needs for its WAL after a crash.
+    pub(crate) fn recovery_time(&self, member: usize) -> Duration {
+        let bytes = self.recovery_bytes.filter(|_| !self.servers[member].has_standby_signal).unwrap_or(0);
+        Duration::from_millis(bytes / 100_000)
+    }
+
     /// Advances one server. Returns `true` if its agent has to be notified.
     fn advance(&mut self, member: usize, began: Instant, name: &MemberName, leader: Option<usize>) -> bool {
         let now = Instant::now();
@@ -452,7 +486,7 @@ impl SimState {
                     self.log(began, &format!("{name}: the server does not start"));
                     return true;
                 }
-                server.phase = Phase::Up;
+                (server.phase, server.is_restarting_backends) = (Phase::Up, false);
                 if !server.in_recovery {
                     // PostgreSQL writes a checkpoint at the end of recovery.
                     server.wal.push(number);

@@ -57,9 +57,16 @@ pub(crate) struct ClusterSetup {
     /// The DCS may end a session before its time, as Consul does, and the members expect it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) may_forget: bool,
+    /// The WAL that every primary reports for its crash recovery. `None`: it reports none, so no leader hands over by
+    /// itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) recovery_bytes: Option<u64>,
     #[serde(skip)]
     pub(crate) sabotage: Option<Sabotage>,
 }
+
+/// The WAL since the checkpoint of a busy server. Its crash recovery takes five seconds.
+pub(crate) const BUSY_BYTES: u64 = 500_000_000;
 
 impl ClusterSetup {
     /// Members with default settings.
@@ -72,6 +79,7 @@ impl ClusterSetup {
             lacks_archive: false,
             has_remote: false,
             may_forget: false,
+            recovery_bytes: None,
             sabotage: None,
         }
     }

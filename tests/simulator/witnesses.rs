@@ -73,6 +73,7 @@ impl WitnessHost for SimHost {
         let (mut state, from) = (self.servers.state(), self.servers.names[self.index].clone());
         let (other, most, loss) = (self.servers.index(to).unwrap(), state.delay_ms, state.loss_percent);
         let Some(inbox) = state.inboxes[other].clone() else { return };
+        let loss = if state.loses_packets[self.index] || state.loses_packets[other] { loss.max(30) } else { loss };
         if state.cut[self.index][other] || state.rng.percent(loss) {
             return;
         }

@@ -150,6 +150,7 @@ impl Executor {
             Step::AcquireLeader => seen.done.acquire = Some(self.acquire_leader(seen).await),
             Step::TakeLeader => self.take_leader().await?,
             Step::ReleaseLeader(status) => self.release_leader(seen, step, status.as_ref()).await,
+            Step::Resign(cause) => self.resign(*cause),
             Step::RaceInitialize(text) => self.race_initialize(seen, step, text).await?,
             Step::SetInitialize(text) => dcs.set_initialize(text).await.map(|()| seen.apply_write(step, None))?,
             Step::WriteConfig(document) => {

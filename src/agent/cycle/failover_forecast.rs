@@ -82,6 +82,7 @@ fn published_answer(member: &Member) -> PeerAnswer {
         Some(position) => PeerAnswer::Answered {
             in_recovery: member.role() != Some(Role::Primary),
             position,
+            backlog_bytes: member.replay_lsn().map_or(0, |replayed| position.bytes_since(replayed)),
             timeline: member.timeline(),
             tags: member.tags(),
             watchdog_failed: false,

@@ -14,8 +14,8 @@ use crate::cluster::{ClusterView, Monitor, Role, as_ms};
 use crate::config::Dynamic;
 use crate::ha::witness::Epoch;
 use crate::ha::{
-    self, Decision, FailsafePeer, LargestTtl, LastRenewal, Memory, Observation, PastPromises, RunningTask, Snapshot,
-    StepOutcomes,
+    self, Decision, FailsafePeer, Handover, LargestTtl, LastRenewal, Memory, Observation, PastPromises, RunningTask,
+    Snapshot, StepOutcomes,
 };
 use crate::io::spawn;
 
@@ -235,6 +235,7 @@ impl Runner {
             last_renewal: None,
             fenced: fence.as_ref().map(|epoch| epoch.leader.clone()),
             served_ago_ms: executor.witnesses.as_ref().and_then(|witnesses| witnesses.served_ago_ms()),
+            handover: Handover::default(),
             task: None,
             ended,
             requests: executor.requests.pending(),
@@ -246,7 +247,13 @@ impl Runner {
             done: StepOutcomes::default(),
         };
         executor.witnesses.iter().for_each(|witnesses| witnesses.observe(&seen));
+        let voters = |seen: &Observation| seen.view().map(|view| view.sync.voters.clone());
+        let voters_before = voters(&seen);
         let decision = self.decide_and_execute(&mut seen).await;
+        if voters(&seen) != voters_before {
+            // The next cycle may be `loop_wait` away.
+            self.executor.witnesses.iter().for_each(|witnesses| witnesses.observe(&seen));
+        }
         self.publish_state(&seen, &decision).await;
         self.executor.requests.report_successes();
         let recheck = self.executor.report_detachment(&seen, fence).await;
@@ -287,6 +294,7 @@ impl Runner {
             at_ms: self.to_ms(at),
         });
         seen.leads_until_ms = self.executor.lease.leads_until().map(|until| self.to_ms(until));
+        seen.handover = self.executor.witnesses.as_ref().map(|witnesses| witnesses.handover()).unwrap_or_default();
         seen.last_renewal = self
             .executor
             .ports

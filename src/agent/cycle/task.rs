@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -23,6 +23,8 @@ pub(crate) struct TaskHandle {
     pub(crate) task: Task,
     pub(crate) since: Instant,
     pub(crate) cancel: CancellationToken,
+    /// Becomes `true` when a stop has ended all writes of the server.
+    pub(crate) has_stopped_writes: watch::Receiver<bool>,
     progress: Arc<Mutex<Option<StopProgress>>>,
     is_finished: Arc<AtomicBool>,
     handle: JoinHandle<TaskOutcome>,
@@ -39,18 +41,26 @@ impl TaskHandle {
         let cancel = CancellationToken::new();
         let progress = Arc::new(Mutex::new(None));
         let is_finished = Arc::new(AtomicBool::new(false));
+        let (stopped_writes, has_stopped_writes) = watch::channel(false);
         let handle = {
             let (task, cancel, progress) = (task.clone(), cancel.clone(), Arc::clone(&progress));
             let is_finished = Arc::clone(&is_finished);
             spawn::task_on(helpers, async move {
-                let outcome = with_progress(&task, postgres.as_ref(), &cancel, &progress, &wake).await;
+                let report = |step| {
+                    *progress.lock() = Some(step);
+                    stopped_writes.send_replace(true);
+                };
+                let outcome = with_progress(&task, postgres.as_ref(), &cancel, report, &wake).await;
+                if matches!((&task, &outcome), (Task::Stop { .. }, TaskOutcome::Done)) {
+                    stopped_writes.send_replace(true);
+                }
                 // Set this before notifying: the loop checks the task once when it is woken.
                 is_finished.store(true, Ordering::Release);
                 wake.notify_one();
                 outcome
             })
         };
-        Self { task, since: Instant::now(), cancel, progress, is_finished, handle }
+        Self { task, since: Instant::now(), cancel, has_stopped_writes, progress, is_finished, handle }
     }
 
     /// Returns how far a stop has progressed.
@@ -76,7 +86,7 @@ async fn with_progress(
     task: &Task,
     postgres: &dyn Postgres,
     cancel: &CancellationToken,
-    progress: &Mutex<Option<StopProgress>>,
+    report: impl Fn(StopProgress),
     wake: &tokio::sync::Notify,
 ) -> TaskOutcome {
     let (sender, mut receiver) = mpsc::channel(4);
@@ -86,13 +96,13 @@ async fn with_progress(
         tokio::select! {
             biased;
             Some(step) = receiver.recv() => {
-                *progress.lock() = Some(step);
+                report(step);
                 wake.notify_one();
             }
             outcome = &mut work => {
                 // Keep a last progress report that arrived together with the end.
                 while let Ok(step) = receiver.try_recv() {
-                    *progress.lock() = Some(step);
+                    report(step);
                 }
                 return outcome;
             }

@@ -14,10 +14,13 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
-use crate::cluster::{MemberName, Version, WITNESSED, as_ms};
+use crate::cluster::{Cause, MemberName, Version, WITNESSED, as_ms};
 use crate::dcs::Leadership;
-use crate::ha::Observation;
-use crate::ha::witness::{Action, Bond, Epoch, FREEZE_MS, Lateness, Leader, Message, Situation, Surroundings, Witness};
+use crate::ha::witness::{
+    Action, Bond, Epoch, FREEZE_MS, HeardResignation, Lateness, Leader, LeaderLinks, Message, Resignation, Situation,
+    Surroundings, Witness, WitnessLinks,
+};
+use crate::ha::{Handover, LinkFault, Observation};
 use crate::io::spawn;
 
 use super::lease::{FreezeDeadline, LeaderLease, RequestInstant};
@@ -78,10 +81,18 @@ enum Outcome {
     Nothing,
 }
 
+type Work = FuturesUnordered<BoxFuture<'static, Outcome>>;
+
 struct State {
     leader: Leader,
     witness: Witness,
     situation: Situation,
+    leader_links: LeaderLinks,
+    witness_links: WitnessLinks,
+    link_fault: Option<LinkFault>,
+    /// This member's, until it has acquired the leader key again.
+    resignation: Option<Resignation>,
+    heard_resignation: HeardResignation,
     /// The settings have asked for witnesses at some time, so the host receives messages.
     is_used: bool,
     /// The last known address of each member's REST API.
@@ -131,6 +142,11 @@ impl Witnesses {
             leader: Leader::new(me.clone(), process),
             witness: Witness::new(me.clone(), process, fence.clone()),
             situation: Situation::default(),
+            leader_links: LeaderLinks::default(),
+            witness_links: WitnessLinks::default(),
+            link_fault: None,
+            resignation: None,
+            heard_resignation: HeardResignation::default(),
             is_used: false,
             urls: BTreeMap::new(),
             leader_server: None,
@@ -162,14 +178,14 @@ impl Witnesses {
 
     /// Sends and answers messages, and does what the rules demand. Never returns.
     pub async fn run(&self) {
-        let mut work: FuturesUnordered<BoxFuture<'static, Outcome>> = FuturesUnordered::new();
+        let mut work = Work::new();
         loop {
             let due = self.step(&mut work).map(|ms| self.began + Duration::from_millis(ms));
             tokio::select! {
                 biased;
                 Some(outcome) = work.next() => self.take(outcome),
                 () = self.changed.notified() => {}
-                (from, message) = self.host.receive() => self.receive(&from, &message),
+                (from, message) = self.host.receive() => self.receive(&from, &message, &mut work),
                 () = sleep_until(due.unwrap_or(self.began)), if due.is_some() => {}
             }
         }
@@ -184,24 +200,24 @@ impl Witnesses {
         }
         (state.situation.leads, state.situation.guarded) = (self.lease().leads(), self.lease().guarded());
         state.situation.is_late = state.lateness.note(now, state.due_ms.take());
+        let is_last = |it: Resignation| state.situation.key.is_none_or(|key| key.number() <= it.version.number());
+        state.situation.has_resigned = state.resignation.is_some_and(is_last);
         now
     }
 
     /// Does what is due, and returns when the next step is.
-    fn step(&self, work: &mut FuturesUnordered<BoxFuture<'static, Outcome>>) -> Option<u64> {
+    fn step(&self, work: &mut Work) -> Option<u64> {
         let state = &mut *self.state.lock();
         let now = self.begin(state);
         if let Some(epoch) = state.detached.as_ref().filter(|epoch| state.stored.0.as_ref() == Some(epoch)) {
             state.witness.detached(now, epoch);
         }
         let was_fenced = state.witness.fence().cloned();
-        for action in [state.leader.tick(now, &state.situation), state.witness.tick(now, &state.situation)].concat() {
-            match action {
-                Action::Send(to, message) => self.send(state, &to, &message),
-                Action::AskServer(epoch) => work.push(self.ask_server(state, epoch)),
-                Action::Renumber | Action::ReadKey | Action::Delete(_) => work.push(self.ask_dcs(action, now)),
-            }
-        }
+        let mut actions = state.leader.tick(now, &state.situation);
+        actions.extend(state.leader_links.sent(now, &actions, &state.situation.others));
+        actions.extend(state.witness.tick(now, &state.situation));
+        actions.extend(state.resignation.iter_mut().flat_map(|it| it.tick(now, &state.situation)));
+        self.perform(state, now, actions, work);
         let fence = state.witness.fence().cloned();
         if let Some(epoch) = fence.as_ref().filter(|_| fence != was_fenced) {
             warn!("no witness hears the leader {}: this member gives it up", epoch.leader);
@@ -212,17 +228,31 @@ impl Witnesses {
         }
         self.publish(state, now);
         state.due_ms = state.leader.due_ms(&state.situation);
-        state.due_ms.into_iter().chain(state.witness.due_ms()).min()
+        [state.due_ms, state.witness.due_ms(), state.resignation.and_then(|it| it.due_ms())].into_iter().flatten().min()
+    }
+
+    fn perform(&self, state: &State, now: u64, actions: Vec<Action>, work: &mut Work) {
+        for action in actions {
+            match action {
+                Action::Send(to, message) => self.send(state, &to, &message),
+                Action::AskServer(epoch) => work.push(self.ask_server(state, epoch)),
+                Action::Renumber | Action::ReadKey | Action::Delete(_) => work.push(self.ask_dcs(action, now)),
+            }
+        }
     }
 
     fn send(&self, state: &State, to: &MemberName, message: &Message) {
         state.urls.get(to).into_iter().for_each(|url| self.host.send(to, url, message));
     }
 
-    fn receive(&self, from: &MemberName, message: &Message) {
+    fn receive(&self, from: &MemberName, message: &Message, work: &mut Work) {
         let (state, now) = (&mut *self.state.lock(), self.now_ms());
         state.leader.receive(now, from, message);
         state.witness.receive(now, from, message).into_iter().for_each(|reply| self.send(state, from, &reply));
+        state.leader_links.receive(now, from, message);
+        let mut actions = state.witness_links.receive(now, &self.me, from, message);
+        actions.extend(state.heard_resignation.receive(now, from, message, &state.situation));
+        self.perform(state, now, actions, work);
     }
 
     fn ask_server(&self, state: &State, epoch: Epoch) -> BoxFuture<'static, Outcome> {
@@ -308,6 +338,11 @@ impl Witnesses {
         if state.situation.leads && !self.lease().is_frozen() {
             state.served_ms = deadline.map(|_| now);
         }
+        let is_replication_cut = self.shared.read(|it| it.commits.is_replication_cut);
+        let link_fault = state.leader_links.fault(now, is_replication_cut).filter(|_| state.situation.leads);
+        if std::mem::replace(&mut state.link_fault, link_fault).is_none() && link_fault.is_some() {
+            self.shared.wake_loop();
+        }
         let is_on = state.situation.leads && self.shared.read(|it| it.settings.wants_witnesses());
         let report =
             is_on.then(|| state.leader.obstacle(now, &state.situation).unwrap_or_else(|| WITNESSED.to_owned()));
@@ -381,9 +416,43 @@ impl Witnesses {
         self.changed.notify_one();
     }
 
-    /// The leader that this member has just given up.
+    /// The leader that this member has just given up, or that has just resigned.
     pub(crate) fn deposed(&self) -> Option<MemberName> {
-        self.state.lock().witness.deposed(self.now_ms()).cloned()
+        let (state, now) = (self.state.lock(), self.now_ms());
+        state.witness.deposed(now).cloned().or_else(|| Some(state.heard_resignation.recent(now)?.0))
+    }
+
+    /// See [`Observation::handover`].
+    pub(crate) fn handover(&self) -> Handover {
+        let state = self.state.lock();
+        Handover {
+            link_fault: state.link_fault,
+            resigned_key: state.resignation.map(|it| it.version),
+            resignation: state.heard_resignation.recent(self.now_ms()),
+        }
+    }
+
+    /// Gives up the latest known version of the own leader key, and returns it. [`Self::announce_resignation`] follows.
+    pub(crate) fn resign(&self, cause: Cause) -> Option<Version> {
+        let mut state = self.state.lock();
+        let known = state.situation.key.into_iter().chain(state.leader.bond().map(|bond| bond.version));
+        let version = known.max_by_key(|version| version.number()).filter(|_| self.lease().leads())?;
+        state.resignation = Some(Resignation::new(version, cause));
+        Some(version)
+    }
+
+    /// The server has stopped since the resignation of this version.
+    pub(crate) fn announce_resignation(&self, version: Version) {
+        if let Some(resignation) = self.state.lock().resignation.as_mut().filter(|it| it.version == version) {
+            info!("the witnesses are asked to delete the leader key");
+            resignation.server_stopped(self.now_ms());
+        }
+        self.changed.notify_one();
+    }
+
+    /// This member has created a leader key, to which no resignation applies.
+    pub(crate) fn key_acquired(&self) {
+        self.state.lock().resignation = None;
     }
 
     /// Waits until commits may wait for every member. `false`: one of them is no witness of a bound leader.
@@ -411,7 +480,8 @@ impl Witnesses {
     /// Keeps a renewal from creating a key that the witnesses of this agent or of the previous one may have deleted.
     pub(crate) fn prepare_renewal(&self, has_led: bool) {
         let state = self.state.lock();
-        let may_be_deposed = state.leader.bond().is_some() || (state.is_used && !has_led);
+        let may_be_deposed =
+            state.leader.bond().is_some() || state.resignation.is_some() || (state.is_used && !has_led);
         self.dcs.epochs().into_iter().for_each(|epochs| epochs.leave_key_absent(may_be_deposed));
     }
 

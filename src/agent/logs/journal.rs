@@ -99,6 +99,7 @@ pub(crate) mod tests {
             last_renewal: None,
             fenced: None,
             served_ago_ms: None,
+            handover: Default::default(),
             task: None,
             ended: None,
             requests: Vec::new(),

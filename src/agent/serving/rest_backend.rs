@@ -18,6 +18,7 @@ use crate::api::server_health::ServerHealth;
 use crate::api::{FailoverForecast, FailsafeRefusal, FailsafeRequest, LiveStatus, NodeCommand, NodeFacts, RoleState};
 use crate::cluster::access::Requester;
 use crate::cluster::backup::BackupState;
+use crate::cluster::hot_pages::HotPages;
 use crate::cluster::operations::running::RunState;
 use crate::cluster::upgrade::UpgradeState;
 use crate::cluster::{
@@ -232,6 +233,10 @@ impl api::RestBackend for AgentNode {
     async fn check_login(&self, user: DatabaseUser) -> Result<LoginResult, String> {
         let view = self.shared.snapshot();
         self.logins.check(user, view.as_deref().and_then(ClusterView::leader_member)).await
+    }
+
+    fn hot_pages(&self) -> Option<Arc<HotPages>> {
+        self.shared.read(|state| state.hot_pages.clone()).map(|(_, pages)| pages)
     }
 
     async fn server_health(&self) -> Result<ServerHealth, String> {

@@ -218,6 +218,7 @@ const DYNAMIC: &[SchemaEntry] = &[
     May("member_slots_ttl", SECONDS),
     May("poolers", List(&ValueRule::Pooler)),
     May("postgresql", Section(SHARED_POSTGRESQL)),
+    May("prewarm", Flag),
     May("primary_start_timeout", from(0)),
     May("primary_stop_timeout", from(0)),
     May("standby_cluster", Section(STANDBY_CLUSTER)),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use crate::cluster::Lsn;
+use crate::cluster::{CHOOSING_WITNESSES, Lsn, NO_STANDBY, Tags};
 use crate::ctl::view::{MembersView, NO_ANSWER, Row, ShownRole, in_state};
 
 /// A condition for a cluster or one of its members.
@@ -11,7 +11,7 @@ use crate::ctl::view::{MembersView, NO_ANSWER, Row, ShownRole, in_state};
 pub enum Condition {
     /// There is a leader, and its PostgreSQL runs. Its commits may still wait for a standby.
     Leader,
-    /// `list --check` finds no problems: all members are there and work.
+    /// `list --check` finds no problems: all members are there and work. Fast failover is on, unless it will stay off.
     Healthy,
     /// There are replicas, and all of them stream.
     Streaming,
@@ -95,7 +95,7 @@ impl Condition {
             },
             Self::Healthy => {
                 let problems = [view.problem_texts(), view.missing_texts()].concat();
-                Some(problems.join("; ")).filter(|problems| !problems.is_empty())
+                Some(problems.join("; ")).filter(|problems| !problems.is_empty()).or_else(|| awaited_witnesses(view))
             }
             Self::Streaming | Self::Replayed(_) if replicas().next().is_none() => {
                 Some("there is no replica".to_owned())
@@ -147,6 +147,17 @@ impl Condition {
             }
         }
     }
+}
+
+/// Why fast failover is off, if that ends by itself within seconds.
+fn awaited_witnesses(view: &MembersView) -> Option<String> {
+    let becomes_synchronous = |row: &Row| {
+        let is_barred = row.tags.clone().is_some_and(|tags| Tags(tags).nosync());
+        !row.role.is_leader() && row.state == "streaming" && row.follows.is_none() && !row.is_delayed() && !is_barred
+    };
+    let state = view.rows().find_map(|row| row.report.fast_failover.as_deref())?;
+    let ends = state == CHOOSING_WITNESSES || (state == NO_STANDBY && view.rows().any(becomes_synchronous));
+    ends.then(|| format!("fast failover is off: {state}"))
 }
 
 /// Whether the PostgreSQL of a leader is not ready yet.
@@ -215,6 +226,27 @@ mod tests {
         }
         let lost = cluster().with(|view| view.status.retain_slots = Some(vec!["c".to_owned(), "d".to_owned()]));
         assert_eq!(unmet(lost, "healthy", None).unwrap(), "d is missing");
+    }
+
+    #[test]
+    fn healthy_waits_for_witnesses_that_are_to_come() {
+        use crate::cluster::{NO_OTHER_MEMBER, NO_PRIMARY, WITNESSED};
+        let voters = || cluster().with(|view| view.sync.voters = vec!["b".into()]);
+        let barred = |cluster: ClusterBuilder, name| cluster.member_field(name, "tags", json!({"nosync": true}));
+        for (cluster, reported, awaited) in [
+            (voters(), WITNESSED, None),
+            (voters(), "c does not answer on UDP", None),
+            (voters(), CHOOSING_WITNESSES, Some(CHOOSING_WITNESSES)),
+            (voters(), NO_STANDBY, Some(CHOOSING_WITNESSES)),
+            (voters(), NO_PRIMARY, Some(CHOOSING_WITNESSES)),
+            (voters(), NO_OTHER_MEMBER, Some(CHOOSING_WITNESSES)),
+            (cluster(), NO_STANDBY, Some(NO_STANDBY)),
+            (barred(barred(cluster(), "b"), "c"), NO_STANDBY, None),
+            (ClusterBuilder::new(&["a"]), NO_OTHER_MEMBER, None),
+        ] {
+            let why = unmet(cluster.member_field("a", "fast_failover", json!(reported)), "healthy", None);
+            assert_eq!(why, awaited.map(|state| format!("fast failover is off: {state}")), "{reported}");
+        }
     }
 
     #[test]

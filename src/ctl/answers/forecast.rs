@@ -8,8 +8,8 @@ use crate::cluster::etcd_state::EtcdState;
 use crate::cluster::{MemberName, PeerAnswer};
 use crate::config::parameters::skips_standbys;
 use crate::ctl::documents::{Excluded, FaultCost, FaultWord, Forecast};
-use crate::ctl::view::{Change, Part, Survey, in_state};
-use crate::ha::forecast::{self, Fault, FaultForecast, ForecastInput, MemberForecast, Outage};
+use crate::ctl::view::{Change, Part, Survey, bytes, in_state};
+use crate::ha::forecast::{self, Crash, Fault, FaultForecast, ForecastInput, MemberForecast, Outage};
 
 use super::any_of;
 use super::requirements::has_promised;
@@ -152,7 +152,14 @@ fn remark(forecast: &FaultForecast, leader: &MemberName) -> Option<String> {
     let stays = forecast.leader.contains(leader);
     let goes_on = forecast.outage.is_some_and(Outage::is_zero);
     match forecast.fault {
-        Fault::Server if stays => Some("started again in place; crash recovery takes its time on top".to_owned()),
+        Fault::Server if stays => Some(restart_remark(forecast.crash.as_ref())),
+        Fault::Server if !forecast.leader.is_empty() => {
+            let crash = forecast.crash.as_ref().filter(|crash| crash.backlog_bytes.is_some())?;
+            Some(format!(
+                "a standby takes over, which is faster than crash recovery of {}",
+                bytes(crash.recovery_bytes)
+            ))
+        }
         Fault::Agent if goes_on && stays => {
             Some(format!("nothing stops its server, so {leader} goes on taking writes"))
         }
@@ -165,6 +172,12 @@ fn remark(forecast: &FaultForecast, leader: &MemberName) -> Option<String> {
         }
         Fault::Server | Fault::Host => None,
     }
+}
+
+fn restart_remark(crash: Option<&Crash>) -> String {
+    let Some(crash) = crash else { return "started again in place; crash recovery takes its time on top".to_owned() };
+    let why = crash.obstacle.as_deref().unwrap_or("no standby would be faster");
+    format!("started again in place, with crash recovery of {}, because {why}", bytes(crash.recovery_bytes))
 }
 
 /// Whether a guard would stop the member's PostgreSQL if its agent ended. `None`: not known, because the member runs

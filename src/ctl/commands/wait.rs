@@ -23,7 +23,7 @@ Examples:
   pgherdctl wait demo --for replayed=0/3000148
 Conditions:
   leader              the cluster has a leader, and its PostgreSQL runs
-  healthy             `list --check` finds no problem
+  healthy             `list --check` finds no problem, and fast failover is on if it is about to be
   streaming           there are replicas, and all of them stream
   role=ROLE           leader, standby-leader, sync-standby, quorum-standby, replica
   replayed=LSN        there are replicas, and all have replayed the WAL up to this position

@@ -274,6 +274,7 @@ fn row(member: &Member, cluster: &ClusterView, mode: Mode) -> Row {
         if role == ShownRole::Leader { server_state } else { member.replication_state().unwrap_or(server_state) };
     let mut report = MemberReport::of(&member.data);
     report.connecting_since.take_if(|_| role.is_leader());
+    report.fast_failover = MemberReport::witnesses_of_leader(cluster).filter(|_| role.is_leader());
     Row {
         report,
         name: member.name.to_string(),

@@ -28,7 +28,7 @@ pub struct Survey {
 impl Survey {
     /// What the leader reports of its witnesses; `None`: the settings ask for none, or its agent knows none.
     pub fn fast_failover(&self) -> Option<String> {
-        MemberReport::of(&self.view.leader_member()?.data).fast_failover
+        MemberReport::witnesses_of_leader(&self.view)
     }
 
     /// Why nobody can take over after the loss of the leader's host, whichever members are fit.

@@ -7,6 +7,7 @@ use crate::cluster::{ClusterView, InstanceState, Lsn, Member, MemberName, Member
 use crate::config::Dynamic;
 use crate::ha::context::Context;
 use crate::ha::election::failover_possible;
+use crate::ha::handover::{Estimate, replay_ms};
 use crate::ha::observation::NodeConfig;
 use crate::ha::witness::PROMISE_MS;
 
@@ -66,6 +67,19 @@ pub struct FaultForecast {
     pub outage: Option<Outage>,
     /// The acknowledged WAL that only the old leader has now, and that would be lost, in bytes; `None` if unknown.
     pub lost_bytes: Option<u64>,
+    /// For a fault of the server: how the leader chooses. `None`: it has not published that.
+    pub crash: Option<Crash>,
+}
+
+/// The choice between crash recovery and a failover.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Crash {
+    /// The WAL that crash recovery would replay.
+    pub recovery_bytes: u64,
+    /// Why the leader restarts its server however long that takes.
+    pub obstacle: Option<String>,
+    /// The backlog of the standby that takes over because it is faster. `None`: none does.
+    pub backlog_bytes: Option<u64>,
 }
 
 /// From a free leader key to the first write on the new leader, as measured by `make bench`.
@@ -85,8 +99,7 @@ const SILENT_HOST: Duration = Duration::from_secs(2);
 const READ_ONLY_START: Duration = Duration::from_millis(1_500);
 
 impl Outage {
-    /// The expected outage after this fault. `is_ours`: pgherd runs the leader. Crash recovery takes additional time
-    /// when a server is started again.
+    /// The expected outage after this fault, without any WAL to replay. `is_ours`: pgherd runs the leader.
     pub fn after(fault: Fault, settings: &Dynamic, is_ours: bool, fencing: Fencing) -> Self {
         let election = if is_ours { ELECTION } else { PATRONI_ELECTION };
         match (fault, fencing) {
@@ -147,8 +160,12 @@ impl ForecastInput<'_> {
                 Outage::after(fault, self.settings, member.is_some_and(Member::runs_pgherd), fencing)
             }
         };
+        let crash = self.crash(leader, position).filter(|_| fault == Fault::Server);
+        let backlog_bytes = crash.as_ref().and_then(|crash| crash.backlog_bytes);
+        let fails_over = || backlog_bytes.is_some() || self.fails_over_after_crash(leader);
+        let replay = |bytes: Option<u64>| Duration::from_millis(replay_ms(bytes.unwrap_or(0)));
         let stays = match fault {
-            Fault::Server => !self.settings.pause && (next.is_empty() || !self.fails_over_after_crash(leader)),
+            Fault::Server => !self.settings.pause && (next.is_empty() || !fails_over()),
             Fault::Agent => !has_guard && next.is_empty(),
             Fault::Host => false,
         };
@@ -156,9 +173,10 @@ impl ForecastInput<'_> {
             // The leader has first checked whether another member could take over.
             let is_slow = fault == Fault::Server && self.settings.primary_start_timeout.is_zero();
             let outage = Outage { max: outage.max + if is_slow { READ_ONLY_START } else { Duration::ZERO }, ..outage };
-            return FaultForecast { fault, leader: vec![leader.clone()], outage: Some(outage), lost_bytes: Some(0) };
+            let outage = Some(outage.plus(replay(crash.as_ref().map(|crash| crash.recovery_bytes))));
+            return FaultForecast { fault, leader: vec![leader.clone()], outage, lost_bytes: Some(0), crash };
         }
-        let outage = if outage.is_zero() { outage } else { outage.plus(self.race_backoff()) };
+        let outage = if outage.is_zero() { outage } else { outage.plus(self.race_backoff() + replay(backlog_bytes)) };
         // Without a guard, the old leader continues to acknowledge commits, so the lost WAL is not known in advance.
         let is_unknown = fault == Fault::Agent && !has_guard && !self.is_protected();
         FaultForecast {
@@ -166,6 +184,7 @@ impl ForecastInput<'_> {
             leader: next.to_vec(),
             outage: Some(outage).filter(|_| !next.is_empty()),
             lost_bytes: self.lost_bytes(position, next).filter(|_| !is_unknown),
+            crash,
         }
     }
 
@@ -175,10 +194,29 @@ impl ForecastInput<'_> {
         if !self.settings.primary_start_timeout.is_zero() {
             return false;
         }
+        self.as_leader(leader, |cx| failover_possible(cx, None, false)) == Some(true)
+    }
+
+    /// The leader's own choice after a crash, with the facts that it has published.
+    fn crash(&self, leader: &MemberName, position: Lsn) -> Option<Crash> {
+        let facts = MemberReport::of(&self.view.member(leader)?.data).after_crash?;
+        let estimate = self.as_leader(leader, |cx| Estimate::by_answers(cx, &facts))?;
+        let estimate =
+            Estimate { recovery_bytes: estimate.recovery_bytes.max(facts.recovery_bytes_at(position)), ..estimate };
+        let failover = estimate.failover.filter(|_| facts.obstacle.is_none() && estimate.is_failover_sooner(0));
+        Some(Crash {
+            recovery_bytes: estimate.recovery_bytes,
+            obstacle: facts.obstacle,
+            backlog_bytes: failover.map(|(backlog_bytes, _)| backlog_bytes),
+        })
+    }
+
+    /// Runs a part of the rules as the leader would, with the members' answers.
+    fn as_leader<T>(&self, leader: &MemberName, rule: impl FnOnce(&mut Context<'_>) -> T) -> T {
         let view = Arc::new(ClusterView { failover: None, ..self.view.clone() });
         let node = NodeConfig { name: leader.clone(), ..NodeConfig::default() };
         let seen = self.observation(node, InstanceState::default(), &view, self.answers);
-        failover_possible(&mut Context::new(&seen, &self.memory(&seen)), None, false) == Some(true)
+        rule(&mut Context::new(&seen, &self.memory(&seen)))
     }
 
     /// How long the candidates give the old leader time to return. They look again after one cycle.

@@ -135,6 +135,7 @@ impl ForecastInput<'_> {
                     true => position,
                     false => position.max(view.last_lsn()),
                 },
+                backlog_bytes: 0,
                 timeline: if is(Requirement::Timeline) { timeline } else { view.timeline().or(timeline) },
                 tags: if is(Requirement::Tags) { tags } else { Tags::new() },
                 watchdog_failed: watchdog_failed && is(Requirement::Watchdog),
@@ -148,6 +149,7 @@ impl ForecastInput<'_> {
                 PeerAnswer::Answered {
                     in_recovery: true,
                     position: view.last_lsn(),
+                    backlog_bytes: 0,
                     timeline: view.timeline(),
                     tags: Tags::new(),
                     watchdog_failed: false,

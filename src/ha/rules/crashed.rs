@@ -71,7 +71,7 @@ fn is_expected(cx: &Context<'_>) -> bool {
     cx.memory.start.is_fresh_clone || cx.role() == Some(Role::Demoted)
 }
 
-/// The server of the leader has crashed: restarts it, or fails over at once if `primary_start_timeout` is 0.
+/// The server of the leader has crashed: restarts it, or fails over if that is faster or `primary_start_timeout` is 0.
 fn crashed_leader(cx: &mut Context<'_>) -> RuleResult {
     let timeout = cx.settings().primary_start_timeout;
     if cx.in_standby_cluster() && cx.role() == Some(Role::Demoted) {
@@ -94,6 +94,9 @@ fn crashed_leader(cx: &mut Context<'_>) -> RuleResult {
     let crashed = cx.instance().state == Some(PostgresState::Crashed) && cx.role() == Some(Role::Primary);
     if !was_primary || !crashed || cx.instance().is_recovery_configured {
         return PASS;
+    }
+    if state != Some("shut down") {
+        super::handing_over::after_crash(cx)?;
     }
     leader_change::crashed(cx);
     cx.memory.start.is_recovering = true;

@@ -31,6 +31,7 @@ pub(in crate::ha) fn dcs_lost(cx: &mut Context<'_>) -> RuleResult {
         failsafe::follow_failsafe_leader(cx)?;
         return Flow::end(Line::DcsNotAccessible);
     }
+    super::handing_over::with_failing_links(cx)?;
     failsafe::continue_without_dcs(cx)?;
     if let Some(running) = &cx.seen.task
         && !matches!(running.task, Task::Stop { .. })
@@ -40,6 +41,7 @@ pub(in crate::ha) fn dcs_lost(cx: &mut Context<'_>) -> RuleResult {
     }
     cx.info("demoting self because DCS is not accessible and I was a leader");
     cx.demote(DemoteMode::Offline, "demotion");
+    super::handing_over::without_dcs(cx);
     Flow::end(Line::DemotedDcsNotAccessible)
 }
 

@@ -45,6 +45,12 @@ pub(in crate::ha) fn unlocked(cx: &mut Context<'_>, view: &ClusterView) -> RuleR
                 // Perhaps no member has won: `/sync` may have changed, and then no event follows.
                 cx.wake_within(RECHECK_MS);
             }
+            let is_lost = cx.done().acquire == Some(LockOutcome::Lost);
+            if is_lost && cx.is_sync_active() && cx.instance().is_primary() == Some(false) {
+                // The winner's first commit waits for this standby, which follows it as soon as it has seen the key. A
+                // reload without any upstream would delay that.
+                return Flow::end(Line::FollowingAfterFailedAcquire);
+            }
             return super::following::follow(
                 cx,
                 view,

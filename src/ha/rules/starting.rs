@@ -27,6 +27,7 @@ pub(in crate::ha) fn starting(cx: &mut Context<'_>, view: &ClusterView) -> RuleR
             return Flow::end(Line::StoppedLostKeyWhileStarting);
         }
     }
+    super::handing_over::during_recovery(cx)?;
     let configured = as_ms(cx.settings().primary_start_timeout);
     let timeout_ms = cx.memory.start.timeout_ms.unwrap_or(configured);
     let since = cx.memory.start.since_ms.unwrap_or(cx.now());

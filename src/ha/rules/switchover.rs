@@ -6,7 +6,7 @@
 //! starts as the primary again. A manual failover, which names no leader, may lose rows, as the operator ordered.
 //! Candidates that run Patroni race by its own rules, so all this is decided before the key is released.
 
-use crate::cluster::{FailoverKey, Lsn, Recovery, Role, Status, as_ms};
+use crate::cluster::{FailoverKey, Lsn, MemberName, MemberReport, PeerAnswer, Recovery, Role, Status, as_ms};
 use crate::ha::context::{Context, Flow};
 use crate::ha::decision::{Step, Task};
 use crate::ha::election::{action_name, could_race, failover_possible};
@@ -23,6 +23,12 @@ const CATCH_UP_MS: u64 = 10_000;
 
 /// A candidate that has received what the primary had at most this long ago receives the rest during the shutdown.
 const FRESH_MS: u64 = 3_000;
+
+/// A candidate replays this much WAL while the primary shuts down, and more before that.
+const BACKLOG_BYTES: u64 = 8_000_000;
+
+/// How long the primary waits for that, and for a candidate that loads its hot pages; then it stops all the same.
+const PREPARE_MS: u64 = 5_000;
 
 /// After the end of the server no more WAL is sent; what was sent reaches the standby's disk within this time.
 const LAST_BYTES_MS: u64 = 1_000;
@@ -54,7 +60,8 @@ pub(super) fn candidate_lag(cx: &mut Context<'_>, request: &FailoverKey) -> Cand
         Some(None) => (true, String::new()),
         Some(Some(why)) => (false, why),
     };
-    if is_there && now.saturating_sub(wait.mark_ms) <= FRESH_MS {
+    let is_close = is_there && now.saturating_sub(wait.mark_ms) <= FRESH_MS;
+    if is_close && (now.saturating_sub(wait.since_ms) >= PREPARE_MS || !is_preparing(cx)) {
         return CandidateLag::Close;
     }
     if now.saturating_sub(wait.since_ms) >= CATCH_UP_MS {
@@ -72,6 +79,20 @@ pub(super) fn candidate_lag(cx: &mut Context<'_>, request: &FailoverKey) -> Cand
     cx.memory.switchover.catch_up = Some(wait);
     cx.wake_within(ASK_AGAIN_MS);
     CandidateLag::Waiting
+}
+
+/// Whether a candidate is still replaying a backlog, or loading the hot pages. One that delays its replay on
+/// purpose would not get closer.
+fn is_preparing(cx: &Context<'_>) -> bool {
+    let is_busy = |name: &MemberName| {
+        let report =
+            cx.view().and_then(|view| view.member(name)).map(|it| MemberReport::of(&it.data)).unwrap_or_default();
+        let answer = cx.done().peers.as_ref().and_then(|peers| peers.get(name));
+        let has_backlog =
+            matches!(answer, Some(PeerAnswer::Answered { backlog_bytes, .. }) if *backlog_bytes > BACKLOG_BYTES);
+        report.is_warming || (has_backlog && report.apply_delay_ms.is_none())
+    };
+    cx.verdicts.iter().filter(|verdict| verdict.rejection.is_none()).any(|verdict| is_busy(&verdict.member))
 }
 
 /// Why no member that could take over has received WAL up to this position; the inner `None`: one has. The outer

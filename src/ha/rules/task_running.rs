@@ -21,6 +21,9 @@ pub(in crate::ha) fn task_running(cx: &mut Context<'_>) -> RuleResult {
             None => return Flow::ask("the DCS to renew the lease"),
             Some(LockOutcome::Kept) => {
                 cancel_hanging_copy(cx, &running.task);
+                if matches!(running.task, Task::Start { role: Role::Primary, .. }) {
+                    super::handing_over::during_recovery(cx)?;
+                }
                 return kept(cx, &running.task, running.since_ms, action);
             }
             Some(LockOutcome::Lost | LockOutcome::Unreachable(_)) => {}

@@ -4,6 +4,7 @@
 use crate::cluster::{Member, PostgresState, Role, as_ms};
 use crate::ha::context::{Context, Flow, PASS, RuleResult};
 use crate::ha::election::failover_possible;
+use crate::ha::handover;
 use crate::ha::leader_health::{LeaderHealth, Progress, ServerStall};
 use crate::ha::memory::DemoteMode;
 use crate::ha::observation::LockOutcome;
@@ -191,11 +192,14 @@ pub(in crate::ha) fn update(cx: &mut Context<'_>) {
         let leader_health = &mut cx.memory.leader_health;
         (leader_health.has_failed, leader_health.down_since_ms, leader_health.stall) = (false, None, None);
         (leader_health.has_failed_as_standby, leader_health.relay) = (false, None);
-        leader_health.promotion = None;
+        (leader_health.promotion, leader_health.recovering_since_ms) = (None, None);
         if now.saturating_sub(leader_health.last_ms) > HEALTHY_AFTER_MS {
             leader_health.count = 0;
         }
-        return;
+        return handover::note(cx);
+    }
+    if cx.instance().is_primary() == Some(false) {
+        cx.memory.leader_health.last_primary = None;
     }
     if cx.memory.leader_health.down_since_ms.is_none() && cx.has_lock() {
         cx.memory.leader_health.down_since_ms = Some(now);

@@ -23,6 +23,11 @@ const REPORT_MS: u64 = 5_000;
 /// For this long after a commit has waited for the replay of a standby, others are expected to do so.
 const REPLAY_EXPECTED_MS: u64 = 3_600_000;
 
+/// The network counts as cut when every standby has confirmed nothing for this long, and has missed so many attempts
+/// of TCP. In a local network, these are made after 0.2 and 0.6 s.
+const CUT_MS: u64 = 900;
+const CUT_RETRANSMISSIONS: u32 = 2;
+
 /// One look at the server.
 #[derive(Clone, Copy, Debug)]
 pub struct Look<'a> {
@@ -90,6 +95,7 @@ impl CommitWatch {
             found.map(|(name, _)| name.clone()).collect()
         };
         Commits {
+            is_replication_cut: self.is_replication_cut(),
             wait: self.wait.clone(),
             silent: left_out(false),
             unsteady: left_out(true),
@@ -151,6 +157,13 @@ impl CommitWatch {
             };
             standby.judge(now, &demand);
         }
+    }
+
+    /// With one standby, the fault may just as well be its own.
+    fn is_replication_cut(&self) -> bool {
+        let connected = || self.standbys.values().filter(|it| it.is_connected());
+        let is_unreachable = |it: &Standby| it.is_unreachable(CUT_MS, CUT_RETRANSMISSIONS);
+        !self.waiters.is_empty() && connected().count() >= 2 && connected().all(is_unreachable)
     }
 
     /// The wait to report. Its beginning stays the same for as long as it lasts.

@@ -56,6 +56,7 @@ fn a_running_primary_prevents_a_candidacy() {
         let primary = PeerAnswer::Answered {
             in_recovery: false,
             position: Lsn::ZERO,
+            backlog_bytes: 0,
             timeline: Some(Timeline(1)),
             tags: Tags::new(),
             watchdog_failed: false,

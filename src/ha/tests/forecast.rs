@@ -13,6 +13,7 @@ fn answers(b: u64, c: u64) -> BTreeMap<MemberName, PeerAnswer> {
     let leader = PeerAnswer::Answered {
         in_recovery: false,
         position: Lsn::ZERO,
+        backlog_bytes: 0,
         timeline: Some(Timeline(1)),
         tags: Tags::new(),
         watchdog_failed: false,

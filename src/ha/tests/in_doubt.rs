@@ -13,7 +13,14 @@ enum Outcome {
 
 fn standby(timeline: u32, position: u64) -> PeerAnswer {
     let (position, timeline) = (Lsn(position), Some(Timeline(timeline)));
-    PeerAnswer::Answered { in_recovery: true, position, timeline, tags: Tags::new(), watchdog_failed: false }
+    PeerAnswer::Answered {
+        in_recovery: true,
+        position,
+        backlog_bytes: 0,
+        timeline,
+        tags: Tags::new(),
+        watchdog_failed: false,
+    }
 }
 
 fn starting(end: Option<u64>) -> PeerAnswer {
@@ -73,6 +80,7 @@ fn the_answers_of_the_members_decide_with_and_without_the_leader_key() {
     let primary = PeerAnswer::Answered {
         in_recovery: false,
         position: Lsn::ZERO,
+        backlog_bytes: 0,
         timeline: Some(Timeline(3)),
         tags: Tags::new(),
         watchdog_failed: false,

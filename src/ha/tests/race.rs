@@ -190,8 +190,9 @@ fn the_former_leader_votes_and_races_last() {
 fn the_dcs_is_read_again_soon_after_a_lost_race_of_synchronous_standbys() {
     let view = cluster().unlocked().with(|view| view.sync = named("a", 0, &["b"])).build();
     let lost: fn(&mut StepOutcomes) = |done| done.acquire = Some(LockOutcome::Lost);
-    let decision = scenario("b", view).running(false).with(synchronous).play(&[dead_leader, lost, follows]);
+    let decision = scenario("b", view).running(false).with(synchronous).play(&[dead_leader, lost]);
     assert!(decision.wake_after_ms.is_some_and(|ms| ms <= 500), "{:?}", decision.wake_after_ms);
+    assert!(!decision.steps.iter().any(|step| matches!(step, Step::Follow(_))), "it keeps its upstream until then");
 }
 
 /// The new leader may promote to the same timeline number, which this member could not tell from its own.

@@ -277,3 +277,31 @@ fn reason_of_a_refusal_is_forgotten_when_another_member_leads() {
     let follower = scenario("b", cluster().build()).running(false).remembering(remember);
     assert_eq!(follower.decide().memory.switchover.refusal, None);
 }
+
+#[test]
+fn candidate_gets_five_seconds_for_its_backlog_and_its_hot_pages() {
+    let rows = [
+        ("a short backlog", 1_000_000, None, false),
+        ("a long backlog", 50_000_000, None, true),
+        ("a backlog on purpose", 50_000_000, Some(("apply_delay_ms", json!(60_000))), false),
+        ("it loads the hot pages", 0, Some(("warming", json!(true))), true),
+    ];
+    for (case, backlog, field, waits) in rows {
+        let view = field.into_iter().fold(cluster(), |view, (name, value)| view.member_field("b", name, value));
+        let mut scenario = scenario("a", view.failover(Some("a"), Some("b")).build()).running(true);
+        let stops = [100_000, 102_000, 104_000, 105_000].into_iter().find(|now_ms| {
+            (scenario.seen.now_ms, scenario.seen.done) = (*now_ms, StepOutcomes::default());
+            kept(&mut scenario.seen.done);
+            level_peers(&mut scenario.seen.done);
+            for answer in scenario.seen.done.peers.iter_mut().flat_map(|peers| peers.values_mut()) {
+                if let PeerAnswer::Answered { backlog_bytes, .. } = answer {
+                    *backlog_bytes = backlog;
+                }
+            }
+            let decision = scenario.decide();
+            scenario.memory = decision.memory.clone();
+            matches!(task_of(&decision), Some(Task::Stop { .. }))
+        });
+        assert_eq!(stops, Some(if waits { 105_000 } else { 100_000 }), "{case}");
+    }
+}

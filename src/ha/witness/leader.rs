@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::{MemberName, Version};
+use crate::cluster::{CHOOSING_WITNESSES, MemberName, Version};
 
 use super::{Action, Epoch, HEARTBEAT_MS, Message, PROMISE_MS, Situation};
 
@@ -18,12 +18,13 @@ const REPLACE_MS: u64 = 5_000;
 /// If the key could not be renumbered for this time, the leader asks for a veto. Elections of the DCS are shorter.
 const VETO_MS: u64 = 3_000;
 
-/// The time between two pings, and how long an answer to one counts.
+/// The time between two pings while a member is silent, and how long an answer to one counts.
 const PING_MS: u64 = 500;
 const PONG_MS: u64 = 1_200;
 
-/// The pause before new witnesses are chosen. It doubles between these limits while epochs are shorter than a minute.
-const PAUSE_MS: [u64; 2] = [1_000, 8_000];
+/// The pause before new witnesses are chosen. The proof needs none; it only limits the writes to the DCS. It doubles
+/// between these limits while epochs are shorter than a minute.
+const PAUSE_MS: [u64; 2] = [100, 1_000];
 const STABLE_MS: u64 = 60_000;
 
 /// What the guard must know of a bound leader.
@@ -117,7 +118,7 @@ impl Leader {
             || situation.is_late
             || self.pinged_ms.is_some_and(|since| now >= since + PONG_MS);
         let why = self.candidates(now, situation).err().filter(|_| is_known);
-        let chosen = || "the witnesses are being chosen".to_owned();
+        let chosen = || CHOOSING_WITNESSES.to_owned();
         match &self.bound {
             Some(bound) => bound.witnesses.keys().any(|name| !bound.answered_ms.contains_key(name)).then(chosen),
             None => Some(why.unwrap_or_else(chosen)),
@@ -163,7 +164,7 @@ impl Leader {
             None => situation.has_dcs && (self.is_vetoed || self.candidates(now, situation).is_ok()),
         };
         let mut actions = if now >= self.next_message_ms { self.messages(now, situation) } else { Vec::new() };
-        if renumbers && !self.is_renumbering && now >= self.next_renumbering_ms {
+        if renumbers && !situation.has_resigned && !self.is_renumbering && now >= self.next_renumbering_ms {
             self.is_renumbering = true;
             actions.push(Action::Renumber);
         }
@@ -172,7 +173,9 @@ impl Leader {
 
     fn messages(&mut self, now: u64, situation: &Situation) -> Vec<Action> {
         let Some(bound) = &self.bound else {
-            self.next_message_ms = now + PING_MS;
+            let is_new = self.pinged_ms.is_some_and(|since| now < since + PONG_MS);
+            let is_hurried = is_new || self.candidates(now, situation).is_ok();
+            self.next_message_ms = now + if is_hurried { HEARTBEAT_MS } else { PING_MS };
             let asked = situation.others.iter().filter(|_| situation.obstacle.is_none());
             return asked.map(|name| Action::Send(name.clone(), Message::Ping { sent_ms: now })).collect();
         };
@@ -223,7 +226,10 @@ impl Leader {
                 | Message::Answer { .. }
                 | Message::Veto { .. }
                 | Message::Refusal { .. }
-                | Message::Silence { .. },
+                | Message::Silence { .. }
+                | Message::Compare { .. }
+                | Message::Compared { .. }
+                | Message::Resignation { .. },
                 _,
             ) => {}
         }
@@ -233,7 +239,7 @@ impl Leader {
     pub fn renumbered(&mut self, now: u64, situation: &Situation, version: Option<Version>) {
         self.is_renumbering = false;
         let Some(version) = version else {
-            self.next_renumbering_ms = now + if self.bound.is_some() { HEARTBEAT_MS / 2 } else { PAUSE_MS[0] };
+            self.next_renumbering_ms = now + if self.bound.is_some() { HEARTBEAT_MS / 2 } else { PAUSE_MS[1] };
             return;
         };
         self.is_vetoed = false;
@@ -262,7 +268,7 @@ impl Leader {
         let Some(ended) = self.bound.take() else { return };
         let doubled = if now >= ended.began_ms + STABLE_MS { 0 } else { self.pause_ms * 2 };
         self.pause_ms = doubled.clamp(PAUSE_MS[0], PAUSE_MS[1]);
-        self.next_renumbering_ms = now + self.pause_ms;
+        (self.next_renumbering_ms, self.next_message_ms) = (now + self.pause_ms, now);
         self.pongs.clear();
     }
 

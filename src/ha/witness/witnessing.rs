@@ -140,7 +140,10 @@ impl Witness {
             | Message::Pong { .. }
             | Message::Answer { .. }
             | Message::Veto { .. }
-            | Message::Refusal { .. } => None,
+            | Message::Refusal { .. }
+            | Message::Compare { .. }
+            | Message::Compared { .. }
+            | Message::Resignation { .. } => None,
         }
     }
 

@@ -34,6 +34,8 @@ pub struct MonitorResult {
     pub version: u32,
     /// The process IDs of the WAL receiver and the WAL senders.
     pub wal_processes: Vec<i32>,
+    /// A commit waits for standbys, and its statement began longer ago than TCP needs to repeat a packet.
+    pub is_commit_overdue: bool,
 }
 
 /// All slots except temporary ones. `NULL` if there are none.
@@ -73,6 +75,16 @@ const SENDERS: &str = "(SELECT pg_catalog.json_agg(t ORDER BY t.pid) FROM (SELEC
 const WAITING: &str = "ARRAY(SELECT pg_catalog.concat_ws(' ', a.pid, a.backend_xid, a.query_start) \
      FROM pg_catalog.pg_stat_activity a WHERE a.wait_event = 'SyncRep' ORDER BY a.pid LIMIT 8)";
 
+/// See [`MonitorResult::is_commit_overdue`].
+const OVERDUE: &str = "EXISTS (SELECT FROM pg_catalog.pg_stat_activity a WHERE a.wait_event = 'SyncRep' \
+     AND a.query_start < pg_catalog.now() - interval '200 ms')";
+
+/// See [`Monitor::has_local_commits`].
+const LOCAL_COMMITS: &str = "EXISTS (SELECT FROM (SELECT pg_catalog.split_part(item, '=', 2) \
+       FROM pg_catalog.pg_db_role_setting s, pg_catalog.unnest(s.setconfig) item WHERE item LIKE 'synchronous_commit=%' \
+       UNION ALL SELECT u.subsynccommit FROM pg_catalog.pg_subscription u WHERE u.subenabled) levels (level) \
+     WHERE pg_catalog.lower(level) IN ('local', 'off', 'false', 'no', '0'))";
+
 /// A standby's `recovery_min_apply_delay` in milliseconds, and whether replay waits for it now. `NULL` without a delay.
 const DELAY: &str = "CASE WHEN r.in_recovery AND pg_catalog.current_setting('recovery_min_apply_delay') <> '0' THEN \
      pg_catalog.json_build_object('ms', \
@@ -83,8 +95,12 @@ const DELAY: &str = "CASE WHEN r.in_recovery AND pg_catalog.current_setting('rec
 /// `pg_is_in_recovery()`, in case the server is being promoted.
 fn monitor_text(include: MonitorScope) -> String {
     let slots = if include.slots { SLOTS } else { "NULL::json" };
-    let [senders, checkpointer, waiting] =
-        if include.senders { [SENDERS, CHECKPOINTER, WAITING] } else { ["NULL::json", "false", "'{}'::text[]"] };
+    let [senders, checkpointer, waiting, overdue] = match include.senders {
+        true => [SENDERS, CHECKPOINTER, WAITING, OVERDUE],
+        false => ["NULL::json", "false", "'{}'::text[]", "false"],
+    };
+    // Only a cycle needs this, and reads both.
+    let local_commits = if include.senders && include.slots { LOCAL_COMMITS } else { "false" };
     format!(
         "SELECT r.in_recovery, \
          CASE WHEN r.in_recovery THEN NULL \
@@ -93,7 +109,7 @@ fn monitor_text(include: MonitorScope) -> String {
          pg_catalog.pg_last_wal_replay_lsn()::text, \
          pg_catalog.pg_last_wal_receive_lsn()::text, \
          CASE WHEN r.in_recovery THEN pg_catalog.pg_is_wal_replay_paused() ELSE false END, \
-         (SELECT timeline_id FROM pg_catalog.pg_control_checkpoint()), \
+         c.timeline_id, \
          (SELECT pg_catalog.row_to_json(v) FROM pg_catalog.pg_stat_wal_receiver v LIMIT 1), \
          pg_catalog.current_setting('restore_command') <> '', \
          {slots}, {senders}, \
@@ -106,8 +122,8 @@ fn monitor_text(include: MonitorScope) -> String {
            AND (pg_catalog.current_setting('archive_command') NOT IN ('', '(disabled)') \
              OR COALESCE(pg_catalog.current_setting('archive_library', true), '') <> ''), \
          {RECEIVER}, \
-         {checkpointer}, {waiting}, {DELAY} \
-         FROM (SELECT pg_catalog.pg_is_in_recovery() AS in_recovery) r"
+         {checkpointer}, {waiting}, {DELAY}, c.redo_lsn::text, {local_commits}, {overdue} \
+         FROM (SELECT pg_catalog.pg_is_in_recovery() AS in_recovery) r, pg_catalog.pg_control_checkpoint() c"
     )
 }
 
@@ -132,9 +148,10 @@ pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorRe
     wal_processes.extend(senders.as_ref().and_then(Value::as_array).into_iter().flatten().filter_map(pid_of));
     let version: i32 = row.try_get(14)?;
     let delay: Option<Value> = row.try_get(20)?;
+    let (in_recovery, since_checkpoint): (bool, u64) = (row.try_get(0)?, lsn(2)?.bytes_since(lsn(21)?));
     Ok(MonitorResult {
         monitor: Monitor {
-            in_recovery: row.try_get(0)?,
+            in_recovery,
             timeline: own.or_else(|| receiver.as_ref()?.timeline),
             flush_lsn: lsn(2)?,
             replay_lsn: lsn(3)?,
@@ -142,6 +159,7 @@ pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorRe
             replayed_timestamp: row.try_get(15)?,
             replay_paused: row.try_get(5)?,
             control_timeline: control.and_then(|n| u32::try_from(n).ok()).filter(|n| *n > 0).map(Timeline),
+            recovery_bytes: (!in_recovery).then_some(since_checkpoint),
             receiver,
             has_restore_command: row.try_get(8)?,
             is_archiving: row.try_get(16)?,
@@ -149,6 +167,7 @@ pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorRe
             slots: each(slots, slot_of),
             senders: each(senders, sender_of),
             synchronous_commit: row.try_get(11)?,
+            has_local_commits: row.try_get(22)?,
             synchronous_standby_names: row.try_get(12)?,
             is_checkpointer_busy: row.try_get(18)?,
             waiting_commits: row.try_get(19)?,
@@ -158,6 +177,7 @@ pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorRe
         start_time: row.try_get(13)?,
         version: u32::try_from(version).unwrap_or_default(),
         wal_processes,
+        is_commit_overdue: row.try_get(23)?,
     })
 }
 
@@ -257,6 +277,8 @@ fn sender_of(row: &Value) -> WalSender {
         pid: pid_of(row),
         slot: text_of(row, "slot_name"),
         address: text_of(row, "client_addr"),
+        port: text_of(row, "client_port").and_then(|port| port.parse().ok()),
+        retransmissions: None,
     }
 }
 
@@ -496,6 +518,14 @@ pub async fn databases(client: &Client) -> Result<(u64, Vec<String>), Error> {
          UNION SELECT d.datctype::text FROM pg_catalog.pg_database d)";
     let row = client.query_one(QUERY, &[]).await?;
     Ok((row.try_get::<_, i64>(0)?.unsigned_abs(), row.try_get(1)?))
+}
+
+/// Whether a standby streams from an upstream that has answered.
+pub async fn is_receiving(client: &Client) -> Result<bool, Error> {
+    const QUERY: &str = "SELECT FROM pg_catalog.pg_stat_wal_receiver v, pg_catalog.pg_stat_activity a \
+         WHERE v.status = 'streaming' AND a.pid = v.pid \
+         AND pg_catalog.lower(a.wait_event) IS DISTINCT FROM 'libpqwalreceiverconnect'";
+    Ok(!client.query_typed(QUERY, &[]).await?.is_empty())
 }
 
 /// Resumes paused WAL replay.

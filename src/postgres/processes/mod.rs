@@ -9,4 +9,5 @@ pub mod process;
 pub mod process_tree;
 pub mod programs;
 pub mod server_processes;
+pub(super) mod sockets;
 pub mod supervisor;

@@ -2,6 +2,7 @@
 //! guessed.
 
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::faulty_setting::FaultySetting;
 use crate::cluster::{
-    ControlData, DataDir, InstanceState, Lsn, PostgresState, SystemId, Timeline, UnfinishedJob, as_ms,
+    ControlData, DataDir, InstanceState, Lsn, PostgresState, SystemId, Timeline, UnfinishedJob, WalSender, as_ms,
 };
 use crate::io::spawn;
 use crate::postgres::client::connection::ConnectionFailure;
@@ -22,10 +23,10 @@ use crate::postgres::client::replication::{ConnectionTarget, Replication};
 use crate::postgres::data::{control_data, data_dir, mounts, promotion, unfinished};
 use crate::postgres::processes::process::{PidFile, PidFileOwner, Postmaster};
 use crate::postgres::processes::programs::Program;
-use crate::postgres::processes::{orphans, process_tree};
+use crate::postgres::processes::{orphans, process_tree, sockets};
 use crate::postgres::{Probe, version};
 
-use super::{ServerInner, failure, settings, wal_on_disk};
+use super::{ServerInner, failure, readiness, settings, wal_on_disk};
 
 /// Time limit for the first read of the files. Until then the agent does not know whether a server is running, and a
 /// leader that takes its server for stopped would release the leader key beside it.
@@ -120,6 +121,8 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
         Some(Err(ConnectionFailure::Refused(why))) => Some(why.clone()),
         _ => new_failure.map(|failure| failure.message().to_owned()),
     };
+    found.is_restarting_backends =
+        matches!(answer, Some(Err(ConnectionFailure::NotReady(_)))) && has_been_ready(inner, &files, deadline).await;
     found.is_disk_failing = matches!(answer, Some(Err(ConnectionFailure::StorageFailure(_))));
     if let (Some(postmaster), Some(Err(ConnectionFailure::NoResponse(_)))) = (files.postmaster, &answer) {
         found.blocked_context_switches = process_tree::blocked_context_switches(postmaster.pid);
@@ -165,6 +168,14 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     // At the end, because these durations count up to the observation.
     add_durations(inner, &mut found);
     found
+}
+
+/// Whether the pid file says `ready`, before and after a refused connection. A start and a shutdown change it; a crash
+/// of a backend does not.
+async fn has_been_ready(inner: &ServerInner, files: &DataDirFacts, deadline: Instant) -> bool {
+    let was_ready = files.pid_file.as_ref().is_some_and(|file| file.status.as_deref() == Some("ready"));
+    let Some(postmaster) = files.postmaster.filter(|_| was_ready) else { return false };
+    timeout_at(deadline, readiness::is_ready_in_pid_file(inner, postmaster, Duration::ZERO)).await.unwrap_or(false)
 }
 
 /// For how long the server has accepted writes, or has not.
@@ -411,6 +422,9 @@ async fn server_facts(
     // Only a cycle, which also reads the slots, ends a watch: another probe would cancel the report of an exit.
     inner.wal_processes.watch(&answer.wal_processes, ask.senders && ask.slots, &inner.events);
     let mut monitor = answer.monitor;
+    if answer.is_commit_overdue {
+        add_retransmissions(&mut monitor.senders, deadline).await;
+    }
     if monitor.in_recovery && monitor.timeline.is_none() && ask.standby_timeline {
         monitor.timeline = standby_timeline(inner, monitor.replay_lsn, deadline).await;
     }
@@ -423,6 +437,14 @@ async fn server_facts(
     let of = inner.known.lock().postmaster;
     (found.unready_slots, found.broken_slots) = inner.slot_maintenance.pending_slots(of, &monitor);
     found.monitor = Some(monitor);
+}
+
+async fn add_retransmissions(senders: &mut [WalSender], deadline: Instant) {
+    let Ok(Ok(counts)) = timeout_at(deadline, spawn::blocking(sockets::retransmissions)).await else { return };
+    let peer = |sender: &WalSender| Some(SocketAddr::new(sender.address.as_ref()?.parse().ok()?, sender.port?));
+    for sender in senders {
+        sender.retransmissions = peer(sender).and_then(|peer| counts.get(&peer).copied());
+    }
 }
 
 /// The timeline that a standby replays. Only the replication protocol shows it, and such a connection costs the server

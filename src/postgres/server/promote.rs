@@ -12,13 +12,14 @@ use crate::cluster::{HistoryLine, Role, Timeline};
 use crate::io::clock::{Clock, SystemClock, local_zone};
 use crate::io::files;
 use crate::io::spawn;
+use crate::postgres::client::query;
 use crate::postgres::client::replication::parse_history;
 use crate::postgres::conf::write;
 use crate::postgres::data::control_data::{ClusterState, read_control_head};
 use crate::postgres::data::promotion;
 use crate::postgres::processes::process::{PidFileOwner, Postmaster};
 use crate::postgres::processes::programs::Program;
-use crate::postgres::wal::wal_fetch;
+use crate::postgres::wal::{unused_segments, wal_fetch};
 use crate::postgres::{PgError, blocking};
 
 use super::{ServerInner, failure};
@@ -31,6 +32,12 @@ const DETECTION_LIMIT: Duration = Duration::from_secs(1);
 
 /// Time limit for `pg_ctl promote -W`, which only creates a file and sends a signal.
 const ISSUE_LIMIT: Duration = Duration::from_secs(30);
+
+/// How long the question whether WAL still arrives may delay a promotion.
+const STREAM_LIMIT: Duration = Duration::from_millis(200);
+
+/// Unused WAL segments are deleted this long after a promotion, so that the first commits have the disk.
+const DELETE_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) async fn pre_promote(inner: &ServerInner, cancel: &CancellationToken) -> bool {
     let config = inner.installation.config();
@@ -89,6 +96,7 @@ pub(super) async fn promote(
     }
     inner.slot_maintenance.cancel_round();
     if !in_production(inner).await {
+        set_unused_segments_aside(inner).await;
         let directory = inner.installation.data_dir();
         let noted = directory.clone();
         blocking(move || promotion::write_marker(&noted, postmaster)).await?;
@@ -102,7 +110,13 @@ pub(super) async fn promote(
         known.role = Some(Role::Promoted);
         *known.promoting_since.get_or_insert_with(Instant::now)
     };
-    let is_done = wait(inner, postmaster, limit, since + wal_fetch::PROMOTION_LIMIT).await?;
+    let is_done = wait(inner, postmaster, limit, since + wal_fetch::PROMOTION_LIMIT).await;
+    let wal_dir = inner.installation.wal_dir();
+    spawn::task(async move {
+        tokio::time::sleep(DELETE_PAUSE).await;
+        spawn::blocking(move || unused_segments::delete(&wal_dir)).await
+    });
+    let is_done = is_done?;
     if is_done {
         let mut known = inner.known.lock();
         known.role = Some(Role::Primary);
@@ -112,6 +126,15 @@ pub(super) async fn promote(
     }
     inner.events.notify_one();
     Ok(is_done)
+}
+
+/// Unless WAL still arrives, which could be written to them.
+async fn set_unused_segments_aside(inner: &ServerInner) {
+    let streams = inner.run_query(STREAM_LIMIT, |client| Box::pin(query::is_receiving(client))).await;
+    if matches!(streams, Ok(false)) {
+        let wal_dir = inner.installation.wal_dir();
+        let _ = spawn::blocking(move || unused_segments::set_aside(&wal_dir)).await;
+    }
 }
 
 /// Waits for the end of the promotion, at most `limit`. At `fetch_until`, kills the programs that fetch WAL from the

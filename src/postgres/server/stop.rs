@@ -29,6 +29,12 @@ const COMMIT_WAIT_LIMIT: Duration = Duration::from_millis(100);
 /// A server that has not answered for this long before an unplanned stop may have hung before.
 const SILENCE: Duration = Duration::from_millis(500);
 
+/// After a checkpoint of this length, the shutdown has little left to write.
+const SHORT_CHECKPOINT: Duration = Duration::from_millis(100);
+
+/// The most checkpoints before one shutdown.
+const MAX_CHECKPOINTS: usize = 8;
+
 /// How often the control file is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -161,7 +167,9 @@ async fn stop_named(
             return Err(PgError::Refused(why));
         }
         PidFileOwner::NoProcess | PidFileOwner::OtherProcess(_) => {
-            end_orphans(inner).await;
+            if plan.mode != StopMode::Immediate || !kill_own_orphans(inner).await {
+                end_orphans(inner).await;
+            }
             return Ok(());
         }
     };
@@ -249,7 +257,7 @@ async fn checkpoint_before(
         biased;
         () = cancel.cancelled() => return Err(PgError::Cancelled),
         () = postmaster.ended() => {}
-        result = inner.checkpoint_before_stop(plan.timeout.unwrap_or(CHECKPOINT_LIMIT)) => {
+        result = checkpoints_until_short(inner, plan.timeout.unwrap_or(CHECKPOINT_LIMIT)) => {
             if let Err(error) = result {
                 tracing::warn!("the checkpoint before the stop failed: {error}");
             }
@@ -257,6 +265,21 @@ async fn checkpoint_before(
         who = until_checkpoint_stalls(postmaster, || wal_position(inner)) => {
             tracing::warn!("the checkpoint before the stop makes no progress and is given up: {who}");
         }
+    }
+    Ok(())
+}
+
+/// Clients dirty pages while a checkpoint runs, so it is repeated for as long as that makes it shorter by a quarter.
+async fn checkpoints_until_short(inner: &ServerInner, limit: Duration) -> Result<(), PgError> {
+    let (began, mut before) = (Instant::now(), Duration::MAX);
+    for _ in 0..MAX_CHECKPOINTS {
+        let started = Instant::now();
+        inner.checkpoint_before_stop(limit.saturating_sub(began.elapsed())).await?;
+        let took = started.elapsed();
+        if took <= SHORT_CHECKPOINT || took > before / 4 * 3 || began.elapsed() + took >= limit {
+            break;
+        }
+        before = took;
     }
     Ok(())
 }
@@ -425,6 +448,18 @@ impl ServerStop<'_> {
             None => tracing::warn!("the end of the stopped server's WAL could not be determined"),
         }
     }
+}
+
+/// Kills the processes of a dead postmaster without waiting for their end: they never run again, but the kernel needs
+/// tenths of a second to free large buffers. `false`: the agent has not seen that postmaster, so its processes may be
+/// in another container.
+async fn kill_own_orphans(inner: &ServerInner) -> bool {
+    if inner.installation.postmaster.get().is_none() || !process_tree::is_readable() {
+        return false;
+    }
+    let directory = inner.installation.data_dir();
+    let killing = blocking(move || Ok(orphans::kill_orphans(&directory)));
+    matches!(tokio::time::timeout(FILES_LIMIT, killing).await, Ok(Ok(_)))
 }
 
 /// Waits for the processes of a dead postmaster, and kills them if they take too long. They notice its death, but not

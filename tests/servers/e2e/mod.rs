@@ -4,6 +4,7 @@ mod archive;
 mod archive_end;
 pub(crate) mod backup;
 mod bootstrap;
+mod busy;
 mod callbacks;
 mod cascading;
 mod circles;

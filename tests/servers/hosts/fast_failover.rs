@@ -24,6 +24,8 @@ struct Witnessed<'a> {
     untruths: Vec<String>,
     /// The number of failovers, and of rows that the old leader acknowledged after the first one of its successor.
     counts: (usize, usize),
+    /// The client's pause may be longer than that of the cluster.
+    is_client_slow: bool,
 }
 
 /// How much a pause in `history` may differ from that of the client, which must connect again.
@@ -41,7 +43,7 @@ impl<'a> Witnessed<'a> {
                         --set=postgresql.keep_failed_copies=1";
         lab.succeeds(0, &Vec::from_iter(["edit-config", CLUSTER, "--yes"].into_iter().chain(settings.split(' '))));
         let writer = Writer::start(3, &lab.password(0));
-        Self { lab, writer, untruths: Vec::new(), counts: (0, 0) }
+        Self { lab, writer, untruths: Vec::new(), counts: (0, 0), is_client_slow: false }
     }
 
     /// The records of `history`, the oldest first.
@@ -65,7 +67,7 @@ impl<'a> Witnessed<'a> {
         if record["new_leader"] != name(to)
             || is_wrong("old_leader", &[&name(from)])
             || is_wrong("cause", &["host", "dcs", "unknown"])
-            || recorded.is_some_and(|it| it.abs_diff(pause) > HISTORY_TOLERANCE)
+            || recorded.is_some_and(|it| it.abs_diff(pause) > HISTORY_TOLERANCE && !(self.is_client_slow && it < pause))
         {
             self.untruths.push(format!("from {} to {} with a pause of {pause:.2?}: {record}", name(from), name(to)));
         }
@@ -155,6 +157,19 @@ impl<'a> Witnessed<'a> {
     /// Only clients reach the leader's host.
     fn isolate(&mut self) -> Duration {
         self.failover(|_, host| network::cut(host, Cut::Peers), |_, host| network::restore(host))
+    }
+
+    /// Returns the longest time without writes. The leader may go on writing for some time before that.
+    fn break_half(&mut self, how: Cut) -> Duration {
+        self.settle();
+        // A leader compares its network only with what it has heard for three seconds.
+        sleep(ms(3_000));
+        let began = Instant::now();
+        // The client also waits for its own packets, which no record can know.
+        self.is_client_slow = how == Cut::Loss;
+        self.failover(|_, host| network::cut(host, how), |_, host| network::restore(host));
+        self.is_client_slow = false;
+        self.writer.longest_pause_since(began)
     }
 
     fn lose_host(&mut self) -> Duration {
@@ -395,6 +410,26 @@ fn faults_of_links_and_agents() {
             }
         }
         cluster.measure("the witnesses restart without etcd", 1, 200, |it, _| it.restart_witnesses_without_etcd());
+    });
+}
+
+#[test]
+fn a_leader_whose_replication_is_cut_hands_over() {
+    lab::run(|lab| {
+        let mut cluster = Witnessed::new(lab);
+        cluster.break_half(Cut::Postgres);
+        assert!(cluster.lab.logs().contains("replication reaches no standby"), "{}", cluster.lab.logs());
+    });
+}
+
+#[test]
+#[ignore = "`make test-witnesses` runs it"]
+fn half_broken_networks() {
+    run(|cluster| {
+        cluster.measure("only the leader's replication is cut", 5, 4_000, |it, _| it.break_half(Cut::Postgres));
+        cluster.measure("the leader loses 30 % of its packets", 5, 4_000, |it, _| it.break_half(Cut::Loss));
+        cluster.lab.succeeds(0, &["edit-config", CLUSTER, "--yes", "--set=failsafe_mode=false"]);
+        cluster.measure("the leader loses only the DCS", 5, 4_000, |it, _| it.break_half(Cut::Etcd));
     });
 }
 

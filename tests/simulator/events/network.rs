@@ -20,6 +20,10 @@ pub(crate) enum Network {
         from: MemberIndex,
         to: MemberIndex,
     },
+    /// Only the replication from and to this member is cut.
+    CutReplication(MemberIndex),
+    /// This member loses packets to and from the other members.
+    LosePackets(MemberIndex),
     CutToDcs(MemberIndex),
     CutFromDcs(MemberIndex),
     NoDcs(MemberIndex),
@@ -86,6 +90,8 @@ impl Network {
         match self {
             Self::Isolate(member) => sim.isolate(member.0, true),
             Self::Cut { from, to } => sim.cut(from.0, to.0, true),
+            Self::CutReplication(member) => sim.servers.state().is_replication_cut[member.0] = true,
+            Self::LosePackets(member) => sim.servers.state().loses_packets[member.0] = true,
             Self::CutToDcs(member) => sim.cut(member.0, dcs, true),
             Self::CutFromDcs(member) => sim.cut(dcs, member.0, true),
             Self::NoDcs(member) => sim.set_dcs_reachable(member.0, false),
@@ -129,6 +135,8 @@ impl Simulation {
         }
         let mut state = self.servers.state();
         state.is_dcs_stopped = false;
+        state.is_replication_cut.fill(false);
+        state.loses_packets.fill(false);
         state.children.agent_kills.fill(None);
         (state.delay_ms, state.loss_percent) = (5, 0);
     }

@@ -19,6 +19,7 @@ pub(crate) enum Process {
     TerminateAgent(MemberIndex),
     SuspendAgent(MemberIndex),
     KillServer(MemberIndex),
+    KillBackend(MemberIndex),
     SuspendServer(MemberIndex),
     SuspendMachine(MemberIndex),
     PowerOff(MemberIndex),
@@ -57,6 +58,7 @@ impl Process {
             Self::TerminateAgent(member) => sim.members[member.0].terminate(),
             Self::SuspendAgent(member) => sim.members[member.0].freeze_agent(true),
             Self::KillServer(member) => sim.servers.kill(member.0),
+            Self::KillBackend(member) => sim.servers.kill_backend(member.0),
             Self::SuspendServer(member) => {
                 let mut state = sim.servers.state();
                 state.servers[member.0].is_frozen = state.servers[member.0].is_alive();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::{common, config, members, pick_target};
+use super::{common, config, handover_fault, members, pick_target, recovery_bytes};
 use crate::events::{MemberIndex, Network, Operator, Process};
 use crate::rng::SeededRng;
 use crate::schedule::Step;
@@ -17,8 +17,13 @@ pub(crate) async fn play(seed: u64) -> SimResult<Simulation> {
     config["failsafe_mode"] = json!(rng.percent(50));
     config["fast_failover"] = json!(if config["synchronous_mode"] == false { "always" } else { "auto" });
     let setup = ClusterSetup { members: members(&mut rng, count), config, ..ClusterSetup::plain(count, rng.seed()) };
-    let mut sim = Simulation::healthy(ClusterSetup { may_forget: seed % 4 == 3, ..setup }).await?;
+    let recovery_bytes = Some(recovery_bytes(seed));
+    let mut sim = Simulation::healthy(ClusterSetup { may_forget: seed % 4 == 3, recovery_bytes, ..setup }).await?;
     for _ in 0..2 + rng.below(3) {
+        if rng.percent(40) {
+            sim.apply(handover_fault(&mut rng, &sim)).await?;
+            sim.run_for(Duration::from_millis(20 + rng.below(8_000))).await?;
+        }
         // Each fault begins in the state that the earlier ones have left.
         for _ in 0..=rng.below(3) {
             let events = if rng.percent(25) { common::event(&mut rng, &sim) } else { fault(&mut rng, &sim) };

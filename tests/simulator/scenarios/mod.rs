@@ -9,6 +9,7 @@ mod foreign_dcs;
 mod forged_request;
 mod forgotten_session;
 mod half_open;
+mod handover;
 mod late_checkpointer;
 mod left_primary;
 mod no_upstream;

@@ -40,13 +40,14 @@ impl SimState {
             }
             return;
         }
-        let (down, back) = (!self.cut[up][member], !self.cut[member][up]);
+        let (down, back) = (self.replicates(up, member), self.replicates(member, up));
         let is_dead = !self.servers[up].is_alive() && down;
         if is_dead || now > receiver.last_message + STREAM_TIMEOUT {
             self.servers[member].receiver = None;
             return;
         }
         let lags = (self.lag_percent > 0 && self.rng.below(100) < self.lag_percent) || self.receives_no_wal[member];
+        let lags = lags || (self.loses_packets.get(up) == Some(&true) && self.rng.percent(70));
         if down && self.servers[up].sends() && !lags {
             let Ok([me, source]) = self.servers.get_disjoint_mut([member, up]) else { return };
             if !me.may_stream_from(source) {
@@ -75,12 +76,18 @@ impl SimState {
         self.servers[member].receiver = Some(receiver);
     }
 
+    /// Whether packets of replication get from one server to another.
+    pub(crate) fn replicates(&self, from: usize, to: usize) -> bool {
+        !self.cut[from][to] && [from, to].iter().all(|end| self.is_replication_cut.get(*end) != Some(&true))
+    }
+
     fn try_to_connect(&mut self, member: usize, up: usize) {
         let now = Instant::now();
         self.servers[member].receiver = None;
         let source = &self.servers[up];
+        let is_linked = self.can_connect(member, up) && self.replicates(member, up);
         // A standby retries at irregular intervals.
-        let connects = source.is_up() && !source.is_frozen && self.can_connect(member, up) && self.rng.percent(8);
+        let connects = source.is_up() && !source.is_frozen && is_linked && self.rng.percent(8);
         let lacks_segment = self.servers[member].lacks_segment;
         let is_same_cluster = self.servers[member].is_upgraded == source.is_upgraded;
         if connects && is_same_cluster && !lacks_segment && self.servers[member].may_stream_from(&self.servers[up]) {

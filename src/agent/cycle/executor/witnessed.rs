@@ -5,9 +5,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use crate::cluster::FollowChange;
+use crate::cluster::{Cause, FollowChange};
 use crate::ha::witness::Epoch;
 use crate::ha::{Observation, Task};
+use crate::io::spawn;
 
 use super::{Executor, with_time_limit};
 
@@ -29,6 +30,19 @@ impl Executor {
             Some(witnesses) => witnesses.kill_deposed(is_key_lost).await,
             None => false,
         }
+    }
+
+    /// Leaves the leader key to the witnesses. That happens beside the loop, which may be waiting for the DCS by then.
+    pub(super) fn resign(&self, cause: Cause) {
+        let (Some(witnesses), Some(running)) = (self.witnesses.clone(), self.jobs.task()) else { return };
+        let (Some(version), mut has_stopped) = (witnesses.resign(cause), running.has_stopped_writes.clone()) else {
+            return;
+        };
+        spawn::task_on(&self.ports.helpers, async move {
+            if has_stopped.wait_for(|has_stopped| *has_stopped).await.is_ok() {
+                witnesses.announce_resignation(version);
+            }
+        });
     }
 
     /// Kills a frozen server that is being stopped without the DCS. It could not shut down before the lease ends, and

@@ -130,6 +130,9 @@ impl Executor {
         let dcs = Arc::clone(&self.ports.dcs);
         let attempt = dcs.acquire_leader(seen.view().map(|view| &view.sync));
         let answer = timeout(self.settings.dynamic.retry_timeout, attempt).await;
+        if let (Ok(Ok(true)), Some(witnesses)) = (&answer, &self.witnesses) {
+            witnesses.key_acquired();
+        }
         self.lock_outcome(sent, answer)
     }
 
@@ -278,7 +281,9 @@ impl Executor {
         let mut value = value.clone();
         let is_guard_missing = self.lease.guard().get() == guard::GuardState::Missing;
         let fast_failover = self.witnesses.as_ref().and_then(|witnesses| witnesses.report());
-        value.extend(MemberReport { is_guard_missing, fast_failover, ..MemberReport::default() }.fields());
+        let (hot_pages, is_warming) = self.shared.read(|it| (it.hot_pages.as_ref().map(|(at, _)| *at), it.is_warming));
+        let report = MemberReport { is_guard_missing, fast_failover, hot_pages, is_warming, ..MemberReport::default() };
+        value.extend(report.fields());
         let dcs = Arc::clone(&self.ports.dcs);
         if self.attempt_unless_unresponsive(dcs.touch_member(&value)).await.is_some() {
             self.shared.update(|state| state.published = value);

@@ -70,6 +70,7 @@ pub(super) struct Standby {
     received: ConfirmedLsn,
     replayed: ConfirmedLsn,
     sent: Option<Lsn>,
+    retransmissions: u32,
     /// A commit waits for its replay, and has done so for too long.
     withholds_replay: bool,
     lapse: Option<Lapse>,
@@ -85,6 +86,7 @@ impl Standby {
         self.received.follow(look.between_ms, received.unwrap_or_default(), monitor.flush_lsn);
         self.replayed.follow(look.between_ms, sender.replay_lsn.unwrap_or_default(), monitor.flush_lsn);
         (self.sent, self.gone_ms) = (sender.sent_lsn, None);
+        self.retransmissions = sender.retransmissions.unwrap_or(0);
     }
 
     /// Notes that it is not connected. `false`: nothing about it is worth remembering.
@@ -153,6 +155,11 @@ impl Standby {
     /// Whether it receives WAL, and no commit waits in vain for its replay.
     pub(super) fn confirms(&self) -> bool {
         self.is_receiving() && !self.withholds_replay
+    }
+
+    /// Whether it has confirmed nothing for this long, and its host has missed so many attempts of TCP.
+    pub(super) fn is_unreachable(&self, for_ms: u64, retransmissions: u32) -> bool {
+        self.received.stalled_ms >= for_ms && self.retransmissions >= retransmissions
     }
 
     pub(super) fn is_left_out(&self) -> bool {

@@ -208,3 +208,26 @@ fn only_members_and_named_standbys_are_judged() {
         assert_eq!(found.is_some(), is_judged, "{name}");
     }
 }
+
+#[test]
+fn when_replication_counts_as_cut() {
+    let rows: [(&str, &[u32], Second, bool); 5] = [
+        ("no host acknowledges a packet", &[2, 3], |it| _ = it.commit(), true),
+        ("no commit waits", &[2, 3], |it| _ = it.write(), false),
+        ("one standby is only slow", &[2, 0], |it| _ = it.commit(), false),
+        ("one standby confirms after all", &[2, 3], |it| _ = it.commit().write().receive(), false),
+        ("there is only one standby", &[3], |it| _ = it.commit(), false),
+    ];
+    for (case, retransmissions, second, is_cut) in rows {
+        let mut primary = Primary::new();
+        let b = primary.b().clone();
+        let sender = |(name, count): (&str, &u32)| WalSender {
+            application_name: name.into(),
+            retransmissions: Some(*count),
+            ..b.clone()
+        };
+        primary.monitor().senders = ["b", "c"].into_iter().zip(retransmissions).map(sender).collect();
+        let look = primary.first(second, |commits| commits.is_replication_cut);
+        assert_eq!(look.map(|look| look <= 2), is_cut.then_some(true), "{case}");
+    }
+}
