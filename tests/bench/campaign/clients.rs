@@ -148,6 +148,19 @@ async fn write(address: String, host: usize, ids: Arc<AtomicU64>, rows: Rows) {
     }
 }
 
+/// Commits 4 MB of WAL per second while this server accepts it. The data do not grow, because their disk is small.
+pub async fn load(address: String) {
+    let query = "SELECT pg_logical_emit_message(true, 'load', repeat('x', 240000)) WHERE NOT pg_is_in_recovery()";
+    loop {
+        if let Some(client) = connect(&address).await {
+            while ask(&client, query).await.is_some() {
+                tokio::time::sleep(STEP).await;
+            }
+        }
+        tokio::time::sleep(STEP * 8).await;
+    }
+}
+
 /// Writes rows until a write fails. Returns when that one was sent.
 async fn write_on(client: &Client, host: usize, ids: &AtomicU64, rows: &Rows, refused: Instant) -> Instant {
     loop {

@@ -11,6 +11,7 @@
 //! | `AGENTS` | `pgherd`, `patroni` or `both` | `both` |
 //! | `MODES` | list of values for `synchronous_mode` | `on,quorum,off` |
 //! | `WITNESSES` | 1: with `fast_failover`, and without Patroni | 0 |
+//! | `LOAD` | 1: other clients write 4 MB of WAL per second | 0 |
 //! | `TTLS` | list of values for `ttl`, in seconds; Patroni has no runs below 20 | `20,5` |
 //! | `FAULTS` | number of faults for each row of the table | 300 |
 //! | `CLUSTERS` | number of clusters that run at the same time; each needs about 1 GB of memory | 2 for each core, at most 8 |
@@ -162,6 +163,9 @@ async fn run(shard: &Shard) {
     let mut hosts = Hosts::start(shard.setup.agent, &shard.setup.dynamic());
     wait_whole(&mut hosts, None, shard).await;
     let clients = Clients::start(&hosts).await;
+    for i in (0..hosts.count()).filter(|_| shard.setup.has_load) {
+        tokio::spawn(clients::load(hosts.host(i).address.clone()));
+    }
     let mut report = ShardReport::new(shard);
     for round in shard.rounds.clone() {
         if shard.is_over() {

@@ -40,6 +40,8 @@ pub struct Setup {
     pub ttl: u64,
     /// Whether `fast_failover` is on.
     pub has_witnesses: bool,
+    /// Whether a second client writes so much WAL that a crash of the leader causes a failover.
+    pub has_load: bool,
 }
 
 impl Setup {
@@ -90,13 +92,14 @@ impl Shard {
 
     /// The command that repeats a fault in a new cluster.
     pub fn replay(&self, round: u64) -> String {
-        let Setup { agent, mode, ttl, has_witnesses } = self.setup;
+        let Setup { agent, mode, ttl, has_witnesses, has_load } = self.setup;
         let kinds: Vec<String> = self.kinds.iter().map(|kind| format!("{kind:?}")).collect();
         let mut settings = vec![
             ("AGENTS", lower(agent)),
             ("MODES", lower(mode)),
             ("TTLS", ttl.to_string()),
             ("WITNESSES", u8::from(has_witnesses).to_string()),
+            ("LOAD", u8::from(has_load).to_string()),
             ("SEED", self.seed.to_string()),
             ("FIRST", round.to_string()),
             ("FAULTS", "1".to_owned()),
@@ -128,11 +131,12 @@ impl Plan {
         let agents: Vec<AgentKind> = list("AGENTS", &setting("AGENTS", "both").replace("both", "pgherd,patroni"));
         let modes: Vec<Mode> = list("MODES", &setting("MODES", "on,quorum,off"));
         let (mut setups, has_witnesses) = (Vec::new(), number("WITNESSES", 0) > 0);
+        let has_load = number("LOAD", 0) > 0;
         for ttl in setting("TTLS", "20,5").split(',').map(|ttl| parse("TTLS", ttl)) {
             for mode in &modes {
                 let suits_patroni = ttl >= LEAST_TTL_OF_PATRONI && !has_witnesses;
                 let agents = agents.iter().filter(|agent| **agent == AgentKind::Pgherd || suits_patroni);
-                setups.extend(agents.map(|agent| Setup { agent: *agent, mode: *mode, ttl, has_witnesses }));
+                setups.extend(agents.map(|agent| Setup { agent: *agent, mode: *mode, ttl, has_witnesses, has_load }));
             }
         }
         let only: Vec<Fault> = list("ONLY", &setting("ONLY", ""));

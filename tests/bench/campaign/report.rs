@@ -326,7 +326,7 @@ impl Row {
     }
 
     fn markdown(&self) -> String {
-        let Setup { agent, mode, ttl, has_witnesses } = self.setup;
+        let Setup { agent, mode, ttl, has_witnesses, .. } = self.setup;
         let agent = match agent {
             AgentKind::Pgherd => "pgherd",
             AgentKind::Patroni => "Patroni 4.1.5",
