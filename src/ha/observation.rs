@@ -76,7 +76,7 @@ pub struct Observation {
 pub struct Handover {
     /// The network of this leader is worse than that of the other members.
     pub link_fault: Option<LinkFault>,
-    /// The version of its leader key that this member has left to the witnesses.
+    /// The version of its leader key that this member has left to the witnesses, or that they may have given up.
     pub resigned_key: Option<Version>,
     /// Another member that has just done so, and why.
     pub resignation: Option<(MemberName, Cause)>,

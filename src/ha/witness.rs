@@ -23,7 +23,8 @@
 //!    heartbeat that is ever answered, sent at `s`. Its witness promised [`PROMISE_MS`] later, so `d ≥ s + 1.78 s`.
 //! 3. The server stands still from `s` + [`FREEZE_MS`] on: with (B) and (C), before `d`.
 //! 4. The leader gets free in three ways. After a confirmed renumbering, the deletion fails. After a *veto*, that
-//!    witness never promises. Before the first heartbeat, no witness knows the epoch.
+//!    witness never promises. Before the first heartbeat, no witness knows the epoch. A leader whose bond ends in
+//!    another way has stopped its server, and never leads with that version of the key again.
 //! 5. A bound leader that has lost its key kills its server, and does not create the key again by a renewal. If it
 //!    still gets a veto, the witnesses have not deleted the key, and it does what a leader without witnesses does.
 //! 6. A commit that waits for a standby needs only (A): all standbys are witnesses, and each removes its upstream

@@ -515,9 +515,14 @@ impl Witnesses {
         true
     }
 
-    /// Ends the bond of a leader whose server accepts no writes any more.
+    /// Ends the bond of a leader whose server accepts no writes any more. The witnesses can still delete that version
+    /// of the key, so it counts as resigned.
     pub(crate) fn end_bond(&self) {
         let mut state = self.state.lock();
+        let is_later = |version: &Version| state.resignation.is_none_or(|it| it.version.number() < version.number());
+        if let Some(version) = state.leader.bond().map(|bond| bond.version).filter(is_later) {
+            state.resignation = Some(Resignation::new(version, Cause::Unknown));
+        }
         state.leader.end();
         (state.lateness, state.due_ms) = Default::default();
         self.lease().set_freeze_deadline(None);

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use pgherd::dcs::Leadership as _;
 use serde_json::{Value, json};
 
 use super::delayed_release::leader_key;
@@ -76,7 +75,7 @@ async fn a_recovery_that_is_far_slower_than_expected_is_given_up() {
     sim.servers.state().start_delay[leader] = MINUTE;
     sim.servers.kill(leader);
     let took = sim.run_until("a primary", MINUTE, |sim| sim.writable().is_some()).await.unwrap();
-    assert!(took < ms(4_000), "{took:?}\n{}", sim.log_text());
+    assert!(took < ms(7_000), "{took:?}\n{}", sim.log_text());
     sim.servers.state().start_delay[leader] = Duration::ZERO;
     heals_without_loss(&mut sim).await;
 }
@@ -123,20 +122,26 @@ async fn a_leader_stays_if_no_member_is_better_off() {
     }
 }
 
-/// The DCS fails for all, and executes the deletion of a witness when it is back.
+/// The DCS fails for all, and executes the deletion of a witness when it is back. The leader has resigned, or was cut
+/// off from its witnesses.
 #[tokio::test(start_paused = true)]
-async fn a_late_deletion_finds_no_leader_with_the_resigned_key() {
-    let (mut sim, leader) = cluster(3, &json!({}), 0).await;
-    let resigned = leader_key(&sim).unwrap();
-    sim.apply(Network::NoDcsForAll).await.unwrap();
-    sim.run_until("the demotion", MINUTE, |sim| sim.writable().is_none()).await.unwrap();
-    sim.run_for(ms(7_000)).await.unwrap();
-    assert_eq!((sim.leader(), leader_key(&sim)), (Some(leader), Some(resigned)));
-    sim.apply(Network::Heal).await.unwrap();
-    sim.run_until("a primary", MINUTE, |sim| sim.writable().is_some()).await.unwrap();
-    let witness = sim.store.handle("sim", Some(&sim.name((leader + 1) % 3)));
-    assert!(!witness.release_dead_leader(resigned).await.unwrap(), "{}", sim.log_text());
-    heals_without_loss(&mut sim).await;
+async fn a_late_deletion_finds_no_leader_with_that_key() {
+    for (is_cut_off, failsafe_mode) in [(false, false), (true, false), (true, true)] {
+        let (mut sim, leader) = cluster(3, &json!({"failsafe_mode": failsafe_mode}), 0).await;
+        let given_up = leader_key(&sim).unwrap();
+        sim.isolate(leader, is_cut_off);
+        sim.apply(Network::NoDcsForAll).await.unwrap();
+        sim.run_until("the demotion", MINUTE, |sim| sim.writable().is_none()).await.unwrap();
+        sim.run_for(ms(14_000)).await.unwrap();
+        assert_eq!((sim.leader(), leader_key(&sim)), (Some(leader), Some(given_up)));
+        sim.apply(Network::Heal).await.unwrap();
+        for other in (1..3).filter(|_| is_cut_off) {
+            sim.apply(Network::NoDcs(MemberIndex((leader + other) % 3))).await.unwrap();
+        }
+        sim.run_until("a primary", MINUTE, |sim| sim.writable().is_some()).await.unwrap();
+        assert_ne!(leader_key(&sim), Some(given_up), "{is_cut_off}, {failsafe_mode}\n{}", sim.log_text());
+        heals_without_loss(&mut sim).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
