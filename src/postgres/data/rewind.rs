@@ -51,6 +51,15 @@ const FLUSH_TICK: Duration = Duration::from_millis(20);
 const SHORTAGES: [&str; 4] =
     ["No space left on device", "Disk quota exceeded", "Cannot allocate memory", "Too many open files"];
 
+/// Messages of libpq and of the server about a connection that has ended. The leader may answer again a moment later.
+const DISCONNECTIONS: [&str; 5] = [
+    "server closed the connection unexpectedly",
+    "SSL SYSCALL error",
+    "SSL connection has been closed unexpectedly",
+    "could not receive data from server",
+    "terminating connection",
+];
+
 /// Options of `pg_rewind` that the agent sets itself, or that make no sense here.
 pub(in crate::postgres) const FORBIDDEN: [&str; 10] = [
     "target-pgdata",
@@ -320,8 +329,8 @@ pub async fn rewind(installation: &Installation, leader: &Upstream, cancel: &Can
         Err(PgError::Cancelled) => return RewindOutcome::SourceLost("cancelled".to_owned()),
         Err(error) => error.to_string(),
     };
-    if SHORTAGES.iter().any(|shortage| failure.contains(shortage)) {
-        return RewindOutcome::Postponed(failure);
+    if let Some(outcome) = passing_failure(&failure) {
+        return outcome;
     }
     if check_not_in_recovery(installation, leader).await.is_err() {
         tracing::warn!("Failed to rewind because primary {name} become unreachable");
@@ -329,6 +338,15 @@ pub async fn rewind(installation: &Installation, leader: &Upstream, cancel: &Can
     }
     tracing::error!("Failed to rewind from healthy primary: {name}");
     RewindOutcome::Failed(failure)
+}
+
+/// The outcome of a `pg_rewind` whose message shows that it is worth repeating.
+fn passing_failure(failure: &str) -> Option<RewindOutcome> {
+    let has = |messages: &[&str]| messages.iter().any(|message| failure.contains(message));
+    if has(&SHORTAGES) {
+        return Some(RewindOutcome::Postponed(failure.to_owned()));
+    }
+    has(&DISCONNECTIONS).then(|| RewindOutcome::SourceLost(failure.to_owned()))
 }
 
 /// Waits until the leader has flushed the WAL that it had written when `pg_rewind` ended. The rewound server accepts

@@ -170,3 +170,20 @@ proptest! {
         prop_assert_eq!(compare(&standby(timeline, lsn), case.leader, &case.history), Comparison::Diverged);
     }
 }
+
+#[test]
+fn a_rewind_is_repeated_after_a_shortage_or_a_crash_of_the_leader() {
+    for (message, is_repeated) in [
+        ("could not fetch file list: SSL SYSCALL error: EOF detected", true),
+        ("could not fetch file list: server closed the connection unexpectedly", true),
+        (
+            "unexpected result while fetching remote files: FATAL:  terminating connection due to administrator command",
+            true,
+        ),
+        ("could not write file \"base/5/1259\": No space left on device", true),
+        ("could not find previous WAL record at 0/3000148", false),
+        ("source and target clusters are from different systems", false),
+    ] {
+        assert_eq!(passing_failure(&format!("pg_rewind: error: {message}")).is_some(), is_repeated, "{message}");
+    }
+}
