@@ -87,7 +87,8 @@ impl Prewarm {
                 Duty::Load(at, url, started) => self.load(at, &url, started).await,
                 Duty::Nothing => {}
             }
-            if self.shared.read(|state| state.hot_pages.is_some() && state.instance.is_primary() == Some(false)) {
+            let is_unused = |state: &AgentState| !state.settings.prewarm || state.instance.is_primary() == Some(false);
+            if self.shared.read(|state| state.hot_pages.is_some() && is_unused(state)) {
                 self.shared.update(|state| state.hot_pages = None);
                 self.listed_blocks = 0;
             }

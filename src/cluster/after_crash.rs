@@ -11,6 +11,9 @@ pub struct AfterCrash {
     pub position: Lsn,
     /// The WAL before it that crash recovery would replay.
     pub recovery_bytes: u64,
+    /// After the next crash of the postmaster, another member takes over whichever way is faster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_crashed_often: bool,
     /// Why the leader keeps its place although a standby could be faster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<String>,

@@ -43,6 +43,8 @@ pub enum Cause {
     Lease,
     /// It could not reach the DCS.
     Dcs,
+    /// Its replication was cut, or its host lost packets.
+    Network,
     /// Not known, for example because the old leader ran Patroni.
     #[default]
     #[serde(other)]
@@ -60,6 +62,7 @@ impl Cause {
             Self::Host => "host",
             Self::Lease => "lease",
             Self::Dcs => "dcs",
+            Self::Network => "network",
             Self::Unknown => "unknown",
         }
     }
@@ -74,6 +77,7 @@ impl Cause {
             Self::Host => format!("the host of {leader} did not answer"),
             Self::Lease => format!("{leader} lost or released the leader key"),
             Self::Dcs => format!("{leader} could not reach the DCS"),
+            Self::Network => format!("{leader} could not reach its standbys, or lost packets"),
             Self::Unknown => return None,
         })
     }

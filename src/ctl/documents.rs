@@ -89,7 +89,7 @@ pub struct HistoryEntry {
     /// The leader before the change; null, as all keys after it, if the new leader has not recorded the change.
     pub old_leader: Option<String>,
     /// Why the old leader stopped leading: `operator`, `shutdown` (of its agent), `server`, `agent`, `host`, `lease`,
-    /// `dcs` or `unknown`.
+    /// `dcs`, `network` or `unknown`.
     pub cause: Option<String>,
     /// ID of the operation, for `op show`.
     pub operation: Option<String>,

@@ -7,7 +7,7 @@ use crate::cluster::{AfterCrash, ClusterView, Member, MemberName, Monitor, PeerA
 
 use super::context::Context;
 use super::election::failover_possible;
-use super::leader_health::LastPrimary;
+use super::leader_health::{LastPrimary, MAX_CRASHES};
 
 /// The speed of replay, for crash recovery and for a standby's backlog alike: 100 MB/s.
 const REPLAYED_BYTES_PER_MS: u64 = 100_000;
@@ -20,8 +20,9 @@ const FAILOVER_MS: u64 = 500;
 /// A new leader whose commits need the old one as a standby takes this much longer to do without it.
 const WITHOUT_OLD_LEADER_MS: u64 = 1_500;
 
-/// A recovery that is this much slower than expected has other work, such as syncing many files.
-const OVERDUE_MS: u64 = 2_000;
+/// A recovery that is this much slower than expected has other work, such as syncing many files. A machine that is
+/// only busy must not cause a failover, and the rewind after it.
+const OVERDUE_MS: u64 = 5_000;
 
 /// Updates the memory for a leader whose server works.
 pub(super) fn note(cx: &mut Context<'_>) {
@@ -38,6 +39,7 @@ pub(super) fn note(cx: &mut Context<'_>) {
             after_crash: AfterCrash {
                 position: monitor.flush_lsn,
                 recovery_bytes,
+                has_crashed_often: cx.memory.leader_health.count + 1 >= MAX_CRASHES,
                 obstacle: is_timeout_set.then(|| "primary_start_timeout is set".to_owned()).or(loss),
             },
         }

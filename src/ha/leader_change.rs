@@ -185,7 +185,7 @@ pub(super) fn crashed(cx: &mut Context<'_>) {
 /// The demotion that has just begun is due to the network, for which commits have waited since some time.
 pub(super) fn cut_off(cx: &mut Context<'_>) {
     if let Some(end) = &mut cx.memory.leader_change.end {
-        (end.cause, end.has_hung) = (Cause::Host, true);
+        (end.cause, end.has_hung) = (Cause::Network, true);
     }
 }
 

@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::AfterCrash;
 
+/// This many crashes in a row count as a permanent failure.
+pub(super) const MAX_CRASHES: u32 = 3;
+
 /// The longest pause between two attempts.
 const LONGEST_PAUSE_MS: u64 = 30_000;
 

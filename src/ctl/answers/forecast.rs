@@ -155,10 +155,13 @@ fn remark(forecast: &FaultForecast, leader: &MemberName) -> Option<String> {
         Fault::Server if stays => Some(restart_remark(forecast.crash.as_ref())),
         Fault::Server if !forecast.leader.is_empty() => {
             let crash = forecast.crash.as_ref().filter(|crash| crash.backlog_bytes.is_some())?;
-            Some(format!(
-                "a standby takes over, which is faster than crash recovery of {}",
-                bytes(crash.recovery_bytes)
-            ))
+            Some(match crash.has_crashed_often {
+                true => "a standby takes over, because it has crashed repeatedly".to_owned(),
+                false => format!(
+                    "a standby takes over, which is faster than crash recovery of {}",
+                    bytes(crash.recovery_bytes)
+                ),
+            })
         }
         Fault::Agent if goes_on && stays => {
             Some(format!("nothing stops its server, so {leader} goes on taking writes"))

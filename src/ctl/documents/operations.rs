@@ -64,7 +64,7 @@ pub struct RecordedLeaderChange {
     /// The new leader.
     pub new_leader: String,
     /// Why the old leader stopped leading: `operator`, `shutdown` (of its agent), `server`, `agent`, `host`, `lease`,
-    /// `dcs` or `unknown`.
+    /// `dcs`, `network` or `unknown`.
     pub cause: String,
     /// How long no server accepted writes.
     pub write_pause_seconds: Option<f64>,

@@ -78,7 +78,9 @@ pub struct Crash {
     pub recovery_bytes: u64,
     /// Why the leader restarts its server however long that takes.
     pub obstacle: Option<String>,
-    /// The backlog of the standby that takes over because it is faster. `None`: none does.
+    /// The server has crashed so often that the leader does not restart it again.
+    pub has_crashed_often: bool,
+    /// The backlog of the standby that takes over. `None`: none does.
     pub backlog_bytes: Option<u64>,
 }
 
@@ -203,8 +205,10 @@ impl ForecastInput<'_> {
         let estimate = self.as_leader(leader, |cx| Estimate::by_answers(cx, &facts))?;
         let estimate =
             Estimate { recovery_bytes: estimate.recovery_bytes.max(facts.recovery_bytes_at(position)), ..estimate };
-        let failover = estimate.failover.filter(|_| facts.obstacle.is_none() && estimate.is_failover_sooner(0));
+        let is_faster = facts.obstacle.is_none() && estimate.is_failover_sooner(0);
+        let failover = estimate.failover.filter(|_| is_faster || facts.has_crashed_often);
         Some(Crash {
+            has_crashed_often: facts.has_crashed_often,
             recovery_bytes: estimate.recovery_bytes,
             obstacle: facts.obstacle,
             backlog_bytes: failover.map(|(backlog_bytes, _)| backlog_bytes),

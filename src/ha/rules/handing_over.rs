@@ -69,7 +69,7 @@ pub(super) fn with_failing_links(cx: &mut Context<'_>) -> RuleResult {
     });
     yield_leadership(cx);
     leader_change::cut_off(cx);
-    cx.step(Step::Resign(Cause::Host));
+    cx.step(Step::Resign(Cause::Network));
     Flow::end(Line::StoppedForFailingLinks)
 }
 

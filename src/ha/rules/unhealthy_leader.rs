@@ -5,7 +5,7 @@ use crate::cluster::{Member, PostgresState, Role, as_ms};
 use crate::ha::context::{Context, Flow, PASS, RuleResult};
 use crate::ha::election::failover_possible;
 use crate::ha::handover;
-use crate::ha::leader_health::{LeaderHealth, Progress, ServerStall};
+use crate::ha::leader_health::{LeaderHealth, MAX_CRASHES, Progress, ServerStall};
 use crate::ha::memory::DemoteMode;
 use crate::ha::observation::LockOutcome;
 use crate::ha::reason::Line;
@@ -14,9 +14,6 @@ use super::relaying;
 
 /// A server that has worked for this long since the last failure counts as healthy again.
 const HEALTHY_AFTER_MS: u64 = 60_000;
-
-/// This many crashes in a row count as a permanent failure.
-const MAX_CRASHES: u32 = 3;
 
 /// A server that has refused all connections for this long because of its disk does not recover on its own.
 const DISK_FAILURE_MS: u64 = 10_000;
@@ -166,6 +163,8 @@ fn does_promotion_hang(cx: &Context<'_>) -> bool {
 pub(in crate::ha) fn yield_leadership(cx: &mut Context<'_>) {
     cx.memory.leader_health.no_race_before_ms = Some(cx.now().saturating_add(ttl_ms(cx)));
     cx.memory.leader_health.has_yielded = true;
+    // The pause between two starts as a primary must not delay the start as a standby.
+    cx.memory.start.hold_until_ms = None;
     cx.demote(DemoteMode::Immediate, "demotion");
 }
 

@@ -110,8 +110,8 @@ fn a_server_that_was_shut_down_by_hand_is_started_again() {
 #[test]
 fn no_fault_causes_a_handover_that_would_lose_something() {
     let faults: [(Change, Cause); 3] = [
-        (|seen| seen.handover.link_fault = Some(LinkFault::Replication), Cause::Host),
-        (|seen| seen.handover.link_fault = Some(LinkFault::PacketLoss), Cause::Host),
+        (|seen| seen.handover.link_fault = Some(LinkFault::Replication), Cause::Network),
+        (|seen| seen.handover.link_fault = Some(LinkFault::PacketLoss), Cause::Network),
         (|seen| seen.view = Snapshot::Unreachable("no route".into()), Cause::Dcs),
     ];
     let resigns =
@@ -135,5 +135,21 @@ fn a_resigned_key_is_released_before_any_start_or_promotion() {
             it.seen.view.edit().unwrap().leader.as_mut().unwrap().version = Version::new(version);
             assert_eq!(released_at(&it.decide()).is_some(), is_released, "version {version}");
         }
+    }
+}
+
+#[test]
+fn the_leader_announces_the_failover_after_a_third_crash_and_then_follows_at_once() {
+    for (crashes, is_last) in [(1, false), (2, true)] {
+        let mut it = leader(|seen| monitor(seen).recovery_bytes = Some(0));
+        (it.memory.leader_health.count, it.memory.leader_health.last_ms) = (crashes, it.seen.now_ms);
+        it.memory = it.decide().memory;
+        assert_eq!(it.memory.leader_health.last_primary.as_ref().unwrap().after_crash.has_crashed_often, is_last);
+        let mut it = it.stopped("in production");
+        kept(&mut it.seen.done);
+        level_peers(&mut it.seen.done);
+        let decision = it.decide();
+        assert_eq!(matches!(task_of(&decision), Some(Task::Stop { .. })), is_last);
+        assert_eq!(decision.memory.start.hold_until_ms, None);
     }
 }

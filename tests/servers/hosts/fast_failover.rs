@@ -66,7 +66,7 @@ impl<'a> Witnessed<'a> {
         let is_wrong = |key: &str, truths: &[&str]| record[key].as_str().is_some_and(|it| !truths.contains(&it));
         if record["new_leader"] != name(to)
             || is_wrong("old_leader", &[&name(from)])
-            || is_wrong("cause", &["host", "dcs", "unknown"])
+            || is_wrong("cause", &["host", "dcs", "network", "unknown"])
             || recorded.is_some_and(|it| it.abs_diff(pause) > HISTORY_TOLERANCE && !(self.is_client_slow && it < pause))
         {
             self.untruths.push(format!("from {} to {} with a pause of {pause:.2?}: {record}", name(from), name(to)));
@@ -419,6 +419,7 @@ fn a_leader_whose_replication_is_cut_hands_over() {
         let mut cluster = Witnessed::new(lab);
         cluster.break_half(Cut::Postgres);
         assert!(cluster.lab.logs().contains("replication reaches no standby"), "{}", cluster.lab.logs());
+        assert_eq!(cluster.history(0).last().unwrap()["cause"], "network");
     });
 }
 
