@@ -27,7 +27,8 @@ enum Load {
     Idle,
     /// pgbench writes at full speed.
     Busy,
-    /// The same, after so many bulk loads that there is ten times the WAL since the checkpoint.
+    /// The same, after so many bulk loads that there is ten times the WAL since the checkpoint. It takes
+    /// minutes, so each event is measured once.
     Tenfold,
     /// pgbench only reads, and the standbys have none of its pages in memory.
     Reads,
@@ -74,7 +75,7 @@ pub async fn print_table(rounds: usize) {
             let events = selected("PGHERD_BENCH_EVENTS", all).into_iter();
             for event in events.filter(|event| load != Load::Reads || *event == Event::Switchover) {
                 let mut measured = Vec::new();
-                for _ in 0..rounds {
+                for _ in 0..if load == Load::Tenfold { 1 } else { rounds } {
                     measured.push(bench.measure(load, event).await);
                     eprintln!("{kind:?} {load:?} {event:?} {:.2?}", measured[measured.len() - 1]);
                 }
@@ -85,7 +86,7 @@ pub async fn print_table(rounds: usize) {
         }
         bench.finish().await;
     }
-    println!("\nquorum mode, ttl 20, loop_wait 5, scale 100, medians of {rounds}");
+    println!("\nquorum mode, ttl 20, loop_wait 5, scale 100, medians of {rounds}; one round of Tenfold");
     println!("| Load | Event | Program | {} | ratio |\n{}|", COLUMNS.join(" | "), "|---".repeat(COLUMNS.len() + 4));
     rows.sort_by_key(|(load, event, ..)| (*load as u8, *event as u8));
     let cell = |value: &f64| if value.is_nan() { String::new() } else { format!("{value:.2}") };
