@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{Lsn, Timeline};
 use crate::io::files::sync_parent;
+use crate::postgres::conf::write;
 use crate::postgres::installation::Installation;
 use crate::postgres::wal::wal_files::{is_segment, segment_name, segment_size, segment_start, segment_timeline};
 use crate::postgres::{PgError, blocking};
@@ -42,12 +43,15 @@ impl OpenSegments {
         .await
     }
 
-    /// Writes a deleted segment of the common history back. `false`: it was not open.
+    /// Writes a deleted segment of the common history back. `false`: it was not open, or was truncated.
     fn put_back(&self, wal_dir: &Path, number: u64, needed: &NeededWal) -> io::Result<bool> {
         let start = Lsn(number * needed.segment_size);
         // Later segments contain the changes that the leader does not have.
         let is_it = |name: &str| needed.is_common(start) && needed.position(name) == Some(start);
         let Some((name, mut open)) = self.0.iter().rfind(|(name, _)| is_it(name)) else { return Ok(false) };
+        if open.metadata()?.len() < needed.segment_size {
+            return Ok(false);
+        }
         // PostgreSQL deletes files with this prefix when it starts.
         let (temporary, path) = (wal_dir.join(format!("xlogtemp.{name}")), wal_dir.join(name));
         let mut copy = File::create(&temporary)?;
@@ -110,6 +114,7 @@ pub(super) async fn complete(
     let fork = own_history(installation, newest).iter().find(|line| line.timeline == timeline).map(|line| line.switch);
     let needed = Arc::new(NeededWal { redo, timeline, fork, segment_size: segment_size(installation).await? });
     let (wal_dir, open) = (installation.wal_dir(), Arc::new(open));
+    remove_truncated(&wal_dir, needed.segment_size)?;
     let present = segments(&wal_dir).iter().filter_map(|name| needed.position(name)).collect();
     let mut missing = Vec::new();
     for number in gaps(&present, redo, control.min_recovery, needed.segment_size) {
@@ -137,6 +142,14 @@ pub(super) async fn complete(
         }
     }
     Ok(())
+}
+
+/// `pg_rewind` truncates a segment before it copies it. If a checkpoint of the leader removes the segment in between,
+/// it stays incomplete, and the server would wait for ever.
+fn remove_truncated(wal_dir: &Path, segment_size: u64) -> Result<(), PgError> {
+    let paths = segments(wal_dir).into_iter().map(|name| wal_dir.join(name));
+    let mut truncated = paths.filter(|path| fs::metadata(path).is_ok_and(|it| it.len() < segment_size));
+    truncated.try_for_each(|path| write::remove(&path))
 }
 
 /// The names of the segments in `pg_wal`.
@@ -182,6 +195,21 @@ mod tests {
         assert_eq!(gaps(&present, 55, 59), [0; 0]);
         assert_eq!(gaps(&present, 61, 69), [6]);
         assert_eq!(gaps(&BTreeSet::new(), 61, 99), [6]);
+    }
+
+    #[test]
+    fn a_truncated_segment_counts_as_missing() {
+        let root = tempfile::tempdir().unwrap();
+        let (wal_dir, names) = (root.path(), [1, 2, 3].map(|number| segment_name(Timeline(1), number, 10)));
+        names.iter().for_each(|name| fs::write(wal_dir.join(name), [0; 10]).unwrap());
+        let open =
+            OpenSegments(names.iter().map(|name| (name.clone(), File::open(wal_dir.join(name)).unwrap())).collect());
+        fs::write(wal_dir.join(&names[0]), []).unwrap();
+        fs::write(wal_dir.join(&names[1]), [0; 4]).unwrap();
+        remove_truncated(wal_dir, 10).unwrap();
+        let needed = NeededWal { redo: Lsn(15), timeline: Timeline(1), fork: None, segment_size: 10 };
+        assert_eq!([1, 2].map(|number| open.put_back(wal_dir, number, &needed).unwrap()), [false; 2]);
+        assert_eq!(segments(wal_dir), names[2..]);
     }
 
     /// The leader has left timeline 2 at position 35.
