@@ -78,10 +78,9 @@ async fn try_answer(
         Endpoint::Decision => Ok(decision(&node.facts())),
         Endpoint::Page => Ok(page()),
         Endpoint::Backups => Ok(backups(node)),
-        Endpoint::BackupConfig => Ok(match node.backup_config() {
-            Some(text) => ApiResponse::full(StatusCode::OK, "text/plain", text),
-            None => no_backups(),
-        }),
+        Endpoint::BackupConfig => {
+            Ok(node.backup_config().map_or_else(no_backups, |it| ApiResponse::full(StatusCode::OK, "text/plain", it)))
+        }
         Endpoint::UpgradeState => Ok(match node.upgrade() {
             Some(state) => ApiResponse::json(StatusCode::OK, &state),
             None => ApiResponse::text(StatusCode::NOT_FOUND, "no upgrade was requested since this agent started"),

@@ -199,7 +199,8 @@ pub(super) fn released(cx: &mut Context<'_>, wal_end: Option<Lsn>) {
     wal_end.into_iter().for_each(|wal_end| wal_ended(cx, wal_end));
     let memory = &mut cx.memory.leader_change;
     if let (Some(end), Some(stopped_ms)) = (&mut memory.end, memory.stopped_ms) {
-        end.released_after_ms.get_or_insert(now.saturating_sub(stopped_ms));
+        // An earlier attempt may not have reached the DCS.
+        end.released_after_ms = Some(now.saturating_sub(stopped_ms));
     }
 }
 
