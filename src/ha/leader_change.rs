@@ -440,7 +440,9 @@ fn record_takeover(cx: &mut Context<'_>, takeover: &mut Takeover, timeline: Time
         Some(end) if end.cause != Cause::Unknown => end.cause,
         _ => recorded.map_or_else(|| takeover.likely_cause(old), |recorded| recorded.cause),
     };
-    let released_after_ms = own_stop.and_then(|end| end.released_after_ms).filter(|_| !takeover.is_resumed);
+    // After a resignation, the witnesses have deleted the key before the old leader could.
+    let has_released = !takeover.is_resumed && takeover.resigned_for.is_none();
+    let released_after_ms = own_stop.and_then(|end| end.released_after_ms).filter(|_| has_released);
     // An agent that finds its lease over was suspended, and has only now seen that its server had stopped.
     let is_measured = |end: &&LeadershipEnd| is_own || end.cause != Cause::Lease || end.released_after_ms.is_some();
     let measured =

@@ -401,6 +401,20 @@ fn a_leader_that_stopped_without_the_dcs_before_it_was_deposed_names_the_cause()
 }
 
 #[test]
+fn a_late_release_of_a_resigned_key_does_not_lengthen_the_outage() {
+    let mut witness = scenario("b", cluster().unlocked().build()).running(false).remembering(|memory| {
+        memory.cluster.former_leader = Some("a".into());
+    });
+    witness.seen.handover.resignation = Some(("a".into(), Cause::Dcs));
+    let at_ms = witness.seen.wall_ms - 1_000;
+    let report = end(json!({"timeline": 1, "cause": "dcs", "at_ms": at_ms, "released_after_ms": 6_000}));
+    let decision = witness.play(&[dead_leader, acquired]);
+    let decision = promoted(witness, decision, report(cluster().leader("b")).build()).play(&[kept, history_read]);
+    let change = recorded(&decision).unwrap();
+    assert!(change.cause == Cause::Dcs && change.pause_ms.is_some_and(|ms| ms < 2_000), "{change:?}");
+}
+
+#[test]
 fn a_leader_that_its_witnesses_have_deposed_did_not_answer() {
     let late = json!({"timeline": 1, "cause": "lease", "at_ms": 1, "wal_end": 1500});
     for (report, left_bytes) in [(json!(null), None), (late, Some(500))] {
