@@ -62,9 +62,11 @@ impl Setup {
             "ttl": self.ttl, "loop_wait": loop_wait, "retry_timeout": loop_wait, "synchronous_mode": mode,
             "maximum_lag_on_failover": 1_048_576,
             "fast_failover": if self.has_witnesses { "always" } else { "off" },
-            "postgresql": {"use_pg_rewind": true, "parameters": {
-                "wal_keep_size": "64MB", "max_wal_size": "96MB", "min_wal_size": "32MB",
-            }},
+            // Under load, a checkpoint of the leader may remove WAL that a rewind needs.
+            "postgresql": {
+                "use_pg_rewind": true, "remove_data_directory_on_rewind_failure": self.has_load,
+                "parameters": {"wal_keep_size": "64MB", "max_wal_size": "96MB", "min_wal_size": "32MB"},
+            },
         })
     }
 }
