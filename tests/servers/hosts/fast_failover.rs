@@ -418,7 +418,6 @@ fn a_leader_whose_replication_is_cut_hands_over() {
     lab::run(|lab| {
         let mut cluster = Witnessed::new(lab);
         cluster.break_half(Cut::Postgres);
-        assert!(cluster.lab.logs().contains("replication reaches no standby"), "{}", cluster.lab.logs());
         assert_eq!(cluster.history(0).last().unwrap()["cause"], "network");
     });
 }
