@@ -15,7 +15,7 @@ FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help build install package image demo quick test build-for-glibc setup-demo setup-package setup-test setup-container test-container test-seeds test-witnesses test-hosts test-systemd test-install test-large test-upgrade setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help book build install package image demo quick test build-for-glibc setup-demo setup-book setup-package setup-test setup-container test-container test-seeds test-witnesses test-hosts test-systemd test-install test-large test-upgrade setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
@@ -24,7 +24,8 @@ help:
 	@echo 'make generated         man pages, completions and other generated files, after a change of the program'
 	@echo
 	@echo 'make build             the programs, in target/release'
-	@echo 'make install           installs the built programs below PREFIX (/usr/local); DESTDIR is for packages'
+	@echo 'make book              the manual, in target/book'
+	@echo 'make install           installs the built programs and the book below PREFIX (/usr/local); DESTDIR is for packages'
 	@echo 'make package           a Debian package, an RPM and an archive, in target/package; with GLIBC=2.31 also for Debian 11 and Ubuntu 20.04'
 	@echo 'make image             a container image with podman, docker or buildah; IMAGE=name, PG_MAJORS="15 17"'
 	@echo
@@ -67,12 +68,15 @@ quick: fmt
 build: setup-demo
 	$(CARGO) build --release --bins
 
+book: setup-book
+	deploy/book
+
 # The scripts explain their variables. make passes them on from its command line.
 install:
 	deploy/install
 
 # PROGRAMS names a directory with built programs.
-package: $(if $(PROGRAMS),,$(if $(GLIBC),build-for-glibc,setup-package build))
+package: $(if $(PROGRAMS),setup-book,$(if $(GLIBC),build-for-glibc,setup-package build))
 	deploy/package
 
 # Programs that run with the glibc GLIBC and newer ones. Otherwise they need that of this host.
@@ -85,6 +89,9 @@ image: $(if $(PROGRAMS),,build)
 
 setup-demo:
 	@.ci/setup demo
+
+setup-book:
+	@.ci/setup book
 
 setup-package:
 	@.ci/setup package
@@ -108,7 +115,7 @@ lint: $(CARGO_DENY)
 	$(CARGO) clippy --all-targets -- -D warnings
 	$(CARGO_DENY) --locked --log-level error --config .ci/deny.toml check bans licenses sources
 
-doc:
+doc: book
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --no-deps --document-private-items
 
 run-tests:

@@ -1,31 +1,14 @@
-//! Prepares the guide for rustdoc, and makes the list of relocations of release builds smaller.
+//! Makes the list of relocations of release builds smaller.
 
-use std::path::PathBuf;
+use std::env;
 use std::process::Command;
-use std::{env, fs, io};
 
 /// The first glibc with support for packed relocations. Programs that use them do not start with an older one.
 const MIN_GLIBC: (u32, u32) = (2, 36);
 
-fn main() -> io::Result<()> {
+fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     pack_relocations();
-    copy_guide()
-}
-
-/// Copies the pages of the guide for `src/guide.rs`. They link to files (`page.md#section`), as code hosts need it. In
-/// the copies, the links lead to modules (`page#section`), as rustdoc needs it.
-fn copy_guide() -> io::Result<()> {
-    println!("cargo:rerun-if-changed=src/guide");
-    let copies = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default());
-    for entry in fs::read_dir("src/guide")? {
-        let entry = entry?;
-        if entry.path().extension().is_some_and(|extension| extension == "md") {
-            let page = fs::read_to_string(entry.path())?;
-            fs::write(copies.join(entry.file_name()), page.replace(".md)", ")").replace(".md#", "#"))?;
-        }
-    }
-    Ok(())
 }
 
 /// Enables packed relative relocations (`DT_RELR`) in release builds. They reduce the list of relocations, which the

@@ -1,6 +1,6 @@
 """Installs programs for the tests from conda-forge that Debian does not have: other versions of PostgreSQL, the API
-server of Kubernetes with its controllers and scheduler, actionlint, and the object store SeaweedFS. OpenSSH's server
-comes from there, too: Debian's package would start it on port 22.
+server of Kubernetes with its controllers and scheduler, actionlint, mdBook, and the object store SeaweedFS. OpenSSH's
+server comes from there, too: Debian's package would start it on port 22.
 
 conda.txt has the exact packages with their checksums, so that only its changes can change the results of the tests.
 Each version gets its own directory in /var/cache/pgherd for root, else in pgherd below $XDG_CACHE_HOME (or ~/.cache).
@@ -34,6 +34,7 @@ PROGRAMS = {
     "kubernetes/1.20": "kube-apiserver --version",
     "kubernetes/1.34": "kube-apiserver --version",
     "actionlint/1.7": "actionlint --version",
+    "mdbook/0.5": "mdbook --version",
     "openssh/10": "sshd -V",
     "seaweedfs/4": "weed version",
 }

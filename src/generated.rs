@@ -22,7 +22,7 @@ pub fn generated_files() -> Vec<(String, Vec<u8>)> {
 /// Returns the guide's page of rules. It only has the table; the documentation of `ha::rules` explains the order.
 fn rules_page() -> String {
     format!(
-        "The rules by which an agent decides, in their order. The first rule that matches the situation decides. Log \
+        "# The rules\n\nThe rules by which an agent decides, in their order. The first rule that matches the situation decides. Log \
          lines and `GET /journal`\ncontain its number. `src/ha/rules.rs` explains the order.\n\n\
          | Number | Situation | May |\n|---|---|---|\n{}",
         table_text()

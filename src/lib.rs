@@ -1,7 +1,7 @@
 //! PostgreSQL high availability, wire-compatible with Patroni.
 //!
-//! The [`guide`] has pages for operators and for developers. Developers start with
-//! [the architecture](guide::architecture) and [the terms](guide::glossary).
+//! The book in `src/guide` (`make book`) has pages for operators and for developers. Developers start with
+//! `architecture.md` and `glossary.md`.
 //!
 //! # Layers
 //!
@@ -31,7 +31,6 @@ mod fuzz;
 pub mod generated;
 #[cfg(test)]
 mod growth;
-pub mod guide;
 pub mod ha;
 pub mod io;
 pub mod operations;

@@ -1,6 +1,6 @@
 # For a tag such as v0.1.0: a draft of the release with the packages and the chart. If the variable IMAGES names a place
 # for container images, for example HOST/ORGANIZATION/pgherd, they are pushed there with the secrets IMAGES_USER and
-# IMAGES_PASSWORD.
+# IMAGES_PASSWORD. The book is published with GitHub Pages, whose environment must allow these tags.
 name: Release
 
 on:
@@ -70,6 +70,27 @@ jobs:
     steps:
       - run: docker login --username "$USER_NAME" --password-stdin "${IMAGE%%/*}" <<<"$PASSWORD"
       - run: docker buildx imagetools create --tag "$IMAGE" "$IMAGE-amd64" "$IMAGE-arm64"
+
+  book:
+    needs: packages
+    runs-on: ubuntu-24.04
+    permissions:
+      id-token: write
+      pages: write
+    environment:
+      name: github-pages
+      url: ${{ steps.publish.outputs.page_url }}
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: packages-amd64
+          path: packages
+      - run: tar --extract --file packages/pgherd-*.tar.xz --strip-components 1
+      - uses: actions/upload-pages-artifact@v3
+        with:
+          path: book
+      - id: publish
+        uses: actions/deploy-pages@v4
 
   draft:
     needs: packages

@@ -40,4 +40,3 @@ set -- remove
 %files -f %{pgherd_files}
 %dir /usr/share/pgherd
 %dir /usr/share/pgherd/completions
-%dir /usr/share/doc/pgherd

@@ -279,7 +279,7 @@ pub trait Leadership: Dcs {
     async fn release_dead_leader(&self, seen: Version) -> Result<bool, DcsError>;
 }
 
-/// The versions of the leader key, for [fast failover](crate::guide::fast_failover). Later ones are higher.
+/// The versions of the leader key, for fast failover. Later ones are higher.
 #[async_trait]
 pub trait Epochs: Send + Sync {
     /// Reads the leader key as the majority has it. With etcd and ZooKeeper, it asks all servers, because the usual one

@@ -1,7 +1,7 @@
 //! The health of the leader's server, as far as the rules have to remember it.
 //!
-//! The guide [lists](crate::guide::operation#postgresql-of-the-leader-fails) what a leader does when its server does
-//! not work, and after how long. Change that table together with the rules.
+//! `src/guide/failures.md` lists what a leader does when its server does not work, and after how long. Change that
+//! table together with the rules.
 //!
 //! While new connections fail, a failover would end the sessions that still work, and in asynchronous mode lose their
 //! last commits. Besides, the usual cause is load, which would move to the new leader together with the clients. So an

@@ -540,7 +540,7 @@ fn comments_have_at_most_120_columns() {
     assert!(long.is_empty(), "wrap these comments:\n{}", long.join("\n"));
 }
 
-/// The ids of a page's sections, which code hosts and rustdoc make from the headings.
+/// The ids of a page's sections, which code hosts and mdBook make from the headings.
 fn section_ids(page: &str) -> BTreeSet<String> {
     let outside_of_code = page.split("```").step_by(2).flat_map(str::lines);
     let headings = outside_of_code.filter(|line| line.starts_with('#')).map(|line| line.trim_matches(['#', ' ']));
@@ -548,13 +548,12 @@ fn section_ids(page: &str) -> BTreeSet<String> {
     headings.map(|heading| id(heading).replace(|c: char| !c.is_alphanumeric() && c != '-' && c != '_', "")).collect()
 }
 
-/// Links to modules, such as `crate::guide::backups`, work only in rustdoc. `build.rs` makes them from links to files.
 #[test]
 fn links_of_the_documentation_work_on_a_code_host() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let link = Regex::new(r"\]\(([^)#]*)#?([^)]*)\)").unwrap();
     let (mut followed, mut broken) = (0, Vec::new());
-    for directory in [root.to_owned(), root.join(".github"), root.join("src/guide")] {
+    for directory in ["", ".github", "src/guide", "src/guide/reference", "src/guide/runbooks"].map(|it| root.join(it)) {
         let files = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path());
         for page in files.filter(|path| path.extension().is_some_and(|e| e == "md")) {
             let text = fs::read_to_string(&page).unwrap();

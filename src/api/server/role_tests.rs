@@ -30,7 +30,7 @@ const CLIENTS: [(Option<&str>, Option<AccessRole>); 8] = [
 
 /// What the page says of each word in backticks in this column of its table of roles.
 fn documented(column: usize) -> BTreeMap<String, Needs> {
-    let (_, section) = PAGE.split_once("\n# The roles\n").unwrap();
+    let (_, section) = PAGE.split_once("\n## The roles\n").unwrap();
     let rows = section.lines().skip_while(|line| !line.starts_with("|---")).skip(1).take_while(|it| !it.is_empty());
     let mut found = BTreeMap::new();
     for cells in rows.map(|row| row.split('|').map(str::trim).collect::<Vec<_>>()) {

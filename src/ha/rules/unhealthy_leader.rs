@@ -1,5 +1,5 @@
-//! The leader's server does not work: another member takes over if one can. The guide
-//! [lists](crate::guide::operation#postgresql-of-the-leader-fails) the conditions.
+//! The leader's server does not work: another member takes over if one can. `src/guide/failures.md` lists
+//! the conditions.
 
 use crate::cluster::{Member, PostgresState, Role, as_ms};
 use crate::ha::context::{Context, Flow, PASS, RuleResult};

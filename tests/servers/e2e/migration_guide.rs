@@ -229,7 +229,7 @@ async fn a_cluster_migrates_member_by_member_and_back() {
     the_files_are_ready_for_both_programs(&cluster);
     diagnostics_work_with_patroni_members(&cluster, &WITH_PATRONI);
     let writer = Writer::start(&cluster).await;
-    let (there, back) = page.split_at(page.find("# Back to Patroni").unwrap());
+    let (there, back) = page.split_at(page.find("## Back to Patroni").unwrap());
     let (mut renewed, mut changes) = run_page(&mut cluster, there, lasting);
     let answers_path = path.with_file_name("answers.md");
     let answers = run_page(&mut cluster, &fs::read_to_string(&answers_path).unwrap(), beginning);
