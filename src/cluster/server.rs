@@ -67,6 +67,8 @@ pub enum FollowChange {
     Reload,
     /// Rewrite the file and restart.
     Restart,
+    /// The same, but it has no signal file: an operator may be promoting it.
+    Promoted,
 }
 
 /// Whether the local server has WAL that is not in the leader's history.

@@ -81,12 +81,12 @@ fn point_at_upstream(cx: &mut Context<'_>, stay: Reason) -> RuleResult {
         cx.step(Step::CompareFollow(upstream));
         return Flow::ask("the server what it follows");
     };
-    if awaits_wal && change != FollowChange::Reload {
+    if (awaits_wal && change != FollowChange::Reload) || (cx.is_paused() && change == FollowChange::Promoted) {
         return Flow::end(stay);
     }
     super::streaming::await_stream(cx, upstream.as_ref(), change);
     match change {
-        FollowChange::Restart => {
+        FollowChange::Restart | FollowChange::Promoted => {
             if cx.memory.rewind != RewindState::NotNeed {
                 cx.require_divergence_check();
             }

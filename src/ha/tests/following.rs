@@ -159,3 +159,14 @@ fn a_primary_outside_of_sync_does_not_take_the_key_again() {
     assert!(named("a", &["c"]).contains(&Step::AcquireLeader));
     assert!(named("c", &["a"]).contains(&Step::AcquireLeader));
 }
+
+/// The end of its WAL receiver begins a cycle, whose probe still finds a standby.
+#[test]
+fn a_standby_that_is_being_promoted_by_hand_is_restarted_except_in_maintenance_mode() {
+    for is_paused in [false, true] {
+        let mut standby = scenario("c", cluster().leader("b").build()).running(false);
+        standby.seen.settings.pause = is_paused;
+        let decision = standby.play(&[|done| done.follow = Some(FollowChange::Promoted)]);
+        assert_eq!(matches!(task_of(&decision), Some(Task::Restart { .. })), !is_paused, "{:?}", decision.steps);
+    }
+}

@@ -31,16 +31,17 @@ pub(super) async fn compare(inner: &Arc<ServerInner>, upstream: Option<&Upstream
     let (here, upstream, permit) =
         (Arc::clone(inner), upstream.cloned(), Arc::clone(&inner.follow_reads).acquire_owned().await);
     let files = blocking(move || {
-        let is_standby = here.installation.data_dir().join("standby.signal").exists();
+        let signals = ["standby.signal", "recovery.signal"].map(|it| here.installation.data_dir().join(it).exists());
         let wanted = wanted(&here, upstream.as_ref());
         let is_passfile_current = upstream.is_none_or(|upstream| has_password_lines(&here, &upstream));
         drop(permit);
-        Ok((is_standby, wanted, is_passfile_current))
+        Ok((signals, wanted, is_passfile_current))
     });
     let (wanted, major, is_passfile_current) = match files.await {
-        Ok((false, ..)) => return FollowChange::Restart,
-        Ok((true, Ok((wanted, major)), is_passfile_current)) => (wanted, major, is_passfile_current),
-        Ok((true, Err(_), _)) | Err(_) => return FollowChange::None,
+        Ok(([false, false], ..)) => return FollowChange::Promoted,
+        Ok(([false, true], ..)) => return FollowChange::Restart,
+        Ok(([true, _], Ok((wanted, major)), is_passfile_current)) => (wanted, major, is_passfile_current),
+        Ok(([true, _], Err(_), _)) | Err(_) => return FollowChange::None,
     };
     if !inner.installation.is_running() || inner.installation.state().0.is_starting() {
         // The server cannot be queried yet. It has started with the settings last written.

@@ -220,6 +220,7 @@ fn a_standby_follows_and_is_promoted() {
         // After the promotion, the next rewrite of the file removes the recovery settings.
         b.configure(true, |_| {}).await;
         assert!(!b.read("postgresql.conf").contains("primary_conninfo"));
+        assert_eq!(b.server.follow_change(None).await, FollowChange::Promoted);
         let pending = "SELECT COALESCE(string_agg(name, ' '), '') FROM pg_settings \
                           WHERE pending_restart AND name LIKE 'recovery%'";
         assert_eq!(b.text(pending).await, "", "settings that PostgreSQL cannot change without a restart");
