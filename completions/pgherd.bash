@@ -413,7 +413,7 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__init)
-            opts="-y -h --pg-version --locale --dcs --backup --restore --accept-loss --witness --yes --address --name --port --api-port --etcd-port --data-dir --dir --dry-run --help"
+            opts="-y -h --pg-version --locale --dcs --backup --restore --accept-loss --arbiter --yes --address --name --port --api-port --etcd-port --data-dir --dir --dry-run --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -471,7 +471,7 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__join)
-            opts="-h --token --token-file --witness --address --name --port --api-port --etcd-port --data-dir --dir --dry-run --help"
+            opts="-h --token --token-file --arbiter --address --name --port --api-port --etcd-port --data-dir --dir --dry-run --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0

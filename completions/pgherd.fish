@@ -72,7 +72,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l data-dir -d 'Post
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dir -d 'Write all files below this directory, set up no services, and run the member until Ctrl-C. Ports that are taken are replaced by free ones' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l restore -d 'Bring the cluster back from its backups in that directory, after the loss of all its hosts'
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l accept-loss -d 'With --restore: if a file of the WAL archive is missing, give up all that follows it'
-complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l witness -d 'Only start etcd on this host, for a cluster that runs here with another DCS and shall move to servers of its own'
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l arbiter -d 'Only start etcd on this host, for a cluster that runs here with another DCS and shall move to servers of its own'
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -s y -l yes -d 'Restart an existing server without a question'
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dry-run -d 'Check everything and print what would be written'
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -s h -l help -d 'Print help (see more with \'--help\')'
@@ -85,7 +85,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l api-port -d 'Port
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l etcd-port -d 'Port of etcd for clients; 2379 by default. Its servers use the next one for each other' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l data-dir -d 'PostgreSQL\'s data directory; by default /var/lib/postgresql/VERSION/CLUSTER. `init` takes over a server that has its data there' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l dir -d 'Write all files below this directory, set up no services, and run the member until Ctrl-C. Ports that are taken are replaced by free ones' -r -F
-complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l witness -d 'Run only etcd on this host, and no PostgreSQL: the third host for two with data, or after `init --witness`'
+complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l arbiter -d 'Run only etcd on this host, and no PostgreSQL: the third host for two with data, or after `init --arbiter`'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l dry-run -d 'Check everything and print what would be written'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -s h -l help -d 'Print help (see more with \'--help\')'
 complete -c pgherd -n "__fish_pgherd_using_subcommand reset" -l dir -d 'The directory that `init` or `join` has got with --dir' -r -F

@@ -165,7 +165,7 @@ pub struct JoinRequest {
     /// A random number that the host keeps. With it, a repeated request is the same use of the invitation.
     #[serde(default)]
     pub nonce: Option<String>,
-    /// A witness gets a certificate for this key, given as PEM. `None`: it has one.
+    /// An arbiter gets a certificate for this key, given as PEM. `None`: it has one.
     #[serde(default)]
     pub public_key: Option<String>,
     /// The host returns to the cluster, and needs no secret.
@@ -175,16 +175,16 @@ pub struct JoinRequest {
     #[serde(default)]
     pub is_dry_run: bool,
     /// The host only wants an etcd server. It may have a member with its name already.
-    #[serde(default)]
-    pub is_witness: bool,
-    /// Takes the place of the token for a witness that only has another address.
+    #[serde(default, rename = "is_witness")]
+    pub is_arbiter: bool,
+    /// Takes the place of the token for an arbiter that only has another address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moves: Option<WitnessProof>,
+    pub moves: Option<ArbiterProof>,
 }
 
 /// Shows that a request comes from a host of the cluster. It needs no DCS, which may depend on that host.
 #[derive(Serialize, Deserialize)]
-pub struct WitnessProof {
+pub struct ArbiterProof {
     /// Its present certificate, as PEM.
     pub certificate: String,
     /// A signing request of the same key for the new address, as PEM.
@@ -286,6 +286,14 @@ mod tests {
         assert_eq!(authority(b"ca", "stolen?").check("demo", &invitation, 0), Err(InvalidInvitation::Foreign));
         let longer = Invitation { until: 5_000, ..invitation };
         assert_eq!(ours.check("demo", &longer, 1_000), Err(InvalidInvitation::Foreign));
+    }
+
+    #[test]
+    fn an_arbiter_asks_to_join_as_earlier_versions_do() {
+        let body = r#"{"token": "", "name": "c", "address": "10.0.0.3", "is_witness": true}"#;
+        let request: JoinRequest = serde_json::from_str(body).unwrap();
+        assert!(request.is_arbiter);
+        assert_eq!(serde_json::to_value(&request).unwrap()["is_witness"], true);
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub struct RotationOrder {
 pub enum Stage {
     /// It knows nothing of it.
     Unprepared,
-    /// A member has the new secrets beside the old ones, and accepts both passwords. A witness has a new key.
+    /// A member has the new secrets beside the old ones, and accepts both passwords. An arbiter has a new key.
     Prepared,
     /// Its certificate is of the new authority, which the old one has signed. So either `ca.pem` verifies it.
     Certified,
@@ -35,7 +35,7 @@ pub enum Stage {
     Trusting,
     /// PostgreSQL has the new passwords, and the member uses them.
     Switched,
-    /// It has forgotten the old passwords. A witness, which has none, gets here from `Certified`.
+    /// It has forgotten the old passwords. An arbiter, which has none, gets here from `Certified`.
     Finished,
 }
 
@@ -57,7 +57,7 @@ pub struct HostReport {
     pub trusts: String,
     /// Only on a member.
     pub staged: Option<StagedAuthority>,
-    /// The public key for a witness's next certificate, as PEM.
+    /// The public key for an arbiter's next certificate, as PEM.
     pub public_key: Option<String>,
     /// Its files have the staged passwords for the other members.
     pub uses_passwords: bool,
@@ -106,11 +106,12 @@ impl HostReport {
 /// services report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct WitnessOrder {
+pub struct ArbiterOrder {
     /// The new `ca.pem`.
     pub authority: String,
     /// The hosts that make a new key.
-    pub witnesses: Vec<String>,
+    #[serde(rename = "witnesses")]
+    pub arbiters: Vec<String>,
     /// By host: the certificate for that key, with its issuers.
     pub certificates: BTreeMap<String, String>,
     /// These hosts replace their `ca.pem`.
@@ -127,4 +128,17 @@ pub struct ServiceReport {
     pub server_trusts: Option<String>,
     /// By cluster: the member that is set up on this host.
     pub members: BTreeMap<String, String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_order_for_arbiters_is_stored_as_earlier_versions_store_it() {
+        let stored = r#"{"authority":"ca","witnesses":["c"],"certificates":{},"trust":true}"#;
+        let order: ArbiterOrder = serde_json::from_str(stored).unwrap();
+        assert_eq!(order.arbiters, ["c"]);
+        assert_eq!(serde_json::to_string(&order).unwrap(), stored);
+    }
 }

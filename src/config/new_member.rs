@@ -12,7 +12,7 @@ use super::{BackupPolicy, merge};
 pub const ETCD_SETTINGS: &str = "etcd.yml";
 
 /// The configuration of `pgherdctl` on a host that has only an etcd server. No cluster may have this name either.
-pub const WITNESS_SETTINGS: &str = "witness.yml";
+pub const ARBITER_SETTINGS: &str = "witness.yml";
 
 /// How the configuration of a member begins that `pgherd init` or `pgherd join` has written. The packages install
 /// another one beside it.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 
 use crate::config::dcs::DCS_SECTIONS;
-use crate::config::new_member::{ETCD_SETTINGS, HEADING, WITNESS_SETTINGS};
+use crate::config::new_member::{ARBITER_SETTINGS, ETCD_SETTINGS, HEADING};
 use crate::config::secret_files::FileSetting;
 use crate::config::{ConfigError, Finding, OperatorConfig};
 use crate::io::secret_file;
@@ -160,8 +160,8 @@ fn member_file(directory: &Path) -> Option<PathBuf> {
     let mut members: Vec<PathBuf> = files.filter(is_member).collect();
     let is_written = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text.starts_with(HEADING));
     if members.iter().any(is_written) {
-        members.retain(|path| is_written(path) || !(path.ends_with(EXAMPLE) || path.ends_with(WITNESS_SETTINGS)));
-    } else if members.iter().any(|path| path.ends_with(WITNESS_SETTINGS)) {
+        members.retain(|path| is_written(path) || !(path.ends_with(EXAMPLE) || path.ends_with(ARBITER_SETTINGS)));
+    } else if members.iter().any(|path| path.ends_with(ARBITER_SETTINGS)) {
         members.retain(|path| !path.ends_with(EXAMPLE));
     }
     members.pop().filter(|path| members.is_empty() && fs::File::open(path).is_ok())

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::version::EtcdVersion;
-use crate::cluster::rotation::{ServiceReport, WitnessOrder};
+use crate::cluster::rotation::{ArbiterOrder, ServiceReport};
 use crate::dcs::divergence::Applied;
 
 /// Time limit for each request.
@@ -94,7 +94,7 @@ pub(super) struct View {
     /// By host: what its service reports as an obstacle.
     pub(super) problems: BTreeMap<String, String>,
     /// Set during `rotate authority`.
-    pub(super) rotation: Option<WitnessOrder>,
+    pub(super) rotation: Option<ArbiterOrder>,
     /// By host: what its service reports then.
     pub(super) rotating: BTreeMap<String, ServiceReport>,
     /// The URL of the server that has answered.
@@ -289,7 +289,7 @@ impl Connections {
     }
 
     /// Gives the services an order; `None`: withdraws it.
-    pub(super) async fn order_rotation(&self, url: &str, order: Option<&WitnessOrder>) -> Result<(), String> {
+    pub(super) async fn order_rotation(&self, url: &str, order: Option<&ArbiterOrder>) -> Result<(), String> {
         match order {
             Some(order) => self.put_for(url, ROTATION, order, ROTATION_TTL).await,
             None => self.ask(url, async |client| client.delete(ROTATION, None).await).await.map(drop),

@@ -15,7 +15,7 @@ use super::settings::recovery_file;
 use super::version::{EtcdVersion, ProgramVersion};
 use crate::cluster::etcd_state::{EtcdHost, EtcdSeat, EtcdState, wanted_voters};
 use crate::cluster::member::parse_conn_url;
-use crate::cluster::rotation::{ServiceReport, WitnessOrder};
+use crate::cluster::rotation::{ArbiterOrder, ServiceReport};
 use crate::config::DcsConfig;
 use crate::config::address::split_host_port;
 use crate::config::etcd_servers::{STATE_DIRECTORY, ServerList};
@@ -182,7 +182,7 @@ impl OwnEtcd {
     }
 
     /// Gives the services an order. They report until [`Self::end_rotation`].
-    pub async fn order_rotation(&self, order: &WitnessOrder) -> Result<(), String> {
+    pub async fn order_rotation(&self, order: &ArbiterOrder) -> Result<(), String> {
         self.connections.order_rotation(&self.view().await?.source, Some(order)).await
     }
 

@@ -4,7 +4,7 @@
 //! Each phase brings the hosts to the next [`Stage`], and is chosen from what they report. So any member can go on
 //! after a crash, and a later order completes what an earlier one has begun. If a host that got the new secrets has
 //! left since, a second round follows. Elsewhere: `agent/rotation` has a member's part and the requests to the hosts,
-//! and `etcd/run/rotation.rs` that of a witness.
+//! and `etcd/run/rotation.rs` that of an arbiter.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

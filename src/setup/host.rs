@@ -52,7 +52,7 @@ pub(super) enum HostKind {
     /// Only a member: the DCS is an external one.
     Member,
     /// Only an etcd server.
-    Witness,
+    Arbiter,
 }
 
 /// PostgreSQL's programs.
@@ -105,10 +105,10 @@ impl Host {
             }
         };
         let all = listen_address(address);
-        let is_witness = kind == HostKind::Witness;
+        let is_arbiter = kind == HostKind::Arbiter;
         let host = Self {
-            port: if is_witness { 0 } else { port(all, args.port, USUAL_PORT, "--port", 1)? },
-            api_port: if is_witness { 0 } else { port(all, args.api_port, 8008, "--api-port", 1)? },
+            port: if is_arbiter { 0 } else { port(all, args.port, USUAL_PORT, "--port", 1)? },
+            api_port: if is_arbiter { 0 } else { port(all, args.api_port, 8008, "--api-port", 1)? },
             etcd_port: if kind == HostKind::Member {
                 0
             } else {
@@ -157,7 +157,7 @@ impl Host {
     pub(super) fn beside(args: &HostArgs, local: &LocalConfig, places: &Places) -> Result<Self, Failure> {
         Self::check_repeated(args, local, places)?;
         let address = Self::configured(local, places).map(|host| host.address);
-        Self::choose(&HostArgs { name: Some(local.name.to_string()), ..args.clone() }, address, HostKind::Witness, None)
+        Self::choose(&HostArgs { name: Some(local.name.to_string()), ..args.clone() }, address, HostKind::Arbiter, None)
     }
 
     /// Refuses options that differ from the configuration of an earlier call, because they would have no effect.
@@ -184,7 +184,7 @@ impl Host {
         match self.kind {
             HostKind::Both => [member, etcd].concat(),
             HostKind::Member => member.into(),
-            HostKind::Witness => etcd.into(),
+            HostKind::Arbiter => etcd.into(),
         }
     }
 

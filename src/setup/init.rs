@@ -12,7 +12,7 @@ use crate::config::LocalConfig;
 use crate::config::backup::{ACCEPT_LOSS, BACKUP_METHOD, shell_quote};
 use crate::config::generate::{allow_usual_locks, map_at};
 use crate::config::new_member::{
-    ETCD_SETTINGS, PASSWORDS, WITNESS_SETTINGS, add_backups, inherit, new_member, replace_dcs,
+    ARBITER_SETTINGS, ETCD_SETTINGS, PASSWORDS, add_backups, inherit, new_member, replace_dcs,
 };
 use crate::dcs::update_operations;
 use crate::etcd;
@@ -31,7 +31,7 @@ use super::host::{self, Host, HostKind, MAJOR, Programs, USUAL_PORT, check_name}
 use super::places::Places;
 use super::{
     existing, external_dcs, hand_over, introduce, leftovers, member_text, new_address, peers, read_member, say,
-    say_ports, services, write_etcd, write_identity, write_member, write_witness, written,
+    say_ports, services, write_arbiter, write_etcd, write_identity, write_member, written,
 };
 
 /// Creates a cluster, or starts the member that an earlier call has created.
@@ -44,14 +44,14 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
     let places = Places::new(args.host.dir.as_deref())?;
     let (cluster, file) = (&args.cluster, places.member(&args.cluster));
     let writer = Writer::new(host::user(&places)?, args.host.dry_run);
-    let is_reserved = [ETCD_SETTINGS, WITNESS_SETTINGS].iter().any(|name| file.ends_with(name));
+    let is_reserved = [ETCD_SETTINGS, ARBITER_SETTINGS].iter().any(|name| file.ends_with(name));
     if is_reserved || (super::files::has_content(&file) && !places.members().contains(cluster)) {
         let text = format!("the cluster cannot have the name {cluster}, because {} has another use", file.display());
         return Err(Failure::new(text));
     }
     let has_moved = new_address::follow(&args.host, &places, &writer, None).await?;
-    if args.witness {
-        return init_witness(args, &places, &writer).await;
+    if args.arbiter {
+        return init_arbiter(args, &places, &writer).await;
     }
     match existing(&places, cluster)? {
         Some(local) => check_repeated(args, &local, &places)?,
@@ -139,10 +139,12 @@ fn say_next_steps(places: &Places, cluster: &str) {
 }
 
 /// Starts the first etcd server for a cluster that runs with another DCS.
-async fn init_witness(args: &InitArgs, places: &Places, writer: &Writer) -> Result<(), Failure> {
+async fn init_arbiter(args: &InitArgs, places: &Places, writer: &Writer) -> Result<(), Failure> {
     let local = existing(places, &args.cluster)?.ok_or_else(|| {
-        let text =
-            format!("this host has no member of {}; to add it as a witness, use `pgherd join --witness`", args.cluster);
+        let text = format!(
+            "this host has no member of {}; to add it as an arbiter, use `pgherd join --arbiter`",
+            args.cluster
+        );
         Failure::new(text).of_kind(FailureKind::Usage)
     })?;
     if !places.etcd().exists() {
@@ -151,15 +153,15 @@ async fn init_witness(args: &InitArgs, places: &Places, writer: &Writer) -> Resu
         say_ports(&host, true);
         write_etcd(writer, places, &host, None)?;
     }
-    write_witness(writer, places, &local.document)?;
+    write_arbiter(writer, places, &local.document)?;
     if writer.is_dry_run {
         return Ok(());
     }
-    services::run_witness(places, &StopRequest::listen()?, async || {
+    services::run_arbiter(places, &StopRequest::listen()?, async || {
         say("When all hosts have joined, pause the cluster, and move it:");
-        say(&format!("pgherdctl dcs migrate {} --to {}", args.cluster, places.witness().display()));
+        say(&format!("pgherdctl dcs migrate {} --to {}", args.cluster, places.arbiter().display()));
         say("Then copy the section etcd3 of that file into each member's, and restart its agent");
-        invite(places, &local, " --witness").await
+        invite(places, &local, " --arbiter").await
     })
     .await
 }

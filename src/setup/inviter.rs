@@ -137,8 +137,8 @@ impl<'a> Inviter<'a> {
         self.ask(host, purpose).await
     }
 
-    /// The same for a witness. Also returns a new certificate with its key, if it `needs` one.
-    pub(super) async fn enter_as_witness(
+    /// The same for an arbiter. Also returns a new certificate with its key, if it `needs` one.
+    pub(super) async fn enter_as_arbiter(
         &self,
         host: &mut Host,
         needs: bool,
@@ -178,7 +178,7 @@ impl<'a> Inviter<'a> {
                 public_key: if let Purpose::Certificate(key) = &purpose { Some(key.clone()) } else { None },
                 has_files: purpose == Purpose::Return,
                 is_dry_run,
-                is_witness: self.args.witness,
+                is_arbiter: self.args.arbiter,
                 moves: None,
             };
             let body = serde_json::to_value(&request).map_err(|error| Failure::new("no request").because(error))?;
@@ -238,7 +238,7 @@ fn refused(status: u16, text: &str) -> Failure {
         403 => "get a new line with `pgherdctl invite` on a member",
         NAME_IN_USE => "choose another one with --name",
         422 => "open the way in the firewall, or choose another address with --address",
-        501 => "the guide's page on installation describes how such a cluster gets a new member",
+        501 => "the book's page on hosts describes how such a cluster gets a new member",
         _ => "try another member",
     };
     let text = if text.is_empty() || text.starts_with('<') { "the member refuses" } else { text };

@@ -25,8 +25,8 @@ use super::host::{self, Host, HostKind, Programs, USUAL_PORT};
 use super::inviter::{Inviter, Purpose, invitation};
 use super::places::Places;
 use super::{
-    backups, hand_over, introduce, new_address, peers, say, say_ports, services, write_etcd, write_identity,
-    write_member, write_witness, written,
+    backups, hand_over, introduce, new_address, peers, say, say_ports, services, write_arbiter, write_etcd,
+    write_identity, write_member, written,
 };
 
 /// How long three etcd servers may take to work together.
@@ -66,13 +66,13 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
     let places = Places::new(args.host.dir.as_deref())?;
     let writer = Writer::new(host::user(&places)?, args.host.dry_run);
     let (stop, joining) = (StopRequest::listen()?, Joining { args, places: &places, writer: &writer });
-    let is_witness = args.witness || (has_content(&places.witness()) && places.members().is_empty());
+    let is_arbiter = args.arbiter || (has_content(&places.arbiter()) && places.members().is_empty());
     let mut has_moved = false;
     let prepare = async {
         let invitation =
             OptionFuture::from(joining.has_token().then(|| invitation(args, &places))).await.transpose()?;
         has_moved = new_address::follow(&args.host, &places, &writer, Some(args)).await?;
-        if is_witness { joining.witness(invitation).await.map(|()| None) } else { joining.member(invitation).await }
+        if is_arbiter { joining.arbiter(invitation).await.map(|()| None) } else { joining.member(invitation).await }
     };
     let local = tokio::select! {
         () = stop.requested() => Err(services::interrupted()),
@@ -83,7 +83,7 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
     }
     hand_over(&writer, &places)?;
     let report = async || {
-        let file = local.as_ref().map_or_else(|| places.witness(), |local| places.member(&local.scope));
+        let file = local.as_ref().map_or_else(|| places.arbiter(), |local| places.member(&local.scope));
         if !has_moved || new_address::wait_for_etcd(&file).await {
             report_etcd(&places).await?;
         }
@@ -92,7 +92,7 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
     };
     match &local {
         Some(local) => services::run(&places, local, &stop, report).await,
-        None => services::run_witness(&places, &stop, report).await,
+        None => services::run_arbiter(&places, &stop, report).await,
     }
 }
 
@@ -220,46 +220,46 @@ impl Joining<'_> {
         Ok(answer.scope)
     }
 
-    /// Writes the certificates, the settings of etcd, and those of `pgherdctl`, unless they exist. A witness gets
+    /// Writes the certificates, the settings of etcd, and those of `pgherdctl`, unless they exist. An arbiter gets
     /// neither passwords nor the key of the authority.
-    async fn witness(&self, invitation: Option<Invitation>) -> Result<(), Failure> {
+    async fn arbiter(&self, invitation: Option<Invitation>) -> Result<(), Failure> {
         let Self { args, places, writer } = *self;
-        let (is_set_up, is_removed) = (has_content(&places.witness()), places.server_list().is_removed);
+        let (is_set_up, is_removed) = (has_content(&places.arbiter()), places.server_list().is_removed);
         let member = places.members().first().map(|cluster| written(places, cluster)).transpose()?;
-        if self.has_token() && !args.witness {
+        if self.has_token() && !args.arbiter {
             let name = places.server_list().own_host.filter(|_| !is_removed);
             let leave = name.map(|name| format!("`pgherdctl leave {name}` on a member, and then ")).unwrap_or_default();
             let reset = places.reset_command();
             return Err(Failure::new(format!(
-                "this host is a witness; add --witness. To give it data, first run {leave}`{reset}` here"
+                "this host is an arbiter; add --arbiter. To give it data, first run {leave}`{reset}` here"
             )));
         }
         if is_set_up && !is_removed {
             return Ok(());
         }
         if !is_set_up && member.is_some() && places.server_list().is_registered() {
-            return Err(Failure::new("this host has a member with the service for etcd, so it cannot be a witness"));
+            return Err(Failure::new("this host has a member with the service for etcd, so it cannot be an arbiter"));
         }
         let inviter = self.inviter(invitation).await?;
         let mut host = match &member {
             Some(local) => Host::beside(&args.host, local, places)?,
-            None => Host::choose(&args.host, Some(inviter.address), HostKind::Witness, None)?,
+            None => Host::choose(&args.host, Some(inviter.address), HostKind::Arbiter, None)?,
         };
         let mut answer = inviter.check(&mut host).await?;
         if answer.etcd_servers.is_none() {
-            return Err(Failure::new("the hosts of this cluster run no etcd, so it needs no witness"));
+            return Err(Failure::new("the hosts of this cluster run no etcd, so it needs no arbiter"));
         }
         peers::check_etcd(&answer).await?;
         let mut own = None;
         if !writer.is_dry_run {
-            (answer, own) = inviter.enter_as_witness(&mut host, false, writer).await?;
+            (answer, own) = inviter.enter_as_arbiter(&mut host, false, writer).await?;
             self.undo_removal(&answer)?;
         }
         say_ports(&host, true);
         write_files(&answer, |path| path == places.ca(), writer, places)?;
         writer.identity(&places.tls().join(CERTIFICATE), &places.tls().join(KEY), || Ok(own.unwrap_or_default()))?;
         write_etcd(writer, places, &host, answer.etcd_servers.as_deref())?;
-        write_witness(writer, places, &answer.document)
+        write_arbiter(writer, places, &answer.document)
     }
 }
 
@@ -344,8 +344,8 @@ async fn report_etcd(places: &Places) -> Result<(), Failure> {
             say(&text);
         }
         servers => say(&format!(
-            "If {} is lost, nobody takes over, because etcd needs it. Join a third\nhost, with --witness if it shall have \
-             no data",
+            "If {} is lost, nobody takes over, because etcd needs it. Join a third\nhost, with --arbiter if it shall \
+             have no data",
             servers.iter().map(|url| list.host_of(url)).collect::<Vec<_>>().join(" or ")
         )),
     }

@@ -145,14 +145,14 @@ fn write_etcd(writer: &Writer, places: &Places, host: &Host, servers: Option<&[S
 }
 
 /// Writes the configuration with which `pgherdctl` reaches the cluster in its own etcd. `member`: that of any member.
-fn write_witness(writer: &Writer, places: &Places, member: &Map<String, Value>) -> Result<(), Failure> {
+fn write_arbiter(writer: &Writer, places: &Places, member: &Map<String, Value>) -> Result<(), Failure> {
     let mut document = member.clone();
     document.retain(|key, _| ["scope", "namespace"].contains(&key.as_str()));
     let servers = ("hosts_file", places.servers().display().to_string().into());
     document.insert("etcd3".to_owned(), etcd_section(&places.tls().display().to_string(), servers));
     document.insert("ctl".to_owned(), json!({"cacert": places.ca().display().to_string()}));
     let text = format!("# For pgherdctl: the cluster in its own etcd.\n{}\n", layout(&document));
-    writer.create(&places.witness(), &text, Access::Service)
+    writer.create(&places.arbiter(), &text, Access::Service)
 }
 
 /// The configuration that this call or an earlier one has written.

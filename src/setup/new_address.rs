@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::agent::commands::cli::{HostArgs, JoinArgs};
-use crate::api::invitation::{JoinAnswer, WitnessProof};
+use crate::api::invitation::{ArbiterProof, JoinAnswer};
 use crate::cluster::member::parse_conn_url;
 use crate::config::address::{join_host_port, split_host_port};
 use crate::config::{LocalConfig, yaml};
@@ -65,7 +65,7 @@ pub(super) async fn follow(
         return Ok(false);
     }
     let identity = match join.zip(etcd.as_ref()).filter(|_| !places.tls().join(CA_KEY).exists()) {
-        Some((join, etcd)) => certify_witness(join, etcd, new, places, writer).await?,
+        Some((join, etcd)) => certify_arbiter(join, etcd, new, places, writer).await?,
         None => certify(places, &name, new)?,
     };
     services::stop(places, &members, "stop")?;
@@ -86,8 +86,8 @@ pub(super) async fn follow(
     Ok(true)
 }
 
-/// A witness has no key of the authority, so a member signs its new address: for its present key, or for an invitation.
-async fn certify_witness(
+/// An arbiter has no key of the authority, so a member signs its new address: for its present key or an invitation.
+async fn certify_arbiter(
     join: &JoinArgs,
     etcd: &EtcdSettings,
     address: IpAddr,
@@ -97,18 +97,18 @@ async fn certify_witness(
     if join.token.is_none() && join.token_file.is_none() {
         return ask_members(&join.member, &etcd.name, address, places).await;
     }
-    let join = JoinArgs { witness: true, ..join.clone() };
+    let join = JoinArgs { arbiter: true, ..join.clone() };
     let inviter = Inviter::begin(&join, places, invitation(&join, places).await?).await?;
     let (name, etcd_port) = (etcd.name.clone(), etcd.client_port);
-    let mut host = Host { name, address, port: 0, api_port: 0, etcd_port, kind: HostKind::Witness };
-    Ok(inviter.enter_as_witness(&mut host, true, writer).await?.1.unwrap_or_default())
+    let mut host = Host { name, address, port: 0, api_port: 0, etcd_port, kind: HostKind::Arbiter };
+    Ok(inviter.enter_as_arbiter(&mut host, true, writer).await?.1.unwrap_or_default())
 }
 
 /// Asks the `given` member, and then the hosts of etcd at the same port.
 async fn ask_members(given: &str, name: &str, address: IpAddr, places: &Places) -> Result<KeyedCertificate, Failure> {
     let files = HostFiles::beside(&places.ca());
     let (certificate, key) = (files.read(CERTIFICATE).map_err(Failure::new)?, files.read(KEY).map_err(Failure::new)?);
-    let proof = WitnessProof { certificate, request: authority::request(&key, address)? };
+    let proof = ArbiterProof { certificate, request: authority::request(&key, address)? };
     let body = json!({"token": "", "name": name, "address": address, "is_witness": true, "moves": proof});
     let (given, client) = (member_address(given), client(&places.ca())?);
     let port = given.as_ref().map_or(API_PORT, |(_, port)| *port);
@@ -127,7 +127,7 @@ async fn ask_members(given: &str, name: &str, address: IpAddr, places: &Places) 
     }
     let text = format!(
         "no member has signed the new address ({}). Name one that runs, or run the line of `pgherdctl invite` with \
-         --witness and this --address",
+         --arbiter and this --address",
         failures.join("; ")
     );
     Err(Failure::new(text).of_kind(FailureKind::Unreachable))

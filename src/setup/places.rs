@@ -6,7 +6,7 @@ use nix::unistd::User;
 
 use crate::config::backup::shell_quote;
 use crate::config::etcd_servers::{STATE_DIRECTORY, ServerList};
-use crate::config::new_member::{ETCD_SETTINGS, WITNESS_SETTINGS};
+use crate::config::new_member::{ARBITER_SETTINGS, ETCD_SETTINGS};
 use crate::io::failure::Failure;
 
 use super::files::has_content;
@@ -64,8 +64,8 @@ impl Places {
     }
 
     /// The configuration of `pgherdctl` on a host without PostgreSQL.
-    pub(super) fn witness(&self) -> PathBuf {
-        self.config.join(WITNESS_SETTINGS)
+    pub(super) fn arbiter(&self) -> PathBuf {
+        self.config.join(ARBITER_SETTINGS)
     }
 
     /// What the service of etcd knows of the cluster's servers and hosts.

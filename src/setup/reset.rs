@@ -94,7 +94,7 @@ fn own_files(places: &Places) -> Vec<PathBuf> {
         let drop_in = places.dir.is_none().then(|| mounts::drop_in_file(cluster));
         drop_in.into_iter().chain([places.member(cluster), places.config.join(Places::secrets(cluster))])
     };
-    let of_etcd = [places.witness(), places.etcd(), places.etcd_data(), places.servers()];
+    let of_etcd = [places.arbiter(), places.etcd(), places.etcd_data(), places.servers()];
     let certificates = host_files::ALL.map(|name| places.tls().join(name));
     let members = places.members();
     members.iter().flat_map(of_member).chain(of_etcd).chain(certificates).filter(|path| path.exists()).collect()
@@ -116,7 +116,7 @@ fn linked(data_dir: &Path) -> Vec<PathBuf> {
 /// Refuses while other hosts run that count on this one.
 async fn check_others(places: &Places, members: &[LocalConfig]) -> Result<(), Failure> {
     let list = places.server_list();
-    let file = members.first().map_or_else(|| places.witness(), |local| places.member(&local.scope));
+    let file = members.first().map_or_else(|| places.arbiter(), |local| places.member(&local.scope));
     let config = external_dcs::read(&file.display().to_string()).ok().filter(|_| list.is_registered());
     let mut others = Vec::new();
     // The hosts of a later cluster do not accept this one's certificate.

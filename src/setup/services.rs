@@ -78,7 +78,7 @@ pub(super) async fn run(
 }
 
 /// Like [`run`], for a host that has only an etcd server. It is ready when the others know it.
-pub(super) async fn run_witness(
+pub(super) async fn run_arbiter(
     places: &Places,
     stop: &StopRequest,
     report: impl AsyncFnOnce() -> Result<(), Failure>,
@@ -103,7 +103,7 @@ async fn run_services(
     stop: &StopRequest,
     start: impl AsyncFnOnce(&mut Services) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    // `init --witness` runs beside the command of the member.
+    // `init --arbiter` runs beside the command of the member.
     let _lock = places.dir.as_ref().and_then(|_| lock(places).ok());
     let mut services = Services::new(places, cluster)?;
     let started = tokio::select! {

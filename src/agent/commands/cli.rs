@@ -157,8 +157,9 @@ pub struct InitArgs {
     #[arg(long, requires = "restore")]
     pub accept_loss: bool,
     /// Only start etcd on this host, for a cluster that runs here with another DCS and shall move to servers of its own
-    #[arg(long, conflicts_with_all = ["port", "api_port", "data_dir", "pg_version", "locale", "dcs", "backup"])]
-    pub witness: bool,
+    #[arg(long, alias = "witness")]
+    #[arg(conflicts_with_all = ["port", "api_port", "data_dir", "pg_version", "locale", "dcs", "backup"])]
+    pub arbiter: bool,
     /// Restart an existing server without a question
     #[arg(long, short)]
     pub yes: bool,
@@ -180,9 +181,9 @@ pub struct JoinArgs {
     /// A file with the token
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
-    /// Run only etcd on this host, and no PostgreSQL: the third host for two with data, or after `init --witness`
-    #[arg(long, conflicts_with_all = ["port", "api_port", "data_dir"])]
-    pub witness: bool,
+    /// Run only etcd on this host, and no PostgreSQL: the third host for two with data, or after `init --arbiter`
+    #[arg(long, alias = "witness", conflicts_with_all = ["port", "api_port", "data_dir"])]
+    pub arbiter: bool,
     /// This host
     #[command(flatten)]
     pub host: HostArgs,
@@ -371,6 +372,16 @@ mod tests {
         let parsed = Cli::try_parse_from(["pgherd", "join", "10.0.0.1", "--token", "-4x", "--name", "b"]).unwrap();
         let Some(Command::Join(args)) = parsed.command else { panic!("{parsed:?}") };
         assert_eq!((args.token.as_deref(), args.host.name.as_deref()), (Some("-4x"), Some("b")));
+    }
+
+    #[test]
+    fn the_option_for_an_arbiter_has_its_earlier_name_too() {
+        for (command, argument) in [("init", "demo"), ("join", "10.0.0.1")] {
+            let parse = |option: &str| Cli::try_parse_from(["pgherd", command, argument, option]).unwrap();
+            let (present, earlier) = (format!("{:?}", parse("--arbiter")), format!("{:?}", parse("--witness")));
+            assert!(present.contains("arbiter: true"), "{present}");
+            assert_eq!(present, earlier);
+        }
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::api::Client;
 use crate::api::host_report::{PATH, report_of};
 use crate::api::rotation::{NewPassword, NewSecrets, RotationMember as _, RotationRequest};
 use crate::cluster::member::parse_conn_url;
-use crate::cluster::rotation::{HostReport, ServiceReport, Stage, StagedAuthority, WitnessOrder};
+use crate::cluster::rotation::{ArbiterOrder, HostReport, ServiceReport, Stage, StagedAuthority};
 use crate::cluster::{ClusterView, Member, MemberName};
 use crate::config::{CtlConfig, Secret};
 use crate::dcs::{update_logins, update_operations};
@@ -43,7 +43,7 @@ enum Way {
     /// By the REST API at this URL.
     Member(String),
     /// By etcd; the host has this address.
-    Witness(String),
+    Arbiter(String),
     Absent,
 }
 
@@ -78,7 +78,7 @@ fn add_services(hosts: &mut Vec<(RotatingHost, Way)>, scope: &str, services: Ser
         let place = place.unwrap_or_else(|| {
             hosts.push(match members.contains_key(scope) && other_clusters.is_empty() {
                 true => (host(member, Err(NO_AGENT.to_owned())), Way::Absent),
-                false => (host(&name, Ok(files)), Way::Witness(address)),
+                false => (host(&name, Ok(files)), Way::Arbiter(address)),
             });
             hosts.len() - 1
         });
@@ -110,7 +110,7 @@ impl RotationDriver {
         if is_ordered {
             return Ok(reports);
         }
-        etcd.order_rotation(&WitnessOrder::default()).await?;
+        etcd.order_rotation(&ArbiterOrder::default()).await?;
         Self::await_services(etcd, |_, report| report.is_some()).await
     }
 
@@ -144,21 +144,21 @@ impl RotationDriver {
     }
 
     /// `lagging`: their names, with address and report.
-    async fn advance_witnesses(&self, to: Stage, lagging: &[(&RotatingHost, &String)]) -> Result<(), String> {
+    async fn advance_arbiters(&self, to: Stage, lagging: &[(&RotatingHost, &String)]) -> Result<(), String> {
         let Some(etcd) = self.gateway.own_etcd().await?.filter(|_| !lagging.is_empty()) else { return Ok(()) };
         let new = self.own.read().await?.1.ok_or("this member has not got the new secrets")?.authority();
         let mut certificates = BTreeMap::new();
         for (host, address) in lagging.iter().filter(|_| to == Stage::Certified) {
             let Some(key) = host.report.as_ref().ok().and_then(|report| report.public_key.as_ref()) else { continue };
             let address = address.parse().map_err(|_| format!("{} has no IP address", host.name))?;
-            let signed = new.sign(&Subject::witness(&host.name, address), key);
+            let signed = new.sign(&Subject::arbiter(&host.name, address), key);
             certificates
                 .insert(host.name.clone(), signed.map_err(|error| format!("{}: {}", host.name, chain(&error)))?);
         }
-        let (id, witnesses) = (new.id(), lagging.iter().map(|(host, _)| host.name.clone()).collect());
-        let order = WitnessOrder { authority: new.certificate, witnesses, certificates, trust: to >= Stage::Trusting };
+        let (id, arbiters) = (new.id(), lagging.iter().map(|(host, _)| host.name.clone()).collect());
+        let order = ArbiterOrder { authority: new.certificate, arbiters, certificates, trust: to >= Stage::Trusting };
         let is_reached = |name: &str, report: Option<&ServiceReport>| {
-            !order.witnesses.iter().any(|it| it == name) || report.is_some_and(|it| it.files.stage(&id) >= to)
+            !order.arbiters.iter().any(|it| it == name) || report.is_some_and(|it| it.files.stage(&id) >= to)
         };
         // etcd may be restarting; the phase is then repeated.
         match etcd.order_rotation(&order).await {
@@ -212,7 +212,7 @@ impl RotationHost for RotationDriver {
     async fn advance(&self, to: Stage, authority: &str, record: &RunRecord) -> Result<(), String> {
         let (seen, id) = (self.seen.lock().clone(), authority.to_owned());
         let client = self.client().await?.for_operation(Arc::new(record.state().run.id.into()));
-        let (mut members, mut witnesses, mut addresses) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut members, mut arbiters, mut addresses) = (Vec::new(), Vec::new(), Vec::new());
         for (host, way) in &seen {
             let Ok(report) = &host.report else { continue };
             addresses.extend(report.addresses.iter().cloned());
@@ -229,8 +229,8 @@ impl RotationHost for RotationDriver {
                         members.push((&host.name, api_url));
                     }
                 }
-                Way::Witness(address) if report.stage(authority) < to => witnesses.push((host, address)),
-                Way::Witness(_) | Way::Absent => {}
+                Way::Arbiter(address) if report.stage(authority) < to => arbiters.push((host, address)),
+                Way::Arbiter(_) | Way::Absent => {}
             }
         }
         let request = match to {
@@ -243,7 +243,7 @@ impl RotationHost for RotationDriver {
             Stage::Switched => RotationRequest::Switch(id),
             Stage::Finished => RotationRequest::Finish { authority: id, addresses },
         };
-        self.advance_witnesses(to, &witnesses).await?;
+        self.advance_arbiters(to, &arbiters).await?;
         let sent = join_all(members.iter().map(|(name, api_url)| Self::send(&client, name, api_url, &request))).await;
         sent.into_iter().try_for_each(|answer| answer.map(drop))
     }

@@ -1,5 +1,5 @@
 //! `POST /join`: lets a new host join the cluster. A member gets the configuration of this one and the files that this
-//! names, above all the CA with its key, with which it makes a certificate of its own. A witness gets only a
+//! names, above all the CA with its key, with which it makes a certificate of its own. An arbiter gets only a
 //! certificate. No secret is sent before the use of the invitation is counted and recorded, both in one write.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::api::RestBackend as _;
 use crate::api::invitation::{
-    Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, JoinService, NoToken, WitnessProof,
+    ArbiterProof, Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, JoinService, NoToken,
 };
 use crate::cluster::access::{Requester, digest};
 use crate::cluster::member::parse_conn_url;
@@ -72,15 +72,15 @@ impl AgentNode {
         answer.and_then(|answer| recorded.map(|()| answer))
     }
 
-    /// Answers a witness that has moved. It gets no secret, and no address that a member has.
+    /// Answers an arbiter that has moved. It gets no secret, and no address that a member has.
     async fn sign_new_address(
         &self,
         name: String,
         address: IpAddr,
-        proof: WitnessProof,
+        proof: ArbiterProof,
         client: &Requester,
     ) -> Result<JoinAnswer, JoinRefusal> {
-        let (ca, subject) = (self.files.local().ctl.cacert.clone(), Subject::witness(&name, address));
+        let (ca, subject) = (self.files.local().ctl.cacert.clone(), Subject::arbiter(&name, address));
         let sign = move || {
             let authority = HostFiles::beside(Path::new(&ca.unwrap_or_default())).authority()?;
             Ok(authority.sign_again(&subject, &proof.certificate, &proof.request))
@@ -117,8 +117,8 @@ impl AgentNode {
     /// Checks the new host, and collects what it needs.
     async fn answer_host(&self, request: &JoinRequest) -> Result<JoinAnswer, JoinRefusal> {
         let me = self.facts().name;
-        if request.is_witness && request.nonce.is_none() {
-            return Err(refusal(426, "this pgherd wants the key of the authority, which no witness gets; update it"));
+        if request.is_arbiter && request.nonce.is_none() {
+            return Err(refusal(426, "this pgherd wants the key of the authority, which no arbiter gets; update it"));
         }
         if !self.files.rotating.lock().restapi.is_empty() {
             let next = format!("let it end, or repeat `pgherdctl rotate authority {}`", self.scope);
@@ -136,7 +136,7 @@ impl AgentNode {
         let (data_bytes, locales) = self.server_health.databases().await.unzip();
         let etcd = self.gateway.own_etcd().await.ok().flatten().filter(|_| request.is_dry_run);
         let etcd_version = OptionFuture::from(etcd.as_ref().map(OwnEtcd::oldest_version)).await.flatten();
-        let certificate = self.certify_witness(request).await?;
+        let certificate = self.certify_arbiter(request).await?;
         Ok(JoinAnswer {
             name: me.to_string(),
             scope: self.scope.clone(),
@@ -188,19 +188,19 @@ impl AgentNode {
         }
     }
 
-    async fn certify_witness(&self, request: &JoinRequest) -> Result<Option<String>, JoinRefusal> {
-        let key = request.public_key.clone().filter(|_| request.is_witness && !request.is_dry_run);
+    async fn certify_arbiter(&self, request: &JoinRequest) -> Result<Option<String>, JoinRefusal> {
+        let key = request.public_key.clone().filter(|_| request.is_arbiter && !request.is_dry_run);
         let Some((key, ca)) = key.zip(self.files.local().ctl.cacert.clone()) else { return Ok(None) };
-        let subject = Subject::witness(&request.name, request.address);
+        let subject = Subject::arbiter(&request.name, request.address);
         let sign = move || HostFiles::beside(Path::new(&ca)).authority()?.sign(&subject, &key).map_err(|it| chain(&it));
         blocking(sign).await.map(Some).map_err(|why| refusal(400, why))
     }
 
-    /// A new member may only have the name of one that is gone. A witness may have that of the member on its host.
+    /// A new member may only have the name of one that is gone. An arbiter may have that of the member on its host.
     async fn check_name(&self, view: &ClusterView, request: &JoinRequest) -> Result<(), JoinRefusal> {
         let name = MemberName::from(request.name.as_str());
         let host = view.member(&name).and_then(|member| member.address());
-        if request.is_witness && host.is_some_and(|(host, _)| host.parse() == Ok(request.address)) {
+        if request.is_arbiter && host.is_some_and(|(host, _)| host.parse() == Ok(request.address)) {
             return Ok(());
         }
         let in_use = || refusal(409, format!("{name} is the name of a member that runs"));
@@ -222,7 +222,7 @@ async fn turn_away(message: String) -> JoinRefusal {
 
 /// Leaves out the secrets unless the host becomes a member now.
 fn only_needed(mut answer: JoinAnswer, request: &JoinRequest) -> JoinAnswer {
-    if request.is_witness {
+    if request.is_arbiter {
         answer.files.retain(|file| Path::new(&file.path).ends_with(CA));
         answer.other_files.clear();
     } else if !request.is_dry_run && !request.has_files {
@@ -241,7 +241,7 @@ fn only_needed(mut answer: JoinAnswer, request: &JoinRequest) -> JoinAnswer {
     answer
 }
 
-/// A new host may not have the name of another one whose etcd server runs, such as a witness.
+/// A new host may not have the name of another one whose etcd server runs, such as an arbiter.
 async fn check_host_name(list: &ServerList, request: &JoinRequest) -> Result<(), JoinRefusal> {
     let Some((host, port, _)) = list.hosts.get(&request.name).and_then(|url| parse_conn_url(url)) else {
         return Ok(());
@@ -283,8 +283,9 @@ fn check_token(config: &ConfigFiles, scope: &str, token: &str) -> Result<Result<
 
 /// The record of an accepted token, for `op list`.
 fn operation(request: &JoinRequest, requester: Requester) -> Operation {
-    let option = match (request.is_dry_run, request.is_witness) {
+    let option = match (request.is_dry_run, request.is_arbiter) {
         (true, _) => " --dry-run",
+        // The record is stored, so all versions spell the option alike.
         (false, true) => " --witness",
         (false, false) => "",
     };

@@ -141,7 +141,7 @@ fn targets(context: &Context<'_>, cache: &MemberCache, groups: Groups) -> Vec<Fa
     };
     let mut targets: Vec<FallbackTarget> = cache.load().into_iter().filter(is_wanted).map(cached).collect();
     let mut hosts = on_etcd_hosts(context, default_group).unwrap_or_default();
-    // Another host that the cache lacks may be a witness.
+    // Another host that the cache lacks may be an arbiter.
     let own = context.settings.document.get("name").and_then(Value::as_str);
     let is_new = |host: &FallbackTarget| targets.iter().all(|it| it.api_url != host.api_url && it.name != host.name);
     hosts.retain(|host| targets.is_empty() || (host.name.as_deref() == own && is_new(host)));

@@ -7,7 +7,7 @@ use std::path::Path;
 use tokio::time::Instant;
 
 use super::{RENEWAL, Service};
-use crate::cluster::rotation::{HostReport, ServiceReport, WitnessOrder};
+use crate::cluster::rotation::{ArbiterOrder, HostReport, ServiceReport};
 use crate::config::yaml;
 use crate::etcd::client::View;
 use crate::io::files;
@@ -47,9 +47,9 @@ impl Service {
     }
 }
 
-fn take_step(files: &HostFiles, name: &str, order: &WitnessOrder) -> Result<(), String> {
+fn take_step(files: &HostFiles, name: &str, order: &ArbiterOrder) -> Result<(), String> {
     let id = authority::only_id(&order.authority);
-    if !order.witnesses.iter().any(|witness| witness == name) || id.is_empty() {
+    if !order.arbiters.iter().any(|arbiter| arbiter == name) || id.is_empty() {
         return Ok(());
     }
     if files.issuer()? != id {
@@ -58,7 +58,7 @@ fn take_step(files: &HostFiles, name: &str, order: &WitnessOrder) -> Result<(), 
         files.install(certificate)?;
         tracing::info!("this host has a certificate of the new authority");
     } else if order.trust && files.trusts()? != id {
-        // A witness of an earlier version has the key of the old one.
+        // An arbiter of an earlier version has the key of the old one.
         [CA_KEY, CROSS].into_iter().try_for_each(|file| files.remove(file))?;
         files.trust(&order.authority)?;
         tracing::info!("this host trusts only the new authority");

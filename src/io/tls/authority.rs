@@ -129,7 +129,7 @@ impl Subject {
     }
 
     /// A host that has only an etcd server, which the others reach by its address.
-    pub(crate) fn witness(name: &str, address: IpAddr) -> Self {
+    pub(crate) fn arbiter(name: &str, address: IpAddr) -> Self {
         Self { name: name.to_owned(), addresses: [address].into(), host_names: BTreeSet::new() }
     }
 
@@ -206,7 +206,7 @@ impl SigningAuthority {
         self.sign_key(subject, &SubjectPublicKeyInfo::from_pem(public_key).map_err(failed)?)
     }
 
-    /// The same for a witness with another address. `None` unless this authority has signed its `present` certificate,
+    /// The same for an arbiter with another address. `None` unless this authority has signed its `present` certificate,
     /// and the key of that one has signed the [`request`].
     pub(crate) fn sign_again(&self, subject: &Subject, present: &str, request: &str) -> Option<String> {
         let (own, request) =
@@ -253,7 +253,7 @@ mod tests {
             (&ca, "w", &stranger.certificate, &stranger.key, new, false),
             (&successor, "w", &host.certificate, &host.key, new, false),
         ] {
-            let subject = Subject::witness(name, new);
+            let subject = Subject::arbiter(name, new);
             let signed = ca.sign_again(&subject, certificate, &request(key, asked).unwrap());
             assert_eq!(signed.map(|it| Subject::of(&it).unwrap()), is_signed.then_some(subject), "{name} {asked}");
         }

@@ -15,7 +15,7 @@ use crate::io::files;
 
 /// The authority that the host trusts.
 pub(crate) const CA: &str = "ca.pem";
-/// Its key. A witness has none.
+/// Its key. An arbiter has none.
 pub(crate) const CA_KEY: &str = "ca.key";
 /// See [`SigningAuthority::cross`]. It exists after the first rotation.
 pub(crate) const CROSS: &str = "cross.pem";

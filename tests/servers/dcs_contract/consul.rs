@@ -174,13 +174,13 @@ async fn a_former_raft_leader_of_consul_does_not_extend_a_session() {
         let timing = Timing { ttl: Duration::from_secs(6), retry_timeout: Duration::from_secs(8), ..TIMING };
         let name = format!("a{round}");
         let dcs = member(section(former), &name, timing);
-        let witness = member(section(other), "witness", timing);
+        let observer = member(section(other), "observer", timing);
         assert!(dcs.acquire_leader(None).await.unwrap());
         assert!(dcs.renew_leader(None).await.unwrap());
 
         former.process().freeze();
         let deadline = Instant::now() + SOON;
-        while witness.set_initialize("x").await.is_err() {
+        while observer.set_initialize("x").await.is_err() {
             assert!(Instant::now() < deadline, "the others found no leader");
         }
         // After this time an outdated confirmation would promise too much.
@@ -195,7 +195,7 @@ async fn a_former_raft_leader_of_consul_does_not_extend_a_session() {
         if matches!(renewal.await.unwrap(), Ok(true)) {
             let promised = asked + dcs.lease_duration();
             while Instant::now() < promised {
-                let view = witness.load().await.unwrap();
+                let view = observer.load().await.unwrap();
                 // On a busy machine the response may arrive late, and then it proves nothing.
                 let early = promised.saturating_duration_since(Instant::now());
                 assert!(

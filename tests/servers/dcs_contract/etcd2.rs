@@ -177,8 +177,8 @@ async fn all_members_of_an_etcd_v2_cluster_are_used() {
     };
     let dcs = member(section(&[servers[leading].address()]), "a", BRIEF);
     let fixed = Etcd3Config { use_proxies: true, ..section(&[servers[(leading + 1) % 3].address()]) };
-    let witness = member(fixed, "b", BRIEF);
-    let mut watcher = Watcher::new(dcs.clone(), witness.clone()).await;
+    let observer = member(fixed, "b", BRIEF);
+    let mut watcher = Watcher::new(dcs.clone(), observer.clone()).await;
     assert!(dcs.acquire_leader(None).await.unwrap());
     let seen = dcs.load().await.unwrap().leader.clone().unwrap();
     servers[leading].freeze();
@@ -187,13 +187,13 @@ async fn all_members_of_an_etcd_v2_cluster_are_used() {
         assert!(Instant::now() < deadline, "no other server was found");
     }
     watcher.expect_change("the switch to another server").await;
-    while witness.set_initialize("news").await.is_err() {
+    while observer.set_initialize("news").await.is_err() {
         assert!(Instant::now() < deadline, "the other two have no leader");
     }
     watcher.expect_change("a change through another server").await;
 
     // The former leader does not know about the change, and must not confirm the renewal by itself.
-    assert!(witness.release_dead_leader(seen.version).await.unwrap() && witness.acquire_leader(None).await.unwrap());
+    assert!(observer.release_dead_leader(seen.version).await.unwrap() && observer.acquire_leader(None).await.unwrap());
     let fixed = Etcd3Config { use_proxies: true, ..section(&[servers[leading].address()]) };
     let former = member(fixed, "a", BRIEF);
     let asked = tokio::spawn(async move { former.renew_leader(None).await });

@@ -264,12 +264,12 @@ async fn all_members_of_an_etcd_cluster_are_used_although_one_is_configured() {
     }
     let mut members = Server::etcd_cluster();
     let dcs = agent_at(&members[0].address(), "a").await;
-    let witness = agent_at(&members[1].address(), "b").await;
+    let observer = agent_at(&members[1].address(), "b").await;
     let deadline = Instant::now() + SOON;
-    while witness.set_initialize("x").await.is_err() {
+    while observer.set_initialize("x").await.is_err() {
         assert!(Instant::now() < deadline, "the members found no leader");
     }
-    let mut watcher = Watcher::new(dcs.clone(), witness.clone()).await;
+    let mut watcher = Watcher::new(dcs.clone(), observer.clone()).await;
     assert!(dcs.acquire_leader(None).await.unwrap());
     let seen = dcs.load().await.unwrap().leader.clone().unwrap();
     // The server lists the other members. The watch reads the list when it starts.
@@ -278,7 +278,7 @@ async fn all_members_of_an_etcd_cluster_are_used_although_one_is_configured() {
     while !matches!(dcs.renew_leader(None).await, Ok(true)) {
         assert!(Instant::now() < deadline, "no other member was found");
     }
-    while witness.set_initialize("news").await.is_err() {
+    while observer.set_initialize("news").await.is_err() {
         assert!(Instant::now() < deadline, "the other two have no quorum");
     }
     watcher.expect_change("a change through another member").await;

@@ -170,7 +170,7 @@ fn a_cluster_moves_to_its_own_etcd() {
         lab.start(0, &["init", CLUSTER, "--address", &address(0), "--dcs", &format!("etcd3://{listen}")]);
         (1..3).for_each(|host| lab.join(host, 0, &[]));
         let dirs = [0, 1, 2].map(|host| lab.dir(host).display().to_string());
-        let said = lab.beside(0, &["init", CLUSTER, "--witness", "--dir", &dirs[0]], "Ctrl-C");
+        let said = lab.beside(0, &["init", CLUSTER, "--arbiter", "--dir", &dirs[0]], "Ctrl-C");
         let line = said.lines().find(|line| line.starts_with("PGHERD_TOKEN=")).unwrap();
         for (host, dir) in dirs.iter().enumerate().skip(1) {
             let args = lab::join_arguments(&line.replace("DIR", dir));

@@ -51,7 +51,7 @@ fn every_answer_knows_the_own_etcd() {
         assert_says(lab, 1, &[(&["forecast"], 5, only), (&["explain"], 0, only), (&reboot, 0, only)]);
         assert_says(lab, 1, &[(&["doctor"], 6, only), (&["list"], 0, "it has the only etcd server")]);
 
-        lab.join(2, 0, &["--witness"]);
+        lab.join(2, 0, &["--arbiter"]);
         lab.wait_healthy(1);
         assert_says(lab, 1, &[(&["forecast"], 0, "host2 takes over"), (&["check"], 0, "OK")]);
 
@@ -153,7 +153,7 @@ fn a_majority_of_the_hosts_gets_other_addresses_at_once() {
     run(|lab| {
         lab.start(0, &["init", CLUSTER, "--address", &address(0)]);
         lab.join(1, 0, &[]);
-        lab.join(2, 0, &["--witness"]);
+        lab.join(2, 0, &["--arbiter"]);
         for host in [1, 2] {
             lab.stop(host);
             renumber(host);

@@ -158,6 +158,7 @@ fn a_secret_leaves_only_for_a_member_and_is_counted() {
             let (code, body) = ask_to_join(lab, 1, token, fields);
             assert!(code == "200" && !has_secret(&body), "{code} {body}");
         }
+        // The earlier name of `--arbiter`.
         lab.start(2, &invitation.iter().map(String::as_str).chain(["--witness"]).collect::<Vec<_>>());
         let found = std::process::Command::new("grep").args(["-rlF", &secrets.join("\n")]).arg(lab.dir(2)).output();
         assert_eq!(text(&found.unwrap()), "");

@@ -212,9 +212,9 @@ fn a_lost_leader_without_an_etcd_server_is_not_taken_for_alive() {
     });
 }
 
-/// Of two hosts, the one with the leader and the only etcd server is lost. Then a witness makes that harmless.
+/// Of two hosts, the one with the leader and the only etcd server is lost. Then an arbiter makes that harmless.
 #[test]
-fn two_hosts_are_recovered_and_get_a_witness() {
+fn two_hosts_are_recovered_and_get_an_arbiter() {
     lab::run(|lab| {
         lab.start(0, &["init", CLUSTER, "--address", &address(0)]);
         lab.join(1, 0, &[]);
@@ -223,7 +223,7 @@ fn two_hosts_are_recovered_and_get_a_witness() {
         recover(lab, 1, &[0], 1);
         let_return(lab, 1, &[0]);
 
-        lab.join(2, 1, &["--witness"]);
+        lab.join(2, 1, &["--arbiter"]);
         assert!(lab.output(2).contains("etcd has 3 servers"), "{}", lab.output(2));
         assert!(!lab.dir(2).join("secrets").exists() && !lab.dir(2).join("data").exists());
         let invitation = lab.invitation(1, &[]);

@@ -21,9 +21,9 @@ use crate::support::processes::processes_of;
 /// The host that is lost with all its files.
 const STOLEN: usize = 2;
 
-/// The hosts that stay. The last is a witness.
+/// The hosts that stay. The last is an arbiter.
 const MEMBERS: [usize; 2] = [0, 1];
-const WITNESS: usize = 3;
+const ARBITER: usize = 3;
 
 const APP_PASSWORD: &str = "of the application";
 
@@ -58,7 +58,7 @@ fn doors(lab: &Lab) -> Vec<(String, bool)> {
         tries.push(curl(&["--user", &login], format!("https://{host}:8008/logins")));
     }
     let identity = ["--cert", &stolen(lab, "tls/node.pem"), "--key", &stolen(lab, "tls/node.key")];
-    for host in [MEMBERS[0], MEMBERS[1], WITNESS].map(address) {
+    for host in [MEMBERS[0], MEMBERS[1], ARBITER].map(address) {
         tries.extend([2379, 2380].map(|port| curl(&identity, format!("https://{host}:{port}/version"))));
     }
     tries.into_iter().map(|(door, mut command)| (door, command.output().unwrap().status.success())).collect()
@@ -81,10 +81,10 @@ fn members_that_refused_a_datagram(lab: &Lab) -> usize {
     MEMBERS.iter().filter(|host| log(host).contains("have a wrong signature")).count()
 }
 
-/// Two members and a witness, and a host that is forgotten and whose files still open everything.
+/// Two members and an arbiter, and a host that is forgotten and whose files still open everything.
 fn lose_a_host(lab: &mut Lab) -> Writer {
     create(lab);
-    lab.join(WITNESS, 0, &["--witness"]);
+    lab.join(ARBITER, 0, &["--arbiter"]);
     let user = format!("CREATE USER app PASSWORD '{APP_PASSWORD}'; GRANT CREATE ON SCHEMA public TO app");
     lab.succeeds(0, &["query", "-c", &user]);
     issue(lab, "known", "administer");
@@ -148,7 +148,7 @@ fn the_files_of_a_removed_host_open_nothing() {
         assert_shut_out(lab);
         let invitation: Vec<&str> = invitation.iter().map(String::as_str).collect();
         assert_eq!(lab.set_up(4, &invitation).status.code(), Some(4));
-        assert!(!lab.dir(WITNESS).join("tls/ca.key").exists() && !lab.dir(WITNESS).join("secrets").exists());
+        assert!(!lab.dir(ARBITER).join("tls/ca.key").exists() && !lab.dir(ARBITER).join("secrets").exists());
 
         // The new secrets serve a new host and a failover with a rewind.
         lab.join(4, 1, &[]);

@@ -1,4 +1,4 @@
-//! The model of the hosts' files for `rotate authority`: the three members and a witness. After each step of one host,
+//! The model of the hosts' files for `rotate authority`: the three members and an arbiter. After each step of one host,
 //! all must still work together.
 
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::host::{ModelHost, WORK_TIME};
 use super::stage::Stage;
 use crate::simulation::SimResult;
 
-const WITNESS: usize = 3;
+const ARBITER: usize = 3;
 
 /// An authority is named by that of its predecessor and a suffix.
 const FIRST: &str = "ca";
@@ -61,7 +61,7 @@ impl HostFiles {
     fn step(&mut self, index: usize, to: Reached, new: &StagedAuthority) {
         let report = &mut self.reports[index];
         match to {
-            Reached::Unprepared | Reached::Prepared if index == WITNESS => report.public_key = Some("key".to_owned()),
+            Reached::Unprepared | Reached::Prepared if index == ARBITER => report.public_key = Some("key".to_owned()),
             Reached::Unprepared | Reached::Prepared => {
                 report.staged = Some(new.clone());
                 self.known[index].push(new.id.clone());
@@ -73,7 +73,7 @@ impl HostFiles {
         }
         for ((_, one), (index, other)) in self.present().flat_map(|one| self.present().map(move |other| (one, other))) {
             assert!(other.issuer.starts_with(&one.trusts), "{one:?} cannot verify {other:?}");
-            let accepts = index == WITNESS || self.known[index].contains(&one.issuer);
+            let accepts = index == ARBITER || self.known[index].contains(&one.issuer);
             assert!(!one.uses_passwords || accepts, "{other:?} refuses the password of {one:?}");
         }
     }
@@ -81,11 +81,11 @@ impl HostFiles {
 
 impl ModelHost {
     fn host_name(&self, index: usize) -> String {
-        if index == WITNESS { "witness".to_owned() } else { self.servers.names[index].to_string() }
+        if index == ARBITER { "arbiter".to_owned() } else { self.servers.names[index].to_string() }
     }
 
     fn answers(&self, index: usize) -> bool {
-        let is_up = index == WITNESS || self.servers.state().servers[index].is_up();
+        let is_up = index == ARBITER || self.servers.state().servers[index].is_up();
         is_up && self.world.lock().files.silent != Some(index)
     }
 }
@@ -136,7 +136,7 @@ impl RotationHost for ModelHost {
             let Some(commit) = commit.flatten() else { return Ok(()) };
             self.world.lock().files.passwords.push((id.to_owned(), commit));
         }
-        for index in 0..=WITNESS {
+        for index in 0..=ARBITER {
             sleep(WORK_TIME / 4).await;
             let is_reachable = self.cluster().await.is_some() && self.answers(index);
             let files = &mut self.world.lock().files;
@@ -160,31 +160,31 @@ impl RotationHost for ModelHost {
 }
 
 pub(super) fn order(stage: &Stage) -> Order {
-    let members = (0..WITNESS).map(|index| stage.sim.name(index).to_string());
-    let hosts = members.chain(["witness".to_owned()]).collect();
+    let members = (0..ARBITER).map(|index| stage.sim.name(index).to_string());
+    let hosts = members.chain(["arbiter".to_owned()]).collect();
     Order::RotateAuthority(RotationOrder { hosts, ..RotationOrder::default() })
 }
 
-/// A standby or the witness falls silent in each phase. It returns or is forgotten, before or after the run gives up.
+/// A standby or the arbiter falls silent in each phase. It returns or is forgotten, before or after the run gives up.
 #[test]
 fn a_silent_host_is_named_and_waited_for() {
     let phases = crate::seeds::in_paused_time(super::phases("rotate")).unwrap();
     for (phase, _) in &phases[..phases.len() - 1] {
         for case in 0..8 {
-            let [is_witness, is_forgotten, is_late] = [1, 2, 4].map(|bit| case & bit != 0);
-            let lost = lose_a_host(phase, is_witness, is_forgotten, is_late);
+            let [is_arbiter, is_forgotten, is_late] = [1, 2, 4].map(|bit| case & bit != 0);
+            let lost = lose_a_host(phase, is_arbiter, is_forgotten, is_late);
             crate::seeds::in_paused_time(lost).unwrap_or_else(|why| panic!("{phase}, case {case}: {}", why.message));
         }
     }
 }
 
-async fn lose_a_host(phase: &serde_json::Value, is_witness: bool, is_forgotten: bool, is_late: bool) -> SimResult {
+async fn lose_a_host(phase: &serde_json::Value, is_arbiter: bool, is_forgotten: bool, is_late: bool) -> SimResult {
     let mut stage = Stage::new().await?;
     let order = order(&stage);
     let mut id = stage.give(&order, OrderTerms::default()).await?.unwrap();
     stage.until("the phase", |stage| super::phase(stage, &id) == *phase).await?;
-    let lost = if is_witness { WITNESS } else { (stage.sim.leader().unwrap() + 1) % WITNESS };
-    let name = if is_witness { "witness".to_owned() } else { stage.sim.name(lost).to_string() };
+    let lost = if is_arbiter { ARBITER } else { (stage.sim.leader().unwrap() + 1) % ARBITER };
+    let name = if is_arbiter { "arbiter".to_owned() } else { stage.sim.name(lost).to_string() };
     stage.world.lock().files.silent = Some(lost);
     stage.run_for(Duration::from_secs(20)).await?;
     assert!(stage.run(&id).activity.contains(&name), "{:?}", stage.run(&id));
