@@ -1,11 +1,15 @@
-//! Files that are generated from the program: shell completions, man pages, and the table of rules in the guide. They
+//! Files that are generated from the program: shell completions, man pages, and the book's reference and rules. They
 //! are part of the repository, and `tests/programs/generated.rs` checks that they are up to date.
+
+mod commands;
+mod settings;
 
 use clap::{Command, CommandFactory};
 use clap_complete::Shell;
 
 use crate::ctl::{Personality, complete};
 use crate::ha::rules::table_text;
+use commands::with_subcommands;
 
 /// Returns every generated file: its path in the repository and its content.
 pub fn generated_files() -> Vec<(String, Vec<u8>)> {
@@ -13,9 +17,16 @@ pub fn generated_files() -> Vec<(String, Vec<u8>)> {
     let ctl = crate::ctl::Cli::clap(Personality::Pgherdctl);
     let mut files = completions("pgherd", &agent);
     files.extend([Personality::Pgherdctl, Personality::Patronictl].into_iter().flat_map(ctl_completions));
+    let pages = [
+        ("src/guide/reference/commands.md", commands::page(ctl.clone(), agent.clone())),
+        ("src/guide/reference/exit_codes.md", commands::exit_codes()),
+        ("src/guide/reference/settings.md", settings::page()),
+        ("src/guide/rules.md", rules_page()),
+    ];
+    let pages = pages.into_iter().chain(crate::api::reference::files());
+    files.extend(pages.map(|(path, text)| (path.to_owned(), text.into_bytes())));
     files.extend(man_pages(agent));
     files.extend(man_pages(ctl));
-    files.push(("src/guide/rules.md".to_owned(), rules_page().into_bytes()));
     files
 }
 
@@ -106,6 +117,7 @@ const CTL_EXAMPLES: &str = "\
 .nf
   pgherdctl list                            the members of the cluster
   pgherdctl explain                         who leads, or why there is no leader
+  pgherdctl runbook                         what to do in an emergency
   pgherdctl switchover \\-\\-candidate node2    hand over to another member
   pgherdctl doctor                          what will cause problems at the next fault
 .fi
@@ -175,9 +187,4 @@ fn ctl_sections() -> String {
     let variables: String = CTL_VARIABLES.iter().map(entry).collect();
     let files: String = CTL_FILES.iter().map(entry).collect();
     format!(".SH ENVIRONMENT\n{variables}.SH FILES\n{files}")
-}
-
-fn with_subcommands(command: &Command) -> Vec<&Command> {
-    let visible = command.get_subcommands().filter(|sub| !sub.is_hide_set() && sub.get_name() != "help");
-    std::iter::once(command).chain(visible.flat_map(with_subcommands)).collect()
 }

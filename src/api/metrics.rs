@@ -168,17 +168,25 @@ fn server(page: &mut Page, snapshot: &StatusSnapshot<'_>) {
     page.counter("xlog_location", "Flushed WAL position of a primary.", location);
     page.flag("standby_leader", "PostgreSQL leads a standby cluster.", role == Role::StandbyLeader);
     page.flag("replica", "PostgreSQL is a replica.", role == Role::Replica);
-    page.flag("sync_standby", "A synchronous standby.", snapshot.is_synchronous(SynchronousMode::Priority));
-    page.flag("quorum_standby", "A quorum standby.", snapshot.is_synchronous(SynchronousMode::Quorum));
+    page.flag("sync_standby", "It is a synchronous standby.", snapshot.is_synchronous(SynchronousMode::Priority));
+    page.flag("quorum_standby", "It is a standby in the quorum.", snapshot.is_synchronous(SynchronousMode::Quorum));
     page.counter("xlog_received_location", "Received WAL position.", standby.map_or(0, |live| live.received.0));
     page.counter("xlog_replayed_location", "Replayed WAL position.", standby.map_or(0, |live| live.replayed.0));
     let replayed = seconds(standby.and_then(|live| live.replayed_timestamp.as_deref()));
-    page.gauge("xlog_replayed_timestamp", "Commit time of the last replayed transaction.", replayed);
+    page.gauge(
+        "xlog_replayed_timestamp",
+        "Commit time of the last replayed transaction, seconds since the epoch.",
+        replayed,
+    );
     page.flag("xlog_paused", "Replay is paused.", standby.is_some_and(|live| live.is_replay_paused));
     if live.is_some_and(|live| live.server_version >= 90_600) {
         let state = snapshot.replication_state();
-        page.flag("postgres_streaming", "Streams WAL.", state == Some("streaming"));
-        page.flag("postgres_in_archive_recovery", "Reads WAL from the archive.", state == Some("in archive recovery"));
+        page.flag("postgres_streaming", "The standby streams WAL.", state == Some("streaming"));
+        page.flag(
+            "postgres_in_archive_recovery",
+            "The standby reads WAL from the archive.",
+            state == Some("in archive recovery"),
+        );
     }
     let version = live.map_or(0, |live| live.server_version);
     page.gauge("postgres_server_version", "Version of PostgreSQL, 0 when it does not run.", version);
@@ -195,7 +203,7 @@ fn cluster(page: &mut Page, snapshot: &StatusSnapshot<'_>) {
     page.gauge("postgres_timeline", "Timeline of PostgreSQL, 0 when unknown.", timeline);
     page.gauge("dcs_last_seen", "Last successful contact with the DCS, seconds since the epoch.", facts.dcs_last_seen);
     page.flag("pending_restart", "A parameter waits for a restart.", !facts.pending_restart.is_empty());
-    page.flag("is_paused", "Maintenance mode.", snapshot.dynamic.pause);
+    page.flag("is_paused", "The cluster is in maintenance mode.", snapshot.dynamic.pause);
     let number = PostgresState::ALL.iter().find(|state| state.as_str() == snapshot.state()).map(|state| state.number());
     let number = number.map_or("-1".to_owned(), |number| number.to_string());
     page.gauge("postgres_state", &STATE_HELP, number);
@@ -224,7 +232,7 @@ fn commits(page: &mut Page, report: &MemberReport) {
     let help = "The commits of this primary wait for standbys that do not confirm them, by cause.";
     let causes = WaitCause::ALL.map(|(cause, name)| (name, u8::from(wait.is_some_and(|wait| wait.cause == cause))));
     page.series_by("pgherd_commits_wait", help, "cause", causes);
-    let help = "Since when they have waited, seconds since the epoch, 0 when they do not.";
+    let help = "Since when commits have waited for standbys, seconds since the epoch, 0 when they do not.";
     page.series("gauge", "pgherd_commits_wait_since", help, wait.map_or(0, |wait| wait.since));
     let help = "Members that do not count as synchronous standbys, because another WAL receiver uses their name.";
     page.series("gauge", "pgherd_namesakes", help, report.namesakes.len());
@@ -274,7 +282,7 @@ fn archive(page: &mut Page, archiving: &Archiving) {
         ("wal_free_bytes", "Free space on the file system of pg_wal.", archiving.free_bytes),
         (
             "wal_full_seconds",
-            "In how many seconds that space is used up if nothing is archived.",
+            "In how many seconds the free space for pg_wal is used up if nothing is archived.",
             archiving.full_in_seconds,
         ),
     ] {

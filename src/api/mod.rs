@@ -24,6 +24,7 @@ mod metrics;
 mod orders;
 mod permissions;
 mod record;
+pub(crate) mod reference;
 mod refusals;
 mod request;
 pub mod requests;

@@ -168,7 +168,7 @@ pub fn from_environment(environment: &EnvVars) -> (Map<String, Value>, Vec<Findi
 }
 
 /// The names of the variables that are read in this environment, whether they are set or not.
-pub(super) fn variable_names(environment: &EnvVars) -> BTreeSet<String> {
+pub(crate) fn variable_names(environment: &EnvVars) -> BTreeSet<String> {
     let of_dcs = DCS_SECTIONS.iter().flat_map(|section| {
         DCS_SUFFIXES.iter().map(|(suffix, _)| format!("{PREFIX}{}_{suffix}", section.to_uppercase()))
     });

@@ -20,7 +20,7 @@ mod outcomes;
 
 pub use answers::{
     ChanceWord, Check, Diagnosis, Excluded, Explanation, FaultCost, FaultWord, Forecast, HealthFinding, MemberChance,
-    RequirementCheck, RequirementVerdict, RequirementWord, Severity,
+    RequirementCheck, RequirementVerdict, RequirementWord, RunbookEntry, RunbookList, Severity,
 };
 pub use backups::{BackupDetails, BackupEntry, BackupList, RestorePointEntry};
 pub use events::{EventRecord, Incident, IncidentStep, PastExplanation, Topology, utc};
@@ -341,6 +341,7 @@ mod tests {
             schema::<Invitation>(),
             schema::<InvitationList>(),
             schema::<LoginList>(),
+            schema::<RunbookList>(),
             schema::<GeneratedFile>(),
             schema::<Version>(),
             schema::<QueryResults>(),

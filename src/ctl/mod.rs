@@ -49,6 +49,7 @@ mod ui;
 pub mod view;
 mod web;
 
+pub(crate) use args::command_list::COMMAND_GROUPS;
 use args::features::{self, Features, InvokedCommand};
 use args::{command_list, extended_args, omitted_cluster, option_values, usage};
 use change::pooler::resumer;
@@ -128,7 +129,7 @@ impl Cli {
         };
         let root = root.mut_subcommands(|sub| with_help(sub, &help));
         match has_extensions {
-            true => extended_args::ExtendedArgs::add(root),
+            true => extended_args::ExtendedArgs::add(root.mut_subcommands(command_list::with_neighbours)),
             false => root.mut_subcommands(|sub| sub.visible_alias(Resettable::Reset).mut_args(allow_hyphen_value)),
         }
     }

@@ -16,6 +16,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("api", &["cluster", "config", "io", "dcs::DcsError"]),
     ("postgres", &["cluster", "config", "io"]),
     ("dcs", &["cluster", "config", "io"]),
+    ("generated", &["config", "ctl"]),
     ("store", &["config", "io"]),
     // Procedures reach servers only through traits, so that the simulator can run them.
     ("operations", &["cluster", "config", "io", "dcs"]),

@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "processes follow the real clock")]
 
 mod architecture;
+mod book;
 mod cli;
 mod cli_changes;
 mod configuration;

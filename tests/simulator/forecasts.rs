@@ -177,3 +177,24 @@ fn forecasts_come_true() {
     assert!(failed.is_empty(), "{:?}\nseed {}\n{}", failed[0].1, failed[0].0, all.join("\n"));
     assert!(certain > runs / 4, "only {certain} of {runs} forecasts named one leader");
 }
+
+#[tokio::test(start_paused = true)]
+async fn five_members_survive_the_loss_of_the_leader_and_its_successor_with_two_synchronous_standbys() {
+    for (mode, count) in [json!("quorum"), json!(true)].into_iter().flat_map(|mode| [(mode.clone(), 1), (mode, 2)]) {
+        let config = json!({"ttl": 10, "loop_wait": 2, "retry_timeout": 4, "failsafe_mode": true,
+                            "fast_failover": "auto", "synchronous_mode": mode, "synchronous_node_count": count});
+        let mut sim = Simulation::healthy(ClusterSetup { config, ..ClusterSetup::plain(5, 1) }).await.unwrap();
+        sim.run_for(MINUTE).await.unwrap();
+        let leader = sim.leader().unwrap();
+        let successor = forecast(&sim, Fault::Host, leader).await.leader.remove(0);
+        let second = sim.servers.names.iter().position(|name| *name == successor).unwrap();
+        for lost in [leader, second] {
+            cause(&mut sim, Fault::Host, lost).await.unwrap();
+        }
+        sim.run_for(MINUTE).await.unwrap();
+        assert_eq!(sim.writable().is_some(), count == 2, "{mode}, {count}\n{}", sim.log_text());
+        if count == 2 {
+            sim.check_no_lost_rows().unwrap();
+        }
+    }
+}

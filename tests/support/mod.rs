@@ -12,6 +12,7 @@ pub mod harness;
 pub mod helm;
 pub mod kubernetes;
 pub mod network;
+pub mod pages;
 pub mod postgres;
 pub mod prerequisites;
 pub mod processes;

@@ -1,7 +1,7 @@
 //! Finds the settings that have no effect because of their name or their place: misspelt ones, misplaced ones, and
 //! those that another setting overrules. Wrong values are found where they are read.
 
-mod names;
+pub(crate) mod names;
 
 use std::collections::BTreeMap;
 

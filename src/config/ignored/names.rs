@@ -6,7 +6,7 @@ use crate::config::postgresql::LOCAL_ONLY;
 
 /// The two kinds of documents with settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Document {
+pub(crate) enum Document {
     /// A member's file.
     File,
     /// The dynamic configuration.
@@ -133,7 +133,7 @@ fn of_dynamic(keys: &[&str]) -> Option<&'static str> {
 }
 
 /// The keys of all settings at and below a section, those with fewer keys first.
-pub(super) fn below<'a>(document: Document, section: &[&'a str]) -> Vec<Vec<&'a str>> {
+pub(crate) fn below<'a>(document: Document, section: &[&'a str]) -> Vec<Vec<&'a str>> {
     let children = |keys: &[&'a str]| -> Vec<Vec<&'a str>> {
         let names = known(document, keys).map(|(names, _)| names).unwrap_or_default();
         names.into_iter().map(|name| [keys, &[name]].concat()).collect()

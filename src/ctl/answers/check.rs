@@ -1,7 +1,7 @@
 //! The findings of `check` for monitoring systems, one for each topic.
 
 use crate::ctl::documents::{HealthFinding, Severity};
-use crate::ctl::view::{MembersView, NO_ANSWER, Part, Problem, Row, Topic, bytes, counted, span};
+use crate::ctl::view::{MembersView, NO_ANSWER, Part, Problem, Row, Runbook, Topic, bytes, counted, span};
 
 use super::own_etcd;
 
@@ -65,19 +65,21 @@ fn checked(view: &MembersView) -> impl Iterator<Item = &Row> {
 }
 
 /// The problems that `list --check` reports for this topic: those of the whole cluster and of the members to check.
-fn problems(view: &MembersView, topic: Topic) -> Vec<String> {
+/// The runbook is that of the first one.
+fn problems(view: &MembersView, topic: Topic) -> (Vec<String>, Option<Runbook>) {
     let is_checked =
         |problem: &Problem| problem.member.as_ref().is_none_or(|member| checked(view).any(|row| row.name == *member));
-    let found = view.problems().into_iter().filter(|problem| problem.topic == topic && is_checked(problem));
-    found.map(|problem| problem.text).collect()
+    let found = Vec::from_iter(view.problems().into_iter().filter(|it| it.topic == topic && is_checked(it)));
+    let runbook = found.first().map(|problem| problem.runbook);
+    (found.into_iter().map(|problem| problem.text).collect(), runbook)
 }
 
 fn leader(view: &MembersView) -> HealthFinding {
     let leaders: Vec<&str> = view.parts.iter().filter_map(|part| part.leader.as_deref()).collect();
-    let found = problems(view, Topic::Leader);
+    let (found, cause) = problems(view, Topic::Leader);
     let finding = match found.is_empty() {
         true => HealthFinding::new("leader", Severity::Ok, format!("{} leads", leaders.join(", "))),
-        false => HealthFinding::new("leader", Severity::Critical, found.join("; ")),
+        false => HealthFinding::new("leader", Severity::Critical, found.join("; ")).caused_by(cause),
     };
     let remedy = view.first_waiting_commits().map(|commits| commits.next.join("; "));
     finding.value(leaders.len() as f64).next(remedy.unwrap_or_else(|| format!("pgherdctl explain {}", view.cluster)))
@@ -105,7 +107,7 @@ fn replicas(view: &MembersView) -> impl Iterator<Item = &Row> {
 fn replication(view: &MembersView) -> HealthFinding {
     let all: Vec<&Row> = replicas(view).collect();
     let serves = all.iter().filter(|row| row.serves()).count();
-    let found = problems(view, Topic::Replication);
+    let (found, cause) = problems(view, Topic::Replication);
     let (severity, text) = match (all.as_slice(), serves, found.is_empty()) {
         ([], _, true) => (Severity::Ok, "there is no replica".to_owned()),
         ([replica], _, true) => (Severity::Ok, format!("{} replicates", replica.name)),
@@ -114,7 +116,7 @@ fn replication(view: &MembersView) -> HealthFinding {
         ([_, ..], 0, false) => (Severity::Critical, format!("no replica replicates: {}", found.join("; "))),
         (_, _, false) => (Severity::Warning, found.join("; ")),
     };
-    let finding = HealthFinding::new("replication", severity, text).value(serves as f64);
+    let finding = HealthFinding::new("replication", severity, text).value(serves as f64).caused_by(cause);
     let is_named = |row: &&Row| found.iter().any(|problem| problem.split(' ').any(|word| word == row.name));
     match view.rows().find(is_named) {
         Some(row) => finding.next(format!("pgherdctl explain {} {}", view.cluster, row.name)),
@@ -156,10 +158,10 @@ fn synchronous(view: &MembersView) -> Option<HealthFinding> {
     if !view.parts.iter().any(|part| part.mode.is_synchronous) {
         return view.source.is_dcs().then(|| HealthFinding::new("sync", Severity::Ok, "replication is asynchronous"));
     }
-    let found = problems(view, Topic::Sync);
+    let (found, cause) = problems(view, Topic::Sync);
     Some(match found.is_empty() {
         true => HealthFinding::new("sync", Severity::Ok, "replication is synchronous"),
-        false => HealthFinding::new("sync", Severity::Warning, found.join("; ")).next(format!(
+        false => HealthFinding::new("sync", Severity::Warning, found.join("; ")).caused_by(cause).next(format!(
             "pgherdctl list {}; a standby that streams and has no tag `nosync` becomes synchronous",
             view.cluster
         )),
@@ -213,7 +215,7 @@ fn scheduled(view: &MembersView, limits: &CheckLimits) -> HealthFinding {
 fn archive(view: &MembersView, now: i64) -> Option<HealthFinding> {
     let reports = checked(view).filter_map(|row| Some((&row.name, row.report.archiving?)));
     let (member, archiving) = reports.max_by_key(|(_, archiving)| archiving.ready_segments)?;
-    let found = problems(view, Topic::Archive);
+    let (found, _) = problems(view, Topic::Archive);
     let waiting = archiving.ready_segments;
     let is_urgent = archiving.full_in_seconds.is_some_and(|seconds| seconds < CRITICAL_SECONDS_UNTIL_FULL);
     let finding = match (found.is_empty(), archiving.full_in_seconds) {
@@ -258,11 +260,11 @@ fn separate_repository(part: &Part, now: i64) -> Option<HealthFinding> {
         let summaries = part.rows.iter().filter_map(|row| Some((row.name.as_str(), row.report.backup.as_ref()?)));
         summaries.filter(|(_, summary)| !summary.is_unread).map(|(name, summary)| (name, summary.last))
     };
-    let (witness, newest) = known().max_by_key(|(_, last)| *last)?;
+    let (member, newest) = known().max_by_key(|(_, last)| *last)?;
     newest.filter(|ended| now.saturating_sub(*ended) > SEEN_WITHIN_SECONDS)?;
     let blind = Vec::from_iter(known().filter(|(_, last)| *last < newest).map(|(name, _)| name));
     (!blind.is_empty()).then(|| {
-        let text = format!("the last backup that {witness} sees is not in the repository of {}", blind.join(", "));
+        let text = format!("the last backup that {member} sees is not in the repository of {}", blind.join(", "));
         HealthFinding::new("backup", Severity::Warning, text).next("mount the same directory on all hosts")
     })
 }
@@ -357,6 +359,25 @@ mod tests {
             let finding = found.iter().find(|finding| finding.topic == topic).unwrap();
             assert!(finding.severity == severity && finding.text.contains(text), "{finding:?}");
             assert_next_step(finding);
+        }
+    }
+
+    #[test]
+    fn a_finding_names_the_runbook_for_its_cause() {
+        let full = json!("could not extend file: No space left on device");
+        for (member, field, value, topic, runbook) in [
+            ("a", "state", json!("stopped"), "leader", Runbook::NoLeader),
+            ("a", "server_failure", full.clone(), "leader", Runbook::DiskFull),
+            ("a", "turns_away", json!("too many clients"), "leader", Runbook::ConnectionsRefused),
+            ("b", "server_failure", full, "replication", Runbook::DiskFull),
+            ("b", "turns_away", json!("too many clients"), "replication", Runbook::ConnectionsRefused),
+            ("b", "turns_away", json!("could not open file \"a\""), "replication", Runbook::MemberDown),
+            ("b", "timeline", json!(7), "replication", Runbook::ReplicaBehind),
+            ("b", "pending_restart", json!(true), "restart", Runbook::Settings),
+        ] {
+            let found = found(cluster().member_field(member, field, value), CheckLimits::default());
+            let named = Vec::from_iter(found.iter().filter_map(|it| Some((it.topic.as_str(), it.runbook?))));
+            assert_eq!(named, [(topic, runbook)], "{member}: {field}");
         }
     }
 

@@ -194,7 +194,7 @@ fn witnesses(survey: &Survey) -> Option<HealthFinding> {
     let finding =
         |severity| HealthFinding::new("host_loss", severity, format!("fast failover is {}", fast_failover(&state)));
     Some(match state != WITNESSED && is_asked_for {
-        true => finding(Severity::Warning).next("see the guide's page on fast failover"),
+        true => finding(Severity::Warning).next("remove that cause, or set fast_failover to off"),
         false => finding(Severity::Ok),
     })
 }

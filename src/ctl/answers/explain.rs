@@ -18,6 +18,7 @@ use super::requirements::{has_promised, requirements};
 use super::{all_of, any_of};
 
 mod repairs;
+mod runbook;
 
 /// The beginning of the warning in which an agent says why its standby receives no WAL.
 const NO_STREAM: &str = "No WAL has come from";
@@ -95,6 +96,7 @@ pub fn explain(survey: &Survey, question: &Question, decisions: &BTreeMap<String
         answer: String::new(),
         reasons: Vec::new(),
         next: Vec::new(),
+        runbook: facts.runbook(question),
         commit_wait: facts.members.first_waiting_commits(),
         members: survey.view.members.iter().map(|member| facts.chance(member)).collect(),
     };

@@ -44,8 +44,31 @@ pub fn forecast(survey: &Survey) -> Forecast {
         commit_wait: members.first_waiting_commits(),
         consumers: Vec::new(),
         needed_hosts: survey.etcd.as_ref().filter(needs_others).and_then(EtcdState::dependence),
+        double_loss: double_loss(survey, &situation, &successors),
         etcd_obstacle,
     }
+}
+
+/// What happens if the leader and its successor are lost at once. `None`: nobody expects this cluster to survive that,
+/// because it or its own etcd has fewer than five hosts.
+fn double_loss(survey: &Survey, situation: &ForecastInput<'_>, successors: &[Vec<MemberName>]) -> Option<String> {
+    const HOSTS: usize = 5;
+    let servers = survey.etcd.as_ref().map_or(HOSTS, |etcd| etcd.voters().filter(|host| host.answers).count());
+    let leader = survey.view.leader_name().filter(|_| survey.view.members.len().min(servers) >= HOSTS)?;
+    let second = successors.first()?.first()?;
+    let chances = situation.member_forecasts(&BTreeSet::from([leader.clone(), second.clone()]));
+    let takes_over = |name: &&MemberName| chances[*name] == MemberForecast::Races && obstacle(survey, name).is_none();
+    let next = Vec::from_iter(chances.keys().filter(takes_over).cloned());
+    let result = match next.is_empty() {
+        false => format!("{} takes over when the lease has ended", any_of(&next)),
+        true if survey.settings.is_synchronous() && survey.settings.synchronous_node_count < 2 => format!(
+            "no member takes over, because a commit may be only on these two. If each commit may wait for a second \
+             standby: `pgherdctl edit-config {} -s synchronous_node_count=2`",
+            survey.cluster
+        ),
+        true => "no member takes over".to_owned(),
+    };
+    Some(format!("if {leader} and {second} are lost at once, {result}"))
 }
 
 /// In synchronous mode, `synchronous_commit` still decides whether a commit waits.
@@ -199,7 +222,10 @@ pub(super) mod tests {
 
     /// A cluster of `a`, `b` and `c` with the statuses of its members. `a` leads at LSN 1000; the others have received
     /// WAL up to the given LSNs.
-    pub(in crate::ctl::answers) fn survey(received: [(&str, u64); 2], cluster: ClusterBuilder) -> Survey {
+    pub(in crate::ctl::answers) fn survey<const N: usize>(
+        received: [(&str, u64); N],
+        cluster: ClusterBuilder,
+    ) -> Survey {
         let view = cluster.build();
         let mut statuses = BTreeMap::new();
         let leader = json!({"state": "running", "role": "primary", "timeline": 1, "xlog": {"location": 1000}});
@@ -241,6 +267,30 @@ pub(super) mod tests {
         let host = &forecast.faults[2];
         assert_eq!((host.leader.len(), host.pause_seconds), (0, None), "until somebody intervenes");
         assert_eq!(forecast.faults[0].leader, ["a"], "its server is started again");
+    }
+
+    #[test]
+    fn five_members_survive_a_double_loss_only_with_two_synchronous_standbys() {
+        let names = ["a", "b", "c", "d", "e"];
+        for (mode, count, voters, quorum, expected) in [
+            (json!("quorum"), 1, 4, 3, "synchronous_node_count=2"),
+            (json!("quorum"), 2, 4, 2, "c, d or e takes over"),
+            (json!(true), 1, 1, 0, "synchronous_node_count=2"),
+            (json!(true), 2, 2, 0, "once, c takes over"),
+            (json!(false), 1, 0, 0, "c, d or e takes over"),
+        ] {
+            let cluster = ClusterBuilder::new(&names).with(|view| {
+                let document = view.config.as_mut().and_then(|config| config.document.as_mut()).unwrap();
+                document.insert("synchronous_mode".to_owned(), mode.clone());
+                document.insert("synchronous_node_count".to_owned(), json!(count));
+                view.sync.leader = (voters > 0).then(|| "a".into());
+                view.sync.voters = names[1..=voters].iter().map(|name| (*name).into()).collect();
+                view.sync.quorum = quorum;
+            });
+            let said = forecast(&survey(["b", "c", "d", "e"].map(|name| (name, 1000)), cluster)).double_loss.unwrap();
+            assert!(said.starts_with("if a and b are lost") && said.contains(expected), "{mode}, {count}: {said}");
+        }
+        assert_eq!(forecast(&survey([("b", 1000), ("c", 1000)], pgherd_cluster())).double_loss, None);
     }
 
     #[test]

@@ -38,7 +38,9 @@ fn sorted(mut findings: Vec<HealthFinding>) -> Vec<HealthFinding> {
 }
 
 fn health(found: &Finding, severity: Severity) -> HealthFinding {
-    HealthFinding::new(if found.path.is_empty() { "file" } else { &found.path }, severity, found.message.as_str())
+    let topic = if found.path.is_empty() { "file" } else { &found.path };
+    // A section may have the name of a topic of `doctor`.
+    HealthFinding { runbook: None, ..HealthFinding::new(topic, severity, found.message.as_str()) }
 }
 
 fn before_pgherd(found: &Inspection) -> Vec<HealthFinding> {

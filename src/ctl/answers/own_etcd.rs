@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::cluster::etcd_state::{EtcdProblem, EtcdState};
 use crate::ctl::documents::{Explanation, HealthFinding, Severity};
-use crate::ctl::view::MembersView;
+use crate::ctl::view::{MembersView, Runbook};
 
 use super::all_of;
 
@@ -28,7 +28,7 @@ pub fn quorum(etcd: &EtcdState, cluster: &str) -> HealthFinding {
         (Some(finding), _) => finding,
         (None, Some(host)) => {
             let text = etcd.dependence().or_else(|| etcd.need_of(host)).unwrap_or_default();
-            let next = format!("use three hosts, if need be one with --witness: pgherdctl invite {cluster}");
+            let next = format!("use three hosts, if need be one with --arbiter: pgherdctl invite {cluster}");
             HealthFinding::new("quorum", Severity::Warning, text).next(next)
         }
         (None, None) => {
@@ -61,6 +61,7 @@ pub fn explain_outage(cluster: &str, outage: EtcdProblem, members: Option<&Membe
         answer: outage.text,
         reasons: std::iter::once(writes).chain(commit_wait.as_ref().map(|commits| commits.text())).collect(),
         next: outage.next,
+        runbook: Some(Runbook::DcsDown),
         members: Vec::new(),
         commit_wait,
     }

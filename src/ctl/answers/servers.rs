@@ -9,7 +9,7 @@ use crate::api::server_health::WalSlot;
 use crate::cluster::MemberName;
 use crate::config::backup::shell_quote;
 use crate::ctl::documents::{HealthFinding, Severity};
-use crate::ctl::view::{Mode, ServerReport, ServerReports, Survey, bytes, counted, span};
+use crate::ctl::view::{Mode, Runbook, ServerReport, ServerReports, Survey, bytes, counted, span};
 
 use super::all_of;
 use super::consumers::Consumers;
@@ -155,7 +155,7 @@ fn unconfirmed_commits(survey: &Survey, known: &Known<'_>) -> Option<HealthFindi
             all_of(&members)
         );
         let next = format!("pgherdctl edit-config {} -p synchronous_commit=on", survey.cluster);
-        HealthFinding::new("sync", Severity::Warning, text).next(next)
+        HealthFinding::new("sync", Severity::Warning, text).next(next).caused_by(Some(Runbook::Settings))
     })
 }
 

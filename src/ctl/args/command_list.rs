@@ -2,18 +2,57 @@
 
 use crate::ctl::render::python;
 
-/// Each task with its commands. A test fails if a command is missing.
-const TASKS: [(&str, &[&str]); 10] = [
-    ("See the state", &["list", "topology", "top", "web", "version", "show-config"]),
-    ("Analyse it", &["explain", "forecast", "doctor", "history", "events", "incident"]),
-    ("Change the leader", &["switchover", "failover", "op"]),
-    ("Maintain members", &["roll", "upgrade", "restart", "reload", "reinit", "pause", "resume", "flush"]),
-    ("Add and remove members", &["invite", "leave", "forget"]),
-    ("Configure the cluster and who may use it", &["edit-config", "login", "rotate"]),
-    ("Back up and restore", &["backup", "recover", "restore", "restore-point", "clone"]),
-    ("Connect, monitor, and wait in scripts", &["dsn", "psql", "query", "generate", "check", "wait"]),
-    ("Change to another program, DCS or site", &["migrate", "dcs", "demote-cluster", "promote-cluster"]),
-    ("Clean up", &["remove"]),
+/// Each group with its commands. A test fails if a command is missing.
+pub(crate) const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
+    ("Look", &["list", "topology", "top", "web", "version"]),
+    ("Diagnose", &["explain", "runbook", "forecast", "doctor", "check", "history", "events", "incident"]),
+    (
+        "Maintain",
+        &[
+            "switchover",
+            "roll",
+            "restart",
+            "reload",
+            "pause",
+            "resume",
+            "upgrade",
+            "invite",
+            "leave",
+            "op",
+            "flush",
+            "wait",
+        ],
+    ),
+    ("Repair; may lose data", &["failover", "reinit", "forget", "dcs", "remove"]),
+    ("Configure and connect", &["show-config", "edit-config", "login", "rotate", "generate", "dsn", "psql", "query"]),
+    ("Back up and restore", &["backup", "restore-point", "recover", "restore", "clone"]),
+    ("Move", &["migrate", "demote-cluster", "promote-cluster"]),
+];
+
+/// The beginning of the help.
+const IN_TROUBLE: &str = "\
+In trouble? Start with:
+  pgherdctl explain    who leads or why nobody does, and the commands that help
+  pgherdctl runbook    what to do for each symptom, step by step
+";
+
+/// Commands for similar purposes, with the text that tells them apart in the help of each.
+const NEIGHBOURS: [(&[&str], &str); 3] = [
+    (
+        &["list", "check", "doctor", "wait"],
+        "To judge health: `list --check` is for scripts, `check` for monitoring systems, `doctor` finds what will fail \
+         at the next fault, and `wait` ends when a state is reached.",
+    ),
+    (
+        &["history", "op", "events", "incident", "explain"],
+        "To see the past: `history` has the changes of the leader, `op list` the commands, `events` all that the agents \
+         have seen, `incident` that with PostgreSQL's log, and `explain --at` one moment.",
+    ),
+    (
+        &["flush", "backup", "upgrade"],
+        "To cancel: `op cancel` takes the ID of any operation. `flush`, `backup cancel` and `upgrade --cancel` do the \
+         same for their kind, without an ID.",
+    ),
 ];
 
 /// Width of the column with the names.
@@ -22,8 +61,8 @@ const NAME_WIDTH: usize = 17;
 /// The template with which clap writes the help of the program.
 pub(crate) fn help_template(root: &clap::Command) -> String {
     let header = root.get_styles().get_header();
-    let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for (task, names) in TASKS {
+    let mut text = format!("{IN_TROUBLE}\n{{about-with-newline}}\n{{usage-heading}} {{usage}}\n");
+    for (task, names) in COMMAND_GROUPS {
         text += &format!("\n{header}{task}:{header:#}\n");
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
@@ -35,6 +74,15 @@ pub(crate) fn help_template(root: &clap::Command) -> String {
     text + &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}")
 }
 
+/// Adds to the help of a command when to use its neighbours.
+pub(crate) fn with_neighbours(command: clap::Command) -> clap::Command {
+    let Some((_, text)) = NEIGHBOURS.iter().find(|(names, _)| names.contains(&command.get_name())) else {
+        return command;
+    };
+    let own = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    command.after_help(format!("{text}\n\n{own}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -44,7 +92,7 @@ mod tests {
     fn each_command_is_listed_once_on_80_columns() {
         let mut root = Cli::clap(Personality::Pgherdctl);
         let mut known: Vec<String> = root.get_subcommands().map(|command| command.get_name().to_owned()).collect();
-        let mut listed: Vec<&str> = TASKS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        let mut listed: Vec<&str> = COMMAND_GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
         known.sort_unstable();
         listed.sort_unstable();
         assert_eq!(listed, known);
@@ -52,6 +100,7 @@ mod tests {
         let (commands, options) = help.split_once("\nOptions:\n").unwrap();
         assert!(commands.lines().all(|line| line.len() <= 80), "{commands}");
         assert!(commands.contains("\n  explain          Explain ") && commands.contains("[alias: why]"), "{commands}");
+        assert!(commands.starts_with("In trouble?"), "{commands}");
         assert!(options.contains("--dcs-url") && options.contains("Exit codes:"), "{options}");
     }
 }

@@ -23,7 +23,7 @@ use crate::ctl::gather::survey::survey_with_etcd;
 use crate::ctl::output::pager;
 use crate::ctl::plan::{past_time, targets};
 use crate::ctl::render::{answers, past};
-use crate::ctl::view::Survey;
+use crate::ctl::view::{Runbook, Survey};
 use crate::ctl::{Context, CtlError, Exit};
 
 /// Timeout for an agent's answer.
@@ -83,6 +83,7 @@ pub(super) async fn run(context: &Context<'_>, args: &ExplainArgs) -> Result<Exi
                 return Err(error.next(format!("{hint}; `list CLUSTER --member-url URL` asks a member instead")));
             }
             context.ui.warn("the DCS does not answer; this is what the members have recorded until now")?;
+            context.ui.hint(&Runbook::DcsDown.command())?;
             // A script still learns that the DCS is not reachable.
             Ok(Exit::Unreachable)
         }

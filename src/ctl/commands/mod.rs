@@ -37,6 +37,7 @@ pub(super) mod restart;
 mod restore;
 mod roll;
 mod rotate;
+mod runbook;
 pub(super) mod show_config;
 mod switchover;
 mod top;
@@ -131,6 +132,8 @@ pub enum Command {
     Resume(pause::ResumeArgs),
     /// Replace a password, or the certificate authority with all passwords
     Rotate(rotate::RotateArgs),
+    /// Show what to do in an emergency, step by step
+    Runbook(runbook::RunbookArgs),
     /// Show the cluster's dynamic configuration
     ShowConfig(show_config::ShowConfigArgs),
     /// Hand the leadership over to another member, now or later
@@ -190,6 +193,7 @@ impl Command {
             | Self::RestorePoint(_)
             | Self::Resume(_)
             | Self::Rotate(_)
+            | Self::Runbook(_)
             | Self::ShowConfig(_)
             | Self::Switchover(_)
             | Self::Top(_)
@@ -281,6 +285,7 @@ pub(super) async fn run(context: &Context<'_>, command: &Command) -> Result<Exit
         Command::RestorePoint(args) => restore::restore_point(context, args).await,
         Command::Resume(args) => pause::resume(context, args).await,
         Command::Rotate(args) => rotate::run(context, args).await,
+        Command::Runbook(args) => runbook::run(context, args),
         Command::ShowConfig(args) => show_config::run(context, args).await,
         Command::Switchover(args) => switchover::run(context, args).await,
         Command::Top(args) => top::run(context, args).await,

@@ -92,7 +92,7 @@ pub struct UpgradeArgs {
     /// PgBouncers whose clients wait.
     #[command(flatten)]
     pub poolers: PoolerArgs,
-    /// Cancel the running rehearsal, or the work after the upgrade
+    /// Cancel the running rehearsal or upgrade, except while the server is stopped for it
     #[arg(long, conflicts_with_all = ["to", "rehearse", "drop_extensions", "drop_slots", "confirm"])]
     pub cancel: bool,
 }

@@ -1,10 +1,10 @@
-//! The documents of `check`, `doctor`, `explain` and `forecast`.
+//! The documents of `check`, `doctor`, `explain`, `forecast` and `runbook`.
 
 use serde::Serialize;
 
 use super::Document;
 use crate::cluster::{Event, EventKind};
-use crate::ctl::view::{ShownRole, WaitingCommits};
+use crate::ctl::view::{Runbook, ShownRole, WaitingCommits};
 
 /// The severity of a finding, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -66,12 +66,20 @@ pub struct HealthFinding {
     pub limit: Option<f64>,
     /// What to do; null if there is nothing to do.
     pub next: Option<String>,
+    /// The runbook for it; null if there is nothing to do, and in `migrate check`.
+    pub runbook: Option<Runbook>,
 }
 
 impl HealthFinding {
     /// A finding without a value.
     pub fn new(topic: &str, severity: Severity, text: impl Into<String>) -> Self {
-        Self { topic: topic.to_owned(), severity, text: text.into(), value: None, limit: None, next: None }
+        let runbook = Runbook::of_topic(topic).filter(|_| severity != Severity::Ok);
+        Self { topic: topic.to_owned(), severity, text: text.into(), value: None, limit: None, next: None, runbook }
+    }
+
+    /// Names the runbook for the cause, if that is known, in place of the one for the topic.
+    pub fn caused_by(self, cause: Option<Runbook>) -> Self {
+        Self { runbook: self.runbook.map(|of_topic| cause.unwrap_or(of_topic)), ..self }
     }
 
     /// Adds the measured value.
@@ -140,6 +148,8 @@ pub struct Explanation {
     pub reasons: Vec<String>,
     /// What to do, one sentence or command each.
     pub next: Vec<String>,
+    /// The runbook for the most urgent problem; null if there is none.
+    pub runbook: Option<Runbook>,
     /// For each member, whether it could lead.
     pub members: Vec<MemberChance>,
     /// Why commits wait; null if they do not.
@@ -281,6 +291,9 @@ pub struct Forecast {
     pub etcd_obstacle: Option<String>,
     /// The other hosts that the cluster's own etcd needs, as a sentence; null if there are none.
     pub needed_hosts: Option<String>,
+    /// With five members or more: what happens if the leader and its successor are lost at once, as a sentence. Else
+    /// null.
+    pub double_loss: Option<String>,
 }
 
 impl Forecast {
@@ -335,4 +348,28 @@ pub struct FaultCost {
     pub lost_bytes: Option<u64>,
     /// A remark; null if there is none.
     pub remark: Option<String>,
+}
+
+/// The runbooks, or one of them: `runbook`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RunbookList {
+    /// In the order of the book.
+    pub runbooks: Vec<RunbookEntry>,
+}
+
+impl Document for RunbookList {
+    const KIND: &'static str = "RunbookList";
+}
+
+/// One runbook.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RunbookEntry {
+    /// Its name.
+    pub name: Runbook,
+    /// The symptom.
+    pub title: String,
+    /// The page, in Markdown.
+    pub text: String,
 }

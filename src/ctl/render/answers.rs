@@ -133,12 +133,13 @@ pub(super) fn wrapped(before: &str, text: &str, indent: usize, style: TermStyle)
     format!("{before}{}", lines.strip_prefix(&indent).unwrap_or(&lines))
 }
 
-/// A finding with its next step.
+/// A finding with its next step and its runbook.
 pub(super) fn finding_lines(finding: &HealthFinding, style: TermStyle) -> Vec<String> {
     let word = pgherdctl::styled(&format!("{:<8}", severity_word(finding.severity)), shade(finding.severity), style);
     let next = finding.next.as_ref().map(|next| wrapped(&" ".repeat(INDENT), &format!("-> {next}"), INDENT, style));
     let text = wrapped(&format!("{word}  {:<12} ", finding.topic), &finding.text, INDENT, style);
-    std::iter::once(text).chain(next).collect()
+    let runbook = finding.runbook.map(|it| format!("{:INDENT$}runbook: {}", "", it.command()));
+    std::iter::once(text).chain(next).chain(runbook).collect()
 }
 
 /// Renders `doctor`: each problem with its next step, then all passed checks in one line.
@@ -185,6 +186,7 @@ pub fn explanation(explanation: &Explanation, format: Format, style: TermStyle) 
         lines.push(members_table(&explanation.members, style));
     }
     lines.extend(explanation.next.iter().map(|next| format!("next: {}", printable::line(next))));
+    lines.extend(explanation.runbook.map(|it| format!("runbook: {}", it.command())));
     let line = |it: &MemberChance| {
         let lag = optional(it.lag_bytes);
         let why = optional(it.why.as_ref());
@@ -378,6 +380,7 @@ pub fn forecast(forecast: &Forecast, format: Format, style: TermStyle) -> String
     let excluded = forecast.excluded.iter().map(|one| format!("{} would not take over: {}.", one.name, one.why));
     lines.extend(excluded.map(|line| wrapped("", &line, 2, style)));
     lines.extend(forecast.needed_hosts.iter().map(|line| wrapped("", &format!("Note: {line}."), 2, style)));
+    lines.extend(forecast.double_loss.iter().map(|line| wrapped("", &format!("Two hosts: {line}."), 2, style)));
     lines.extend(forecast.consumers.iter().map(|line| wrapped("", &format!("Logical consumers: {line}."), 2, style)));
     let line = |it: &FaultCost| {
         let seconds = optional(it.pause_seconds);
@@ -464,6 +467,7 @@ mod tests {
             answer: "no member could take over".to_owned(),
             reasons: Vec::new(),
             next: Vec::new(),
+            runbook: None,
             members,
         };
         explanation(&document, Format::Pretty, TermStyle::default())

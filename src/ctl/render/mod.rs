@@ -19,6 +19,7 @@ pub mod pgherdctl;
 pub mod psycopg;
 pub mod python;
 pub mod rows;
+pub mod runbooks;
 pub mod services;
 pub mod tree;
 pub mod yaml;

@@ -3,7 +3,7 @@
 use crate::cluster::backup::BackupSummary;
 use crate::cluster::etcd_state::EtcdProblem;
 
-use super::{KnownFrom, MembersView, Part, RoleFilter, Row, ShownRole, bytes, in_state};
+use super::{KnownFrom, MembersView, Part, RoleFilter, Row, Runbook, ShownRole, bytes, in_state};
 
 impl MembersView {
     /// The members of all groups.
@@ -61,7 +61,10 @@ impl MembersView {
             let which = if is_alone { String::new() } else { format!("group {}: ", part.group) };
             let named = |problem: Problem| Problem { text: format!("{which}{}", problem.text), ..problem };
             let commits = self.waiting_commits(part);
-            let commits = commits.map(|it| Problem { topic: Topic::Leader, text: it.text(), member: Some(it.leader) });
+            let commits = commits.map(|it| {
+                let problem = Topic::Leader.problem(it.text()).see(Runbook::CommitsHang);
+                Problem { member: Some(it.leader), ..problem }
+            });
             commits.into_iter().chain(problems_of_part(part)).map(named).collect()
         };
         self.parts.iter().flat_map(named_problems).collect()
@@ -148,6 +151,12 @@ impl Row {
         self.report.failure.as_deref().filter(|why| why.contains("No space left on device"))
     }
 
+    /// Whether its server refuses connections because of its files.
+    pub fn has_damaged_files(&self) -> bool {
+        let why = self.report.turns_away.as_deref().unwrap_or_default();
+        ["file \"", "invalid page"].iter().any(|words| why.contains(words))
+    }
+
     /// Whether PostgreSQL is in the state that the member's role requires, as far as that is known.
     pub fn serves(&self) -> bool {
         match self.role {
@@ -169,6 +178,14 @@ pub struct Problem {
     pub member: Option<String>,
     /// A sentence without a full stop.
     pub text: String,
+    /// The page that leads to its repair.
+    pub runbook: Runbook,
+}
+
+impl Problem {
+    fn see(self, runbook: Runbook) -> Self {
+        Self { runbook, ..self }
+    }
 }
 
 /// The part of a cluster that a problem concerns.
@@ -190,7 +207,13 @@ pub enum Topic {
 
 impl Topic {
     fn problem(self, text: impl Into<String>) -> Problem {
-        Problem { topic: self, member: None, text: text.into() }
+        let runbook = match self {
+            Self::Leader => Runbook::NoLeader,
+            Self::Replication | Self::Lag => Runbook::ReplicaBehind,
+            Self::Sync => Runbook::CommitsHang,
+            Self::Archive | Self::Backup => Runbook::BackupsFail,
+        };
+        Problem { topic: self, member: None, text: text.into(), runbook }
     }
 }
 
@@ -208,10 +231,12 @@ fn has_role(row: &Row, role: RoleFilter) -> bool {
 fn problems_of_part(part: &Part) -> Vec<Problem> {
     let mut problems = Vec::new();
     if part.leader.is_none() {
-        problems.push(Topic::Leader.problem(match part.rival_leaders().as_slice() {
-            [] => "there is no leader".to_owned(),
-            rivals => format!("several members say that they lead: {}", rivals.join(", ")),
-        }));
+        problems.push(match part.rival_leaders().join(", ").as_str() {
+            "" => Topic::Leader.problem("there is no leader"),
+            rivals => Topic::Leader
+                .problem(format!("several members say that they lead: {rivals}"))
+                .see(Runbook::TwoPrimaries),
+        });
     }
     let leader = part.rows.iter().find(|row| Some(&row.name) == part.leader.as_ref());
     if let (Some(name), None) = (&part.leader, leader) {
@@ -222,15 +247,30 @@ fn problems_of_part(part: &Part) -> Vec<Problem> {
         let alarm = alarm.map(|alarm| Topic::Backup.problem(alarm));
         let found =
             [member_problem(row, leader, part.lag_limit), connection_problem(row), archiving_problem(row), alarm];
-        let of_member = |problem: Problem| Problem { member: Some(row.name.clone()), ..problem };
+        let of_member = |problem: Problem| {
+            let runbook = runbook_for_cause(row).unwrap_or(problem.runbook);
+            Problem { member: Some(row.name.clone()), runbook, ..problem }
+        };
         problems.extend(found.into_iter().flatten().map(of_member));
     }
     problems.extend(part.namesake_texts().map(|text| Topic::Sync.problem(text)));
     let has_sync = part.rows.iter().any(|row| matches!(row.role, ShownRole::SyncStandby | ShownRole::QuorumStandby));
     if part.mode.is_synchronous && !has_sync && part.rows.iter().filter(|row| !row.is_delayed()).count() > 1 {
-        problems.push(Topic::Sync.problem("replication is to be synchronous, and no standby is"));
+        problems.push(
+            Topic::Sync.problem("replication is to be synchronous, and no standby is").see(Runbook::ReplicaBehind),
+        );
     }
     problems
+}
+
+/// The runbook for a cause of which the member's other problems are consequences.
+fn runbook_for_cause(row: &Row) -> Option<Runbook> {
+    match (row.full_disk(), &row.report.turns_away) {
+        (Some(_), _) => Some(Runbook::DiskFull),
+        (None, Some(_)) if row.has_damaged_files() => Some(Runbook::MemberDown),
+        (None, Some(_)) => Some(Runbook::ConnectionsRefused),
+        (None, None) => None,
+    }
 }
 
 fn member_problem(row: &Row, leader: Option<&Row>, lag_limit: u64) -> Option<Problem> {
@@ -242,7 +282,7 @@ fn member_problem(row: &Row, leader: Option<&Row>, lag_limit: u64) -> Option<Pro
     }
     if row.is_second_primary {
         let text = format!("{name} is a primary, too, without the leader key: what clients write there will be lost");
-        return Some(Topic::Leader.problem(text));
+        return Some(Topic::Leader.problem(text).see(Runbook::TwoPrimaries));
     }
     // It may still replay WAL from the archive.
     if row.report.connecting_since.is_some() && matches!(row.state.as_str(), "running" | "in archive recovery") {
@@ -252,7 +292,9 @@ fn member_problem(row: &Row, leader: Option<&Row>, lag_limit: u64) -> Option<Pro
         let how = if row.state == "running" { "running, but not replicating from anywhere" } else { &row.state };
         // Without a running primary, the cluster accepts no writes.
         let topic = if row.role == ShownRole::Leader { Topic::Leader } else { Topic::Replication };
-        return Some(topic.problem(in_state(name, how) + &why(row)));
+        let problem = topic.problem(in_state(name, how) + &why(row));
+        let is_down = topic == Topic::Replication && row.state != "running";
+        return Some(if is_down { problem.see(Runbook::MemberDown) } else { problem });
     }
     if row.is_read_only {
         return Some(Topic::Leader.problem(format!("{name} leads, but accepts no writes{}", why(row))));

@@ -15,6 +15,7 @@ mod operations;
 mod outdated;
 mod progress;
 mod role;
+mod runbook;
 mod source;
 mod survey;
 mod text;
@@ -39,6 +40,7 @@ pub use operations::{
 };
 pub use progress::ClusterProgress;
 pub use role::{RoleFilter, ShownRole, shown_role};
+pub use runbook::Runbook;
 pub use source::{NO_ANSWER, ViewSource};
 pub use survey::{ServerReport, ServerReports, Survey};
 pub use text::{Cell, bytes, cell_text, copied, counted, fast_failover, in_state, pause, server_version, span};

@@ -3,6 +3,7 @@
 mod emergencies;
 mod kinds;
 mod machines;
+mod reader;
 
 use std::collections::HashSet;
 

@@ -11,9 +11,6 @@ use crate::ctl::view::{Row, bytes};
 
 use super::Facts;
 
-/// Words in the messages of a server that refuses connections because of its files.
-const DAMAGE: [&str; 2] = ["file \"", "invalid page"];
-
 impl Facts<'_> {
     /// What repairs this member, the most direct step first. Empty: it works, or the cause is not known.
     pub(super) fn repairs(&self, name: &str) -> Vec<String> {
@@ -30,7 +27,7 @@ impl Facts<'_> {
             next.push(format!("free space on {name}; it then goes on by itself"));
         } else if let Some(failure) = row.report.failure.as_ref().filter(|_| !row.serves()) {
             next.extend(self.repair_of_failure(row, failure));
-        } else if row.report.turns_away.as_ref().is_some_and(|why| DAMAGE.iter().any(|words| why.contains(words))) {
+        } else if row.has_damaged_files() {
             next.push(self.members.log_advice(name, ""));
         }
         let reinit = format!("pgherdctl reinit {cluster} {member}   (deletes its data and copies the leader's)");

@@ -7,6 +7,7 @@ use crate::api::NodeStatus;
 use crate::cluster::builder::ClusterBuilder;
 use crate::cluster::{Cause, History, LeaderChange, Lsn, Timeline};
 use crate::ctl::documents::RequirementVerdict;
+use crate::ctl::view::Runbook;
 
 fn explained(question: &Question, cluster: ClusterBuilder) -> Explanation {
     let stands = "postgres stays down because pg_rewind failed: reinitialize this member";
@@ -278,5 +279,29 @@ fn the_return_of_a_missing_leader_is_the_first_advice() {
         });
         let next = explained(&Question::Leader, without_leader).next;
         assert!(next[0].starts_with("start the agent of a") && next.len() > 1, "{setting}: {next:?}");
+    }
+}
+
+#[test]
+fn an_explanation_names_the_runbook_for_the_most_urgent_problem() {
+    let with = |member, field, value: Value| streaming().member_field(member, field, value);
+    let stopped = || with("c", "state", json!("stopped")).member_field("c", "replication_state", json!(null));
+    let (full, member) = (json!("No space left on device"), |name: &str| Question::Member(name.to_owned()));
+    for (question, cluster, expected) in [
+        (Question::Leader, streaming(), None),
+        (Question::Failover, streaming(), None),
+        (member("b"), stopped(), None),
+        (member("z"), streaming(), None),
+        (Question::Leader, streaming().unlocked(), Some(Runbook::NoLeader)),
+        (Question::Leader, stopped(), Some(Runbook::MemberDown)),
+        (member("c"), stopped(), Some(Runbook::MemberDown)),
+        (Question::Leader, stopped().member_field("a", "server_failure", full), Some(Runbook::DiskFull)),
+        (Question::Leader, with("a", "turns_away", json!("too many clients")), Some(Runbook::ConnectionsRefused)),
+        (member("b"), with("b", "replication_state", json!(null)), Some(Runbook::ReplicaBehind)),
+        (member("b"), with("b", "pending_restart", json!(true)), Some(Runbook::Settings)),
+        (Question::Failover, set(streaming(), "pause", json!(true)), Some(Runbook::NoFailover)),
+    ] {
+        let explanation = explained(&question, cluster);
+        assert_eq!(explanation.runbook, expected, "{explanation:?}");
     }
 }

@@ -42,7 +42,7 @@ while [ $code = 133 ]; do
     exec env -i PATH="$PATH" SYSTEMD_NSPAWN_LOCK=0 SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1 systemd-nspawn --boot --quiet \
       --register=no --keep-unit --directory="$DIR/root" --machine="$GROUP-$NAME" --hostname="$NAME" --console=read-only \
       --network-namespace-path="$NETWORK" --bind="$DIR/../shared:/mnt/shared" --resolv-conf=off --timezone=off \
-      --link-journal=no
+      --bind="$DIR/../shared/backups:/mnt/backups" --link-journal=no
   )
   code=$?
 done
@@ -113,6 +113,13 @@ impl Machines {
                 self.script(*host, "pkill -KILL -P $(cat $DIR/pid)").output().unwrap();
             }
         }
+    }
+
+    /// Leaves so much free space on the disk of a host, in MB.
+    pub fn leave_free(&self, host: usize, megabytes: u32) {
+        let used = "$(df -m --output=used $DIR/disk | tail -1)";
+        let output = self.script(host, &format!("mount -o remount,size=$(({used} + {megabytes}))M $DIR/disk")).output();
+        assert!(output.unwrap().status.success(), "the disk of {} keeps its size", name(host));
     }
 
     /// Runs a line of bash as root on a host, with the umask of a hardened system.
