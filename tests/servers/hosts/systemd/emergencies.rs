@@ -93,6 +93,10 @@ const EMERGENCIES: &[(&str, &[Act])] = &[
         On(0, "pgherdctl pause --wait"), On(1, "sql 'SELECT pg_promote()'"),
         Page("two-primaries", "host2 is a primary, too", "Maintenance mode is on", &[]),
     ]),
+    ("a server without its agent is promoted by hand", &[
+        On(1, STOP_AGENT), On(1, "for step in start promote; do runuser -u postgres -- /usr/lib/postgresql/*/bin/pg_ctl $step -D $DATA -l /tmp/log; done"),
+        Page("two-primaries", "missing: host2", "Its agent is stopped", &[]),
+    ]),
     ("the primary dies in maintenance mode", &[
         On(0, "pgherdctl pause --wait"), On(0, KILL_SERVER), Follow("explain", "maintenance mode", "pgherdctl resume"),
         Page("no-leader", "maintenance mode", "Maintenance mode is on", &[]),
@@ -128,6 +132,10 @@ const EMERGENCIES: &[(&str, &[Act])] = &[
         On(0, "pgherdctl edit-config --force -s 'postgresql.pg_hba=[local all all peer, hostssl all all all scram-sha-256]'"),
         On(1, RESTART_AGENT), Follow("explain", "pg_hba.conf", UNDO),
         Page("replica-behind", "pg_hba.conf", "The leader refuses it", &[]),
+    ]),
+    ("the password for replication is changed in PostgreSQL", &[
+        On(0, "sql \"ALTER ROLE replicator PASSWORD 'other'\"; sql 'SELECT pg_terminate_backend(pid) FROM pg_stat_replication'"),
+        Page("replica-behind", "password authentication failed", "Its password is not accepted", &[]),
     ]),
     ("a query holds up the replay", &[
         On(0, "pgherdctl edit-config -y -p max_standby_streaming_delay=-1; sql 'CREATE TABLE held ()'"),
