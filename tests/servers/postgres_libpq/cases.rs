@@ -1,4 +1,4 @@
-//! The combinations that are compared. The guide (`src/guide/connections.md`) refers to the names of the cases.
+//! The combinations that are compared. `DIFFERENCES` refers to the names of the cases.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};

@@ -165,12 +165,15 @@ async fn difference(server: &LibpqServer, case: &ConnectionCase) -> (String, Opt
     (theirs, (!texts.is_empty()).then(|| (case.name.clone(), text)))
 }
 
-/// The table of the guide: the beginning of the cases' names, and the number of such differences.
-fn documented_differences() -> Vec<(String, usize)> {
-    let rows = include_str!("../../../src/guide/connections.md").lines().filter(|line| line.starts_with("| `"));
-    let cells = rows.map(|row| row.split('|').map(str::trim).collect::<Vec<_>>());
-    cells.map(|cells| (cells[1].trim_matches('`').to_owned(), cells[2].parse().unwrap())).collect()
-}
+/// The known differences: the beginning of the cases' names, their number, and words of their row in the guide.
+const DIFFERENCES: [(&str, usize, &str); 6] = [
+    ("version: server an old suite", 4, "cipher suites with CBC"),
+    ("version: server finite fields", 4, "`DHE-` suites"),
+    ("binding: prefer, scram, itself-ed25519", 1, "signed with Ed25519"),
+    ("rule: password in clear, right password", 7, "password in clear text"),
+    ("binding: disable, clear", 4, "password in clear text"),
+    ("binding: prefer, clear", 4, "password in clear text"),
+];
 
 #[test]
 fn our_connections_are_accepted_where_psql_is() {
@@ -187,11 +190,13 @@ fn our_connections_are_accepted_where_psql_is() {
         let Comparison { outcomes, mut differences } = compare(&mut server, &certificates, cases).await;
         let elapsed = started.elapsed();
         eprintln!("{count} cases compared in {elapsed:?}; {} differences; psql: {outcomes:?}", differences.len());
-        let can_occur = |(name, _): &(String, usize)| !name.contains("finite fields") || cases::has_finite_fields();
-        for (beginning, count) in documented_differences().into_iter().filter(can_occur) {
+        let can_occur =
+            |(name, ..): &(&str, usize, &str)| !name.contains("finite fields") || cases::has_finite_fields();
+        for (beginning, count, words) in DIFFERENCES.into_iter().filter(can_occur) {
+            assert!(include_str!("../../../src/guide/connections.md").contains(words), "the guide lacks {words:?}");
             let before = differences.len();
-            differences.retain(|name, _| !name.starts_with(&beginning));
-            assert_eq!(before - differences.len(), count, "the guide's table has another number for `{beginning}`");
+            differences.retain(|name, _| !name.starts_with(beginning));
+            assert_eq!(before - differences.len(), count, "the differences of `{beginning}`");
         }
         let text: Vec<String> = differences.iter().map(|(name, text)| format!("{name}\n  {text}")).collect();
         assert!(text.is_empty(), "{} differences that are missing in the guide:\n{}", text.len(), text.join("\n"));
