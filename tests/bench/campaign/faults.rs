@@ -301,6 +301,8 @@ impl Injection {
 
     /// Clients write until the disk for the WAL is full, on the leader or on a replica.
     async fn fill(&self, scene: &Scene<'_>) -> String {
+        // The other disks must have room for the WAL that a full replica does not receive.
+        scene.hosts.delete_old_copies();
         scene.hosts.fill_disk(scene.target);
         let mut messages = 0;
         if let Some(client) = connect(&scene.hosts.host(scene.leader).address).await {

@@ -222,6 +222,13 @@ impl Hosts {
         while file.write_all(&block).is_ok() {}
     }
 
+    /// Deletes what the agents have kept of replaced data, as an operator would. Under load, most failovers leave some.
+    pub fn delete_old_copies(&self) {
+        for host in &self.hosts {
+            network::shell(&format!("rm -rf {}/disk/data.{{failed,lost}}-*", host.dir.display()));
+        }
+    }
+
     pub fn empty_disk(&self, i: usize) {
         fs::remove_file(self.hosts[i].dir.join("disk/ballast")).unwrap();
     }

@@ -47,7 +47,8 @@ fn outages(rows: &[Acknowledged], began: Instant) -> Vec<Outage> {
 }
 
 /// The differences between the recorded changes of the leader and the rows of the clients.
-pub fn differences(outcome: &FaultOutcome, rows: &[Acknowledged], changes: &[Value]) -> Vec<String> {
+/// `has_load`: one more client may have had a commit without an answer.
+pub fn differences(outcome: &FaultOutcome, rows: &[Acknowledged], changes: &[Value], has_load: bool) -> Vec<String> {
     let (fault, began, lost) = (outcome.injection.fault, outcome.began, &outcome.lost);
     let mut differences = Vec::new();
     let kept: Vec<Acknowledged> = rows.iter().filter(|row| lost.iter().all(|it| it.id != row.id)).copied().collect();
@@ -82,7 +83,9 @@ pub fn differences(outcome: &FaultOutcome, rows: &[Acknowledged], changes: &[Val
         if !fault.causes().contains(&cause) && !is_by_election {
             differences.push(format!("timeline {timeline}: the cause is not `{cause}`"));
         }
-        if lost.is_empty() && change["left_commits"].as_u64().is_some_and(|commits| commits > unanswered.max(3)) {
+        if lost.is_empty()
+            && change["left_commits"].as_u64().is_some_and(|commits| commits > unanswered.max(3) + u64::from(has_load))
+        {
             differences.push(format!("{text}: reported {} lost commits, not 0", change["left_commits"]));
         }
     }

@@ -162,7 +162,7 @@ impl<'a> ShardReport<'a> {
             let give_up = Instant::now() + RECORD_LIMIT;
             loop {
                 let changes = hosts.leader_changes().unwrap_or_default();
-                outcome.false_reports = past::differences(outcome, &rows, &changes);
+                outcome.false_reports = past::differences(outcome, &rows, &changes, self.shard.setup.has_load);
                 if outcome.false_reports.is_empty() || Instant::now() > give_up {
                     break;
                 }
