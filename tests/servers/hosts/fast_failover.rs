@@ -58,16 +58,18 @@ impl<'a> Witnessed<'a> {
         records.unwrap()
     }
 
-    /// Compares the last record with a failover and the pause that the clients have seen.
-    fn check_record(&mut self, from: usize, to: usize, pause: Duration) {
+    /// Compares the last record with a failover and the pause that the clients have seen. An estimate may begin with the
+    /// commit before the last one, which was `earlier` by this time: seconds, if packets are lost.
+    fn check_record(&mut self, from: usize, to: usize, pause: Duration, earlier: Duration) {
         let record = self.history(to).pop().unwrap_or_default();
         let recorded = record["write_pause_seconds"].as_f64().map(Duration::from_secs_f64);
         // Null says that something is not known, which is no untruth.
         let is_wrong = |key: &str, truths: &[&str]| record[key].as_str().is_some_and(|it| !truths.contains(&it));
+        let most = pause + HISTORY_TOLERANCE + if record["write_pause_is_estimate"] == true { earlier } else { ms(0) };
         if record["new_leader"] != name(to)
             || is_wrong("old_leader", &[&name(from)])
             || is_wrong("cause", &["host", "dcs", "network", "unknown"])
-            || recorded.is_some_and(|it| it.abs_diff(pause) > HISTORY_TOLERANCE && !(self.is_client_slow && it < pause))
+            || recorded.is_some_and(|it| it > most || (it + HISTORY_TOLERANCE < pause && !self.is_client_slow))
         {
             self.untruths.push(format!("from {} to {} with a pause of {pause:.2?}: {record}", name(from), name(to)));
         }
@@ -129,8 +131,9 @@ impl<'a> Witnessed<'a> {
         let has_two = successor != leader && late.iter().any(|row| row.sent > first.at);
         self.lab.assert_safe(!has_two, &format!("the old leader acknowledged {late:?} after {first:?}"));
         self.counts = (self.counts.0 + 1, self.counts.1 + late.len());
-        let last = self.writer.rows().into_iter().rfind(|row| row.host == leader && row.at < first.at).unwrap();
-        self.check_record(leader, first.host, first.at - last.at);
+        let old = Vec::from_iter(self.writer.rows().into_iter().filter(|row| row.host == leader && row.at < first.at));
+        let (before, last) = (&old[old.len().saturating_sub(2)], &old[old.len() - 1]);
+        self.check_record(leader, first.host, first.at - last.at, last.at.saturating_duration_since(before.sent));
         if first.at - began > ms(10_000) {
             println!("the lease has decided{}", self.lab.logs());
         }
