@@ -220,7 +220,6 @@ fn a_standby_follows_and_is_promoted() {
         // After the promotion, the next rewrite of the file removes the recovery settings.
         b.configure(true, |_| {}).await;
         assert!(!b.read("postgresql.conf").contains("primary_conninfo"));
-        assert_eq!(b.server.follow_change(None).await, FollowChange::Promoted);
         let pending = "SELECT COALESCE(string_agg(name, ' '), '') FROM pg_settings \
                           WHERE pending_restart AND name LIKE 'recovery%'";
         assert_eq!(b.text(pending).await, "", "settings that PostgreSQL cannot change without a restart");
@@ -561,6 +560,7 @@ fn an_unplanned_stop_keeps_the_wal_for_a_rewind() {
             fill(3).await;
             wait_for_all_wal(&b, &a).await;
             b.execute("SELECT pg_promote()").await;
+            assert_eq!(b.server.follow_change(None).await, FollowChange::Promoted);
             b.execute("CHECKPOINT").await;
             fill(5).await;
             a.server.stop(&fast(), None, &no_cancel()).await.unwrap();
