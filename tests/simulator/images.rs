@@ -73,6 +73,8 @@ pub(crate) struct Image {
 impl Simulation {
     pub(crate) fn image(&self, member: usize) -> Image {
         let mut server = self.servers.state().servers[member].clone();
+        // A copy that has not been started yet is no crashed primary: it has a `backup_label`.
+        server.in_recovery |= !server.is_alive() && server.was_in_recovery;
         server.end(false);
         Image { member, server, files: self.members[member].saved_files(), dcs: self.store.image() }
     }

@@ -58,8 +58,8 @@ impl<'a> Witnessed<'a> {
         records.unwrap()
     }
 
-    /// Compares the last record with a failover and the pause that the clients have seen. An estimate may begin with the
-    /// commit before the last one, which was `earlier` by this time: seconds, if packets are lost.
+    /// Compares the last record with a failover and the pause that the clients have seen. An estimate may begin with
+    /// the commit before the last one, which was `earlier` by this time: seconds, if packets are lost.
     fn check_record(&mut self, from: usize, to: usize, pause: Duration, earlier: Duration) {
         let record = self.history(to).pop().unwrap_or_default();
         let recorded = record["write_pause_seconds"].as_f64().map(Duration::from_secs_f64);
