@@ -75,7 +75,7 @@ pub use status::Status;
 pub use sync_state::SyncState;
 pub use tags::Tags;
 pub use time::as_ms;
-pub use timeline::{History, HistoryLine, PROMOTED, Timeline};
+pub use timeline::{History, HistoryLine, PROMOTED, Timeline, TimelineCreator};
 pub use upstream::{Upstream, UpstreamSlot};
 pub use version::{Session, Version};
 pub use view::{ClusterView, ConfigKey, LeaderKey};

@@ -13,6 +13,7 @@ use super::copying::CopyProgress;
 use super::faulty_setting::FaultySetting;
 use super::instance::InstanceState;
 use super::role::Role;
+use super::timeline::TimelineCreator;
 use super::view::ClusterView;
 
 /// The value of [`MemberReport::fast_failover`] while the leader has witnesses.
@@ -77,6 +78,12 @@ pub struct MemberReport {
     /// WAL receiver uses their name.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub namesakes: Vec<String>,
+    /// Only in the key of a standby in a synchronous mode: it streams from its replication slot, so a WAL receiver with
+    /// its name that does not is a namesake.
+    pub uses_slot: bool,
+    /// Only in the key: who has created the timeline of this standby, or the one before this primary's promotion, if
+    /// `/history` does not say the same.
+    pub timeline_creator: Option<TimelineCreator>,
 }
 
 impl MemberReport {

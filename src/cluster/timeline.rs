@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::MemberName;
 use super::lsn::Lsn;
 
 /// A PostgreSQL timeline, starting at 1. Zero is never stored; `None` means unknown.
@@ -23,6 +24,15 @@ impl fmt::Display for Timeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)
     }
+}
+
+/// The member whose promotion has begun a timeline.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimelineCreator {
+    /// The timeline.
+    pub timeline: Timeline,
+    /// The member.
+    pub member: MemberName,
 }
 
 /// One line of a timeline history: `timeline` ended at `switch` for `reason`.
@@ -58,6 +68,12 @@ impl History {
     pub fn timeline_after(&self, earlier: Timeline) -> Option<Timeline> {
         let numbers = self.raw.as_array()?.iter().filter_map(|line| u32::try_from(line.get(0)?.as_u64()?).ok());
         numbers.map(Timeline).find(|timeline| *timeline > earlier)
+    }
+
+    /// The leader that began a timeline which has ended. The line before that timeline's names it.
+    pub fn creator_of(&self, timeline: Timeline) -> Option<String> {
+        let lines = self.lines();
+        lines.windows(2).find(|lines| lines[1].timeline == timeline)?[0].new_leader.clone()
     }
 
     /// The line about the beginning of the cluster's timeline.

@@ -13,6 +13,7 @@ use super::decision::{Level, Note, Step, Task, Verdict};
 use super::memory::{Memory, RewindState};
 use super::observation::{LockOutcome, Observation, StepOutcomes};
 use super::reason::Reason;
+use super::timeline_owner;
 
 /// The result of a rule or of a part of one. `Break` decides the cycle, `Continue` leaves the decision to the next
 /// rule. So `?` after a call returns if that call has decided.
@@ -133,7 +134,7 @@ impl<'a> Context<'a> {
     }
 
     /// Whether this member has created the timeline of its WAL.
-    fn has_created_timeline(&self) -> bool {
+    pub(super) fn has_created_timeline(&self) -> bool {
         self.memory.cluster.timeline_owner.as_ref().is_some_and(|(_, owner)| owner == self.me())
     }
 
@@ -377,14 +378,10 @@ impl<'a> Context<'a> {
         self.member_upstream(target)
     }
 
-    /// Whether this member and the leader may have created the same timeline number independently. That is possible
-    /// while this member has created its current timeline, and the leader is not a primary yet: the leader may promote
-    /// to the same number. PostgreSQL cannot tell such timelines apart, so this member must not receive WAL until then.
+    /// See [`timeline_owner::may_be_duplicate`].
     pub(super) fn may_be_on_duplicate_timeline(&self) -> bool {
-        let leader = self.known_leader();
-        self.has_created_timeline()
-            && !self.in_standby_cluster()
-            && leader.is_some_and(|leader| leader.role() != Some(Role::Primary))
+        let known = self.view().zip(self.known_leader()).filter(|_| !self.in_standby_cluster());
+        known.is_some_and(|(view, leader)| timeline_owner::may_be_duplicate(self, view, leader))
     }
 
     /// The leader as a member. If its member key is missing, the last known value counts: after `kubectl delete pod

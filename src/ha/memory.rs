@@ -88,6 +88,8 @@ pub struct KnownCluster {
     /// The timeline of the local WAL, and the member that was first seen to lead on it. Only one member can create a
     /// timeline: if another one leads on the same number, it has created that number a second time, with different WAL.
     pub timeline_owner: Option<(Timeline, MemberName)>,
+    /// The same when the server was last a standby.
+    pub owner_before_promotion: Option<(Timeline, MemberName)>,
     /// Since when there is no leader key, as far as this agent has seen, monotonic.
     pub unlocked_since_ms: Option<u64>,
     /// The largest `ttl` that another member may still use.
@@ -274,6 +276,8 @@ pub struct StreamMemory {
     /// How long it had waited for the present upstream at the last attempt to repair the cause, in milliseconds; 0:
     /// there was none.
     pub repaired_wait_ms: u64,
+    /// The last receiver that streamed used this member's replication slot.
+    pub uses_own_slot: bool,
 }
 
 /// Restarts that operators requested.

@@ -48,6 +48,7 @@ mod recency;
 mod requests;
 mod returning;
 mod slots;
+mod timeline_owner;
 mod update_memory;
 mod watchdog;
 

@@ -13,6 +13,7 @@ use super::decision::Task;
 use super::memory::Memory;
 use super::observation::Observation;
 use super::returning::wal_on_disk;
+use super::timeline_owner;
 
 /// The value for `members/NAME`. The WAL part is omitted while a long task other than a promotion runs, and when the
 /// server did not respond.
@@ -73,10 +74,13 @@ pub(super) fn member_value(seen: &Observation, memory: &Memory) -> Map<String, V
 fn report(seen: &Observation, memory: &Memory) -> MemberReport {
     let awaits_upstream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_upstream);
     let last_primary = memory.leader_health.last_primary.as_ref();
+    let is_sync_standby = seen.settings.is_synchronous() && seen.instance.is_primary() != Some(true);
     MemberReport {
         is_api_open: seen.node.is_api_open,
         connecting_since: memory.stream.connecting_since.filter(|_| awaits_upstream),
         namesakes: memory.sync.namesakes.keys().cloned().collect(),
+        uses_slot: memory.stream.uses_own_slot && is_sync_standby,
+        timeline_creator: timeline_owner::unrecorded(seen, memory),
         after_crash: last_primary.filter(|_| seen.instance.is_primary() == Some(true)).map(|it| it.after_crash.clone()),
         streams_from: unexpected_upstream(seen).map(ToString::to_string),
         // Only the leader publishes the backups, because it creates them.

@@ -38,6 +38,7 @@ mod standby;
 mod starting;
 mod streaming;
 mod switchover;
+mod timeline_owner;
 mod unfinished;
 mod unhealthy_leader;
 mod wiped;
@@ -454,65 +455,6 @@ fn a_crashed_former_leader_is_recovered_and_compared_before_it_streams() {
     let decision = second.play(&[diverged]);
     assert_eq!(decision.reason.to_string(), "running pg_rewind from b");
     assert!(matches!(task_of(&decision), Some(Task::Rewind { .. })));
-}
-
-#[test]
-fn a_member_on_a_duplicate_timeline_does_not_follow() {
-    let twin = |view: ClusterBuilder| {
-        view.leader("b").member_field("b", "role", json!("primary")).member_field("b", "timeline", json!(2)).build()
-    };
-    let was_ours = |memory: &mut Memory| memory.cluster.timeline_owner = Some((Timeline(2), "a".into()));
-    // It was a standby since: the positions look plausible, and PostgreSQL would stream.
-    let on_two = |seen: &mut Observation| seen.instance.monitor.as_mut().unwrap().timeline = Some(Timeline(2));
-    let alive = scenario("a", twin(cluster())).running(false).with(on_two).remembering(was_ours);
-    let decision = alive.decide();
-    assert!(matches!(task_of(&decision), Some(Task::Stop { .. })), "{}", decision.reason);
-    let down = scenario("a", twin(cluster())).stopped("shut down").remembering(was_ours);
-    let decision = down.decide();
-    assert!(decision.reason.to_string().contains("same timeline"), "{}", decision.reason);
-    assert_eq!(task_of(&decision), None);
-    let removes = down.with(|seen| seen.node.remove_on_divergence = true).play(&[source_answers]);
-    assert!(removes.steps.contains(&Step::RemoveDataDir));
-    // The member that created the timeline is a valid leader on it.
-    let owner = |memory: &mut Memory| memory.cluster.timeline_owner = Some((Timeline(2), "b".into()));
-    let same = scenario("a", twin(cluster())).running(false).with(on_two).remembering(owner).play(&[follows]);
-    assert_eq!(task_of(&same), None);
-}
-
-#[test]
-fn a_member_on_a_duplicate_timeline_does_not_follow_after_another_promotion() {
-    let mut view = cluster().leader("b").member_field("b", "role", json!("primary"));
-    view = view.member_field("b", "timeline", json!(3));
-    let mut view = view.build();
-    let line =
-        |timeline: u32| json!([timeline, 5_000, "no recovery target specified", "2026-01-01T00:00:00+00:00", "b"]);
-    view.history = Some(History { raw: json!([line(1), line(2)]) });
-    let on_two = |seen: &mut Observation| seen.instance.monitor.as_mut().unwrap().timeline = Some(Timeline(2));
-    let begun_by = |owner: &'static str| {
-        move |memory: &mut Memory| memory.cluster.timeline_owner = Some((Timeline(2), owner.into()))
-    };
-    let follower = || scenario("a", view.clone()).running(false).with(on_two);
-    let decision = follower().remembering(begun_by("a")).decide();
-    assert!(matches!(task_of(&decision), Some(Task::Stop { .. })), "{}", decision.reason);
-    assert_eq!(task_of(&follower().remembering(begun_by("b")).play(&[follows])), None);
-    // After its crash recovery, a standby looks like a primary that was shut down.
-    let recovered = |role| {
-        let was = move |memory: &mut Memory| memory.role = Some(role);
-        let on_two = |seen: &mut Observation| {
-            seen.instance.control.as_mut().unwrap().checkpoint_timeline = Some(Timeline(2));
-        };
-        scenario("a", view.clone()).stopped("shut down").with(on_two).remembering(was).decide().reason.to_string()
-    };
-    assert!(recovered(Role::Demoted).contains("same timeline"));
-    assert!(!recovered(Role::Replica).contains("same timeline"));
-}
-
-/// Otherwise it would take another leader's timeline of the same number for its own when it returns.
-#[test]
-fn a_primary_remembers_its_timeline_if_the_dcs_is_lost_right_after_its_promotion() {
-    let lost = |seen: &mut Observation| seen.view = Snapshot::Unreachable("refused".into());
-    let decision = scenario("a", cluster().build()).running(true).with(lost).decide();
-    assert_eq!(decision.memory.cluster.timeline_owner, Some((Timeline(1), "a".into())));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The first part of a decision: everything that changed since the last one updates the memory.
 
-use crate::cluster::{Callback, DataDir, Divergence, Member, RewindOutcome, Role, StartOutcome, StopProgress, as_ms};
+use crate::cluster::{Callback, DataDir, Divergence, RewindOutcome, Role, StartOutcome, StopProgress, as_ms};
 
 use super::backoff;
 use super::context::Context;
@@ -23,7 +23,7 @@ pub(super) fn update_memory(cx: &mut Context<'_>) {
     }
     server(cx);
     unhealthy_leader::update(cx);
-    timeline_owner(cx);
+    super::timeline_owner::update(cx);
     leader_change::update(cx);
     recency::update(cx);
     if let Some(divergence) = &cx.seen.done.divergence {
@@ -138,6 +138,10 @@ fn server(cx: &mut Context<'_>) {
         // A timeout that was requested with a restart applies to the start after the stop.
         cx.memory.start.timeout_ms = cx.memory.start.timeout_ms.filter(|_| is_restarting);
     }
+    if let Some(monitor) = instance.monitor.as_ref().filter(|monitor| monitor.is_streaming()) {
+        let slot = monitor.receiver.as_ref().and_then(|receiver| receiver.slot_name.as_ref());
+        cx.memory.stream.uses_own_slot = slot == Some(&cx.me().slot_name());
+    }
     if instance.is_primary() == Some(true) {
         // A primary waits for no WAL. If it soon follows the same upstream again, that is a new wait.
         cx.memory.stream.connecting_since = None;
@@ -169,49 +173,6 @@ fn server(cx: &mut Context<'_>) {
     }
 }
 
-/// Remembers which member created the current timeline. Two members that cannot reach each other may promote to the
-/// same timeline number, and PostgreSQL identifies a timeline only by its number.
-fn timeline_owner(cx: &mut Context<'_>) {
-    if let Some((system, timeline)) =
-        cx.memory.cluster.created_before_start.take_if(|_| !cx.seen.instance.is_postmaster_unknown)
-        && cx.instance().system_id == Some(system)
-        && cx.instance().unfinished.is_none()
-    {
-        cx.memory.cluster.timeline_owner = Some((timeline, cx.me().clone()));
-    }
-    if cx.in_standby_cluster() {
-        cx.memory.cluster.timeline_owner = None;
-        return;
-    }
-    let instance = cx.instance();
-    if let Some(control) = instance.control.as_ref().filter(|control| control.cluster_state == "shut down")
-        && !instance.is_postmaster_alive
-        && !instance.is_recovery_configured
-        && cx.memory.role != Some(Role::Replica)
-        && let Some(own) = control.checkpoint_timeline
-    {
-        // It was a primary, possibly under an earlier agent. A standby looks the same after its crash recovery.
-        if cx.memory.cluster.timeline_owner.as_ref().is_none_or(|(known, _)| *known != own) {
-            cx.memory.cluster.timeline_owner = Some((own, cx.me().clone()));
-        }
-        return;
-    }
-    let Some(monitor) = cx.monitor() else { return };
-    let Some(own) = monitor.timeline else { return };
-    if cx.memory.cluster.timeline_owner.as_ref().is_some_and(|(known, _)| *known == own) {
-        return;
-    }
-    if !monitor.in_recovery {
-        // Also without the DCS: it may be lost right after the promotion.
-        cx.memory.cluster.timeline_owner = Some((own, cx.me().clone()));
-        return;
-    }
-    let Some(view) = cx.view() else { return };
-    let leads = |leader: &&Member| leader.role() == Some(Role::Primary) && leader.timeline() == Some(own);
-    let leader = view.leader_member().filter(|_| monitor.is_streaming()).filter(leads);
-    cx.memory.cluster.timeline_owner = leader.map(|leader| (own, leader.name.clone()));
-}
-
 fn task_ended(cx: &mut Context<'_>, ended: &EndedTask) {
     match &ended.outcome {
         TaskOutcome::Failed(why) => cx.error(format!("{} failed: {why}", ended.task.action())),
@@ -241,6 +202,7 @@ fn task_ended(cx: &mut Context<'_>, ended: &EndedTask) {
         Task::LeadRestored { .. } => {
             // This member has created its timelines.
             (cx.memory.cluster.timeline_owner, cx.memory.rewind) = (None, RewindState::Initial);
+            cx.memory.cluster.owner_before_promotion = None;
             (cx.memory.promotion.is_checkpoint_ordered, cx.memory.promotion.is_checkpoint_done) = (false, false);
             cx.memory.promotion.recorded_timeline = None;
             start_ended(cx, Role::Primary, Callback::OnRestart, &ended.outcome);

@@ -90,6 +90,7 @@ impl SimPostgres {
                     if receiver.half_open == Some(HalfOpen::Connecting) { CONNECTING } else { "streaming" }.into(),
                 ),
                 timeline,
+                slot_name: Some(self.servers.names[self.index].slot_name()),
                 conninfo: self.sender(server).map(|(host, port)| format!("host={host} port={port}")),
                 sender: self.sender(server),
                 silent_ms: u64::try_from(receiver.last_message.elapsed().as_millis()).ok(),

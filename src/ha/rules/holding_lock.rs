@@ -281,8 +281,10 @@ fn history(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
         return PASS;
     }
     let last = known.last().and_then(Value::as_array);
-    let is_current =
-        last.is_some_and(|line| line.len() == 5 && line[0].as_u64() == Some(u64::from(timeline.0.saturating_sub(1))));
+    // Another member may have begun a timeline of the same number.
+    let is_own = |leader: &Value| !cx.has_created_timeline() || leader.as_str().is_some_and(|it| cx.me().matches(it));
+    let before = u64::from(timeline.0.saturating_sub(1));
+    let is_current = last.is_some_and(|line| line.len() == 5 && line[0].as_u64() == Some(before) && is_own(&line[4]));
     if is_current {
         cx.memory.promotion.recorded_timeline = Some(timeline);
         return PASS;
@@ -308,6 +310,7 @@ fn history(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
         line.truncate(3);
         line.extend([json!(written), json!(cx.me().as_str())]);
     }
+    name_former_creator(cx, &mut document);
     if document == known {
         // The promotion has skipped numbers.
         cx.memory.promotion.recorded_timeline = Some(timeline);
@@ -315,4 +318,17 @@ fn history(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
         cx.step(Step::WriteHistory(Value::Array(document)));
     }
     PASS
+}
+
+/// Names the member that has created the timeline from which this one was promoted. That member may not have reached
+/// the DCS, or the line may be about another timeline of the same number. Then the time is not known.
+fn name_former_creator(cx: &Context<'_>, document: &mut [Value]) {
+    let Some((timeline, creator)) = &cx.memory.cluster.owner_before_promotion else { return };
+    let began = document.iter().position(|line| line[0] == json!(timeline)).and_then(|ended| ended.checked_sub(1));
+    if let Some(Value::Array(line)) = began.map(|index| &mut document[index])
+        && !line.get(4).and_then(Value::as_str).is_some_and(|name| creator.matches(name))
+    {
+        line.truncate(3);
+        line.extend([Value::Null, json!(creator.as_str())]);
+    }
 }

@@ -1,20 +1,19 @@
 //! Diverged timelines: compare the histories, then rewind or clone again. The rules for a standby that follows and for
 //! a server that is down share this module.
 
-use std::cmp::Ordering;
-
-use crate::cluster::{History, Member, Role, StopMode, UnfinishedJob, Upstream};
+use crate::cluster::{Role, StopMode, UnfinishedJob, Upstream};
 use crate::ha::context::{Context, Flow, PASS, RuleResult};
 use crate::ha::decision::{Step, Task};
 use crate::ha::memory::RewindState;
 use crate::ha::reason::{Line, Reason};
+use crate::ha::timeline_owner;
 
 /// Decides when something must be done before this server may stream.
 pub(in crate::ha) fn rewinding(cx: &mut Context<'_>) -> RuleResult {
     if cx.memory.rewind == RewindState::Failed {
         return after_failure(cx);
     }
-    if is_on_duplicate_timeline(cx) {
+    if timeline_owner::is_duplicate(cx) {
         return leave_duplicate_timeline(cx);
     }
     let Some(upstream) = leader(cx) else { return PASS };
@@ -78,24 +77,6 @@ fn rewind(cx: &mut Context<'_>, upstream: Upstream) -> RuleResult {
     }
     cx.begin(Task::Rewind { leader: upstream });
     Flow::end(Reason::Rewinding { leader })
-}
-
-/// Whether another member has created a timeline with the number of the local one, independently of it, and the leader
-/// is on that one or on a later one. Positions do not reveal that, and `pg_rewind` treats both as the same timeline.
-fn is_on_duplicate_timeline(cx: &Context<'_>) -> bool {
-    let Some((timeline, owner)) = &cx.memory.cluster.timeline_owner else { return false };
-    let Some(view) = cx.view() else { return false };
-    let leader = view.leader_member().filter(|leader| leader.name != *cx.me() && leader.role() == Some(Role::Primary));
-    leader.and_then(Member::timeline).is_some_and(|leaders| match leaders.cmp(timeline) {
-        Ordering::Less => false,
-        Ordering::Equal => view.leader_name() != Some(owner),
-        // The leader has promoted again since. A line of the history names who began the timeline of the next line.
-        Ordering::Greater => {
-            let history = view.history.as_ref().map(History::lines).unwrap_or_default();
-            let began = history.windows(2).find(|lines| lines[1].timeline == *timeline);
-            began.and_then(|lines| lines[0].new_leader.as_deref()).is_some_and(|creator| !owner.matches(creator))
-        }
-    })
 }
 
 /// Only a new clone helps. If no setting allows to remove the data, the server stays down.

@@ -4,7 +4,7 @@
 
 use std::ops::ControlFlow;
 
-use crate::cluster::{ClusterView, Member, Monitor, Names, StandbyNames, WalSender, as_ms};
+use crate::cluster::{ClusterView, Member, MemberReport, Monitor, Names, StandbyNames, WalSender, as_ms};
 use crate::ha::context::{Context, Flow};
 
 use super::{bar_other_members, set_names};
@@ -63,10 +63,12 @@ fn evidence(cx: &mut Context<'_>, monitor: &Monitor, member: &Member) -> Option<
     let senders: Vec<&WalSender> = monitor.senders.iter().filter(is_named).collect();
     let is_on_slot = |sender: &&WalSender| sender.slot.as_ref() == Some(&slot);
     let sync = &mut cx.memory.sync;
-    // A member's own settings may keep it from using its slot, so only a slot that was in use proves something.
+    // A member's own settings may keep it from using its slot, so only a slot that was in use proves something. A new
+    // agent or leader has not seen that, and relies on the member's word.
     if cx.seen.settings.use_slots && senders.iter().any(is_on_slot) {
         sync.on_own_slot.insert(name.clone());
     }
+    let says_so = cx.seen.settings.use_slots && MemberReport::of(&member.data).uses_slot;
     // The member's key may be out of date, but not for longer than `ttl`.
     let denies = !senders.is_empty() && (!member.is_running() || member.connecting_since().is_some());
     let denied_ms = if denies {
@@ -79,7 +81,7 @@ fn evidence(cx: &mut Context<'_>, monitor: &Monitor, member: &Member) -> Option<
     let from = addresses.join(" and ");
     match senders.as_slice() {
         [] => None,
-        [only] if !is_on_slot(only) && sync.on_own_slot.contains(&name) => {
+        [only] if !is_on_slot(only) && (says_so || sync.on_own_slot.contains(&name)) => {
             Some(format!("the one from {from} does not use the replication slot {slot}"))
         }
         [_] => (denied_ms > as_ms(cx.seen.settings.ttl))

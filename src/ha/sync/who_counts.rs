@@ -4,11 +4,12 @@ use serde_json::json;
 
 use crate::cluster::builder::ClusterBuilder;
 use crate::cluster::standby_names::PLACEHOLDER;
-use crate::cluster::{Lsn, Monitor, StandbyNames, SyncState, WalSender};
+use crate::cluster::{Lsn, Monitor, StandbyNames, SyncState, WalReceiver, WalSender};
 use crate::config::SynchronousMode;
 use crate::ha::decision::Step;
 use crate::ha::memory::Condition;
 use crate::ha::observation::{LockOutcome, Snapshot};
+use crate::ha::publish::member_value;
 use crate::ha::tests::{Scenario, scenario};
 
 fn sender(name: &str, slot: Option<&str>) -> WalSender {
@@ -136,6 +137,35 @@ fn a_name_does_not_count_while_it_has_a_namesake() {
             monitor(&mut it).senders[0].flush_lsn = Some(Lsn(2000));
             run(&mut it, 2);
             assert_eq!(voters(&it), ["b"], "{mode:?}, {what}");
+        }
+    }
+}
+
+/// A new agent, like a new leader, has never seen the member on its slot.
+#[test]
+fn a_new_agent_knows_a_namesake_by_the_members_word() {
+    for (mode, is_strict) in MODES.into_iter().flat_map(|mode| [(mode, false), (mode, true)]) {
+        for (members_slot, use_slots, counts) in
+            [(Some("b"), true, false), (None, true, true), (Some("b"), false, true)]
+        {
+            let mut member = scenario("b", ClusterBuilder::new(&["a", "b"]).build()).running(false);
+            member.seen.settings.synchronous_mode = mode;
+            let (status, slot_name) = (Some("streaming".into()), members_slot.map(str::to_owned));
+            monitor(&mut member).receiver = Some(WalReceiver { status, slot_name, ..WalReceiver::default() });
+            member.memory = member.decide().memory;
+            monitor(&mut member).receiver = None;
+            let mut it = scenario("a", ClusterBuilder::new(&["a", "b"]).build()).running(true);
+            (it.seen.settings.synchronous_mode, it.seen.settings.synchronous_mode_strict) = (mode, is_strict);
+            (it.seen.settings.use_slots, it.seen.done.renewal) = (use_slots, Some(LockOutcome::Kept));
+            it.seen.view.edit().unwrap().members[1].data = member_value(&member.seen, &member.decide().memory);
+            monitor(&mut it).senders = vec![sender("b", None)];
+            run(&mut it, 10);
+            let is_named = StandbyNames::parse(&monitor(&mut it).synchronous_standby_names).names.contains("b");
+            assert_eq!(
+                (is_named, !voters(&it).is_empty()),
+                (counts, counts),
+                "{mode:?}, {members_slot:?}, {use_slots}"
+            );
         }
     }
 }
