@@ -12,12 +12,16 @@ use super::wire::ApiResponse;
 use crate::cluster::backup::{BackupKind, BackupRequestId};
 use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::operations::running::Run;
-use crate::cluster::restore::RestorePoint;
+use crate::cluster::restore::{RestorePoint, RestoreTarget};
 use crate::cluster::tags::is_truthy;
 use crate::cluster::upgrade::UpgradeOrder;
 
 /// The fields of [`OrderTerms`].
 const TERMS: [&str; 5] = ["id", "actor", "reason", "hold", "force"];
+
+/// The other fields of `POST /backup` that are no target.
+const BESIDE_TARGET: [&str; 10] =
+    ["do", "dry_run", "timeline", "backup", "tables", "schema", "whole", "dbname", "into", "into_database"];
 
 /// Maximum length of an ID that a client chooses.
 const MAX_ID: usize = 40;
@@ -145,7 +149,12 @@ fn parse_backup(body: &Map<String, Value>) -> Parsed {
     };
     let is_set = |key: &str| body.get(key).is_some_and(is_truthy);
     let submit = |order| OperationCommand::Submit(order, OrderTerms { hold: is_set("hold"), ..OrderTerms::default() });
-    Ok(match text("do")?.as_deref().unwrap_or("create") {
+    let what = text("do")?;
+    // Earlier versions of `pgherdctl` name no target for a restore to the end.
+    if matches!(what.as_deref(), Some("restore" | "recover" | "clone")) {
+        RestoreTarget::read_strictly(body, &[&TERMS[..], &BESIDE_TARGET].concat()).map_err(wrong)?;
+    }
+    Ok(match what.as_deref().unwrap_or("create") {
         "create" => {
             let kind = BackupKind::parse(text("type")?.as_deref().unwrap_or("incremental"));
             submit(Order::Backup {
@@ -198,6 +207,26 @@ mod tests {
         ] {
             let order = submission(&body).unwrap_or_else(|why| panic!("{body}: {why}"));
             assert_eq!(submission(&json!(order)), Ok(order));
+        }
+    }
+
+    #[test]
+    fn an_empty_or_misspelt_target_is_not_the_end_of_the_wal() {
+        for what in ["restore", "recover", "clone"] {
+            for (fields, is_accepted) in [
+                (json!({}), true),
+                (json!({"backup": "b", "timeline": 2, "hold": true, "immediate": false}), true),
+                (json!({"to_end": true}), true),
+                (json!({"to_name": "a", "to": null}), true),
+                (json!({"to_time": "2026-01-31 12:00+00"}), false),
+                (json!({"to": ""}), false),
+                (json!({"to_name": null}), false),
+                (json!({"to_xid": 0}), false),
+            ] {
+                let mut body = fields.as_object().unwrap().clone();
+                body.extend([("do", what), ("schema", "a"), ("into", "b")].map(|(key, it)| (key.into(), it.into())));
+                assert_eq!(parse_backup(&body).is_ok(), is_accepted, "{what}: {fields}");
+            }
         }
     }
 

@@ -60,6 +60,23 @@ impl RestoreTarget {
         }
     }
 
+    /// Like [`Self::read`], for fields that a person or a script has written. `others`: those that are no target.
+    ///
+    /// # Errors
+    ///
+    /// Also when there is no target, but an empty or unknown field: that must not become a restore to the end.
+    pub fn read_strictly(section: &Map<String, Value>, others: &[&str]) -> Result<Self, String> {
+        let target = Self::read(section)?;
+        let is_to_end = section.get("to_end").is_some_and(is_truthy);
+        let is_meant = |(key, value): &(&String, &Value)| **value != false && !others.contains(&key.as_str());
+        match section.iter().find(is_meant).filter(|_| target == Self::End && !is_to_end) {
+            Some((key, _)) => Err(format!(
+                "{key}: it is empty or unknown; choose a target: to, to_name, to_lsn, to_xid, immediate or to_end"
+            )),
+            None => Ok(target),
+        }
+    }
+
     /// The target as text for messages.
     pub fn description(&self) -> String {
         match self {

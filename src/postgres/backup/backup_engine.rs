@@ -356,6 +356,10 @@ async fn check_archive(
     Err(PgError::Refused(format!("the leader is on timeline {leader}, which is not in the archive yet")))
 }
 
+/// The fields of `bootstrap.backup` that are no target. The last three are those of every `bootstrap.method`.
+const BESIDE_TARGET: [&str; 7] =
+    ["stanza", "backup", "timeline", ACCEPT_LOSS, "recovery_conf", "keep_existing_recovery_conf", "no_params"];
+
 /// Fills the empty data directory for a new cluster, as `bootstrap.backup` says. The server recovers to the target when
 /// it is started, and then promotes itself.
 ///
@@ -369,7 +373,8 @@ pub async fn restore_cluster(
     cancel: &CancellationToken,
 ) -> Result<(), PgError> {
     let section = bootstrap.section.get("backup").and_then(Value::as_object).cloned().unwrap_or_default();
-    let target = RestoreTarget::read(&section).map_err(|why| PgError::Refused(format!("bootstrap.backup: {why}")))?;
+    let target = RestoreTarget::read_strictly(&section, &BESIDE_TARGET)
+        .map_err(|why| PgError::Refused(format!("bootstrap.backup: {why}")))?;
     tracing::info!("restoring a backup for the new cluster, {}", target.description());
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let is_to_end =
