@@ -24,6 +24,9 @@ use super::member_responses::{FallbackTarget, MemberResponse, drop_outdated_list
 /// If the DCS has not answered within this time, the members are asked, too.
 const HEAD_START: Duration = Duration::from_secs(1);
 
+/// If the members reach the DCS, it gets this much more time: enough to give up one of three servers.
+const NEXT_SERVER: Duration = Duration::from_secs(4);
+
 /// Time limit for `GET /patroni`.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -64,6 +67,12 @@ pub(super) async fn read_with_fallback(
             },
             answers = &mut asking => {
                 let answers = answers?;
+                // A member has just read the DCS, so one of its servers may be silent, and the next one answers.
+                if answers.iter().any(|answer| answer.cluster.is_some())
+                    && let Ok(done) = tokio::time::timeout(NEXT_SERVER.min(limit / 3), &mut read).await
+                {
+                    return done.or_else(|error| from_answers(context, query, &answers, error));
+                }
                 return match assemble(query, &answers, "no answer in time") {
                     Some(view) => Ok(view),
                     None => read.await.map_err(|error| add_member_errors(error, &answers)),
@@ -71,9 +80,21 @@ pub(super) async fn read_with_fallback(
             }
         },
     };
-    let answers = asking.await?;
+    from_answers(context, query, &asking.await?, error)
+}
+
+/// The view from the members' responses after the DCS has failed with `error`.
+fn from_answers(
+    context: &Context<'_>,
+    query: ClusterQuery<'_>,
+    answers: &[MemberResponse],
+    error: CtlError,
+) -> Result<MembersView, CtlError> {
+    if !is_dcs_unreachable(&error, context) {
+        return Err(error);
+    }
     let why = Some(error.causes().join(": ")).filter(|causes| !causes.is_empty()).unwrap_or_else(|| error.to_string());
-    assemble(query, &answers, &why).ok_or_else(|| add_member_errors(error, &answers))
+    assemble(query, answers, &why).ok_or_else(|| add_member_errors(error, answers))
 }
 
 /// Reads the keys of a cluster, for commands that need more than its members. If the DCS does not answer, they are made

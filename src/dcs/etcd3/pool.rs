@@ -257,6 +257,7 @@ impl Pool {
                 biased;
                 outcome = self.round(request, operation, &mut is_ambiguous) => Some(outcome),
                 () = self.overtaking.overtaken(), if round == 1 => None,
+                () = self.another_connects(operation.deadline), if round == 1 && !self.is_member && !R::IS_WRITE => None,
             };
             let Some(outcome) = outcome else {
                 is_ambiguous |= R::IS_WRITE;

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -108,6 +109,42 @@ async fn list_reads_the_members_while_the_dcs_hangs() {
     client.get("x", None).await.unwrap();
     let output = fixture.run(&["list", "demo"]).await;
     assert!(output.exit == Some(0) && output.stderr.is_empty(), "{output:?}");
+}
+
+#[tokio::test]
+async fn one_silent_server_is_no_outage_of_the_dcs() {
+    let (fixture, silent) = (DcsOutageFixture::new().await, Server::embedded(env!("CARGO_BIN_EXE_pgherd")));
+    let file = fixture.home.path().join("ctl.yml");
+    std::fs::write(&file, json!({"etcd3": {"hosts": [silent.address(), fixture.store.address()]}}).to_string())
+        .unwrap();
+    fixture.run(&["list", "demo"]).await;
+    silent.freeze();
+    fixture.set_member_responses();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_pgherdctl"));
+    command.arg("-c").arg(&file).args(["list", "demo", "-f", "json"]).env_clear().env("HOME", fixture.home.path());
+    let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
+    let document: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(document["clusters"][0]["source"], "dcs", "{output:?}");
+    silent.thaw();
+}
+
+/// With any kind of store, the next server may answer later than the members.
+#[tokio::test]
+async fn the_dcs_is_awaited_while_the_members_reach_it() {
+    let fixture = DcsOutageFixture::new().await;
+    fixture.run(&["list", "demo"]).await;
+    fixture.store.freeze();
+    fixture.members[0].respond_to("GET /cluster", FakeResponse::Status(200, json!({"members": []}).to_string()));
+    let thaw = async {
+        while !fixture.members[0].request_lines().contains(&"GET /cluster".to_owned()) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        // A command that does not wait has ended by then.
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        fixture.store.thaw();
+    };
+    let (output, ()) = tokio::join!(fixture.run(&["list", "demo", "-f", "json"]), thaw);
+    assert_eq!(serde_json::from_str::<Value>(&output.stdout).unwrap()["clusters"][0]["source"], "dcs", "{output:?}");
 }
 
 #[tokio::test]

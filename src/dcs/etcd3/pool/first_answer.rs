@@ -13,7 +13,22 @@ use crate::dcs::etcd3::request::GrpcRequest;
 /// The current server gets a request this much earlier than the others, so that it stays in use if it works.
 const HEAD_START: Duration = Duration::from_millis(50);
 
+/// A command waits this long for its first server before it tries the others, too.
+const FIRST_CONNECTION: Duration = Duration::from_millis(300);
+
 impl Pool {
+    /// Returns when another server has become the current one, because no connection has been made in time.
+    pub(super) async fn another_connects(&self, until: Instant) {
+        sleep(FIRST_CONNECTION).await;
+        let connect = |url: String| async move { self.connection(&url, until).await.map(|_| url) }.boxed();
+        let tries: Vec<_> = self.candidate_urls().into_iter().skip(1).map(connect).collect();
+        let is_needed = !tries.is_empty() && self.state.lock().connections.is_empty();
+        if is_needed && let Ok((url, _)) = select_ok(tries).await {
+            return self.set_current(&url);
+        }
+        std::future::pending().await
+    }
+
     /// Sends a request without effects to all servers. The first that answers becomes the current one.
     pub(in crate::dcs::etcd3) async fn send_to_all<R: GrpcRequest>(
         &self,
