@@ -94,7 +94,8 @@ impl Condition {
                 }
             },
             Self::Healthy => {
-                let problems = [view.problem_texts(), view.missing_texts()].concat();
+                let of_etcd = view.etcd_problems().into_iter().map(|problem| problem.text).collect();
+                let problems = [view.problem_texts(), view.missing_texts(), of_etcd].concat();
                 Some(problems.join("; ")).filter(|problems| !problems.is_empty()).or_else(|| awaited_witnesses(view))
             }
             Self::Streaming | Self::Replayed(_) if replicas().next().is_none() => {
@@ -226,6 +227,15 @@ mod tests {
         }
         let lost = cluster().with(|view| view.status.retain_slots = Some(vec!["c".to_owned(), "d".to_owned()]));
         assert_eq!(unmet(lost, "healthy", None).unwrap(), "d is missing");
+    }
+
+    #[test]
+    fn healthy_waits_for_every_voter_of_the_own_etcd() {
+        for (seats, is_met) in [("VVV", true), ("V-", true), ("VVv", false), ("VVL", false), ("VV-", false)] {
+            let etcd = Some(crate::cluster::etcd_state::tests::state(seats));
+            let view = MembersView { etcd, ..members("demo", Groups::Plain, &cluster().build(), false) };
+            assert_eq!(Condition::Healthy.unmet(&view, None, &MoreFacts::default()).is_none(), is_met, "{seats}");
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::args::time_span::time_limit;
 use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::gather::{self, operations, senders, survey};
+use crate::ctl::gather::{self, operations, own_etcd, senders, survey};
 use crate::ctl::view::{MembersView, OperationState};
 use crate::ctl::{Context, CtlError, Exit};
 
@@ -23,7 +23,7 @@ Examples:
   pgherdctl wait demo --for replayed=0/3000148
 Conditions:
   leader              the cluster has a leader, and its PostgreSQL runs
-  healthy             `list --check` finds no problem, and fast failover is on if it is about to be
+  healthy             all members and the own etcd work, and fast failover is on if it is about to be
   streaming           there are replicas, and all of them stream
   role=ROLE           leader, standby-leader, sync-standby, quorum-standby, replica
   replayed=LSN        there are replicas, and all have replayed the WAL up to this position
@@ -74,7 +74,9 @@ pub(super) async fn run(context: &Context<'_>, args: &WaitArgs) -> Result<Exit, 
 
 /// The conditions that are not met yet, as text, and the cluster. The text is empty if all are met.
 async fn missing(context: &Context<'_>, name: &str, args: &WaitArgs) -> Result<(String, MembersView), CtlError> {
-    let mut view = gather::from_dcs_or_members(context, name, context.default_group()).await?;
+    let read = async { Ok(vec![gather::from_dcs_or_members(context, name, context.default_group()).await?]) };
+    let needs_etcd = args.conditions.contains(&Condition::Healthy);
+    let mut view = if needs_etcd { own_etcd::beside(context, read).await? } else { read.await? }.swap_remove(0);
     let mut more = MoreFacts { open_operations: open_operations(context, name, args).await?, ..MoreFacts::default() };
     if args.conditions.iter().any(|condition| matches!(condition, Condition::Replayed(_))) {
         let addresses = view.rows().filter_map(|row| Some((row.name.clone(), row.api_url.clone()?)));
