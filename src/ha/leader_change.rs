@@ -88,6 +88,15 @@ fn note_deadline(cx: &mut Context<'_>) {
     }
 }
 
+fn note_dcs_outage(cx: &mut Context<'_>) {
+    let (answers, outage) = (cx.view().is_some(), &mut cx.memory.leader_change.dcs_outage);
+    match outage {
+        Some((_, end_ms @ None)) => *end_ms = answers.then_some(cx.seen.now_ms),
+        Some(_) | None if !answers => *outage = Some((cx.seen.wall_ms, None)),
+        Some(_) | None => {}
+    }
+}
+
 /// Whether too few of a primary's synchronous standbys are connected for its commits.
 fn lacks_standbys(monitor: &Monitor) -> bool {
     let names = StandbyNames::parse(&monitor.synchronous_standby_names);
@@ -114,6 +123,7 @@ fn was_stopped_by_hand(cx: &Context<'_>) -> bool {
 /// value does not change all the time.
 pub(super) fn update(cx: &mut Context<'_>) {
     note_deadline(cx);
+    note_dcs_outage(cx);
     let (now, wall_ms, down_ms) = (cx.now(), cx.seen.wall_ms, cx.instance().down_ms);
     let is_primary = cx.instance().is_primary() == Some(true);
     let writable_ms = cx.instance().writable_ms.unwrap_or(0);
@@ -253,7 +263,8 @@ pub(super) fn dcs_lost(cx: &mut Context<'_>) {
 
 /// This member has created the leader key.
 pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
-    let LeaderChangeMemory { end: own_end, takeover: earlier, may_lack_record, seen_commits, .. } = begin_anew(cx);
+    let LeaderChangeMemory { end: own_end, takeover: earlier, may_lack_record, seen_commits, dcs_outage, .. } =
+        begin_anew(cx);
     if cx.is_primary() || cx.in_standby_cluster() {
         // This member begins no new timeline.
         cx.memory.leader_change.may_lack_record = may_lack_record;
@@ -278,7 +289,11 @@ pub(super) fn key_acquired(cx: &mut Context<'_>, view: &ClusterView) {
         None => false,
     };
     let published = from.as_ref().and_then(|from| cx.memory.cluster.members.get(from)?.xlog_location());
+    // A store that returns begins all leases anew.
+    let lease_ms = as_ms(cx.settings().ttl) + RELEASE_MS;
+    let was_not_renewed = |(_, end_ms): &(i64, Option<u64>)| end_ms.is_some_and(|ms| unlocked_ms <= ms + lease_ms);
     cx.memory.leader_change.takeover = Some(Takeover {
+        dcs_lost_at_ms: dcs_outage.filter(was_not_renewed).map(|(at_ms, _)| at_ms),
         own_end: own_end.filter(|_| is_own),
         is_requested: view.failover_request().is_some() || is_way_back(cx, view),
         is_host_alive,
@@ -339,6 +354,7 @@ pub(super) fn promoted_again(cx: &mut Context<'_>, view: &ClusterView) {
         is_deposed: false,
         resigned_for: None,
         unlocked_ms: cx.now(),
+        dcs_lost_at_ms: None,
         last_commit_ms: last_commit_ms(cx),
         earlier_commit_ms: None,
         last_lsn: view.last_lsn(),
@@ -536,6 +552,7 @@ impl Takeover {
     /// it begins again if the leader of etcd was on the same host.
     fn last_commit(&self, at_ms: i64, free_ms: u64, ttl_ms: i64) -> Option<i64> {
         let earliest = at_ms.saturating_sub_unsigned(free_ms).saturating_sub(ttl_ms.saturating_mul(2));
+        let earliest = self.dcs_lost_at_ms.map_or(earliest, |lost| earliest.min(lost.saturating_sub(ttl_ms)));
         self.last_commit_ms.filter(|commit| (earliest..=at_ms).contains(commit))
     }
 
@@ -557,7 +574,7 @@ impl Takeover {
         let stopped = match self.last_commit(at_ms, free_ms, ttl_ms) {
             Some(commit) => commit.min(free_since),
             None if self.is_deposed => free_since.saturating_sub_unsigned(PROMISE_MS),
-            None if has_expired => renewed,
+            None if has_expired => self.dcs_lost_at_ms.map_or(renewed, |lost| lost.min(renewed)),
             None => free_since,
         };
         u64::try_from(at_ms.saturating_sub(stopped)).unwrap_or(0)

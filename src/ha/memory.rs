@@ -211,6 +211,9 @@ pub struct LeaderChangeMemory {
     /// When a decision found that deadline passed although the DCS answers, monotonic.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub late_ms: Option<u64>,
+    /// When this agent last lost the DCS, in milliseconds since the epoch, and when that answered again, monotonic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dcs_outage: Option<(i64, Option<u64>)>,
 }
 
 /// How this member became the leader.
@@ -241,6 +244,9 @@ pub struct Takeover {
     pub is_resumed: bool,
     /// When this member found the leader key free, monotonic.
     pub unlocked_ms: u64,
+    /// When this member lost the DCS, in milliseconds since the epoch, if the old leader has not renewed its key since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dcs_lost_at_ms: Option<i64>,
     /// The last commit that this member has replayed, in milliseconds since the epoch by the old leader's clock.
     pub last_commit_ms: Option<i64>,
     /// The last one that an earlier cycle saw. A server that hung may have woken up for some commits before its stop.
