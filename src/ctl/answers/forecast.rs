@@ -49,8 +49,8 @@ pub fn forecast(survey: &Survey) -> Forecast {
     }
 }
 
-/// What happens if the leader and its successor are lost at once. `None`: nobody expects this cluster to survive that,
-/// because it or its own etcd has fewer than five hosts.
+/// What happens if the leader and its successor are lost at once. `None`: the cluster or its own etcd has fewer than
+/// five hosts, which cannot survive that.
 fn double_loss(survey: &Survey, situation: &ForecastInput<'_>, successors: &[Vec<MemberName>]) -> Option<String> {
     const HOSTS: usize = 5;
     let servers = survey.etcd.as_ref().map_or(HOSTS, |etcd| etcd.voters().filter(|host| host.answers).count());
@@ -130,7 +130,7 @@ pub(super) fn advice(status: &NodeStatus) -> Option<&str> {
 }
 
 /// Why a member whose agent answers has no WAL position: its server is down or hangs.
-pub(super) fn server_problem(status: &NodeStatus) -> Option<String> {
+pub fn server_problem(status: &NodeStatus) -> Option<String> {
     matches!(status.as_peer(), PeerAnswer::Unreachable(_)).then(|| match status.state.as_str() {
         "unknown" => "its server does not answer".to_owned(),
         state => in_state("its server", state),

@@ -8,6 +8,7 @@ use super::documents::{HealthFinding, Severity};
 pub mod check;
 pub mod condition;
 pub mod consumers;
+pub mod database_logins;
 pub mod doctor;
 pub mod events;
 pub mod explain;

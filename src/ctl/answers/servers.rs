@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::api::server_health::WalSlot;
 use crate::cluster::MemberName;
 use crate::config::backup::shell_quote;
-use crate::ctl::documents::{HealthFinding, Severity};
+use crate::ctl::documents::{Explanation, HealthFinding, Severity};
 use crate::ctl::view::{Mode, Runbook, ServerReport, ServerReports, Survey, bytes, counted, span};
 
 use super::all_of;
@@ -170,14 +170,29 @@ fn read_only_by_default(known: &Known<'_>, cluster: &str) -> Option<HealthFindin
     })
 }
 
+/// The number of members that do not reach the server of this one, and that as the end of a sentence.
+fn not_reached(name: &MemberName, reports: &ServerReports) -> Option<(usize, String)> {
+    let cause = |report: &'_ ServerReport| report.health.unreached.get(name.as_str()).cloned();
+    let failed = reports.iter().filter_map(|(from, report)| Some((from.as_str(), cause(report.as_ref().ok()?)?)));
+    let (from, causes): (Vec<&str>, Vec<String>) = failed.unzip();
+    Some((from.len(), format!("is not reached from {} ({})", all_of(&from), causes.first()?)))
+}
+
+/// Corrects the explanation of a leader that works, if other members do not reach its server: clients hardly do.
+pub fn add_unreached_leader(explanation: &mut Explanation, leader: &MemberName, reports: &ServerReports) {
+    let Some((_, how)) = not_reached(leader, reports) else { return };
+    explanation.answer = format!("{leader} leads cluster {}, but its PostgreSQL {how}", explanation.cluster);
+    explanation.next.insert(0, reach_advice(&explanation.cluster, leader));
+    explanation.runbook = Some(Runbook::NoLeader);
+}
+
 /// Reports a member whose server works, and is not reached by another one; the leader first.
 pub fn unreached(cluster: &str, leader: Option<&MemberName>, reports: &ServerReports) -> Option<HealthFinding> {
-    let known = || reports.iter().filter_map(|(name, report)| Some((name, &report.as_ref().ok()?.health)));
+    let known = || reports.iter().filter(|(_, report)| report.is_ok());
     let finding = |name: &MemberName| {
-        let failed = known().filter_map(|(from, health)| Some((from.as_str(), health.unreached.get(name.as_str())?)));
-        let (from, causes): (Vec<&str>, Vec<&String>) = failed.unzip();
-        let text = format!("PostgreSQL of {name} is not reached from {} ({})", all_of(&from), causes.first()?);
-        let is_outage = leader == Some(name) && from.len() + 1 == known().count();
+        let (count, how) = not_reached(name, reports)?;
+        let text = format!("PostgreSQL of {name} {how}");
+        let is_outage = leader == Some(name) && count + 1 == known().count();
         let severity = if is_outage { Severity::Critical } else { Severity::Warning };
         Some(HealthFinding::new("addresses", severity, text).next(reach_advice(cluster, name)))
     };
@@ -187,8 +202,8 @@ pub fn unreached(cluster: &str, leader: Option<&MemberName>, reports: &ServerRep
 /// What helps if the server of a member is not reached.
 pub fn reach_advice(cluster: &str, member: &str) -> String {
     format!(
-        "open the firewall of {member}, or correct postgresql.listen or connect_address in its file, and run: pgherdctl \
-         reload {cluster} {0} && pgherdctl restart {cluster} {0}",
+        "open the firewall of {member}; only if postgresql.listen or connect_address in its file is wrong, correct it, \
+         and run: pgherdctl reload {cluster} {0} && pgherdctl restart {cluster} {0}",
         shell_quote(member)
     )
 }

@@ -9,7 +9,7 @@ use crate::config::DcsConfig;
 use crate::config::pooler::configured_poolers;
 use crate::ctl::answers::check::{self, CheckLimits};
 use crate::ctl::answers::doctor::{Latency, findings, quorum, token};
-use crate::ctl::answers::{own_etcd, servers, worst};
+use crate::ctl::answers::{database_logins, own_etcd, servers, worst};
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::Features;
 use crate::ctl::change::pooler;
@@ -70,7 +70,12 @@ async fn from_dcs(
     let latency = latency(&reads, &writes);
     let mut found: Vec<_> = views.iter().flat_map(|view| findings(&survey, view, latency, now)).collect();
     found.extend(store(context, &survey, groups, now).await);
-    found.extend(servers::findings(&survey, &server_health::ask(context, &survey.view).await?));
+    let (reports, logins) = tokio::try_join!(
+        server_health::ask(context, &survey.view),
+        gather::database_logins::at_leader(context, &survey.view)
+    )?;
+    found.extend(servers::findings(&survey, &reports));
+    found.extend(database_logins::refused(name, &logins));
     let poolers = survey.view.config_document().map(configured_poolers).unwrap_or_default();
     found.extend(join_all(poolers.iter().map(|it| pooler::finding(context.environment, &survey.view, it))).await);
     Ok(found)

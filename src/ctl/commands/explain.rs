@@ -10,8 +10,10 @@ use crate::cluster::etcd_state::EtcdState;
 use crate::cluster::{Member, MemberReport};
 use crate::ctl::answers::consumers::Consumers;
 use crate::ctl::answers::explain::{Question, explain, missing_stream, takeover};
+use crate::ctl::answers::forecast::server_problem;
 use crate::ctl::answers::own_etcd::explain_outage;
 use crate::ctl::answers::past::explain_past;
+use crate::ctl::answers::servers::add_unreached_leader;
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::events::event_reader::EventReader;
@@ -124,6 +126,9 @@ async fn answer(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlEr
         let (_, operations) = operations::read(context, &cluster, context.default_group()).await?;
         if let Some(why) = takeover(leader, &survey.view, &operations, now.as_millisecond()) {
             explanation.reasons.insert(0, why);
+        }
+        if explanation.commit_wait.is_none() && survey.status(leader).is_some_and(|it| server_problem(it).is_none()) {
+            add_unreached_leader(&mut explanation, leader, &server_health::ask_standbys(context, &survey).await?);
         }
     }
     if matches!(question, Question::Failover | Question::Switchover) {

@@ -8,14 +8,14 @@ use tokio::time::Instant;
 use crate::api::Client;
 use crate::api::server_health::ServerHealth;
 use crate::cluster::{ClusterView, Member};
-use crate::ctl::view::{ServerReport, ServerReports};
+use crate::ctl::view::{ServerReport, ServerReports, Survey};
 use crate::ctl::{Context, CtlError};
 
 /// Time limit for the response of a member, which asks its PostgreSQL and its disk.
 const TIMEOUT: Duration = Duration::from_secs(6);
 
-/// A switchover waits this long for the leader's logical slots. It may be the way out of a server that hangs.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for commands that may be the way out of a server that hangs.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks all members that run pgherd at the same time.
 ///
@@ -23,8 +23,22 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// The section `ctl` of the configuration is wrong. A member that does not answer is no error.
 pub(crate) async fn ask(context: &Context<'_>, view: &ClusterView) -> Result<ServerReports, CtlError> {
-    let client = &context.api(TIMEOUT)?;
-    let members = view.members.iter().filter(|member| member.runs_pgherd());
+    ask_within(context, view.members.iter(), TIMEOUT).await
+}
+
+/// Like [`ask`], but only the standbys that have just answered, and with less patience.
+pub(crate) async fn ask_standbys(context: &Context<'_>, survey: &Survey) -> Result<ServerReports, CtlError> {
+    let is_asked = |member: &&Member| !survey.view.has_lock(&member.name) && survey.status(&member.name).is_some();
+    ask_within(context, survey.view.members.iter().filter(is_asked), SHORT_TIMEOUT).await
+}
+
+async fn ask_within(
+    context: &Context<'_>,
+    members: impl Iterator<Item = &Member>,
+    limit: Duration,
+) -> Result<ServerReports, CtlError> {
+    let client = &context.api(limit)?;
+    let members = members.filter(|member| member.runs_pgherd());
     let asked = members.map(|member| async move { (member.name.clone(), ask_member(context, client, member).await) });
     Ok(join_all(asked).await.into_iter().collect())
 }
@@ -39,7 +53,7 @@ pub(crate) async fn ask_for_consumers(context: &Context<'_>, view: &ClusterView)
 /// The report of the leader; `None` unless it gives one at once.
 pub(crate) async fn ask_leader(context: &Context<'_>, view: &ClusterView) -> Result<Option<ServerReport>, CtlError> {
     let Some(leader) = view.leader_member().filter(|leader| leader.runs_pgherd()) else { return Ok(None) };
-    Ok(ask_member(context, &context.api(LEADER_TIMEOUT)?, leader).await.ok())
+    Ok(ask_member(context, &context.api(SHORT_TIMEOUT)?, leader).await.ok())
 }
 
 async fn ask_member(context: &Context<'_>, client: &Client, member: &Member) -> Result<ServerReport, String> {

@@ -65,6 +65,8 @@ async fn replicas_with_a_wrong_password(cluster: &Cluster, leader: usize) {
         cluster.sql(leader, &format!("ALTER ROLE replicator PASSWORD '{password}'")).await.unwrap();
     };
     set("changed").await;
+    let said = stdout(&cluster.ctl(&["doctor"]));
+    assert!(said.contains("the leader refuses new logins of replicator"), "the replicas still stream: {said}");
     cluster.sql(leader, "SELECT pg_terminate_backend(pid) FROM pg_stat_replication").await.unwrap();
     wait_told(cluster, &["cannot connect to its upstream", "password authentication failed"]).await;
     set("rep-pass").await;

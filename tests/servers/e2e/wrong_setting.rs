@@ -86,4 +86,6 @@ async fn a_server_that_the_others_do_not_reach_is_named_and_gets_no_switchover()
     assert_eq!(cluster.leader().await, Some(2));
     cluster.request("POST", 2, "/switchover", &json!({"leader": "n2", "candidate": "n1"})).await;
     says(&["check", "--only", "addresses"], 2).await;
+    let said = stdout(&cluster.ctl(&["explain"]));
+    assert!(said.contains("n1 leads cluster e2e, but its PostgreSQL is not reached from"), "{said}");
 }

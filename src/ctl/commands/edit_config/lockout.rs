@@ -5,9 +5,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::api::login::{DatabaseUser, LoginResult};
+use crate::api::login::DatabaseUser;
 use crate::cluster::{ClusterView, Member};
 use crate::ctl::Context;
+use crate::ctl::gather::database_logins::try_login;
 use crate::ctl::plan::lockout::{MemberHost, MemberUsers, changes_rules, refused_logins};
 
 use super::ConfigChange;
@@ -45,10 +46,7 @@ async fn host(member: &Member) -> MemberHost {
 /// The users of the first member that names them. All members have the same ones.
 async fn users(context: &Context<'_>, view: &ClusterView) -> MemberUsers {
     let Ok(client) = context.api(LIMIT) else { return MemberUsers::default() };
-    let name = async |api_url: &str, user: DatabaseUser| {
-        let answer = client.get_guarded(api_url, &format!("/login?user={}", user.word())).await.ok()?;
-        serde_json::from_str::<LoginResult>(&answer.text).ok()
-    };
+    let name = async |api_url: &str, user: DatabaseUser| try_login(&client, api_url, user).await;
     for api_url in view.members.iter().filter(|member| member.runs_pgherd()).filter_map(Member::api_url) {
         let (replication, superuser) =
             tokio::join!(name(api_url, DatabaseUser::Replication), name(api_url, DatabaseUser::Superuser));
