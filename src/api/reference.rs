@@ -1,7 +1,7 @@
 //! The generated references of the REST API: the guide's pages of all routes and all metrics, and an OpenAPI document.
 //!
 //! Methods, paths and roles come from [`ROUTES`], and the metrics from the code that writes them. The texts about the
-//! routes are in [`endpoints`]; whoever changes a handler changes them, too.
+//! routes are in [`endpoints`], and describe the handlers.
 
 mod bodies;
 mod endpoints;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::{Event, EventKind, MemberName, Operation, OperationResult};
-use crate::ctl::view::bytes;
+use crate::ctl::view::{bytes, counted};
 
 /// Members that saw a change later than this after the first one are not expected, unless the change is still in force:
 /// such a member could not reach the DCS.
@@ -119,7 +119,9 @@ pub fn operation_events(operation: &Operation) -> Vec<Event> {
         let pause = change.pause_text(|ms| format!("{:.1} s", ms as f64 / 1000.0));
         parts.extend(pause.map(|pause| format!("no writes for {pause}")));
         parts.extend(change.left_bytes.filter(|left| *left > 0).map(|left| format!("{} of WAL lost", bytes(left))));
-        parts.extend(change.left_commits.filter(|left| *left > 0).map(|left| format!("{left} commits lost")));
+        parts.extend(
+            change.left_commits.filter(|left| *left > 0).map(|left| format!("{} lost", counted(left, "commit"))),
+        );
         events.push(event(change.at_ms, Some(&change.to), &parts.join("; ")));
     }
     if let Some(outcome) = &operation.outcome {

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::cluster::{Event, LeaderChange, Operation};
 use crate::ctl::documents::Severity;
-use crate::ctl::view::bytes;
+use crate::ctl::view::{bytes, counted};
 
 /// An event as it is shown.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -40,7 +40,8 @@ pub(super) fn describe(operation: &Operation, change: &LeaderChange) -> Vec<Stri
     };
     sentences.extend(cause.map(|cause| format!("Cause: {cause}.")));
     let pause = change.pause_text(|ms| format!("{:.1} s", ms as f64 / 1000.0)).map(|it| format!("no writes for {it}"));
-    let commits = change.left_commits.map_or_else(String::new, |commits| format!(" with {commits} commits"));
+    let commits =
+        change.left_commits.map_or_else(String::new, |commits| format!(" with {}", counted(commits, "commit")));
     let lost = change.left_bytes.map(|left| format!("{} of WAL{commits} lost", bytes(left)));
     let cost: Vec<String> = pause.into_iter().chain(lost).collect();
     sentences.extend((!cost.is_empty()).then(|| format!("Cost: {}.", cost.join(", "))));

@@ -9,7 +9,7 @@ use super::pgherdctl::{self, StyledCell};
 use super::{Format, TermStyle};
 use crate::cluster::{LeaderChange, Lsn, Operation, Operations, PROMOTED};
 use crate::ctl::documents::{History, HistoryEntry};
-use crate::ctl::view::{HistoryView, bytes, cause, cell_text, pause};
+use crate::ctl::view::{HistoryView, bytes, cause, cell_text, counted, pause};
 
 /// How long the cluster was on each timeline: from the end of the previous timeline to its own end.
 fn durations(view: &HistoryView) -> Vec<Option<SignedDuration>> {
@@ -30,7 +30,7 @@ struct Line<'a> {
 
 /// The WAL of the old leader that the new timeline does not contain, and its commits: `1.2 MB, 17 commits`.
 fn lost(change: &LeaderChange) -> String {
-    let commits = change.left_commits.filter(|commits| *commits > 0).map(|commits| format!("{commits} commits"));
+    let commits = change.left_commits.filter(|commits| *commits > 0).map(|commits| counted(commits, "commit"));
     change.left_bytes.map(bytes).into_iter().chain(commits).collect::<Vec<_>>().join(", ")
 }
 

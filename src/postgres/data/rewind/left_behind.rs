@@ -219,10 +219,11 @@ async fn mark(data: &Place, own: &OwnWal, wal: &Place) {
 /// The message for the operator.
 fn describe(own: &OwnWal, other: &Upstream, data: &Place, wal: &Place) -> String {
     let name = other.name();
+    let plural = |number: &u64| if *number == 1 { "" } else { "s" };
     let count = match &own.count {
-        Ok(Transactions { commits, prepared: 0 }) => format!("{name} lacks {commits} commits of this server"),
         Ok(Transactions { commits, prepared }) => {
-            format!("{name} lacks {commits} commits and {prepared} prepared transactions of this server")
+            let prepared = (*prepared > 0).then(|| format!(" and {prepared} prepared transaction{}", plural(prepared)));
+            format!("{name} lacks {commits} commit{}{} of this server", plural(commits), prepared.unwrap_or_default())
         }
         Err(why) => format!("{name} may lack commits of this server, which could not be counted: {why}"),
     };
