@@ -12,8 +12,9 @@ use super::commit_wait::CommitWait;
 use super::copying::CopyProgress;
 use super::faulty_setting::FaultySetting;
 use super::instance::InstanceState;
+use super::names::MemberName;
 use super::role::Role;
-use super::timeline::TimelineCreator;
+use super::timeline::{Timeline, TimelineCreator};
 use super::view::ClusterView;
 
 /// The value of [`MemberReport::fast_failover`] while the leader has witnesses.
@@ -122,6 +123,11 @@ impl MemberReport {
             _ => false,
         };
         Some(if is_outdated { CHOOSING_WITNESSES.to_owned() } else { state })
+    }
+
+    /// The member that [`Self::timeline_creator`] names, if that is about this timeline.
+    pub fn creator_of(self, timeline: Timeline) -> Option<MemberName> {
+        self.timeline_creator.filter(|it| it.timeline == timeline).map(|it| it.member)
     }
 
     /// The fields to write.

@@ -5,8 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::MemberName;
 use super::lsn::Lsn;
+use super::names::MemberName;
 
 /// A PostgreSQL timeline, starting at 1. Zero is never stored; `None` means unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -74,6 +74,12 @@ impl History {
     pub fn creator_of(&self, timeline: Timeline) -> Option<String> {
         let lines = self.lines();
         lines.windows(2).find(|lines| lines[1].timeline == timeline)?[0].new_leader.clone()
+    }
+
+    /// The same, also for a timeline that has not ended. That is a guess: the last promotion may have skipped its
+    /// number.
+    pub fn likely_creator_of(&self, timeline: Timeline) -> Option<String> {
+        self.creator_of(timeline).or_else(|| self.last_line().filter(|line| line.timeline < timeline)?.new_leader)
     }
 
     /// The line about the beginning of the cluster's timeline.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use crate::cluster::{
-    Callback, ClusterView, InstanceState, Lsn, Member, MemberName, Monitor, PeerAnswer, Role, Status, SyncState,
-    Timeline, UnfinishedJob, Upstream, UpstreamSlot,
+    Callback, ClusterView, InstanceState, Lsn, Member, MemberName, MemberReport, Monitor, PeerAnswer, Role, Status,
+    SyncState, Timeline, UnfinishedJob, Upstream, UpstreamSlot,
 };
 use crate::config::Dynamic;
 
@@ -13,7 +13,6 @@ use super::decision::{Level, Note, Step, Task, Verdict};
 use super::memory::{Memory, RewindState};
 use super::observation::{LockOutcome, Observation, StepOutcomes};
 use super::reason::Reason;
-use super::timeline_owner;
 
 /// The result of a rule or of a part of one. `Break` decides the cycle, `Continue` leaves the decision to the next
 /// rule. So `?` after a call returns if that call has decided.
@@ -378,10 +377,17 @@ impl<'a> Context<'a> {
         self.member_upstream(target)
     }
 
-    /// See [`timeline_owner::may_be_duplicate`].
+    /// Whether the leader, which is no primary yet, may promote to the number of the local timeline, or from another
+    /// timeline of that number. PostgreSQL cannot tell such timelines apart, so this member must not receive WAL yet.
     pub(super) fn may_be_on_duplicate_timeline(&self) -> bool {
-        let known = self.view().zip(self.known_leader()).filter(|_| !self.in_standby_cluster());
-        known.is_some_and(|(view, leader)| timeline_owner::may_be_duplicate(self, view, leader))
+        let Some((timeline, owner)) = &self.memory.cluster.timeline_owner else { return false };
+        let by_history = || self.view()?.history.as_ref()?.likely_creator_of(*timeline);
+        let has_other_creator = |leader: &Member| match MemberReport::of(&leader.data).creator_of(*timeline) {
+            Some(creator) => creator != *owner,
+            None => by_history().is_some_and(|creator| !owner.matches(&creator)),
+        };
+        let leader = self.known_leader().filter(|it| it.role() != Some(Role::Primary) && !self.in_standby_cluster());
+        leader.is_some_and(|leader| owner == self.me() || has_other_creator(leader))
     }
 
     /// The leader as a member. If its member key is missing, the last known value counts: after `kubectl delete pod

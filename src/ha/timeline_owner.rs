@@ -5,7 +5,7 @@
 
 use std::cmp::Ordering;
 
-use crate::cluster::{ClusterView, History, Member, MemberName, MemberReport, Role, Timeline, TimelineCreator};
+use crate::cluster::{Member, MemberReport, Role, Timeline, TimelineCreator};
 
 use super::context::Context;
 use super::decision::Task;
@@ -67,33 +67,11 @@ pub(super) fn unrecorded(seen: &Observation, memory: &Memory) -> Option<Timeline
     let (timeline, member) = memory.cluster.owner_before_promotion.clone().filter(|(it, _)| *it > Timeline(1))?;
     let view = seen.view()?;
     let recorded = match seen.instance.monitor.as_ref()? {
-        monitor if monitor.in_recovery => expected_creator(view.history.as_ref(), timeline),
+        monitor if monitor.in_recovery => view.history.as_ref().and_then(|it| it.likely_creator_of(timeline)),
         monitor if monitor.timeline > Some(timeline) => view.history.as_ref().and_then(|it| it.creator_of(timeline)),
         _ => return None,
     };
     (!recorded.is_some_and(|name| member.matches(&name))).then_some(TimelineCreator { timeline, member })
-}
-
-/// The creator by `/history`, also of a timeline that has not ended. That is a guess: the last promotion may have
-/// skipped this number.
-fn expected_creator(history: Option<&History>, timeline: Timeline) -> Option<String> {
-    let last = || history?.last_line().filter(|line| line.timeline < timeline)?.new_leader;
-    history?.creator_of(timeline).or_else(last)
-}
-
-fn published_creator(leader: &Member, timeline: Timeline) -> Option<MemberName> {
-    MemberReport::of(&leader.data).timeline_creator.filter(|it| it.timeline == timeline).map(|it| it.member)
-}
-
-/// Whether the leader, which is no primary yet, may promote to the number of the local timeline, or from another
-/// timeline of that number. This member must not receive its WAL until that is known.
-pub(super) fn may_be_duplicate(cx: &Context<'_>, view: &ClusterView, leader: &Member) -> bool {
-    let Some((timeline, owner)) = &cx.memory.cluster.timeline_owner else { return false };
-    let has_other_creator = || match published_creator(leader, *timeline) {
-        Some(creator) => creator != *owner,
-        None => expected_creator(view.history.as_ref(), *timeline).is_some_and(|creator| !owner.matches(&creator)),
-    };
-    leader.role() != Some(Role::Primary) && (owner == cx.me() || has_other_creator())
 }
 
 /// Whether another member has created a timeline with the number of the local one, and the leader is a primary on that
@@ -105,7 +83,7 @@ pub(super) fn is_duplicate(cx: &Context<'_>) -> bool {
     match leaders.cmp(timeline) {
         Ordering::Less => false,
         Ordering::Equal => leader.name != *owner,
-        Ordering::Greater => match published_creator(leader, *timeline) {
+        Ordering::Greater => match MemberReport::of(&leader.data).creator_of(*timeline) {
             Some(creator) => creator != *owner,
             None => view.history.as_ref().and_then(|it| it.creator_of(*timeline)).is_some_and(|it| !owner.matches(&it)),
         },
