@@ -368,18 +368,20 @@ pub(super) fn annotation(name: &str, value: Option<Vec<u8>>) -> Annotations {
     Map::from_iter([(name.to_owned(), value.map_or(Value::Null, text))])
 }
 
-/// The annotations of `status`, one for each field.
+/// The annotations of `status`, one for each field. The `current_site` of a leader that ran Patroni 4.2 is removed: it
+/// would steer elections to the site of that leader.
 pub(super) fn status(status: &Status) -> Annotations {
     let written: Map<String, Value> = serde_json::from_slice(&write::status(status)).unwrap_or_default();
     let field = |name: &str| (name.to_owned(), written.get(name).map_or(Value::Null, |value| value.to_string().into()));
-    ["optime", "slots", "retain_slots"].map(field).into_iter().collect()
+    ["optime", "slots", "retain_slots", "current_site"].map(field).into_iter().collect()
 }
 
-/// The annotations of `failover`. Absent fields are removed.
+/// The annotations of `failover`. Absent fields are removed. Patroni 4.2 takes a `site` that is left over for a
+/// request, and its leader demotes itself.
 pub(super) fn failover(request: &FailoverKey) -> Annotations {
     let written: Map<String, Value> = serde_json::from_slice(&write::failover(request)).unwrap_or_default();
     let field = |name: &str| (name.to_owned(), written.get(name).cloned().unwrap_or_default());
-    ["leader", "member", "scheduled_at"].map(field).into_iter().collect()
+    ["leader", "member", "scheduled_at", "site"].map(field).into_iter().collect()
 }
 
 /// The annotations of `sync`. `None` deletes it.
@@ -476,6 +478,18 @@ mod tests {
         assert_eq!(view.sync, SyncState { version: Some(Version::new(7)), ..standbys });
         assert!(view.leader.is_none() && view.members.len() == 1 && view.members[0].name == "a");
         assert_eq!(StateDocument::Sync.version(Some(&object("demo-sync", None, &sync(None)))), None);
+    }
+
+    #[test]
+    fn no_site_of_an_earlier_writer_is_left() {
+        let request = FailoverKey { candidate: Some("b".into()), ..FailoverKey::default() };
+        for (written, name) in [
+            (status(&Status::default()), "current_site"),
+            (failover(&FailoverKey::default()), "site"),
+            (failover(&request), "site"),
+        ] {
+            assert_eq!(written.get(name), Some(&Value::Null), "{written:?}");
+        }
     }
 
     #[test]
