@@ -17,7 +17,9 @@ use crate::io::child::GUARD_NAME;
 use crate::io::clock::since_boot;
 use crate::io::priority;
 use crate::postgres::processes::orphans::kill_orphans;
-use crate::postgres::processes::process::{KnownServer, Postmaster, is_fully_stopped, stop_immediately, ticks};
+use crate::postgres::processes::process::{
+    KnownServer, PidFileOwner, Postmaster, is_fully_stopped, pid_file_owner, stop_immediately, ticks,
+};
 
 use super::freezing::Freezing;
 use super::log::{flush, log};
@@ -98,6 +100,7 @@ struct GuardSetup {
 fn serve(mut agent: AgentConnection, alarm: &Alarm, setup: &GuardSetup) {
     let mut logic = GuardLogic::default();
     let (mut known, mut freezing) = (KnownServer::default(), Freezing::default());
+    let mut agent_end = None;
     loop {
         // The alarm's clock includes suspensions of the machine, so there is no need to wake up before the deadline.
         let agent_fd: Vec<BorrowedFd<'_>> = agent.is_connected.then(|| agent.stream.as_fd()).into_iter().collect();
@@ -112,8 +115,11 @@ fn serve(mut agent: AgentConnection, alarm: &Alarm, setup: &GuardSetup) {
             agent.receive_commands(&mut logic, &mut freezing);
             known = logic.leader_server.map_or(known, |server| known.seen(server.postmaster));
             if !agent.is_connected {
-                logic.agent_ended(since_boot());
+                logic.agent_ended(*agent_end.insert(since_boot()));
             }
+        }
+        if let Some(end) = agent_end.filter(|_| !freezing.is_idle()) {
+            known = with_unreported(&setup.data_dir, known, end);
         }
         if let Some(version) = freezing.act(now, agent.is_connected, &setup.data_dir, setup.config.as_deref(), known) {
             logic.leader_server.iter_mut().for_each(|server| server.key = Some(version));
@@ -139,6 +145,18 @@ fn serve(mut agent: AgentConnection, alarm: &Alarm, setup: &GuardSetup) {
             return;
         }
     }
+}
+
+/// Adds a server that the agent has started just before its end, without telling the guard. Otherwise that would be
+/// frozen, and the key not renumbered for it. A later server belongs to the next agent.
+fn with_unreported(data_dir: &Path, known: KnownServer, agent_end: Duration) -> KnownServer {
+    if !known.postmaster.is_some_and(Postmaster::is_alive)
+        && let PidFileOwner::Postmaster(found) = pid_file_owner(data_dir, known.program)
+        && found.start_ticks <= ticks(agent_end)
+    {
+        return known.seen(Some(found));
+    }
+    known
 }
 
 struct AgentConnection {

@@ -11,6 +11,15 @@ use super::{LONG, connect, is_stopped, promises};
 use crate::support::harness::{AgentKind, Cluster, Store, free_port, signal};
 use crate::support::writer::{Writer, assert_nothing_lost};
 
+/// The start of a server kills the process that the file `victim` names.
+const KILLING_START: &str = r#"#!/bin/sh
+case "$*" in
+  *' -C '*|*--check*|*--boot*) ;;
+  *--config-file=*) [ -s DIR/victim ] && read -r pid <DIR/victim && kill -9 "$pid" ;;
+esac
+exec BIN/postgres "$@"
+"#;
+
 /// Two members with a lease that outlasts each fault, and the leader, which has a witness.
 async fn witnessed() -> (Cluster, usize) {
     let settings = json!({
@@ -59,6 +68,27 @@ async fn the_lease_decides_when_agent_and_guard_are_killed() {
     assert_eq!((cluster.timeline(leader).await, writer.interruptions()), (1, 0), "{}", cluster.dump());
     assert_nothing_lost(&cluster, writer.finish().await).await;
     assert!(!name.contains("pgherd"), "`pkill pgherd` would kill the guard: {name}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_its_agent_has_just_started_goes_on_without_it() {
+    let (mut cluster, leader) = witnessed().await;
+    let (victim, program) = (cluster.path("victim"), cluster.write_script("postgres", KILLING_START));
+    cluster.reconfigure(leader, |file| file["postgresql"]["bin_name"] = json!({"postgres": program}));
+    let reloads = cluster.count_in_log(leader, "Reloading PostgreSQL");
+    cluster.signal_agent(leader, "HUP");
+    cluster.until("a reload", LONG, async || cluster.count_in_log(leader, "Reloading PostgreSQL") > reloads).await;
+    let writer = Writer::start(&cluster).await;
+    fs::write(&victim, format!("{}\n", cluster.agent(leader))).unwrap();
+    cluster.request("POST", leader, "/restart", &json!({})).await;
+    cluster.wait_agent_ended(leader, LONG).await;
+    fs::write(&victim, "").unwrap();
+    writer.wait_acknowledged_after(Instant::now() + Duration::from_secs(4), LONG).await;
+    assert_eq!(promises(&cluster), 0, "{}", cluster.dump());
+    cluster.start(leader);
+    cluster.wait_fast_failover(leader, "on", LONG).await;
+    assert_eq!(cluster.timeline(leader).await, 1, "{}", cluster.dump());
+    assert_nothing_lost(&cluster, writer.finish().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
