@@ -183,12 +183,15 @@ fn without_leader(cx: &mut Context<'_>, request: &FailoverKey) -> Option<Candida
             // member for it.
             let outside = request.is_switchover() && cx.is_sync_active() && !view.sync.matches(candidate);
             let answer = answers.get(candidate);
+            // A candidate whose new agent finds more WAL here does not race (`ha::recency`).
+            let is_overdue = request.is_switchover() && !is_recently_unlocked(cx);
             let why = match outside {
                 true => Some("not a synchronous standby"),
                 // This candidate does not race.
                 false if is_outside_topology(cx, candidate) => Some("not in the last leader's failsafe topology"),
                 // Members that are ahead do not vote for this candidate, so waiting for it would never end.
                 false if is_bound_by_quorum(cx, request) && is_behind(cx, answer) => Some("behind this node"),
+                false if is_overdue && is_behind(cx, answer) => Some("behind this node, and has not taken over"),
                 false if is_planned(cx, request) && lacks(cx, answer, view.last_lsn()) => {
                     Some("lacking WAL of the last leader")
                 }

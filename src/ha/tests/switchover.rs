@@ -270,6 +270,35 @@ fn named_candidate_that_lacks_the_end_does_not_race_for_one_ttl() {
     assert!(late.steps.contains(&Step::AcquireLeader), "the one that has everything may be gone");
 }
 
+/// The candidate may refuse to lead, because another member has more WAL.
+#[test]
+fn a_candidate_that_is_behind_is_awaited_for_one_ttl() {
+    for (is_sync, me) in [(false, "a"), (false, "c"), (true, "a"), (true, "c")] {
+        // The leader of the request, the candidate's position, for how long the key has been free; whether it races.
+        for (from, position, free_ms, races) in [
+            (Some("a"), 900, 30_000, true),
+            (Some("a"), 1_000, 30_000, false),
+            (Some("a"), 900, 29_999, false),
+            (None, 900, 30_000, false),
+        ] {
+            let sync =
+                SyncState { leader: Some("a".into()), voters: vec!["b".into(), "c".into()], ..SyncState::default() };
+            let view = cluster().unlocked().failover(from, Some("b")).with(|view| {
+                (view.sync, view.status.optime) = (if is_sync { sync } else { SyncState::default() }, Some(Lsn(900)));
+            });
+            let mut it = scenario(me, view.build()).running(false);
+            if is_sync {
+                it.seen.settings.synchronous_mode = crate::config::SynchronousMode::Priority;
+            }
+            it.memory.cluster.unlocked_since_ms = Some(it.seen.now_ms - free_ms);
+            let peers = [("a", 1_000), ("b", position), ("c", 1_000)].into_iter().filter(|(name, _)| *name != me);
+            it.seen.done.peers = Some(peers.map(|(name, position)| (name.into(), answer(position))).collect());
+            let case = format!("{me}, synchronous: {is_sync}, {from:?}, {position}, {free_ms}");
+            assert_eq!(it.decide().steps.contains(&Step::AcquireLeader), races, "{case}");
+        }
+    }
+}
+
 /// Otherwise this member's REST API would report it as the reason for a later refusal of the new leader.
 #[test]
 fn reason_of_a_refusal_is_forgotten_when_another_member_leads() {
