@@ -264,6 +264,7 @@ fn pgbackrest(cluster: &Cluster, args: &[&str]) -> f64 {
     let config = format!("--config={}", cluster.path("data-n0.pgbackrest/pgbackrest.conf").display());
     let mut command = as_user(Path::new("pgbackrest"));
     command.args([config.as_str(), "--stanza=e2e"]).args(args).current_dir("/").stdin(Stdio::null());
+    command.env("PGPASSWORD", PASSWORD);
     let began = Instant::now();
     let output = command.output().expect("pgbackrest is installed: run .ci/setup test");
     let seconds = began.elapsed().as_secs_f64();
