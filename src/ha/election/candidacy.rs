@@ -179,25 +179,7 @@ fn without_leader(cx: &mut Context<'_>, request: &FailoverKey) -> Option<Candida
         }
         if view.member(candidate).is_some() {
             let Some(answers) = ask_all_members(cx) else { return Some(Candidacy::Asking) };
-            // A switchover goes only to synchronous standbys; another candidate would wait for this member, as this
-            // member for it.
-            let outside = request.is_switchover() && cx.is_sync_active() && !view.sync.matches(candidate);
-            let answer = answers.get(candidate);
-            // A candidate whose new agent finds more WAL here does not race (`ha::recency`).
-            let is_overdue = request.is_switchover() && !is_recently_unlocked(cx);
-            let why = match outside {
-                true => Some("not a synchronous standby"),
-                // This candidate does not race.
-                false if is_outside_topology(cx, candidate) => Some("not in the last leader's failsafe topology"),
-                // Members that are ahead do not vote for this candidate, so waiting for it would never end.
-                false if is_bound_by_quorum(cx, request) && is_behind(cx, answer) => Some("behind this node"),
-                false if is_overdue && is_behind(cx, answer) => Some("behind this node, and has not taken over"),
-                false if is_planned(cx, request) && lacks(cx, answer, view.last_lsn()) => {
-                    Some("lacking WAL of the last leader")
-                }
-                false => limitation(answer),
-            };
-            match why {
+            match why_not_awaited(cx, request, candidate, answers.get(candidate)) {
                 None => {
                     cx.info(format!("{action}: to {candidate}, i am {me}"));
                     return Some(Candidacy::StandDown);
@@ -231,6 +213,33 @@ fn without_leader(cx: &mut Context<'_>, request: &FailoverKey) -> Option<Candida
         members.retain(|name, _| view.sync.is_voter(name));
     }
     Some(compare(cx, &members, false, false))
+}
+
+/// Why this member does not leave the key to the requested candidate, which would never take it.
+fn why_not_awaited(
+    cx: &Context<'_>,
+    request: &FailoverKey,
+    candidate: &MemberName,
+    answer: Option<&PeerAnswer>,
+) -> Option<&'static str> {
+    let view = cx.view()?;
+    // A switchover goes only to synchronous standbys; another candidate would wait for this member, as this member for
+    // it.
+    let outside = request.is_switchover() && cx.is_sync_active() && !view.sync.matches(candidate);
+    let is_overdue = request.is_switchover() && !is_recently_unlocked(cx);
+    match outside {
+        true => Some("not a synchronous standby"),
+        // This candidate does not race.
+        false if is_outside_topology(cx, candidate) => Some("not in the last leader's failsafe topology"),
+        // Members that are ahead do not vote for this candidate.
+        false if is_bound_by_quorum(cx, request) && is_behind(cx, answer) => Some("behind this node"),
+        // A candidate whose new agent finds more WAL here does not race (`ha::recency`).
+        false if is_overdue && is_behind(cx, answer) => Some("behind this node, and has not taken over"),
+        false if is_planned(cx, request) && lacks(cx, answer, view.last_lsn()) => {
+            Some("lacking WAL of the last leader")
+        }
+        false => limitation(answer),
+    }
 }
 
 /// Whether this member lacks WAL of the leader that has switched over.
