@@ -178,9 +178,10 @@ fn not_reached(name: &MemberName, reports: &ServerReports) -> Option<(usize, Str
     Some((from.len(), format!("is not reached from {} ({})", all_of(&from), causes.first()?)))
 }
 
-/// Corrects the explanation of a leader that works, if other members do not reach its server: clients hardly do.
+/// Corrects the explanation of a leader that works, if no standby reaches its server: then clients hardly do.
 pub fn add_unreached_leader(explanation: &mut Explanation, leader: &MemberName, reports: &ServerReports) {
-    let Some((_, how)) = not_reached(leader, reports) else { return };
+    let known = reports.values().filter(|report| report.is_ok()).count();
+    let Some((_, how)) = not_reached(leader, reports).filter(|(count, _)| *count == known) else { return };
     explanation.answer = format!("{leader} leads cluster {}, but its PostgreSQL {how}", explanation.cluster);
     explanation.next.insert(0, reach_advice(&explanation.cluster, leader));
     explanation.runbook = Some(Runbook::NoLeader);
