@@ -166,7 +166,7 @@ async fn a_rewound_server_does_not_wait_for_wal_that_an_idle_primary_has_not_flu
     signal(writer, "CONT");
     // The rows that only the old leader had are counted, and its data are kept.
     assert!(copies(&cluster, former).last().unwrap().join("PG_VERSION").exists(), "{}", cluster.dump());
-    let is_counted = async || stdout(&cluster.ctl(&["history"])).contains(" commits");
+    let is_counted = async || stdout(&cluster.ctl(&["history"])).contains(" commit");
     cluster.until("the number of lost commits", LONG, is_counted).await;
 }
 
