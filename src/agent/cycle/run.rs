@@ -215,7 +215,12 @@ impl Runner {
         // Collect the task before probing the server: the probe must show the effects of a task that has ended.
         let ended = executor.jobs.ended_task().await;
         ended.iter().for_each(|ended| executor.forget_copies(&ended.task));
-        let (view, mut instance) = executor.observe().await;
+        let began = Instant::now();
+        let (mut view, mut instance) = executor.observe().await;
+        // The agent was suspended, and another member may have led between the snapshot and the probe.
+        if matches!(view, Snapshot::Read(_)) && began.elapsed() >= executor.settings.dynamic.ttl {
+            (view, instance) = executor.observe().await;
+        }
         if instance.is_postmaster_alive && instance.is_primary() != Some(false) {
             instance.commits = executor.shared.read(|state| state.commits.clone());
         }

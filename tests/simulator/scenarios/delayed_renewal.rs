@@ -35,7 +35,7 @@ async fn a_delayed_renewal_does_not_bring_the_old_leader_back() {
     assert!(renewal.renew_leader(None).await.unwrap());
     sim.members[leader].freeze_agent(false);
     sim.run_for(MINUTE).await.unwrap();
-    assert_eq!(sim.writable(), None, "it lacks acknowledged rows\n{}", sim.dump());
+    assert_eq!(sim.writable(), None, "it lacks acknowledged rows\n{}\n{}", sim.log_text(), sim.dump());
     sim.members[last].freeze_agent(false);
     sim.run_until("the next failover", MINUTE, move |sim| sim.writable() == Some(last)).await.unwrap();
     sim.start_agent(next);
