@@ -61,8 +61,8 @@ fn find(cx: &mut Context<'_>) {
     cx.memory.cluster.timeline_owner = leader.map(|leader| (own, leader.name.clone()));
 }
 
-/// The creator of this standby's timeline, or of the one from which this primary was promoted, if `/history` names
-/// nobody or another member for it.
+/// Returns the creator of this standby's timeline, or of the one from which this primary was promoted. `None`:
+/// `/history` already names that member, or the creator is not known.
 pub(super) fn unrecorded(seen: &Observation, memory: &Memory) -> Option<TimelineCreator> {
     let (timeline, member) = memory.cluster.owner_before_promotion.clone().filter(|(it, _)| *it > Timeline(1))?;
     let view = seen.view()?;

@@ -76,7 +76,7 @@ fn on_two(me: &str, view: ClusterView, owner: &str) -> Scenario {
     it
 }
 
-/// Whatever `/history` says, nobody on the timeline 2 of `a` receives WAL of a leader on the timeline 2 of `b`.
+/// `a` and `b` have each created a timeline 2. A standby on that of `a` does not stream from `b`, with any `/history`.
 #[test]
 fn no_member_streams_from_a_leader_whose_timeline_has_another_creator() {
     let histories: [&[&str]; 3] = [&[], &["a"], &["b"]];
