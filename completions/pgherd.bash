@@ -413,7 +413,7 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__init)
-            opts="-y -h --pg-version --locale --dcs --backup --restore --accept-loss --arbiter --yes --address --name --port --api-port --etcd-port --data-dir --dir --dry-run --help"
+            opts="-y -h --pg-version --locale --dcs --backup --restore --accept-loss --arbiter --yes --address --name --site --port --api-port --etcd-port --data-dir --dir --dry-run --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -440,6 +440,10 @@ _pgherd() {
                     return 0
                     ;;
                 --name)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --site)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
@@ -471,7 +475,7 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__join)
-            opts="-h --token --token-file --arbiter --address --name --port --api-port --etcd-port --data-dir --dir --dry-run --help"
+            opts="-h --token --token-file --arbiter --address --name --site --port --api-port --etcd-port --data-dir --dir --dry-run --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -490,6 +494,10 @@ _pgherd() {
                     return 0
                     ;;
                 --name)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --site)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;

@@ -65,6 +65,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dcs -d 'Use this 
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l backup -d 'Make backups with pgBackRest in this directory, which all hosts must share' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l address -d 'Address of this host that the others reach; by default that of the way to other hosts. A host that is set up moves to it' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l name -d 'Name of the member; by default the host name without its domain' -r
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l site -d 'Where this member runs, such as a data centre. A failover prefers the site of the last leader' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l port -d 'Port of PostgreSQL; 5432 by default' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l api-port -d 'Port of the REST API; 8008 by default' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l etcd-port -d 'Port of etcd for clients; 2379 by default. Its servers use the next one for each other' -r
@@ -80,6 +81,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l token -d 'The tok
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l token-file -d 'A file with the token' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l address -d 'Address of this host that the others reach; by default that of the way to other hosts. A host that is set up moves to it' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l name -d 'Name of the member; by default the host name without its domain' -r
+complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l site -d 'Where this member runs, such as a data centre. A failover prefers the site of the last leader' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l port -d 'Port of PostgreSQL; 5432 by default' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l api-port -d 'Port of the REST API; 8008 by default' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l etcd-port -d 'Port of etcd for clients; 2379 by default. Its servers use the next one for each other' -r

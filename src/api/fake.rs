@@ -50,6 +50,7 @@ pub(super) fn leader_facts() -> NodeFacts {
     NodeFacts {
         name: "pg1".into(),
         scope: "demo".to_owned(),
+        site: None,
         role: Role::Primary,
         state: Some(PostgresState::Running),
         holds_lock: true,

@@ -197,7 +197,8 @@ pub fn parse_handover(
         return Err(bad_request("Switchover target and source are the same"));
     }
     let kind = if leader.is_some() { HandoverKind::Switchover } else { requested };
-    Ok((kind, FailoverKey { leader, candidate, scheduled_at, ..FailoverKey::default() }))
+    let site = name("site").filter(|_| candidate.is_none()).map(|site| site.to_string());
+    Ok((kind, FailoverKey { leader, candidate, scheduled_at, site, ..FailoverKey::default() }))
 }
 
 fn name_of(value: &Value) -> Option<MemberName> {

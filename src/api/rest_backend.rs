@@ -155,6 +155,8 @@ pub struct NodeFacts {
     pub name: MemberName,
     /// The cluster's name.
     pub scope: String,
+    /// Where the member runs.
+    pub site: Option<String>,
     /// The role of the local server, as the agent sees it.
     pub role: Role,
     /// The state of the server; `None` is shown as `unknown`.

@@ -28,6 +28,15 @@ pub struct ServerHealth {
     /// The logical replication slots; `None`: the agent has an earlier version.
     #[serde(default)]
     pub logical_slots: Option<Vec<LogicalSlot>>,
+    /// `synchronized_standby_slots`; `None`: the server or the agent has an earlier version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub awaited_slots: Option<String>,
+    /// Whether `sync_replication_slots` and `hot_standby_feedback` are on; `None`: unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub syncs_slots: Option<bool>,
+    /// The enabled subscriptions whose commits wait for no standby.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub local_subscriptions: Vec<Subscription>,
     /// Space that is available to the server on the file system of `pg_wal`; `None`: unknown.
     #[serde(default)]
     pub free_bytes: Option<u64>,
@@ -79,7 +88,8 @@ pub struct ServerHealth {
     /// The other members whose PostgreSQL runs and is not reached from this host, each with its address and the cause.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unreached: BTreeMap<String, String>,
-    /// The parameters from the configuration that should be the same on all members.
+    /// The parameters from the configuration that should be the same on all members. Of those that depend on the role,
+    /// only two are here, with the values of a primary: `synchronous_commit` and `default_transaction_read_only`.
     pub settings: BTreeMap<String, String>,
 }
 
@@ -103,11 +113,23 @@ pub struct LogicalSlot {
     pub is_active: bool,
     /// Whether it ends with its session. So does a copy that PostgreSQL has not synchronised yet.
     pub is_temporary: bool,
+    /// Whether it has the option `failover`; `None`: the server or the agent has an earlier version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub is_failover: Option<bool>,
     /// Why PostgreSQL has invalidated it, such as `wal_removed`.
     pub invalidation: Option<String>,
     /// Whether it is a copy by the agent that may not be usable after a promotion yet.
     #[serde(default)]
     pub is_unready: bool,
+}
+
+/// A subscription of this server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Subscription {
+    /// `subname` of `pg_subscription`.
+    pub name: String,
+    /// The database that it is in.
+    pub database: String,
 }
 
 /// A replication slot that keeps WAL.

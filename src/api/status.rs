@@ -128,6 +128,9 @@ impl StatusSnapshot<'_> {
             put("pending_restart_reason", json!(facts.pending_restart));
         }
         put("patroni", json!({"version": COMPATIBLE_VERSION, "scope": facts.scope, "name": facts.name}));
+        if let Some(site) = &facts.site {
+            put("site", site.as_str().into());
+        }
         // Patroni's tools ignore it.
         put(PGHERD_VERSION, VERSION.into());
         if let Some(restart) = &facts.scheduled_restart {
@@ -199,6 +202,9 @@ pub fn cluster_document(view: &ClusterView, dynamic: &Dynamic, scope: &str) -> V
                 planned.insert(key.to_owned(), name.as_str().into());
             }
         }
+        if let Some(site) = &request.site {
+            planned.entry("to").or_insert_with(|| format!("site {site}").into());
+        }
         fields.insert("scheduled_switchover".to_owned(), planned.into());
     }
     fields.insert("scope".to_owned(), scope.into());
@@ -241,6 +247,7 @@ fn member_document(view: &ClusterView, dynamic: &Dynamic, member: &Member) -> Va
         "pending_restart_reason",
         "scheduled_restart",
         "tags",
+        "site",
     ] {
         if let Some(value) = member.data.get(key) {
             put(key, value.clone());

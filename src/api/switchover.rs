@@ -68,15 +68,15 @@ async fn try_execute(
     if request.scheduled_at.is_some() {
         return Ok(ApiResponse::text(StatusCode::ACCEPTED, "Switchover scheduled"));
     }
-    Ok(wait_for_outcome(node, kind, request.candidate.as_ref(), view.leader_name(), dynamic.loop_wait).await)
+    Ok(wait_for_outcome(node, kind, &request, view.leader_name(), dynamic.loop_wait).await)
 }
 
 fn log_request(requested: HandoverKind, kind: HandoverKind, request: &FailoverKey) {
     let name = |name: &Option<MemberName>| name.as_ref().map_or("None", |name| name.as_str()).to_owned();
     let at = request.scheduled_at.as_deref().unwrap_or("None");
     let (leader, candidate) = (name(&request.leader), name(&request.candidate));
-    let word = requested.word();
-    tracing::info!("received {word} request with leader={leader} candidate={candidate} scheduled_at={at}");
+    let (word, site) = (requested.word(), request.site.as_deref().unwrap_or("None"));
+    tracing::info!("received {word} request with leader={leader} candidate={candidate} site={site} scheduled_at={at}");
     if kind != requested {
         tracing::warn!("the {word} request names a leader, so it is a {}", kind.word());
     }
@@ -95,7 +95,12 @@ fn peers_to_ask(
     let is_priority = synchronous_mode(dynamic) == SynchronousMode::Priority;
     let address = |member: &Member| Some((member.name.clone(), member.api_url()?.to_owned()));
     let Some(candidate) = &request.candidate else {
-        let mut others = view.members.iter().filter(|member| !view.has_lock(&member.name));
+        let is_in_site = |member: &&Member| request.site.is_none() || member.site() == request.site.as_deref();
+        let members = view.members.iter().filter(is_in_site);
+        if let Some(site) = request.site.as_ref().filter(|_| members.clone().next().is_none()) {
+            return Err(format!("{} is not possible: can not find members in site {site}", kind.word()));
+        }
+        let mut others = members.clone().filter(|member| !view.has_lock(&member.name));
         if !is_priority {
             let peers: BTreeMap<_, _> = others.filter_map(address).collect();
             let none = || format!("{} is not possible: cluster does not have members except leader", kind.word());
@@ -104,7 +109,7 @@ fn peers_to_ask(
         if !others.any(|member| view.sync.is_voter(&member.name)) {
             return Err(format!("{} is not possible: can not find sync_standby", kind.word()));
         }
-        return Ok(view.members.iter().filter(|member| view.sync.is_voter(&member.name)).filter_map(address).collect());
+        return Ok(members.filter(|member| view.sync.is_voter(&member.name)).filter_map(address).collect());
     };
     if kind == HandoverKind::Switchover && is_priority && !view.sync.is_voter(candidate) {
         return Err("candidate name does not match with sync_standby".to_owned());
@@ -123,7 +128,7 @@ fn is_good(answer: &PeerAnswer) -> bool {
 async fn wait_for_outcome(
     node: &dyn RestBackend,
     kind: HandoverKind,
-    candidate: Option<&MemberName>,
+    request: &FailoverKey,
     before: Option<&MemberName>,
     loop_wait: Duration,
 ) -> ApiResponse {
@@ -132,7 +137,7 @@ async fn wait_for_outcome(
     while started.elapsed() < timeout {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(view) = node.load().await else { continue };
-        if let Some(answer) = outcome(&view, kind, candidate, before) {
+        if let Some(answer) = outcome(&view, kind, request, before) {
             return answer;
         }
         if view.failover_request().is_none() && started.elapsed() >= EMPTY_KEY_GRACE {
@@ -152,19 +157,22 @@ async fn wait_for_outcome(
 fn outcome(
     view: &ClusterView,
     kind: HandoverKind,
-    candidate: Option<&MemberName>,
+    request: &FailoverKey,
     before: Option<&MemberName>,
 ) -> Option<ApiResponse> {
     let leader = view.leader_name().filter(|leader| Some(*leader) != before)?;
-    let message = match candidate {
-        Some(wanted) if wanted != leader => {
+    let actual_site = view.member(leader).and_then(Member::site);
+    let missed_site = request.site.as_deref().filter(|site| actual_site != Some(site));
+    let missed = request.candidate.as_ref().filter(|wanted| *wanted != leader).map(ToString::to_string);
+    let message = match missed.or_else(|| missed_site.map(|site| format!("site {site}"))) {
+        Some(wanted) => {
             let done = match kind {
                 HandoverKind::Switchover => "Switched over",
                 HandoverKind::Failover => "Failed over",
             };
             format!("{done} to \"{leader}\" instead of \"{wanted}\"")
         }
-        _ => format!("Successfully {} to \"{leader}\"", kind.done()),
+        None => format!("Successfully {} to \"{leader}\"", kind.done()),
     };
     Some(ApiResponse::text(StatusCode::OK, message))
 }

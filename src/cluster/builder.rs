@@ -52,7 +52,7 @@ impl ClusterBuilder {
             version: Version::new(7),
             leader: leader.map(MemberName::from),
             candidate: candidate.map(MemberName::from),
-            scheduled_at: None,
+            ..FailoverKey::default()
         });
         self
     }

@@ -313,6 +313,7 @@ fn request_text(key: &FailoverKey) -> String {
     let mut text = if key.is_switchover() { "switchover" } else { "failover" }.to_owned();
     text.extend(name(&key.leader).map(|leader| format!(" from {leader}")));
     text.extend(name(&key.candidate).map(|candidate| format!(" to {candidate}")));
+    text.extend(key.site.as_ref().map(|site| format!(" to site {site}")));
     text.extend(key.scheduled_at.as_ref().map(|at| format!(" at {at}")));
     cut(&text)
 }

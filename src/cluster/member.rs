@@ -86,6 +86,11 @@ impl Member {
         self.data.contains_key(PGHERD_VERSION)
     }
 
+    /// Where the member runs; `None`: it has no site, or its agent knows none.
+    pub fn site(&self) -> Option<&str> {
+        self.text("site").filter(|site| !site.is_empty())
+    }
+
     /// The published tags.
     pub fn tags(&self) -> Tags {
         self.data.get("tags").and_then(Value::as_object).cloned().map(Tags).unwrap_or_default()

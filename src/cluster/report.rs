@@ -82,6 +82,8 @@ pub struct MemberReport {
     /// Only in the key of a standby in a synchronous mode: it streams from its replication slot, so a WAL receiver with
     /// its name that does not is a namesake.
     pub uses_slot: bool,
+    /// Only in the key of a standby that has any: the number of usable logical slots that PostgreSQL has synchronised.
+    pub synced_slots: Option<usize>,
     /// Only in the key: who has created the timeline of this standby, or the one before this primary's promotion, if
     /// `/history` does not say the same.
     pub timeline_creator: Option<TimelineCreator>,

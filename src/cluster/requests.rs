@@ -17,10 +17,14 @@ pub struct FailoverKey {
     pub candidate: Option<MemberName>,
     /// The scheduled time as it was written: ISO 8601 with an offset.
     pub scheduled_at: Option<String>,
+    /// The site in which the next leader should be; only without a candidate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
 }
 
 impl FailoverKey {
-    /// Whether nothing is requested: the document names neither a leader nor a candidate.
+    /// Whether nothing is requested: the document names neither a leader nor a candidate. A site alone is what an agent
+    /// that knows none has left of a request.
     pub fn is_blank(&self) -> bool {
         let empty = |name: &Option<MemberName>| name.as_ref().is_none_or(|n| n.is_empty());
         empty(&self.leader) && empty(&self.candidate)

@@ -17,4 +17,7 @@ pub struct Status {
     /// Slots that are kept for absent members, sorted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retain_slots: Option<Vec<String>>,
+    /// The site of the last leader that had one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub current_site: Option<String>,
 }

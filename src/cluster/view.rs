@@ -140,6 +140,11 @@ impl ClusterView {
         self.failover.as_ref().filter(|key| !key.is_blank())
     }
 
+    /// The sites of the members.
+    pub fn sites(&self) -> std::collections::BTreeSet<&str> {
+        self.members.iter().filter_map(Member::site).collect()
+    }
+
     /// The cluster's timeline: exact while the member that has begun it has a key, otherwise a lower bound.
     pub fn timeline(&self) -> Option<Timeline> {
         self.reported_timeline().or_else(|| self.timeline_by_history())

@@ -1,6 +1,13 @@
-//! Whom the access rules of PostgreSQL (`pg_hba.conf`) refuse, as far as the rules alone say it.
+//! The access rules of PostgreSQL (`pg_hba.conf`): their file, and whom they refuse, as far as the rules alone say it.
 
 use core::net::IpAddr;
+
+use super::places::HEADER;
+
+/// The text of `pg_hba.conf`, `pg_ident.conf` or `pg_hosts.conf` with these lines.
+pub fn render(lines: &[String]) -> String {
+    lines.iter().fold(format!("{HEADER}\n"), |text, line| text + line + "\n")
+}
 
 /// A login that a server has to accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -186,5 +193,12 @@ mod tests {
         ] {
             assert_eq!(shadowed(&[earlier, later]) == [(later, earlier)], is_shadowed, "{earlier}; {later}");
         }
+    }
+
+    #[test]
+    fn lines_follow_the_header() {
+        let text = render(&["local all all peer".to_owned(), "host all all all md5".to_owned()]);
+        assert!(text.starts_with("# "));
+        assert!(text.ends_with("\nlocal all all peer\nhost all all all md5\n"), "{text}");
     }
 }

@@ -60,6 +60,9 @@ pub struct Dynamic {
     pub synchronous_mode_strict: bool,
     /// Number of synchronous standbys.
     pub synchronous_node_count: usize,
+    /// Logical consumers get a change only when the synchronous standbys have it, from PostgreSQL 17 on.
+    #[serde(default)]
+    pub manage_synchronized_standby_slots: bool,
     /// Failsafe mode: the primary continues without the DCS as long as all members accept it.
     pub failsafe_mode: bool,
     /// When the other members are witnesses of the leader. Journals of versions without the setting read as `Off`.
@@ -139,6 +142,7 @@ impl Default for Dynamic {
             synchronous_mode: SynchronousMode::Off,
             synchronous_mode_strict: false,
             synchronous_node_count: 1,
+            manage_synchronized_standby_slots: false,
             failsafe_mode: false,
             fast_failover: FastFailover::Auto,
             prewarm: true,
@@ -215,6 +219,7 @@ impl Dynamic {
                 .within("synchronous_node_count", 1, i64::MAX)
                 .and_then(|count| usize::try_from(count).ok())
                 .unwrap_or(1),
+            manage_synchronized_standby_slots: top.flag("manage_synchronized_standby_slots", false),
             failsafe_mode: top.flag("failsafe_mode", false),
             fast_failover: FastFailover::read(top),
             prewarm: top.flag("prewarm", true),

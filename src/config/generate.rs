@@ -12,7 +12,7 @@ use super::{merge, secret_settings, yaml};
 pub const FILL_IN: &str = "#FIXME";
 
 /// Top-level sections before those of the DCS, in order.
-const BEFORE: [&str; 7] = ["scope", "namespace", "name", "log", "restapi", "ctl", "citus"];
+const BEFORE: [&str; 8] = ["scope", "namespace", "name", "site", "log", "restapi", "ctl", "citus"];
 /// Top-level sections after `bootstrap`, in order.
 const AFTER: [&str; 3] = ["postgresql", "watchdog", "tags"];
 
@@ -166,6 +166,7 @@ pub fn complete_sample(document: &mut Map<String, Value>, version: u32) {
 
     map_at(document, &["bootstrap"]).insert("initdb".to_owned(), json!(["data-checksums", {"encoding": "UTF8"}]));
     allow_usual_locks(document, version);
+    protect_consumers(document, version);
     wait_for_a_standby(document);
 
     let section = map_at(document, &["postgresql"]);
@@ -190,6 +191,17 @@ pub fn allow_usual_locks(document: &mut Map<String, Value>, version: u32) {
     if version >= 190_000 {
         let parameters = map_at(document, &["bootstrap", "dcs", "postgresql", "parameters"]);
         parameters.insert("max_locks_per_transaction".to_owned(), json!(128));
+    }
+}
+
+/// From PostgreSQL 17 on, lets the logical slots with the option `failover` survive one: standbys copy them, and their
+/// consumers get only what the standbys have.
+pub fn protect_consumers(document: &mut Map<String, Value>, version: u32) {
+    if version >= 170_000 {
+        let dynamic = map_at(document, &["bootstrap", "dcs"]);
+        dynamic.insert("manage_synchronized_standby_slots".to_owned(), true.into());
+        let needed = [("wal_level", "logical"), ("sync_replication_slots", "on"), ("hot_standby_feedback", "on")];
+        map_at(dynamic, &["postgresql", "parameters"]).extend(needed.map(|(name, it)| (name.to_owned(), it.into())));
     }
 }
 

@@ -29,6 +29,8 @@ pub struct LocalConfig {
     pub name: MemberName,
     /// Key prefix in the DCS, default `service`.
     pub namespace: String,
+    /// Where this member runs, such as a data centre.
+    pub site: Option<String>,
     /// Log settings.
     pub log: LogConfig,
     /// The REST API of this member.
@@ -309,6 +311,7 @@ impl LocalConfig {
             scope: top.text("scope").unwrap_or_default(),
             name: MemberName::new(name),
             namespace: namespace(&top),
+            site: top.text("site"),
             log: LogConfig::read(&top.section("log")),
             ctl: CtlConfig::read(&top.section("ctl"), &top.section("restapi")),
             restapi,

@@ -3,6 +3,7 @@
 pub mod access_rules;
 pub mod address;
 pub mod backup;
+pub mod by_role;
 pub mod ciphers;
 pub mod command_line;
 pub mod dcs;

@@ -26,6 +26,8 @@ pub const PASSWORDS: [&str; 4] = ["superuser", "replication", "rewind", "restapi
 pub struct HostSettings {
     /// The member's name.
     pub name: String,
+    /// Where the member runs.
+    pub site: Option<String>,
     /// The address that the other hosts reach.
     pub address: String,
     /// The address to listen on, such as `0.0.0.0`.
@@ -51,6 +53,7 @@ impl HostSettings {
         let listen = |port| join_host_port(&self.listen, port);
         object(json!({
             "name": self.name,
+            "site": self.site,
             "restapi": {"listen": listen(self.api_port), "connect_address": address(self.api_port)},
             "postgresql": {
                 "listen": listen(self.port),
@@ -210,6 +213,7 @@ mod tests {
 
     fn host(address: &str) -> HostSettings {
         HostSettings {
+            site: None,
             name: "node1".to_owned(),
             address: address.to_owned(),
             listen: if address.contains(':') { "::" } else { "0.0.0.0" }.to_owned(),

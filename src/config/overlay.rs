@@ -38,6 +38,7 @@ const VARIABLES: &[(&str, &str, ValueType)] = &[
     ("SCOPE", "scope", ValueType::Text),
     ("NAME", "name", ValueType::Text),
     ("NAMESPACE", "namespace", ValueType::Text),
+    ("SITE", "site", ValueType::Text),
     ("THREAD_POOL_SIZE", "thread_pool_size", ValueType::Integer),
     ("THREAD_STACK_SIZE", "thread_stack_size", ValueType::Text),
     // Old names come first, so that the new ones override them.

@@ -12,6 +12,7 @@ use crate::cluster::upgrade::UpgradeRecord;
 
 use super::address::{join_host_port, split_host_port};
 use super::backup::{BACKUP_METHOD, BackupConfig, shell_quote};
+use super::by_role::{self, SettingsRole};
 use super::dynamic::{Dynamic, StandbyCluster, uses_slots};
 use super::finding::{ConfigError, Finding};
 use super::keepalive::Keepalive;
@@ -21,6 +22,9 @@ use super::parameters::{self, canonical_name, is_controlled, is_recovery_paramet
 use super::places::Places;
 use super::reader::{Findings, Section};
 use super::secret::Secret;
+pub use roles::RoleSettings;
+
+mod roles;
 
 /// All settings for managing the local server. A change of the member's file or of the dynamic configuration creates a
 /// new value.
@@ -70,6 +74,10 @@ pub struct PostgresConfig {
     pub pg_hba: Option<Vec<String>>,
     /// Lines of `pg_ident.conf`. `None`: the agent does not manage the file.
     pub pg_ident: Option<Vec<String>>,
+    /// Lines of `pg_hosts.conf`, from PostgreSQL 19 on. `None`: the agent does not manage the file.
+    pub pg_hosts: Option<Vec<String>>,
+    /// What [`Self::in_role`] replaces. Empty: no role has settings of its own.
+    pub roles: BTreeMap<SettingsRole, RoleSettings>,
     /// A configuration file to include instead of the base file.
     pub custom_conf: Option<String>,
     /// Recovery parameters.
@@ -112,6 +120,8 @@ pub struct PostgresConfig {
     pub krbsrvname: Option<String>,
     /// Create a replication slot for each member.
     pub use_slots: bool,
+    /// `synchronized_standby_slots` follows from `synchronous_standby_names`.
+    pub manages_standby_slots: bool,
     /// When connections to other servers count as dead.
     pub keepalive: Keepalive,
     /// Backups. `None`: not configured.
@@ -173,15 +183,23 @@ impl PostgresConfig {
     }
 
     /// Whether a member with these access rules may ask for a password in clear text. The methods that do so are listed
-    /// in the PostgreSQL manual, chapter "Client Authentication". `true` if the rules are not known.
+    /// in the PostgreSQL manual, chapter "Client Authentication". `true` if the rules are not known. Those of every
+    /// role count, because the other member has another one.
     pub fn may_ask_for_cleartext_password(&self) -> bool {
         const IN_CLEAR: [&str; 5] = ["password", "ldap", "pam", "radius", "bsd"];
         let is_in_clear = |line: &String| {
             let mut words = line.split_whitespace().map(|word| word.trim_matches('"'));
             words.any(|word| IN_CLEAR.contains(&word) || word.starts_with("include"))
         };
-        let has_other_file = self.parameters.contains_key("hba_file");
-        has_other_file || self.pg_hba.as_ref().is_none_or(|lines| lines.iter().any(is_in_clear))
+        let may_ask = |has_other_file: bool, lines: &Option<Vec<String>>| {
+            has_other_file || lines.as_ref().is_none_or(|lines| lines.iter().any(is_in_clear))
+        };
+        if self.roles.is_empty() {
+            return may_ask(self.parameters.contains_key("hba_file"), &self.pg_hba);
+        }
+        let roles = SettingsRole::in_cluster(self.standby_methods.is_some());
+        let mut roles = roles.iter().filter_map(|role| self.roles.get(role));
+        roles.any(|role| may_ask(role.has_parameter("hba_file"), &role.pg_hba))
     }
 
     /// The same URL through the connection pooler, if there is one.
@@ -202,7 +220,8 @@ impl PostgresConfig {
     /// Builds the effective configuration of the server from defaults, the dynamic configuration and the member's file.
     ///
     /// Parameters are merged one by one; every other key in the file replaces that of the dynamic configuration.
-    /// Controlled parameters and `use_slots` come only from the dynamic configuration.
+    /// Controlled parameters and `use_slots` come only from the dynamic configuration. The result has the common
+    /// settings; see [`Self::in_role`].
     ///
     /// # Errors
     ///
@@ -228,6 +247,8 @@ impl PostgresConfig {
         config.uses_member_name_remotely = top.section("standby_cluster").flag("use_member_name", false);
         let settings = Dynamic::from_document(dynamic).0;
         config.stop_limit = settings.stop_limit();
+        config.manages_standby_slots =
+            settings.manage_synchronized_standby_slots && settings.is_synchronous() && config.use_slots;
         config.upgrade = settings.upgrade;
         config.keepalive = Keepalive::for_ttl(settings.ttl);
         config.parameters = parameters::with_defaults(shared_parameters, &mut found);
@@ -235,11 +256,27 @@ impl PostgresConfig {
         for map in [shared_parameters, own_parameters] {
             add_parameters(&mut config.parameters, map, &section.section("parameters"));
         }
+        config.roles = config.read_roles(&section, |config, key| {
+            let of_role = section.section(key);
+            let more = of_role.map().unwrap_or(&EMPTY);
+            add_parameters(&mut config.parameters, more, &of_role);
+            let mut origins = [shared_parameters.clone(), own_parameters.clone()];
+            origins[usize::from(own.contains_key(key))].extend(more.clone());
+            config.settle_places(&origins[0], &origins[1], &section.section("parameters"));
+            config.derive_parameters();
+            set_backup_defaults(config, &section);
+        });
         config.settle_places(shared_parameters, own_parameters, &section.section("parameters"));
         config.derive_parameters();
         config.report_shared_only(own, own_parameters, &section);
         set_backup_defaults(&mut config, &section);
-        Ok((config, findings.into_vec()))
+        let mut findings = findings.into_vec();
+        if !config.roles.is_empty() {
+            // The common settings were read for each role.
+            let mut seen = BTreeSet::new();
+            findings.retain(|finding| seen.insert((finding.path.clone(), finding.message.clone())));
+        }
+        Ok((config, findings))
     }
 
     /// The findings of [`Self::build`] about a dynamic configuration, as a member without settings of its own has them.
@@ -286,7 +323,8 @@ impl PostgresConfig {
             None => join_host_port(local_host(&listen_addresses), port),
         };
         let methods = section.map().into_iter().flatten().filter_map(|(name, value)| {
-            let method = value.as_object().filter(|_| !NOT_METHODS.contains(&name.as_str()))?;
+            let method =
+                value.as_object().filter(|_| !NOT_METHODS.contains(&name.as_str()) && !by_role::is_of_role(name))?;
             Some((name.clone(), method.clone()))
         });
         Ok(Self {
@@ -309,8 +347,10 @@ impl PostgresConfig {
             rewind: Credentials::read(&authentication.section("rewind")),
             parameters: BTreeMap::new(),
             shared_places: BTreeSet::new(),
-            pg_hba: pg_hba(section),
-            pg_ident: section.texts("pg_ident").filter(|lines| !lines.is_empty()),
+            pg_hba: pg_hba(section, "pg_hba"),
+            pg_ident: lines(section, "pg_ident"),
+            pg_hosts: lines(section, "pg_hosts"),
+            roles: BTreeMap::new(),
             custom_conf: section.text("custom_conf"),
             recovery_conf: recovery_conf(section),
             standby_methods: None,
@@ -337,6 +377,7 @@ impl PostgresConfig {
             stop_limit: Dynamic::default().stop_limit(),
             krbsrvname: section.text("krbsrvname"),
             use_slots: uses_slots(section.map()),
+            manages_standby_slots: false,
             keepalive: Keepalive::default(),
             backup: local.backup.clone(),
         })
@@ -384,11 +425,16 @@ impl Credentials {
     }
 }
 
+/// The lines of a file. `None`: there are none, so the agent does not manage it.
+fn lines(section: &Section<'_>, key: &str) -> Option<Vec<String>> {
+    section.texts(key).filter(|lines| !lines.is_empty())
+}
+
 /// The configured access rules. The first one that lets users in without a password is reported.
-fn pg_hba(section: &Section<'_>) -> Option<Vec<String>> {
-    let lines = section.texts("pg_hba").filter(|lines| !lines.is_empty())?;
+fn pg_hba(section: &Section<'_>, key: &str) -> Option<Vec<String>> {
+    let lines = lines(section, key)?;
     if let Some(problem) = lines.iter().find_map(|line| trusted(line)) {
-        section.warn("pg_hba", format!("{}: {problem}", section.path_of("pg_hba")));
+        section.warn(key, format!("{}: {problem}", section.path_of(key)));
     }
     Some(lines)
 }

@@ -32,7 +32,8 @@ pub(super) fn is_insignificant(relative: &str, before: &[u8], after: &[u8], me: 
 
 fn is_cluster_changed(before: &ClusterView, after: &ClusterView) -> bool {
     let request = |view: &ClusterView| {
-        view.failover_request().map(|key| (key.leader.clone(), key.candidate.clone(), key.scheduled_at.clone()))
+        view.failover_request()
+            .map(|key| (key.leader.clone(), key.candidate.clone(), key.scheduled_at.clone(), key.site.clone()))
     };
     let sync = |view: &ClusterView| (view.sync.leader.clone(), view.sync.quorum, view.sync.voters.clone());
     before.leader_name() != after.leader_name()

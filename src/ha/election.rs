@@ -16,6 +16,7 @@ mod awaited;
 mod candidacy;
 mod early_end;
 mod past_promise;
+mod preference;
 mod takeover;
 mod votes;
 mod yielded;
@@ -81,11 +82,18 @@ fn is_recently_unlocked(cx: &Context<'_>) -> bool {
 /// may be lost. In synchronous mode `/sync` lists the members that have every row. It applies for one `ttl` only,
 /// because the one member that has everything may have failed.
 fn is_planned(cx: &Context<'_>, request: &FailoverKey) -> bool {
+    is_due(cx, request)
+        && request.is_switchover()
+        && !cx.is_sync_active()
+        && !cx.in_standby_cluster()
+        && is_recently_unlocked(cx)
+}
+
+/// A switchover that is scheduled for later is not the reason why the leader changes now.
+fn is_due(cx: &Context<'_>, request: &FailoverKey) -> bool {
     let loop_ms = i64::try_from(cx.settings().loop_wait.as_millis()).unwrap_or(i64::MAX);
-    // A switchover that is scheduled for later is not the reason why there is no leader.
     let has_come = |at: jiff::Timestamp| at.as_millisecond() <= cx.seen.wall_ms.saturating_add(loop_ms);
-    let is_due = request.scheduled_at.as_ref().is_none_or(|text| text.parse().is_ok_and(has_come));
-    is_due && request.is_switchover() && !cx.is_sync_active() && !cx.in_standby_cluster() && is_recently_unlocked(cx)
+    request.scheduled_at.as_ref().is_none_or(|text| text.parse().is_ok_and(has_come))
 }
 
 const DISCARDED: &str = "has data from after the point in time to which the cluster was restored";

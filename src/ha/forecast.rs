@@ -8,7 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::cluster::{ClusterView, DataDir, InstanceState, Lsn, MemberName, Monitor, PeerAnswer, PostgresState, Role};
+use crate::cluster::{
+    ClusterView, DataDir, InstanceState, Lsn, Member, MemberName, Monitor, PeerAnswer, PostgresState, Role,
+};
 use crate::config::{Dynamic, SynchronousMode};
 
 use super::context::Context;
@@ -74,6 +76,17 @@ impl ForecastInput<'_> {
             gone.extend(next.iter().cloned());
             turns.push(next);
         }
+    }
+
+    /// The members that would race after the loss of the leader if they did not leave that to its site.
+    pub fn held_back_by_site(&self) -> Vec<MemberName> {
+        let gone = self.view.leader_name().into_iter().cloned().collect();
+        let mut view = self.view.clone();
+        view.status.current_site = None;
+        let (actual, anywhere) =
+            (self.member_forecasts(&gone), ForecastInput { view: &view, ..*self }.member_forecasts(&gone));
+        let races = anywhere.into_iter().filter(|(_, chance)| *chance == MemberForecast::Races).map(|(name, _)| name);
+        races.filter(|name| matches!(actual.get(name), Some(MemberForecast::Waits(_)))).collect()
     }
 
     fn without_leader(&self) -> ClusterView {
@@ -156,7 +169,8 @@ impl ForecastInput<'_> {
             is_recovery_configured: *in_recovery,
             ..InstanceState::default()
         };
-        let node = NodeConfig { name: name.clone(), tags: tags.clone(), ..NodeConfig::default() };
+        let site = view.member(name).and_then(Member::site).map(str::to_owned);
+        let node = NodeConfig { name: name.clone(), site, tags: tags.clone(), ..NodeConfig::default() };
         let mut seen = self.observation(node, instance, view, answers);
         seen.watchdog = if *watchdog_failed { Watchdog::Unusable } else { Watchdog::Settled };
         Some(seen)

@@ -150,6 +150,9 @@ pub struct NodeConfig {
     /// Name of the cluster.
     #[serde(default)]
     pub scope: String,
+    /// Where this member runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// The configured tags.
     pub tags: Tags,
     /// The published connection URL.

@@ -30,6 +30,9 @@ pub(super) fn member_value(seen: &Observation, memory: &Memory) -> Map<String, V
     put("state", json!(state.as_str()));
     put("role", json!(role.as_str()));
     put("version", json!(COMPATIBLE_VERSION));
+    if let Some(site) = &node.site {
+        put("site", json!(site));
+    }
     put(PGHERD_VERSION, json!(VERSION));
     if let Some(url) = &node.proxy_url {
         put("proxy_url", json!(url));
@@ -75,11 +78,13 @@ fn report(seen: &Observation, memory: &Memory) -> MemberReport {
     let awaits_upstream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_upstream);
     let last_primary = memory.leader_health.last_primary.as_ref();
     let is_sync_standby = seen.settings.is_synchronous() && seen.instance.is_primary() != Some(true);
+    let slots = seen.instance.monitor.iter().filter(|monitor| monitor.in_recovery).flat_map(|monitor| &monitor.slots);
     MemberReport {
         is_api_open: seen.node.is_api_open,
         connecting_since: memory.stream.connecting_since.filter(|_| awaits_upstream),
         namesakes: memory.sync.namesakes.keys().cloned().collect(),
         uses_slot: memory.stream.uses_own_slot && is_sync_standby,
+        synced_slots: Some(slots.filter(|slot| slot.is_synced && !slot.is_lost()).count()).filter(|count| *count > 0),
         timeline_creator: timeline_owner::unrecorded(seen, memory),
         after_crash: last_primary.filter(|_| seen.instance.is_primary() == Some(true)).map(|it| it.after_crash.clone()),
         streams_from: unexpected_upstream(seen).map(ToString::to_string),

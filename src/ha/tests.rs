@@ -33,6 +33,7 @@ mod promoting;
 mod race;
 mod requests;
 mod restored;
+mod sites;
 mod slots;
 mod standby;
 mod starting;

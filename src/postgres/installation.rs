@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{ControlData, CopyProgress, LostCommits, PostgresState, Upstream};
+use crate::config::by_role::SettingsRole;
 use crate::config::{self, Credentials, PostgresConfig};
 
 use super::client::connection::{self, CONNECT_LIMIT, ConnectionFailure, OPTIONS};
@@ -54,7 +55,8 @@ pub(super) struct BeforeStop {
 
 /// One server on this machine, running or not.
 pub struct Installation {
-    config: RwLock<Arc<PostgresConfig>>,
+    /// The settings in force, and the role that they are for. `None`: the common ones.
+    config: RwLock<(Arc<PostgresConfig>, Option<SettingsRole>)>,
     state: Mutex<(PostgresState, Instant)>,
     /// Since when the server has accepted no writes: it was told to stop, or was found dead. `None`: it runs, or has
     /// not run since this agent started.
@@ -79,11 +81,15 @@ pub struct Installation {
     copies: Arc<tokio::sync::Mutex<()>>,
 }
 
+fn in_role(config: Arc<PostgresConfig>, role: Option<SettingsRole>) -> Arc<PostgresConfig> {
+    role.filter(|_| !config.roles.is_empty()).map(|role| Arc::new(config.in_role(role))).unwrap_or(config)
+}
+
 impl Installation {
     /// A server that counts as stopped until the first probe.
     pub fn new(config: Arc<PostgresConfig>) -> Self {
         Self {
-            config: RwLock::new(config),
+            config: RwLock::new((config, None)),
             state: Mutex::new((PostgresState::Stopped, Instant::now())),
             down_since: Mutex::new(None),
             before_stop: Mutex::default(),
@@ -102,13 +108,26 @@ impl Installation {
 
     /// The current settings.
     pub fn config(&self) -> Arc<PostgresConfig> {
-        Arc::clone(&self.config.read())
+        Arc::clone(&self.config.read().0)
     }
 
-    /// Replaces the settings.
+    /// The role whose settings are in force.
+    pub(super) fn role(&self) -> Option<SettingsRole> {
+        self.config.read().1
+    }
+
+    /// Puts the settings of this role in force, for all files that are written from now on.
+    pub(super) fn set_role(&self, role: SettingsRole) {
+        let mut held = self.config.write();
+        *held = (in_role(Arc::clone(&held.0), Some(role)), Some(role));
+    }
+
+    /// Replaces the settings. The role stays.
     pub fn set_config(&self, config: Arc<PostgresConfig>) {
         let has_other_programs = self.config().bin_dir != config.bin_dir;
-        *self.config.write() = config;
+        let mut held = self.config.write();
+        held.0 = in_role(config, held.1);
+        drop(held);
         if has_other_programs {
             *self.bin_dir_search.lock() = BinDirSearch::default();
         }

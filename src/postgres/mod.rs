@@ -289,6 +289,10 @@ pub trait Postgres: Send + Sync {
     /// Starts the operator's script for an event, without waiting for it.
     fn callback(&self, event: Callback, role: Role);
 
+    /// Tells the server whether this member has the leader key, because a standby leader may have settings of its own.
+    /// `None`: no leader is known.
+    fn note_leader(&self, _has_lock: Option<bool>) {}
+
     /// The connected standbys, as `GET /patroni` shows them.
     async fn replication(&self) -> Vec<serde_json::Value>;
 }

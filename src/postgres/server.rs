@@ -16,6 +16,7 @@ mod new_connections;
 mod probe;
 mod promote;
 mod readiness;
+mod role;
 mod settings;
 mod shutdown_slot;
 mod shutdown_watch;
@@ -46,6 +47,7 @@ use crate::cluster::{
     Archiving, ControlData, HistoryLine, InstanceState, Lsn, PendingValue, PostgresState, Role, SlotCopyUpdate,
     Timeline, UnfinishedJob, Upstream, WalOnDisk,
 };
+use crate::config::by_role::SettingsRole;
 use crate::config::{BootstrapConfig, PostgresConfig};
 use crate::io::spawn;
 
@@ -126,6 +128,8 @@ struct ServerInner {
 struct ServerFacts {
     /// The role last set by the agent, for callbacks.
     role: Option<Role>,
+    /// Whether this member leads a standby cluster. `None`: the DCS was not read yet.
+    is_standby_leader: Option<bool>,
     /// The postmaster that the facts below are about.
     postmaster: Option<Postmaster>,
     /// The dead postmaster whose orphaned processes were killed already. Inner `None`: no postmaster was known.
@@ -134,6 +138,8 @@ struct ServerFacts {
     is_adopted: bool,
     /// Whether the server was already being promoted when the agent first saw it. `None`: not known yet.
     is_promoted_by_others: Option<bool>,
+    /// The standby has the settings of a primary, because its promotion follows.
+    is_to_be_promoted: bool,
     /// When the agent first requested the promotion.
     promoting_since: Option<Instant>,
     /// When the promoted server began to accept writes.
@@ -186,7 +192,7 @@ impl ServerFacts {
     fn set_postmaster(&mut self, postmaster: Option<Postmaster>) {
         self.postmaster = postmaster;
         self.is_adopted = false;
-        self.is_promoted_by_others = None;
+        (self.is_promoted_by_others, self.is_to_be_promoted) = (None, false);
         (self.promoting_since, self.writable_since) = (None, None);
         (self.start_time, self.version, self.is_rewindable) = (None, None, None);
         (self.has_archive, self.archiving) = (false, None);
@@ -523,6 +529,7 @@ impl Postgres for Server {
         };
         let _job = self.inner.start_job();
         self.inner.clear_data_dir_facts();
+        self.inner.installation.set_role(SettingsRole::Primary);
         self.inner.end_leftovers().await?;
         let data_dir = self.inner.installation.data_dir();
         blocking(move || {
@@ -695,6 +702,10 @@ impl Postgres for Server {
     async fn timeline_history(&self, timeline: Timeline) -> Result<(Vec<HistoryLine>, Option<String>), PgError> {
         let path = self.inner.installation.wal_dir().join(timeline.history_file());
         blocking(move || promote::history(&path, timeline)).await
+    }
+
+    fn note_leader(&self, has_lock: Option<bool>) {
+        role::note_leader(&self.inner, has_lock);
     }
 
     fn callback(&self, event: Callback, role: Role) {

@@ -10,7 +10,7 @@ use super::PgError;
 const OLDEST: u32 = 120_000;
 
 /// The newest tested major version. Newer ones are used with a warning.
-const NEWEST: u32 = 180_000;
+const NEWEST: u32 = 190_000;
 
 /// The major version of a version number.
 pub fn major(version: u32) -> u32 {
@@ -96,6 +96,6 @@ mod tests {
     fn old_versions_are_rejected_with_the_supported_range() {
         assert!(check(120_000).is_ok() && check(190_000).is_ok());
         let error = check(110_000).unwrap_err().to_string();
-        assert!(error.contains("11") && error.contains("12") && error.contains("18"), "{error}");
+        assert!(error.contains("11") && error.contains("12") && error.contains("19"), "{error}");
     }
 }

@@ -166,6 +166,7 @@ impl Host {
         let is_other_dir = |dir: &PathBuf| std::path::absolute(dir).is_ok_and(|dir| dir != data_dir(local));
         let options = [
             ("--name", args.name.as_ref().is_some_and(|name| *name != host.name)),
+            ("--site", args.site.is_some() && args.site != local.site),
             ("--port", args.port.is_some_and(|port| port != host.port)),
             ("--api-port", args.api_port.is_some_and(|port| port != host.api_port)),
             ("--etcd-port", host.kind == HostKind::Both && args.etcd_port.is_some_and(|port| port != host.etcd_port)),
@@ -189,9 +190,16 @@ impl Host {
     }
 
     /// The settings of the member on this host.
-    pub(super) fn member(&self, places: &Places, data_dir: &Path, programs: &Programs) -> HostSettings {
+    pub(super) fn member(
+        &self,
+        args: &HostArgs,
+        places: &Places,
+        data_dir: &Path,
+        programs: &Programs,
+    ) -> HostSettings {
         HostSettings {
             name: self.name.clone(),
+            site: args.site.clone(),
             address: self.address.to_string(),
             listen: listen_address(self.address).to_string(),
             port: self.port,

@@ -10,7 +10,7 @@ use crate::cluster::operations::invitations::{USUAL_SECONDS, USUAL_USES};
 use crate::cluster::{Operation, Operations};
 use crate::config::LocalConfig;
 use crate::config::backup::{ACCEPT_LOSS, BACKUP_METHOD, shell_quote};
-use crate::config::generate::{allow_usual_locks, map_at};
+use crate::config::generate::{allow_usual_locks, map_at, protect_consumers};
 use crate::config::new_member::{
     ARBITER_SETTINGS, ETCD_SETTINGS, PASSWORDS, add_backups, inherit, new_member, replace_dcs,
 };
@@ -217,7 +217,7 @@ async fn write(args: &InitArgs, places: &Places, writer: &Writer) -> Result<(), 
     write_identity(writer, places, &host)?;
     PASSWORDS.iter().try_for_each(|name| writer.password(&places.config.join(&secrets).join(name)))?;
     let servers = ("hosts_file", Value::from(places.servers().display().to_string()));
-    let mut member = host.member(places, &data_dir, &programs);
+    let mut member = host.member(&args.host, places, &data_dir, &programs);
     // The clients of an existing server find its socket where it was.
     member.socket_dir.take_if(|_| server.is_some());
     let mut document =
@@ -230,9 +230,15 @@ async fn write(args: &InitArgs, places: &Places, writer: &Writer) -> Result<(), 
         add_backups(&mut document, &directory.display().to_string());
     }
     allow_usual_locks(&mut document, programs.major * MAJOR);
+    let is_new = server.is_none();
     match server {
         Some(server) => inherit(&mut document, &server.take_over(&places.config.join(secrets))?),
         None => adapt_new_server(&mut document, args),
+    }
+    // An existing server keeps its `wal_level`.
+    let level = document["bootstrap"]["dcs"]["postgresql"]["parameters"]["wal_level"].as_str();
+    if is_new || level == Some("logical") {
+        protect_consumers(&mut document, programs.major * MAJOR);
     }
     write_member(writer, places, &args.cluster, &document)
 }

@@ -215,7 +215,7 @@ impl Joining<'_> {
         answer.etcd_servers.as_ref().map_or(Ok(()), |servers| write_etcd(writer, places, &host, Some(servers)))?;
         writer.directory(&places.config.join(Places::secrets(&answer.scope)), Access::All)?;
         let mut document = moved(&answer, places);
-        merge::patch(&mut document, &host.member(places, &data_dir, &programs).settings());
+        merge::patch(&mut document, &host.member(&args.host, places, &data_dir, &programs).settings());
         write_member(writer, places, &answer.scope, &document)?;
         Ok(answer.scope)
     }

@@ -162,7 +162,7 @@ fn three_members_join_lose_one_and_return() {
 
 fn three_members() {
     let mut machine = Machine::new();
-    let first = machine.start(1, &with_ports(&["init", "demo", "--name", "node1"], &ports()));
+    let first = machine.start(1, &with_ports(&["init", "demo", "--name", "node1", "--site", "dc1"], &ports()));
     first.wait_for(RUNS);
     let output = first.output();
     assert!(output.contains("node1 leads cluster demo"), "{output}");
@@ -182,6 +182,8 @@ fn three_members() {
     }
     machine.members[2].wait_for("etcd has 3 servers");
     machine.succeeds(1, &["wait", "demo", "--for", "healthy"]);
+    let in_site = text(&machine.ctl(1, &["list", "demo", "--site", "dc1", "-f", "name"]));
+    assert_eq!(in_site.trim(), "node1", "a host that joins does not get the site of another one");
     machine.succeeds(3, &["query", "-c", "CREATE TABLE kept AS SELECT 1 AS one"]);
     let uri = follow_steps_for_an_application(&output);
 

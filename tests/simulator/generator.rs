@@ -27,6 +27,21 @@ const DRIFT: u64 = 100;
 
 /// Runs one seed. Simulations with a deliberate fault have no special events, because they detect it sooner.
 pub(crate) async fn play(seed: u64, sabotage: Option<Sabotage>) -> SimResult<Simulation> {
+    play_with(seed, sabotage, |members| members).await
+}
+
+/// Runs one seed with members in three sites. A few have none.
+pub(crate) async fn play_in_sites(seed: u64) -> SimResult<Simulation> {
+    let mut rng = SeededRng::new(seed.rotate_left(32));
+    let place = |member| MemberSetup { site: rng.percent(90).then(|| format!("dc{}", rng.below(5) / 2)), ..member };
+    play_with(seed, None, |members| members.into_iter().map(place).collect()).await
+}
+
+async fn play_with(
+    seed: u64,
+    sabotage: Option<Sabotage>,
+    adapt: impl FnOnce(Vec<MemberSetup>) -> Vec<MemberSetup>,
+) -> SimResult<Simulation> {
     let mut rng = SeededRng::new(seed);
     let count = 3 + rng.index(3);
     let mut config = config(&mut rng);
@@ -35,7 +50,7 @@ pub(crate) async fn play(seed: u64, sabotage: Option<Sabotage>) -> SimResult<Sim
     }
     let is_late = rng.percent(25) && sabotage.is_none();
     let setup = ClusterSetup {
-        members: members(&mut rng, count),
+        members: adapt(members(&mut rng, count)),
         config,
         seed: rng.seed(),
         joins_late: is_late.then(|| MemberIndex(rng.index(count))),
@@ -230,6 +245,7 @@ fn member(rng: &mut SeededRng) -> MemberSetup {
     let remove_on_rewind_failure = rng.percent(30);
     MemberSetup {
         tags,
+        site: None,
         cannot_rewind,
         remove_on_divergence: cannot_rewind || rng.percent(10),
         remove_on_rewind_failure,

@@ -1,8 +1,9 @@
 //! Simulations with random fault schedules.
 //!
 //! `SEED=123 cargo test --test simulator seeds` runs one seed and prints its log; `SEEDS=0..2000` runs a range.
-//! `STANDBY` and `STANDBYS` do the same for standby clusters, `WITNESS` and `WITNESSES` for fast failover. The
-//! schedule of a seed that fails is written to a file (see `replays`).
+//! `STANDBY` and `STANDBYS` do the same for standby clusters, `WITNESS` and `WITNESSES` for fast failover, `SITE`
+//! and `SITES` for members in several sites. The schedule of a seed that fails is written to a file (see
+//! `replays`).
 
 use std::ops::Range;
 
@@ -16,6 +17,7 @@ pub(crate) enum ClusterKind {
     Normal,
     Standby,
     Witnessed,
+    InSites,
 }
 
 impl ClusterKind {
@@ -25,6 +27,7 @@ impl ClusterKind {
             Self::Normal => ("SEED", "SEEDS", 0..200),
             Self::Standby => ("STANDBY", "STANDBYS", 0..70),
             Self::Witnessed => ("WITNESS", "WITNESSES", 0..40),
+            Self::InSites => ("SITE", "SITES", 0..16),
         }
     }
 
@@ -46,6 +49,7 @@ impl ClusterKind {
                 Self::Normal => generator::play(seed, sabotage).await,
                 Self::Standby => standby::play(seed, sabotage).await,
                 Self::Witnessed => witnessed::play(seed).await,
+                Self::InSites => generator::play_in_sites(seed).await,
             };
             sim.map(|sim| sim.log_text())
         })
@@ -100,3 +104,4 @@ macro_rules! parts {
 parts!(Normal of 8: part_0 0, part_1 1, part_2 2, part_3 3, part_4 4, part_5 5, part_6 6, part_7 7);
 parts!(Standby of 2: standby_part_0 0, standby_part_1 1);
 parts!(Witnessed of 2: witnessed_part_0 0, witnessed_part_1 1);
+parts!(InSites of 2: sites_part_0 0, sites_part_1 1);

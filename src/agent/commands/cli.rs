@@ -110,6 +110,9 @@ pub struct HostArgs {
     /// Name of the member; by default the host name without its domain
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
+    /// Where this member runs, such as a data centre. A failover prefers the site of the last leader
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub site: Option<String>,
     /// Port of PostgreSQL; 5432 by default
     #[arg(long, value_name = "PORT")]
     pub port: Option<u16>,
@@ -158,7 +161,7 @@ pub struct InitArgs {
     pub accept_loss: bool,
     /// Only start etcd on this host, for a cluster that runs here with another DCS and shall move to servers of its own
     #[arg(long, alias = "witness")]
-    #[arg(conflicts_with_all = ["port", "api_port", "data_dir", "pg_version", "locale", "dcs", "backup"])]
+    #[arg(conflicts_with_all = ["site", "port", "api_port", "data_dir", "pg_version", "locale", "dcs", "backup"])]
     pub arbiter: bool,
     /// Restart an existing server without a question
     #[arg(long, short)]
@@ -182,7 +185,7 @@ pub struct JoinArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
     /// Run only etcd on this host, and no PostgreSQL: the third host for two with data, or after `init --arbiter`
-    #[arg(long, alias = "witness", conflicts_with_all = ["port", "api_port", "data_dir"])]
+    #[arg(long, alias = "witness", conflicts_with_all = ["site", "port", "api_port", "data_dir"])]
     pub arbiter: bool,
     /// This host
     #[command(flatten)]

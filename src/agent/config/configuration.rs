@@ -496,6 +496,10 @@ fn keep_until_restart(old: &LocalConfig, new: &mut LocalConfig) -> Vec<&'static 
         new.namespace.clone_from(&old.namespace);
         kept.push("namespace");
     }
+    if new.site != old.site {
+        new.site.clone_from(&old.site);
+        kept.push("site");
+    }
     // The connection to the same kind of DCS can change at run time; another kind needs a restart.
     if mem::discriminant(&new.dcs) != mem::discriminant(&old.dcs) {
         new.dcs = old.dcs.clone();
@@ -521,6 +525,7 @@ fn node(local: &LocalConfig, postgres: Option<&PostgresConfig>, dynamic: &Map<St
     NodeConfig {
         name: local.name.clone(),
         scope: local.scope.clone(),
+        site: local.site.clone(),
         tags: local.tags.clone(),
         conn_url: postgres.map(PostgresConfig::conn_url).unwrap_or_default(),
         api_url: local.restapi.api_url(),

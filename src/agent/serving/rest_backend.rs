@@ -95,6 +95,7 @@ impl api::RestBackend for AgentNode {
         self.shared.read(|state| NodeFacts {
             name: state.node.name.clone(),
             scope: self.scope.clone(),
+            site: state.node.site.clone(),
             role: state.role,
             state: state.instance.published_state(state.settings.pause),
             holds_lock,

@@ -16,10 +16,11 @@ use tokio::time::timeout;
 
 use crate::api::server_health::{ServerHealth, SettingOverride, WalSlot};
 use crate::cluster::{ClusterView, MemberName};
-use crate::config::LocalConfig;
 use crate::config::address::join_host_port;
+use crate::config::by_role::SettingsRole;
 use crate::config::parameters::is_controlled;
 use crate::config::postgresql::LOCAL_ONLY;
+use crate::config::{LocalConfig, PostgresConfig};
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::files::free_bytes;
 use crate::io::reach::reach;
@@ -76,6 +77,7 @@ impl ServerHealthReader {
         (health.trusting_rules, health.changed_collations) = (trusting_rules, changed_collations);
         (health.access_digest, health.access_errors) = (access_digest, access_errors.unwrap_or_default());
         (health.loaded_parameters, health.rejected_parameters) = (loaded, rejected);
+        leave_out_roles(&mut health.settings, &self.server.installation().config());
         let of_server = |[name, origin, removal]: [String; 3]| SettingOverride {
             setting: format!("postgresql.parameters.{}", name.to_lowercase()),
             origin,
@@ -112,6 +114,18 @@ impl ServerHealthReader {
             };
         health.now_ms = SystemClock.now_ms();
         Ok(health)
+    }
+}
+
+/// Removes the parameters that differ between the members because of their roles. Those by which `doctor` judges a
+/// leader get the values of a primary.
+fn leave_out_roles(settings: &mut BTreeMap<String, String>, config: &PostgresConfig) {
+    const OF_A_LEADER: [&str; 2] = ["synchronous_commit", "default_transaction_read_only"];
+    for name in config.parameters_by_role() {
+        settings.retain(|other, _| !other.eq_ignore_ascii_case(name));
+        if OF_A_LEADER.contains(&name) {
+            settings.extend(config.in_role(SettingsRole::Primary).parameters.remove_entry(name));
+        }
     }
 }
 

@@ -48,6 +48,7 @@ pub(super) const STATUS: Fields = &[
     field("failsafe_mode_is_active", Flag, "The primary goes on without the DCS."),
     field("dcs_last_seen", Integer, "When the DCS was last read, in seconds since the epoch."),
     field("tags", Object, "The tags of the member."),
+    field("site", Text, "The site of the member, if it has one."),
     field("database_system_identifier", Text, "PostgreSQL's system identifier."),
     field("pending_restart", Flag, "A parameter waits for a restart."),
     field("pending_restart_reason", Object, "These parameters, each with its old and its new value."),
@@ -68,12 +69,16 @@ pub(super) const CLUSTER: Fields = &[
         "members",
         Objects,
         "Sorted by name. Each has `name`, `role`, `state` and `api_url`, and if known `host`, `port`, `timeline`, \
-         `tags`, `pending_restart` and `scheduled_restart`. The role is `leader`, `standby_leader`, `sync_standby`, \
-         `quorum_standby` or `replica`. All but the leader have the positions `lsn`, `receive_lsn` and `replay_lsn`, \
-         and `lag`, `receive_lag` and `replay_lag` in bytes; each of these can be `unknown`.",
+         `tags`, `site`, `pending_restart` and `scheduled_restart`. The role is `leader`, `standby_leader`, \
+         `sync_standby`, `quorum_standby` or `replica`. All but the leader have the positions `lsn`, `receive_lsn` and \
+         `replay_lsn`, and `lag`, `receive_lag` and `replay_lag` in bytes; each of these can be `unknown`.",
     ),
     field("pause", Flag, "The cluster is in maintenance mode. Otherwise the field is absent."),
-    field("scheduled_switchover", Object, "If there is one: its time `at`, and the members `from` and `to`."),
+    field(
+        "scheduled_switchover",
+        Object,
+        "If there is one: its time `at`, and the members `from` and `to` (or `site NAME`).",
+    ),
     field("scope", Text, "The name of the cluster."),
 ];
 
@@ -84,6 +89,7 @@ pub(super) const SWITCHOVER: Fields = &[
     ApiField::required("leader", Text, "The present leader."),
     field("candidate", Text, "The new leader. Required in maintenance mode; otherwise the members choose one."),
     field("member", Text, "Another name for `candidate`."),
+    field("site", Text, "The site of the new leader. No effect beside `candidate`."),
     field("scheduled_at", Text, "A time with its offset, such as `2030-01-31T02:00+01:00`. Not in maintenance mode."),
 ];
 

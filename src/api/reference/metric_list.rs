@@ -79,6 +79,7 @@ fn plain_facts() -> NodeFacts {
     NodeFacts {
         name: "node1".into(),
         scope: "demo".to_owned(),
+        site: None,
         role: Role::Primary,
         state: None,
         holds_lock: true,

@@ -127,9 +127,35 @@ async fn cancelling() {
     assert_eq!(text_of(cancel(&node, &view).await), answers(404, "no switchover is scheduled"));
     let version = crate::cluster::Version::new(9);
     let scheduled_at = Some("2035-01-01T00:00:00+00:00".to_owned());
-    view.failover = Some(FailoverKey { version, leader: Some("pg1".into()), candidate: None, scheduled_at });
+    view.failover = Some(FailoverKey { version, leader: Some("pg1".into()), scheduled_at, ..FailoverKey::default() });
     assert_eq!(text_of(cancel(&node, &view).await), answers(200, "scheduled switchover deleted"));
     assert_eq!(node.calls(), [RecordedCall::Failover(FailoverKey::default(), Some(version))]);
     *node.accepts_writes.lock() = false;
     assert_eq!(text_of(cancel(&node, &view).await).0, 409);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_switchover_to_a_site_needs_a_member_there() {
+    let node = |next: &'static str| {
+        let node = FakeNode::leader().with_peer("pg2", json!({})).with_peer("pg3", json!({}));
+        for (member, site) in node.view.lock().as_mut().unwrap().members.iter_mut().zip(["dc1", "dc2", "dc3"]) {
+            member.data.insert("site".to_owned(), site.into());
+        }
+        then(node, moved_to(next))
+    };
+    let impossible = |why: &str| answers(412, &format!("switchover is not possible: {why}"));
+    for (site, candidate, next, expected) in [
+        ("dc2", None, "pg2", answers(200, "Successfully switched over to \"pg2\"")),
+        ("dc2", None, "pg3", answers(200, "Switched over to \"pg3\" instead of \"site dc2\"")),
+        ("nope", Some("pg3"), "pg3", answers(200, "Successfully switched over to \"pg3\"")),
+        ("nope", None, "pg2", impossible("can not find members in site nope")),
+        ("dc1", None, "pg2", impossible("cluster does not have members except leader")),
+    ] {
+        let body = json!({"leader": "pg1", "site": site, "candidate": candidate});
+        assert_eq!(ask(&node(next), HandoverKind::Switchover, body).await, expected);
+    }
+    let synchronous = node("pg2").settings(json!({"synchronous_mode": true}));
+    synchronous.view.lock().as_mut().unwrap().sync.voters = vec!["pg3".into()];
+    let answer = ask(&synchronous, HandoverKind::Switchover, json!({"leader": "pg1", "site": "dc2"})).await;
+    assert_eq!(answer, impossible("can not find sync_standby"));
 }

@@ -16,7 +16,7 @@ use super::dynamic::SLOT_KEYS;
 use super::finding::Finding;
 use super::overlay::{self, EnvVars};
 use super::pooler::Pooler;
-use super::{parameters, secret_settings};
+use super::{by_role, parameters, secret_settings};
 use names::{Document, Others};
 
 pub use names::DYNAMIC_SETTINGS;
@@ -129,13 +129,15 @@ fn overruled(document: &Map<String, Value>, section: &str, names: &[&str]) -> Ve
 
 /// PostgreSQL ignores the case of a parameter's name. Of several spellings, the last one counts.
 fn repeated_parameters(document: &Map<String, Value>) -> Vec<Finding> {
-    let parameters = document.get("postgresql").and_then(|section| section.get("parameters")?.as_object());
-    let mut spellings = BTreeMap::new();
-    let repeated = parameters.into_iter().flat_map(Map::keys).filter_map(|name| {
-        let earlier = spellings.insert(name.to_lowercase(), name)?;
-        Some(no_effect(format!("postgresql.parameters.{earlier}"), &format!("beside `{name}`")))
-    });
-    repeated.collect()
+    let of_mapping = |key: String| {
+        let parameters = document.get("postgresql").and_then(|section| section.get(&key)?.as_object());
+        let mut spellings = BTreeMap::new();
+        parameters.into_iter().flat_map(Map::keys).filter_map(move |name| {
+            let earlier = spellings.insert(name.to_lowercase(), name)?;
+            Some(no_effect(format!("postgresql.{key}.{earlier}"), &format!("beside `{name}`")))
+        })
+    };
+    by_role::with_variants(by_role::PARAMETERS).flat_map(of_mapping).collect()
 }
 
 /// Adds findings for the unknown names in a section and below it.
@@ -178,7 +180,7 @@ impl Stray<'_> {
             Others::Anything if self.name == "users" => return None,
             Others::Tags => return similar(MISSPELT),
             Others::Sections if self.value.get("command").is_some() => return None,
-            Others::Sections => self.value.is_object(),
+            Others::Sections => self.value.is_object() && !self.name.starts_with(by_role::PARAMETERS),
             Others::Anything => true,
             Others::None => false,
         };

@@ -27,19 +27,23 @@ pub(super) enum Others {
 
 /// The top-level settings of the dynamic configuration that Patroni or pgherd reads.
 pub const DYNAMIC_SETTINGS: &str = "backup check_timeline failsafe_mode fast_failover ignore_slots loop_wait \
-    master_start_timeout master_stop_timeout max_timelines_history maximum_lag_on_failover maximum_lag_on_syncnode \
-    member_slots_ttl pause pause_until permanent_replication_slots permanent_slots poolers postgresql prewarm \
-    primary_race_backoff primary_start_timeout primary_stop_timeout retry_timeout slots standby_cluster stop_timeout \
-    synchronous_mode synchronous_mode_strict synchronous_node_count ttl upgrade";
+    manage_synchronized_standby_slots master_start_timeout master_stop_timeout max_timelines_history \
+    maximum_lag_on_failover maximum_lag_on_syncnode member_slots_ttl pause pause_until permanent_replication_slots \
+    permanent_slots poolers postgresql prewarm primary_race_backoff primary_start_timeout primary_stop_timeout \
+    retry_timeout slots standby_cluster stop_timeout synchronous_mode synchronous_mode_strict synchronous_node_count \
+    ttl upgrade";
 
-const FILE: &str = "scope name namespace thread_pool_size thread_stack_size postgresql tags watchdog restapi ctl log \
-    backup bootstrap citus";
+const FILE: &str = "scope name namespace site thread_pool_size thread_stack_size postgresql tags watchdog restapi ctl \
+    log backup bootstrap citus";
 
 /// The settings of `postgresql` that both documents may have.
 const POSTGRESQL: &str = "backup basebackup before_stop bin_dir bin_name callbacks config_base_name \
     create_replica_method create_replica_methods custom_conf database keep_failed_copies keep_failed_size krbsrvname \
-    parameters pg_ctl_timeout pg_hba pg_ident pre_promote recovery_conf remove_data_directory_on_diverged_timelines \
-    remove_data_directory_on_rewind_failure rewind use_pg_rewind use_slots use_unix_socket use_unix_socket_repl";
+    parameters parameters_primary parameters_replica parameters_standby_leader pg_ctl_timeout pg_hba pg_hba_primary \
+    pg_hba_replica pg_hba_standby_leader pg_hosts pg_hosts_primary pg_hosts_replica pg_hosts_standby_leader pg_ident \
+    pg_ident_primary pg_ident_replica pg_ident_standby_leader pre_promote recovery_conf \
+    remove_data_directory_on_diverged_timelines remove_data_directory_on_rewind_failure rewind use_pg_rewind use_slots \
+    use_unix_socket use_unix_socket_repl";
 
 /// Where early versions of Patroni had the member's name and the users.
 const OLD_LAYOUT: [&str; 4] = ["name", "pg_rewind", "replication", "superuser"];

@@ -18,7 +18,7 @@ pub use problem::problem;
 pub use table::{ParameterCheck, canonical_name, check, check_recovery, is_recovery_parameter, known};
 
 /// The major versions of PostgreSQL for which a parameter may be valid.
-pub const MAJOR_VERSIONS: std::ops::RangeInclusive<u32> = 12..=18;
+pub const MAJOR_VERSIONS: std::ops::RangeInclusive<u32> = 12..=19;
 
 /// Parses the value of an option that names a major version.
 ///

@@ -234,3 +234,86 @@ fn a_configuration_with_many_rules_slots_and_parameters_scales() {
     };
     crate::growth::expect_linear(300, document, read);
 }
+
+fn in_roles(config: &PostgresConfig, name: &str) -> [Option<String>; 3] {
+    let value = |config: PostgresConfig| {
+        let mut all = config.parameters.into_iter().chain(config.recovery_conf);
+        all.find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+    };
+    // A member has had another role before.
+    SettingsRole::ALL.map(|role| value(config.in_role(SettingsRole::Replica).in_role(role)))
+}
+
+#[test]
+fn the_parameters_of_a_role_override_the_common_ones() {
+    let shared = json!({"postgresql": {
+        "parameters": {"work_mem": "1MB", "temp_buffers": "9MB"},
+        "parameters_primary": {"WORK_MEM": "2MB", "max_connections": 7, "temp_buffers": null},
+        "parameters_replica": {"work_mem": "3MB", "recovery_min_apply_delay": "1h"},
+        "parameters_standby_leader": ["work_mem"],
+    }});
+    for (file, name, expected) in [
+        ("{x: y}", "work_mem", ["2MB", "3MB", "1MB"]),
+        ("{x: y}", "max_connections", ["100"; 3]),
+        ("{x: y}", "temp_buffers", ["", "9MB", "9MB"]),
+        ("{x: y}", "recovery_min_apply_delay", ["", "1h", ""]),
+        ("postgresql: {parameters: {work_mem: 4MB}}", "work_mem", ["2MB", "3MB", "4MB"]),
+        ("postgresql: {parameters_primary: {jit: off}}", "work_mem", ["1MB", "3MB", "1MB"]),
+        ("postgresql: {parameters_replica: {}}", "work_mem", ["2MB", "1MB", "1MB"]),
+    ] {
+        let (config, _) = build(file, shared.clone());
+        assert_eq!(in_roles(&config, name).map(Option::unwrap_or_default), expected, "{file}: {name}");
+        assert!(config.methods.is_empty());
+    }
+    let (_, findings) = build("{x: y}", shared);
+    let protected = "Role-based config attempted to override protected parameter 'max_connections', ignoring";
+    assert_eq!(findings.iter().filter(|finding| *finding == protected).count(), 1, "{findings:?}");
+}
+
+#[test]
+fn the_lines_of_a_role_replace_the_common_ones() {
+    type Lines = fn(PostgresConfig) -> Option<Vec<String>>;
+    let files: [(&str, Lines); 3] =
+        [("pg_hba", |it| it.pg_hba), ("pg_ident", |it| it.pg_ident), ("pg_hosts", |it| it.pg_hosts)];
+    for (key, lines) in files {
+        for (section, file, expected, is_kept) in [
+            (json!({key: ["a"], format!("{key}_primary"): ["p"]}), "", ["p", "a", "a"], false),
+            (json!({key: ["a"], format!("{key}_replica"): ["r"]}), "_replica: [own]", ["a", "own", "a"], false),
+            (json!({format!("{key}_standby_leader"): ["s"]}), ": [own]", ["own", "own", "s"], false),
+            (json!({key: ["a"], format!("{key}_replica"): []}), "", ["a", "", "a"], true),
+            (json!({format!("{key}_primary"): ["p"]}), "", ["p", "", ""], true),
+        ] {
+            let file = if file.is_empty() { "{x: y}".to_owned() } else { format!("postgresql: {{{key}{file}}}") };
+            let (config, findings) = build(&file, json!({"postgresql": section}));
+            let found = SettingsRole::ALL.map(|role| lines(config.in_role(role)).unwrap_or_default().concat());
+            assert_eq!(found, expected, "{section} {file}");
+            assert_eq!(findings.iter().any(|it| it.contains("when its role changes")), is_kept, "{findings:?}");
+        }
+    }
+}
+
+#[test]
+fn the_primary_may_ask_a_replica_for_a_password_in_clear_text() {
+    for (method, may_ask) in [("ldap", true), ("scram-sha-256", false)] {
+        let rules =
+            json!({"pg_hba": ["host all all all md5"], "pg_hba_primary": [format!("host all all all {method}")]});
+        let (config, _) = build("{x: y}", json!({"postgresql": rules}));
+        assert_eq!(config.in_role(SettingsRole::Replica).may_ask_for_cleartext_password(), may_ask);
+    }
+}
+
+#[test]
+fn standby_slots_are_managed_only_beside_synchronous_standbys_with_slots() {
+    for (more, is_managed) in [
+        (json!({}), true),
+        (json!({"synchronous_mode": "quorum", "manage_synchronized_standby_slots": "on"}), true),
+        (json!({"manage_synchronized_standby_slots": false}), false),
+        (json!({"synchronous_mode": false}), false),
+        (json!({"standby_cluster": {"host": "far"}}), false),
+        (json!({"postgresql": {"use_slots": false}}), false),
+    ] {
+        let mut dynamic = json!({"synchronous_mode": true, "manage_synchronized_standby_slots": true});
+        dynamic.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        assert_eq!(build("{x: y}", dynamic).0.manages_standby_slots, is_managed, "{more}");
+    }
+}

@@ -5,6 +5,7 @@ use core::net::{Ipv4Addr, Ipv6Addr};
 use serde_json::{Map, Value};
 
 use crate::cluster::addresses::is_of_every_host;
+use crate::cluster::standby_names::PLACEHOLDER;
 use crate::cluster::tags::as_boolish;
 use crate::config::address::{split_host_port, split_list};
 use crate::config::duration;
@@ -32,14 +33,15 @@ pub(super) fn is_integer(value: &Value) -> bool {
     value.is_i64() || value.is_u64() || value.is_boolean()
 }
 
-pub(super) fn scalar(input: &CheckInput<'_>, value: &Value, rule: &ValueRule) -> Vec<String> {
-    let type_error = match rule {
+fn type_error(value: &Value, rule: &ValueRule) -> Option<String> {
+    match rule {
         ValueRule::Text | ValueRule::DataDirectory | ValueRule::Program | ValueRule::ReachableHosts => {
             wants(value.is_string(), "a string")
         }
         ValueRule::ConnectAddress | ValueRule::Listen | ValueRule::ListenOnSeveral | ValueRule::Pooler => {
             wants(value.is_string(), "a string")
         }
+        ValueRule::MemberName | ValueRule::Site => wants(value.is_string(), "a string"),
         ValueRule::Flag => wants(value.is_boolean(), "a boolean"),
         ValueRule::Number => wants(is_integer(value), "an integer"),
         ValueRule::Mapping => wants(value.is_object(), "a dictionary"),
@@ -52,14 +54,18 @@ pub(super) fn scalar(input: &CheckInput<'_>, value: &Value, rule: &ValueRule) ->
         | ValueRule::List(_)
         | ValueRule::TextOrMapping
         | ValueRule::NumberOrList
+        | ValueRule::Options
         | ValueRule::LogFormat
         | ValueRule::WatchdogMode
         | ValueRule::SynchronousMode
         | ValueRule::Reachable
         | ValueRule::Programs
         | ValueRule::IpAddress => None,
-    };
-    if let Some(message) = type_error {
+    }
+}
+
+pub(super) fn scalar(input: &CheckInput<'_>, value: &Value, rule: &ValueRule) -> Vec<String> {
+    if let Some(message) = type_error(value, rule) {
         return vec![message];
     }
     if matches!(rule, ValueRule::IpAddress) {
@@ -82,6 +88,10 @@ pub(super) fn scalar(input: &CheckInput<'_>, value: &Value, rule: &ValueRule) ->
         ValueRule::ReachableHosts if split_list(&text(value)).next().is_none() => reachable(input, value),
         ValueRule::ReachableHosts => split_list(&text(value)).try_for_each(|host| reachable(input, &Value::from(host))),
         ValueRule::DataDirectory => data_directory(input, value),
+        ValueRule::MemberName if text(value).to_lowercase() == PLACEHOLDER => {
+            Err(format!("Node 'name' can't be set to '{PLACEHOLDER}'"))
+        }
+        ValueRule::Site if value == "" => Err("Site value can't be empty".to_owned()),
         ValueRule::Program => program(input, value),
         ValueRule::Pooler => Pooler::parse(&text(value)).map(drop).map_err(|error| error.why.to_owned()),
         ValueRule::Text
@@ -92,6 +102,9 @@ pub(super) fn scalar(input: &CheckInput<'_>, value: &Value, rule: &ValueRule) ->
         | ValueRule::List(_)
         | ValueRule::TextOrMapping
         | ValueRule::NumberOrList
+        | ValueRule::Options
+        | ValueRule::MemberName
+        | ValueRule::Site
         | ValueRule::Programs
         | ValueRule::IpAddress => Ok(()),
     };

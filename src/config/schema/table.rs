@@ -36,6 +36,10 @@ pub(super) enum ValueRule {
     TextOrMapping,
     /// An integer or a list of integers.
     NumberOrList,
+    /// Options of a program: a list of [`ValueRule::TextOrMapping`], or a mapping.
+    Options,
+    MemberName,
+    Site,
     LogFormat,
     WatchdogMode,
     SynchronousMode,
@@ -103,8 +107,9 @@ const SECONDS: ValueRule = ValueRule::Integer(Integer { min: Some(0), unit: Some
 const USER: ValueRule = Section(&[Must("username", Text), May("password", Text)]);
 
 pub(super) const TOP: &[SchemaEntry] = &[
-    Must("name", Text),
+    Must("name", ValueRule::MemberName),
     Must("scope", Text),
+    May("site", ValueRule::Site),
     May("thread_pool_size", strictly_from(5)),
     May("thread_stack_size", STACK_SIZE),
     May("log", Section(LOG)),
@@ -215,6 +220,7 @@ const DYNAMIC: &[SchemaEntry] = &[
     May("backup", Mapping),
     May("maximum_lag_on_failover", from(0)),
     May("maximum_lag_on_syncnode", from(-1)),
+    May("manage_synchronized_standby_slots", Flag),
     May("member_slots_ttl", SECONDS),
     May("poolers", List(&ValueRule::Pooler)),
     May("postgresql", Section(SHARED_POSTGRESQL)),
@@ -233,6 +239,9 @@ const SHARED_POSTGRESQL: &[SchemaEntry] = &[
     May("use_pg_rewind", Flag),
     May("pg_hba", List(&Text)),
     May("pg_ident", List(&Text)),
+    May("pg_hosts", List(&Text)),
+    May("basebackup", ValueRule::Options),
+    May("rewind", ValueRule::Options),
     May("pg_ctl_timeout", from(0)),
     May("use_slots", Flag),
 ];
@@ -358,6 +367,9 @@ const POSTGRESQL: &[SchemaEntry] = &[
     May("parameters", Section(&[May("unix_socket_directories", Text)])),
     May("pg_hba", List(&Text)),
     May("pg_ident", List(&Text)),
+    May("pg_hosts", List(&Text)),
+    May("basebackup", ValueRule::Options),
+    May("rewind", ValueRule::Options),
     May("pg_ctl_timeout", from(0)),
     May("use_pg_rewind", Flag),
     May("keep_failed_copies", from(0)),
@@ -404,6 +416,8 @@ impl ValueRule {
             Self::List(item) => format!("a list, each item {}", item.wanted()),
             Self::TextOrMapping => "a string or `key: value`".to_owned(),
             Self::NumberOrList => "an integer or a list of integers".to_owned(),
+            Self::Options => "a list, each item `NAME` or `NAME: VALUE`".to_owned(),
+            Self::MemberName | Self::Site => "a name; quote it if it looks like another type".to_owned(),
             Self::LogFormat => "a string, or a list of field names and of `field: new name`".to_owned(),
             Self::WatchdogMode => "one of off, automatic, required".to_owned(),
             Self::SynchronousMode => "true, false or quorum".to_owned(),

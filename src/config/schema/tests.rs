@@ -99,6 +99,9 @@ fn an_empty_document_lacks_all_required_keys() {
 fn types_and_bounds() {
     let table = [
         (json!({"name": 5}), "name 5 is not a string"),
+        (json!({"site": ""}), "site  didn't pass validation: Site value can't be empty"),
+        (json!({"postgresql": {"rewind": "x"}}), "postgresql.rewind x is not a list"),
+        (json!({"postgresql": {"basebackup": "x"}}), "postgresql.basebackup x is not a list"),
         (json!({"thread_pool_size": 3}), "thread_pool_size 3 didn't pass validation: Wrong value"),
         (json!({"thread_pool_size": "5"}), "thread_pool_size 5 is not an integer"),
         (json!({"thread_stack_size": 65537}), "thread_stack_size 65537 didn't pass validation: Wrong value"),

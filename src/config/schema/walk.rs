@@ -90,6 +90,11 @@ impl<'a> Walk<'a> {
                     self.wrong_type(path, value, rule, "a list");
                 }
             },
+            ValueRule::Options => match value {
+                Value::Array(items) if !items.is_empty() => self.items(path, value, items, &ValueRule::TextOrMapping),
+                Value::Array(_) | Value::Object(_) | Value::Null => {}
+                _ => self.wrong_type(path, value, rule, "a list"),
+            },
             ValueRule::TextOrMapping if !value.is_string() && !value.is_object() => {
                 self.wrong_type(path, value, rule, "a string");
                 self.wrong_type(path, value, rule, "a dictionary");

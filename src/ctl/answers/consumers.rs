@@ -1,6 +1,8 @@
 //! Whether logical consumers, such as subscriptions, can continue after a change of the leader: their slots must exist
 //! on the new one, valid and complete.
 
+use std::collections::BTreeSet;
+
 use crate::api::server_health::LogicalSlot;
 use crate::cluster::{ClusterView, MemberName};
 use crate::ctl::documents::{
@@ -12,10 +14,6 @@ use super::all_of;
 
 /// The topic of `check` and `doctor`.
 pub const TOPIC: &str = "consumers";
-
-/// How a slot gets to the standbys.
-pub const ADVICE: &str = "add the slot to the setting `slots`; if it has the option `failover` of PostgreSQL 17, \
-                          set sync_replication_slots instead";
 
 /// The logical slots of the leader, and what the other members report about their copies.
 pub struct Consumers<'a> {
@@ -39,17 +37,18 @@ fn slots_of<'a>(reports: &'a ServerReports, member: &str) -> Option<&'a [Logical
     reports.get(member)?.as_ref().ok()?.health.logical_slots.as_deref()
 }
 
-/// A subscription uses such a slot while it copies a table, and creates it again if necessary.
-fn is_table_sync(slot: &LogicalSlot) -> bool {
-    slot.name.starts_with("pg_") && slot.name.contains("_sync_")
+/// Whether a consumer depends on this slot. A subscription uses others while it copies a table, and creates them again
+/// if necessary.
+pub(super) fn is_of_consumer(slot: &LogicalSlot) -> bool {
+    let is_table_sync = slot.name.starts_with("pg_") && slot.name.contains("_sync_");
+    !slot.is_temporary && !is_table_sync
 }
 
 impl<'a> Consumers<'a> {
     /// `None`: the leader has no slot of a consumer, or that is not known.
     pub fn of(view: &'a ClusterView, reports: &'a ServerReports) -> Option<Self> {
         let leader = view.leader_name()?;
-        let slots: Vec<_> =
-            slots_of(reports, leader)?.iter().filter(|it| !it.is_temporary && !is_table_sync(it)).collect();
+        let slots: Vec<_> = slots_of(reports, leader)?.iter().filter(|it| is_of_consumer(it)).collect();
         (!slots.is_empty()).then_some(Self { slots, reports, leader })
     }
 
@@ -63,6 +62,25 @@ impl<'a> Consumers<'a> {
         };
         let valid = self.slots.iter().filter(|slot| slot.invalidation.is_none());
         Some(valid.filter_map(|slot| Some((*slot, why(slot)?))).collect())
+    }
+
+    /// How the slots that are unusable on some member get there.
+    pub fn advice(&self) -> String {
+        let unusable = self.reports.keys().flat_map(|member| self.unusable(member).into_iter().flatten());
+        let options = BTreeSet::from_iter(unusable.map(|(slot, _)| slot.is_failover));
+        let mut standbys = self.reports.iter().filter(|(name, _)| *name != self.leader).flat_map(|(_, report)| report);
+        let is_synchronised = standbys.all(|report| report.health.syncs_slots == Some(true));
+        let advice = |option: Option<bool>| match option {
+            Some(true) if is_synchronised => {
+                "wait a minute: a standby gets a slot with the option `failover` when its consumer has advanced"
+            }
+            Some(true) => {
+                "set sync_replication_slots and hot_standby_feedback to `on` for a slot with the option `failover`"
+            }
+            Some(false) if is_synchronised => "give the slot the option `failover`, or add it to the setting `slots`",
+            Some(false) | None => "add the slot to the setting `slots`",
+        };
+        Vec::from_iter(options.into_iter().map(advice)).join("; ")
     }
 
     /// A sentence for each unusable slot on this member whose consumer is connected, or is not.
@@ -126,10 +144,20 @@ impl<'a> Consumers<'a> {
             member.requirements.push(RequirementCheck { requirement, verdict, text, value: None, limit: None });
         }
         if is_advised {
+            let has_all = |name: &str| self.unusable(name).is_none_or(|slots| slots.is_empty());
+            let able = explanation
+                .members
+                .iter()
+                .filter(|it| matches!(it.chance, ChanceWord::WouldLead | ChanceWord::WouldWait));
+            let best = able.map(|member| &member.name).find(|name| has_all(name));
+            let step = format!("pgherdctl switchover {} --candidate ", explanation.cluster);
+            if let Some(at) = explanation.next.iter().position(|next| next.starts_with(&step)) {
+                explanation.next.splice(at..=at, best.map(|name| format!("{step}{name}")));
+            }
             explanation
                 .reasons
                 .push("a logical consumer misses changes if its slot does not work on the new leader".into());
-            explanation.next.push(ADVICE.to_owned());
+            explanation.next.push(self.advice());
         }
     }
 
@@ -150,7 +178,7 @@ impl<'a> Consumers<'a> {
         match self.verdict(&others) {
             ConsumerVerdict::Refused(why) => {
                 let text = format!("a logical consumer would miss changes after a failover: {why}");
-                HealthFinding::new(TOPIC, Severity::Warning, text).next(ADVICE)
+                HealthFinding::new(TOPIC, Severity::Warning, text).next(self.advice())
             }
             ConsumerVerdict::Any | ConsumerVerdict::Only(_) if others.is_empty() || others.iter().any(is_ready) => {
                 HealthFinding::new(TOPIC, Severity::Ok, slots)

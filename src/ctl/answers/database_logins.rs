@@ -20,7 +20,10 @@ pub fn refused(cluster: &str, logins: &[(MemberName, DatabaseUser, LoginResult)]
         let next = match why.contains(PASSWORD) {
             true => format!("give {role} the password of the members' files again, with ALTER ROLE"),
             false => {
-                format!("correct postgresql.pg_hba; if it was the last change: pgherdctl edit-config {cluster} --undo")
+                format!(
+                    "correct postgresql.pg_hba, or pg_hba_primary; if it was the last change: pgherdctl edit-config \
+                     {cluster} --undo"
+                )
             }
         };
         Some(

@@ -18,7 +18,7 @@ use crate::ctl::view::{
 use crate::dcs::StoreHealth;
 
 use super::check::{self, CheckLimits};
-use super::{all_of, any_of, forecast};
+use super::{all_of, any_of, forecast, roles, sites};
 
 /// The response times of the DCS, measured from this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +46,8 @@ pub fn findings(survey: &Survey, view: &MembersView, latency: Latency, now: i64)
     findings.extend(certificates(survey, now));
     findings.extend(secrets(survey));
     findings.extend(candidates(survey));
+    findings.extend(sites::findings(survey));
+    findings.extend(roles::findings(survey));
     findings.extend(watchdog(survey));
     findings.extend(witnesses(survey).filter(|it| it.severity != Severity::Ok || survey.etcd_obstacle().is_none()));
     findings.push(api(view));

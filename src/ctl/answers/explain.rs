@@ -10,12 +10,12 @@ use crate::ctl::view::{
     MembersView, Mode, NO_ANSWER, Part, Row, ShownRole, Survey, WaitingCommits, bytes, cause, copied, fast_failover,
     in_state, pause, shown_role, span, stranded_upgrade,
 };
-use crate::ha::forecast::{ForecastInput, MemberForecast};
+use crate::ha::forecast::{ForecastInput, MemberForecast, Requirement};
 
 use super::failsafe::barred_by_failsafe;
 use super::forecast::{advice, is_guarded, server_problem, succession};
 use super::requirements::{has_promised, requirements};
-use super::{all_of, any_of};
+use super::{all_of, any_of, sites};
 
 mod repairs;
 mod runbook;
@@ -141,7 +141,8 @@ impl Facts<'_> {
             None => (ChanceWord::Leads, None),
             Some(MemberForecast::Races) => (ChanceWord::WouldLead, None),
             Some(MemberForecast::Waits(others)) => {
-                (ChanceWord::WouldWait, Some(format!("{} has more WAL or a higher priority", any_of(others))))
+                let why = self.preference(name, others).unwrap_or("has more WAL or a higher priority");
+                (ChanceWord::WouldWait, Some(format!("{} {why}", any_of(others))))
             }
             Some(MemberForecast::Unfit(why)) => (ChanceWord::CannotLead, Some(why.clone())),
         };
@@ -159,6 +160,19 @@ impl Facts<'_> {
             reachable: status.is_some(),
             guarded: is_guarded(self.survey, name),
             requirements: requirements(self.survey, &self.situation, member, self.now),
+        }
+    }
+
+    /// What the others have that lets this member wait for them, if that is neither their WAL nor their priority.
+    fn preference(&self, name: &MemberName, others: &[MemberName]) -> Option<&'static str> {
+        let lacks = |requirement| self.situation.meets(name, requirement, false) == Some(false);
+        let slots = |name: &MemberName| self.row(name)?.report.synced_slots;
+        if lacks(Requirement::MostWal) {
+            None
+        } else if others.iter().any(|other| slots(other) > slots(name)) {
+            Some("has more slots of logical consumers")
+        } else {
+            lacks(Requirement::Site).then_some("is in the site of the leader")
         }
     }
 
@@ -360,6 +374,7 @@ impl Facts<'_> {
             None => return self.no_leader(explanation),
         };
         explanation.reasons = self.obstacles();
+        explanation.reasons.extend(sites::held_back(self.survey, &self.situation));
         let witnesses = self.survey.fast_failover().filter(|_| self.survey.etcd_obstacle().is_none());
         explanation.reasons.extend(witnesses.map(|it| format!("fast failover is {}", fast_failover(&it))));
         explanation.next.push(format!("pgherdctl forecast {}", self.survey.cluster));
@@ -374,7 +389,7 @@ impl Facts<'_> {
         let can = self.chances.iter().filter(|(_, chance)| !matches!(chance, MemberForecast::Unfit(_)));
         let can: Vec<&str> = can.map(|(name, _)| name.as_str()).collect();
         explanation.reasons = self.obstacles();
-        match can.first() {
+        match can.iter().min_by_key(|name| self.chances[**name] != MemberForecast::Races) {
             Some(first) => {
                 explanation.answer = format!("{leader} can hand over to {}", any_of(&can));
                 explanation.next.push(format!("pgherdctl switchover {cluster} --candidate {first}"));
@@ -463,7 +478,8 @@ impl Facts<'_> {
             Some(MemberForecast::Unfit(why)) if explanation.answer.ends_with(why.as_str()) => {}
             Some(MemberForecast::Unfit(why)) => reasons.push(format!("it could not take over: {why}")),
             Some(MemberForecast::Waits(others)) => {
-                reasons.push(format!("{} would take over before it", any_of(others)))
+                let why = self.preference(&name.into(), others).map(|why| format!(", and {why}")).unwrap_or_default();
+                reasons.push(format!("{} would take over before it{why}", any_of(others)));
             }
             Some(MemberForecast::Races) => reasons.push(match self.survey.etcd_obstacle() {
                 Some(why) => format!("it could not take over if the leader's host were lost now: {why}"),

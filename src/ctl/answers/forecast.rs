@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::api::NodeStatus;
 use crate::cluster::etcd_state::EtcdState;
 use crate::cluster::{MemberName, PeerAnswer};
+use crate::config::by_role::SettingsRole;
 use crate::config::parameters::skips_standbys;
 use crate::ctl::documents::{Excluded, FaultCost, FaultWord, Forecast};
 use crate::ctl::view::{Change, Part, Survey, bytes, in_state};
 use crate::ha::forecast::{self, Crash, Fault, FaultForecast, ForecastInput, MemberForecast, Outage};
 
-use super::any_of;
 use super::requirements::has_promised;
+use super::{any_of, sites};
 
 /// The forecast for a cluster. Without a leader, it contains the members that would take over now.
 pub fn forecast(survey: &Survey) -> Forecast {
@@ -35,6 +36,7 @@ pub fn forecast(survey: &Survey) -> Forecast {
         }
     });
     let needs_others = |etcd: &&EtcdState| etcd.needed_hosts().iter().any(|host| leader.is_none_or(|it| it != *host));
+    let site_loss = sites::loss(survey, &situation).map(|loss| loss.text);
     Forecast {
         cluster: survey.cluster.clone(),
         leader: leader.map(ToString::to_string),
@@ -45,6 +47,7 @@ pub fn forecast(survey: &Survey) -> Forecast {
         consumers: Vec::new(),
         needed_hosts: survey.etcd.as_ref().filter(needs_others).and_then(EtcdState::dependence),
         double_loss: double_loss(survey, &situation, &successors),
+        sites: sites::held_back(survey, &situation).into_iter().chain(site_loss).collect(),
         etcd_obstacle,
     }
 }
@@ -73,9 +76,8 @@ fn double_loss(survey: &Survey, situation: &ForecastInput<'_>, successors: &[Vec
 
 /// In synchronous mode, `synchronous_commit` still decides whether a commit waits.
 fn with_unconfirmed_commits(cost: FaultCost, survey: &Survey) -> FaultCost {
-    let shared = survey.view.config_document().and_then(|it| it.get("postgresql")?.get("parameters")?.as_object());
-    let skips = |(name, value): (&String, _)| name.eq_ignore_ascii_case("synchronous_commit") && skips_standbys(value);
-    if !survey.settings.is_synchronous() || cost.fault != FaultWord::Host || !shared.into_iter().flatten().any(skips) {
+    let level = SettingsRole::Primary.parameter(&survey.settings.document, "synchronous_commit");
+    if !survey.settings.is_synchronous() || cost.fault != FaultWord::Host || !level.is_some_and(skips_standbys) {
         return cost;
     }
     let remarks = cost.remark.into_iter().chain(["by synchronous_commit, commits wait for no standby".to_owned()]);

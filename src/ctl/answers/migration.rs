@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 use crate::agent::commands::inspection::Inspection;
-use crate::config::{Credentials, Finding, LocalConfig, PostgresConfig, Secret};
+use crate::config::{Credentials, Finding, LocalConfig, PostgresConfig, Secret, by_role};
 use crate::ctl::documents::{CheckedFile, HealthFinding, MigrationCheck, Severity};
 
 use super::{all_of, worst};
@@ -68,10 +68,22 @@ fn before_patroni(found: &Inspection) -> Vec<HealthFinding> {
     let unknown = |(setting, next): &(Finding, String)| health(setting, Severity::Critical).next(next.as_str());
     let mut findings: Vec<HealthFinding> = found.unknown_to_patroni.iter().map(unknown).collect();
     findings.extend(invalid(found));
+    findings.extend(found.local.iter().flat_map(of_later_patroni));
     if found.local.is_none() {
         findings.extend(found.errors.iter().map(|error| health(error, Severity::Critical).next("correct it")));
     }
     findings
+}
+
+/// The settings in a member's file that Patroni knows from 4.2 on.
+fn of_later_patroni(local: &LocalConfig) -> Vec<HealthFinding> {
+    let of_roles = by_role::keys_in(&local.document).into_iter().map(|key| format!("postgresql.{key}"));
+    let others = ["site", "postgresql.pg_hosts"].into_iter().filter(|path| has(&local.document, path));
+    let finding = |path: String| {
+        let text = format!("{path} has no effect in Patroni before 4.2");
+        HealthFinding::new(&path, Severity::Warning, text).next("use a later Patroni, or do without this setting")
+    };
+    of_roles.chain(others.map(str::to_owned)).map(finding).collect()
 }
 
 /// Values that the schema of both programs refuses, although they start with them.
@@ -283,6 +295,9 @@ mod tests {
         let secret = ("postgres, password: geheim", "postgres, password_file: /run/secret");
         assert_eq!(topics(secret, false), [threads]);
         assert_eq!(topics(secret, true), [is(Severity::Critical, "postgresql.authentication.superuser.password_file")]);
+        let by_role = ("  data_dir: /data", "  data_dir: /data\n  parameters_primary: {jit: off}");
+        assert_eq!(topics(by_role, true), [is(Severity::Warning, "postgresql.parameters_primary")]);
+        assert_eq!(topics(("thread_pool_size: 5", "site: dc1"), true), [is(Severity::Warning, "site")]);
         for (section, topic) in [("raft: {", "raft"), ("zookeeper: {use_ssl: true, hosts: z, ", "zookeeper")] {
             assert_eq!(topics(("etcd3: {", section), false)[0], is(Severity::Critical, topic));
         }

@@ -15,11 +15,14 @@ pub mod explain;
 pub(crate) mod failsafe;
 pub mod forecast;
 pub mod incident;
+mod logical;
 pub mod migration;
 pub mod own_etcd;
 pub mod past;
 mod requirements;
+mod roles;
 pub mod servers;
+mod sites;
 
 /// The worst severity of the findings; [`Severity::Ok`] if there are none.
 pub fn worst(findings: &[HealthFinding]) -> Severity {

@@ -30,7 +30,9 @@ pub(super) fn requirements(
         matches!(requirement, Requirement::Reachable | Requirement::Watchdog | Requirement::NoPause)
     };
     let all = Requirement::ALL.into_iter().filter(|requirement| !leads || concerns_leader(requirement));
+    let has_sites = !survey.view.sites().is_empty();
     let mut checks: Vec<RequirementCheck> = all
+        .filter(|requirement| has_sites || *requirement != Requirement::Site)
         .map(|requirement| {
             let is_met = match leads {
                 true => leader_meets(survey, member, requirement),
@@ -58,6 +60,7 @@ fn leader_meets(survey: &Survey, leader: &Member, requirement: Requirement) -> O
         | Requirement::Timeline
         | Requirement::Synchronous
         | Requirement::Tags
+        | Requirement::Site
         | Requirement::Priority
         | Requirement::FailsafeMember
         | Requirement::NoPromise => None,
@@ -105,6 +108,7 @@ fn check(survey: &Survey, member: &Member, requirement: Requirement, is_met: Opt
             (RequirementWord::Sync, either(met, "not named"), None, None)
         }
         Requirement::Tags => (RequirementWord::Tags, either("", "nofailover"), None, None),
+        Requirement::Site => (RequirementWord::Site, member.site().unwrap_or("none").to_owned(), None, None),
         Requirement::Priority => {
             let priority = tags.failover_priority();
             (RequirementWord::Priority, priority.to_string(), Some(priority), None)
@@ -117,7 +121,7 @@ fn check(survey: &Survey, member: &Member, requirement: Requirement, is_met: Opt
         Requirement::NoPromise => (RequirementWord::Promise, either("none", "given"), None, None),
         Requirement::NoPause => (RequirementWord::Pause, either("off", "on"), None, None),
     };
-    let is_relative = matches!(requirement, Requirement::MostWal | Requirement::Priority);
+    let is_relative = matches!(requirement, Requirement::MostWal | Requirement::Site | Requirement::Priority);
     let verdict = match is_met {
         Some(true) => RequirementVerdict::Met,
         // The member can take over, but only after those that meet the requirement.

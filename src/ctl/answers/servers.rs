@@ -7,13 +7,16 @@ use serde_json::Value;
 
 use crate::api::server_health::WalSlot;
 use crate::cluster::MemberName;
+use crate::cluster::tags::as_boolish;
 use crate::config::backup::shell_quote;
+use crate::config::by_role::SettingsRole;
+use crate::config::parameters::skips_standbys;
 use crate::ctl::documents::{Explanation, HealthFinding, Severity};
 use crate::ctl::view::{Mode, Runbook, ServerReport, ServerReports, Survey, bytes, counted, span};
 
-use super::all_of;
 use super::consumers::Consumers;
 use super::doctor::is_watchdog_missing;
+use super::{all_of, any_of, logical, roles};
 
 /// Clocks may differ by this much, in milliseconds.
 const CLOCK_TOLERANCE_MS: i64 = 500;
@@ -49,6 +52,7 @@ pub fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFinding> 
     let cluster = &survey.cluster;
     findings.extend([clocks(&known), settings(&known), wal(&known, cluster), transactions(&known), checksums(&known)]);
     findings.extend(Consumers::of(&survey.view, reports).map(|consumers| consumers.finding(&survey.view)));
+    findings.extend(logical::findings(survey, reports));
     findings.extend(permanent_slots(survey, &known));
     findings.extend(hints(&known, cluster));
     findings.extend(open_hosts(&known));
@@ -61,7 +65,7 @@ pub fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFinding> 
     findings.extend(unreached(cluster, survey.view.leader_name(), reports));
     findings.extend(rejected_settings(cluster, reports));
     findings.extend(unconfirmed_commits(survey, &known));
-    findings.extend(read_only_by_default(&known, cluster));
+    findings.extend(read_only_by_default(survey, &known));
     findings
 }
 
@@ -129,7 +133,18 @@ pub fn wrong_access_rules(cluster: &str, reports: &ServerReports) -> Option<Heal
         all_of(&names),
         errors.first()?
     );
-    let next = format!("correct postgresql.pg_hba; if it was the last change: pgherdctl edit-config {cluster} --undo");
+    let overrides = reports.get(*names.first()?)?.iter().flat_map(|report| &report.health.overrides);
+    let own = Vec::from_iter(overrides.filter(|it| it.setting.starts_with("postgresql.pg_hba")));
+    let next = match own.first() {
+        Some(first) => {
+            let settings = any_of(&Vec::from_iter(own.iter().map(|it| it.setting.as_str())));
+            format!("correct {settings} in {}, and run: pgherdctl reload {cluster}", first.origin)
+        }
+        None => format!(
+            "correct postgresql.pg_hba, or its variant for the role; if it was the last change: pgherdctl edit-config \
+             {cluster} --undo"
+        ),
+    };
     Some(HealthFinding::new("settings", Severity::Critical, text).next(next))
 }
 
@@ -147,26 +162,30 @@ fn collations(known: &Known<'_>) -> Option<HealthFinding> {
 /// In synchronous mode, `synchronous_commit` still decides whether a commit waits.
 fn unconfirmed_commits(survey: &Survey, known: &Known<'_>) -> Option<HealthFinding> {
     let value = |report: &ServerReport| report.health.settings.get("synchronous_commit").cloned().unwrap_or_default();
-    let members = known.iter().filter(|(_, report)| ["off", "local"].contains(&value(report).as_str()));
+    let members = known.iter().filter(|(_, report)| skips_standbys(&value(report).into()));
     let members: Vec<&str> = members.map(|(name, _)| name.as_str()).collect();
     (survey.settings.is_synchronous() && !members.is_empty()).then(|| {
         let text = format!(
             "by synchronous_commit, commits on {} wait for no standby: a failover loses rows",
             all_of(&members)
         );
-        let next = format!("pgherdctl edit-config {} -p synchronous_commit=on", survey.cluster);
+        let next = roles::change(survey, SettingsRole::Primary, &[("synchronous_commit", "on")]);
         HealthFinding::new("sync", Severity::Warning, text).next(next).caused_by(Some(Runbook::Settings))
     })
 }
 
-fn read_only_by_default(known: &Known<'_>, cluster: &str) -> Option<HealthFinding> {
+fn read_only_by_default(survey: &Survey, known: &Known<'_>) -> Option<HealthFinding> {
     const NAME: &str = "default_transaction_read_only";
-    let members = known.iter().filter(|(_, report)| report.health.settings.get(NAME).is_some_and(|it| it == "on"));
+    let is_on = |value: &String| as_boolish(&value.as_str().into()) == Some(true);
+    let members = known.iter().filter(|(_, report)| report.health.settings.get(NAME).is_some_and(is_on));
     let members = Vec::from_iter(members.map(|(name, _)| name.as_str()));
     (!members.is_empty()).then(|| {
         let text = format!("by {NAME}, clients cannot write on {}, not even while it leads", all_of(&members));
-        HealthFinding::new("settings", Severity::Warning, text)
-            .next(format!("pgherdctl edit-config {cluster} -p {NAME}=off"))
+        HealthFinding::new("settings", Severity::Warning, text).next(roles::change(
+            survey,
+            SettingsRole::Primary,
+            &[(NAME, "off")],
+        ))
     })
 }
 

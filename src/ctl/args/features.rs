@@ -123,6 +123,8 @@ pub(crate) enum Completion {
     Leader,
     /// Members that may become the leader.
     Candidates,
+    /// The sites of the members.
+    Sites,
     /// Settings of the dynamic configuration, each followed by `=`.
     Settings,
     /// PostgreSQL parameters, each followed by `=`.

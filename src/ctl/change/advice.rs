@@ -5,13 +5,14 @@ use crate::api::identity::NEEDS_ROLE;
 
 /// What the operator can do next; `None` if nothing obvious helps.
 pub(crate) fn next_step(status: u16, body: &str) -> Option<&'static str> {
-    const BY_TEXT: [(&str, &str); 22] = [
+    const BY_TEXT: [(&str, &str); 23] = [
         ("could not start again", "correct that with `edit-config`, or in the member's file if it is set there"),
         ("there is no backup yet", "make one with `backup create`, or wait for the first one"),
         ("status unknown", "see `list`: it may still be running"),
         ("no good candidates", "see in `list` which members are running, and which of them have the tag nofailover"),
         ("does not match with sync_standby", "name the synchronous standby, or use failover to give up commits"),
         ("can not find sync_standby", "wait until `list` shows a synchronous standby"),
+        ("can not find members in site", "the agents there have ended, or do not reach the DCS: see `list`"),
         ("leader name does not match", "the leader has changed: see `list` and try again"),
         ("only to a specific candidate", "name one with --candidate"),
         ("end of maintenance mode in the past", "compare the clocks of this machine and of the members"),

@@ -23,6 +23,7 @@ pub(in crate::ctl) use consumers::ConsumerArgs;
 mod chances;
 mod consumers;
 mod reach;
+mod site;
 
 /// Asks the user, sends the request, and reports the result.
 pub(crate) async fn hand_over(
@@ -58,6 +59,7 @@ pub(crate) async fn hand_over(
     if is_now && !is_forced {
         reach::protect(context, &session, &view, &mut plan).await?;
     }
+    site::protect(context, &session, &view, &mut plan).await?;
     let mut addresses = poolers.addresses(&view);
     if plan.scheduled.is_some() && !addresses.is_empty() {
         if !poolers.pooler.is_empty() {
@@ -243,13 +245,21 @@ pub(crate) async fn report_accepted(
 ) -> Result<Exit, CtlError> {
     let after = session.load().await;
     session.result(text)?;
+    // A member that knows no sites reports any new leader as a success.
+    let elsewhere = after
+        .as_ref()
+        .ok()
+        .filter(|_| plan.scheduled.is_none())
+        .and_then(|view| view.leader_name().filter(|leader| !plan.accepts(view, leader)).zip(plan.key().site));
+    let has_missed_site = elsewhere.is_some();
+    elsewhere.iter().try_for_each(|(leader, site)| session.warn(&format!("{leader} is not in site {site}")))?;
     match after {
         Ok(view) if shows_members => session.show_members(&view)?,
         Ok(_) => {}
         Err(error) => session.warn(&format!("{error}; the new state cannot be shown"))?,
     }
     let is_expected_leader = plan.candidate.as_deref().is_none_or(str::is_empty) || !text.contains("\" instead of \"");
-    Ok(if is_expected_leader { Exit::Done } else { Exit::Failed })
+    Ok(if is_expected_leader && !has_missed_site { Exit::Done } else { Exit::Failed })
 }
 
 fn is_unknown(answer: &HttpResponse) -> bool {
@@ -282,6 +292,9 @@ pub(crate) fn report_lost_answer(
     let has_moved = current.leader_name().map(|name| name.as_str()) != plan.leader.as_deref();
     if let (true, Some(leader)) = (has_moved, current.leader_name()) {
         session.result(&format!("{prefix}The leader is now \"{leader}\""))?;
+        if !plan.accepts(current, leader) {
+            return session.show_members(current).map(|()| Exit::Failed);
+        }
     } else {
         session.result(&format!("{prefix}The request is in the DCS"))?;
     }
@@ -335,8 +348,7 @@ async fn watch_request(
     let current = session.until(limit, &unknown_outcome(plan), has_ended).await?;
     if let Some(leader) = new_leader(&current) {
         session.result(&format!("The leader is now \"{leader}\""))?;
-        let is_expected_leader = plan.candidate.as_deref().is_none_or(|name| name.is_empty() || leader == name);
-        return Ok(if is_expected_leader { Exit::Done } else { Exit::Failed });
+        return Ok(if plan.accepts(&current, &leader) { Exit::Done } else { Exit::Failed });
     }
     if current.failover_request().is_none() {
         let error = CtlError::new(format!("the members removed the request for the {word} without executing it"));

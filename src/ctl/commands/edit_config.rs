@@ -3,6 +3,7 @@
 use serde_json::{Map, Value};
 
 use crate::cluster::{ClusterView, ConfigKey, Member, Operation, config_change};
+use crate::config::by_role::split_parameter;
 use crate::config::yaml::{self as yaml_text, YamlError};
 use crate::config::{TimingLimits, merge};
 use crate::ctl::args::cluster::ClusterArgs;
@@ -353,7 +354,7 @@ fn setting(
         return Err(CtlError::usage(format!("`{pair}` has an empty name in its key")).next("write KEY.PATH=VALUE"));
     }
     // PostgreSQL's own values, such as `%m [%p] `, are often no YAML.
-    let is_parameter = is_strict && path.starts_with("postgresql.parameters.");
+    let is_parameter = is_strict && split_parameter(path).is_some();
     let value = yaml_text::read(text)
         .or_else(|error| if is_parameter { Ok(text.into()) } else { Err(error) })
         .map_err(|error| CtlError::new(format!("the value in `{pair}` is not valid YAML")).because(error))?;

@@ -28,6 +28,9 @@ pub struct ListArgs {
     /// Show more about each member
     #[arg(short = 'e', long)]
     pub extended: bool,
+    /// Show only the members of this site
+    #[arg(long, value_name = "NAME", add = Completion::Sites)]
+    pub site: Option<String>,
     /// Print a timestamp first
     #[arg(short = 't', long)]
     pub timestamp: bool,
@@ -68,6 +71,7 @@ pub(super) async fn run(context: &Context<'_>, args: &ListArgs) -> Result<Exit, 
     let options = ListOptions {
         clusters: &args.clusters,
         is_extended: args.extended,
+        site: args.site.as_deref(),
         has_timestamp: args.timestamp,
         layout: members::MembersLayout { format: args.format, is_tree: false },
         graph: None,
@@ -87,6 +91,7 @@ pub(super) async fn topology(context: &Context<'_>, args: &TopologyArgs) -> Resu
     let options = ListOptions {
         clusters: &args.clusters,
         is_extended: args.extended,
+        site: None,
         has_timestamp: false,
         layout: members::MembersLayout { format, is_tree: true },
         graph,
@@ -101,7 +106,8 @@ pub(super) async fn topology(context: &Context<'_>, args: &TopologyArgs) -> Resu
 struct ListOptions<'a> {
     /// Cluster names from the command line.
     clusters: &'a [String],
-    /// `--group`.
+    /// `--site`.
+    site: Option<&'a str>,
     /// Whether to show all columns.
     is_extended: bool,
     /// Whether to print the current time before the members.
@@ -133,6 +139,7 @@ async fn show_once(context: &Context<'_>, options: &ListOptions<'_>, clusters: &
     let views = gather::clusters_with_ages(context, clusters, groups, is_extended, with_ages);
     let mut views = gather::own_etcd::beside(context, views).await?;
     views.iter_mut().for_each(|view| view.show_only(context.extended.role, &context.extended.members));
+    views.iter_mut().for_each(|view| view.show_site(options.site));
     gather::lag_times::add(context, &mut views).await;
     gather::senders::add(context, &mut views).await;
     if options.layout.format == Format::Pretty && options.graph.is_none() {
@@ -163,7 +170,7 @@ async fn show_once(context: &Context<'_>, options: &ListOptions<'_>, clusters: &
     for remark in views.iter().filter_map(MembersView::remark) {
         ui.warn(&remark)?;
     }
-    let end = check_views(context, &views)?;
+    let end = check_views(context, &views, options.site)?;
     let unknown: Vec<&str> = views.iter().filter(|view| view.is_unknown).map(|view| view.cluster.as_str()).collect();
     if unknown.is_empty() {
         return Ok(end);
@@ -178,9 +185,15 @@ async fn show_once(context: &Context<'_>, options: &ListOptions<'_>, clusters: &
     Ok(Exit::NotFound)
 }
 
-/// Reports members of `--member` that do not exist and problems that `--check` finds. Returns the exit code.
-fn check_views(context: &Context<'_>, views: &[MembersView]) -> Result<Exit, CtlError> {
+/// Reports a site and members of `--member` that do not exist, and problems that `--check` finds. Returns the exit
+/// code.
+fn check_views(context: &Context<'_>, views: &[MembersView], site: Option<&str>) -> Result<Exit, CtlError> {
     let mut end = Exit::Done;
+    let has_members = views.iter().flat_map(MembersView::rows).any(|row| row.site.as_deref() == site);
+    if let Some(site) = site.filter(|_| !has_members) {
+        context.ui.labelled(Tone::Bad, "error:", &format!("no cluster shown here has a member in site {site}"))?;
+        end = Exit::NotFound;
+    }
     let is_there = |name: &&String| views.iter().flat_map(MembersView::rows).any(|row| row.name == **name);
     for name in context.extended.members.iter().filter(|name| !is_there(name)) {
         context.ui.labelled(Tone::Bad, "error:", &format!("no cluster shown here has a member {name}"))?;

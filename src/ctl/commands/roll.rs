@@ -434,7 +434,7 @@ impl Roll<'_> {
         let options = HandoverOptions {
             leader: Some(leader.to_string()),
             candidate: self.state(survey).successor().map(str::to_owned),
-            scheduled: None,
+            ..HandoverOptions::default()
         };
         let session = ClusterSession::new(self.context, self.session.cluster, self.session.groups())?;
         hand_over(session, HandoverKind::Switchover, &options, true, &self.args.poolers, &self.args.consumers).await

@@ -14,6 +14,7 @@ use crate::ctl::{Context, CtlError, Exit};
 Examples:
   pgherdctl switchover                                    asks for the candidate and the time
   pgherdctl switchover demo --candidate node2 --yes
+  pgherdctl switchover demo --site dc2 --yes
   pgherdctl switchover --scheduled 2030-01-31T04:00Z --yes
   pgherdctl switchover demo --pooler 10.0.0.5:6432/app    lets the clients of a PgBouncer wait")]
 pub struct SwitchoverArgs {
@@ -41,9 +42,19 @@ pub struct FailoverArgs {
     /// The new leader
     #[arg(long, value_name = "NAME", add = Completion::Candidates)]
     pub candidate: Option<String>,
+    /// Offer only the members of this site when asking for the new leader
+    #[arg(long, value_name = "NAME", add = Completion::Sites)]
+    pub site: Option<String>,
     /// Do not ask for confirmation at any point
     #[arg(long)]
     pub force: bool,
+}
+
+impl FailoverArgs {
+    /// The same as the options of a switchover.
+    pub(in crate::ctl) fn options(&self) -> HandoverOptions {
+        HandoverOptions { candidate: self.candidate.clone(), site: self.site.clone(), ..HandoverOptions::default() }
+    }
 }
 
 /// Runs `switchover`.
@@ -55,7 +66,7 @@ pub(super) async fn run(context: &Context<'_>, args: &SwitchoverArgs) -> Result<
 
 /// Runs `failover`.
 pub(super) async fn failover(context: &Context<'_>, args: &FailoverArgs) -> Result<Exit, CtlError> {
-    let options = HandoverOptions { candidate: args.candidate.clone(), ..HandoverOptions::default() };
+    let options = args.options();
     let cluster = context.cluster_name(args.cluster.given())?;
     let session = ClusterSession::new(context, cluster, context.groups())?;
     hand_over(session, HandoverKind::Failover, &options, args.force, &PoolerArgs::none(), &ConsumerArgs::default())

@@ -64,6 +64,7 @@ impl ValueLookup {
             | Completion::Replicas
             | Completion::Leader
             | Completion::Candidates
+            | Completion::Sites
             | Completion::Operations => Vec::new(),
         };
         let is_new = |name: &String| values.iter().all(|(known, _)| known != name);
@@ -146,6 +147,7 @@ impl ValueLookup {
                 let candidates = parts(&view).flat_map(switchover::candidates);
                 candidates.map(|name| (name.to_owned(), describe(&view, name))).collect()
             }
+            Completion::Sites => plain(view.sites().into_iter().map(str::to_owned).collect()),
             Completion::Settings => plain(paths(view.config_document())),
             Completion::Parameters => {
                 const PREFIX: &str = "postgresql.parameters.";

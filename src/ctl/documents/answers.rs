@@ -192,6 +192,8 @@ pub enum RequirementWord {
     Sync,
     /// Its tags allow it.
     Tags,
+    /// If members have sites: it is in that of the last leader, or no candidate with the same WAL is.
+    Site,
     /// No other candidate with the same WAL has a higher priority.
     Priority,
     /// Its watchdog works, if one is required.
@@ -294,6 +296,9 @@ pub struct Forecast {
     /// With five members or more: what happens if the leader and its successor are lost at once, as a sentence. Else
     /// null.
     pub double_loss: Option<String>,
+    /// If members have sites: which of them wait because of that, and what happens if the leader's site is lost, as
+    /// sentences.
+    pub sites: Vec<String>,
 }
 
 impl Forecast {

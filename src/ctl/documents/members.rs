@@ -97,6 +97,8 @@ pub struct ScheduledSwitchover {
     pub from: Option<String>,
     /// The candidate; null means any.
     pub to: Option<String>,
+    /// The site of the new leader; null means any.
+    pub site: Option<String>,
 }
 
 /// One member.
@@ -105,6 +107,8 @@ pub struct ScheduledSwitchover {
 pub struct Member {
     /// Its name.
     pub name: String,
+    /// Where it runs; null if it has no site.
+    pub site: Option<String>,
     /// The number of upstreams between this member and the top of the tree; null in `list`.
     pub depth: Option<usize>,
     /// Host of its PostgreSQL.

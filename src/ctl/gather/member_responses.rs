@@ -152,8 +152,9 @@ pub(super) fn keys(answers: &[&MemberResponse]) -> ClusterView {
     view.config = Some(ConfigKey { version: Version::default(), document: Some(modes(&members, whole)) });
     view.failover = whole.and_then(|whole| whole.get("scheduled_switchover")).map(|planned| {
         let text = |key: &str| planned[key].as_str();
-        let (leader, candidate) = (text("from").map(Into::into), text("to").map(Into::into));
-        FailoverKey { leader, candidate, scheduled_at: text("at").map(str::to_owned), ..FailoverKey::default() }
+        let site = text("to").and_then(|to| to.strip_prefix("site ")).map(str::to_owned);
+        let (leader, candidate) = (text("from").map(Into::into), text("to").filter(|_| site.is_none()).map(Into::into));
+        FailoverKey { leader, candidate, site, scheduled_at: text("at").map(str::to_owned), ..FailoverKey::default() }
     });
     ClusterView { members, ..view }
 }

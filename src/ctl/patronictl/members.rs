@@ -1,5 +1,7 @@
 //! patronictl's table of members, and its other formats.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::python;
@@ -32,11 +34,12 @@ pub(in crate::ctl) fn render(view: &MembersView, layout: MembersLayout) -> Strin
     let sheet: Vec<Vec<Cell>> = rows.iter().map(cells).collect();
     match layout.format {
         Format::Pretty => {
-            let hidden = 1 + usize::from(matches!(view.groups, Groups::One(_)));
-            let heads: Vec<Column<'_>> = columns.iter().skip(hidden).map(|column| column.head()).collect();
-            let text = |(column, cell): (&Field, &Cell)| column.text(cell, !layout.is_tree);
+            let is_shown =
+                |column: &Field| *column != Field::Cluster && (*column != Field::Group || view.groups == Groups::All);
+            let heads: Vec<Column<'_>> = columns.iter().filter(|it| is_shown(it)).map(|column| column.head()).collect();
+            let text = |(column, cell): (&Field, &Cell)| is_shown(column).then(|| column.text(cell, !layout.is_tree));
             let rows: Vec<Vec<String>> =
-                sheet.iter().map(|row| columns.iter().zip(row).skip(hidden).map(text).collect()).collect();
+                sheet.iter().map(|row| columns.iter().zip(row).filter_map(text).collect()).collect();
             let mut lines = vec![grid(&title(view), &heads, &rows)];
             lines.extend(footer(view));
             lines.join("\n")
@@ -70,11 +73,20 @@ fn title(view: &MembersView) -> String {
         Some("") => "initializing",
         Some(id) => id,
     };
+    let site = match Vec::from_iter(sites(view))[..] {
+        [Some(site)] => format!(" Site: {},", printable::line(site)),
+        _ => String::new(),
+    };
     match view.groups {
-        Groups::Plain => format!(" Cluster: {} ({system}) ", view.cluster),
-        Groups::One(group) => format!(" Citus cluster: {} (group: {group}, {system}) ", view.cluster),
-        Groups::All => format!(" Citus cluster: {} ", view.cluster),
+        Groups::Plain => format!("{site} Cluster: {} ({system}) ", view.cluster),
+        Groups::One(group) => format!("{site} Citus cluster: {} (group: {group}, {system}) ", view.cluster),
+        Groups::All => format!("{site} Citus cluster: {} ", view.cluster),
     }
+}
+
+/// The sites of the members that have an address. A single one is in the title, several are a column.
+fn sites(view: &MembersView) -> BTreeSet<Option<&str>> {
+    rows(view).filter(|row| row.address.is_some()).map(|row| row.site.as_deref()).collect()
 }
 
 fn footer(view: &MembersView) -> Vec<String> {
@@ -88,7 +100,7 @@ fn footer(view: &MembersView) -> Vec<String> {
             part_lines.push(format!(" Switchover scheduled at: {}", switchover.at));
             part_lines
                 .extend(switchover.from.as_ref().map(|from| format!("{:>24}: {}", "from", printable::line(from))));
-            part_lines.extend(switchover.to.as_ref().map(|to| format!("{:>24}: {}", "to", printable::line(to))));
+            part_lines.extend(switchover.target().map(|to| format!("{:>24}: {}", "to", printable::line(&to))));
         }
         if view.groups == Groups::All && !part_lines.is_empty() {
             lines.push(format!("Citus group: {}", part.group));
@@ -109,6 +121,7 @@ struct CellOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Field {
     Cluster,
+    Site,
     Group,
     Member,
     Host,
@@ -128,6 +141,9 @@ enum Field {
 fn columns(view: &MembersView) -> Vec<Field> {
     use Field::*;
     let mut columns = vec![Cluster];
+    if sites(view).len() > 1 {
+        columns.push(Site);
+    }
     if view.groups != Groups::Plain {
         columns.push(Group);
     }
@@ -148,6 +164,7 @@ impl Field {
     fn name(self) -> &'static str {
         match self {
             Self::Cluster => "Cluster",
+            Self::Site => "Site",
             Self::Group => "Group",
             Self::Member => "Member",
             Self::Host => "Host",
@@ -170,6 +187,7 @@ impl Field {
             Self::ReceiveLag | Self::ReplayLag => Column::right("Lag"),
             Self::Group | Self::Timeline | Self::ReceiveLsn | Self::ReplayLsn => Column::right(self.name()),
             Self::Cluster
+            | Self::Site
             | Self::Member
             | Self::Host
             | Self::Role
@@ -186,6 +204,7 @@ impl Field {
         let text = |text: String| (!text.is_empty()).then_some(Value::String(text));
         match self {
             Self::Cluster => text(view.cluster.clone()),
+            Self::Site => row.site.clone().and_then(text),
             Self::Group => Some(json!(tree_row.part.group)),
             Self::Member => text(indented(&row.name, tree_row.depth)),
             Self::Host => row.address.as_ref().and_then(|address| text(host(address, options.with_port))),
@@ -232,4 +251,28 @@ fn reasons(row: &Row, may_hide: bool) -> String {
         if may_hide && line.chars().count() > LONGEST_REASON { format!("{name}: [hidden - too long]") } else { line }
     };
     row.pending_reasons.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::builder::ClusterBuilder;
+    use crate::ctl::view::members;
+
+    #[test]
+    fn one_site_is_in_the_title_and_several_are_a_column() {
+        for (sites, title, heading, tsv) in [
+            (["", ""], "+ Cluster: demo", "| Member", "Cluster\tMember"),
+            (["dc1", "dc1"], "+ Site: dc1, Cluster: demo", "| Member", "Cluster\tMember"),
+            (["dc1", "dc2"], "+ Cluster: demo", "| Site | Member", "Cluster\tSite\tMember"),
+            (["dc1", ""], "+ Cluster: demo", "| Site | Member", "Cluster\tSite\tMember"),
+        ] {
+            let cluster = ClusterBuilder::new(&["a", "b"]).member_field("a", "site", json!(sites[0]));
+            let view =
+                members("demo", Groups::Plain, &cluster.member_field("b", "site", json!(sites[1])).build(), false);
+            let grid = table(&view);
+            assert!(grid.starts_with(title) && grid.lines().nth(1).unwrap().starts_with(heading), "{grid}");
+            assert!(render(&view, MembersLayout { format: Format::Tsv, is_tree: false }).starts_with(tsv));
+        }
+    }
 }

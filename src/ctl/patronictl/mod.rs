@@ -8,7 +8,7 @@ use super::change::pooler::PoolerArgs;
 use super::commands::demote_cluster::{DEMOTE, PROMOTE, section};
 use super::commands::restart::RestartArgs;
 use super::commands::{self, Command};
-use super::plan::switchover::{HandoverKind, HandoverOptions};
+use super::plan::switchover::HandoverKind;
 use super::{Context, CtlError, Exit};
 use crate::cluster::{ClusterView, MemberName, Version};
 
@@ -35,8 +35,7 @@ pub(super) async fn run(mut context: Context<'_>, command: &Command) -> Result<E
         }
         Command::EditConfig(args) => edit_config::run(context, args).await,
         Command::Failover(args) => {
-            let options = HandoverOptions { candidate: args.candidate.clone(), ..HandoverOptions::default() };
-            switchover::run(context, args.cluster.given(), HandoverKind::Failover, &options, args.force).await
+            switchover::run(context, args.cluster.given(), HandoverKind::Failover, &args.options(), args.force).await
         }
         Command::Flush(args) => commands::flush::run_with(context, args, flush_in_dcs).await,
         Command::History(args) => history::run(context, args).await,

@@ -32,7 +32,8 @@ pub(super) async fn list(context: &Context<'_>, args: &ListArgs, is_tree: bool) 
             context.ui.data(&context.ui.now_text())?;
         }
         for name in clusters {
-            let view = gather::from_dcs(context, name, context.groups(), args.extended).await?;
+            let mut view = gather::from_dcs(context, name, context.groups(), args.extended).await?;
+            view.show_site(args.site.as_deref());
             context.ui.data(&members::render(&view, MembersLayout { format: args.format, is_tree }))?;
         }
         Ok(Exit::Done)

@@ -4,12 +4,10 @@ use serde_json::{Map, Value};
 
 use crate::cluster::config_change;
 use crate::cluster::tags::{as_boolish, is_truthy};
+use crate::config::by_role::{PARAMETERS, SettingsRole, pending_after_role_change, split_parameter, with_variants};
 use crate::config::difflib::close_match;
 use crate::config::parameters::{self, ParameterEffect, skips_standbys};
 use crate::config::{Dynamic, Finding, PostgresConfig, TimingLimits, access_rules, ignored, places};
-
-/// Prefix of PostgreSQL parameters, whose names may contain dots.
-const PARAMETERS_PREFIX: &str = "postgresql.parameters.";
 
 /// Sets the value at a path such as `postgresql.parameters.work_mem`. Null removes the value, and also the objects that
 /// are empty after that.
@@ -19,8 +17,9 @@ pub(crate) fn with_setting(document: Map<String, Value>, path: &str, value: Valu
 
 /// The same, but a parameter keeps the spelling that it has, and loses any other: PostgreSQL ignores the case of names.
 pub(crate) fn with_setting_in_any_case(document: Map<String, Value>, path: &str, value: Value) -> Map<String, Value> {
-    let stored = document.get("postgresql").and_then(|section| section.get("parameters")?.as_object());
-    let paths = stored.into_iter().flat_map(Map::keys).map(|name| format!("{PARAMETERS_PREFIX}{name}"));
+    let key = split_parameter(path).map_or(PARAMETERS, |(key, _)| key);
+    let stored = document.get("postgresql").and_then(|section| section.get(key)?.as_object());
+    let paths = stored.into_iter().flat_map(Map::keys).map(|name| format!("postgresql.{key}.{name}"));
     let mut same = Vec::from_iter(paths.filter(|stored| stored.eq_ignore_ascii_case(path)));
     let kept = same.pop().unwrap_or_else(|| path.to_owned());
     with_setting(same.iter().fold(document, |document, other| with_setting(document, other, Value::Null)), &kept, value)
@@ -28,8 +27,8 @@ pub(crate) fn with_setting_in_any_case(document: Map<String, Value>, path: &str,
 
 /// The names of the sections on the path, and of the setting.
 fn path_names(path: &str) -> Vec<&str> {
-    match path.strip_prefix(PARAMETERS_PREFIX) {
-        Some(parameter) => vec!["postgresql", "parameters", parameter],
+    match split_parameter(path) {
+        Some((key, parameter)) => vec!["postgresql", key, parameter],
         None => path.split('.').collect(),
     }
 }
@@ -75,24 +74,32 @@ pub(crate) fn rejected_by_patroni(before: &Value, after: &Value) -> Vec<String> 
 
 /// New values that the members would ignore, reject or adjust.
 pub(crate) fn unusable_settings(before: &Value, after: &Value, limits: TimingLimits) -> Vec<Finding> {
-    let changed = changed_parameters(before, after);
     let is_synchronous = after.as_object().is_some_and(|document| Dynamic::from_document(document).0.is_synchronous());
-    let parameters = Vec::from_iter(changed.filter_map(|(name, value)| {
-        let is_managed = is_synchronous && name.eq_ignore_ascii_case("synchronous_standby_names") && !value.is_null();
-        let managed = || format!("`{PARAMETERS_PREFIX}{name}` has no effect, because `synchronous_mode` sets it");
-        let problem =
-            is_managed.then(managed).or_else(|| places::problem_in_shared(&name, &value).filter(|_| !value.is_null()));
+    let manages_slots = is_synchronous && as_boolish(&after["manage_synchronized_standby_slots"]) == Some(true);
+    let parameters = Vec::from_iter(changed_parameters(before, after).filter_map(|(key, name, value)| {
+        let path = format!("postgresql.{key}.{name}");
+        let manager = match name.to_lowercase().as_str() {
+            _ if key != PARAMETERS && parameters::is_controlled(&name) => return None,
+            "synchronous_standby_names" if is_synchronous => Some("synchronous_mode"),
+            "synchronized_standby_slots" if manages_slots => Some("manage_synchronized_standby_slots"),
+            _ => None,
+        };
+        let managed = manager.map(|setting| format!("`{path}` has no effect, because `{setting}` sets it"));
+        let problem = managed.or_else(|| places::problem_in_shared(&name, &value)).filter(|_| !value.is_null());
         let problem = problem.or_else(|| parameters::problem(&name, &value))?;
-        Some(Finding::warning(format!("{PARAMETERS_PREFIX}{name}"), problem))
+        Some(Finding::warning(path, problem.replace("`postgresql.parameters.", &format!("`postgresql.{key}."))))
     }));
     let found = |document: &Value| {
-        let rules = &document["postgresql"]["pg_hba"];
-        let has_rules = rules.is_string() || rules.as_array().is_some_and(|lines| lines.iter().all(Value::is_string));
+        let has_rules = |key: &String| {
+            let rules = &document["postgresql"][key];
+            rules.is_string() || rules.as_array().is_some_and(|all| !all.is_empty() && all.iter().all(Value::is_string))
+        };
+        let working = Vec::from_iter(with_variants("pg_hba").filter(has_rules).map(|key| format!("postgresql.{key}")));
         let document = document.as_object().cloned().unwrap_or_default();
         // Rules that let everybody in are a danger, but they work. Which files a member has is not known here.
-        let is_about_value = |finding: &Finding| match finding.path.strip_prefix(PARAMETERS_PREFIX) {
-            Some(name) => parameters::is_controlled(name) && parameters.iter().all(|it| it.path != finding.path),
-            None => finding.path != "postgresql.pg_hba" || !has_rules,
+        let is_about_value = |finding: &Finding| match split_parameter(&finding.path) {
+            Some((_, name)) => parameters::is_controlled(name) && parameters.iter().all(|it| it.path != finding.path),
+            None => !working.contains(&finding.path),
         };
         let of_server = PostgresConfig::check_shared(&document).into_iter().filter(is_about_value);
         let values = Dynamic { limits, ..Dynamic::default() }.after(&document).1;
@@ -120,10 +127,13 @@ pub(crate) fn effects(cluster: &str, before: &Value, after: &Value, unusable: &[
     let after = &Value::Object(usable);
     let others = config_change::changes(&without_parameters(before), &without_parameters(after));
     at_once.extend(others.iter().map(|change| change.name()));
-    let wanted = postgres_parameters(after);
-    for change in config_change::changes(&postgres_parameters(before), &wanted) {
-        let name = change.name();
-        match parameters::effect(&name) {
+    let changes = with_variants(PARAMETERS).flat_map(|key| {
+        let changes = config_change::changes(&postgres_parameters(before, &key), &postgres_parameters(after, &key));
+        changes.into_iter().map(move |change| (key.clone(), change.name()))
+    });
+    for (key, parameter) in changes {
+        let name = if key == PARAMETERS { parameter.clone() } else { format!("{parameter} (in {key})") };
+        match parameters::effect(&parameter) {
             ParameterEffect::Restart => restart.push(name),
             ParameterEffect::ReloadSince(version) => {
                 restart.push(format!("{name} (from PostgreSQL {version} on: at once)"));
@@ -148,49 +158,70 @@ pub(crate) fn effects(cluster: &str, before: &Value, after: &Value, unusable: &[
 
 /// Warnings for a cluster with backups about the parameters that take WAL away from their repository.
 pub(crate) fn archiving_elsewhere(before: &Value, after: &Value) -> Vec<String> {
-    let ends_archiving = |(name, value): &(String, Value)| match name.to_lowercase().as_str() {
+    let ends_archiving = |(_, name, value): &(String, String, Value)| match name.to_lowercase().as_str() {
         "archive_command" | "archive_library" => is_truthy(value),
         "archive_mode" => as_boolish(value) == Some(false),
         _ => false,
     };
     let effect = "replaces the archiving for the cluster's backups: unless all WAL still reaches their repository, \
                   nothing after this change can be restored";
-    changed_parameters(before, after).filter(ends_archiving).map(|(name, _)| format!("`{name}` {effect}")).collect()
+    changed_parameters(before, after).filter(ends_archiving).map(|(_, name, _)| format!("`{name}` {effect}")).collect()
 }
 
 /// Warnings about parameters that undo what the cluster promises, and about rules in the wrong order.
 pub(crate) fn risks(before: &Value, after: &Value) -> Vec<String> {
     let is_synchronous = after.as_object().is_some_and(|document| Dynamic::from_document(document).0.is_synchronous());
-    let needs_tls = after.pointer("/postgresql/pg_hba").is_some_and(|rules| rules.to_string().contains("hostssl"));
-    let risk = |(name, value): (String, Value)| {
+    let needs_tls = with_variants("pg_hba").any(|key| after["postgresql"][key].to_string().contains("hostssl"));
+    let risk = |(key, name, value): (String, String, Value)| {
+        let is_for_primary = key == PARAMETERS || key == SettingsRole::Primary.key(PARAMETERS);
         let effect = match (name.to_lowercase().as_str(), as_boolish(&value)) {
-            ("synchronous_commit", _) if is_synchronous && skips_standbys(&value) => {
+            ("synchronous_commit", _) if is_for_primary && is_synchronous && skips_standbys(&value) => {
                 "a failover loses acknowledged rows"
             }
-            ("default_transaction_read_only", Some(true)) => "clients that look for a writable server find none",
+            ("default_transaction_read_only", Some(true)) if is_for_primary => {
+                "clients that look for a writable server find none"
+            }
             ("ssl", Some(false)) if needs_tls => "the rules with `hostssl` let nobody in, not even agents and standbys",
             _ => return None,
         };
         Some(format!("with this value of `{name}`, {effect}"))
     };
-    let shadowed = |document: &Value| {
-        let rules = document["postgresql"]["pg_hba"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let found = access_rules::shadowed(&Vec::from_iter(rules));
-        Vec::from_iter(found.iter().map(|(rule, by)| format!("the rule `{rule}` never applies; put it before `{by}`")))
+    let of_document = |document: &Value| {
+        let shadowed = with_variants("pg_hba").flat_map(|key| {
+            let rules = document["postgresql"][key].as_array().into_iter().flatten().filter_map(Value::as_str);
+            let found = access_rules::shadowed(&Vec::from_iter(rules));
+            Vec::from_iter(
+                found.iter().map(|(rule, by)| format!("the rule `{rule}` never applies; put it before `{by}`")),
+            )
+        });
+        let lacks_default = |key: &String| {
+            let lines = document["postgresql"][key].as_array().filter(|lines| !lines.is_empty());
+            lines
+                .is_some_and(|lines| !lines.iter().filter_map(Value::as_str).any(|it| it.trim_start().starts_with('*')))
+        };
+        let hosts = with_variants("pg_hosts").filter(lacks_default);
+        let hosts = hosts.map(|key| format!("`postgresql.{key}` has no line for `*`: TLS fails for every other name"));
+        Vec::from_iter(
+            shadowed.chain(hosts).chain(pending_after_role_change(document).into_iter().map(|(_, text)| text)),
+        )
     };
-    let old = shadowed(before);
-    let rules = shadowed(after).into_iter().filter(|text| !old.contains(text));
-    changed_parameters(before, after).filter_map(risk).chain(rules).collect()
+    let old = of_document(before);
+    let new = of_document(after).into_iter().filter(|text| !old.contains(text));
+    changed_parameters(before, after).filter_map(risk).chain(new).collect()
 }
 
-fn changed_parameters(before: &Value, after: &Value) -> impl Iterator<Item = (String, Value)> + use<> {
-    let old = postgres_parameters(before);
-    postgres_parameters(after).into_iter().filter(move |(name, value)| old.get(name) != Some(value))
+/// The new values of parameters: the name of the mapping, that of the parameter, and the value.
+fn changed_parameters<'a>(before: &'a Value, after: &'a Value) -> impl Iterator<Item = (String, String, Value)> + 'a {
+    with_variants(PARAMETERS).flat_map(move |key| {
+        let old = postgres_parameters(before, &key);
+        let new =
+            postgres_parameters(after, &key).into_iter().filter(move |(name, value)| old.get(name) != Some(value));
+        new.map(move |(name, value)| (key.clone(), name, value))
+    })
 }
 
-fn postgres_parameters(document: &Value) -> Map<String, Value> {
-    let found = document.pointer("/postgresql/parameters").and_then(Value::as_object);
-    found.cloned().unwrap_or_default()
+fn postgres_parameters(document: &Value, key: &str) -> Map<String, Value> {
+    document["postgresql"][key].as_object().cloned().unwrap_or_default()
 }
 
 fn without_parameters(document: &Value) -> Map<String, Value> {
@@ -198,7 +229,7 @@ fn without_parameters(document: &Value) -> Map<String, Value> {
     // The section exists in both documents then, so that its settings are compared one by one.
     let postgresql = document.entry("postgresql").or_insert_with(|| Map::new().into());
     if let Value::Object(section) = postgresql {
-        section.shift_remove("parameters");
+        section.retain(|key, _| with_variants(PARAMETERS).all(|other| other != *key));
     }
     document
 }
@@ -398,6 +429,42 @@ mod tests {
                 risks(&json!({}), &json!({"synchronous_mode": "quorum", "postgresql": postgresql})).len()
             };
             assert_eq!([count(risky), count(safe)], [1, 0], "{name}");
+        }
+    }
+
+    #[test]
+    fn the_settings_of_a_role_are_checked_like_the_common_ones() {
+        let said = |key: &str, value: Value| {
+            let before = json!({"synchronous_mode": true, "postgresql": {"pg_hba": ["host all all all md5"]}});
+            let after = Value::from(with_setting(map(before.clone()), &format!("postgresql.{key}"), value));
+            let unusable = unusable_settings(&before, &after, TimingLimits::Pgherd).into_iter().map(|it| it.message);
+            let warnings = risks(&before, &after).into_iter().chain(archiving_elsewhere(&before, &after));
+            Vec::from_iter(unusable.chain(warnings)).join("; ")
+        };
+        for role in SettingsRole::ALL {
+            let on_primary = |text| if role == SettingsRole::Primary { text } else { "" };
+            for (base, name, value, expected) in [
+                (PARAMETERS, ".work_mem", json!("8MB"), ""),
+                (PARAMETERS, ".my.guc", json!(1), ""),
+                (PARAMETERS, ".ssl_sni", json!("on"), ""),
+                ("pg_hosts", "", json!(["db.example.org db.pem db.key"]), "has no line for `*`"),
+                (PARAMETERS, ".work_men", json!("8MB"), "did you mean `work_mem`?"),
+                (PARAMETERS, ".work_mem", json!("64mb"), "units are B, kB, MB"),
+                (PARAMETERS, ".max_connections", json!(200), "protected parameter"),
+                (PARAMETERS, ".shared_buffers", json!("1GB"), "each promotion leaves one pending"),
+                (PARAMETERS, ".synchronous_standby_names", json!("a"), "`synchronous_mode` sets it"),
+                (PARAMETERS, ".archive_command", json!("true"), "replaces the archiving"),
+                (PARAMETERS, ".synchronous_commit", json!("off"), on_primary("a failover loses")),
+                (PARAMETERS, ".default_transaction_read_only", json!("on"), on_primary("find none")),
+                (PARAMETERS, "", json!("x"), "is not a mapping"),
+                (PARAMETERS, "_of_mine.work_mem", json!("8MB"), "is not a known setting"),
+                ("pg_hba", "", json!([]), if role == SettingsRole::StandbyLeader { "" } else { "has no lines" }),
+                ("pg_hba", "", json!(["host all all all md5"]), ""),
+                ("pg_hba", "", json!(["host all all all md5", "host a b all reject"]), "never applies"),
+            ] {
+                let found = said(&(role.key(base) + name), value);
+                assert!(found.contains(expected) && found.is_empty() == expected.is_empty(), "{role:?}{name}: {found}");
+            }
         }
     }
 }

@@ -5,6 +5,7 @@ use core::net::IpAddr;
 use serde_json::Value;
 
 use crate::config::access_rules::{NeededLogin, refuse};
+use crate::config::by_role::SettingsRole;
 
 /// The users of the members, as far as they are known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,11 +31,15 @@ pub(crate) struct MemberHost {
 
 /// Whether a change concerns the access rules, so that it has to be checked.
 pub(crate) fn changes_rules(before: &Value, after: &Value) -> bool {
-    rules(after).is_some_and(|new| rules(before).as_ref() != Some(&new))
+    SettingsRole::ALL.into_iter().any(|role| {
+        rules(&role.applied_to(after)).is_some_and(|new| rules(&role.applied_to(before)).as_ref() != Some(&new))
+    })
 }
 
-fn rules(document: &Value) -> Option<Vec<String>> {
+/// The common rules of a document. `None`: the agents leave the file as it is.
+pub(crate) fn rules(document: &Value) -> Option<Vec<String>> {
     match document.pointer("/postgresql/pg_hba")? {
+        Value::Array(lines) if lines.is_empty() => None,
         Value::Array(lines) => Some(lines.iter().filter_map(|line| line.as_str().map(str::to_owned)).collect()),
         line => line.as_str().filter(|line| !line.is_empty()).map(|line| vec![line.to_owned()]),
     }
@@ -43,6 +48,22 @@ fn rules(document: &Value) -> Option<Vec<String>> {
 /// The logins that the new rules refuse although the cluster needs them, as messages. Those that the rules before
 /// refused, too, are left out: then other rules apply on the members.
 pub(crate) fn refused_logins(before: &Value, after: &Value, hosts: &[MemberHost], users: &MemberUsers) -> Vec<String> {
+    let mut found = Vec::new();
+    for role in SettingsRole::ALL {
+        let key = role.lines_key(after["postgresql"].as_object(), "pg_hba");
+        for login in refused(&role.applied_to(before), &role.applied_to(after), hosts, users) {
+            let message = format!("`postgresql.{key}` refuses {login}");
+            if !found.contains(&message) {
+                found.push(message);
+            }
+        }
+    }
+    found
+}
+
+/// The same for the documents of one role: who is refused from where. A replica needs the rule for replication, too:
+/// its agent asks for the timeline over such a connection.
+fn refused(before: &Value, after: &Value, hosts: &[MemberHost], users: &MemberUsers) -> Vec<String> {
     let (Some(new), old) = (rules(after), rules(before)) else { return Vec::new() };
     let has_changed =
         |is_refused: &dyn Fn(&[String]) -> bool| is_refused(&new) && !old.as_deref().is_some_and(is_refused);
@@ -56,7 +77,7 @@ pub(crate) fn refused_logins(before: &Value, after: &Value, hosts: &[MemberHost]
     let refused: Vec<String> = refused.map(|host| format!("{} ({})", listed(&host.addresses), host.member)).collect();
     if !refused.is_empty() {
         let user = user.unwrap_or("every user");
-        found.push(format!("`postgresql.pg_hba` refuses {user} for replication from {}", refused.join(", ")));
+        found.push(format!("{user} for replication from {}", refused.join(", ")));
     }
     let user = users.superuser.as_deref();
     let local = [None, Some([127, 0, 0, 1].into()), Some(IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1_u16]))];
@@ -74,7 +95,7 @@ pub(crate) fn refused_logins(before: &Value, after: &Value, hosts: &[MemberHost]
     if !refused.is_empty() {
         let user = user.unwrap_or("every user");
         let names = refused.join(", ");
-        found.push(format!("`postgresql.pg_hba` refuses {user} from the own host of {names}, whose agents log in so"));
+        found.push(format!("{user} from the own host of {names}, whose agents log in so"));
     }
     found
 }
@@ -119,5 +140,27 @@ mod tests {
             assert_eq!(refused_logins(&all, &remote, &hosts[..2], &users).len(), usize::from(is_refused), "{through}");
         }
         assert!(changes_rules(&good, &nobody) && !changes_rules(&good, &good) && !changes_rules(&good, &json!({})));
+    }
+
+    #[test]
+    fn the_rules_of_each_role_are_checked() {
+        let host = |member: &str| MemberHost {
+            member: member.to_owned(),
+            addresses: vec![[10, 0, 0, 1].into()],
+            database: "postgres".to_owned(),
+        };
+        let before = json!({"postgresql": {"pg_hba": ["host all all all md5", "host replication all all md5"]}});
+        for (key, rule, count) in [
+            ("pg_hba_primary", "host all all all md5", 1),
+            ("pg_hba_standby_leader", "host all all all md5", 1),
+            ("pg_hba_replica", "host all all all md5", 1),
+            ("pg_hba_replica", "host app app all md5", 2),
+        ] {
+            let mut after = before.clone();
+            after["postgresql"][key] = json!([rule]);
+            let found = refused_logins(&before, &after, &[host("a"), host("b")], &MemberUsers::default());
+            assert!(changes_rules(&before, &after));
+            assert!(found.len() == count && found.iter().all(|it| it.contains(key)), "{key}: {found:?}");
+        }
     }
 }

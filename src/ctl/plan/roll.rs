@@ -9,7 +9,8 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::cluster::tags::is_truthy;
-use crate::cluster::{MemberName, MemberReport};
+use crate::cluster::{Member, MemberName, MemberReport};
+use crate::config::by_role::SettingsRole;
 use crate::config::parameters::NOT_LOWER_ON_STANDBYS;
 use crate::ctl::view::{
     ClusterTiming, Groups, ShownRole, Survey, Topic, bytes, in_state, is_replication_unknown, members, pending_reasons,
@@ -109,8 +110,10 @@ impl<'a> RollState<'a> {
     /// The next leader: the operator's choice, or any but a replica on this host that is still to be restarted.
     pub(crate) fn successor(&self) -> Option<&'a str> {
         let own = self.own_host.filter(|own| self.leader() != Some(own) && self.needs_restart(own));
-        self.candidate
-            .or_else(|| candidates(&self.survey.view).into_iter().find(|name| own.is_some_and(|it| it != name)))
+        let view = &self.survey.view;
+        let others = candidates(view).into_iter().filter(|name| own.is_some_and(|it| it != name));
+        let is_remote = |name: &&str| view.member(name).and_then(Member::site) != view.status.current_site.as_deref();
+        self.candidate.or_else(|| others.min_by_key(is_remote))
     }
 
     /// The replicas that need a restart now.
@@ -199,10 +202,22 @@ impl<'a> RollState<'a> {
             .collect()
     }
 
-    /// A switchover would leave lowered settings waiting on all members: the next leader has the old values.
+    /// A switchover would leave lowered settings waiting on all members: the next leader has the old values. It would
+    /// leave those of a role waiting on the next leader, whose promotion restarts nothing.
     fn restarts_in_place(&self, leader: &MemberName) -> bool {
         let lowers = self.data(leader).is_some_and(|data| !lowered(data).is_empty());
-        self.expected.len() == 1 || (lowers && !self.is_requested(leader) && !self.new_agents.contains_key(leader))
+        let stays = lowers || self.waits_for_its_role(leader);
+        self.expected.len() == 1 || (stays && !self.is_requested(leader) && !self.new_agents.contains_key(leader))
+    }
+
+    /// Whether a setting waits that a primary does not share with the replicas. Those in the members' files show only
+    /// in that a member waits again after its promotion.
+    fn waits_for_its_role(&self, leader: &MemberName) -> bool {
+        let pending = self.data(leader).map(pending_reasons).unwrap_or_default();
+        let (settings, document) = (&self.survey.settings, &self.survey.settings.document);
+        let [leading, following] = SettingsRole::in_cluster(settings.is_standby_cluster());
+        let differs = |name: &str| leading.parameter(document, name) != following.parameter(document, name);
+        pending.iter().any(|(name, ..)| differs(name) || self.restarted.contains_key(leader))
     }
 
     fn leader(&self) -> Option<&'a MemberName> {
@@ -508,6 +523,37 @@ mod tests {
                 elapsed: Duration::from_secs(100),
             };
             assert_eq!((state.next_step(), state.awaiting_replay().len()), (expected, late), "{fields}");
+        }
+    }
+
+    #[test]
+    fn a_setting_of_the_leaders_role_needs_no_switchover() {
+        let names: BTreeSet<MemberName> = NAMES.iter().map(|name| (*name).into()).collect();
+        for (key, was_restarted, is_in_place) in [
+            ("parameters", false, false),
+            ("parameters_primary", false, true),
+            ("parameters_replica", false, true),
+            ("parameters", true, true),
+        ] {
+            let mut survey = model([60, 8, 150_018], [60, 8, 150_018]).survey();
+            survey.settings.document.insert("postgresql".to_owned(), json!({key: {"shared_buffers": "64MB"}}));
+            let reason = json!({"shared_buffers": {"old_value": "32MB", "new_value": "64MB"}});
+            survey.statuses.get_mut("a").unwrap().as_mut().unwrap().data["pending_restart_reason"] = reason;
+            let restarted = was_restarted.then(|| ("a".into(), RestartedMember::default())).into_iter().collect();
+            let state = RollState {
+                own_host: None,
+                survey: &survey,
+                expected: &names,
+                selected: &names,
+                is_for_all: false,
+                restarted: &restarted,
+                installed: &BTreeMap::new(),
+                new_agents: &BTreeMap::new(),
+                candidate: None,
+                elapsed: Duration::from_secs(100),
+            };
+            let phase = if is_in_place { RollPhase::RestartLeader } else { RollPhase::SwitchOver };
+            assert_eq!(state.next_step(), RollStep::Do(phase("a".into())), "{key}");
         }
     }
 

@@ -26,9 +26,18 @@ pub struct HandoverOptions {
     /// The new leader; by default, the members choose one
     #[arg(long, value_name = "NAME", add = Completion::Candidates)]
     pub candidate: Option<String>,
+    /// The site of the new leader; the members there choose one
+    #[arg(long, value_name = "NAME", add = Completion::Sites)]
+    pub site: Option<String>,
     /// Switch over at this time, for example 2030-01-31T04:00Z; without an offset, it is local time
     #[arg(long, value_name = "TIME")]
     pub scheduled: Option<String>,
+}
+
+/// Refuses a candidate beside a site.
+fn check_target(candidate: Option<&str>, site: Option<&str>) -> Result<(), Refusal> {
+    let refusal = || Refusal::new("--candidate and --site are mutually exclusive options").with_exit(Exit::Usage);
+    if candidate.is_some() && site.is_some() { Err(refusal()) } else { Ok(()) }
 }
 
 /// The request for a switchover or failover, and the member that gets it.
@@ -40,6 +49,8 @@ pub(crate) struct HandoverPlan {
     pub leader: Option<String>,
     /// The candidate. `None`: not asked for. Empty: the operator leaves the choice to the cluster.
     pub candidate: Option<String>,
+    /// The site of the new leader, for a switchover. A candidate has priority.
+    pub site: Option<String>,
     /// The time; `None` means at once.
     pub scheduled: Option<Schedule>,
     /// The member that gets the request: the leader, or the candidate if there is no leader.
@@ -56,6 +67,7 @@ impl HandoverPlan {
         if self.kind == HandoverKind::Switchover {
             body.insert("leader".to_owned(), self.leader.clone().map_or(Value::Null, Value::from));
         }
+        body.extend(self.site.clone().map(|site| ("site".to_owned(), site.into())));
         if let Some(at) = &self.scheduled {
             body.insert("scheduled_at".to_owned(), at.iso().into());
         }
@@ -70,7 +82,15 @@ impl HandoverPlan {
             leader: named(&self.leader).filter(|_| self.kind == HandoverKind::Switchover),
             candidate: named(&self.candidate),
             scheduled_at: self.scheduled.as_ref().map(Schedule::iso),
+            site: self.site.clone().filter(|_| named(&self.candidate).is_none()),
         }
+    }
+
+    /// Whether this member is the candidate, or is in the site that was asked for.
+    pub(crate) fn accepts(&self, view: &ClusterView, name: &str) -> bool {
+        let key = self.key();
+        key.candidate.is_none_or(|candidate| candidate == name)
+            && key.site.is_none_or(|site| view.member(name).and_then(Member::site) == Some(&site))
     }
 
     /// Whether the DCS already contains this request, or the leader has already changed. Then the request must not be
@@ -120,6 +140,7 @@ pub(crate) fn plan(
     asked: &HandoverOptions,
     answers: &mut PromptAnswers<'_>,
 ) -> Result<HandoverPlan, NotReady> {
+    check_target(asked.candidate.as_deref(), asked.site.as_deref())?;
     if let Some(text) = asked.scheduled.as_ref().filter(|_| input.is_strict) {
         // A wrong option is refused before the first question.
         input.parse_schedule(text)?;
@@ -134,17 +155,18 @@ pub(crate) fn plan(
         HandoverKind::Failover => None,
     };
     let warning = replacement_warning(input).filter(|_| input.is_strict);
+    let recipient = leader.as_deref().or(candidate.as_deref()).unwrap_or_default().into();
+    let site = asked.site.clone().filter(|_| kind == HandoverKind::Switchover);
+    let plan = HandoverPlan { kind, leader, candidate, site, scheduled, recipient, warning: None };
     if input.is_confirmed {
-        check_no_loss(input, kind, candidate.as_deref())?;
+        check_no_loss(input, kind, plan.candidate.as_deref())?;
     } else {
         if let Some(warning) = &warning {
             answers.confirm(format!("{warning}. Shall it be replaced?"), &format!("Aborting {}", kind.word()))?;
         }
-        confirm(input, kind, leader.as_deref(), candidate.as_deref(), scheduled.as_ref(), answers)?;
+        confirm(input, &plan, answers)?;
     }
-    let recipient = leader.as_deref().or(candidate.as_deref()).unwrap_or_default().into();
-    let warning = warning.filter(|_| input.is_confirmed);
-    Ok(HandoverPlan { kind, leader, candidate, scheduled, recipient, warning })
+    Ok(HandoverPlan { warning: warning.filter(|_| input.is_confirmed), ..plan })
 }
 
 fn select_leader(
@@ -187,7 +209,10 @@ fn select_candidate(
     asked: &HandoverOptions,
     answers: &mut PromptAnswers<'_>,
 ) -> Result<Option<String>, NotReady> {
-    let candidates = candidates(input.view);
+    let candidates = match &asked.site {
+        Some(site) => candidates_in(input, kind, site)?,
+        None => candidates(input.view),
+    };
     if candidates.is_empty() {
         let refusal = Refusal::new(format!("No candidates found to {} to", kind.word()));
         return Err(NotReady::Refuse(match why_no_candidates(input.view) {
@@ -209,13 +234,38 @@ fn select_candidate(
             Some(answers.text(question, "", "--candidate, or with --yes where the cluster may choose")?.to_owned())
         }
     };
-    check_candidate(input, kind, candidate.as_deref().unwrap_or_default(), &candidates)
+    check_candidate(input, kind, candidate.as_deref().unwrap_or_default(), &candidates, asked.site.as_deref())
         .map_err(|refusal| input.refuse_value(refusal, asked.candidate.as_deref()))?;
     Ok(candidate)
 }
 
+/// The candidates in a site; never empty.
+fn candidates_in<'a>(input: &PlanInput<'a>, kind: HandoverKind, site: &str) -> Result<Vec<&'a str>, Refusal> {
+    let (view, cluster) = (input.view, input.cluster);
+    let sites = view.sites();
+    if !sites.contains(site) {
+        let known = Vec::from_iter(sites).join(", ");
+        let advice = if known.is_empty() { "no member has a site".to_owned() } else { format!("sites are: {known}") };
+        let refusal = Refusal::new(format!("Site {site} does not exist in cluster {cluster}"));
+        return Err(refusal.advise(advice).with_exit(Exit::NotFound));
+    }
+    let mut names = candidates(view);
+    names.retain(|name| view.member(name).and_then(Member::site) == Some(site));
+    let none = || Refusal::new(format!("No candidates found to {} to", kind.word()));
+    if names.is_empty() {
+        return Err(none().advise(format!("site {site} has only the leader, or members that must not lead")));
+    }
+    Ok(names)
+}
+
 /// Checks the named candidate. An empty name leaves the choice to the cluster.
-fn check_candidate(input: &PlanInput<'_>, kind: HandoverKind, named: &str, candidates: &[&str]) -> Result<(), Refusal> {
+fn check_candidate(
+    input: &PlanInput<'_>,
+    kind: HandoverKind,
+    named: &str,
+    candidates: &[&str],
+    site: Option<&str>,
+) -> Result<(), Refusal> {
     if named.is_empty() && kind == HandoverKind::Failover {
         let refusal = Refusal::new("Failover could be performed only to a specific candidate").with_exit(Exit::Usage);
         let refusal = refusal.for_pgherdctl("a failover needs a candidate");
@@ -226,6 +276,12 @@ fn check_candidate(input: &PlanInput<'_>, kind: HandoverKind, named: &str, candi
     }
     if input.leader() == Some(named) {
         let reason = format!("Member {named} is already the leader of cluster {}", input.cluster);
+        return Err(Refusal::new(reason).advise(format!("candidates are: {}", candidates.join(", "))));
+    }
+    if let Some(site) = site {
+        let cluster = input.cluster;
+        let reason =
+            format!("Member {named} does not exist in site {site} of cluster {cluster} or is tagged as nofailover");
         return Err(Refusal::new(reason).advise(format!("candidates are: {}", candidates.join(", "))));
     }
     let reason = format!("Member {named} does not exist in cluster {} or is tagged as nofailover", input.cluster);
@@ -270,14 +326,9 @@ fn select_time(
     Ok(at)
 }
 
-fn confirm(
-    input: &PlanInput<'_>,
-    kind: HandoverKind,
-    leader: Option<&str>,
-    candidate: Option<&str>,
-    scheduled: Option<&Schedule>,
-    answers: &mut PromptAnswers<'_>,
-) -> Result<(), NotReady> {
+fn confirm(input: &PlanInput<'_>, plan: &HandoverPlan, answers: &mut PromptAnswers<'_>) -> Result<(), NotReady> {
+    let (kind, leader, candidate) = (plan.kind, plan.leader.as_deref(), plan.candidate.as_deref());
+    let scheduled = plan.scheduled.as_ref();
     let word = kind.word();
     let aborted = match scheduled {
         Some(_) => format!("Aborting scheduled {word}"),
@@ -290,14 +341,18 @@ fn confirm(
         };
         answers.confirm(question, &aborted)?;
     }
-    let demoting = leader.map(|name| format!(", demoting current leader {name}")).unwrap_or_default();
+    let target = candidate.and_then(|name| input.view.member(name)?.site()).or(plan.site.as_deref());
+    let change = input.view.status.current_site.as_deref().zip(target).filter(|(from, to)| from != to);
+    let moving = change.map(|(from, to)| format!(" in site {from} and switching to site {to}")).unwrap_or_default();
+    let demoting = leader.map(|name| format!(", demoting current leader {name}{moving}")).unwrap_or_default();
     let cluster = input.cluster;
     let question = match (input.is_strict, scheduled) {
         (true, _) => {
             let candidate = candidate.filter(|name| !name.is_empty()).unwrap_or("another member");
             let instead = leader.map(|name| format!(" instead of {name}")).unwrap_or_default();
             let when = scheduled.map(|at| format!(" at {}", at.iso_with_blank())).unwrap_or_default();
-            format!("Make {candidate} the leader of cluster {cluster}{instead}{when}?")
+            let site = target.map(|site| format!(" in site {site}")).unwrap_or_default();
+            format!("Make {candidate}{site} the leader of cluster {cluster}{instead}{when}?")
         }
         (false, Some(at)) => {
             format!("Are you sure you want to schedule {word} of cluster {cluster} at {}{demoting}?", at.iso())
@@ -331,7 +386,8 @@ fn loss_warning(candidate: &str) -> String {
 fn replacement_warning(input: &PlanInput<'_>) -> Option<String> {
     let key = input.view.failover_request()?;
     let at = key.scheduled_at.as_ref()?;
-    let to = key.candidate.as_ref().map(|name| format!(" to {name}")).unwrap_or_default();
+    let to_site = || key.site.as_ref().map(|site| format!(" to site {site}"));
+    let to = key.candidate.as_ref().map(|name| format!(" to {name}")).or_else(to_site).unwrap_or_default();
     Some(format!("This replaces the switchover{to} that was scheduled for {at}"))
 }
 
@@ -527,5 +583,32 @@ mod tests {
         assert_eq!(response_limit(timing(30, 10)), Duration::from_secs(75));
         assert_eq!(pickup_limit(timing(2, 3)), Duration::from_secs(34));
         assert_eq!(pickup_limit(timing(10, 10)), Duration::from_secs(50));
+    }
+
+    #[test]
+    fn a_site_narrows_the_candidates() {
+        let mut view = cluster(Some("pg1"), &["pg1", "pg2", "pg3"]);
+        for (member, site) in view.members.iter_mut().zip(["dc1", "dc2", "dc3"]) {
+            member.data.insert("site".to_owned(), json!(site));
+        }
+        view.status.current_site = Some("dc1".to_owned());
+        let (case, kind) = (Case::of(view), HandoverKind::Switchover);
+        let to = |site: &str| HandoverOptions { site: Some(site.to_owned()), ..HandoverOptions::default() };
+        assert_eq!(case.question(kind, &to("dc2"), &[typed("pg1")]), "Candidate ['pg2'] []");
+        let sure = case.question(kind, &to("dc2"), &[typed("pg1"), typed(""), typed("now")]);
+        assert!(sure.ends_with("demoting current leader pg1 in site dc1 and switching to site dc2?"), "{sure}");
+        let both = HandoverOptions { candidate: Some("pg2".to_owned()), ..to("dc2") };
+        for (asked, reason) in [
+            (both, "--candidate and --site are mutually exclusive options"),
+            (to("dcX"), "Site dcX does not exist in cluster demo"),
+            (to("dc1"), "No candidates found to switchover to"),
+            (to("dc2"), "Member pg3 does not exist in site dc2 of cluster demo or is tagged as nofailover"),
+        ] {
+            assert_eq!(case.refusal(kind, &asked, &[typed("pg1"), typed("pg3")]).reason, reason);
+        }
+        let forced = Case { is_forced: true, ..case };
+        let plan = forced.plan(kind, &to("dc2"), &[]).unwrap();
+        assert_eq!(Value::from(plan.body()), json!({"candidate": null, "leader": "pg1", "site": "dc2"}));
+        assert_eq!(["pg2", "pg3"].map(|name| plan.accepts(&forced.view, name)), [true, false]);
     }
 }

@@ -296,6 +296,7 @@ fn requirement_title(check: &RequirementCheck) -> String {
             RequirementWord::Timeline => "Timeline",
             RequirementWord::Sync => "Synchronous",
             RequirementWord::Tags => "Tags",
+            RequirementWord::Site => "Site",
             RequirementWord::Priority => "Priority",
             RequirementWord::Watchdog => "Watchdog",
             RequirementWord::Failsafe => "Failsafe member",
@@ -381,6 +382,7 @@ pub fn forecast(forecast: &Forecast, format: Format, style: TermStyle) -> String
     lines.extend(excluded.map(|line| wrapped("", &line, 2, style)));
     lines.extend(forecast.needed_hosts.iter().map(|line| wrapped("", &format!("Note: {line}."), 2, style)));
     lines.extend(forecast.double_loss.iter().map(|line| wrapped("", &format!("Two hosts: {line}."), 2, style)));
+    lines.extend(forecast.sites.iter().map(|line| wrapped("", &format!("Sites: {line}."), 2, style)));
     lines.extend(forecast.consumers.iter().map(|line| wrapped("", &format!("Logical consumers: {line}."), 2, style)));
     let line = |it: &FaultCost| {
         let seconds = optional(it.pause_seconds);

@@ -4,6 +4,7 @@ use serde_json::{Map, Value};
 
 use crate::cluster::StandbyNames;
 use crate::cluster::tags::as_boolish;
+use crate::config::by_role::SettingsRole;
 use crate::config::parameters::units;
 
 use super::{Mode, cell_text};
@@ -56,12 +57,16 @@ impl Demand {
     /// Reads a dynamic configuration. What a member's own file sets is not known here.
     pub fn of(document: Option<&Map<String, Value>>) -> Self {
         let mode = Mode::of(document);
-        let parameter = |name: &str| document?.get("postgresql")?.get("parameters")?.get(name);
+        let parameter = |name: &str| SettingsRole::Primary.parameter(document?, name);
         let is_local = |value: &Value| as_boolish(value) == Some(false) || value == "local";
         if mode.is_standby_cluster || parameter("synchronous_commit").is_some_and(is_local) {
             return Self::Nothing;
         }
-        let delay = || document?.get("postgresql")?.get("recovery_conf")?.get("recovery_min_apply_delay");
+        let delay = || {
+            const NAME: &str = "recovery_min_apply_delay";
+            let as_parameter = SettingsRole::Replica.parameter(document?, NAME);
+            as_parameter.or_else(|| document?.get("postgresql")?.get("recovery_conf")?.get(NAME))
+        };
         let is_delay = |value: &Value| units::integer(&cell_text(&Some(value.clone())), Some("ms")) > Some(0);
         let confirmation = match parameter("synchronous_commit").is_some_and(|value| value == "remote_apply") {
             false => Confirmation::Receipt,

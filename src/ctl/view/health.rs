@@ -24,6 +24,13 @@ impl MembersView {
         }
     }
 
+    /// Hides the members of other sites, if one is given.
+    pub fn show_site(&mut self, site: Option<&str>) {
+        for row in self.parts.iter_mut().flat_map(|part| &mut part.rows) {
+            row.is_shown &= site.is_none() || row.site.as_deref() == site;
+        }
+    }
+
     /// What the operator must know about the source of the data. `None`: the DCS and the members agree.
     pub fn remark(&self) -> Option<String> {
         let cluster = &self.cluster;

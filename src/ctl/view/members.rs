@@ -81,6 +81,15 @@ pub struct Switchover {
     pub from: Option<String>,
     /// The candidate; `None` means any.
     pub to: Option<String>,
+    /// The site of the new leader, without a candidate.
+    pub site: Option<String>,
+}
+
+impl Switchover {
+    /// The candidate or the site, in words.
+    pub fn target(&self) -> Option<String> {
+        self.to.clone().or_else(|| Some(format!("site {}", self.site.as_ref()?)))
+    }
 }
 
 /// A WAL position and its lag behind the leader.
@@ -97,7 +106,9 @@ pub struct Position {
 pub struct Row {
     /// Name.
     pub name: String,
-    /// Whether `--role` and `--member` select it.
+    /// Where it runs.
+    pub site: Option<String>,
+    /// Whether `--role`, `--member` and `--site` select it.
     pub is_shown: bool,
     /// Host and port of its PostgreSQL.
     pub address: Option<(String, u16)>,
@@ -217,7 +228,7 @@ pub fn part(group: i64, cluster: &ClusterView) -> Part {
     let text = |name: &Option<MemberName>| name.as_ref().filter(|name| !name.is_empty()).map(ToString::to_string);
     let switchover = request.and_then(|request| {
         let at = request.scheduled_at.clone().filter(|at| !at.is_empty())?;
-        Some(Switchover { at, from: text(&request.leader), to: text(&request.candidate) })
+        Some(Switchover { at, from: text(&request.leader), to: text(&request.candidate), site: request.site.clone() })
     });
     let mut rows: Vec<Row> = cluster.members.iter().map(|member| row(member, cluster, mode)).collect();
     rows.sort_by(|a, b| a.name.cmp(&b.name));
@@ -278,6 +289,7 @@ fn row(member: &Member, cluster: &ClusterView, mode: Mode) -> Row {
     Row {
         report,
         name: member.name.to_string(),
+        site: member.site().map(str::to_owned),
         is_shown: true,
         address: member.address(),
         api_url: member.api_url().map(str::to_owned),

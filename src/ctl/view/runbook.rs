@@ -31,7 +31,7 @@ const TOPICS: [(Runbook, &str); 12] = [
     (Runbook::DiskFull, "disk wal"),
     (Runbook::MemberDown, "members rest servers"),
     (Runbook::ReplicaBehind, "replication lag addresses"),
-    (Runbook::NoFailover, "takeover candidates pause host_loss guard watchdog"),
+    (Runbook::NoFailover, "takeover candidates pause host_loss sites guard watchdog"),
     (Runbook::DcsDown, "dcs quorum"),
     (Runbook::BackupsFail, "archive backup"),
     (Runbook::DataDamaged, "checksums collation indexes wraparound"),
@@ -40,7 +40,7 @@ const TOPICS: [(Runbook, &str); 12] = [
     (
         Runbook::Settings,
         "restart settings access passwords timing failsafe slots rewind hints consumers poolers versions upgrade clock \
-         scheduled",
+         scheduled roles logical",
     ),
 ];
 

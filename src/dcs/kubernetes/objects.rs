@@ -175,12 +175,12 @@ impl StateDocument {
         };
         match self {
             Self::Leader => {
-                let status = fields(&["optime", "slots", "retain_slots"]);
+                let status = fields(&["optime", "slots", "retain_slots", "current_site"]);
                 let status = (!status.is_empty()).then(|| ("status", write::object(&status)));
                 status.into_iter().chain(text("failsafe")).collect()
             }
             Self::Config => ["config", "initialize", "history"].into_iter().filter_map(text).collect(),
-            Self::Failover => vec![("failover", write::object(&fields(&["leader", "member", "scheduled_at"])))],
+            Self::Failover => vec![("failover", write::object(&fields(&["leader", "member", "scheduled_at", "site"])))],
             Self::Sync => {
                 let sync = fields(&["leader", "quorum", "sync_standby"]);
                 if sync.is_empty() { Vec::new() } else { vec![("sync", write::object(&sync))] }
@@ -368,11 +368,19 @@ pub(super) fn annotation(name: &str, value: Option<Vec<u8>>) -> Annotations {
     Map::from_iter([(name.to_owned(), value.map_or(Value::Null, text))])
 }
 
-/// The annotations of `status`, one for each field. The `current_site` of a leader that ran Patroni 4.2 is removed: it
-/// would steer elections to the site of that leader.
+/// The annotations of `status`, one for each field. Absent fields are removed.
 pub(super) fn status(status: &Status) -> Annotations {
     let written: Map<String, Value> = serde_json::from_slice(&write::status(status)).unwrap_or_default();
-    let field = |name: &str| (name.to_owned(), written.get(name).map_or(Value::Null, |value| value.to_string().into()));
+    let field = |name: &str| {
+        (
+            name.to_owned(),
+            match written.get(name) {
+                None => Value::Null,
+                Some(text @ Value::String(_)) => text.clone(),
+                Some(value) => value.to_string().into(),
+            },
+        )
+    };
     ["optime", "slots", "retain_slots", "current_site"].map(field).into_iter().collect()
 }
 
@@ -459,7 +467,12 @@ mod tests {
     #[test]
     fn written_documents_are_read_back() {
         let names = names(false, None);
-        let state = Status { optime: Some(Lsn(5)), retain_slots: Some(vec!["a".into()]), slots: None };
+        let state = Status {
+            optime: Some(Lsn(5)),
+            retain_slots: Some(vec!["a".into()]),
+            slots: None,
+            current_site: Some("dc1".into()),
+        };
         let request = FailoverKey { candidate: Some("b".into()), ..FailoverKey::default() };
         let standbys = SyncState { leader: Some("a".into()), quorum: 1, voters: vec!["b".into()], version: None };
         assert_eq!(Value::from(sync(Some(&standbys))), json!({"leader": "a", "quorum": "1", "sync_standby": "b"}));

@@ -82,6 +82,7 @@ pub fn status(value: &[u8]) -> Status {
         optime: map.get("optime").and_then(lsn),
         slots: map.get("slots").and_then(slots),
         retain_slots: map.get("retain_slots").and_then(retain_slots),
+        current_site: site(map.get("current_site")),
     }
 }
 
@@ -132,7 +133,13 @@ pub fn failover(value: &[u8], version: Version) -> FailoverKey {
         Some(Value::String(text)) if is_time(text) => Some(text.clone()),
         Some(_) => return blank,
     };
-    FailoverKey { version, leader: name("leader"), candidate: name("member"), scheduled_at }
+    FailoverKey {
+        version,
+        leader: name("leader"),
+        candidate: name("member"),
+        scheduled_at,
+        site: site(map.get("site")),
+    }
 }
 
 fn legacy_failover(text: &str, version: Version) -> FailoverKey {
@@ -142,8 +149,12 @@ fn legacy_failover(text: &str, version: Version) -> FailoverKey {
         version,
         leader: member_name(leader.trim()),
         candidate: member_name(candidate.trim()),
-        scheduled_at: None,
+        ..FailoverKey::default()
     }
+}
+
+fn site(value: Option<&Value>) -> Option<String> {
+    value?.as_str().filter(|site| !site.is_empty()).map(str::to_owned)
 }
 
 fn member_name(text: &str) -> Option<MemberName> {

@@ -158,6 +158,7 @@ fn status_is_read_in_all_formats() {
     assert_eq!(optime("x"), None);
     let packed = r#"{"optime":1,"slots":"{\"a\":5}","retain_slots":"[\"a\",\"b\"]"}"#;
     let expected = Status {
+        current_site: None,
         optime: Some(Lsn(1)),
         slots: Some(BTreeMap::from([("a".to_owned(), Lsn(5))])),
         retain_slots: Some(vec!["a".to_owned(), "b".to_owned()]),
@@ -281,7 +282,7 @@ proptest! {
 
     #[test]
     fn failover_round_trips(leader in prop::option::of(name()), candidate in prop::option::of(name()), dated: bool) {
-        let mut request = FailoverKey { version: V, leader, candidate, scheduled_at: None };
+        let mut request = FailoverKey { version: V, leader, candidate, ..FailoverKey::default() };
         if dated && !request.is_blank() {
             request.scheduled_at = Some("2035-01-01T00:00:00+00:00".to_owned());
         }
@@ -301,7 +302,7 @@ proptest! {
         slots in prop::option::of(prop::collection::btree_map("[a-z_]{1,5}", any::<u64>().prop_map(Lsn), 1..4)),
         retain_slots in prop::option::of(prop::collection::vec("[a-z_]{1,5}", 1..4)),
     ) {
-        let status = Status { optime: Some(Lsn(optime)), slots, retain_slots };
+        let status = Status { optime: Some(Lsn(optime)), slots, retain_slots, current_site: None };
         prop_assert_eq!(read::status(&write::status(&status)), status);
     }
 
@@ -358,4 +359,12 @@ fn reading_the_keys_of_clusters_scales() {
     };
     let coordinator = Layout::new("s", "d", Some(0));
     crate::growth::expect_linear(100, groups, |keys| coordinator.view(keys));
+}
+
+#[test]
+fn sites_are_the_last_fields() {
+    let status = br#"{"optime":50605016,"retain_slots":["s0"],"current_site":"dc2"}"#;
+    assert_eq!(write::status(&read::status(status)), status);
+    let request = br#"{"leader":"s0","scheduled_at":"2027-01-31T04:00:00+00:00","site":"dc2"}"#;
+    assert_eq!(write::failover(&read::failover(request, V)), request);
 }

@@ -26,6 +26,7 @@ pub fn status(status: &Status) -> Vec<u8> {
     if let Some(names) = status.retain_slots.as_ref().filter(|names| !names.is_empty()) {
         map.insert("retain_slots".to_owned(), names.clone().into());
     }
+    map.extend(status.current_site.as_deref().map(|site| ("current_site".to_owned(), site.into())));
     ascii_json(&map)
 }
 
@@ -41,6 +42,7 @@ pub fn failover(request: &FailoverKey) -> Vec<u8> {
         put("leader", request.leader.as_ref().map(MemberName::as_str));
         put("member", request.candidate.as_ref().map(MemberName::as_str));
         put("scheduled_at", request.scheduled_at.as_deref());
+        put("site", request.site.as_deref());
     }
     ascii_json(&map)
 }

@@ -1,9 +1,9 @@
 //! Whether another member could take over from this one.
 
-use crate::cluster::{FailoverKey, Lsn, MemberName, PeerAnswer};
+use crate::cluster::{FailoverKey, Lsn, Member, MemberName, PeerAnswer};
 use crate::ha::context::Context;
 
-use super::{DISCARDED, action_name, ask_all_members, is_outside_topology, limitation};
+use super::{DISCARDED, action_name, ask_all_members, is_due, is_outside_topology, limitation};
 
 /// Whether another member can race for the key that this member releases.
 pub(in crate::ha) fn could_race(cx: &Context<'_>) -> bool {
@@ -23,7 +23,15 @@ pub(in crate::ha) fn failover_possible(
     let request = view.failover_request().cloned();
     let named = request.as_ref().and_then(|request| request.candidate.clone()).filter(|name| !name.is_empty());
     let action = action_name(request.as_ref());
-    let candidates = candidates(cx, request.as_ref(), named.as_ref(), exclude_candidate);
+    let site = request.as_ref().filter(|it| !exclude_candidate && is_due(cx, it)).and_then(|it| it.site.as_deref());
+    let mut candidates = candidates(cx, request.as_ref(), named.as_ref(), exclude_candidate);
+    candidates.retain(|name| {
+        let is_there = site.is_none() || view.member(name).and_then(Member::site) == site;
+        if !is_there {
+            cx.reject(name, "not in the site asked for");
+        }
+        is_there
+    });
     if candidates.is_empty() {
         cx.warn(format!("{action}: candidates list is empty"));
         return Some(false);
@@ -43,7 +51,7 @@ pub(in crate::ha) fn failover_possible(
             (found, good) = (true, good + 1);
         }
     }
-    let counts = cx.is_quorum_active() && (named.is_none() || exclude_candidate);
+    let counts = cx.is_quorum_active() && site.is_none() && (named.is_none() || exclude_candidate);
     let quorum = cx.restorable_sync().unwrap_or(&view.sync).quorum;
     if counts && good < i64::from(quorum) {
         cx.info(format!("Quorum requirement {quorum} can not be reached"));

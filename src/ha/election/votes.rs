@@ -6,13 +6,14 @@ use crate::cluster::{Lsn, Member, MemberName, PeerAnswer, Timeline, UnfinishedJo
 use crate::ha::context::Context;
 
 use super::awaited::is_awaited;
+use super::preference::{Preference, note_change_of_site, preference};
 use super::{
     Candidacy, DISCARDED, UNVERIFIED, ask_all_members, is_earlier_timeline, is_other_timeline, is_outside_topology,
     is_planned, is_recently_unlocked, limitation,
 };
 
 /// Compares the positions. Unreachable peers do not prevent a candidacy. `is_named`: an operator has named this member,
-/// so priorities do not prevent it either.
+/// so sites and priorities do not prevent it either.
 pub(super) fn compare(
     cx: &mut Context<'_>,
     members: &BTreeMap<MemberName, Member>,
@@ -85,6 +86,9 @@ pub(super) fn compare(
     };
     if may_run {
         cx.accept(&me);
+        if !is_named {
+            note_change_of_site(cx);
+        }
     }
     may_run.into()
 }
@@ -94,7 +98,7 @@ struct VoteCount {
     votes: i64,
     ahead: u32,
     lost: bool,
-    /// Another member at the same position has a higher priority.
+    /// Another member at the same position goes first.
     is_outranked: bool,
     /// An operator has named this member.
     is_named: bool,
@@ -157,18 +161,8 @@ fn evaluate_peer(
     if *position == Lsn::ZERO {
         return cx.reject(name, "has no WAL position");
     }
-    let (mine, theirs) = (cx.seen.node.tags.failover_priority(), tags.failover_priority());
-    let mut lower = *position == vote_count.own && !is_earlier && mine < theirs && !vote_count.is_named;
-    if lower && is_former_leader(cx, name) {
-        cx.info(format!(
-            "Ignoring former leader {name} having priority {theirs} higher than this nodes {mine} priority"
-        ));
-        lower = false;
-    }
-    if lower && (!cx.is_quorum_active() || votes) {
-        cx.info(format!(
-            "{name} has equally tolerable WAL position and priority {theirs}, while this node has priority {mine}"
-        ));
+    let is_rival = *position == vote_count.own && !is_earlier && !vote_count.is_named;
+    if is_rival && goes_first(cx, name, tags.failover_priority(), votes) {
         vote_count.is_outranked = true;
         cx.accept(name);
     } else {
@@ -178,6 +172,35 @@ fn evaluate_peer(
         cx.info(format!("Got quorum vote from {name}"));
         vote_count.votes += 1;
     }
+}
+
+/// Whether this member gives way to a peer at the same position: by [`preference`], and then by their priorities. The
+/// former leader may have released the key, and then does not race.
+fn goes_first(cx: &mut Context<'_>, name: &MemberName, theirs: i64, votes: bool) -> bool {
+    let mine = cx.seen.node.tags.failover_priority();
+    let is_former = is_former_leader(cx, name);
+    let why = match preference(cx, name) {
+        Preference::Theirs(_) if is_former => return false,
+        Preference::Theirs(why) => why,
+        Preference::Mine => return false,
+        Preference::Neither if mine >= theirs => return false,
+        Preference::Neither if is_former => {
+            cx.info(format!(
+                "Ignoring former leader {name} having priority {theirs} higher than this nodes {mine} priority"
+            ));
+            return false;
+        }
+        Preference::Neither => {
+            format!(
+                "{name} has equally tolerable WAL position and priority {theirs}, while this node has priority {mine}"
+            )
+        }
+    };
+    let counts = !cx.is_quorum_active() || votes;
+    if counts {
+        cx.info(why);
+    }
+    counts
 }
 
 fn is_former_leader(cx: &Context<'_>, name: &MemberName) -> bool {

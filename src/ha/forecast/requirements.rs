@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde_json::json;
 
-use crate::cluster::{ClusterView, MemberName, PeerAnswer, Tags};
+use crate::cluster::{ClusterView, Member, MemberName, PeerAnswer, Tags};
 use crate::config::Dynamic;
 use crate::ha::decide;
 use crate::ha::decision::Step;
@@ -31,6 +31,8 @@ pub enum Requirement {
     Synchronous,
     /// Its tags allow it.
     Tags,
+    /// It is in the site of the last leader, or no other candidate with the same WAL is.
+    Site,
     /// No other candidate with the same WAL has a higher priority.
     Priority,
     /// Its watchdog works, if one is required.
@@ -45,13 +47,14 @@ pub enum Requirement {
 
 impl Requirement {
     /// All requirements.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Reachable,
         Self::Lag,
         Self::MostWal,
         Self::Timeline,
         Self::Synchronous,
         Self::Tags,
+        Self::Site,
         Self::Priority,
         Self::Watchdog,
         Self::FailsafeMember,
@@ -63,7 +66,13 @@ impl Requirement {
     fn needs_answer(self) -> bool {
         match self {
             Self::Reachable | Self::Synchronous | Self::Tags | Self::FailsafeMember | Self::NoPause => false,
-            Self::Lag | Self::MostWal | Self::Timeline | Self::Priority | Self::Watchdog | Self::NoPromise => true,
+            Self::Lag
+            | Self::MostWal
+            | Self::Timeline
+            | Self::Site
+            | Self::Priority
+            | Self::Watchdog
+            | Self::NoPromise => true,
         }
     }
 }
@@ -77,7 +86,9 @@ impl ForecastInput<'_> {
             return None;
         }
         Some(match requirement {
-            Requirement::MostWal | Requirement::Priority => !self.is_behind_others(name, requirement),
+            Requirement::MostWal | Requirement::Site | Requirement::Priority => {
+                !self.is_behind_others(name, requirement)
+            }
             Requirement::Reachable
             | Requirement::Lag
             | Requirement::Timeline
@@ -90,7 +101,7 @@ impl ForecastInput<'_> {
         })
     }
 
-    /// Whether the member would leave the key to others because of its WAL, or because of its priority. Nothing else
+    /// Whether the member would leave the key to others because of its WAL, its site or its priority. Nothing else
     /// prevents it from taking over here, because the rules would stop at that.
     fn is_behind_others(&self, name: &MemberName, requirement: Requirement) -> bool {
         let gone: BTreeSet<MemberName> = self.view.leader_name().into_iter().cloned().collect();
@@ -101,6 +112,9 @@ impl ForecastInput<'_> {
         });
         let most = positions.max().unwrap_or_default();
         let mut view = ClusterView { failsafe: None, ..self.without_leader() };
+        view.members.iter_mut().for_each(|member| drop(member.data.remove("synced_slots")));
+        let site = self.view.member(name).and_then(Member::site);
+        view.status.current_site.take_if(|current| requirement != Requirement::Site && site != Some(current.as_str()));
         view.sync.quorum = 0;
         if !view.sync.is_empty() && !view.sync.is_voter(name) {
             view.sync.voters.push(name.clone());
@@ -108,9 +122,10 @@ impl ForecastInput<'_> {
         if let Some(PeerAnswer::Answered { position, timeline, tags, watchdog_failed, .. }) = answers.get_mut(name) {
             (*timeline, *watchdog_failed) = (self.view.timeline().or(*timeline), false);
             tags.0.remove("nofailover");
-            if requirement == Requirement::Priority {
+            if requirement != Requirement::MostWal {
                 *position = most;
-            } else {
+            }
+            if requirement != Requirement::Priority {
                 tags.0.insert("failover_priority".to_owned(), json!(i64::MAX));
             }
         }

@@ -133,15 +133,21 @@ fn clone(cx: &mut Context<'_>, source: Option<Upstream>, from: String) -> RuleRe
     Flow::end(Reason::TryingToClone { from })
 }
 
-/// The server to clone from, and its name in status lines: a running member with the tag `clonefrom`, else the leader.
-/// If there are several, this member's name selects one, so that new replicas use different sources.
+/// The server to clone from, and its name in status lines: a running member with the tag `clonefrom`, else the leader;
+/// first of all one of these in this member's site. If there are several, this member's name selects one, so that new
+/// replicas use different sources.
 pub(in crate::ha) fn clone_source(cx: &Context<'_>, from_leader: bool) -> Option<(Upstream, String)> {
     let view = cx.view()?;
     let me = cx.me();
     // A member in `/sync` may be elected as soon as it runs again, so its clone must contain every acknowledged commit.
     let from_leader = from_leader || (cx.is_sync_active() && view.sync.is_voter(me));
     let offers = |member: &&Member| member.name != *me && !view.has_lock(&member.name) && offers_copies(member);
-    let offering: Vec<&Member> = view.members.iter().filter(offers).collect();
+    let mut offering: Vec<&Member> = view.members.iter().filter(offers).collect();
+    let is_near = |member: &Member| member.site().is_some() && member.site() == cx.seen.node.site.as_deref();
+    let is_leader_near = view.leader_member().is_some_and(|leader| leader.name != *me && is_near(leader));
+    if is_leader_near || offering.iter().any(|member| is_near(member)) {
+        offering.retain(|member| is_near(member));
+    }
     if !from_leader && !offering.is_empty() {
         let spread = me.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
         let member = offering[spread % offering.len()];

@@ -15,7 +15,13 @@ const RECHECK_MS: u64 = 50;
 
 /// Decides when a demotion begins. A request that cannot be fulfilled is deleted.
 pub(in crate::ha) fn on_the_leader(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
-    let Some(request) = view.failover_request().cloned() else { return PASS };
+    let Some(request) = view.failover_request().cloned() else {
+        // A leader that runs Patroni would take this for a request, and step down.
+        if let Some(left) = view.failover.as_ref().filter(|key| key.site.is_some()) {
+            clean_up(cx, left);
+        }
+        return PASS;
+    };
     if cx.is_paused() && !cx.is_primary() {
         return PASS;
     }

@@ -201,7 +201,7 @@ fn last_primary(cx: &Context<'_>, view: &ClusterView) -> Option<(String, Upstrea
 /// While this standby still receives WAL, the leader is alive; `primary_race_backoff` gives it time to return.
 fn race_backoff(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     let backoff_ms = as_ms(cx.settings().primary_race_backoff);
-    let named = view.failover_request().is_some_and(|request| request.candidate.is_some());
+    let named = view.failover_request().is_some_and(|request| request.candidate.is_some() || request.site.is_some());
     if backoff_ms == 0 || cx.is_paused() || cx.in_standby_cluster() || named || cx.is_primary() {
         return PASS;
     }

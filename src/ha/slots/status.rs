@@ -14,7 +14,8 @@ pub(in crate::ha) fn status(cx: &mut Context<'_>) -> Option<Status> {
     let slots = positions(cx.seen)?;
     let keeps = !cx.settings().member_slots_ttl.is_zero();
     let retain = if keeps { retain(cx, view, &slots) } else { None };
-    let status = Status { optime: Some(position), slots: Some(slots), retain_slots: retain };
+    let current_site = cx.seen.node.site.clone().or_else(|| view.status.current_site.clone());
+    let status = Status { optime: Some(position), slots: Some(slots), retain_slots: retain, current_site };
     (status != view.status).then_some(status)
 }
 

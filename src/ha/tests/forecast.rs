@@ -128,7 +128,7 @@ fn each_requirement_is_judged_by_itself() {
 
     let mut silent = answers(1000, 1000);
     silent.insert("c".into(), PeerAnswer::Unreachable("connection refused".into()));
-    assert_eq!(unmet(&cluster().build(), &plain, &silent, false), (vec![Requirement::Reachable], 6));
+    assert_eq!(unmet(&cluster().build(), &plain, &silent, false), (vec![Requirement::Reachable], 7));
 }
 
 /// In quorum mode, votes of other members do not change what is said about this one.

@@ -421,15 +421,23 @@ pub async fn server_health(client: &Client) -> Result<Value, Error> {
            'segment', CASE WHEN NOT w.in_recovery THEN pg_catalog.pg_walfile_name(s.restart_lsn) END)), '[]'::json) \
            FROM pg_catalog.pg_replication_slots s WHERE s.restart_lsn IS NOT NULL), \
          'logical_slots', (SELECT COALESCE(pg_catalog.json_agg(pg_catalog.json_build_object('name', l.slot_name, \
-           'is_active', l.active, 'is_temporary', l.temporary, 'invalidation', COALESCE(j ->> 'invalidation_reason', \
+           'is_active', l.active, 'is_temporary', l.temporary, 'is_failover', j -> 'failover', \
+           'invalidation', COALESCE(j ->> 'invalidation_reason', \
              CASE WHEN j ->> 'conflicting' = 'true' THEN 'rows_removed' \
                WHEN j ->> 'wal_status' = 'lost' THEN 'wal_removed' END)) ORDER BY l.slot_name), '[]'::json) \
            FROM pg_catalog.pg_replication_slots l, pg_catalog.to_jsonb(l) j WHERE l.slot_type = 'logical'), \
+         'awaited_slots', pg_catalog.current_setting('synchronized_standby_slots', true), \
+         'syncs_slots', pg_catalog.current_setting('sync_replication_slots', true) = 'on' \
+           AND pg_catalog.current_setting('hot_standby_feedback') = 'on', \
+         'local_subscriptions', (SELECT COALESCE(pg_catalog.json_agg(pg_catalog.json_build_object('name', u.subname, \
+           'database', e.datname) ORDER BY u.subname), '[]'::json) \
+           FROM pg_catalog.pg_subscription u JOIN pg_catalog.pg_database e ON e.oid = u.subdbid \
+           WHERE u.subenabled AND pg_catalog.lower(u.subsynccommit) IN ('local', 'off', 'false', 'no', '0')), \
          'settings', (SELECT COALESCE(pg_catalog.json_object_agg(c.name, c.setting), '{}'::json) \
            FROM pg_catalog.pg_settings c WHERE c.source IN ('command line', 'configuration file') \
            AND c.name !~ '[.]|command$|conninfo|_file$|_directory$|_directories$|_dir$|^recovery_|_names$' \
            AND c.name NOT IN ('listen_addresses', 'port', 'cluster_name', 'log_filename', 'primary_slot_name', \
-             'hot_standby_feedback'))) \
+             'hot_standby_feedback', 'synchronized_standby_slots'))) \
          FROM (SELECT r.in_recovery, CASE WHEN r.in_recovery THEN pg_catalog.pg_last_wal_replay_lsn() \
            ELSE pg_catalog.pg_current_wal_lsn() END AS lsn \
            FROM (SELECT pg_catalog.pg_is_in_recovery() AS in_recovery) r) w";

@@ -1,14 +1,14 @@
-//! Decides which files with access rules (`pg_hba.conf`, `pg_ident.conf`) are the agent's.
+//! Decides which files with access rules (`pg_hba.conf`, `pg_ident.conf`, `pg_hosts.conf`) are the agent's.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::config::PostgresConfig;
-use crate::config::places::ACCESS_FILES;
+use crate::config::places::{ACCESS_FILES, HOSTS_FILE};
 
 /// Whether `parameter` names another file than the one that the agent writes. That file is the operator's. Blocks.
 pub fn is_operators(config: &PostgresConfig, parameter: &str) -> bool {
-    let usual = ACCESS_FILES.iter().find(|(name, _)| *name == parameter).map(|(_, file)| *file).unwrap_or_default();
+    let usual = ACCESS_FILES.into_iter().chain([HOSTS_FILE]).find(|(name, _)| *name == parameter).unwrap_or_default().1;
     let usual = Path::new(&config.config_dir).join(usual);
     let named = config.parameters.get(parameter).map(Path::new);
     named.is_some_and(|path| real(path) != real(&usual) && !is_other_members(config, parameter))

@@ -2,7 +2,6 @@
 //! [`mod@write`] access the disk.
 
 pub mod access_files;
-pub mod hba;
 pub mod parameters;
 pub mod postgresql;
 pub mod recovery;

@@ -4,13 +4,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::cluster::PendingValue;
+use crate::cluster::standby_names::PLACEHOLDER;
+use crate::cluster::{MemberName, PendingValue, StandbyNames};
 use crate::config::PostgresConfig;
 use crate::config::parameters::{CONTROLLED, ParameterCheck, check, for_version, is_recovery_parameter, units};
+use crate::config::places::HOSTS_FILE;
 use crate::postgres::data::control_data::{ControlReport, SETTINGS};
 
 /// The parameter that names the synchronous standbys.
 pub const SYNCHRONOUS: &str = "synchronous_standby_names";
+
+/// The parameter that names the slots for which logical consumers wait, and the first version that has it.
+const STANDBY_SLOTS: (&str, u32) = ("synchronized_standby_slots", 170_000);
+
+/// The first version that reads `pg_hosts.conf`.
+pub const HOSTS_SINCE: u32 = 190_000;
 
 /// The parameters as the server's version accepts them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,6 +41,16 @@ pub fn effective(config: &PostgresConfig, version: u32, managed: Option<&str>) -
     wanted.insert("cluster_name".to_owned(), config.scope.clone());
     if let Some(value) = managed {
         wanted.insert(SYNCHRONOUS.to_owned(), value.to_owned());
+    }
+    if config.manages_standby_slots && version >= STANDBY_SLOTS.1 {
+        wanted.retain(|name, _| !name.eq_ignore_ascii_case(STANDBY_SLOTS.0));
+        let slots = wanted.get(SYNCHRONOUS).and_then(|names| slots_of(&StandbyNames::parse(names)));
+        wanted.extend(slots.map(|slots| (STANDBY_SLOTS.0.to_owned(), slots)));
+    }
+    // By itself, the server looks for this file in the data directory.
+    if config.pg_hosts.is_some() && version >= HOSTS_SINCE && config.config_dir != config.data_dir {
+        let path = Path::new(&config.config_dir).join(HOSTS_FILE.1);
+        wanted.entry(HOSTS_FILE.0.to_owned()).or_insert_with(|| path.display().to_string());
     }
     // Since version 18, the server has another name for this parameter, and still accepts the old one.
     if version >= 180_000
@@ -60,6 +78,13 @@ pub fn effective(config: &PostgresConfig, version: u32, managed: Option<&str>) -
         fitted.parameters.insert(name, value);
     }
     fitted
+}
+
+/// The slots of all these standbys, also if fewer confirm a commit: any of them may be the next leader. While commits
+/// wait for a standby that does not exist, consumers wait for such a slot.
+fn slots_of(standbys: &StandbyNames) -> Option<String> {
+    let slots = Vec::from_iter(standbys.names.iter().map(|name| MemberName::from(name.as_str()).slot_name()));
+    if slots.is_empty() { standbys.blocks.then(|| PLACEHOLDER.to_owned()) } else { Some(slots.join(",")) }
 }
 
 impl EffectiveParameters {

@@ -9,12 +9,15 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 
 use super::access_files;
-use super::hba::BOOTSTRAP_MARKER;
 use crate::config::PostgresConfig;
 use crate::config::places::{ACCESS_FILES, base_file_name};
 use crate::io::files;
 use crate::postgres::PgError;
 use crate::postgres::data::data_dir;
+
+/// Marks a `pg_hba.conf` that lets the superuser connect without a password until the configured users exist. If the
+/// agent finds it later, a bootstrap was interrupted.
+pub const BOOTSTRAP_MARKER: &str = "# only until the users of the new cluster exist";
 
 /// The files that cannot be replaced atomically and were reported in the log.
 static FIXED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());

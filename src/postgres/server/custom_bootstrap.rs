@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::{Recovery, Role};
 use crate::config::PostgresConfig;
 use crate::config::parameters::units;
-use crate::postgres::conf::hba::BOOTSTRAP_MARKER;
+use crate::postgres::conf::write::BOOTSTRAP_MARKER;
 use crate::postgres::conf::{access_files, recovery, write};
 use crate::postgres::create::bootstrap::RestoreRecovery;
 use crate::postgres::create::bootstrap::subscriptions::{self, SlotOwner};

@@ -6,12 +6,12 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::config::PostgresConfig;
-use crate::config::places::{ACCESS_FILES, base_file_name};
-use crate::postgres::PgError;
+use crate::config::places::{ACCESS_FILES, HOSTS_FILE, base_file_name};
+use crate::config::{PostgresConfig, access_rules};
 use crate::postgres::backup::backup_engine;
 use crate::postgres::conf::postgresql::{self, PostgresqlConf};
-use crate::postgres::conf::{access_files, hba, write};
+use crate::postgres::conf::{access_files, parameters, write};
+use crate::postgres::{PgError, version};
 
 /// What to do with the signal files (`standby.signal`, `recovery.signal`), which make PostgreSQL start in recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub(super) struct ConfigFiles {
 pub(super) struct ChangedFiles {
     /// `postgresql.conf`.
     pub(super) main: bool,
-    /// `pg_hba.conf` or `pg_ident.conf`.
+    /// `pg_hba.conf`, `pg_ident.conf` or `pg_hosts.conf`.
     pub(super) access: bool,
 }
 
@@ -166,12 +166,14 @@ impl ConfigFiles {
         }
     }
 
-    /// Writes `pg_hba.conf` and `pg_ident.conf` if their lines are configured and no parameter names another file.
-    /// Otherwise removes what an interrupted bootstrap has left in them. `true`: one of them has changed.
+    /// Writes `pg_hba.conf`, `pg_ident.conf` and `pg_hosts.conf` if their lines are configured and no parameter names
+    /// another file. Otherwise removes what an interrupted bootstrap has left in them. `true`: one of them has changed.
     pub(super) fn write_access(&self) -> Result<bool, PgError> {
         let mut changed = false;
         let both = ACCESS_FILES.into_iter().zip([&self.config.pg_hba, &self.config.pg_ident]);
-        for ((parameter, file), lines) in both {
+        let knows_hosts = || version::of_data_dir(self.data_dir()) >= Some(parameters::HOSTS_SINCE);
+        let hosts = (self.config.pg_hosts.is_some() && knows_hosts()).then_some((HOSTS_FILE, &self.config.pg_hosts));
+        for ((parameter, file), lines) in both.chain(hosts) {
             let path = Path::new(&self.config.config_dir).join(file);
             if lines.is_none() || access_files::is_operators(&self.config, parameter) {
                 if write::put_back(&path, self.data_dir())? {
@@ -179,7 +181,7 @@ impl ConfigFiles {
                     changed = true;
                 }
             } else if let Some(lines) = lines {
-                changed |= self.replace(&path, &hba::render(lines))?;
+                changed |= self.replace(&path, &access_rules::render(lines))?;
             }
         }
         Ok(changed)
@@ -252,13 +254,29 @@ mod tests {
     fn leftovers_of_an_interrupted_bootstrap_are_removed() {
         let root = tempfile::tempdir().unwrap();
         let hba = root.path().join("pg_hba.conf");
-        fs::write(&hba, format!("{}\nlocal all all trust\n", hba::BOOTSTRAP_MARKER)).unwrap();
+        fs::write(&hba, format!("{}\nlocal all all trust\n", write::BOOTSTRAP_MARKER)).unwrap();
         fs::write(root.path().join("pg_hba.conf.backup"), "local all all peer\n").unwrap();
         let mut files = files(root.path(), SignalFile::Keep);
         files.config = Arc::new(PostgresConfig { pg_hba: None, ..PostgresConfig::clone(&files.config) });
         assert!(files.write_access().unwrap());
         assert_eq!(fs::read_to_string(&hba).unwrap(), "local all all peer\n");
         assert!(!files.write_access().unwrap());
+    }
+
+    #[test]
+    fn pg_hosts_is_written_for_a_version_that_reads_it() {
+        for (major, hosts_file, is_written) in [("18", None, false), ("19", None, true), ("19", Some("/etc/my"), false)]
+        {
+            let root = tempfile::tempdir().unwrap();
+            fs::write(root.path().join("PG_VERSION"), major).unwrap();
+            let mut files = files(root.path(), SignalFile::Keep);
+            let config = Arc::make_mut(&mut files.config);
+            config.pg_hosts = Some(vec!["db.example.org db.pem db.key".to_owned()]);
+            config.parameters.extend(hosts_file.map(|path| ("hosts_file".to_owned(), path.to_owned())));
+            files.write_access().unwrap();
+            let text = fs::read_to_string(root.path().join("pg_hosts.conf")).unwrap_or_default();
+            assert_eq!(text.contains("db.example.org db.pem db.key"), is_written, "{major} {hosts_file:?}");
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::postgres::processes::process_tree;
 use crate::postgres::{PgError, version};
 
 use super::files::SignalFile;
-use super::{QUERY_LIMIT, ServerInner, blocking, settings, skipped_wal};
+use super::{QUERY_LIMIT, ServerInner, blocking, role, settings, skipped_wal};
 
 /// The recovery settings for an upstream, and the major version they are for.
 fn wanted(inner: &ServerInner, upstream: Option<&Upstream>) -> Result<(BTreeMap<String, String>, u32), PgError> {
@@ -83,6 +83,7 @@ fn has_password_lines(inner: &ServerInner, upstream: &Upstream) -> bool {
 
 pub(super) async fn follow(inner: &Arc<ServerInner>, upstream: Option<&Upstream>) -> Result<(), PgError> {
     let rewriting = inner.rewriting.lock().await;
+    role::settle(inner);
     let (recovery, _) = wanted(inner, upstream)?;
     if let Some(upstream) = upstream {
         let (params, path) = (inner.installation.replication_params(upstream), inner.installation.pgpass());

@@ -57,6 +57,13 @@ pub(super) struct DataDirFacts {
     copy_idle: Option<Duration>,
 }
 
+impl DataDirFacts {
+    /// Whether the server is a standby, and is not being promoted.
+    pub(super) fn is_standby(&self) -> bool {
+        self.is_recovery_configured && !self.is_promotion_requested
+    }
+}
+
 /// Whether the server answers queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reachability {

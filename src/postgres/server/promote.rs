@@ -22,7 +22,7 @@ use crate::postgres::processes::programs::Program;
 use crate::postgres::wal::{unused_segments, wal_fetch};
 use crate::postgres::{PgError, blocking};
 
-use super::{ServerInner, failure};
+use super::{ServerInner, failure, settings};
 
 /// How often the control file is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -33,8 +33,8 @@ const DETECTION_LIMIT: Duration = Duration::from_secs(1);
 /// Time limit for `pg_ctl promote -W`, which only creates a file and sends a signal.
 const ISSUE_LIMIT: Duration = Duration::from_secs(30);
 
-/// How long the question whether WAL still arrives may delay a promotion.
-const STREAM_LIMIT: Duration = Duration::from_millis(200);
+/// How long a question to the server may delay a promotion.
+const QUESTION_LIMIT: Duration = Duration::from_millis(200);
 
 /// Unused WAL segments are deleted this long after a promotion, so that the first commits have the disk.
 const DELETE_PAUSE: Duration = Duration::from_secs(1);
@@ -96,14 +96,8 @@ pub(super) async fn promote(
     }
     inner.slot_maintenance.cancel_round();
     if !in_production(inner).await {
-        set_unused_segments_aside(inner).await;
-        let directory = inner.installation.data_dir();
-        let noted = directory.clone();
-        blocking(move || promotion::write_marker(&noted, postmaster)).await?;
-        let directory = directory.display().to_string();
-        let program = inner.installation.tool("pg_ctl").args(["promote", "-D", &directory, "-W"]).limit(ISSUE_LIMIT);
-        // Cannot be cancelled: the promotion may already have been requested, and then only its result counts.
-        program.run_ok(&CancellationToken::new()).await?;
+        let requested = request(inner, postmaster, cancel).await;
+        requested.inspect_err(|_| inner.known.lock().is_to_be_promoted = false)?;
     }
     let since = {
         let mut known = inner.known.lock();
@@ -128,9 +122,43 @@ pub(super) async fn promote(
     Ok(is_done)
 }
 
+async fn request(inner: &Arc<ServerInner>, postmaster: Postmaster, cancel: &CancellationToken) -> Result<(), PgError> {
+    // This may wait for the server, and the leader key may be lost meanwhile.
+    if cancel.run_until_cancelled(prepare(inner)).await.is_none() {
+        tracing::info!("PostgreSQL promote cancelled.");
+        return Err(PgError::Cancelled);
+    }
+    set_unused_segments_aside(inner).await;
+    let directory = inner.installation.data_dir();
+    let noted = directory.clone();
+    blocking(move || promotion::write_marker(&noted, postmaster)).await?;
+    let directory = directory.display().to_string();
+    let program = inner.installation.tool("pg_ctl").args(["promote", "-D", &directory, "-W"]).limit(ISSUE_LIMIT);
+    // Cannot be cancelled: the promotion may already have been requested, and then only its result counts.
+    program.run_ok(&CancellationToken::new()).await.map(drop)
+}
+
+/// Gives a standby the settings of a primary, which are then in force from its first write on. If that fails, the
+/// promotion goes on and the watcher tries again: a cluster without a primary is the greater harm.
+async fn prepare(inner: &Arc<ServerInner>) {
+    let was_prepared = std::mem::replace(&mut inner.known.lock().is_to_be_promoted, true);
+    if was_prepared || inner.installation.config().roles.is_empty() {
+        return;
+    }
+    if let Err(error) = settings::apply_or_retry(inner, false).await {
+        tracing::warn!("the settings of a primary are not in force before the promotion: {error}");
+    }
+    let rules = inner.run_query(QUESTION_LIMIT, |client| Box::pin(query::access_file(client))).await;
+    if let Some(error) = rules.ok().and_then(|(_, errors)| errors.into_iter().next()) {
+        tracing::warn!(
+            "the server keeps the access rules of a standby, because it rejects those of a primary: {error}"
+        );
+    }
+}
+
 /// Unless WAL still arrives, which could be written to them.
 async fn set_unused_segments_aside(inner: &ServerInner) {
-    let streams = inner.run_query(STREAM_LIMIT, |client| Box::pin(query::is_receiving(client))).await;
+    let streams = inner.run_query(QUESTION_LIMIT, |client| Box::pin(query::is_receiving(client))).await;
     if matches!(streams, Ok(false)) {
         let wal_dir = inner.installation.wal_dir();
         let _ = spawn::blocking(move || unused_segments::set_aside(&wal_dir)).await;

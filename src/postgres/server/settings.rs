@@ -22,7 +22,7 @@ use crate::postgres::data::data_dir;
 use crate::postgres::{Callback, PgError, configured, version};
 
 use super::files::{ChangedFiles, ConfigFiles, SignalFile, recovery_on_disk};
-use super::{QUERY_LIMIT, ServerInner, blocking};
+use super::{QUERY_LIMIT, ServerInner, blocking, role};
 
 /// How long the server may take to reload its files after SIGHUP.
 const RELOAD_LIMIT: Duration = Duration::from_secs(3);
@@ -44,6 +44,7 @@ async fn adopt_locked(inner: &ServerInner) -> Result<(), PgError> {
     if inner.known.lock().is_adopted {
         return Ok(());
     }
+    role::settle(inner);
     let live = inner.run_query(QUERY_LIMIT, |client| Box::pin(query::settings(client))).await?;
     let config_file = inner.installation.config_file();
     let written = if has_read_config(inner).await? { main_section(&config_file) } else { BTreeMap::new() };
@@ -146,7 +147,7 @@ pub(super) async fn apply_or_retry(inner: &Arc<ServerInner>, force: bool) -> Res
 }
 
 /// Writes the wanted settings and reloads, if the running server has other ones. `false`: no server is running, and the
-/// next start writes everything.
+/// next start writes everything; or the server's role is not known yet.
 pub(super) async fn apply(inner: &Arc<ServerInner>, force: bool) -> Result<bool, PgError> {
     if inner.installation.state().0 != PostgresState::Running || !inner.installation.is_running() {
         inner.known.lock().must_reload |= force;
@@ -157,6 +158,10 @@ pub(super) async fn apply(inner: &Arc<ServerInner>, force: bool) -> Result<bool,
         return Ok(true);
     }
     let rewriting = inner.rewriting.lock().await;
+    if !role::settle(inner) {
+        inner.known.lock().must_reload |= force;
+        return Ok(false);
+    }
     // The server may not answer, and the agent's loop gives up after some seconds, perhaps between the write and the
     // reload. The next call then finds nothing to write, and must reload all the same.
     let was_interrupted = std::mem::replace(&mut inner.known.lock().must_reload, true);

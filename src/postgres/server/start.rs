@@ -14,13 +14,13 @@ use crate::io::spawn;
 use crate::postgres::conf::{parameters, recovery};
 use crate::postgres::create::bootstrap::subscriptions::NO_SUBSCRIPTIONS;
 use crate::postgres::data::{data_dir, data_dir_removal, mounts, promotion, unfinished};
-use crate::postgres::processes::process::{self, PidFileOwner, Postmaster, PostmasterCommand};
+use crate::postgres::processes::process::{self, PidFile, PidFileOwner, Postmaster, PostmasterCommand};
 use crate::postgres::processes::process_tree;
 use crate::postgres::{PgError, Recovery, StartOutcome, StartPlan, StopMode, StopPlan, version};
 
 use super::files::{ConfigFiles, SignalFile, recovery_on_disk};
 use super::readiness::{self, POLL_INTERVAL, Readiness};
-use super::{ServerInner, blocking, failure, file_check, promote, settings, stop};
+use super::{ServerInner, blocking, failure, file_check, promote, role, settings, stop};
 
 /// If the pid file says `ready` but the server does not answer for this long, it counts as started.
 const ASSUME_READY_AFTER: Duration = Duration::from_secs(3);
@@ -31,6 +31,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A server that must quit while it is starting gets SIGQUIT this many times, at this interval, and is killed then.
 const QUIT_PAUSE: Duration = Duration::from_millis(100);
 const QUIT_TRIES: usize = 5;
+
+/// `pg_ctl stop` looks for the end of the pid file ten times a second. If a new server has written one by then, it
+/// waits for a minute, and fails.
+const PG_CTL_PAUSE: Duration = Duration::from_millis(250);
 
 pub(super) async fn restart(
     inner: &Arc<ServerInner>,
@@ -103,9 +107,14 @@ pub(super) async fn start(
     let data_dir = inner.installation.data_dir();
     let check = move || {
         unfinished::check_startable(&data_dir)?;
-        mounts::missing_part(&data_dir).map_or(Ok(()), |why| Err(PgError::Refused(why)))
+        let has_pid_file = PidFile::read(&data_dir).is_some();
+        mounts::missing_part(&data_dir).map_or(Ok(has_pid_file), |why| Err(PgError::Refused(why)))
     };
-    blocking(check).await?;
+    // A server that was killed leaves its pid file.
+    let was_stopped_by_others = !blocking(check).await? && inner.installation.state().0 == PostgresState::Crashed;
+    if was_stopped_by_others {
+        tokio::time::sleep_until(inner.installation.state().1 + PG_CTL_PAUSE).await;
+    }
     inner.installation.set_state(state);
     let started = start_now(inner, plan, unrelated_pid, quits, cancel).await;
     if let Err(error) = &started {
@@ -211,11 +220,11 @@ async fn prepare(inner: &Arc<ServerInner>, plan: &StartPlan) -> Result<Postmaste
     let _rewriting = inner.rewriting.lock().await;
     // This start writes all settings. If they change from here on, the running server gets them.
     inner.must_apply_settings.store(false, Ordering::Release);
-    let mut config = inner.installation.config();
     inner.installation.set_running_address(None);
     let config_file = inner.installation.config_file();
     let (here, planned) = (Arc::clone(inner), plan.clone());
     let (recovery, signal, is_standby) = blocking(move || recovery_mode(&here, &planned)).await?;
+    let mut config = inner.installation.config();
     let mut wanted = settings::wanted_parameters(inner).await?;
     let mut pending: BTreeMap<String, PendingValue> = BTreeMap::new();
     if is_standby {
@@ -260,7 +269,8 @@ async fn prepare(inner: &Arc<ServerInner>, plan: &StartPlan) -> Result<Postmaste
     Ok(PostmasterCommand { program: inner.installation.program_path("postgres"), args, env: BTreeMap::new() })
 }
 
-/// The recovery settings, what to do with the signal files, and whether the server will be a standby.
+/// Settles the role. Returns the recovery settings, what to do with the signal files, and whether the server will be a
+/// standby.
 fn recovery_mode(
     inner: &ServerInner,
     plan: &StartPlan,
@@ -270,6 +280,7 @@ fn recovery_mode(
         PgError::Refused(format!("{}: PG_VERSION cannot be read, so there is no cluster to start", directory.display()))
     })?;
     version::check(major)?;
+    role::settle_for_start(inner, plan);
     let (recovery, signal) = recovery_settings(inner, plan, major, &inner.installation.config_file())?;
     let is_standby = match signal {
         SignalFile::Standby => true,

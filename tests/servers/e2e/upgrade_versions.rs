@@ -56,6 +56,18 @@ const KEEPS_SLOTS: u32 = 17;
 const AMCHECK: &str = "SELECT count(bt_index_check(indexrelid, true)) FROM pg_index WHERE indrelid = 'words'::regclass";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "`make test-postgresql-19` runs it"]
+async fn an_upgrade_to_postgresql_19_is_taken_back() {
+    let case = Case { from: 18, to: 19, ..USUAL };
+    let Some(cluster) = create(case).await else { return };
+    // As the rehearsal would advise.
+    cluster.run_ctl(&["edit-config", "e2e", "-p", "max_locks_per_transaction=128", "--yes"]);
+    let pooler = PoolerChain::start(&cluster).await.unwrap();
+    upgrade(&cluster, &pooler, case).await;
+    go_back(&cluster, case).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "`make test-upgrade` runs it"]
 async fn each_version_is_upgraded_and_taken_back() {
     for case in CASES.into_iter().filter(|it| is_selected(it.from, it.to)) {

@@ -375,3 +375,9 @@ async fn postgresql_17() {
 async fn postgresql_18() {
     run_scenario(18).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "`make test-postgresql-19` runs it"]
+async fn postgresql_19() {
+    run_scenario(19).await;
+}

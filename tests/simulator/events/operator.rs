@@ -128,8 +128,11 @@ impl Simulation {
         }
         let Some(leader) = self.leader() else { return Ok(()) };
         let mut request = json!({"leader": self.name(leader)});
-        if let Some(to) = to {
-            request["member"] = json!(self.name(to.0));
+        // With sites, every other request names that of the member.
+        match to.map(|to| (to, self.servers.setups[to.0].site.as_ref().filter(|_| to.0 % 2 == 0))) {
+            Some((_, Some(site))) => request["site"] = json!(site),
+            Some((to, None)) => request["member"] = json!(self.name(to.0)),
+            None => {}
         }
         if let Some(in_ms) = in_ms {
             request["scheduled_at"] = json!(timestamp(self.now_ms() + in_ms));

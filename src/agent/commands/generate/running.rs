@@ -36,7 +36,7 @@ const KEYWORDS: [(&str, &str, u32); 12] = [
 
 /// Parameters that go to the local configuration: file locations and commands. A user who may change the dynamic
 /// configuration must not be able to run commands on every member.
-const LOCAL_PARAMETERS: [&str; 8] = [
+const LOCAL_PARAMETERS: [&str; 9] = [
     "archive_command",
     "restore_command",
     "archive_cleanup_command",
@@ -44,11 +44,12 @@ const LOCAL_PARAMETERS: [&str; 8] = [
     "ssl_passphrase_command",
     "hba_file",
     "ident_file",
+    "hosts_file",
     "config_file",
 ];
 
 /// Parameters that are always read, even with their default value, in addition to the controlled ones.
-const ALWAYS_READ: [&str; 5] = ["hba_file", "ident_file", "config_file", "data_directory", CHECKSUMS];
+const ALWAYS_READ: [&str; 6] = ["hba_file", "ident_file", "hosts_file", "config_file", "data_directory", CHECKSUMS];
 
 /// Tells whether the data have checksums. It cannot be set.
 const CHECKSUMS: &str = "data_checksums";
@@ -223,16 +224,17 @@ impl SourceServer {
     }
 }
 
-/// Copies the lines of `pg_hba.conf` and `pg_ident.conf` if they are in the data directory, where the agent writes
-/// them.
+/// Copies the lines of `pg_hba.conf`, `pg_ident.conf` and `pg_hosts.conf` if they are in the data directory, where the
+/// agent writes them.
 fn add_hba_and_ident(document: &mut Map<String, Value>, version: u32) -> Result<(), String> {
     let section = map_at(document, &["postgresql"]);
     let text = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().to_owned();
     let data_dir = text(section.get("data_dir"));
-    for (key, parameter, file) in [("pg_hba", "hba_file", "pg_hba.conf"), ("pg_ident", "ident_file", "pg_ident.conf")] {
-        let path = Path::new(&data_dir).join(file);
+    for (key, parameter) in [("pg_hba", "hba_file"), ("pg_ident", "ident_file"), ("pg_hosts", "hosts_file")] {
+        let file = format!("{key}.conf");
+        let path = Path::new(&data_dir).join(&file);
         let configured = text(section.get("parameters").and_then(|parameters| parameters.get(parameter)));
-        if Path::new(&configured) != path {
+        if Path::new(&configured) != path || (key == "pg_hosts" && !path.exists()) {
             continue;
         }
         let content = std::fs::read_to_string(&path).map_err(|error| format!("Failed to read {file}: {error}"))?;

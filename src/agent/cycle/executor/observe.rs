@@ -68,6 +68,8 @@ impl Executor {
         }
         let Reading { loaded, instance, .. } = look;
         self.is_dcs_unreachable = loaded.is_err();
+        let leader = loaded.as_ref().ok().and_then(|view| view.leader_name());
+        self.ports.postgres.note_leader(leader.map(|name| *name == self.settings.node.name));
         let view = match loaded {
             Ok(view) => {
                 let has_lock = view.has_lock(&self.settings.node.name);

@@ -197,6 +197,7 @@ impl Executor {
             leader: None,
             candidate: Some(candidate.clone()),
             scheduled_at: scheduled_at.map(str::to_owned),
+            site: None,
         };
         let dcs = Arc::clone(&self.ports.dcs);
         self.attempt(dcs.write_failover(&request, Some(expected))).await;

@@ -5,6 +5,7 @@ use serde_json::Value;
 use crate::cluster::faulty_setting::{FaultySetting, is_named};
 use crate::cluster::tags::is_truthy;
 use crate::config::backup::shell_quote;
+use crate::config::by_role::{PARAMETERS, with_variants};
 use crate::config::merge::text;
 use crate::ctl::answers::servers::removal_from_file;
 use crate::ctl::view::{Row, bytes};
@@ -86,17 +87,24 @@ impl Facts<'_> {
         let (cluster, name) = (&self.survey.cluster, &row.name);
         let shared = self.survey.view.config_document().and_then(|document| document.get("postgresql"));
         if failure.contains("pg_hba.conf") {
-            return Some(match shared.and_then(|section| section.get("pg_hba")) {
+            return Some(match with_variants("pg_hba").find_map(|key| shared?.get(key)) {
                 Some(_) => format!("pgherdctl edit-config {cluster} --undo   (if the last change was to pg_hba)"),
                 None => "correct postgresql.pg_hba in the members' files, or their pg_hba.conf".to_owned(),
             });
         }
-        let parameters = shared.and_then(|section| section.get("parameters")?.as_object());
-        let of_cluster = parameters.into_iter().flatten().find(|(key, value)| is_named(failure, key, &text(value)));
+        let of_cluster = with_variants(PARAMETERS).find_map(|mapping| {
+            let mut parameters = shared?.get(&mapping)?.as_object()?.iter();
+            let (key, _) = parameters.find(|(key, value)| is_named(failure, key, &text(value)))?;
+            Some(if mapping == PARAMETERS {
+                ("-p", key.clone())
+            } else {
+                ("-s", format!("postgresql.{mapping}.{key}"))
+            })
+        });
         match (&row.report.faulty_setting, of_cluster) {
             (Some(FaultySetting { name: key, file: Some(file) }), _) => Some(removal_from_file(name, key, file)),
-            (_, Some((key, _))) => Some(format!(
-                "pgherdctl edit-config {cluster} -p {}   (removes it; or give it a correct value)",
+            (_, Some((option, key))) => Some(format!(
+                "pgherdctl edit-config {cluster} {option} {}   (removes it; or give it a correct value)",
                 shell_quote(&format!("{key}=null"))
             )),
             (Some(FaultySetting { name: key, file: None }), None) => Some(format!(

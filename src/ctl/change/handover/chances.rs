@@ -9,16 +9,15 @@ use crate::ctl::gather::survey::survey;
 use crate::ctl::plan::switchover::HandoverPlan;
 use crate::ctl::{Context, CtlError};
 
-/// The chance of the plan's candidate or, without one, of each member but the leader.
+/// The chance of the plan's candidate or, without one, of each member in its site but the leader.
 pub(super) async fn chances(
     context: &Context<'_>,
     session: &ClusterSession<'_>,
     plan: &HandoverPlan,
 ) -> Result<Vec<MemberChance>, CtlError> {
     let survey = survey(context, session.cluster, session.groups()).await?;
-    let candidate = plan.candidate.as_deref().filter(|name| !name.is_empty());
     let now = session.now().timestamp().as_second();
     let mut members = explain(&survey, &Question::Switchover, &BTreeMap::new(), now).members;
-    members.retain(|it| it.chance != ChanceWord::Leads && candidate.is_none_or(|name| it.name == name));
+    members.retain(|it| it.chance != ChanceWord::Leads && plan.accepts(&survey.view, &it.name));
     Ok(members)
 }

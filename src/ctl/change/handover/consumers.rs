@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::cluster::ClusterView;
-use crate::ctl::answers::consumers::{ADVICE, ConsumerVerdict, Consumers};
+use crate::ctl::answers::consumers::{ConsumerVerdict, Consumers};
 use crate::ctl::args::features::PgherdctlOnly;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::waiter::{Look, Waiter};
@@ -55,9 +55,10 @@ pub(super) async fn protect(
             ConsumerVerdict::Only(name) => Some(name),
             ConsumerVerdict::Refused(why) => {
                 let error = CtlError::new("a logical consumer would miss changes, so the leader stays").because(why);
-                let cluster = session.cluster;
+                let (cluster, advice) = (session.cluster, consumers.advice());
                 let next = format!(
-                    "pgherdctl explain {cluster} switchover shows the other members; {ADVICE}; or add --ignore-consumers"
+                    "pgherdctl explain {cluster} switchover shows the other members; {advice}; or add \
+                     --ignore-consumers"
                 );
                 return Ok(Look::NotYet(Err(error.next(next))));
             }

@@ -72,7 +72,12 @@ fn cluster_document(view: &MembersView, part: &Part, is_tree: bool) -> Cluster {
         sync: part.sync.clone(),
         commit_wait: view.waiting_commits(part),
         standby_cluster: part.mode.is_standby_cluster,
-        scheduled_switchover: part.switchover.clone().map(|s| ScheduledSwitchover { at: s.at, from: s.from, to: s.to }),
+        scheduled_switchover: part.switchover.clone().map(|s| ScheduledSwitchover {
+            at: s.at,
+            from: s.from,
+            to: s.to,
+            site: s.site,
+        }),
         members: in_order(part, is_tree, Row::real_upstream).iter().map(member).collect(),
         missing_members: part.missing.clone(),
         etcd: view.etcd.clone(),
@@ -94,6 +99,7 @@ fn member_document(row: &Row) -> Member {
     let scheduled = row.scheduled_restart.clone();
     Member {
         name: row.name.clone(),
+        site: row.site.clone(),
         depth: None,
         host: row.address.as_ref().map(|(host, _)| host.clone()),
         port: row.address.as_ref().map(|(_, port)| *port),
@@ -412,7 +418,7 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
     remarks.extend(maintenance_mode(part, now));
     if let Some(switchover) = &part.switchover {
         let from = switchover.from.as_ref().map(|from| format!(" from {from}")).unwrap_or_default();
-        let to = switchover.to.as_ref().map(|to| format!(" to {to}")).unwrap_or_default();
+        let to = switchover.target().map(|to| format!(" to {to}")).unwrap_or_default();
         remarks.push(format!("A switchover{from}{to} is scheduled at {}.", switchover.at));
     }
     let (_, disconnected) = tree(&nodes(part, Row::real_upstream));

@@ -13,9 +13,10 @@ use crate::ctl::view::{
 
 use super::{TreeRow, host, ordered, reasons, rows, scheduled, shows_port};
 
-const COLUMNS: [Column<'static>; 8] = [
+const COLUMNS: [Column<'static>; 9] = [
     Column::right("Group"),
     Column::left("Member"),
+    Column::left("Site"),
     Column::left("Role"),
     Column::left("State"),
     Column::right("TL"),
@@ -92,6 +93,7 @@ pub(super) fn table(view: &MembersView, is_tree: bool, style: TermStyle) -> Opti
         vec![
             StyledCell::plain(group),
             StyledCell::shaded(indented(&row.name, member.depth), name_shade),
+            StyledCell::plain(row.site.clone().unwrap_or_default()),
             StyledCell::plain(row.role.title()),
             state,
             StyledCell::plain(timeline),

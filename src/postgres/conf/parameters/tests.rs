@@ -35,6 +35,9 @@ pub(crate) fn config(parameters: &[(&str, &str)]) -> PostgresConfig {
         shared_places: Default::default(),
         pg_hba: None,
         pg_ident: None,
+        pg_hosts: None,
+        roles: Default::default(),
+        manages_standby_slots: false,
         custom_conf: None,
         recovery_conf: BTreeMap::new(),
         create_replica_methods: Vec::new(),
@@ -131,4 +134,23 @@ fn the_command_line_has_a_fixed_order() {
         "--wal_log_hints=on",
     ];
     assert_eq!(args, expected);
+}
+
+#[test]
+fn the_standby_slots_follow_from_the_standby_names() {
+    const NAME: &str = "synchronized_standby_slots";
+    for (is_managed, version, names, expected) in [
+        (true, 170_000, Some("\"postgres-1\""), Some("postgres_1")),
+        (true, 180_000, Some("2 (\"postgres-2\",\"Postgres.1\")"), Some("postgres_2,postgres_1")),
+        (true, 170_000, Some("ANY 1 (\"postgres-1\",\"postgres-2\")"), Some("postgres_1,postgres_2")),
+        (true, 170_000, Some(PLACEHOLDER), Some(PLACEHOLDER)),
+        (true, 170_000, Some(""), None),
+        (true, 170_000, None, None),
+        (false, 170_000, Some("a"), Some("mine")),
+    ] {
+        let config = PostgresConfig { manages_standby_slots: is_managed, ..config(&[(NAME, "mine")]) };
+        assert_eq!(effective(&config, version, names).parameters.get(NAME).map(String::as_str), expected, "{names:?}");
+    }
+    let old = effective(&PostgresConfig { manages_standby_slots: true, ..config(&[]) }, 160_000, Some("a"));
+    assert!(!old.parameters.contains_key(NAME) && old.warnings.is_empty(), "{old:?}");
 }

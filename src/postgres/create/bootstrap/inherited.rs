@@ -118,7 +118,7 @@ mod tests {
         fs::create_dir_all(root.join("data/conf.d")).unwrap();
         let includes = b"# caf\xe9\ninclude_dir 'conf.d'\ninclude = '../host.conf'\ninclude 'postgresql.conf'\n";
         fs::write(root.join(BASE), includes).unwrap();
-        fs::write(root.join(MAIN), format!("{}cluster_name = 'original'\n", postgresql::HEADER)).unwrap();
+        fs::write(root.join(MAIN), format!("{}cluster_name = 'original'\n", crate::config::places::HEADER)).unwrap();
         let data_dir = root.join("data").display().to_string();
         PostgresConfig { config_dir: data_dir.clone(), data_dir, ..config(parameters) }
     }
