@@ -15,7 +15,7 @@ FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help book build install package image demo quick test build-for-glibc setup-demo setup-book setup-package setup-test setup-container test-container test-seeds test-witnesses test-hosts test-systemd test-install test-large test-upgrade setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help book build install package image demo quick test build-for-glibc setup-demo setup-book setup-package setup-test setup-container test-container test-seeds test-witnesses test-hosts test-systemd test-install test-large test-upgrade test-consumers test-postgresql-19 setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
@@ -34,6 +34,8 @@ help:
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
 	@echo 'make test-systemd      the package on three hosts with systemd: their life, and emergencies with their repairs (needs root)'
 	@echo 'make test-upgrade      major upgrades between all versions, some under load with times, and agents killed at each step'
+	@echo 'make test-consumers    a subscriber through 20 failovers under load'
+	@echo 'make test-postgresql-19  the scenario of each version, and an upgrade, with the build in Debian experimental'
 	@echo 'make test-large        roll, recover and upgrade with 8 GB under load, with times (needs 50 GB in /tmp)'
 	@echo 'make test-install      runs the demo after `cargo install --git` of the last commit, and from its package'
 	@echo 'make test-container    runs three members from the container image (needs root)'
@@ -113,6 +115,7 @@ fmt:
 
 lint: $(CARGO_DENY)
 	$(CARGO) clippy --all-targets -- -D warnings
+	shellcheck .ci/debian-postgresql
 	$(CARGO_DENY) --locked --log-level error --config .ci/deny.toml check bans licenses sources
 
 doc: book
@@ -144,7 +147,16 @@ test-witnesses: setup-test
 
 test-upgrade: export PGHERD_TEST_NO_SKIP := 1
 test-upgrade: setup-test
-	$(CARGO) test --test servers -- --ignored --nocapture --test-threads 1 upgrade:: upgrade_members:: upgrade_versions::
+	$(CARGO) test --test servers -- --ignored --nocapture --test-threads 1 upgrade:: upgrade_members:: upgrade_versions:: --skip postgresql_19
+
+test-consumers: export PGHERD_TEST_NO_SKIP := 1
+test-consumers: setup-test
+	$(CARGO) test --test servers -- --ignored --nocapture logical_failover::
+
+test-postgresql-19: export PGHERD_TEST_NO_SKIP := 1
+test-postgresql-19: setup-test
+	.ci/debian-postgresql 19
+	$(CARGO) test --test servers -- --ignored --nocapture --test-threads 1 postgresql_19
 
 test-large: export PGHERD_TEST_NO_SKIP := 1
 test-large: setup-test

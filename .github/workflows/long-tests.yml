@@ -20,6 +20,8 @@ jobs:
           - test-systemd
           - test-witnesses ROUNDS=5
           - test-upgrade
+          - test-consumers
+          - test-postgresql-19
           - test-install
           - campaign PGHERD_CAMPAIGN_FAULTS=150
     runs-on: ubuntu-24.04
