@@ -78,7 +78,7 @@ impl ForecastInput<'_> {
         }
     }
 
-    /// The members that would race after the loss of the leader if they did not leave that to its site.
+    /// The members that would go first after the loss of the leader if they did not leave that to its site.
     pub fn held_back_by_site(&self) -> Vec<MemberName> {
         let gone = self.view.leader_name().into_iter().cloned().collect();
         let mut view = self.view.clone();
@@ -86,7 +86,9 @@ impl ForecastInput<'_> {
         let (actual, anywhere) =
             (self.member_forecasts(&gone), ForecastInput { view: &view, ..*self }.member_forecasts(&gone));
         let races = anywhere.into_iter().filter(|(_, chance)| *chance == MemberForecast::Races).map(|(name, _)| name);
-        races.filter(|name| matches!(actual.get(name), Some(MemberForecast::Waits(_)))).collect()
+        let races = Vec::from_iter(races);
+        let all_wait = races.iter().all(|name| matches!(actual.get(name), Some(MemberForecast::Waits(_))));
+        if all_wait { races } else { Vec::new() }
     }
 
     fn without_leader(&self) -> ClusterView {

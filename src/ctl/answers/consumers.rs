@@ -15,6 +15,10 @@ use super::all_of;
 /// The topic of `check` and `doctor`.
 pub const TOPIC: &str = "consumers";
 
+/// The state of a copy that the agent has made before the slot got the option `failover`. PostgreSQL then stops
+/// synchronising, also other slots.
+const OLDER: &str = "an older copy";
+
 /// The logical slots of the leader, and what the other members report about their copies.
 pub struct Consumers<'a> {
     slots: Vec<&'a LogicalSlot>,
@@ -58,6 +62,7 @@ impl<'a> Consumers<'a> {
         let why = |slot: &LogicalSlot| match copies.iter().find(|copy| copy.name == slot.name) {
             None => Some("missing".to_owned()),
             Some(LogicalSlot { invalidation: Some(reason), .. }) => Some(format!("invalid ({reason})")),
+            Some(copy) if slot.is_failover == Some(true) && copy.is_failover == Some(false) => Some(OLDER.to_owned()),
             Some(copy) => (copy.is_temporary || copy.is_unready).then(|| "not synchronised yet".to_owned()),
         };
         let valid = self.slots.iter().filter(|slot| slot.invalidation.is_none());
@@ -66,8 +71,11 @@ impl<'a> Consumers<'a> {
 
     /// How the slots that are unusable on some member get there.
     pub fn advice(&self) -> String {
-        let unusable = self.reports.keys().flat_map(|member| self.unusable(member).into_iter().flatten());
-        let options = BTreeSet::from_iter(unusable.map(|(slot, _)| slot.is_failover));
+        let unusable = Vec::from_iter(self.reports.keys().flat_map(|member| self.unusable(member)).flatten());
+        if let Some((slot, _)) = unusable.iter().find(|(_, why)| why == OLDER) {
+            return format!("remove {} from the setting `slots`: PostgreSQL synchronises it now", slot.name);
+        }
+        let options = BTreeSet::from_iter(unusable.iter().map(|(slot, _)| slot.is_failover));
         let mut standbys = self.reports.iter().filter(|(name, _)| *name != self.leader).flat_map(|(_, report)| report);
         let is_synchronised = standbys.all(|report| report.health.syncs_slots == Some(true));
         let advice = |option: Option<bool>| match option {

@@ -14,7 +14,8 @@ const TOPIC: &str = "logical";
 
 /// The findings of `doctor`. Where nobody has asked for the protection, its lack is named, but is no warning.
 pub(super) fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFinding> {
-    let leader = survey.view.leader_name().filter(|_| survey.view.members.len() > 1);
+    let leader =
+        survey.view.leader_name().filter(|_| survey.view.members.len() > 1 && !survey.settings.is_standby_cluster());
     let Some(Ok(report)) = leader.and_then(|leader| reports.get(leader)) else { return Vec::new() };
     let health = &report.health;
     consumers(survey, health)
@@ -78,7 +79,8 @@ fn consumers(survey: &Survey, health: &ServerHealth) -> Option<HealthFinding> {
     } else if !ordinary.is_empty() {
         finding(Severity::Warning, &ordinary, "the option `failover` is off").next(
             "for a subscription, run on the subscriber: ALTER SUBSCRIPTION NAME DISABLE; then SET (failover = true); \
-             then ENABLE. Other consumers create their slot with this option",
+             then ENABLE. Other consumers create their slot with this option. Then remove it from `slots`, if it is \
+             there",
         )
     } else {
         HealthFinding::new(TOPIC, Severity::Ok, format!("the consumers of {} wait for the standbys", all_of(&all)))
@@ -167,7 +169,10 @@ mod tests {
                 ..ServerHealth::default()
             }
         };
+        let mut older = health(false, true);
+        older.logical_slots.iter_mut().flatten().for_each(|slot| slot.is_failover = Some(false));
         for (standby, advice) in [
+            (older, Some("remove feed from the setting `slots`")),
             (health(false, true), None),
             (health(true, true), Some("wait a minute")),
             (health(false, false), Some("pgherdctl edit-config demo -p sync_replication_slots=on -p hot_standby_f")),

@@ -172,6 +172,7 @@ pub(crate) fn archiving_elsewhere(before: &Value, after: &Value) -> Vec<String> 
 pub(crate) fn risks(before: &Value, after: &Value) -> Vec<String> {
     let is_synchronous = after.as_object().is_some_and(|document| Dynamic::from_document(document).0.is_synchronous());
     let needs_tls = with_variants("pg_hba").any(|key| after["postgresql"][key].to_string().contains("hostssl"));
+    let was_logical = before["postgresql"][PARAMETERS]["wal_level"] == "logical";
     let risk = |(key, name, value): (String, String, Value)| {
         let is_for_primary = key == PARAMETERS || key == SettingsRole::Primary.key(PARAMETERS);
         let effect = match (name.to_lowercase().as_str(), as_boolish(&value)) {
@@ -181,6 +182,7 @@ pub(crate) fn risks(before: &Value, after: &Value) -> Vec<String> {
             ("default_transaction_read_only", Some(true)) if is_for_primary => {
                 "clients that look for a writable server find none"
             }
+            ("wal_level", _) if was_logical && value != "logical" => "a server that has a logical slot does not start",
             ("ssl", Some(false)) if needs_tls => "the rules with `hostssl` let nobody in, not even agents and standbys",
             _ => return None,
         };
@@ -430,6 +432,13 @@ mod tests {
             };
             assert_eq!([count(risky), count(safe)], [1, 0], "{name}");
         }
+    }
+
+    #[test]
+    fn a_lower_wal_level_is_a_risk() {
+        let with = |level: &str| json!({"postgresql": {"parameters": {"wal_level": level}}});
+        assert!(risks(&with("logical"), &with("replica"))[0].contains("does not start"));
+        assert!(risks(&with("replica"), &with("logical")).is_empty());
     }
 
     #[test]

@@ -269,7 +269,8 @@ fn check_candidate(
     if named.is_empty() && kind == HandoverKind::Failover {
         let refusal = Refusal::new("Failover could be performed only to a specific candidate").with_exit(Exit::Usage);
         let refusal = refusal.for_pgherdctl("a failover needs a candidate");
-        return Err(refusal.advise(format!("name one with --candidate: {}", candidates.join(", "))));
+        let instead = if site.is_some() { " instead of --site" } else { "" };
+        return Err(refusal.advise(format!("name one with --candidate{instead}: {}", candidates.join(", "))));
     }
     if named.is_empty() || candidates.contains(&named) {
         return Ok(());

@@ -159,6 +159,8 @@ fn the_forecast_names_the_site_as_the_only_obstacle() {
         BTreeMap::from([("b".into(), answer(1000)), ("c".into(), tagged(1000, "failover_priority", json!(5)))]);
     let input = ForecastInput { view: &view, settings: &Dynamic::default(), answers: &answers };
     assert_eq!(input.held_back_by_site(), ["c"]);
+    let equal = BTreeMap::from([("b".into(), answer(1000)), ("c".into(), answer(1000))]);
+    assert!(ForecastInput { answers: &equal, ..input }.held_back_by_site().is_empty());
     for (name, unmet) in [("b", vec![]), ("c", vec![Requirement::Site])] {
         let found = Requirement::ALL.into_iter().filter(|it| input.meets(&name.into(), *it, false) != Some(true));
         assert_eq!(Vec::from_iter(found), unmet, "{name}");

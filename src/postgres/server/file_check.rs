@@ -13,6 +13,7 @@ use tempfile::{NamedTempFile, TempDir};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::PostgresConfig;
+use crate::postgres::client::query;
 use crate::postgres::conf::parameters;
 use crate::postgres::data::data_dir;
 use crate::postgres::{PgError, version};
@@ -22,6 +23,9 @@ use super::{ServerInner, blocking, settings};
 
 /// Time limit of the check. A disk that does not answer does not prevent a restart, which may help.
 const LIMIT: Duration = Duration::from_secs(10);
+
+/// Time limit for the question about the access rules. A server that hangs is often the reason for the restart.
+const ACCESS_LIMIT: Duration = Duration::from_secs(1);
 
 /// Whether the kernel promises only the memory that it has (`2`).
 const OVERCOMMIT: &str = "/proc/sys/vm/overcommit_memory";
@@ -56,6 +60,9 @@ pub(super) async fn check(inner: &Arc<ServerInner>, cancel: &CancellationToken) 
 
 async fn read_files(inner: &Arc<ServerInner>, cancel: &CancellationToken) -> Result<(), PgError> {
     let _rewriting = inner.rewriting.lock().await;
+    if let Some(error) = access_error(inner, ACCESS_LIMIT).await {
+        return Err(PgError::Refused(format!("pg_hba.conf, {error}")));
+    }
     let files = settings::files(inner, BTreeMap::new(), SignalFile::Keep).await?;
     let (config, wanted) = (Arc::clone(&files.config), files.parameters.clone());
     let pgpass = inner.installation.pgpass();
@@ -81,6 +88,13 @@ async fn read_files(inner: &Arc<ServerInner>, cancel: &CancellationToken) -> Res
         Some(why) => Err(PgError::Program { program: "postgres".to_owned(), detail: why }),
         None => Ok(()),
     }
+}
+
+/// The first error for which the running server rejects `pg_hba.conf`. `None`: there is none, or it does not say.
+pub(super) async fn access_error(inner: &ServerInner, limit: Duration) -> Option<String> {
+    let (_, errors) = inner.run_query(limit, |client| Box::pin(query::access_file(client))).await.ok()?;
+    // A rule for TLS on a server without it is listed, too, and does no harm.
+    errors.into_iter().find(|error| !error.contains("cannot match"))
 }
 
 /// Why the server does not start with the present settings, in its own words. `None`: it does, or that is not known.

@@ -22,7 +22,7 @@ use crate::postgres::processes::programs::Program;
 use crate::postgres::wal::{unused_segments, wal_fetch};
 use crate::postgres::{PgError, blocking};
 
-use super::{ServerInner, failure, settings};
+use super::{ServerInner, failure, file_check, settings};
 
 /// How often the control file is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -148,8 +148,7 @@ async fn prepare(inner: &Arc<ServerInner>) {
     if let Err(error) = settings::apply_or_retry(inner, false).await {
         tracing::warn!("the settings of a primary are not in force before the promotion: {error}");
     }
-    let rules = inner.run_query(QUESTION_LIMIT, |client| Box::pin(query::access_file(client))).await;
-    if let Some(error) = rules.ok().and_then(|(_, errors)| errors.into_iter().next()) {
+    if let Some(error) = file_check::access_error(inner, QUESTION_LIMIT).await {
         tracing::warn!(
             "the server keeps the access rules of a standby, because it rejects those of a primary: {error}"
         );

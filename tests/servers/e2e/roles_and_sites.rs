@@ -111,6 +111,11 @@ async fn a_server_never_has_the_settings_of_another_role() {
         cluster.until(&format!("{args}: {text}"), LONG, async || said(&cluster, args).contains(text)).await;
     }
     restart_agent(&mut cluster, 1).await;
+    let wrong = said(&cluster, "edit-config e2e -s postgresql.pg_hba_primary=[typo] --force");
+    assert!(wrong.contains("the access rules of n0 are not in force"), "{wrong}");
+    let restart = said(&cluster, "restart e2e n0 --force");
+    assert!(restart.contains("the server was not stopped") && restart.contains("pg_hba.conf, line"), "{restart}");
+    cluster.run_ctl(&["edit-config", "e2e", "--undo", "--force"]);
 
     lose_leader(&mut cluster, 0).await;
     expect_leader(&cluster, 1, &[0, 1, 2]).await;

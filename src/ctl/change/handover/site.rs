@@ -23,7 +23,7 @@ pub(super) async fn protect(
         let error = CtlError::new(format!("site {site} has no synchronous standby, so the leader stays"));
         let count = view.members.len() - 1;
         let next = format!(
-            "first let commits wait for all standbys: pgherdctl edit-config {cluster} -s synchronous_node_count={count}"
+            "let commits wait for all standbys, and repeat when `list` shows that: pgherdctl edit-config {cluster} -s synchronous_node_count={count}"
         );
         return Err(error.next(next));
     }
