@@ -213,6 +213,8 @@ async fn scheduled_work_is_done(cluster: &Cluster) {
     let is_scheduled = |backup: &Value| backup["kind"] == "full" && backup["read_from"] == "n1";
     let is_made = async || backups(cluster, 0).await.iter().any(is_scheduled);
     cluster.until("the scheduled backup, which reads the replica", LONG, is_made).await;
+    // A backup that is due goes before a test, and with one in every minute, slow ones leave no time for it.
+    cluster.patch_config(0, &json!({"backup": {"schedule": [{"cron": "* * * * *", "type": "test"}]}})).await;
     let is_tested = |backup: &Value| backup["drill"]["at"].is_i64() && backup["drill"]["problem"].is_null();
     let has_test = async || backups(cluster, 0).await.iter().any(is_tested);
     cluster.until("the scheduled test of a backup", LONG, has_test).await;
