@@ -12,7 +12,7 @@ use super::{all_of, roles};
 
 const TOPIC: &str = "logical";
 
-/// The findings of `doctor`. Where nobody has asked for the protection, its lack is named, but is no warning.
+/// Checks whether logical replication survives a failover. It warns only if the user has asked for this protection.
 pub(super) fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFinding> {
     let leader =
         survey.view.leader_name().filter(|_| survey.view.members.len() > 1 && !survey.settings.is_standby_cluster());

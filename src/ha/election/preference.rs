@@ -13,7 +13,7 @@ use super::action_name;
 pub(super) enum Preference {
     /// The peer goes first, for this reason.
     Theirs(String),
-    /// This member goes first, whatever the priorities are.
+    /// The election prefers this member to the peer, and ignores their `failover_priority`.
     Mine,
     /// The priorities decide.
     Neither,

@@ -123,7 +123,7 @@ pub(super) async fn promote(
 }
 
 async fn request(inner: &Arc<ServerInner>, postmaster: Postmaster, cancel: &CancellationToken) -> Result<(), PgError> {
-    // This may wait for the server, and the leader key may be lost meanwhile.
+    // `prepare` can wait for the server. If the agent loses the leader key meanwhile, it cancels the promotion.
     if cancel.run_until_cancelled(prepare(inner)).await.is_none() {
         tracing::info!("PostgreSQL promote cancelled.");
         return Err(PgError::Cancelled);
