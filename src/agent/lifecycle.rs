@@ -21,6 +21,7 @@ use crate::api::{Client, ClientError, RestBackend as _, health};
 use crate::cluster::{ClusterView, DataDir, Version};
 use crate::config::{Dynamic, LocalConfig, Origins, PostgresConfig, Severity};
 use crate::dcs::{self, ClusterLocation, Dcs, DcsError, Leadership, Timing};
+use crate::ha::witness::Renumbered;
 use crate::io::clock::{SystemClock, since_boot};
 use crate::io::spawn;
 use crate::io::tls;
@@ -386,17 +387,21 @@ pub async fn release_leader_key(path: Option<&Path>, revision: u64) -> Result<Ex
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the leader key unchanged if it has this revision, and returns the new one. Only the guard calls this, when
-/// the agent of a leader with witnesses is silent.
-pub async fn renumber_leader_key(path: Option<&Path>, revision: u64) -> Result<u64, StartError> {
+/// Writes the leader key unchanged if it has this revision, unless it has a later one already. Only the guard calls
+/// this, when the agent of a leader with witnesses is silent.
+pub async fn renumber_leader_key(path: Option<&Path>, revision: u64) -> Result<Renumbered, StartError> {
     tls::install_provider();
     let files = ConfigFiles::read(path, std::env::vars().collect(), SecretScope::Dcs).map_err(StartError)?;
-    let dcs = connect(&files.local(), &files)?;
+    let (local, epoch) = (files.local(), Version::new(revision));
+    let dcs = connect(&local, &files)?;
     let epochs = dcs.epochs().ok_or_else(|| StartError("this kind of DCS has no fast failover".to_owned()))?;
     // A host that can only send must not end the epoch: its server would stay frozen, and the witnesses would give up.
-    epochs.read_leader().await.map_err(|error| StartError(chain(&error)))?;
-    let renumbered = epochs.renumber_leader(Version::new(revision)).await.map_err(|error| StartError(chain(&error)))?;
-    renumbered.map(Version::number).ok_or_else(|| StartError("the leader key has another revision".to_owned()))
+    let key = epochs.read_leader().await.map_err(|error| StartError(chain(&error)))?;
+    if let Some(found) = key.and_then(|key| Renumbered::found(&key, &local.name, epoch)) {
+        return Ok(found);
+    }
+    let written = epochs.renumber_leader(epoch).await.map_err(|error| StartError(chain(&error)))?;
+    written.map(Renumbered::Written).ok_or_else(|| StartError("it is absent, or has another revision".to_owned()))
 }
 
 /// PostgreSQL refuses to run as root, so the agent does too.
@@ -577,7 +582,7 @@ fn start_guard_keeper(
         data_dir: server.installation().data_dir(),
         config: files.path().map(Path::to_owned),
         postmaster: Box::new(move || server_state.postmaster()),
-        leader_key: Box::new(move || shared.own_leader_key()),
+        leader_key: Box::new(move || shared.own_leader_key().as_ref().map(Into::into)),
         mode: Box::new(move || local.local().watchdog.guard),
         freeze_server: Box::new(move || freeze::freeze(&frozen.installation().data_dir(), frozen.known_server())),
         thaw_server: Box::new(move |has_frozen| {

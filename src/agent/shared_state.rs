@@ -13,7 +13,7 @@ use crate::api::{FailsafeRefusal, FailsafeRequest, RoleState};
 use crate::cluster::backup::BackupSummary;
 use crate::cluster::hot_pages::HotPages;
 use crate::cluster::{
-    ClusterView, Commits, InstanceState, Lsn, MemberName, Role, ScheduledRestart, Version, WalOnDisk,
+    ClusterView, Commits, InstanceState, LeaderKey, Lsn, MemberName, Role, ScheduledRestart, WalOnDisk,
 };
 use crate::config::Dynamic;
 use crate::ha::{Decision, Memory, NodeConfig, Observation, Reply, RequestKind};
@@ -260,10 +260,10 @@ impl SharedState {
     }
 
     /// Returns the version of the leader key as last read, if this member holds it.
-    pub(super) fn own_leader_key(&self) -> Option<Version> {
+    pub(super) fn own_leader_key(&self) -> Option<LeaderKey> {
         let state = self.state.lock();
         let leader = state.snapshot.as_ref()?.0.leader.as_ref()?;
-        (leader.name == state.node.name).then_some(leader.version)
+        (leader.name == state.node.name).then(|| leader.clone())
     }
 
     /// Whether this agent certainly holds the leader lease now.

@@ -123,7 +123,7 @@ fn run(cli: Cli) -> Result<ExitCode, Box<dyn Error>> {
 async fn write_for_guard(args: &GuardArgs) -> Result<ExitCode, Box<dyn Error>> {
     let config = args.config.as_deref();
     if let Some(revision) = args.renumber {
-        println!("{}", lifecycle::renumber_leader_key(config, revision).await?);
+        println!("{}", guard::freezing::outcome_line(lifecycle::renumber_leader_key(config, revision).await?));
         return Ok(ExitCode::SUCCESS);
     }
     Ok(lifecycle::release_leader_key(config, args.release.unwrap_or_default()).await?)

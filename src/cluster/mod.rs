@@ -77,6 +77,6 @@ pub use tags::Tags;
 pub use time::as_ms;
 pub use timeline::{History, HistoryLine, PROMOTED, Timeline, TimelineCreator};
 pub use upstream::{Upstream, UpstreamSlot};
-pub use version::{Session, Version};
+pub use version::{Session, SessionDigest, Version};
 pub use view::{ClusterView, ConfigKey, LeaderKey};
 pub use wal_on_disk::WalOnDisk;

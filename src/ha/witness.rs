@@ -26,7 +26,8 @@
 //!    witness never promises. Before the first heartbeat, no witness knows the epoch. A leader whose bond ends in
 //!    another way has stopped its server, and never leads with that version of the key again.
 //! 5. A bound leader that has lost its key kills its server, and does not create the key again by a renewal. If it
-//!    still gets a veto, the witnesses have not deleted the key, and it does what a leader without witnesses does.
+//!    still gets a veto, the witnesses have not deleted the key, and it does what a leader without witnesses does. So
+//!    a later version of the key in the leader's own session is as good as a confirmed renumbering.
 //! 6. A commit that waits for a standby needs only (A): all standbys are witnesses, and each removes its upstream
 //!    before it promises. It follows this leader again only when the key has another version, even after a restart.
 //!
@@ -56,7 +57,7 @@ use crate::config::FastFailover;
 use super::observation::Observation;
 
 pub use fitness::{DcsServers, Lateness, Surroundings};
-pub use freezer::Freezer;
+pub use freezer::{Freezer, Renumbered};
 pub use leader::{Bond, Leader};
 pub use links::{LeaderLinks, WitnessLinks};
 pub use resignation::{HeardResignation, Resignation};

@@ -6,14 +6,15 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use pgherd::agent::{LeaderLease, WitnessHost};
-use pgherd::cluster::{MemberName, Version, as_ms};
+use pgherd::cluster::{MemberName, Session, Version, as_ms};
 use pgherd::dcs::Epochs as _;
-use pgherd::ha::witness::{Epoch, Freezer, Message, Surroundings};
+use pgherd::ha::witness::{Epoch, Freezer, Message, Renumbered, Surroundings};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::sleep;
 
 use crate::dcs::SimDcs;
 use crate::servers::Servers;
+use crate::simulation::LEADER;
 
 /// A rule of fast failover that is left out on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,8 +127,10 @@ impl WitnessHost for SimHost {
 #[derive(Default)]
 pub(crate) struct Freezing {
     rules: Freezer,
-    /// The epoch that its child process has ended.
-    renumbered: Arc<Mutex<Option<Version>>>,
+    /// The epoch of the agent's last deadline.
+    epoch: Option<Version>,
+    /// The epoch of its child process, and what that has printed.
+    renumbered: Arc<Mutex<Option<(Version, Renumbered)>>>,
 }
 
 impl Freezing {
@@ -139,11 +142,18 @@ impl Freezing {
             return lease.into_iter().for_each(|lease| lease.set_guarded(None));
         }
         if let Some(lease) = lease {
-            let deadline = lease.freeze_deadline();
+            let (deadline, before) = (lease.freeze_deadline(), self.epoch);
+            self.epoch = deadline.map(|it| it.epoch);
             self.rules.bind(deadline.map(|it| (it.epoch, as_ms(it.at.saturating_duration_since(servers.began)))));
+            if let Some(epoch) = deadline.map(|it| it.epoch).filter(|epoch| before != Some(*epoch)) {
+                let key = servers.store.keys().into_iter().find(|key| key.key == LEADER && key.version == epoch);
+                self.rules.hold(epoch, key.and_then(|key| key.session).as_ref().map(Session::digest));
+            }
             lease.set_guarded(deadline.map(|it| it.epoch));
         }
-        self.renumbered.lock().take().into_iter().for_each(|epoch| self.rules.renumbered(epoch));
+        if let Some((epoch, outcome)) = self.renumbered.lock().take() {
+            self.rules.renumbered(epoch, outcome);
+        }
         // The proof allows 450 ms. This is not random, because a random number would change the recorded schedules.
         let late_ms = self.rules.bond().map_or(0, |(epoch, _)| epoch.number() % 5 * 100);
         let late_ms = if fault == Some(WitnessFault::LateFreeze) { 2_000 } else { late_ms };
@@ -159,13 +169,16 @@ impl Freezing {
         drop(state);
         if let Some(epoch) = self.rules.begin_renumbering(now, has_agent).filter(|_| is_alive) {
             let dcs = SimDcs::new(servers, index, servers.store.handle("sim", Some(&servers.names[index])), None);
-            let renumbered = Arc::clone(&self.renumbered);
+            let (renumbered, me) = (Arc::clone(&self.renumbered), MemberName::from(servers.names[index].as_str()));
             tokio::spawn(async move {
                 // A process has to be started.
                 sleep(Duration::from_millis(50)).await;
-                if dcs.read_leader().await.is_ok() && matches!(dcs.renumber_leader(epoch).await, Ok(Some(_))) {
-                    *renumbered.lock() = Some(epoch);
-                }
+                let Ok(key) = dcs.read_leader().await else { return };
+                let outcome = match key.and_then(|key| Renumbered::found(&key, &me, epoch)) {
+                    Some(found) => Some(found),
+                    None => dcs.renumber_leader(epoch).await.ok().flatten().map(Renumbered::Written),
+                };
+                *renumbered.lock() = outcome.map(|outcome| (epoch, outcome));
             });
         }
     }

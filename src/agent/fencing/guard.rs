@@ -25,7 +25,7 @@
 //!
 //! A leader with [witnesses](crate::ha::witness) has a second, earlier deadline, at which the server is only frozen.
 
-mod freezing;
+pub mod freezing;
 pub(in crate::agent) mod keeper;
 mod log;
 pub mod previous;
@@ -39,7 +39,7 @@ use std::str::FromStr;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
-use crate::cluster::{Version, as_ms};
+use crate::cluster::{LeaderKey, Session, SessionDigest, Version, as_ms};
 use crate::config::GuardMode;
 use crate::postgres::processes::process::Postmaster;
 
@@ -54,8 +54,8 @@ pub struct GuardContext {
     pub config: Option<PathBuf>,
     /// Returns the postmaster as last seen.
     pub postmaster: Box<dyn Fn() -> Option<Postmaster> + Send>,
-    /// Returns the revision of the leader key as last read, if this member holds it.
-    pub leader_key: Box<dyn Fn() -> Option<Version> + Send>,
+    /// Returns the leader key as last read, if this member holds it.
+    pub leader_key: Box<dyn Fn() -> Option<HeldKey> + Send>,
     /// Returns the current value of `watchdog.guard`.
     pub mode: Box<dyn Fn() -> GuardMode + Send>,
     /// Freezes the server, because the guard may not have done that.
@@ -98,6 +98,21 @@ impl GuardStatus {
     }
 }
 
+/// What the guard knows of its agent's leader key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeldKey {
+    /// The revision.
+    pub version: Version,
+    /// `None`: this kind of DCS has no sessions.
+    pub session: Option<SessionDigest>,
+}
+
+impl From<&LeaderKey> for HeldKey {
+    fn from(key: &LeaderKey) -> Self {
+        Self { version: key.version, session: key.session.as_ref().map(Session::digest) }
+    }
+}
+
 /// A command from the agent to the guard, one per line. The answer is `ok`, a space, and the line. Both sides always
 /// run the same version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,8 +123,8 @@ pub enum GuardCommand {
         deadline_ms: u64,
         /// The server to stop, in addition to the one in the pid file.
         postmaster: Option<Postmaster>,
-        /// The revision of the leader key, which the guard may delete if agent and server are dead.
-        leader_key: Option<Version>,
+        /// The leader key, which the guard may delete if agent and server are dead.
+        leader_key: Option<HeldKey>,
     },
     /// Clear the deadline.
     Disarm,
@@ -121,7 +136,7 @@ pub enum GuardCommand {
 
 impl GuardCommand {
     /// Creates a command to stop this server at `deadline`, a time since boot.
-    pub fn arm(deadline: Duration, postmaster: Option<Postmaster>, leader_key: Option<Version>) -> Self {
+    pub fn arm(deadline: Duration, postmaster: Option<Postmaster>, leader_key: Option<HeldKey>) -> Self {
         Self::Arm { deadline_ms: as_ms(deadline), postmaster, leader_key }
     }
 }
@@ -131,8 +146,9 @@ impl fmt::Display for GuardCommand {
         match self {
             Self::Arm { deadline_ms, postmaster, leader_key } => {
                 let (pid, ticks) = postmaster.map_or((0, 0), |postmaster| (postmaster.pid, postmaster.start_ticks));
-                let revision = leader_key.map_or(0, |version| version.number());
-                write!(f, "arm {deadline_ms} {pid} {ticks} {revision}")
+                let revision = leader_key.map_or(0, |key| key.version.number());
+                let session = leader_key.and_then(|key| key.session).map_or(0, |session| session.0);
+                write!(f, "arm {deadline_ms} {pid} {ticks} {revision} {session}")
             }
             Self::Disarm => f.write_str("disarm"),
             Self::Greet => f.write_str("greet"),
@@ -144,7 +160,7 @@ impl fmt::Display for GuardCommand {
 
 /// A line that is not a valid command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("neither `arm DEADLINE PID START REVISION` nor `disarm` nor `greet`")]
+#[error("neither `arm DEADLINE PID START REVISION SESSION` nor `disarm` nor `greet`")]
 pub struct InvalidCommand;
 
 impl FromStr for GuardCommand {
@@ -152,22 +168,20 @@ impl FromStr for GuardCommand {
 
     fn from_str(line: &str) -> Result<Self, InvalidCommand> {
         let fields: Vec<&str> = line.split(' ').collect();
+        let number = |text: &str| text.parse::<u64>().map_err(|_| InvalidCommand);
         match *fields.as_slice() {
             ["disarm"] => Ok(Self::Disarm),
             ["greet"] => Ok(Self::Greet),
             ["unbind"] => Ok(Self::Bind(None)),
-            ["bind", epoch, deadline] => {
-                let number = |text: &str| text.parse::<u64>().map_err(|_| InvalidCommand);
-                Ok(Self::Bind(Some((Version::new(number(epoch)?), number(deadline)?))))
-            }
-            ["arm", deadline, pid, ticks, revision] => {
+            ["bind", epoch, deadline] => Ok(Self::Bind(Some((Version::new(number(epoch)?), number(deadline)?)))),
+            ["arm", deadline, pid, ticks, revision, session] => {
                 let pid: i32 = pid.parse().map_err(|_| InvalidCommand)?;
-                let start_ticks = ticks.parse().map_err(|_| InvalidCommand)?;
-                let revision: u64 = revision.parse().map_err(|_| InvalidCommand)?;
+                let (revision, session) = (number(revision)?, number(session)?);
+                let session = (session > 0).then_some(SessionDigest(session));
                 Ok(Self::Arm {
-                    deadline_ms: deadline.parse().map_err(|_| InvalidCommand)?,
-                    postmaster: (pid > 1).then_some(Postmaster { pid, start_ticks }),
-                    leader_key: (revision > 0).then_some(Version::new(revision)),
+                    deadline_ms: number(deadline)?,
+                    postmaster: (pid > 1).then_some(Postmaster { pid, start_ticks: number(ticks)? }),
+                    leader_key: (revision > 0).then_some(HeldKey { version: Version::new(revision), session }),
                 })
             }
             _ => Err(InvalidCommand),
@@ -211,8 +225,9 @@ mod tests {
     #[test]
     fn commands_are_written_and_parsed() {
         let postmaster = Some(Postmaster { pid: 42, start_ticks: 7 });
-        let known = GuardCommand::arm(Duration::from_millis(1234), postmaster, Some(Version::new(99)));
-        assert_eq!(known.to_string(), "arm 1234 42 7 99");
+        let key = HeldKey { version: Version::new(99), session: Some(SessionDigest(5)) };
+        let known = GuardCommand::arm(Duration::from_millis(1234), postmaster, Some(key));
+        assert_eq!(known.to_string(), "arm 1234 42 7 99 5");
         for command in
             [known, GuardCommand::arm(Duration::from_secs(5), None, None), GuardCommand::Disarm, GuardCommand::Greet]
                 .into_iter()
@@ -220,7 +235,9 @@ mod tests {
         {
             assert_eq!(command.to_string().parse(), Ok(command));
         }
-        for line in ["", "arm", "arm 1 2", "arm x 2 3 4", "arm 1 2 3", "disarm now", "arm -1 2 3 4", "arm 1 2 3 x"] {
+        for line in
+            ["", "arm", "arm 1 2", "arm x 2 3 4 5", "arm 1 2 3 4", "disarm now", "arm -1 2 3 4 5", "arm 1 2 3 4 x"]
+        {
             assert_eq!(line.parse::<GuardCommand>(), Err(InvalidCommand), "{line}");
         }
     }

@@ -1,6 +1,6 @@
 //! The rules of the guard of a bound leader.
 
-use crate::cluster::Version;
+use crate::cluster::{LeaderKey, MemberName, SessionDigest, Version};
 
 use super::FREEZE_MS;
 
@@ -11,6 +11,24 @@ const AGENT_MS: u64 = 700;
 /// The pause between two attempts to do so.
 const RETRY_MS: u64 = 1_000;
 
+/// How the leader key has got a later version than that of an epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Renumbered {
+    /// The DCS has confirmed the guard's write.
+    Written(Version),
+    /// The key had this version and this session already: the answer to an earlier write was lost, or the agent could
+    /// not pass it on.
+    Found(Version, SessionDigest),
+}
+
+impl Renumbered {
+    /// What a read of the key shows to the guard of the member `me`. `None`: no later version of its own key.
+    pub fn found(key: &LeaderKey, me: &MemberName, epoch: Version) -> Option<Self> {
+        let is_later = key.name == *me && key.version.number() > epoch.number();
+        key.session.as_ref().filter(|_| is_later).map(|session| Self::Found(key.version, session.digest()))
+    }
+}
+
 /// When the guard freezes the server, and when it renumbers the leader key.
 #[derive(Clone, Debug, Default)]
 pub struct Freezer {
@@ -18,6 +36,8 @@ pub struct Freezer {
     bond: Option<(Version, u64)>,
     /// The epoch that the guard has ended. Its deadlines are void.
     ended: Option<Version>,
+    /// The session in which the agent holds the leader key.
+    session: Option<SessionDigest>,
     next_attempt_ms: u64,
 }
 
@@ -25,6 +45,13 @@ impl Freezer {
     /// Takes the agent's latest deadline; `None`: the leader is free.
     pub fn bind(&mut self, bond: Option<(Version, u64)>) {
         self.bond = bond.filter(|(epoch, _)| self.ended != Some(*epoch));
+    }
+
+    /// Takes the leader key as the agent has last read it. A version after the epoch may be a namesake's.
+    pub fn hold(&mut self, version: Version, session: Option<SessionDigest>) {
+        if self.bond.is_none_or(|(epoch, _)| version.number() <= epoch.number()) {
+            self.session = session;
+        }
     }
 
     /// The epoch, and when the server must stand still in it.
@@ -50,9 +77,15 @@ impl Freezer {
         self.bond.map(|(epoch, _)| epoch)
     }
 
-    /// The DCS has confirmed that the guard has replaced this version of the key.
-    pub fn renumbered(&mut self, epoch: Version) {
+    /// Ends an epoch, and returns the new version of the key. A key in another session ends none: the witnesses may
+    /// have deleted ours, and another agent with this name may have created it.
+    pub fn renumbered(&mut self, epoch: Version, outcome: Renumbered) -> Option<Version> {
+        let version = match outcome {
+            Renumbered::Written(version) => version,
+            Renumbered::Found(version, session) => (self.session == Some(session)).then_some(version)?,
+        };
         self.ended = Some(epoch);
         self.bind(self.bond);
+        Some(version)
     }
 }

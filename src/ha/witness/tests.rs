@@ -1,6 +1,7 @@
 //! One test for each rule that the proof needs.
 
 use super::*;
+use crate::cluster::{LeaderKey, Session};
 
 const EPOCH: Version = Version::new(7);
 
@@ -299,9 +300,32 @@ fn the_guard_ends_an_epoch_without_its_agent() {
     assert_eq!([1_299, 1_300].map(|now| freezer.must_freeze(now)), [false, true]);
     assert_eq!(freezer.clone().begin_renumbering(1, false), Some(EPOCH));
     assert_eq!([699, 700, 701].map(|now| freezer.begin_renumbering(now, true)), [None, Some(EPOCH), None]);
-    freezer.renumbered(EPOCH);
+    freezer.renumbered(EPOCH, Renumbered::Written(Version::new(8)));
     freezer.bind(Some((EPOCH, 1_400)));
     assert!(!freezer.must_freeze(9_000));
     freezer.bind(Some((Version::new(9), 1_400)));
     assert!(freezer.must_freeze(9_000));
+}
+
+#[test]
+fn only_a_later_key_in_the_own_session_ends_an_epoch_without_a_write() {
+    let session = |text: &str| Some(Session(text.to_owned()));
+    for (name, version, found, own, ends) in [
+        ("me", 8, session("1"), session("1"), true),
+        ("me", 7, session("1"), session("1"), false),
+        ("me", 6, session("1"), session("1"), false),
+        ("other", 8, session("1"), session("1"), false),
+        ("me", 8, session("2"), session("1"), false),
+        ("me", 8, session("1"), None, false),
+        ("me", 8, None, session("1"), false),
+        ("me", 8, None, None, false),
+    ] {
+        let key = LeaderKey { name: name.into(), version: Version::new(version), session: found };
+        let mut freezer = Freezer::default();
+        freezer.bind(Some((EPOCH, 1_300)));
+        freezer.hold(EPOCH, own.as_ref().map(Session::digest));
+        freezer.hold(Version::new(8), key.session.as_ref().map(Session::digest));
+        let new = Renumbered::found(&key, &"me".into(), EPOCH).and_then(|found| freezer.renumbered(EPOCH, found));
+        assert_eq!((new, freezer.must_freeze(1_300)), (ends.then_some(key.version), !ends), "{key:?}, {own:?}");
+    }
 }

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use pgherd::dcs::Epochs as _;
 use serde_json::json;
 
+use super::delayed_release::leader_key;
 use crate::simulation::{ClusterSetup, LEADER, SimResult, Simulation};
 use crate::witnesses::WitnessFault;
 
@@ -82,6 +84,22 @@ async fn short_faults_and_faults_of_the_dcs_or_the_links_alone_cost_nothing() {
         fault(&mut sim, false);
         keeps_writing(&mut sim, leader, ms(20_000)).await;
         assert!(sim.is_witnessed(), "{}", sim.log_text());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renumbering_of_which_the_guard_is_not_told_costs_nothing() {
+    for is_killed in [true, false] {
+        let (mut sim, leader) = witnessed(3, 1, "quorum").await;
+        let epoch = leader_key(&sim).unwrap();
+        if is_killed {
+            sim.kill_agent(leader)
+        } else {
+            sim.members[leader].freeze_agent(true)
+        }
+        let agent = sim.store.handle("sim", Some(&sim.name(leader)));
+        assert!(agent.renumber_leader(epoch).await.unwrap().is_some());
+        keeps_writing(&mut sim, leader, ms(5_000)).await;
     }
 }
 

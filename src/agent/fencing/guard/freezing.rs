@@ -1,19 +1,19 @@
 //! What the guard does for a leader with witnesses: it freezes the server, lets it continue, and renumbers the leader
 //! key if the agent does not.
 
-use std::io::Read as _;
+use std::io::{self, Read};
 use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use crate::cluster::{Version, as_ms};
-use crate::ha::witness::Freezer;
+use crate::cluster::{SessionDigest, Version, as_ms};
+use crate::ha::witness::{Freezer, Renumbered};
 use crate::io::clock::since_boot;
 use crate::postgres::processes::freeze::{freeze, keep_frozen, thaw};
 use crate::postgres::processes::process::{KnownServer, Postmaster};
 
 use super::log::{log, log_as};
-use super::{RELEASE_TIMEOUT, key_command};
+use super::{HeldKey, RELEASE_TIMEOUT, key_command};
 
 /// How often a frozen server and a renumbering are checked. A new server needs longer to accept connections.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -25,6 +25,30 @@ struct Renumbering {
     began: Duration,
 }
 
+/// What the process of a renumbering prints. After an update of the package, an older guard reads it: that one knows
+/// only the single number, and takes any other line as a failure.
+pub fn outcome_line(outcome: Renumbered) -> String {
+    match outcome {
+        Renumbered::Written(version) => version.number().to_string(),
+        Renumbered::Found(version, session) => format!("{} {}", version.number(), session.0),
+    }
+}
+
+fn parse_outcome(line: &str) -> Option<Renumbered> {
+    let numbers: Vec<u64> = line.split_whitespace().map(|word| word.parse().ok()).collect::<Option<_>>()?;
+    match *numbers.as_slice() {
+        [version] => Some(Renumbered::Written(Version::new(version))),
+        [version, session] => Some(Renumbered::Found(Version::new(version), SessionDigest(session))),
+        _ => None,
+    }
+}
+
+/// What a process that has ended has written into a pipe, as one line.
+fn printed(pipe: Option<impl Read>) -> String {
+    let text = pipe.and_then(|pipe| io::read_to_string(pipe).ok()).unwrap_or_default();
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
 /// The guard's state for the witnesses.
 #[derive(Default)]
 pub(super) struct Freezing {
@@ -32,12 +56,19 @@ pub(super) struct Freezing {
     /// `None`: it has got no deadline yet.
     is_frozen: Option<bool>,
     renumbering: Option<Renumbering>,
+    /// Why the last renumbering has failed. Attempts that fail in the same way are logged once.
+    failure: Option<String>,
 }
 
 impl Freezing {
     /// Takes the agent's latest deadline.
     pub(super) fn bind(&mut self, bond: Option<(Version, u64)>) {
         self.rules.bind(bond);
+    }
+
+    /// Takes the agent's leader key.
+    pub(super) fn hold(&mut self, key: HeldKey) {
+        self.rules.hold(key.version, key.session);
     }
 
     /// Since when the server has had to stand still; `None`: it may run.
@@ -71,7 +102,7 @@ impl Freezing {
         config: Option<&Path>,
         known: KnownServer,
     ) -> Option<Version> {
-        let renumbered = self.collect(now);
+        let renumbered = self.collect(now, data_dir);
         let must_freeze = self.rules.must_freeze(as_ms(now));
         // Without the agent, a server that was started since belongs to the next one.
         let is_ours = has_agent || known.postmaster.is_some_and(Postmaster::is_alive);
@@ -101,25 +132,57 @@ impl Freezing {
             && !self.is_renumbering()
             && let Some(epoch) = self.rules.begin_renumbering(as_ms(now), has_agent)
         {
-            let child =
-                key_command(data_dir, config, "--renumber", epoch).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
-            self.renumbering = child.ok().map(|child| Renumbering { epoch, child, began: now });
+            let mut command = key_command(data_dir, config, "--renumber", epoch);
+            match command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn() {
+                Ok(child) => self.renumbering = Some(Renumbering { epoch, child, began: now }),
+                Err(error) => self.report(data_dir, format!("no process could be started: {error}")),
+            }
         }
         renumbered
     }
 
-    /// Takes the outcome of the renumbering, if it has ended. Its process prints the new version.
-    fn collect(&mut self, now: Duration) -> Option<Version> {
+    /// Takes the outcome of the renumbering, if it has ended.
+    fn collect(&mut self, now: Duration, data_dir: &Path) -> Option<Version> {
         let running = self.renumbering.as_mut()?;
-        if now >= running.began + RELEASE_TIMEOUT {
+        let is_late = now >= running.began + RELEASE_TIMEOUT;
+        if is_late {
             let _ = running.child.kill();
         }
         running.child.try_wait().transpose()?.ok();
         let Renumbering { epoch, child, .. } = self.renumbering.take()?;
-        let mut printed = String::new();
-        child.stdout?.read_to_string(&mut printed).ok()?;
-        let version = Version::new(printed.trim().parse().ok()?);
-        self.rules.renumbered(epoch);
-        Some(version)
+        let why = match parse_outcome(&printed(child.stdout)).map(|outcome| self.rules.renumbered(epoch, outcome)) {
+            Some(Some(version)) => {
+                self.failure = None;
+                return Some(version);
+            }
+            Some(None) => "another agent with this name holds it".to_owned(),
+            None if is_late => "the DCS did not answer in time".to_owned(),
+            None => printed(child.stderr).trim_start_matches("pgherd: ").to_owned(),
+        };
+        self.report(data_dir, why);
+        None
+    }
+
+    fn report(&mut self, data_dir: &Path, why: String) {
+        if self.failure.as_ref() != Some(&why) {
+            log_as("WARNING", data_dir, &format!("the leader key could not be confirmed: {why}"));
+            self.failure = Some(why);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_outcome_of_a_renumbering_is_printed_and_parsed() {
+        let version = Version::new(8);
+        for (outcome, line) in
+            [(Renumbered::Written(version), "8"), (Renumbered::Found(version, SessionDigest(5)), "8 5")]
+        {
+            assert_eq!((outcome_line(outcome).as_str(), parse_outcome(line)), (line, Some(outcome)));
+        }
+        assert_eq!(["", "8 x", "8 5 1"].map(parse_outcome), [None; 3]);
     }
 }

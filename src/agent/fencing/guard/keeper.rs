@@ -20,7 +20,7 @@ use crate::io::clock::since_boot;
 use crate::io::priority;
 
 use super::previous::PreviousGuards;
-use super::{GuardCommand, GuardContext, GuardState, MAX_LINE, own_program, take_line};
+use super::{GuardCommand, GuardContext, GuardState, HeldKey, MAX_LINE, own_program, take_line};
 
 /// How often to check the guard if there is nothing to send. Longer than a leader's usual cycle, which sends a new
 /// deadline.
@@ -77,7 +77,7 @@ struct GuardKeeper {
     connection: Option<GuardConnection>,
     /// The guards of earlier agents. They are ended once this agent's guard has received a command.
     previous_guards: Option<PreviousGuards>,
-    leader_key: Option<Version>,
+    leader_key: Option<HeldKey>,
     state: GuardState,
     is_missing_logged: bool,
     /// An earlier guard may have left the server frozen.

@@ -187,9 +187,11 @@ impl AgentConnection {
                     Ok(command) => {
                         match command {
                             GuardCommand::Bind(bond) => freezing.bind(bond),
-                            GuardCommand::Arm { .. } | GuardCommand::Disarm | GuardCommand::Greet => {
-                                logic.apply(command)
+                            GuardCommand::Arm { leader_key, .. } => {
+                                leader_key.into_iter().for_each(|key| freezing.hold(key));
+                                logic.apply(command);
                             }
+                            GuardCommand::Disarm | GuardCommand::Greet => logic.apply(command),
                         }
                         format!("ok {line}\n")
                     }
@@ -245,7 +247,7 @@ impl GuardLogic {
             GuardCommand::Arm { deadline_ms, postmaster, leader_key } => {
                 let deadline = Duration::from_millis(deadline_ms);
                 (self.armed, self.expired) = (Some(StopOrder { deadline, postmaster, is_repeated: false }), None);
-                self.leader_server = Some(LeaderServer { postmaster, key: leader_key });
+                self.leader_server = Some(LeaderServer { postmaster, key: leader_key.map(|key| key.version) });
             }
             GuardCommand::Disarm => (self.armed, self.expired, self.leader_server) = (None, None, None),
             GuardCommand::Greet | GuardCommand::Bind(_) => {}
@@ -364,6 +366,7 @@ fn release_leader_key(setup: &GuardSetup, key: Option<Version>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::agent::fencing::guard::HeldKey;
 
     const T0: Duration = Duration::from_secs(1000);
 
@@ -372,7 +375,7 @@ mod tests {
     }
 
     fn arm(ms: u64) -> GuardCommand {
-        GuardCommand::arm(at(ms), None, Some(Version::new(7)))
+        GuardCommand::arm(at(ms), None, Some(HeldKey { version: Version::new(7), session: None }))
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{LONG, connect, is_stopped, promises};
 use crate::support::harness::{AgentKind, Cluster, Store, free_port, signal};
@@ -89,6 +89,46 @@ async fn a_server_that_its_agent_has_just_started_goes_on_without_it() {
     cluster.wait_fast_failover(leader, "on", LONG).await;
     assert_eq!(cluster.timeline(leader).await, 1, "{}", cluster.dump());
     assert_nothing_lost(&cluster, writer.finish().await).await;
+}
+
+/// Suspends the leader's agent, and writes its key with this option of `etcdctl put` before the guard can.
+fn write_key_behind_the_guard(cluster: &Cluster, leader: usize, option: &str) {
+    let guard = cluster.guard(leader).unwrap();
+    cluster.signal_agent(leader, "STOP");
+    signal(guard, "STOP");
+    cluster.etcdctl(&["put", option, &cluster.key("leader"), &cluster.members[leader].name]);
+    signal(guard, "CONT");
+}
+
+/// The DCS executes a renumbering of the agent, which is suspended or killed before it gets the answer.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_key_in_the_own_session_lets_the_server_go_on() {
+    let (mut cluster, leader) = witnessed().await;
+    let writer = Writer::start(&cluster).await;
+    for is_killed in [false, true] {
+        write_key_behind_the_guard(&cluster, leader, "--ignore-lease");
+        if is_killed {
+            cluster.kill_agent(leader);
+        }
+        writer.wait_acknowledged_after(Instant::now() + Duration::from_secs(3), Duration::from_secs(20)).await;
+        if is_killed {
+            cluster.start(leader)
+        } else {
+            cluster.signal_agent(leader, "CONT")
+        }
+        let written = cluster.key_in_etcd("leader");
+        cluster.until("a new epoch", LONG, async || cluster.key_in_etcd("leader") != written).await;
+        cluster.wait_fast_failover(leader, "on", LONG).await;
+    }
+    assert_eq!(cluster.timeline(leader).await, 1, "{}", cluster.dump());
+    assert_nothing_lost(&cluster, writer.finish().await).await;
+
+    // A namesake has another lease.
+    let granted: Value = serde_json::from_str(&cluster.etcdctl(&["lease", "grant", "60", "-w", "json"])).unwrap();
+    write_key_behind_the_guard(&cluster, leader, &format!("--lease={:x}", granted["ID"].as_i64().unwrap()));
+    cluster.wait_log(leader, "another agent with this name holds it", LONG).await;
+    let postmaster = cluster.postmaster(leader).unwrap();
+    cluster.until("a frozen server", LONG, async || is_stopped(postmaster)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
