@@ -2,6 +2,7 @@
 //! lacks and must find its slot there, whichever standby that is. A subscription must confirm no change that it lacks.
 
 use crate::api::server_health::{LogicalSlot, ServerHealth};
+use crate::cluster::Member;
 use crate::config::backup::shell_quote;
 use crate::config::by_role::SettingsRole;
 use crate::ctl::documents::{HealthFinding, Severity};
@@ -29,7 +30,9 @@ pub(super) fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFi
 fn copies(survey: &Survey, reports: &ServerReports, leader: &ServerHealth) -> Option<HealthFinding> {
     leader.logical_slots.iter().flatten().find(|slot| slot.is_failover == Some(true))?;
     let may_lead = survey.view.members.iter().filter(|it| !survey.view.has_lock(&it.name) && !it.tags().nofailover());
-    let known = may_lead.filter_map(|it| Some((it.name.to_string(), &reports.get(&it.name)?.as_ref().ok()?.health)));
+    let health = |member: &Member| Some(&reports.get(&member.name)?.as_ref().ok()?.health);
+    let (known, silent): (Vec<&Member>, Vec<&Member>) = may_lead.partition(|it| health(it).is_some());
+    let known = known.into_iter().filter_map(|it| Some((it.name.to_string(), health(it)?)));
     let (names, healths): (Vec<String>, Vec<&ServerHealth>) = known.unzip();
     let idle = names.iter().zip(healths).filter(|(_, health)| health.syncs_slots == Some(false));
     let idle = Vec::from_iter(idle.map(|(name, _)| name.as_str()));
@@ -42,9 +45,13 @@ fn copies(survey: &Survey, reports: &ServerReports, leader: &ServerHealth) -> Op
             &needed,
         )));
     }
-    let consumers = Consumers::of(&survey.view, reports)?;
-    let losses = Some(consumers.losses(&names)).filter(|losses| !losses.is_empty())?;
-    Some(HealthFinding::new(TOPIC, Severity::Warning, losses.join("; ")).next(consumers.advice()))
+    let lost = Consumers::of(&survey.view, reports).and_then(|consumers| {
+        let losses = Some(consumers.losses(&names)).filter(|losses| !losses.is_empty())?;
+        Some(HealthFinding::new(TOPIC, Severity::Warning, losses.join("; ")).next(consumers.advice()))
+    });
+    let silent = Vec::from_iter(silent.iter().map(|it| it.name.as_str()));
+    let text = || format!("no report from {} shows the slots with the option `failover` there", all_of(&silent));
+    lost.or_else(|| (!silent.is_empty()).then(|| HealthFinding::new(TOPIC, Severity::Unknown, text())))
 }
 
 fn consumers(survey: &Survey, health: &ServerHealth) -> Option<HealthFinding> {
@@ -137,8 +144,8 @@ mod tests {
         ] {
             let slot = LogicalSlot { name: "feed".to_owned(), is_failover, ..LogicalSlot::default() };
             let (logical_slots, awaited_slots) = (Some(vec![slot]), awaited.map(str::to_owned));
-            let found =
-                found(is_synchronous, &[ServerHealth { logical_slots, awaited_slots, ..ServerHealth::default() }]);
+            let health = ServerHealth { logical_slots, awaited_slots, ..ServerHealth::default() };
+            let found = found(is_synchronous, &[health.clone(), health]);
             assert!(matches!(&found[..], [it] if it.severity == severity && it.text.contains(text)), "{found:?}");
         }
         assert_eq!(found(true, &[ServerHealth::default()]), []);
@@ -184,5 +191,7 @@ mod tests {
                 "{found:?}"
             );
         }
+        let unreported = found(true, &[health(false, true)]).pop().unwrap();
+        assert!(unreported.severity == Severity::Unknown && unreported.text.contains("from pg-2"), "{unreported:?}");
     }
 }

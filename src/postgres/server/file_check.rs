@@ -60,8 +60,11 @@ pub(super) async fn check(inner: &Arc<ServerInner>, cancel: &CancellationToken) 
 
 async fn read_files(inner: &Arc<ServerInner>, cancel: &CancellationToken) -> Result<(), PgError> {
     let _rewriting = inner.rewriting.lock().await;
-    if let Some(error) = access_error(inner, ACCESS_LIMIT).await {
-        return Err(PgError::Refused(format!("pg_hba.conf, {error}")));
+    match access_error(inner, ACCESS_LIMIT).await {
+        Ok(Some(error)) => return Err(PgError::Refused(format!("pg_hba.conf, {error}"))),
+        Ok(None) => {}
+        // A server that answers no query may need the restart most.
+        Err(error) => tracing::warn!("pg_hba.conf was not checked before the restart: {error}"),
     }
     let files = settings::files(inner, BTreeMap::new(), SignalFile::Keep).await?;
     let (config, wanted) = (Arc::clone(&files.config), files.parameters.clone());
@@ -90,11 +93,11 @@ async fn read_files(inner: &Arc<ServerInner>, cancel: &CancellationToken) -> Res
     }
 }
 
-/// The first error for which the running server rejects `pg_hba.conf`. `None`: there is none, or it does not say.
-pub(super) async fn access_error(inner: &ServerInner, limit: Duration) -> Option<String> {
-    let (_, errors) = inner.run_query(limit, |client| Box::pin(query::access_file(client))).await.ok()?;
+/// The first error for which the running server rejects `pg_hba.conf`. `None`: there is none.
+pub(super) async fn access_error(inner: &ServerInner, limit: Duration) -> Result<Option<String>, PgError> {
+    let (_, errors) = inner.run_query(limit, |client| Box::pin(query::access_file(client))).await?;
     // A rule for TLS on a server without it is listed, too, and does no harm.
-    errors.into_iter().find(|error| !error.contains("cannot match"))
+    Ok(errors.into_iter().find(|error| !error.contains("cannot match")))
 }
 
 /// Why the server does not start with the present settings, in its own words. `None`: it does, or that is not known.

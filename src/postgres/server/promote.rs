@@ -148,10 +148,12 @@ async fn prepare(inner: &Arc<ServerInner>) {
     if let Err(error) = settings::apply_or_retry(inner, false).await {
         tracing::warn!("the settings of a primary are not in force before the promotion: {error}");
     }
-    if let Some(error) = file_check::access_error(inner, QUESTION_LIMIT).await {
-        tracing::warn!(
+    match file_check::access_error(inner, QUESTION_LIMIT).await {
+        Ok(Some(error)) => tracing::warn!(
             "the server keeps the access rules of a standby, because it rejects those of a primary: {error}"
-        );
+        ),
+        Ok(None) => {}
+        Err(error) => tracing::warn!("it is not known whether the server has the access rules of a primary: {error}"),
     }
 }
 
