@@ -172,16 +172,21 @@ impl Cluster {
 
     /// Makes a member start its server by this script, which has to execute `BIN/postgres`.
     pub fn start_server_by(&self, i: usize, script: &str) {
-        let directory = format!("bin-{}", self.members[i].name);
-        self.make_dir(&directory);
-        let programs = self.path(&directory);
-        for entry in fs::read_dir(pg_bin()).unwrap().map(|entry| entry.unwrap()) {
-            if entry.file_name() != "postgres" {
+        let programs = self.wrap_program(&pg_bin(), &format!("bin-{}", self.members[i].name), "postgres", script);
+        self.reconfigure(i, |document| document["postgresql"]["bin_dir"] = json!(programs));
+    }
+
+    /// Creates a directory with the programs of `source`, of which one is replaced by a script. Returns its path.
+    pub fn wrap_program(&self, source: &Path, directory: &str, program: &str, script: &str) -> PathBuf {
+        self.make_dir(directory);
+        let programs = self.path(directory);
+        for entry in fs::read_dir(source).unwrap().map(|entry| entry.unwrap()) {
+            if entry.file_name() != program {
                 symlink(entry.path(), programs.join(entry.file_name())).unwrap();
             }
         }
-        self.write_script(&format!("{directory}/postgres"), script);
-        self.reconfigure(i, |document| document["postgresql"]["bin_dir"] = json!(programs));
+        self.write_script(&format!("{directory}/{program}"), script);
+        programs
     }
 
     /// Creates a directory that the members may write to.

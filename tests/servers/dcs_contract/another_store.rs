@@ -144,7 +144,14 @@ async fn a_leader_does_not_continue_in_another_zookeeper_ensemble() {
     let other = open(vec![theirs.address()], "other");
     other.set_initialize("8").await.unwrap();
     let dcs = open(vec![theirs.address(), ours.address()], "demo");
+    // The ensemble that answers first becomes the member's, and a server that has just started answers late.
+    theirs.freeze();
+    let deadline = Instant::now() + SOON;
+    while dcs.load().await.is_err() {
+        assert!(Instant::now() < deadline, "the server does not answer");
+    }
     assert!(dcs.acquire_leader(None).await.unwrap() && dcs.renew_leader(None).await.unwrap());
+    theirs.thaw();
     let seen = dcs.load().await.unwrap().leader.clone();
     ours.kill();
     for _ in 0..2 {

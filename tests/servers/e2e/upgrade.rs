@@ -27,6 +27,32 @@ pub fn install(cluster: &Cluster, versions: &[u32]) -> Option<()> {
     Some(())
 }
 
+/// A file that names the data directory whose `pg_upgrade` must not end, see [`install_with_hold`].
+const HOLD: &str = "hold";
+
+/// Like [`install`]. When `pg_upgrade` has linked the files of the directory in [`HOLD`], it waits for [`release`].
+fn install_with_hold(cluster: &Cluster, old: u32, new: u32) -> Option<()> {
+    install(cluster, &[old])?;
+    let source = programs(new)?;
+    let script = format!(
+        r#"#!/bin/sh
+{}/pg_upgrade "$@" || exit
+while [ -s DIR/{HOLD} ] && [ -e "$(cat DIR/{HOLD})/global/pg_control.old" ]; do sleep 0.05; done
+"#,
+        source.display()
+    );
+    cluster.wrap_program(&source, &format!("pg{new}/bin"), "pg_upgrade", &script);
+    Some(())
+}
+
+fn hold(cluster: &Cluster, leader: usize) {
+    cluster.write(HOLD, cluster.path(&format!("data-n{leader}")).to_str().unwrap());
+}
+
+fn release(cluster: &Cluster) {
+    cluster.write(HOLD, "");
+}
+
 /// Whether a series of upgrades has this pair of versions. `PGHERD_UPGRADE=13-18,14-15` leaves only these.
 pub fn is_selected(from: u32, to: u32) -> bool {
     std::env::var("PGHERD_UPGRADE").map_or(true, |pairs| pairs.contains(&format!("{from}-{to}")))
@@ -115,7 +141,7 @@ async fn a_cluster_is_upgraded_while_its_clients_write() {
     let settings = json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 5});
     let mut cluster = Cluster::new(Store::Etcd, &[AgentKind::Pgherd; 3], settings);
     let (old, new, to) = (15, 18, "18");
-    if install(&cluster, &[old, new]).is_none() {
+    if install_with_hold(&cluster, old, new).is_none() {
         return;
     }
     (0..3).for_each(|i| cluster.start(i));
@@ -185,6 +211,7 @@ async fn upgrade_behind_a_pooler(cluster: &Cluster, leader: usize, upgrade: &[&s
     let address = pooler.address();
     let mut command = cluster.ctl_command(&[upgrade, &["--pooler", &address]].concat());
     command.env("PGUSER", "postgres").env("PGPASSWORD", PASSWORD).stdout(Stdio::piped()).stderr(Stdio::piped());
+    hold(cluster, leader);
     let command = command.spawn().unwrap();
     cluster
         .until("an explanation that names the upgrade", LONG, async || {
@@ -192,6 +219,7 @@ async fn upgrade_behind_a_pooler(cluster: &Cluster, leader: usize, upgrade: &[&s
             states.split_whitespace().collect::<Vec<_>>().join(" ").contains("accepts no writes while it is upgraded")
         })
         .await;
+    release(cluster);
     let output = command.wait_with_output().unwrap();
     let (out, err) = (stdout(&output), stderr(&output));
     assert!(out.contains("has PostgreSQL 18") && out.contains("No server accepted writes for"), "{out}\n{err}");
@@ -242,6 +270,9 @@ async fn interrupt(cluster: &mut Cluster, at: &Interruption) {
         names.filter(|name| name.to_str().unwrap().starts_with(path.to_str().unwrap())).collect::<Vec<_>>()
     };
     let (args, earlier) = (at.args.split(' ').collect::<Vec<_>>(), found());
+    if at.file == LINKING.file {
+        hold(cluster, leader);
+    }
     let mut command = cluster.ctl_command(&args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let began = Instant::now();
     while found().iter().all(|name| earlier.contains(name)) {
@@ -251,6 +282,7 @@ async fn interrupt(cluster: &mut Cluster, at: &Interruption) {
     cluster.kill_agent(victim);
     command.kill().unwrap();
     command.wait().unwrap();
+    release(cluster);
     cluster.start(victim);
     let is_whole = async || {
         let all = versions(cluster).await.unwrap_or_default();
@@ -269,7 +301,7 @@ async fn interrupt(cluster: &mut Cluster, at: &Interruption) {
 async fn two_members_with_rows() -> Option<Cluster> {
     let settings = json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 5});
     let mut cluster = Cluster::new(Store::Etcd, &[AgentKind::Pgherd; 2], settings);
-    install(&cluster, &[17, 18])?;
+    install_with_hold(&cluster, 17, 18)?;
     (0..2).for_each(|i| cluster.start(i));
     cluster.wait_healthy(LONG).await;
     let leader = cluster.settled_leader(LONG).await;
