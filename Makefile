@@ -5,17 +5,17 @@ CARGO ?= cargo
 export PATH := $(PATH):$(HOME)/.cargo/bin
 export CLIPPY_CONF_DIR := $(CURDIR)/.ci
 # Elsewhere, a test prints a message and passes when it lacks a program. Here it fails.
-quick test run-tests: export PGHERD_TEST_NO_SKIP := 1
+quick test run-tests test-series: export PGHERD_TEST_NO_SKIP := 1
 # Use the same random cases in every run, so that a failure is due to a change. For other cases, set
 # PROPTEST_RNG_SEED=n, SEED=n or SEEDS=a..b.
 quick test run-tests: export PROPTEST_RNG_SEED ?= 1
 # The message of a failed test is sufficient; a backtrace would only hide it.
-test run-tests: export RUST_BACKTRACE := 0
+test run-tests test-series: export RUST_BACKTRACE := 0
 FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help book build install package image demo quick test build-for-glibc setup-demo setup-book setup-package setup-test setup-container test-container test-seeds test-witnesses test-hosts test-systemd test-install test-large test-upgrade test-consumers test-postgresql-19 setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help book build install package image demo quick test build-for-glibc setup-demo setup-book setup-package setup-test setup-container test-container test-series test-seeds test-witnesses test-hosts test-systemd test-install test-large test-upgrade test-consumers test-postgresql-19 setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
@@ -29,6 +29,7 @@ help:
 	@echo 'make package           a Debian package, an RPM and an archive, in target/package; with GLIBC=2.31 also for Debian 11 and Ubuntu 20.04'
 	@echo 'make image             a container image with podman, docker or buildah; IMAGE=name, PG_MAJORS="15 17"'
 	@echo
+	@echo 'make test-series       the further cases of each series of scenarios: kinds of DCS, versions, repositories, upgrades (needs root)'
 	@echo 'make test-seeds        20,000 seeds of the simulator in an optimized build; others with SEEDS=a..b'
 	@echo 'make test-witnesses    faults of a leader with `fast_failover`, with times (needs root; takes hours, or give ROUNDS=5)'
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
@@ -115,14 +116,18 @@ fmt:
 
 lint: $(CARGO_DENY)
 	$(CARGO) clippy --all-targets -- -D warnings
-	shellcheck .ci/debian-postgresql
+	shellcheck .ci/debian-postgresql .ci/in-memory
 	$(CARGO_DENY) --locked --log-level error --config .ci/deny.toml check bans licenses sources
 
 doc: book
-	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --no-deps --document-private-items
+	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --lib --no-deps --document-private-items
 
 run-tests:
-	$(CARGO) nextest run $(NEXTEST) --profile ci $(if $(DCS),-E 'test(/$(DCS)/)')
+	.ci/in-memory $(CARGO) nextest run $(NEXTEST) --profile ci $(if $(DCS),--ignore-default-filter -E 'test(/$(DCS)/)')
+
+# The tests that the profile leaves out.
+test-series: setup-test
+	$(CARGO) nextest run $(NEXTEST) --profile ci --ignore-default-filter -E 'not default()'
 
 test-container: setup-container $(if $(PROGRAMS),,build)
 	$(CARGO) test --test servers -- --ignored --nocapture container::members_run_in_containers

@@ -15,6 +15,7 @@ jobs:
       matrix:
         # Not here: test-large needs 50 GB, and the tests of containers run podman themselves.
         target:
+          - test-series
           - test-seeds
           - test-hosts
           - test-systemd

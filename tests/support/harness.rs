@@ -101,12 +101,17 @@ impl Cluster {
     /// `retry_timeout` of at least five seconds: the disk may stand still that long, and a primary stops when the store
     /// does not answer in this time. For the same reason, there are witnesses only if `dynamic` asks for them, or
     /// `PGHERD_TEST_FAST_FAILOVER`.
-    pub fn new(store: Store, kinds: &[AgentKind], mut dynamic: Value) -> Self {
+    pub fn new(store: Store, kinds: &[AgentKind], dynamic: Value) -> Self {
+        Self::new_in("/tmp", store, kinds, dynamic)
+    }
+
+    /// Like [`Self::new`], with the members' files below another directory.
+    pub fn new_in(parent: &str, store: Store, kinds: &[AgentKind], mut dynamic: Value) -> Self {
         if !dynamic["synchronous_mode"].is_null() && dynamic["fast_failover"].is_null() {
             dynamic["fast_failover"] = json!(std::env::var("PGHERD_TEST_FAST_FAILOVER").as_deref().unwrap_or("off"));
         }
         violations::assert_first_attempt_was_safe();
-        let dir = tempfile::Builder::new().prefix("pgherd-test-").tempdir_in("/tmp").unwrap();
+        let dir = tempfile::Builder::new().prefix("pgherd-test-").tempdir_in(parent).unwrap();
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         set_owner(dir.path());
         let store = match store {
@@ -514,7 +519,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         // With `PGHERD_TEST_KEEP` the directory of a failed test is kept for inspection.
         if std::thread::panicking() && std::env::var_os("PGHERD_TEST_KEEP").is_some() {
-            let _ = Command::new("cp").arg("-r").arg(self.dir.path()).arg("/tmp/pgherd-test-kept").status();
+            let _ = Command::new("cp").arg("-r").arg(self.dir.path()).arg("/var/tmp/pgherd-test-kept").status();
         }
         for member in &mut self.members {
             if let Some(mut agent) = member.agent.take() {

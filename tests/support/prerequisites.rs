@@ -14,6 +14,9 @@ use parking_lot::Mutex;
 /// Set by `make test`: a missing program makes a test fail instead of skipping it.
 pub const NO_SKIP: &str = "PGHERD_TEST_NO_SKIP";
 
+/// The directory for tests that need a disk: `make test` has `/tmp` in memory.
+pub const ON_DISK: &str = "/var/tmp";
+
 /// Returns `found`. If it is `None`, prints that the test is skipped, or fails if [`NO_SKIP`] is set.
 pub fn found_or_skip<T>(found: Option<T>, what: &str, package: &str) -> Option<T> {
     if found.is_none() {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::support::harness::{AgentKind, Cluster, Store, signal, stdout};
+use crate::support::prerequisites::ON_DISK;
 use crate::support::writer::{Writer, assert_nothing_lost};
 
 const LONG: Duration = Duration::from_secs(90);
@@ -13,7 +14,10 @@ const LONG: Duration = Duration::from_secs(90);
 async fn start() -> Cluster {
     let dynamic = json!({"ttl": 30, "loop_wait": 1, "retry_timeout": 8, "synchronous_mode": "quorum",
                          "postgresql": {"use_pg_rewind": true, "keep_failed_copies": 0}});
-    Cluster::healthy(Store::Etcd, &[AgentKind::Pgherd; 3], dynamic).await
+    let mut cluster = Cluster::new_in(ON_DISK, Store::Etcd, &[AgentKind::Pgherd; 3], dynamic);
+    (0..3).for_each(|i| cluster.start(i));
+    cluster.wait_healthy(LONG).await;
+    cluster
 }
 
 /// Waits until `forecast` says this about a crash, and returns the leader.

@@ -17,7 +17,15 @@ const TTL: Duration = Duration::from_secs(20);
 const OURS: usize = 0;
 const PATRONIS: usize = 1;
 
-async fn run_scenario(section: &str) {
+/// How much of the scenario is run.
+#[derive(Clone, Copy)]
+enum Faults {
+    /// One failover, for which no lease has to expire.
+    One,
+    All,
+}
+
+async fn run_scenario(section: &str, faults: Faults) {
     let Some(store) = DcsServer::start(section).await else { return };
     let dynamic = json!({"ttl": TTL.as_secs(), "loop_wait": 2, "retry_timeout": 5, "synchronous_mode": true,
         "postgresql": {"use_pg_rewind": true, "parameters": {"wal_keep_size": "64MB"}}});
@@ -33,17 +41,24 @@ async fn run_scenario(section: &str) {
     let writer = Writer::start(&cluster).await;
     leaders_change_by_either_tool(&cluster).await;
     agent_is_replaced_in_maintenance_mode(&mut cluster).await;
-    server_dies(&cluster, &writer).await;
-    switch_to_ours(&cluster).await;
-    agent_dies(&mut cluster).await;
-    for _ in 0..2 {
-        writer.wait_acknowledged_after(Instant::now(), LONG).await;
-        leader_dies(&mut cluster, &store).await;
+    match faults {
+        Faults::One => leader_dies(&mut cluster, &store).await,
+        Faults::All => meet_all_faults(&mut cluster, &writer, &store).await,
     }
-    switch_to_ours(&cluster).await;
-    dcs_hangs(&mut cluster, &writer, &store).await;
     writer.wait_acknowledged_after(Instant::now(), LONG).await;
     assert_nothing_lost(&cluster, writer.finish().await).await;
+}
+
+async fn meet_all_faults(cluster: &mut Cluster, writer: &Writer, store: &DcsServer) {
+    server_dies(cluster, writer).await;
+    switch_to_ours(cluster).await;
+    agent_dies(cluster).await;
+    for _ in 0..2 {
+        writer.wait_acknowledged_after(Instant::now(), LONG).await;
+        leader_dies(cluster, store).await;
+    }
+    switch_to_ours(cluster).await;
+    dcs_hangs(cluster, writer, store).await;
 }
 
 /// Only a synchronous standby can be the candidate.
@@ -157,22 +172,22 @@ async fn dcs_hangs(cluster: &mut Cluster, writer: &Writer, store: &DcsServer) {
     cluster.wait_healthy(LONG).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn consul() {
-    run_scenario("consul").await;
+macro_rules! scenarios {
+    ($($name:ident: $section:literal, $faults:ident;)*) => {
+        $(#[tokio::test(flavor = "multi_thread")]
+        async fn $name() {
+            run_scenario($section, Faults::$faults).await;
+        })*
+    };
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn etcd_by_its_v2_api() {
-    run_scenario("etcd").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn zookeeper() {
-    run_scenario("zookeeper").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn kubernetes() {
-    run_scenario("kubernetes").await;
+scenarios! {
+    consul: "consul", One;
+    etcd_by_its_v2_api: "etcd", One;
+    zookeeper: "zookeeper", One;
+    kubernetes: "kubernetes", One;
+    consul_through_all_faults: "consul", All;
+    etcd_by_its_v2_api_through_all_faults: "etcd", All;
+    zookeeper_through_all_faults: "zookeeper", All;
+    kubernetes_through_all_faults: "kubernetes", All;
 }

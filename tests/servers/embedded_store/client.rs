@@ -7,13 +7,14 @@ use etcd_client::{
     WatchOptions, WatchStream,
 };
 use pgherd::store::StoreError;
-use tempfile::{TempDir, tempdir};
+use tempfile::{TempDir, tempdir_in};
 use tokio::time::Instant;
 
 use crate::embedded_store::support::{InProcessStore, LIMIT, within};
+use crate::support::prerequisites::ON_DISK;
 
 async fn start() -> (TempDir, InProcessStore, Client) {
-    let dir = tempdir().unwrap();
+    let dir = tempdir_in(ON_DISK).unwrap();
     let store = InProcessStore::start(dir.path()).await;
     let client = store.client().await;
     (dir, store, client)

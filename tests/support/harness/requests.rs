@@ -168,22 +168,22 @@ impl Cluster {
 
     /// Waits for a leader for which `wanted` is true, and returns its index.
     pub async fn wait_leader(&self, limit: Duration, wanted: impl Fn(usize) -> bool) -> usize {
-        let give_up = Instant::now() + limit;
+        let began = Instant::now();
         loop {
             if let Some(leader) = self.leader().await.filter(|leader| wanted(*leader)) {
                 return leader;
             }
-            assert!(Instant::now() < give_up, "no such leader within {limit:?}\n{}", self.dump());
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            assert!(began.elapsed() < limit, "no such leader within {limit:?}\n{}", self.dump());
+            pause(began).await;
         }
     }
 
     /// Waits until the condition `holds` is true. `what` names it in the panic message.
     pub async fn until(&self, what: &str, limit: Duration, mut holds: impl AsyncFnMut() -> bool) {
-        let give_up = Instant::now() + limit;
+        let began = Instant::now();
         while !holds().await {
-            assert!(Instant::now() < give_up, "{what}: not within {limit:?}\n{}", self.dump());
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            assert!(began.elapsed() < limit, "{what}: not within {limit:?}\n{}", self.dump());
+            pause(began).await;
         }
     }
 
@@ -220,6 +220,11 @@ impl Cluster {
             }
         }
     }
+}
+
+/// The pause between two checks of a wait. It grows with the wait, because the checks keep the members busy.
+async fn pause(began: Instant) {
+    tokio::time::sleep((began.elapsed() / 20).clamp(Duration::from_millis(50), Duration::from_millis(250))).await;
 }
 
 fn is_running_primary(status: &str) -> bool {
