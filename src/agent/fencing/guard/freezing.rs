@@ -1,10 +1,13 @@
 //! What the guard does for a leader with witnesses: it freezes the server, lets it continue, and renumbers the leader
 //! key if the agent does not.
 
-use std::io::{self, Read};
+use std::io::Read;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::Duration;
+
+use rustix::fs::{OFlags, fcntl_setfl};
 
 use crate::cluster::{SessionDigest, Version, as_ms};
 use crate::ha::witness::{Freezer, Renumbered};
@@ -17,6 +20,9 @@ use super::{HeldKey, RELEASE_TIMEOUT, key_command};
 
 /// How often a frozen server and a renumbering are checked. A new server needs longer to accept connections.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How many bytes of a renumbering's output are read.
+const MAX_PRINTED: usize = 1024;
 
 /// A process that renumbers the key of an epoch.
 struct Renumbering {
@@ -43,10 +49,13 @@ fn parse_outcome(line: &str) -> Option<Renumbered> {
     }
 }
 
-/// What a process that has ended has written into a pipe, as one line.
-fn printed(pipe: Option<impl Read>) -> String {
-    let text = pipe.and_then(|pipe| io::read_to_string(pipe).ok()).unwrap_or_default();
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
+/// What a process that has ended has written into a pipe, as one line. This does not wait for the end of the pipe: a
+/// child of that process, such as a login program for Kubernetes, may keep it open.
+fn printed(pipe: Option<impl Read + AsFd>) -> String {
+    let mut bytes = [0; MAX_PRINTED];
+    let pipe = pipe.filter(|pipe| fcntl_setfl(pipe, OFlags::NONBLOCK).is_ok());
+    let length = pipe.and_then(|mut pipe| pipe.read(&mut bytes).ok()).unwrap_or(0);
+    String::from_utf8_lossy(&bytes[..length]).split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// The guard's state for the witnesses.
@@ -173,7 +182,19 @@ impl Freezing {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use super::*;
+
+    #[test]
+    fn a_pipe_that_stays_open_does_not_block_the_guard() {
+        let long = "x".repeat(2 * MAX_PRINTED);
+        for (written, read) in [("", ""), ("no\n  answer\n", "no answer"), (long.as_str(), &long[..MAX_PRINTED])] {
+            let (reader, mut writer) = std::io::pipe().unwrap();
+            writer.write_all(written.as_bytes()).unwrap();
+            assert_eq!(printed(Some(reader)), read);
+        }
+    }
 
     #[test]
     fn the_outcome_of_a_renumbering_is_printed_and_parsed() {

@@ -107,6 +107,7 @@ async fn a_later_key_in_the_own_session_lets_the_server_go_on() {
     let writer = Writer::start(&cluster).await;
     for is_killed in [false, true] {
         write_key_behind_the_guard(&cluster, leader, "--ignore-lease");
+        let written = cluster.key_in_etcd("leader");
         if is_killed {
             cluster.kill_agent(leader);
         }
@@ -116,7 +117,6 @@ async fn a_later_key_in_the_own_session_lets_the_server_go_on() {
         } else {
             cluster.signal_agent(leader, "CONT")
         }
-        let written = cluster.key_in_etcd("leader");
         cluster.until("a new epoch", LONG, async || cluster.key_in_etcd("leader") != written).await;
         cluster.wait_fast_failover(leader, "on", LONG).await;
     }
