@@ -262,6 +262,9 @@ const REPLACED: Interruption = Interruption { file: ".failed-", ends_with: &[18]
 
 /// Runs the command, kills it and an agent at the moment, and starts the agent again.
 async fn interrupt(cluster: &mut Cluster, at: &Interruption) {
+    // While an earlier operation is open, the command is refused.
+    let has_ended = async || !cluster.run_ctl(&["op", "list", "-f", "json"]).contains(r#""state": "running""#);
+    cluster.until("the outcome of earlier operations", LONG, has_ended).await;
     let leader = cluster.settled_leader(LONG).await;
     let victim = if at.is_leader { leader } else { 1 - leader };
     let path = cluster.path(&format!("data-n{victim}{}", at.file));
@@ -313,9 +316,6 @@ async fn two_members_with_rows() -> Option<Cluster> {
 async fn an_interrupted_upgrade_ends_with_one_version_and_all_rows() {
     let Some(mut cluster) = two_members_with_rows().await else { return };
     interrupt(&mut cluster, &LINKING).await;
-    // While the first operation is open, the second is refused.
-    let has_ended = async || !cluster.run_ctl(&["op", "list", "-f", "json"]).contains(r#""state": "running""#);
-    cluster.until("the outcome of the first upgrade", LONG, has_ended).await;
     interrupt(&mut cluster, &REPLACED).await;
     let is_completed = async || !cluster.run_ctl(&["show-config", "e2e"]).contains("later:");
     cluster.until("the work after the upgrade", LONG, is_completed).await;
