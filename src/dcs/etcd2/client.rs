@@ -441,6 +441,10 @@ impl Etcd2Client {
             if let Some(count) = responses.iter().map(Vec::len).max() {
                 self.servers.lock().record_member_count(count);
             }
+            // The configuration may have lost these servers in the meantime.
+            if !Arc::ptr_eq(&access, &self.access()) {
+                return;
+            }
             if !access.config.use_proxies {
                 members.extend(responses.into_iter().flatten());
                 self.servers.lock().add(&members);

@@ -186,6 +186,11 @@ impl PoolState {
     fn configured(&self) -> impl Iterator<Item = &String> {
         rotated(&self.access.urls, self.start_offset)
     }
+
+    /// The endpoints that the servers, DNS and the configuration name.
+    fn alternatives(&self) -> impl Iterator<Item = &String> {
+        rotated(&self.discovered, self.start_offset).chain(&self.srv_urls).chain(self.configured())
+    }
 }
 
 impl Pool {
@@ -597,6 +602,7 @@ mod tests {
     use tokio::net::UdpSocket;
 
     use super::*;
+    use crate::config::Etcd3Config;
     use crate::dcs::etcd3::{Etcd3, Srv};
     use crate::dcs::layout::Layout;
     use crate::dcs::{Dcs, Timing};
@@ -611,6 +617,20 @@ mod tests {
         assert_eq!(orders, ["xyz", "yzx", "zxy"]);
         assert_eq!(rotated(&urls, 0).next(), urls.first());
         assert_eq!(rotated(&[], 7).next(), None);
+    }
+
+    #[test]
+    fn a_late_answer_does_not_bring_a_removed_server_back() {
+        let at = |host: &str| {
+            let config = Etcd3Config { hosts: vec![host.to_owned()], use_proxies: true, ..Etcd3Config::default() };
+            Etcd3Access::new(&config).unwrap()
+        };
+        for end_of_request in [Pool::set_current, Pool::leave_endpoint] {
+            let pool = Pool::new(at("old:2379"), "/service/demo/", "/service/demo/leader", None);
+            pool.replace(at("new:2379"));
+            end_of_request(&pool, "http://old:2379");
+            assert_eq!(pool.candidate_urls(), ["http://new:2379"]);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ use etcd_client::proto::{PbMember, PbMemberListRequest};
 use futures::future::join_all;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Freshness, Pool, StoreOperation, cluster_id, rotated};
+use super::{Freshness, Pool, StoreOperation, cluster_id};
 use crate::dcs::DcsError;
 use crate::dcs::budget::MIN_TRY_TIME;
 use crate::dcs::dial::FirstAddress;
@@ -36,6 +36,9 @@ impl Pool {
         match srv.find(access.tls.clone(), start_offset, until).await {
             Ok(urls) => {
                 let mut state = self.state.lock();
+                if !Arc::ptr_eq(&state.access, &access) {
+                    return Ok(());
+                }
                 if state.current.is_empty() {
                     state.current = urls.first().cloned().unwrap_or_default();
                 }
@@ -152,9 +155,10 @@ impl Pool {
         }
     }
 
+    /// A request may end after its server was removed from the configuration. That server is not used again.
     pub(super) fn set_current(&self, url: &str) {
         let mut state = self.state.lock();
-        if state.current != url {
+        if state.current != url && state.alternatives().any(|known| known == url) {
             tracing::info!(from = state.current, to = url, "etcd endpoint changed");
             state.current = url.to_owned();
             self.endpoint_changes.send_modify(|count| *count += 1);
@@ -165,8 +169,7 @@ impl Pool {
     pub(super) fn candidate_urls(&self) -> Vec<String> {
         let state = self.state.lock();
         let mut urls: Vec<String> = Vec::new();
-        let discovered = rotated(&state.discovered, state.start_offset);
-        for url in std::iter::once(&state.current).chain(discovered).chain(&state.srv_urls).chain(state.configured()) {
+        for url in std::iter::once(&state.current).chain(state.alternatives()) {
             if !url.is_empty() && !urls.contains(url) {
                 urls.push(url.clone());
             }
@@ -175,8 +178,8 @@ impl Pool {
     }
 
     pub(super) fn leave_endpoint(&self, url: &str) {
-        let next = self.candidate_urls().into_iter().find(|other| other != url);
         let mut state = self.state.lock();
+        let next = state.alternatives().find(|other| *other != url).cloned();
         if let Some(next) = next.filter(|_| state.current == url) {
             state.current = next;
             self.endpoint_changes.send_modify(|count| *count += 1);
@@ -186,6 +189,7 @@ impl Pool {
     /// Requests the addresses of the servers, and keeps them as alternatives if that is configured. The response also
     /// shows whether etcd's own proxy is in use. The current endpoint does not change.
     pub(in crate::dcs::etcd3) async fn discover(&self, deadline: Instant) {
+        let access = self.access();
         let operation =
             StoreOperation::new("reading the member list", deadline.saturating_duration_since(Instant::now()), false);
         let response = match self.send(&PbMemberListRequest { linearizable: false }, &operation).await {
@@ -202,7 +206,7 @@ impl Pool {
         if !state.has_caching_proxy {
             state.identity.set_member_count(count);
         }
-        if !state.access.is_discovering {
+        if !state.access.is_discovering || !Arc::ptr_eq(&state.access, &access) {
             return;
         }
         // A password for encrypted connections must not be sent in clear text because a server names an `http` URL.
