@@ -52,6 +52,9 @@ _pgherd() {
             pgherd,supervise)
                 cmd="pgherd__subcmd__supervise"
                 ;;
+            pgherd,up)
+                cmd="pgherd__subcmd__up"
+                ;;
             pgherd__subcmd__help,container)
                 cmd="pgherd__subcmd__help__subcmd__container"
                 ;;
@@ -88,6 +91,9 @@ _pgherd() {
             pgherd__subcmd__help,supervise)
                 cmd="pgherd__subcmd__help__subcmd__supervise"
                 ;;
+            pgherd__subcmd__help,up)
+                cmd="pgherd__subcmd__help__subcmd__up"
+                ;;
             *)
                 ;;
         esac
@@ -95,7 +101,7 @@ _pgherd() {
 
     case "${cmd}" in
         pgherd)
-            opts="-i -p -h -V --validate-config --generate-sample-config --generate-config --spilo-config --dsn --ignore-listen-port --print --help --version container dcs demo init join reset etcd rules replay guard supervise help"
+            opts="-i -p -h -V --validate-config --generate-sample-config --generate-config --spilo-config --dsn --ignore-listen-port --print --help --version container dcs demo init join reset up etcd rules replay guard supervise help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 1 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -231,7 +237,7 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__help)
-            opts="container dcs demo init join reset etcd rules replay guard supervise help"
+            opts="container dcs demo init join reset up etcd rules replay guard supervise help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -399,6 +405,20 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__help__subcmd__supervise)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__help__subcmd__up)
             opts=""
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
@@ -581,6 +601,40 @@ _pgherd() {
                 return 0
             fi
             case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__up)
+            opts="-h --address --port --api-port --etcd-port --dir --help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                --address)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --port)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --api-port)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --etcd-port)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --dir)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
                 *)
                     COMPREPLY=()
                     ;;

@@ -18,6 +18,7 @@ jobs:
           - test-series
           - test-seeds
           - test-hosts
+          - test-fleet
           - test-systemd
           - test-witnesses ROUNDS=5
           - test-upgrade

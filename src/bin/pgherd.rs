@@ -114,6 +114,7 @@ fn run(cli: Cli) -> Result<ExitCode, Box<dyn Error>> {
         Some(Command::Init(args)) => Ok(runtime()?.block_on(setup::init(&args)).map(|()| ExitCode::SUCCESS)?),
         Some(Command::Join(args)) => Ok(runtime()?.block_on(setup::join(&args)).map(|()| ExitCode::SUCCESS)?),
         Some(Command::Reset(args)) => Ok(runtime()?.block_on(setup::reset(&args)).map(|()| ExitCode::SUCCESS)?),
+        Some(Command::Up(args)) => Ok(runtime()?.block_on(setup::up(&args)).map(|()| ExitCode::SUCCESS)?),
         Some(Command::Guard(args)) => runtime()?.block_on(write_for_guard(&args)),
         Some(Command::Supervise(_)) | None => agent(cli.config.as_deref()),
     }

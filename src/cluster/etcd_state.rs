@@ -29,6 +29,9 @@ pub struct EtcdState {
     /// Whether systemd runs the services, and not `pgherd init --dir`.
     #[serde(skip)]
     pub has_units: bool,
+    /// The file of the fleet, as a word for a shell, if that host belongs to one.
+    #[serde(skip)]
+    pub fleet_file: Option<String>,
 }
 
 /// A host of the cluster's own etcd.
@@ -131,7 +134,10 @@ impl EtcdState {
         let place = self.better_survivor().map(|host| format!(", on {host}")).unwrap_or_default();
         let recover = match silent.iter().all(is_own) {
             true => format!("if it cannot start with its data: pgherdctl dcs recover {cluster}"),
-            false => format!("for hosts that are off and will not return{place}: pgherdctl dcs recover {cluster}"),
+            false => match &self.fleet_file {
+                Some(file) => format!("for hosts that are off and will not return: pgherdctl fleet recover {file}"),
+                None => format!("for hosts that are off and will not return{place}: pgherdctl dcs recover {cluster}"),
+            },
         };
         let first = self.move_advice(cluster).unwrap_or_else(|| self.start_advice(&silent));
         Some(EtcdProblem { text, next: vec![first, recover] })
@@ -196,6 +202,10 @@ impl EtcdState {
 
     fn start_advice(&self, hosts: &[&str]) -> String {
         match self.has_units {
+            _ if self.fleet_file.is_some() && !hosts.iter().all(|host| self.own_host.as_deref() == Some(host)) => {
+                format!("boot {}, or let the platform start other machines", hosts.join(", "))
+            }
+            false if self.fleet_file.is_some() => "repeat the `pgherd up` of this host".to_owned(),
             true if hosts.iter().all(|host| self.own_host.as_deref() == Some(host)) => {
                 "on this host: systemctl start pgherd-etcd; if it runs already: journalctl -u pgherd-etcd".to_owned()
             }
@@ -225,7 +235,7 @@ pub(crate) mod tests {
         };
         let has_majority = seats.matches('V').count() > seats.matches('v').count();
         let hosts = seats.chars().zip('a'..).map(host).collect();
-        EtcdState { has_majority, hosts, own_host: Some("a".to_owned()), new_address: None, has_units: true }
+        EtcdState { has_majority, hosts, own_host: Some("a".to_owned()), has_units: true, ..EtcdState::default() }
     }
 
     #[test]
@@ -257,6 +267,7 @@ pub(crate) mod tests {
             (state("Vvv"), "2 of 3 servers are silent, on b, c", "will not return: pgherdctl dcs recover demo"),
             (state("VvL"), "1 of 2 servers are silent, on b", "will not return: pgherdctl dcs recover demo"),
             (state("-vvV"), "are silent, on b, c", "will not return, on d: pgherdctl dcs recover demo"),
+            (EtcdState { fleet_file: Some("/f".to_owned()), ..state("-vvV") }, "on b, c", "pgherdctl fleet recover /f"),
             (state("-v"), "its only server, on b, does not answer", "will not return: pgherdctl dcs recover demo"),
             (state("v-"), "its only server, on a, does not answer", "with its data: pgherdctl dcs recover demo"),
             (EtcdState { has_majority: false, ..state("VVv") }, "2 of 3 servers run, but have no leader", "(2380)"),

@@ -16,6 +16,7 @@ pub mod copying;
 pub mod etcd_state;
 pub mod event;
 pub mod faulty_setting;
+pub mod fleet;
 pub mod hot_pages;
 mod instance;
 pub mod leader_change;

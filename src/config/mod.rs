@@ -12,6 +12,7 @@ pub mod duration;
 pub mod dynamic;
 pub mod etcd_servers;
 mod finding;
+pub mod fleet;
 pub mod generate;
 pub mod ignored;
 pub mod keepalive;

@@ -21,6 +21,16 @@ pub const HEADING: &str = "# This member of the cluster";
 /// The files with the passwords, below the directory `secrets`.
 pub const PASSWORDS: [&str; 4] = ["superuser", "replication", "rewind", "restapi"];
 
+/// What [`is_name`] accepts, as advice.
+pub const NAME_RULE: &str = "use up to 63 letters, digits, `.`, `-` and `_`, and begin with a letter or digit";
+
+/// The names of clusters and members become file names, names of services and of replication slots.
+pub fn is_name(name: &str) -> bool {
+    name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c))
+        && name.len() <= 63
+}
+
 /// What differs between the members of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostSettings {
@@ -188,11 +198,11 @@ pub fn replace_dcs(document: &mut Map<String, Value>, settings: Map<String, Valu
     document.extend(settings);
 }
 
-/// Adds backups in this directory, with the usual schedule and a test each month. The archive lacks at most the last
+/// Adds this section `backup`, with the usual schedule and a test each month. The archive lacks at most the last
 /// minute.
-pub fn add_backups(document: &mut Map<String, Value>, directory: &str) {
+pub fn add_backups(document: &mut Map<String, Value>, section: Value) {
     map_at(document, &["bootstrap", "dcs", "postgresql", "parameters"]).insert("archive_timeout".to_owned(), 60.into());
-    document.insert("backup".to_owned(), json!({"engine": "pgbackrest", "repository": directory}));
+    document.insert("backup".to_owned(), section);
     let usual = BackupPolicy::default().schedule.into_iter().map(|line| (line.cron, line.kind.as_str()));
     let lines = usual.chain([("H 4 1 * *".to_owned(), "test")]).map(|(cron, kind)| json!({"cron": cron, "type": kind}));
     map_at(document, &["bootstrap", "dcs", "backup"]).insert("schedule".to_owned(), lines.collect());
@@ -259,7 +269,7 @@ mod tests {
     fn another_dcs_has_its_own_timing_and_backups_are_tested() {
         let mut document = new_member("main", &host("10.0.0.1"), "/tls", "secrets", ("hosts", json!(["a:1"])));
         replace_dcs(&mut document, object(json!({"consul": {"host": "a:8500"}})));
-        add_backups(&mut document, "/backups");
+        add_backups(&mut document, json!({"engine": "pgbackrest", "repository": "/backups"}));
         assert!(document.contains_key("consul") && !document.contains_key("etcd3"));
         let (settings, findings) = Dynamic::from_document(document["bootstrap"]["dcs"].as_object().unwrap());
         assert_eq!((settings.ttl.as_secs(), findings), (20, Vec::new()));

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 
 use super::view::ShownRole;
 use crate::cluster::access::AccessRole;
+use crate::cluster::fleet::HostPhase;
 
 mod answers;
 mod backups;
@@ -141,6 +142,48 @@ pub struct Dsn {
 
 impl Document for Dsn {
     const KIND: &'static str = "Dsn";
+}
+
+/// The machines of a fleet, as its record has them: `fleet status`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Fleet {
+    /// The cluster.
+    pub cluster: String,
+    /// The least number of machines.
+    pub size: usize,
+    /// The number of hosts that lead or stream, and are not silent.
+    pub ready: usize,
+    /// What `--check` demands.
+    pub is_whole: bool,
+    /// It rises with each recovery; 0 before the first machine has begun.
+    pub generation: u64,
+    /// The host that leads; null if none reports that.
+    pub leader: Option<String>,
+    /// The hosts that are not forgotten, by name.
+    pub hosts: Vec<FleetHost>,
+}
+
+impl Document for Fleet {
+    const KIND: &'static str = "Fleet";
+}
+
+/// A machine of a fleet, as it has last described itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct FleetHost {
+    /// That of its member, too.
+    pub name: String,
+    /// Address and port of its REST API; null while it has no member.
+    pub api: Option<String>,
+    /// What its member does.
+    pub phase: HostPhase,
+    /// The age of its report in seconds, by its own clock and that of this host.
+    pub age_seconds: i64,
+    /// Whether it has missed its last reports.
+    pub is_silent: bool,
+    /// What it does or waits for; empty if all is well.
+    pub activity: String,
 }
 
 /// An invitation for another host: `invite`.
@@ -338,6 +381,7 @@ mod tests {
             schema::<History>(),
             schema::<Config>(),
             schema::<Dsn>(),
+            schema::<Fleet>(),
             schema::<Invitation>(),
             schema::<InvitationList>(),
             schema::<LoginList>(),

@@ -4,9 +4,10 @@
 use super::{Context, CtlError};
 use crate::cluster::access::AccessRole::{self, Administer, Look, Operate};
 
-/// The first row with the first words of a command applies. All others only look.
+/// The first row with the first words of a command applies. All others only look. `fleet` asks no member: it needs
+/// the fleet's key.
 const COMMANDS: [(AccessRole, &[&str]); 3] = [
-    (Look, &["invite --list", "dcs check", "op attach", "wait"]),
+    (Look, &["invite --list", "dcs check", "op attach", "wait", "fleet"]),
     (
         Operate,
         &[

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 
 use crate::config::dcs::DCS_SECTIONS;
+use crate::config::fleet::FLEET_FILE;
 use crate::config::new_member::{ARBITER_SETTINGS, ETCD_SETTINGS, HEADING};
 use crate::config::secret_files::FileSetting;
 use crate::config::{ConfigError, Finding, OperatorConfig};
@@ -160,7 +161,8 @@ fn member_file(directory: &Path) -> Option<PathBuf> {
     let mut members: Vec<PathBuf> = files.filter(is_member).collect();
     let is_written = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text.starts_with(HEADING));
     if members.iter().any(is_written) {
-        members.retain(|path| is_written(path) || !(path.ends_with(EXAMPLE) || path.ends_with(ARBITER_SETTINGS)));
+        let others = [EXAMPLE, ARBITER_SETTINGS, FLEET_FILE.rsplit('/').next().unwrap_or_default()];
+        members.retain(|path| is_written(path) || !others.iter().any(|name| path.ends_with(name)));
     } else if members.iter().any(|path| path.ends_with(ARBITER_SETTINGS)) {
         members.retain(|path| !path.ends_with(EXAMPLE));
     }

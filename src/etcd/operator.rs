@@ -18,7 +18,9 @@ use crate::cluster::member::parse_conn_url;
 use crate::cluster::rotation::{ArbiterOrder, ServiceReport};
 use crate::config::DcsConfig;
 use crate::config::address::split_host_port;
+use crate::config::backup::shell_quote;
 use crate::config::etcd_servers::{STATE_DIRECTORY, ServerList};
+use crate::config::fleet::FLEET_MARKER;
 use crate::io::distribution::Software;
 use crate::io::{files, interfaces};
 
@@ -114,6 +116,7 @@ impl OwnEtcd {
             own_host: list.own_host.clone(),
             new_address: own.and_then(|url| new_address(url)),
             has_units: self.file.starts_with(STATE_DIRECTORY),
+            fleet_file: files::read_small(&self.file.with_file_name(FLEET_MARKER)).ok().map(|file| shell_quote(&file)),
         })
     }
 

@@ -22,6 +22,7 @@
 pub mod backup;
 mod decision;
 mod effect;
+pub mod fleet;
 pub mod forecast;
 mod leader_health;
 mod memory;

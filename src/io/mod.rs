@@ -10,6 +10,8 @@ pub(crate) mod interfaces;
 pub(crate) mod priority;
 pub mod random;
 pub(crate) mod reach;
+pub mod record;
+mod repository;
 pub mod secret_file;
 pub(crate) mod spawn;
 pub(crate) mod stop_request;

@@ -24,6 +24,17 @@ pub(super) enum Access {
     Owner,
 }
 
+impl Access {
+    /// For a certificate, a key or a password that another host has had.
+    pub(super) fn of(path: &Path) -> Self {
+        match path.extension().and_then(|extension| extension.to_str()) {
+            Some("pem" | "crt") => Self::All,
+            Some("key") => Self::Owner,
+            _ => Self::Service,
+        }
+    }
+}
+
 /// Whether the file is complete: an interrupted call leaves an empty one.
 pub(super) fn has_content(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|found| found.len() > 0)

@@ -12,7 +12,7 @@ use crate::cluster::printable;
 use crate::config::LocalConfig;
 use crate::config::address::split_host_port;
 use crate::config::backup::shell_quote;
-use crate::config::new_member::HostSettings;
+use crate::config::new_member::{HostSettings, NAME_RULE, is_name};
 use crate::etcd::settings::EtcdSettings;
 use crate::io::distribution::Software;
 use crate::io::failure::{Failure, FailureKind};
@@ -72,22 +72,10 @@ impl Host {
         kind: HostKind,
         freed: Option<u16>,
     ) -> Result<Self, Failure> {
-        let found = this_host();
-        let local: IpAddr = Ipv4Addr::LOCALHOST.into();
         let is_dir = args.dir.is_some();
-        let address = match (args.address, address) {
-            (Some(address), _) | (None, Some(address)) => address,
-            (None, None) if is_dir => local,
-            (None, None) => found.address.parse().map_err(|_| {
-                let own = String::from_iter(interfaces::addresses().iter().map(|it| format!("\n  --address {it}")));
-                Failure::new(format!(
-                    "the address of this host is unknown; name one that the others reach with --address{own}"
-                ))
-                .of_kind(FailureKind::Usage)
-            })?,
-        };
+        let address = args.address.or(address).map_or_else(|| usual_address(is_dir), Ok)?;
         check_address(address, is_dir)?;
-        let name = args.name.clone().unwrap_or_else(|| short(&found.name));
+        let name = args.name.clone().unwrap_or_else(usual_name);
         check_name("name", &name).map_err(|error| match args.name {
             Some(_) => error,
             None => Failure::new("the name of this host cannot be used; choose one with --name").because(error),
@@ -212,6 +200,23 @@ impl Host {
     }
 }
 
+/// The address of this host unless an option names one. `is_dir`: the cluster is on this machine.
+pub(super) fn usual_address(is_dir: bool) -> Result<IpAddr, Failure> {
+    if is_dir {
+        return Ok(Ipv4Addr::LOCALHOST.into());
+    }
+    this_host().address.parse().map_err(|_| {
+        let own = String::from_iter(interfaces::addresses().iter().map(|it| format!("\n  --address {it}")));
+        Failure::new(format!("the address of this host is unknown; name one that the others reach with --address{own}"))
+            .of_kind(FailureKind::Usage)
+    })
+}
+
+/// The name of this host's member unless an option names one.
+pub(super) fn usual_name() -> String {
+    short(&this_host().name)
+}
+
 /// Checks that the other hosts can reach this one at this address. `is_dir`: they may be on this machine.
 pub(super) fn check_address(address: IpAddr, is_dir: bool) -> Result<(), Failure> {
     if address.is_loopback() && !is_dir {
@@ -273,17 +278,9 @@ fn short(name: &str) -> String {
     name.split('.').next().unwrap_or_default().to_owned()
 }
 
-/// Names become file names, names of services and of replication slots.
+/// `what`: the thing that has this name.
 pub(super) fn check_name(what: &str, name: &str) -> Result<(), Failure> {
-    let is_valid = name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c))
-        && name.len() <= 63;
-    if is_valid {
-        return Ok(());
-    }
-    Err(Failure::new(format!(
-        "{name:?} cannot be the {what}: use up to 63 letters, digits, `.`, `-` and `_`, and begin with a letter or digit"
-    )))
+    is_name(name).then_some(()).ok_or_else(|| Failure::new(format!("{name:?} cannot be the {what}: {NAME_RULE}")))
 }
 
 fn is_free(address: IpAddr, port: u16) -> bool {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::agent::commands::cli::{HostArgs, InitArgs};
 use crate::api::invitation::{Authority, TOKEN_VARIABLE};
@@ -44,18 +44,14 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
     let places = Places::new(args.host.dir.as_deref())?;
     let (cluster, file) = (&args.cluster, places.member(&args.cluster));
     let writer = Writer::new(host::user(&places)?, args.host.dry_run);
-    let is_reserved = [ETCD_SETTINGS, ARBITER_SETTINGS].iter().any(|name| file.ends_with(name));
-    if is_reserved || (super::files::has_content(&file) && !places.members().contains(cluster)) {
-        let text = format!("the cluster cannot have the name {cluster}, because {} has another use", file.display());
-        return Err(Failure::new(text));
-    }
+    check_file_name(&places, cluster)?;
     let has_moved = new_address::follow(&args.host, &places, &writer, None).await?;
     if args.arbiter {
         return init_arbiter(args, &places, &writer).await;
     }
     match existing(&places, cluster)? {
         Some(local) => check_repeated(args, &local, &places)?,
-        None => write(args, &places, &writer).await?,
+        None => write(args, &places, &writer, |_| {}).await?,
     }
     if writer.is_dry_run {
         return Ok(());
@@ -79,6 +75,17 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
         invite(&places, &local, "").await
     })
     .await
+}
+
+/// Refuses a cluster whose configuration would have the name of another file.
+pub(super) fn check_file_name(places: &Places, cluster: &str) -> Result<(), Failure> {
+    let file = places.member(cluster);
+    let is_reserved = [ETCD_SETTINGS, ARBITER_SETTINGS].iter().any(|name| file.ends_with(name));
+    if is_reserved || (super::files::has_content(&file) && !places.members().iter().any(|it| it == cluster)) {
+        let text = format!("the cluster cannot have the name {cluster}, because {} has another use", file.display());
+        return Err(Failure::new(text));
+    }
+    Ok(())
 }
 
 /// Refuses options that differ from the configuration of an earlier call, because they would have no effect.
@@ -168,6 +175,22 @@ async fn init_arbiter(args: &InitArgs, places: &Places, writer: &Writer) -> Resu
 
 /// Records an invitation, and prints the command with which other hosts join.
 async fn invite(places: &Places, local: &LocalConfig, option: &str) -> Result<(), Failure> {
+    let token = new_token(places, local, "init", USUAL_SECONDS.into(), USUAL_USES).await?;
+    let address = shell_quote(local.restapi.connect_address.trim_end_matches(":8008"));
+    let dir = if places.dir.is_some() { " --dir DIR" } else { "" };
+    say(&format!("\nRun this on up to {USUAL_USES} other hosts within an hour. Keep it secret until then:"));
+    say(&format!("{TOKEN_VARIABLE}={token} pgherd join {address}{option}{dir}"));
+    Ok(())
+}
+
+/// Records an invitation in the name of this `command` of `pgherd`, and returns its token.
+pub(super) async fn new_token(
+    places: &Places,
+    local: &LocalConfig,
+    command: &str,
+    seconds: u64,
+    uses: u8,
+) -> Result<String, Failure> {
     let failed = || Failure::new("cannot invite other hosts; try `pgherdctl invite`");
     let authority = Authority::read(places.ca().to_str()).map_err(|error| failed().because(error))?;
     let config = external_dcs::read(&places.member(&local.scope).display().to_string());
@@ -176,21 +199,21 @@ async fn invite(places: &Places, local: &LocalConfig, option: &str) -> Result<()
         id: random::short_id(),
         at_ms: SystemClock.now_ms(),
         command: "invite".to_owned(),
-        actor: Some(format!("pgherd init on {}", local.name)),
+        actor: Some(format!("pgherd {command} on {}", local.name)),
         ..Operation::default()
     };
-    let record = |operations: &mut Operations| operations.invite(&operation, USUAL_SECONDS.into(), USUAL_USES);
+    let record = |operations: &mut Operations| operations.invite(&operation, seconds, uses);
     let until = update_operations(&*dcs.map_err(|error| failed().because(error))?, record).await;
-    let token = authority.invite(&local.scope, until.map_err(|error| failed().because(error))?);
-    let address = shell_quote(local.restapi.connect_address.trim_end_matches(":8008"));
-    let dir = if places.dir.is_some() { " --dir DIR" } else { "" };
-    say(&format!("\nRun this on up to {USUAL_USES} other hosts within an hour. Keep it secret until then:"));
-    say(&format!("{TOKEN_VARIABLE}={token} pgherd join {address}{option}{dir}"));
-    Ok(())
+    Ok(authority.invite(&local.scope, until.map_err(|error| failed().because(error))?).to_string())
 }
 
-/// Checks this host, and then writes all files of the first member.
-async fn write(args: &InitArgs, places: &Places, writer: &Writer) -> Result<(), Failure> {
+/// Checks this host, and then writes all files of the first member. `adapt` has the last word on its configuration.
+pub(super) async fn write(
+    args: &InitArgs,
+    places: &Places,
+    writer: &Writer,
+    adapt: impl FnOnce(&mut Map<String, Value>),
+) -> Result<(), Failure> {
     leftovers::check_without_ca(places)?;
     let dcs = match &args.dcs {
         Some(source) => Some(external_dcs::settings(source, &args.cluster).await?),
@@ -227,7 +250,7 @@ async fn write(args: &InitArgs, places: &Places, writer: &Writer) -> Result<(), 
         None => write_etcd(writer, places, &host, None)?,
     }
     if let Some(directory) = repository {
-        add_backups(&mut document, &directory.display().to_string());
+        add_backups(&mut document, json!({"engine": "pgbackrest", "repository": directory.display().to_string()}));
     }
     allow_usual_locks(&mut document, programs.major * MAJOR);
     let is_new = server.is_none();
@@ -240,6 +263,7 @@ async fn write(args: &InitArgs, places: &Places, writer: &Writer) -> Result<(), 
     if is_new || level == Some("logical") {
         protect_consumers(&mut document, programs.major * MAJOR);
     }
+    adapt(&mut document);
     write_member(writer, places, &args.cluster, &document)
 }
 
@@ -310,8 +334,6 @@ fn adapt_new_server(document: &mut Map<String, Value>, args: &InitArgs) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

@@ -96,6 +96,11 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
     }
 }
 
+/// Writes the files of a member, or lets one return that was removed. Starts nothing.
+pub(super) async fn prepare(args: &JoinArgs, places: &Places, writer: &Writer) -> Result<(), Failure> {
+    Joining { args, places, writer }.member(Some(invitation(args, places).await?)).await.map(drop)
+}
+
 /// A call of `pgherd join`.
 struct Joining<'a> {
     args: &'a JoinArgs,
@@ -275,13 +280,8 @@ fn write_files(
     let (first, others): (Vec<_>, Vec<_>) = answer.files.iter().partition(|it| places.ca().ends_with(&it.path));
     for file in first.into_iter().chain(others) {
         let path = below(&places.config, &file.path)?;
-        let access = match path.extension().and_then(|extension| extension.to_str()) {
-            Some("pem" | "crt") => Access::All,
-            Some("key") => Access::Owner,
-            _ => Access::Service,
-        };
         if is_wanted(&path) {
-            writer.create(&path, &file.text, access)?;
+            writer.create(&path, &file.text, Access::of(&path))?;
         }
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! `pgherd init` creates a cluster on this host, `pgherd join` adds a host to one. Both write the files of a new member
 //! and start its programs. Every step is recognised by the files that it leaves, so that the same command continues
-//! after a failure. `pgherd reset` sets these files aside.
+//! after a failure. `pgherd reset` sets these files aside. `pgherd up` does all that by the rules of a fleet.
 
 mod backups;
 mod debian;
@@ -18,6 +18,7 @@ mod peers;
 mod places;
 mod reset;
 mod services;
+mod up;
 
 use std::io::{IsTerminal as _, Write as _};
 use std::net::IpAddr;
@@ -43,6 +44,7 @@ use places::Places;
 pub use init::init;
 pub use join::{hide_token, join};
 pub use reset::reset;
+pub use up::up;
 
 /// How long the REST API of this or another member may take to answer.
 const API_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);

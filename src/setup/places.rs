@@ -6,6 +6,7 @@ use nix::unistd::User;
 
 use crate::config::backup::shell_quote;
 use crate::config::etcd_servers::{STATE_DIRECTORY, ServerList};
+use crate::config::fleet::FLEET_MARKER;
 use crate::config::new_member::{ARBITER_SETTINGS, ETCD_SETTINGS};
 use crate::io::failure::Failure;
 
@@ -96,6 +97,16 @@ impl Places {
     /// The list of the cluster's etcd servers.
     pub(super) fn servers(&self) -> PathBuf {
         self.state.join("servers")
+    }
+
+    /// See [`FLEET_MARKER`].
+    pub(super) fn fleet_marker(&self) -> PathBuf {
+        self.state.join(FLEET_MARKER)
+    }
+
+    /// The directory of `pgherd up`. As root, that writes nowhere else where the services can.
+    pub(super) fn up(&self) -> PathBuf {
+        self.dir.as_ref().map_or_else(|| "/var/lib/pgherd-up".into(), |dir| dir.join("up"))
     }
 
     /// PostgreSQL's data.

@@ -32,12 +32,7 @@ pub async fn reset(args: &ResetArgs) -> Result<(), Failure> {
     let places = Places::new(args.dir.as_deref())?;
     let writer = Writer { user: host::user(&places)?, is_dry_run: args.dry_run };
     let members = places.members().iter().map(|cluster| written(&places, cluster)).collect::<Result<Vec<_>, _>>()?;
-    let find = || {
-        let (data, fixed): (Vec<PathBuf>, Vec<PathBuf>) = data(&members).into_iter().partition(|it| can_move(it));
-        let paths = Vec::from_iter(data.iter().cloned().chain(events(&members)).chain(own_files(&places)));
-        (data, fixed, paths)
-    };
-    let (data, fixed, paths) = find();
+    let Belongings { data, fixed, paths } = Belongings::find(&places, &members);
     if paths.is_empty() {
         say("Nothing of `init` or `join` is on this host");
         return Ok(());
@@ -45,7 +40,7 @@ pub async fn reset(args: &ResetArgs) -> Result<(), Failure> {
     if !args.force {
         check_others(&places, &members).await?;
     }
-    let ending = Zoned::now().strftime(".reset-%Y%m%d-%H%M%S").to_string();
+    let ending = ending();
     say(&format!("This stops PostgreSQL and etcd here, and appends {ending} to:"));
     paths.iter().for_each(|path| say(&format!("  {}", path.display())));
     for path in fixed.iter().cloned().chain(data.iter().flat_map(|data_dir| linked(data_dir))) {
@@ -60,18 +55,45 @@ pub async fn reset(args: &ResetArgs) -> Result<(), Failure> {
     confirm(args.yes, "Reset this host?", "to reset this host")?;
     services::stop(&places, &members, "disable")?;
     // Until it has stopped, an agent may create its data directory, or set it aside.
-    let (data, fixed, paths) = find();
-    data.iter().chain(&fixed).try_for_each(|data_dir| stop_server(data_dir, &writer))?;
-    for path in &paths {
-        let mut aside = path.clone().into_os_string();
-        aside.push(&ending);
-        let renamed = std::fs::rename(path, &aside).and_then(|()| files::sync_parent(path));
-        renamed.map_err(|error| Failure::new(format!("cannot rename {}", path.display())).because(error))?;
-    }
+    Belongings::find(&places, &members).set_aside(&ending, &writer)?;
     say(
         "This host is ready for `pgherd init` or `pgherd join`. The renamed files\nkeep their space until you delete them",
     );
     Ok(())
+}
+
+/// What a renamed file gets after its name.
+pub(super) fn ending() -> String {
+    Zoned::now().strftime(".reset-%Y%m%d-%H%M%S").to_string()
+}
+
+/// What `init` or `join` has put on this host.
+pub(super) struct Belongings {
+    /// The data directories that can be renamed.
+    data: Vec<PathBuf>,
+    /// Those that cannot.
+    fixed: Vec<PathBuf>,
+    /// All that is renamed, in this order.
+    pub(super) paths: Vec<PathBuf>,
+}
+
+impl Belongings {
+    pub(super) fn find(places: &Places, members: &[LocalConfig]) -> Self {
+        let (data, fixed): (Vec<PathBuf>, Vec<PathBuf>) = data(members).into_iter().partition(|it| can_move(it));
+        let paths = Vec::from_iter(data.iter().cloned().chain(events(members)).chain(own_files(places)));
+        Self { data, fixed, paths }
+    }
+
+    /// The programs must have been stopped.
+    pub(super) fn set_aside(&self, ending: &str, writer: &Writer) -> Result<(), Failure> {
+        self.data.iter().chain(&self.fixed).try_for_each(|data_dir| stop_server(data_dir, writer))?;
+        self.paths.iter().try_for_each(|path| {
+            let mut aside = path.clone().into_os_string();
+            aside.push(ending);
+            let renamed = std::fs::rename(path, &aside).and_then(|()| files::sync_parent(path));
+            renamed.map_err(|error| Failure::new(format!("cannot rename {}", path.display())).because(error))
+        })
+    }
 }
 
 /// The data directories that are not empty.
@@ -94,7 +116,7 @@ fn own_files(places: &Places) -> Vec<PathBuf> {
         let drop_in = places.dir.is_none().then(|| mounts::drop_in_file(cluster));
         drop_in.into_iter().chain([places.member(cluster), places.config.join(Places::secrets(cluster))])
     };
-    let of_etcd = [places.arbiter(), places.etcd(), places.etcd_data(), places.servers()];
+    let of_etcd = [places.arbiter(), places.etcd(), places.etcd_data(), places.servers(), places.fleet_marker()];
     let certificates = host_files::ALL.map(|name| places.tls().join(name));
     let members = places.members();
     members.iter().flat_map(of_member).chain(of_etcd).chain(certificates).filter(|path| path.exists()).collect()
@@ -146,7 +168,7 @@ async fn check_others(places: &Places, members: &[LocalConfig]) -> Result<(), Fa
 }
 
 /// Stops a server that has outlived its agent, as it does in maintenance mode.
-fn stop_server(data_dir: &Path, writer: &Writer) -> Result<(), Failure> {
+pub(super) fn stop_server(data_dir: &Path, writer: &Writer) -> Result<(), Failure> {
     let Some(major) = version::of_data_dir(data_dir).filter(|_| data_dir.join("postmaster.pid").exists()) else {
         return Ok(());
     };

@@ -29,6 +29,10 @@ use crate::service::notify;
 use super::places::Places;
 use super::{client, mounts, output, say};
 
+mod on_demand;
+
+pub(super) use on_demand::OnDemand;
+
 /// The unit of the etcd server.
 const ETCD_UNIT: &str = "pgherd-etcd.service";
 
@@ -180,12 +184,7 @@ impl Services {
             started.map_err(|error| Failure::new(format!("{error}{}", errors_in(&journal(&last)))))?;
             return Ok(Self::Units { last });
         }
-        let own =
-            std::env::current_exe().map_err(|error| Failure::new("cannot find the own program").because(error))?;
-        let etcd = has_etcd.then(|| ("etcd", vec!["etcd".into(), places.etcd().into()]));
-        let agent = cluster.map(|cluster| ("pgherd", vec![places.member(cluster).into()]));
-        let child = |(name, args): (&str, Vec<OsString>)| child(name, &own, args, places.log(name));
-        Ok(Self::Children(etcd.into_iter().chain(agent).map(child).collect()))
+        children(places, cluster).map(Self::Children)
     }
 
     /// Starts the child processes in the order of the units: the agent follows when the service of etcd is ready, which
@@ -194,18 +193,7 @@ impl Services {
         if let Self::Children(children) = self
             && let [etcd, _] = children.as_mut_slice()
         {
-            let (name, socket) =
-                notifications().map_err(|error| Failure::new("cannot open a socket").because(error))?;
-            etcd.variables.push((notify::VARIABLE, name));
-            etcd.start()?;
-            let mut message = [0; 64];
-            tokio::select! {
-                _ = socket.recv(&mut message) => {}
-                exit = etcd.wait() => if let Some(exit) = exit.filter(|exit| !exit.success()) {
-                    return Err(ended(etcd, &describe_exit(exit)));
-                }
-            }
-            etcd.variables.clear();
+            start_etcd(etcd).await?;
         }
         if places.server_list().is_removed {
             return Err(Failure::new(
@@ -265,6 +253,31 @@ impl Services {
         };
         Failure::new(format!("{state}. See: {logs}{}", errors_in(&end))).of_kind(FailureKind::Unfinished)
     }
+}
+
+/// The programs of a host as child processes that do not run yet, the agent last.
+fn children(places: &Places, cluster: Option<&str>) -> Result<Vec<Child>, Failure> {
+    let own = std::env::current_exe().map_err(|error| Failure::new("cannot find the own program").because(error))?;
+    let etcd = places.etcd().exists().then(|| ("etcd", vec!["etcd".into(), places.etcd().into()]));
+    let agent = cluster.map(|cluster| ("pgherd", vec![places.member(cluster).into()]));
+    let child = |(name, args): (&str, Vec<OsString>)| child(name, &own, args, places.log(name));
+    Ok(etcd.into_iter().chain(agent).map(child).collect())
+}
+
+/// Starts the service of etcd, and waits until it is ready.
+async fn start_etcd(etcd: &mut Child) -> Result<(), Failure> {
+    let (name, socket) = notifications().map_err(|error| Failure::new("cannot open a socket").because(error))?;
+    etcd.variables.push((notify::VARIABLE, name));
+    etcd.start()?;
+    let mut message = [0; 64];
+    tokio::select! {
+        _ = socket.recv(&mut message) => {}
+        exit = etcd.wait() => if let Some(exit) = exit.filter(|exit| !exit.success()) {
+            return Err(ended(etcd, &describe_exit(exit)));
+        }
+    }
+    etcd.variables.clear();
+    Ok(())
 }
 
 /// The recent lines of a unit's log; empty if it cannot be read.

@@ -264,7 +264,7 @@ fn systemd_accepts_the_units() {
     let Some(analyze) = program("systemd-analyze", "systemd") else { return };
     let dir = tempfile::tempdir().unwrap();
     let units = Path::new(REPOSITORY).join("deploy/systemd");
-    let names = ["pgherd@.service", "pgherd-dcs.service", "pgherd-etcd.service"];
+    let names = ["pgherd@.service", "pgherd-dcs.service", "pgherd-etcd.service", "pgherd-up.service"];
     for name in names {
         // The program is not installed here.
         let text = fs::read_to_string(units.join(name)).unwrap().replace("/usr/bin/pgherd", "/bin/true");

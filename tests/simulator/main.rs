@@ -9,6 +9,7 @@ mod children;
 mod commits;
 mod dcs;
 mod events;
+mod fleet;
 mod forecasts;
 mod generator;
 mod images;

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::COMPATIBLE_VERSION;
+use crate::config::fleet::FLEET_FILE;
 use crate::postgres::processes::supervisor::SUBCOMMAND;
 
 /// Run one member of a PostgreSQL high-availability cluster.
@@ -78,6 +79,12 @@ pub enum Command {
     /// It lists the data, certificates, passwords and configuration, asks, stops PostgreSQL and etcd, and renames these
     /// files. It deletes nothing.
     Reset(ResetArgs),
+    /// Keep this machine a member of a fleet: create, join or recover its cluster
+    ///
+    /// Every machine of the group runs this at every boot, with the same file; the unit `pgherd-up` does that.
+    /// `pgherdctl fleet create` prepares the fleet once. The command runs until it is stopped, says what it waits for,
+    /// and repeats what has failed.
+    Up(UpArgs),
     /// Run the etcd server of this host, and keep the number of servers of the cluster right
     ///
     /// The service `pgherd-etcd` runs this on each host whose cluster has its own etcd. Of three or four hosts, three
@@ -190,6 +197,37 @@ pub struct JoinArgs {
     /// This host
     #[command(flatten)]
     pub host: HostArgs,
+}
+
+/// Arguments of `up`.
+#[derive(Clone, Debug, Args)]
+pub struct UpArgs {
+    /// The file of the fleet
+    #[arg(value_name = "FILE", default_value = FLEET_FILE)]
+    pub file: PathBuf,
+    /// Address of this host that the others reach; by default that of the way to other hosts
+    #[arg(long, value_name = "IP", value_parser = address)]
+    pub address: Option<IpAddr>,
+    /// Port of PostgreSQL; 5432 by default
+    #[arg(long, value_name = "PORT")]
+    pub port: Option<u16>,
+    /// Port of the REST API; 8008 by default
+    #[arg(long, value_name = "PORT")]
+    pub api_port: Option<u16>,
+    /// Port of etcd for clients; 2379 by default. Its servers use the next one for each other
+    #[arg(long, value_name = "PORT")]
+    pub etcd_port: Option<u16>,
+    /// Write all files below this directory, and run the member as a child of this command instead of a service
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+}
+
+impl UpArgs {
+    /// The same as options of `init` and `join`.
+    pub fn host(&self) -> HostArgs {
+        let Self { address, port, api_port, etcd_port, dir, .. } = self.clone();
+        HostArgs { address, port, api_port, etcd_port, dir, ..HostArgs::default() }
+    }
 }
 
 /// Arguments of `reset`.

@@ -18,6 +18,7 @@ pub(crate) const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
             "upgrade",
             "invite",
             "leave",
+            "fleet",
             "op",
             "flush",
             "wait",

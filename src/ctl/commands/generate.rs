@@ -8,15 +8,21 @@ use crate::cluster::ClusterView;
 use crate::cluster::tags::as_integer;
 use crate::config::LocalConfig;
 use crate::config::address::split_host_port;
+use crate::config::fleet::{FLEET_FILE, FleetConfig};
+use crate::config::secret_files::FileSetting;
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::documents::GeneratedFile;
 use crate::ctl::plan::targets;
 use crate::ctl::render::pgherdctl;
+use crate::ctl::render::services::cloud_init::{self, MachineFile};
 use crate::ctl::render::services::{haproxy, keepalived, kubernetes, pgbouncer, prometheus, systemd, vip_manager};
 use crate::ctl::view::{self, Endpoint, endpoints};
 use crate::ctl::{Context, CtlError, Exit, settings};
 use crate::dcs::layout::Layout;
+use crate::io::failure::chain;
+use crate::io::files;
+use crate::io::record::{self, FleetKey};
 
 /// PostgreSQL's default for `max_connections`.
 const MAX_CONNECTIONS: u64 = 100;
@@ -43,6 +49,8 @@ pub enum GenerateCommand {
     VipManager(VirtualAddressArgs),
     /// systemd: the unit of an agent
     Systemd(SystemdArgs),
+    /// cloud-init: the user data of a fleet's machines, with its key
+    CloudInit(CloudInitArgs),
     /// Kubernetes: the manifests of a new cluster
     Kubernetes(KubernetesArgs),
     /// Prometheus: read the metrics of all members
@@ -115,6 +123,17 @@ pub struct SystemdArgs {
     pub file: PathBuf,
 }
 
+/// Arguments of `generate cloud-init`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(add = Features::ANY.pgherdctl_only(), after_help = "\
+Examples:
+  pgherdctl generate cloud-init fleet.yml > user-data")]
+pub struct CloudInitArgs {
+    /// The file of the fleet
+    #[arg(value_name = "FILE", required = true, add = Completion::Files)]
+    pub file: PathBuf,
+}
+
 /// Arguments of `generate kubernetes`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(add = Features::ANY.pgherdctl_only(), after_help = "\
@@ -183,6 +202,10 @@ pub(super) async fn run(context: &Context<'_>, command: &GenerateCommand) -> Res
         GenerateCommand::Systemd(args) => {
             let (cluster, text) = unit(&args.file)?;
             ("systemd", Some(cluster), text)
+        }
+        GenerateCommand::CloudInit(args) => {
+            let (cluster, text) = user_data(&args.file)?;
+            ("cloud-init", Some(cluster), text)
         }
         GenerateCommand::Kubernetes(args) => ("kubernetes", None, kubernetes::configuration(&args.image)),
         GenerateCommand::Prometheus(args) => {
@@ -269,6 +292,24 @@ fn unit(file: &Path) -> Result<(String, String), CtlError> {
         config: &path.to_string_lossy(),
     });
     Ok((config.scope, text))
+}
+
+/// Returns the cluster's name, and user data with the fleet's file and all files that it names.
+fn user_data(file: &Path) -> Result<(String, String), CtlError> {
+    let cannot = |why: String| CtlError::usage("the user data cannot be made").because(why);
+    let here = record::read_config(file).map_err(|error| cannot(chain(&error)))?;
+    here.mistakes().map_or(Ok(()), Err).map_err(cannot)?;
+    FleetKey::read(&here.key_file).map_err(cannot)?;
+    let read = |path: &Path| files::read_small(path).map_err(|error| cannot(format!("{}: {error}", path.display())));
+    let text = read(file)?;
+    // Relative paths lead elsewhere there.
+    let there = FleetConfig::build(FLEET_FILE, &text, &mut |_| Ok(Some("*".to_owned())));
+    let there = there.map_err(|error| cannot(error.to_string()))?;
+    let mut files = vec![MachineFile { path: FLEET_FILE.to_owned(), text, is_for_services: false }];
+    for (here, FileSetting { path, .. }) in here.files.iter().zip(there.files) {
+        files.push(MachineFile { text: read(here.path.as_ref())?, is_for_services: path != there.key_file, path });
+    }
+    Ok((here.scope, cloud_init::configuration(&files)))
 }
 
 fn listen_address(text: &str) -> Result<String, String> {

@@ -15,6 +15,7 @@ mod dsn;
 pub(super) mod edit_config;
 mod events;
 mod explain;
+mod fleet;
 pub(super) mod flush;
 mod forecast;
 mod generate;
@@ -74,6 +75,9 @@ pub enum Command {
     Explain(explain::ExplainArgs),
     /// Make a named member the leader, even if there is no leader now
     Failover(switchover::FailoverArgs),
+    /// Create, show and recover a group of machines that joins and forgets its hosts by itself
+    #[command(subcommand)]
+    Fleet(fleet::FleetCommand),
     /// Cancel scheduled restarts or a scheduled switchover
     Flush(flush::FlushArgs),
     /// Predict a failover: the next leader, the downtime and the data loss
@@ -172,6 +176,7 @@ impl Command {
             | Self::Events(_)
             | Self::Explain(_)
             | Self::Failover(_)
+            | Self::Fleet(_)
             | Self::Forecast(_)
             | Self::Forget(_)
             | Self::Generate(_)
@@ -259,6 +264,7 @@ pub(super) async fn run(context: &Context<'_>, command: &Command) -> Result<Exit
         Command::Events(args) => events::run(context, args).await,
         Command::Explain(args) => explain::run(context, args).await,
         Command::Failover(args) => switchover::failover(context, args).await,
+        Command::Fleet(args) => fleet::run(context, args).await,
         Command::Flush(args) => flush::run(context, args).await,
         Command::Forecast(args) => forecast::run(context, args).await,
         Command::Forget(args) => leave::forget(context, args).await,

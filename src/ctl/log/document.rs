@@ -66,7 +66,14 @@ pub(in crate::ctl) fn write(
 ) -> Result<(), CtlError> {
     let Some(format) = cli.global.extended.format.filter(|format| *format != Format::Pretty) else { return Ok(()) };
     let command = &cli.invoked;
-    let head = DocumentHead { command: Some(&command.name), cluster: command.cluster.as_deref().or(scope) };
+    // `fleet` finds the name in its file.
+    let changed = log
+        .events()
+        .into_iter()
+        .rev()
+        .find_map(|it| if let CommandEvent::Begins(name) = it { Some(name) } else { None });
+    let cluster = command.cluster.as_deref().or(changed.as_deref().filter(|name| !name.is_empty())).or(scope);
+    let head = DocumentHead { command: Some(&command.name), cluster };
     let done = if cli.global.extended.dry_run { Exit::DryRun } else { Exit::Done };
     let results = RecordedResults::of(log, done);
     match result.as_ref().map(|end| if *end == Exit::Done { done } else { *end }) {

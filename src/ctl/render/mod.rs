@@ -6,6 +6,7 @@ use clap::builder::PossibleValue;
 pub mod answers;
 pub mod diff;
 pub mod events;
+pub mod fleet;
 pub mod grid;
 pub mod history;
 pub mod incident;

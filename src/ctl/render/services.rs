@@ -6,6 +6,7 @@
 use crate::config::CtlConfig;
 use crate::ctl::view::Endpoint;
 
+pub mod cloud_init;
 pub mod haproxy;
 pub mod keepalived;
 pub mod kubernetes;

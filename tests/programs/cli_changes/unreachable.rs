@@ -67,7 +67,7 @@ const COMMANDS: [(&str, &str, &str); 44] = [
 ];
 
 /// These subcommands read no DCS.
-const WITHOUT_DCS: [&str; 2] = ["migrate", "runbook"];
+const WITHOUT_DCS: [&str; 3] = ["fleet", "migrate", "runbook"];
 
 /// The number of commands that run at the same time. They mostly wait.
 const AT_ONCE: usize = 12;

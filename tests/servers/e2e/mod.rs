@@ -25,6 +25,7 @@ mod every_dcs;
 mod example;
 mod extension_records;
 mod failsafe;
+mod fleet_record;
 mod forecast;
 mod guard;
 mod guard_kept_away;

@@ -153,7 +153,7 @@ impl ObjectStore {
         if output.status.success() { Ok(output.stdout) } else { Err(stderr(&output)) }
     }
 
-    fn request(&self, path: &str, arguments: &[&str]) -> Vec<u8> {
+    pub fn request(&self, path: &str, arguments: &[&str]) -> Vec<u8> {
         self.try_request(path, arguments).unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 

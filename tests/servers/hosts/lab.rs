@@ -199,6 +199,7 @@ impl Lab {
     pub fn logs(&self) -> String {
         let mut text = String::new();
         for host in 0..COUNT {
+            let _ = write!(text, "\n\n{} has printed:\n{}", name(host), self.output(host));
             for log in ["pgherd.log", "etcd.log"] {
                 let lines = fs::read_to_string(self.dir(host).join(log)).unwrap_or_default();
                 let lines: Vec<&str> = lines.lines().collect();
@@ -284,9 +285,13 @@ impl Lab {
 
     /// Sends SIGTERM to the command of a host and waits until it has ended.
     pub fn stop(&mut self, host: usize) {
-        let command = self.commands[&host].id();
-        nix::sys::signal::kill(Pid::from_raw(command.cast_signed()), Signal::SIGTERM).unwrap();
+        self.terminate(host);
         self.wait_end(host);
+    }
+
+    /// Only sends the signal.
+    pub fn terminate(&self, host: usize) {
+        nix::sys::signal::kill(Pid::from_raw(self.commands[&host].id().cast_signed()), Signal::SIGTERM).unwrap();
     }
 
     /// Kills everything on a host, as the loss of its power does.

@@ -5,6 +5,7 @@
 
 mod fast_failover;
 mod faults;
+mod fleet;
 mod lab;
 mod life;
 mod logins;

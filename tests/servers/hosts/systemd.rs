@@ -1,6 +1,7 @@
 //! The package on hosts with a real systemd, from `init` to the loss of all hosts. `make test-systemd` runs all of it.
 
 mod emergencies;
+mod fleet;
 mod kinds;
 mod machines;
 mod reader;

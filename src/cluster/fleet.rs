@@ -1,0 +1,168 @@
+//! The record of a fleet: what its machines tell each other through the backup repository, which outlives all of them.
+//!
+//! Machines of different versions read one record, so a field keeps its name, and a new one needs a default.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::{Lsn, Timeline};
+
+/// The record, as one host has read it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct FleetRecord {
+    /// The latest generation; `None`: no machine has begun one.
+    pub generation: Option<Generation>,
+    /// The latest state. It is of an earlier generation until the latest one has had a leader.
+    pub state: Option<FleetState>,
+    /// By name: the machines that have not been forgotten.
+    pub hosts: BTreeMap<String, HostReport>,
+    /// The counter that `pgherdctl fleet recover` raises while it runs.
+    pub order: Option<u64>,
+    /// The repository has a complete backup. Only hosts that could begin or complete a generation look.
+    pub has_backup: bool,
+}
+
+impl FleetRecord {
+    /// The number of the latest generation; 0 before the first.
+    pub fn number(&self) -> u64 {
+        self.generation.as_ref().map_or(0, |generation| generation.number)
+    }
+
+    /// Whether the host of a report counts for the size of the fleet, unless it is silent.
+    pub fn is_ready(&self, report: &HostReport) -> bool {
+        report.generation == Some(self.number()) && matches!(report.phase, HostPhase::Leads | HostPhase::Streams)
+    }
+
+    /// Whether the latest generation has had a leader, who has written its state.
+    pub fn is_established(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| state.generation == self.number())
+    }
+}
+
+/// One life of the cluster, from its creation or recovery until the loss of most hosts. It is written only if absent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Generation {
+    /// From 1.
+    pub number: u64,
+    /// The host that has won the race for it.
+    pub founder: String,
+    /// Where its data come from.
+    pub origin: DataOrigin,
+}
+
+/// Where the data of a generation come from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DataOrigin {
+    /// The fleet has never had a cluster. The founder creates one, or restores the backup of a founder that was lost.
+    New,
+    /// The cluster ran before the fleet was created.
+    Adopted {
+        /// Of its data.
+        system_id: String,
+        /// Those that ran then. Hosts from before a recovery have the same system identifier.
+        members: Vec<String>,
+    },
+    /// The founder continues with its own data.
+    Survivor,
+    /// The founder restores the latest backup and all WAL.
+    Backups,
+}
+
+/// What a later generation needs besides the backups. The leader's host writes it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FleetState {
+    /// The number of the leader's generation.
+    pub generation: u64,
+    /// Of PostgreSQL's data.
+    pub system_id: String,
+    /// The major version of PostgreSQL, such as 17.
+    pub major: u32,
+    /// The hosts that the cluster's etcd lists.
+    pub hosts: Vec<String>,
+    /// Those whose etcd servers vote.
+    pub voters: Vec<String>,
+    /// The dynamic configuration.
+    pub config: Map<String, Value>,
+    /// The CA with its key, and the passwords, by their paths below the directory of the configuration.
+    pub files: BTreeMap<String, String>,
+}
+
+impl FleetState {
+    /// Whether the cluster is in maintenance mode.
+    pub fn is_paused(&self) -> bool {
+        self.config.get("pause").is_some_and(super::tags::is_truthy)
+    }
+}
+
+/// What a machine says about itself, once per beat.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HostReport {
+    /// Differs from that of the report before.
+    pub counter: u64,
+    /// By the host's clock, in milliseconds since the epoch. It is only shown: no decision depends on it.
+    pub at_ms: i64,
+    /// The time until the next report, in milliseconds.
+    pub beat_ms: u64,
+    /// Address and port of its member's REST API; `None`: it has no member.
+    pub api: Option<String>,
+    /// The generation for which it has files; `None`: it has none, or they are not the fleet's.
+    pub generation: Option<u64>,
+    /// What its member does.
+    pub phase: HostPhase,
+    /// The end of its WAL when that was last known; `None`: it has no data, or they have never been in use.
+    pub wal: Option<(Timeline, Lsn)>,
+    /// A majority of the etcd servers answers it.
+    pub has_majority: bool,
+    /// Its DCS has a leader key, or its own server accepts writes.
+    pub sees_leader: bool,
+    /// The token with which others join. Only the leader's host has one.
+    pub invitation: Option<String>,
+    /// For people: what it does or waits for.
+    pub activity: String,
+}
+
+/// What the member of a host does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum HostPhase {
+    /// It has none yet.
+    #[default]
+    New,
+    /// It leads.
+    Leads,
+    /// It receives WAL.
+    Streams,
+    /// It has stopped for a later generation.
+    Superseded,
+    /// The cluster has forgotten it.
+    Forgotten,
+    /// An operator has removed it with `leave`.
+    Left,
+    /// It has stopped, because the machine shuts down. This is the host's last report.
+    Farewell,
+    /// It may run, but neither leads nor streams. Phases of later versions count as this one.
+    #[serde(other)]
+    NotReady,
+}
+
+impl HostPhase {
+    /// The word for people.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::New => "new",
+            Self::Leads => "leads",
+            Self::Streams => "streams",
+            Self::Superseded => "superseded",
+            Self::Forgotten => "forgotten",
+            Self::Left => "left",
+            Self::Farewell => "shut down",
+            Self::NotReady => "not ready",
+        }
+    }
+}

@@ -1,0 +1,424 @@
+//! The file of a fleet: the cluster's name, the section `fleet`, the backup repository, and settings for the members.
+//! No machine has an operator who reads warnings, so every value that cannot be used is an error.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+
+use super::address::{join_host_port, split_host_port};
+use super::backup::PgBackRestConfig;
+use super::finding::{ConfigError, Finding, Severity};
+use super::generate::map_at;
+use super::new_member::{HostSettings, NAME_RULE, is_name, new_member};
+use super::reader::{Findings, Section};
+use super::secret_files::{FileSetting, SecretReader};
+use super::{BackupConfig, Dynamic, LocalConfig, PostgresConfig, Secret, difflib, duration, ignored, merge, overlay};
+
+/// Where the unit `pgherd-up` expects the file.
+pub const FLEET_FILE: &str = "/etc/pgherd/fleet.yml";
+
+/// Beside the list of etcd servers: it has the path of the fleet's file, if the host belongs to one.
+pub const FLEET_MARKER: &str = "fleet";
+
+/// The sections that the file may have. All but `fleet` become a part of each member's configuration.
+const SECTIONS: [&str; 7] = ["scope", "fleet", "backup", "bootstrap", "postgresql", "log", "watchdog"];
+
+/// The settings of the section `fleet`.
+const SETTINGS: [&str; 4] = ["size", "key_file", "forget_after", "recover_after"];
+
+/// The settings of the section `postgresql` that `pgherd up` chooses.
+const OF_HOST: [&str; 6] = ["listen", "connect_address", "data_dir", "bin_dir", "pgpass", "authentication"];
+
+/// The shortest value of `forget_after` and `recover_after`.
+const SHORTEST: Duration = Duration::from_secs(10);
+
+/// The largest `size`.
+const LARGEST: usize = 99;
+
+/// The file of a fleet.
+#[derive(Clone, Debug, PartialEq)]
+pub struct FleetConfig {
+    /// The name of the cluster.
+    pub scope: String,
+    /// The size and the waiting times.
+    pub policy: FleetPolicy,
+    /// The file with the key of the record.
+    pub key_file: String,
+    /// Where the record and the backups are.
+    pub repository: Repository,
+    /// The name of the cluster in the repository.
+    pub stanza: String,
+    /// The program of pgBackRest.
+    pub engine: String,
+    /// What the first member's configuration gets. It names files by their whole paths.
+    pub member: Map<String, Value>,
+    /// All files that it names.
+    pub files: Vec<FileSetting>,
+}
+
+/// When a fleet acts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FleetPolicy {
+    /// The least number of machines that the platform keeps.
+    pub size: usize,
+    /// How long a host must be silent before it is forgotten.
+    pub forget_after: Duration,
+    /// How long most hosts must be silent before a new generation begins; `None`: only on request.
+    pub recover_after: Option<Duration>,
+}
+
+impl FleetPolicy {
+    /// How often each host writes and reads the record: 20 times within the shorter waiting time, from 1 to 10 s.
+    pub fn beat(&self) -> Duration {
+        let shorter = self.recover_after.map_or(self.forget_after, |time| time.min(self.forget_after));
+        (shorter / 20).clamp(Duration::from_secs(1), Duration::from_secs(10))
+    }
+
+    /// The shortest silence on which a host acts.
+    pub fn patience(&self) -> Duration {
+        6 * self.beat()
+    }
+}
+
+/// A repository of pgBackRest that can keep a record.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Repository {
+    /// A directory that all machines have mounted.
+    Directory(String),
+    /// A bucket.
+    S3(Box<Bucket>),
+}
+
+/// A place in an object store with the API of S3.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Bucket {
+    /// Its name.
+    pub name: String,
+    /// The prefix of the repository.
+    pub path: String,
+    /// The URL of the store, with the bucket's name in its host unless `is_in_path`.
+    pub url: String,
+    /// The bucket is named in the path of each request.
+    pub is_in_path: bool,
+    /// For the signature of requests.
+    pub region: String,
+    /// ID, secret and token. `None`: `key_type: auto`, with which the machine's role is used.
+    pub keys: Option<(Secret, Secret, Option<Secret>)>,
+    /// The CA of the store, if the system does not know it.
+    pub ca_file: Option<String>,
+    /// The store's certificate is checked.
+    pub verifies_tls: bool,
+}
+
+impl Repository {
+    /// `None`: it is a bucket.
+    pub fn directory(&self) -> Option<&str> {
+        match self {
+            Self::Directory(path) => Some(path),
+            Self::S3(_) => None,
+        }
+    }
+}
+
+impl std::fmt::Display for Repository {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Directory(path) => f.write_str(path),
+            Self::S3(bucket) => write!(f, "s3://{}/{}", bucket.name, bucket.path.trim_matches('/')),
+        }
+    }
+}
+
+fn invalid(path: &str, message: impl Into<String>) -> ConfigError {
+    ConfigError::Invalid { path: path.to_owned(), message: message.into() }
+}
+
+impl FleetConfig {
+    /// Reads the text of the file at `path`, which is absolute. `read` reads the secrets that are in files.
+    ///
+    /// # Errors
+    ///
+    /// The error names the setting, its line, and what to write.
+    pub fn build(path: &str, text: &str, read: SecretReader<'_>) -> Result<Self, ConfigError> {
+        let no_variables = BTreeMap::new();
+        let mut merged = overlay::assemble(&[(path.to_owned(), text.to_owned())], &no_variables)?;
+        let mut member = merged.document.clone();
+        check_names(&member).map_err(|error| error.located(&merged.origins))?;
+        let mut files = merged.read_secrets(&no_variables, read)?;
+        for file in &files {
+            let keys: Vec<&str> = file.setting.split('.').collect();
+            if let Some((key, parents)) = keys.split_last() {
+                map_at(&mut member, parents).insert((*key).to_owned(), file.path.as_str().into());
+            }
+        }
+        member.shift_remove("fleet");
+        let directory = Path::new(path).parent().unwrap_or(Path::new("/"));
+        let config = Self::read(&merged.document, directory).map_err(|error| error.located(&merged.origins))?;
+        let named = |setting: &str, path: &str, is_secret| FileSetting {
+            setting: setting.to_owned(),
+            path: path.to_owned(),
+            is_secret,
+        };
+        files.push(named("fleet.key_file", &config.key_file, true));
+        if let Repository::S3(bucket) = &config.repository {
+            files.extend(bucket.ca_file.iter().map(|path| named("backup.repository.ca_file", path, false)));
+        }
+        Ok(Self { member, files, ..config })
+    }
+
+    /// What an agent would only warn of in the members' settings. `pgherd up` does not refuse that, because a later
+    /// version may find more.
+    pub fn mistakes(&self) -> Option<String> {
+        let host = HostSettings {
+            name: "a".to_owned(),
+            site: None,
+            address: "127.0.0.1".to_owned(),
+            listen: "127.0.0.1".to_owned(),
+            port: 5432,
+            api_port: 8008,
+            data_dir: "/data".to_owned(),
+            bin_dir: None,
+            socket_dir: None,
+            pgpass: None,
+        };
+        let mut document = new_member(&self.scope, &host, "/tls", "/secrets", ("hosts", "127.0.0.1".into()));
+        let usual = findings(&document);
+        merge::patch(&mut document, &self.member);
+        let own = findings(&document).into_iter().filter(|it| it.severity > Severity::Info && !usual.contains(it));
+        Some(Vec::from_iter(own.map(|finding| finding.message)).join("; ")).filter(|text| !text.is_empty())
+    }
+
+    fn read(document: &Map<String, Value>, directory: &Path) -> Result<Self, ConfigError> {
+        let findings = Findings::default();
+        let top = Section::top(document, &findings);
+        let scope = top.text("scope").ok_or_else(|| invalid("scope", "is missing; name the cluster"))?;
+        if !is_name(&scope) {
+            return Err(invalid("scope", NAME_RULE));
+        }
+        let (fleet, backup) = (top.section("fleet"), BackupConfig::read(&top.section("backup"), &scope));
+        let policy = policy(&fleet)?;
+        let key_file = directory.join(fleet.text("key_file").unwrap_or_else(|| "fleet.key".to_owned()));
+        if let Some(finding) = findings.into_vec().into_iter().next() {
+            return Err(invalid(&finding.path, finding.message));
+        }
+        let Some((stanza, engine)) = backup.as_ref().and_then(|it| Some((it.stanza.clone(), it.pgbackrest()?))) else {
+            return Err(invalid(
+                "backup",
+                "a fleet needs `engine: pgbackrest` and a `repository`, which keeps its record",
+            ));
+        };
+        Ok(Self {
+            scope,
+            policy,
+            key_file: key_file.display().to_string(),
+            repository: repository(engine)?,
+            stanza,
+            engine: engine.program.clone(),
+            member: Map::new(),
+            files: Vec::new(),
+        })
+    }
+}
+
+/// What an agent finds in its configuration, without the host.
+fn findings(document: &Map<String, Value>) -> Vec<Finding> {
+    let dynamic = map_at(&mut document.clone(), &["bootstrap", "dcs"]).clone();
+    let of_member = LocalConfig::from_document(document.clone()).and_then(|(local, findings)| {
+        PostgresConfig::build(&local, &dynamic).map(|(_, more)| [findings, more].concat())
+    });
+    let of_member = of_member.unwrap_or_else(|error| vec![Finding::error("", error.to_string())]);
+    let mut all =
+        [ignored::in_file(document), ignored::in_dynamic(&dynamic), Dynamic::from_document(&dynamic).1, of_member]
+            .concat();
+    all.sort_by(|one, other| one.message.cmp(&other.message));
+    all.dedup();
+    all
+}
+
+/// Refuses what is misspelt, and what differs between the machines.
+fn check_names(document: &Map<String, Value>) -> Result<(), ConfigError> {
+    let keys = |section: &str| document.get(section).and_then(Value::as_object).into_iter().flat_map(Map::keys);
+    let unknown = |prefix: &str, key: &str, known: &[&str]| {
+        let known: Vec<String> = known.iter().map(|name| (*name).to_owned()).collect();
+        let next = difflib::did_you_mean(key, &known).unwrap_or_else(|| format!("it has: {}", known.join(", ")));
+        Err(invalid(&format!("{prefix}{key}"), format!("does not belong into the file of a fleet; {next}")))
+    };
+    if let Some(key) = document.keys().find(|key| !SECTIONS.contains(&key.as_str())) {
+        return unknown("", key, &SECTIONS);
+    }
+    if let Some(key) = keys("fleet").find(|key| !SETTINGS.contains(&key.as_str())) {
+        return unknown("fleet.", key, &SETTINGS);
+    }
+    let own = keys("postgresql").find(|key| OF_HOST.contains(&key.as_str()));
+    own.map_or(Ok(()), |key| Err(invalid(&format!("postgresql.{key}"), "is chosen by `pgherd up`; remove it")))
+}
+
+fn policy(fleet: &Section<'_>) -> Result<FleetPolicy, ConfigError> {
+    let size = fleet.text("size").and_then(|text| text.trim().parse().ok()).filter(|size| (1..=LARGEST).contains(size));
+    let size = size.ok_or_else(|| {
+        invalid(
+            "fleet.size",
+            format!("write the least number of machines that the platform keeps, from 1 to {LARGEST}"),
+        )
+    })?;
+    let time = |key: &str, text: &str, or: &str| {
+        let time = duration::or_seconds(text).filter(|time| *time >= SHORTEST);
+        let least = SHORTEST.as_secs();
+        time.ok_or_else(|| {
+            invalid(&fleet.path_of(key), format!("write a time of at least {least}s, such as 10min{or}"))
+        })
+    };
+    let text = |key: &str| fleet.value(key).map(merge::text);
+    let forget_after = time("forget_after", text("forget_after").as_deref().unwrap_or("10min"), "")?;
+    let recover_after = text("recover_after").filter(|text| !text.trim().eq_ignore_ascii_case("never"));
+    let recover_after = recover_after.map(|text| time("recover_after", &text, ", or never")).transpose()?;
+    Ok(FleetPolicy { size, forget_after, recover_after })
+}
+
+fn repository(engine: &PgBackRestConfig) -> Result<Repository, ConfigError> {
+    const SETTING: &str = "backup.repository";
+    if let Some(directory) = engine.directory() {
+        return match directory.starts_with('/') {
+            true => Ok(Repository::Directory(directory.to_owned())),
+            false => Err(invalid(SETTING, "write the whole path of the directory")),
+        };
+    }
+    let secret = |name: &str| engine.options.get(&format!("repo1-{name}"));
+    let option = |name: &str| secret(name).map(Secret::reveal);
+    if option("type") != Some("s3") || option("host").is_some() {
+        return Err(invalid(SETTING, "a fleet keeps its record in a directory, or in a store with `type: s3`"));
+    }
+    let missing = |name: &str| invalid(SETTING, format!("`{}` is missing", name.replace('-', "_")));
+    let needed = |name: &str| secret(&format!("s3-{name}")).cloned().ok_or_else(|| missing(name));
+    let keys = match option("s3-key-type").unwrap_or("shared") {
+        "shared" => Some((needed("key")?, needed("key-secret")?, secret("s3-token").cloned())),
+        "auto" => None,
+        _ => return Err(invalid(SETTING, "a fleet needs `key` and `key_secret`, or `key_type: auto`")),
+    };
+    let (name, endpoint) = (needed("bucket")?.reveal().to_owned(), needed("endpoint")?);
+    let port = option("storage-port").map_or(Ok(443), str::parse).ok();
+    let endpoint = endpoint.reveal().trim_start_matches("https://").trim_end_matches('/');
+    let address = port.filter(|_| !endpoint.contains('/')).and_then(|port| split_host_port(endpoint, port));
+    let (host, port) = address.ok_or_else(|| invalid(SETTING, "`endpoint` and `port` must name a host with TLS"))?;
+    let is_in_path = option("s3-uri-style") == Some("path");
+    let host = if is_in_path { host } else { format!("{name}.{host}") };
+    let ca_file = option("storage-ca-file").map(str::to_owned);
+    if ca_file.as_ref().is_some_and(|path| !path.starts_with('/')) {
+        return Err(invalid(SETTING, "write the whole path of `ca_file`"));
+    }
+    Ok(Repository::S3(Box::new(Bucket {
+        path: option("path").ok_or_else(|| missing("path"))?.to_owned(),
+        url: format!("https://{}", join_host_port(&host, port).trim_end_matches(":443")),
+        region: needed("region")?.reveal().to_owned(),
+        verifies_tls: !matches!(option("storage-verify-tls"), Some("n" | "false" | "False")),
+        name,
+        is_in_path,
+        keys,
+        ca_file,
+    })))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const BACKUP: &str = "backup: {engine: pgbackrest, repository: /b}";
+    const S3: &str = "type: s3, path: /demo, bucket: b, endpoint: s3.example.com, region: r";
+
+    fn build(text: &str) -> Result<FleetConfig, String> {
+        let mut read = |file: &FileSetting| Ok(Some(format!("in {}", file.path)));
+        FleetConfig::build("/etc/pgherd/fleet.yml", text, &mut read).map_err(|error| error.to_string())
+    }
+
+    fn with_repository(repository: &str) -> Result<FleetConfig, String> {
+        build(&format!("scope: demo\nfleet: {{size: 3}}\nbackup: {{engine: pgbackrest, repository: {{{repository}}}}}"))
+    }
+
+    #[test]
+    fn a_fleet_recovers_only_if_its_owner_says_so() {
+        for (setting, seconds, beat) in [
+            ("", None, 10),
+            (", recover_after: never", None, 10),
+            (", recover_after: 10min", Some(600), 10),
+            (", recover_after: 60", Some(60), 3),
+            (", forget_after: 10s", None, 1),
+        ] {
+            let config = build(&format!("scope: demo\nfleet: {{size: 3{setting}}}\n{BACKUP}")).unwrap();
+            assert_eq!(config.policy.recover_after, seconds.map(Duration::from_secs), "{setting}");
+            assert_eq!(config.policy.beat().as_secs(), beat, "{setting}");
+            assert_eq!(config.key_file, "/etc/pgherd/fleet.key");
+        }
+    }
+
+    #[test]
+    fn every_value_that_cannot_be_used_is_an_error() {
+        for (text, said) in [
+            (format!("fleet: {{size: 3}}\n{BACKUP}"), "scope: is missing"),
+            (format!("scope: demo\n{BACKUP}"), "fleet.size"),
+            (format!("scope: ../x\nfleet: {{size: 3}}\n{BACKUP}"), "begin with a letter"),
+            (format!("scope: demo\nfleet: {{size: 0}}\n{BACKUP}"), "from 1 to 99"),
+            (format!("scope: demo\nfleet: {{size: 3, recover_afer: 1h}}\n{BACKUP}"), "recover_after"),
+            (format!("scope: demo\nfleet: {{size: 3, recover_after: off}}\n{BACKUP}"), "or never"),
+            (format!("scope: demo\nfleet: {{size: 3, recover_after: 0}}\n{BACKUP}"), "at least 10s"),
+            (format!("scope: demo\nfleet: {{size: 3, forget_after: never}}\n{BACKUP}"), "fleet.forget_after"),
+            (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\netcd3: {{host: a}}"), "etcd3: does not belong"),
+            (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\npostgresql: {{data_dir: /d}}"), "is chosen by"),
+            ("scope: demo\nfleet: {size: 3}".to_owned(), "needs `engine: pgbackrest`"),
+            ("scope: demo\nfleet: {size: 3}\nbackup: {engine: pgbackrest, repository: b}".to_owned(), "repository"),
+        ] {
+            let error = build(&text).unwrap_err();
+            assert!(error.contains(said), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn settings_without_effect_are_found_before_a_machine_starts() {
+        let mistakes =
+            |more: &str| build(&format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\n{more}")).unwrap().mistakes();
+        assert_eq!(mistakes("bootstrap: {dcs: {ttl: 30, postgresql: {parameters: {work_mem: 8MB}}}}"), None);
+        assert_eq!(mistakes("bootstrap: {backup: {accept_loss: true}}\nlog: {type: json}"), None);
+        assert_eq!(with_repository(&format!("{S3}, key: k, key_secret_file: s")).unwrap().mistakes(), None);
+        for (more, said) in [
+            ("postgresql: {paramters: {}}", "paramters"),
+            ("log: {level: LOUD}", "LOUD"),
+            ("bootstrap: {dcs: {ttl: banana}}", "banana"),
+            ("bootstrap: {dcs: {backup: {retension: {full: 3}}}}", "retension"),
+        ] {
+            assert!(mistakes(more).is_some_and(|text| text.contains(said)), "{more}: {:?}", mistakes(more));
+        }
+    }
+
+    #[test]
+    fn the_role_of_the_machine_is_used_only_on_request() {
+        assert!(with_repository(S3).unwrap_err().contains("`key` is missing"));
+        assert!(with_repository("type: sftp, host: h, path: /b").unwrap_err().contains("`type: s3`"));
+        for (more, url, has_keys) in [
+            ("key_type: auto", "https://b.s3.example.com", false),
+            ("key: k, key_secret: s, uri_style: path, port: 9000", "https://s3.example.com:9000", true),
+        ] {
+            let Repository::S3(bucket) = with_repository(&format!("{S3}, {more}")).unwrap().repository else {
+                panic!("{more}")
+            };
+            assert_eq!((bucket.url.as_str(), bucket.keys.is_some()), (url, has_keys));
+        }
+    }
+
+    #[test]
+    fn members_get_the_whole_paths_of_files_and_no_secret() {
+        let config = with_repository(&format!("{S3}, key: k, key_secret_file: s3.secret")).unwrap();
+        let repository = &config.member["backup"]["repository"];
+        assert_eq!(
+            (&repository["key_secret_file"], &repository["key_secret"]),
+            (&json!("/etc/pgherd/s3.secret"), &Value::Null)
+        );
+        assert!(!config.member.contains_key("fleet"));
+        assert_eq!(
+            Vec::from_iter(config.files.iter().map(|file| &*file.path)),
+            ["/etc/pgherd/s3.secret", "/etc/pgherd/fleet.key"]
+        );
+    }
+}

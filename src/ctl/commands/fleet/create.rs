@@ -1,0 +1,115 @@
+//! `fleet create`.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use crate::cluster::fleet::{DataOrigin, Generation};
+use crate::cluster::printable;
+use crate::config::backup::shell_quote;
+use crate::config::fleet::FleetConfig;
+use crate::config::{DcsConfig, merge};
+use crate::ctl::view::span;
+use crate::ctl::{Context, CtlError, Exit};
+use crate::io::files;
+use crate::io::record::{FleetKey, RecordStore};
+
+use super::unreadable;
+
+/// The key is written before the record, and one that exists is used: the same command continues after a failure.
+pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path) -> Result<Exit, CtlError> {
+    let FleetConfig { scope, key_file, .. } = config;
+    if let Some(mistakes) = config.mistakes() {
+        return Err(CtlError::usage(format!("{} has mistakes", file.display())).because(mistakes).next("correct them"));
+    }
+    let no_key = |why: String| CtlError::usage("the fleet has no key").because(why);
+    let is_new = !Path::new(key_file).exists();
+    let new = is_new.then(FleetKey::generate).transpose().map_err(|error| no_key(error.to_string()))?;
+    let key = new.as_deref().and_then(FleetKey::parse).map_or_else(|| FleetKey::read(key_file), Ok).map_err(no_key)?;
+    let (store, file) = (RecordStore::open(config, key).map_err(unreadable)?, shell_quote(&file.to_string_lossy()));
+    if store.exists().await.map_err(unreadable)? {
+        let error = CtlError::new(format!("{} has the record of a fleet already", store.place()));
+        return Err(
+            error.next(format!("see it with its key: pgherdctl fleet status {file}; or choose another `scope`"))
+        );
+    }
+    let first = running_cluster(context, config, &store).await?;
+    if context.extended.dry_run {
+        context.report(&format!("Would create the record of fleet {scope} in {}", store.place()))?;
+        return Ok(Exit::Done);
+    }
+    check_owner(config)?;
+    store.check_condition().await.map_err(unreadable)?;
+    if let Some(text) = new {
+        let written = files::create_private(key_file.as_ref(), format!("{text}\n").as_bytes());
+        written.map_err(|error| no_key(format!("{key_file}: {error}")).next("name another place in fleet.key_file"))?;
+    }
+    store.create(first.as_ref()).await.map_err(|why| unreadable(why).with_exit(Exit::Unknown))?;
+    context.report(&format!("The record of fleet {scope} is in {}", store.place()))?;
+    context.ui.message(&format!("Keep {key_file}: nothing starts without it."))?;
+    context.ui.message(&match config.policy.recover_after.and_then(|time| i64::try_from(time.as_secs()).ok()) {
+        None => "If most machines are lost at once, the others wait for `pgherdctl fleet recover`. With \
+                 fleet.recover_after, they go on by themselves; that can lose commits, or make a second cluster."
+            .to_owned(),
+        Some(seconds) => format!(
+            "If most machines are silent for {}, the others go on without them. That can lose commits, and hosts that \
+             still reach only their clients are then a second cluster. `recover_after: never` excludes both.",
+            span(seconds)
+        ),
+    })?;
+    if let Some(DataOrigin::Adopted { members, .. }) = first.map(|generation| generation.origin) {
+        context.ui.message(&format!(
+            "The fleet continues this cluster, with {}. Copy the file and the key to /etc/pgherd on these hosts, and \
+             run there: systemctl enable --now pgherd-up",
+            printable::line(&members.join(", "))
+        ))?;
+    }
+    context.ui.message(&format!("User data for new machines: pgherdctl generate cloud-init {file}"))?;
+    Ok(Exit::Done)
+}
+
+/// Files in a directory get its owner, and PostgreSQL's user could not write backups beside those of root.
+fn check_owner(config: &FleetConfig) -> Result<(), CtlError> {
+    let is_roots =
+        |path: &&str| Path::new(path).metadata().is_ok_and(|found| found.uid() == 0 && found.mode() & 0o022 == 0);
+    config.repository.directory().filter(is_roots).map_or(Ok(()), |path| {
+        let error = CtlError::new(format!("only root can write to {path}, so PostgreSQL could make no backups"));
+        Err(error.next(format!("chown postgres: {}", shell_quote(path))))
+    })
+}
+
+/// The first generation, if this host is a member of the cluster that has its backups in the repository.
+async fn running_cluster(
+    context: &Context<'_>,
+    config: &FleetConfig,
+    store: &RecordStore,
+) -> Result<Option<Generation>, CtlError> {
+    let (FleetConfig { scope, repository, .. }, settings) = (config, &context.settings);
+    let has_own_etcd = matches!(&settings.dcs, DcsConfig::Etcd3(etcd) if etcd.hosts_file.is_some());
+    let member = settings.document.get("name").map(merge::text).filter(|_| settings.scope.as_ref() == Some(scope));
+    let Some(founder) = member.filter(|_| has_own_etcd) else {
+        if !store.has_stanza().await.map_err(unreadable)? {
+            return Ok(None);
+        }
+        return Err(CtlError::new(format!(
+            "{repository} has backups of a cluster {scope}, so no new one is created there"
+        ))
+        .next(
+            "choose another name or repository; to continue that cluster, run this command as root on a member that \
+             `pgherd init` or `pgherd join` has set up",
+        ));
+    };
+    let view = context.load_known(scope, context.default_group()).await?;
+    let system_id = view.initialize.clone().filter(|id| !id.is_empty());
+    match (system_id, store.has_backup().await.map_err(unreadable)?) {
+        (Some(system_id), true) => {
+            let members = view.members.iter().map(|member| member.name.to_string()).collect();
+            Ok(Some(Generation { number: 1, founder, origin: DataOrigin::Adopted { system_id, members } }))
+        }
+        (None, _) | (_, false) => {
+            let error = CtlError::new(format!("this host is a member of {scope}, of which {repository} has no backup"));
+            Err(error.next(format!(
+                "give the members the fleet's section `backup`, and run: pgherdctl backup create {scope}"
+            )))
+        }
+    }
+}

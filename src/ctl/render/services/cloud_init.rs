@@ -1,0 +1,31 @@
+//! User data for cloud-init, with which a machine becomes a member of a fleet.
+
+use serde_json::json;
+
+use crate::config::yaml;
+
+/// A file for the machines.
+pub struct MachineFile {
+    /// Its whole path there.
+    pub path: String,
+    /// Its content.
+    pub text: String,
+    /// PostgreSQL's user reads it, and not only root.
+    pub is_for_services: bool,
+}
+
+/// The files are written after the packages, which create the group `postgres`.
+pub fn configuration(files: &[MachineFile]) -> String {
+    let entry = |file: &MachineFile| {
+        let (owner, permissions) = if file.is_for_services { ("root:postgres", "0640") } else { ("root:root", "0600") };
+        json!({"path": file.path, "owner": owner, "permissions": permissions, "defer": true, "content": file.text})
+    };
+    let document = json!({
+        "write_files": Vec::from_iter(files.iter().map(entry)),
+        "runcmd": ["systemctl enable --now pgherd-up"],
+    });
+    format!(
+        "#cloud-config\n# For an image with pgherd, PostgreSQL, etcd and pgBackRest. Keep it secret: it has the fleet's key.\n{}",
+        yaml::write(&document, false).trim_end()
+    )
+}

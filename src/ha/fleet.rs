@@ -1,0 +1,411 @@
+//! The rules of a fleet: what `pgherd up` does next on its machine. Each step is chosen from the present state, so a
+//! crash at any point needs no repair.
+//!
+//! Only a conditional write in the record begins a generation, and only its founder creates or restores a cluster.
+//! A host writes its report before it reads the record, and a founder reads the reports after its claim. So either
+//! the host sees the new generation and does not start, or the founder sees the host and waits until it has stopped.
+//! What remains is a host that runs, but neither writes nor answers. Nobody can tell it from a dead one, so a new
+//! generation needs the owner's consent: `recover_after`, or `pgherdctl fleet recover`.
+//!
+//! Elsewhere: `cluster/fleet.rs` has the record, `setup/up` executes the steps, and `etcd/step.rs` moves the servers.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::cluster::fleet::{DataOrigin, FleetRecord, FleetState, Generation, HostPhase, HostReport};
+use crate::config::fleet::FleetPolicy;
+
+mod reason;
+mod silence;
+
+pub use reason::WaitReason;
+pub use silence::Silences;
+
+/// All that a decision may read.
+#[derive(Clone, Copy, Debug)]
+pub struct FleetSight<'a> {
+    /// The size and the waiting times.
+    pub policy: &'a FleetPolicy,
+    /// The name of this host.
+    pub name: &'a str,
+    /// What it has written before it has read the record.
+    pub report: &'a HostReport,
+    /// What else it knows of itself.
+    pub own: &'a OwnFacts,
+    /// The record; or for how long it could not be read.
+    pub record: Result<&'a FleetRecord, Duration>,
+    /// What it has measured of the others.
+    pub silences: &'a Silences,
+}
+
+/// What a host does not report.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct OwnFacts {
+    /// Its programs were started, and not stopped since.
+    pub is_started: bool,
+    /// That of its data.
+    pub system_id: Option<String>,
+    /// By the wall clock, which outlasts a boot: how long ago the record last had this host's generation as the
+    /// latest. `None`: it has had a later one.
+    pub confirmed: Option<Duration>,
+    /// If it leads: what the record should have.
+    pub state: Option<FleetState>,
+    /// The hosts for which its invitation was made.
+    pub invited: BTreeSet<String>,
+}
+
+/// What a machine does next.
+#[derive(Clone, Debug, PartialEq)]
+pub enum FleetStep {
+    /// Look again after a beat.
+    Wait(WaitReason),
+    /// Start its programs.
+    Start,
+    /// Stop PostgreSQL and etcd, because there is a later generation.
+    GiveWay,
+    /// Stop them, and note that the cluster has forgotten this host.
+    Withdraw,
+    /// Race for this generation.
+    Claim(Generation),
+    /// Count its data as those of the latest generation.
+    Enter,
+    /// Set earlier files aside, and write those of the first member of an empty cluster.
+    Create,
+    /// The same for a member that restores the backups.
+    Restore,
+    /// Begin again with one etcd server, on this host.
+    RecoverEtcd,
+    /// Make its member the leader.
+    Promote,
+    /// Set the files of another generation aside, and join.
+    Join {
+        /// The address of the leader's REST API.
+        api: String,
+        /// Of the invitation.
+        token: String,
+    },
+    /// Write the state.
+    Publish(FleetState),
+    /// Make an invitation for these hosts.
+    Invite(BTreeSet<String>),
+    /// Remove this host from the cluster and from the record.
+    Forget(String),
+}
+
+/// Returns the next step of a machine.
+#[must_use]
+pub fn decide(sight: &FleetSight<'_>) -> FleetStep {
+    match sight.record {
+        Ok(record) => Rules { sight, record }.next(),
+        Err(unread) => without_record(sight, unread),
+    }
+}
+
+/// An outage of the repository stops no member. After a boot, a host waits for it a while, and then starts unless a new
+/// generation may have begun by itself.
+fn without_record(sight: &FleetSight<'_>, unread: Duration) -> FleetStep {
+    let FleetSight { policy, own, .. } = sight;
+    let is_recent = own.confirmed.is_some_and(|age| policy.recover_after.is_none_or(|limit| age < limit));
+    match sight.report.phase == HostPhase::NotReady && !own.is_started && is_recent && unread >= policy.patience() {
+        true => FleetStep::Start,
+        false => FleetStep::Wait(WaitReason::NoRecord),
+    }
+}
+
+fn needs_invitation(report: &HostReport) -> bool {
+    matches!(report.phase, HostPhase::New | HostPhase::Superseded | HostPhase::Forgotten)
+}
+
+struct Rules<'a> {
+    sight: &'a FleetSight<'a>,
+    record: &'a FleetRecord,
+}
+
+impl<'a> Rules<'a> {
+    /// The first rule that matches decides.
+    fn next(&self) -> FleetStep {
+        let FleetSight { report, own, .. } = self.sight;
+        let (latest, founding) = (self.record.number(), self.own_founding());
+        let has_member = report.api.is_some();
+        match report.generation {
+            None if has_member => return self.adopt(),
+            Some(number) if number < latest && founding == Some(&DataOrigin::Survivor) => return FleetStep::Enter,
+            Some(number) if number < latest && has_member && report.phase != HostPhase::Superseded => {
+                return FleetStep::GiveWay;
+            }
+            Some(_) | None => {}
+        }
+        if report.phase == HostPhase::Left {
+            return FleetStep::Wait(WaitReason::Left);
+        }
+        if let Some(name) = self.unsettled(self.sight.policy.patience(), latest).filter(|_| founding.is_some()) {
+            return FleetStep::Wait(WaitReason::Unsettled(name.to_owned()));
+        }
+        if needs_invitation(report) {
+            return founding.map_or_else(|| self.join(), |origin| self.found(origin));
+        }
+        match (report.phase, founding) {
+            _ if !own.is_started => FleetStep::Start,
+            // The repository is older than this host. It must not replace what a later one has written there.
+            _ if report.generation > Some(latest) => FleetStep::Wait(WaitReason::Content),
+            (HostPhase::Leads, _) => self.lead(),
+            (HostPhase::NotReady, None) if !report.has_majority && self.is_dropped() => FleetStep::Withdraw,
+            (_, Some(DataOrigin::Survivor)) if !report.has_majority => FleetStep::RecoverEtcd,
+            (_, Some(DataOrigin::Survivor)) => FleetStep::Promote,
+            (_, Some(DataOrigin::New | DataOrigin::Backups | DataOrigin::Adopted { .. })) => {
+                FleetStep::Wait(WaitReason::OwnMember)
+            }
+            (_, None) if report.sees_leader => FleetStep::Wait(WaitReason::Content),
+            (_, None) => self.without_leader(),
+        }
+    }
+
+    /// The origin of the latest generation, if this host has won it and has not yet led it.
+    fn own_founding(&self) -> Option<&'a DataOrigin> {
+        let generation = self.record.generation.as_ref().filter(|it| it.founder == self.sight.name)?;
+        Some(&generation.origin)
+            .filter(|origin| !self.record.is_established() && !matches!(origin, DataOrigin::Adopted { .. }))
+    }
+
+    fn others(&self) -> impl Iterator<Item = (&'a str, &'a HostReport)> {
+        self.record.hosts.iter().map(|(name, report)| (&**name, report)).filter(|(name, _)| *name != self.sight.name)
+    }
+
+    /// This host, and the others that write their reports.
+    fn present(&self) -> impl Iterator<Item = (&'a str, &'a HostReport)> {
+        let is_present = |(name, report): &(&str, &HostReport)| {
+            self.sight.silences.is_present(name) && report.phase != HostPhase::Farewell
+        };
+        self.others().filter(is_present).chain([(self.sight.name, self.sight.report)])
+    }
+
+    /// Another host that may run a member of a generation before `number`, and has not been silent for this time.
+    fn unsettled(&self, limit: Duration, number: u64) -> Option<&'a str> {
+        let may_run = |report: &HostReport| {
+            let has_stopped = matches!(report.phase, HostPhase::New | HostPhase::Superseded);
+            report.generation.is_some_and(|its| its < number) && !has_stopped
+        };
+        self.others()
+            .find(|(name, report)| may_run(report) && self.sight.silences.of(name) < limit)
+            .map(|(name, _)| name)
+    }
+
+    /// A host that was off for long may reach none of the etcd servers that it knows, so none can tell it.
+    fn is_dropped(&self) -> bool {
+        let is_listed = |state: &FleetState| state.hosts.iter().any(|name| name == self.sight.name);
+        let has_leader =
+            self.present().any(|(_, report)| self.record.is_ready(report) && report.phase == HostPhase::Leads);
+        has_leader && self.record.is_established() && !self.record.state.as_ref().is_some_and(is_listed)
+    }
+
+    /// A member from before this record belongs to the fleet only if it ran when that was created.
+    fn adopt(&self) -> FleetStep {
+        let FleetSight { name, own, .. } = self.sight;
+        match self.record.generation.as_ref().map(|generation| &generation.origin) {
+            Some(DataOrigin::Adopted { system_id, members })
+                if own.system_id.as_ref() == Some(system_id) && members.iter().any(|member| member == name) =>
+            {
+                FleetStep::Enter
+            }
+            Some(_) | None => FleetStep::Wait(WaitReason::Foreign),
+        }
+    }
+
+    /// The only way to an empty cluster.
+    fn found(&self, origin: &DataOrigin) -> FleetStep {
+        match origin {
+            _ if self.record.has_backup => FleetStep::Restore,
+            DataOrigin::New => FleetStep::Create,
+            DataOrigin::Backups | DataOrigin::Survivor | DataOrigin::Adopted { .. } => {
+                FleetStep::Wait(WaitReason::NoBackup)
+            }
+        }
+    }
+
+    fn join(&self) -> FleetStep {
+        let is_current = |report: &&HostReport| report.generation == Some(self.record.number());
+        let members = || self.present().map(|(_, report)| report).filter(is_current);
+        let leaders = members().filter(|report| report.phase == HostPhase::Leads);
+        match leaders.filter_map(|report| report.api.clone().zip(report.invitation.clone())).next() {
+            Some((api, token)) => FleetStep::Join { api, token },
+            None if self.record.is_established() && members().any(|report| report.sees_leader) => {
+                FleetStep::Wait(WaitReason::Invitation)
+            }
+            None => self.without_leader(),
+        }
+    }
+
+    /// The duties of the leader's host. A new cluster admits nobody before its first backup: until its state is
+    /// written, the loss of its founder leads to another new one.
+    fn lead(&self) -> FleetStep {
+        let Some(state) = &self.sight.own.state else { return FleetStep::Wait(WaitReason::OwnMember) };
+        if self.own_founding() == Some(&DataOrigin::New) && !self.record.has_backup {
+            return FleetStep::Wait(WaitReason::FirstBackup);
+        }
+        if self.record.state.as_ref() != Some(state) {
+            return FleetStep::Publish(state.clone());
+        }
+        let waiting = self.present().filter(|(_, report)| needs_invitation(report));
+        let waiting: BTreeSet<String> = waiting.map(|(name, _)| name.to_owned()).collect();
+        if !waiting.is_subset(&self.sight.own.invited) {
+            return FleetStep::Invite(waiting);
+        }
+        if state.is_paused() { FleetStep::Wait(WaitReason::Content) } else { self.forget() }
+    }
+
+    fn forget(&self) -> FleetStep {
+        let FleetSight { policy, silences, .. } = self.sight;
+        let is_whole = self.present().filter(|(_, report)| self.record.is_ready(report)).count() >= policy.size;
+        let (mut due, mut waiting) = (Vec::new(), WaitReason::Content);
+        for (name, report) in self.others() {
+            let (silence, has_gone) = (silences.of(name), report.phase == HostPhase::Farewell);
+            if silence.is_zero() && !has_gone {
+                continue;
+            }
+            let is_replaced = report.api.is_some() && self.present().any(|(_, other)| other.api == report.api);
+            let is_over = has_gone || silence >= policy.forget_after;
+            if is_replaced || (is_over && (is_whole || report.api.is_none())) {
+                due.push(name);
+            } else if is_over {
+                waiting = WaitReason::Replacement(name.to_owned());
+            } else {
+                waiting = WaitReason::Silent(name.to_owned(), policy.forget_after - silence);
+            }
+        }
+        // One that cannot be forgotten does not block the others.
+        let turn = usize::try_from(self.sight.report.counter).unwrap_or_default().checked_rem(due.len());
+        turn.map_or(FleetStep::Wait(waiting), |turn| FleetStep::Forget(due[turn].to_owned()))
+    }
+
+    fn without_leader(&self) -> FleetStep {
+        let origin = match &self.record.generation {
+            None => Ok(DataOrigin::New),
+            Some(last) if self.record.state.is_none() && last.origin == DataOrigin::New => {
+                self.after_first_founder(last)
+            }
+            Some(last) => self.may_recover(last).and_then(|()| self.source()),
+        };
+        let (number, founder) = (self.record.number() + 1, self.sight.name.to_owned());
+        let has_cluster = |(_, report): (&str, &HostReport)| report.generation >= Some(number) || report.sees_leader;
+        match origin {
+            // The record has lost files, or a member is not the fleet's.
+            Ok(_) if self.present().any(has_cluster) => FleetStep::Wait(WaitReason::Election),
+            Ok(origin) => FleetStep::Claim(Generation { number, founder, origin }),
+            Err(reason) => FleetStep::Wait(reason),
+        }
+    }
+
+    /// No client has had the passwords of a cluster that never had a state, so its founder is replaced without consent.
+    fn after_first_founder(&self, last: &Generation) -> Result<DataOrigin, WaitReason> {
+        let limit = 2 * self.sight.policy.patience();
+        let is_lost = |name: &str| self.sight.silences.of(name) >= limit;
+        let mut members = self.record.hosts.iter().filter(|(_, report)| report.generation == Some(last.number));
+        match is_lost(&last.founder) && members.all(|(name, _)| is_lost(name)) {
+            true => Ok(DataOrigin::New),
+            false => Err(WaitReason::Founder(last.founder.clone())),
+        }
+    }
+
+    /// For how long the last generation has lacked the hosts without which it cannot have a leader.
+    fn lost_for(&self, last: &Generation) -> Duration {
+        let silences = self.sight.silences;
+        // A host without `pgherd up` writes no report, so only the owner can know that it is lost.
+        let silence = |name: &String| match self.record.hosts.contains_key(name) || !silences.is_ordered() {
+            true => silences.of(name),
+            false => silences.leaderless(),
+        };
+        let Some(state) = self.record.state.as_ref().filter(|_| self.record.is_established()) else {
+            return silence(&last.founder).min(silences.leaderless());
+        };
+        // The voters may have changed after the last state, so the members count, too. On request, any one does.
+        let members = self.record.hosts.iter().filter(|(_, report)| report.generation == Some(last.number));
+        let groups =
+            [Vec::from_iter(state.voters.iter().map(silence)), members.map(|(name, _)| silence(name)).collect()];
+        let of_half = |mut times: Vec<Duration>| {
+            times.sort_unstable();
+            (if silences.is_ordered() { times.last() } else { times.get(times.len() / 2) }).copied()
+        };
+        groups.into_iter().filter_map(of_half).max().unwrap_or_default().min(silences.leaderless())
+    }
+
+    /// Whether the last generation is over.
+    fn may_recover(&self, last: &Generation) -> Result<(), WaitReason> {
+        let FleetSight { policy, silences, .. } = self.sight;
+        let (is_ordered, state, lost_for) = (silences.is_ordered(), self.record.state.as_ref(), self.lost_for(last));
+        let has_etcd = |(_, report): (&str, &HostReport)| report.has_majority && report.generation == Some(last.number);
+        if lost_for.is_zero() || self.present().any(has_etcd) {
+            let is_founded = self.record.is_established() || last.founder == self.sight.name;
+            return Err(if is_founded { WaitReason::Election } else { WaitReason::Founder(last.founder.clone()) });
+        }
+        let (machines, limit) = (self.present().count(), policy.recover_after);
+        let limit = match limit {
+            _ if is_ordered => policy.patience(),
+            None => return Err(WaitReason::Order),
+            Some(_) if state.is_some_and(FleetState::is_paused) => return Err(WaitReason::Paused),
+            Some(limit) if lost_for >= limit && 2 * machines <= policy.size => {
+                return Err(WaitReason::Machines(machines));
+            }
+            Some(limit) => limit,
+        };
+        if lost_for < limit {
+            return Err(WaitReason::Recovery(limit - lost_for));
+        }
+        // It may have the most WAL, and it could not learn of a new generation.
+        let is_in_doubt = |(name, report): &(&str, &HostReport)| {
+            report.wal.is_some() && !silences.is_present(name) && silences.of(name) < limit
+        };
+        self.others().find(is_in_doubt).map_or(Ok(()), |(name, _)| Err(WaitReason::Unsettled(name.to_owned())))
+    }
+
+    /// The survivor with the most WAL founds the next generation. Without one, any machine restores the backups.
+    fn source(&self) -> Result<DataOrigin, WaitReason> {
+        let written = self.record.state.as_ref().map_or(1, |state| state.generation);
+        let has_data = |report: &HostReport| {
+            let is_member = !matches!(report.phase, HostPhase::Forgotten | HostPhase::Left);
+            report.wal.is_some() && report.generation >= Some(written) && is_member
+        };
+        let survivors = self.present().filter(|(_, report)| has_data(report));
+        match survivors.max_by_key(|(name, report)| (report.wal, Reverse(*name))) {
+            Some((name, _)) if name == self.sight.name => Ok(DataOrigin::Survivor),
+            Some((name, _)) => Err(WaitReason::Founder(name.to_owned())),
+            None if self.record.has_backup => Ok(DataOrigin::Backups),
+            None => Err(WaitReason::NoBackup),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_members_that_ran_are_adopted() {
+        let adopted = DataOrigin::Adopted { system_id: "7".to_owned(), members: vec!["a".to_owned()] };
+        let policy = FleetPolicy { size: 3, forget_after: Duration::from_secs(600), recover_after: None };
+        for (origin, name, system_id, is_adopted) in [
+            (Some(adopted.clone()), "a", Some("7"), true),
+            (Some(adopted.clone()), "lost", Some("7"), false),
+            (Some(adopted.clone()), "a", Some("8"), false),
+            (Some(adopted), "a", None, false),
+            (Some(DataOrigin::New), "a", Some("7"), false),
+            (Some(DataOrigin::Survivor), "a", Some("7"), false),
+            (None, "a", Some("7"), false),
+        ] {
+            let generation = origin.map(|origin| Generation { number: 1, founder: "a".to_owned(), origin });
+            let record = &FleetRecord { generation, ..FleetRecord::default() };
+            let report = &HostReport { api: Some(String::new()), phase: HostPhase::NotReady, ..HostReport::default() };
+            let own = &OwnFacts { system_id: system_id.map(str::to_owned), ..OwnFacts::default() };
+            let step = decide(&FleetSight {
+                policy: &policy,
+                name,
+                report,
+                own,
+                record: Ok(record),
+                silences: &Silences::default(),
+            });
+            let expected = if is_adopted { FleetStep::Enter } else { FleetStep::Wait(WaitReason::Foreign) };
+            assert_eq!(step, expected, "{name} {system_id:?} {record:?}");
+        }
+    }
+}

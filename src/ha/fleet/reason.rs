@@ -1,0 +1,85 @@
+//! Why a machine of a fleet does nothing now.
+
+use std::fmt;
+use std::time::Duration;
+
+/// What a machine waits for. `Display` continues a sentence that begins with its name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WaitReason {
+    /// Its member runs, and there is nothing to do.
+    Content,
+    /// The record cannot be read.
+    NoRecord,
+    /// It has a member that the fleet does not know.
+    Foreign,
+    /// An operator has removed its member.
+    Left,
+    /// The cluster has a leader, whose host is about to invite it.
+    Invitation,
+    /// This host creates, restores or recovers the cluster.
+    Founder(String),
+    /// It is the founder, and its member does not lead yet.
+    OwnMember,
+    /// It is the founder of a new cluster, which has no backup yet.
+    FirstBackup,
+    /// This host may still run a member of an earlier generation.
+    Unsettled(String),
+    /// Nobody leads, and too few hosts are lost for a new generation.
+    Election,
+    /// Most hosts are lost, and a new generation needs the owner's order.
+    Order,
+    /// Most hosts are lost, and a new generation begins after this time.
+    Recovery(Duration),
+    /// The cluster was in maintenance mode.
+    Paused,
+    /// Only so many machines are there, which is no majority of `size`.
+    Machines(usize),
+    /// No host has data, and the repository has no backup.
+    NoBackup,
+    /// It leads, and forgets this host after this time.
+    Silent(String, Duration),
+    /// It leads, and keeps this lost host until `size` others are ready.
+    Replacement(String),
+}
+
+/// Whole minutes, so that a log gets no line for each beat.
+fn minutes(time: Duration) -> u64 {
+    time.as_secs().div_ceil(60).max(1)
+}
+
+impl fmt::Display for WaitReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const ORDER: &str = "a new generation needs `pgherdctl fleet recover`";
+        match self {
+            Self::Content => Ok(()),
+            Self::NoRecord => f.write_str("cannot use the record"),
+            Self::Foreign => {
+                f.write_str("has a member that is not the fleet's; end this machine, or run `pgherd reset`")
+            }
+            Self::Left => {
+                f.write_str("has left the cluster; end this machine, or run `pgherd reset` to let it join again")
+            }
+            Self::Invitation => f.write_str("waits for an invitation from the leader's host"),
+            Self::Founder(name) => write!(f, "waits for {name}, which sets the cluster up"),
+            Self::OwnMember => {
+                f.write_str("waits until its member leads; `pgherdctl explain` there says how far it is")
+            }
+            Self::FirstBackup => f.write_str("waits for the first backup; `pgherdctl list` there says if it fails"),
+            Self::Unsettled(name) => write!(f, "waits until {name} has stopped its member, or is silent"),
+            Self::Election => f.write_str("waits for a leader; `pgherdctl explain` on a member says why there is none"),
+            Self::Order => write!(f, "misses most hosts; unless they return, {ORDER}"),
+            Self::Recovery(left) => {
+                write!(
+                    f,
+                    "misses most hosts; unless they return, a new generation begins within {} min",
+                    minutes(*left)
+                )
+            }
+            Self::Paused => write!(f, "misses most hosts; the cluster was in maintenance mode, so {ORDER}"),
+            Self::Machines(count) => write!(f, "misses most hosts; with only {count} of its machines, {ORDER}"),
+            Self::NoBackup => f.write_str("finds neither a host with data nor a backup; put the backups back"),
+            Self::Silent(name, left) => write!(f, "forgets {name}, which is silent, within {} min", minutes(*left)),
+            Self::Replacement(name) => write!(f, "forgets {name} when another machine has taken its place"),
+        }
+    }
+}

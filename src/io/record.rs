@@ -1,0 +1,399 @@
+//! Reads and writes the record of a fleet, below `pgherd/SCOPE/` in its backup repository:
+//!
+//! ```text
+//! fleet          an ID; only `pgherdctl fleet create` writes it, so a wrong bucket or an empty mount has none
+//! generation/N   a `Generation`; written only if absent
+//! state/N        a `FleetState`
+//! hosts/NAME     a `HostReport`
+//! order          the counter of `pgherdctl fleet recover`
+//! ```
+//!
+//! Each file is [`MAGIC`], a random nonce of 12 bytes, and JSON that ChaCha20-Poly1305 has encrypted with the fleet's
+//! key. The path is authenticated, too, so no file can stand in for another.
+
+use std::path::Path;
+
+use futures::future::{join_all, try_join_all};
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::rand::{SecureRandom as _, SystemRandom};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::failure::Failure;
+use super::repository::RepositoryFiles;
+use super::{files, random, secret_file};
+use crate::cluster::fleet::{FleetRecord, FleetState, Generation, HostReport};
+use crate::config::fleet::FleetConfig;
+use crate::config::secret_files::FileSetting;
+
+/// The beginning of each file, with the version of the format.
+const MAGIC: &[u8] = b"pgherd fleet 1\n";
+
+/// The length of the key, which its file has as hexadecimal digits.
+const KEY_BYTES: usize = 32;
+
+/// More reports than these are no fleet's.
+const MAX_HOSTS: usize = 1000;
+
+/// Reads the file of a fleet, with the secrets that it names.
+pub fn read_config(path: &Path) -> Result<FleetConfig, Failure> {
+    let failed = || Failure::new(format!("{} cannot be used", path.display()));
+    let whole = std::path::absolute(path).map_err(|error| failed().because(error))?;
+    let text = files::read_small(&whole).map_err(|error| failed().because(error))?;
+    let mut secret = |FileSetting { path, .. }: &FileSetting| {
+        secret_file::read(Path::new(path)).map(|secret| Some(secret.text)).map_err(|why| format!("{path} {why}"))
+    };
+    FleetConfig::build(&whole.to_string_lossy(), &text, &mut secret).map_err(|error| failed().because(error))
+}
+
+/// The key that encrypts a record.
+#[derive(Clone)]
+pub struct FleetKey(LessSafeKey);
+
+impl FleetKey {
+    /// The text of a new key.
+    pub fn generate() -> std::io::Result<String> {
+        Ok(random::password()? + &random::password()?)
+    }
+
+    /// `None`: the text is not 64 hexadecimal digits.
+    pub fn parse(text: &str) -> Option<Self> {
+        let digits = text.trim_start_matches('\u{feff}').trim().chars().map(|digit| digit.to_digit(16));
+        let digits = digits.collect::<Option<Vec<u32>>>().filter(|digits| digits.len() == 2 * KEY_BYTES)?;
+        let bytes: Vec<u8> = digits.chunks(2).filter_map(|pair| u8::try_from(16 * pair[0] + pair[1]).ok()).collect();
+        UnboundKey::new(&CHACHA20_POLY1305, &bytes).ok().map(LessSafeKey::new).map(Self)
+    }
+
+    /// Reads its file.
+    pub fn read(path: &str) -> Result<Self, String> {
+        let next = "copy the key that `pgherdctl fleet create` has written";
+        let secret = secret_file::read(Path::new(path)).map_err(|why| format!("{path} {why}; {next}"))?;
+        Self::parse(&secret.text).ok_or_else(|| format!("{path} does not consist of 64 hexadecimal digits; {next}"))
+    }
+
+    fn seal(&self, path: &str, value: &impl Serialize) -> Result<Vec<u8>, String> {
+        let mut text = serde_json::to_vec(value).map_err(|error| error.to_string())?;
+        let mut nonce = [0; NONCE_LEN];
+        let sealed = SystemRandom::new().fill(&mut nonce).and_then(|()| {
+            self.0.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(path), &mut text)
+        });
+        sealed.map(|()| [MAGIC, &nonce, &text].concat()).map_err(|_| format!("{path} cannot be encrypted"))
+    }
+
+    fn open<T: DeserializeOwned>(&self, path: &str, file: &[u8]) -> Option<T> {
+        let (nonce, text) = file.strip_prefix(MAGIC)?.split_first_chunk()?;
+        let mut text = text.to_vec();
+        let plain = self.0.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(path), &mut text).ok()?;
+        serde_json::from_slice(plain).ok()
+    }
+}
+
+/// The file `fleet`.
+#[derive(Serialize, Deserialize)]
+struct Mark {
+    /// Tells this record from an earlier one in the same place, whose generations had the same numbers.
+    id: String,
+}
+
+/// The record in its repository. Errors are sentences that name the place and the next step.
+#[derive(Clone)]
+pub struct RecordStore {
+    files: RepositoryFiles,
+    key: FleetKey,
+    repository: String,
+    /// `pgherd/SCOPE`.
+    root: String,
+    stanza: String,
+}
+
+impl RecordStore {
+    /// Sends no request yet.
+    pub fn open(config: &FleetConfig, key: FleetKey) -> Result<Self, String> {
+        Ok(Self {
+            files: RepositoryFiles::open(&config.repository)?,
+            key,
+            repository: config.repository.to_string(),
+            root: format!("pgherd/{}", config.scope),
+            stanza: config.stanza.clone(),
+        })
+    }
+
+    /// The same with the key of the configuration.
+    pub fn of(config: &FleetConfig) -> Result<Self, String> {
+        Self::open(config, FleetKey::read(&config.key_file)?)
+    }
+
+    /// Where the record is, for messages.
+    pub fn place(&self) -> String {
+        format!("{}/{}", self.repository.trim_end_matches('/'), self.root)
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("{}/{name}", self.root)
+    }
+
+    fn failed(&self, why: String) -> String {
+        format!("{} cannot be used: {why}", self.repository)
+    }
+
+    async fn get<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, String> {
+        let Some(file) = self.files.read(&self.path(name)).await.map_err(|why| self.failed(why))? else {
+            return Ok(None);
+        };
+        self.key.open(&self.path(name), &file).map(Some).ok_or_else(|| {
+            format!(
+                "this key does not open {}/{name}; use the key of that fleet, or put back a copy of the file",
+                self.place()
+            )
+        })
+    }
+
+    /// For files that their writers replace all the time: a damaged one counts as missing.
+    async fn get_if_whole<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, String> {
+        let file = self.files.read(&self.path(name)).await.map_err(|why| self.failed(why))?;
+        Ok(file.and_then(|file| self.key.open(&self.path(name), &file)))
+    }
+
+    async fn put(&self, name: &str, value: &impl Serialize) -> Result<(), String> {
+        let path = self.path(name);
+        self.files.write(&path, self.key.seal(&path, value)?).await.map_err(|why| self.failed(why))
+    }
+
+    /// Returns whether the file has this value afterwards.
+    async fn put_if_absent(&self, name: &str, value: &impl Serialize) -> Result<bool, String> {
+        let path = self.path(name);
+        let content = self.key.seal(&path, value)?;
+        let created = self.files.create(&path, content.clone()).await;
+        match self.files.read(&path).await.map_err(|why| self.failed(why))? {
+            Some(found) => Ok(found == content),
+            None => Err(self.failed(created.err().unwrap_or_else(|| format!("{path} is missing after its write")))),
+        }
+    }
+
+    async fn delete(&self, name: &str) -> Result<(), String> {
+        self.files.delete(&self.path(name)).await.map_err(|why| self.failed(why))
+    }
+
+    /// The file with the highest number in a directory.
+    async fn latest<T: DeserializeOwned>(&self, directory: &str) -> Result<Option<T>, String> {
+        let names = self.files.list(&self.path(directory)).await.map_err(|why| self.failed(why))?.files;
+        let Some(number) = names.iter().filter_map(|name| name.parse::<u64>().ok()).max() else { return Ok(None) };
+        let name = format!("{directory}/{number}");
+        self.get(&name).await?.map(Some).ok_or_else(|| self.failed(format!("{name} is listed, but missing")))
+    }
+
+    /// The ID of the record. Nothing may be written before this has succeeded.
+    pub async fn id(&self) -> Result<String, String> {
+        self.get::<Mark>("fleet").await?.map(|mark| mark.id).ok_or_else(|| {
+            format!(
+                "there is no record at {}; check `scope`, the repository and its mount. A new fleet needs `pgherdctl \
+                 fleet create`",
+                self.place()
+            )
+        })
+    }
+
+    /// Reads all but [`FleetRecord::has_backup`]. The reports come after the generation: a founder must see each
+    /// report that was written before its claim.
+    pub async fn read(&self) -> Result<FleetRecord, String> {
+        let state = self.latest("state").await?;
+        let generation = self.latest("generation").await?;
+        let names = self.files.list(&self.path("hosts")).await.map_err(|why| self.failed(why))?.files;
+        if names.len() > MAX_HOSTS {
+            return Err(format!("{}/hosts has more than {MAX_HOSTS} files; delete those of no machine", self.place()));
+        }
+        let report = async |name: String| {
+            Ok::<_, String>(self.get_if_whole(&format!("hosts/{name}")).await?.map(|report| (name, report)))
+        };
+        let hosts = try_join_all(names.into_iter().map(report)).await?.into_iter().flatten().collect();
+        Ok(FleetRecord { generation, state, hosts, order: self.get_if_whole("order").await?, has_backup: false })
+    }
+
+    /// Writes the report of a host.
+    pub async fn report(&self, name: &str, report: &HostReport) -> Result<(), String> {
+        self.put(&format!("hosts/{name}"), report).await
+    }
+
+    /// Deletes the report of a host.
+    pub async fn forget(&self, name: &str) -> Result<(), String> {
+        self.delete(&format!("hosts/{name}")).await
+    }
+
+    /// Races for a generation. Returns whether this call has won.
+    pub async fn claim(&self, generation: &Generation) -> Result<bool, String> {
+        self.put_if_absent(&format!("generation/{}", generation.number), generation).await
+    }
+
+    /// Writes the state of a generation.
+    pub async fn publish(&self, state: &FleetState) -> Result<(), String> {
+        self.put(&format!("state/{}", state.generation), state).await
+    }
+
+    /// Raises the counter of `pgherdctl fleet recover`; `None` withdraws the order.
+    pub async fn order(&self, counter: Option<u64>) -> Result<(), String> {
+        match counter {
+            Some(counter) => self.put("order", &counter).await,
+            None => self.delete("order").await,
+        }
+    }
+
+    /// Whether a record is there, or parts of one.
+    pub async fn exists(&self) -> Result<bool, String> {
+        let has_files = async |directory: String| Ok::<_, String>(!self.files.list(&directory).await?.files.is_empty());
+        let found = try_join_all([self.root.clone(), self.path("generation"), self.path("state")].map(has_files)).await;
+        Ok(found.map_err(|why| self.failed(why))?.contains(&true))
+    }
+
+    /// Checks that the store lets only one of several writers create a file. Some accept the condition, and ignore it.
+    pub async fn check_condition(&self) -> Result<(), String> {
+        let name = format!("trial/{}", random::short_id());
+        let race = join_all([1, 2, 3].iter().map(|value| self.put_if_absent(&name, value))).await;
+        let late = self.put_if_absent(&name, &4).await;
+        self.delete(&name).await?;
+        let winners = race.into_iter().collect::<Result<Vec<bool>, String>>()?.into_iter().filter(|has_won| *has_won);
+        if winners.count() == 1 && !late? {
+            return Ok(());
+        }
+        Err(self.failed(
+            "it ignores `If-None-Match`, so two machines could both create a cluster; use another store".into(),
+        ))
+    }
+
+    /// Creates the record, with the generation of a cluster that runs already.
+    pub async fn create(&self, first: Option<&Generation>) -> Result<(), String> {
+        let taken = || format!("another command has just created {}", self.place());
+        if let Some(generation) = first
+            && !self.claim(generation).await?
+        {
+            return Err(taken());
+        }
+        let mark = Mark { id: random::password().map_err(|error| error.to_string())? };
+        self.put_if_absent("fleet", &mark).await?.then_some(()).ok_or_else(taken)
+    }
+
+    /// The directories of pgBackRest for the cluster.
+    fn stanza_directories(&self) -> [String; 2] {
+        ["backup", "archive"].map(|kind| format!("{kind}/{}", self.stanza))
+    }
+
+    /// Whether pgBackRest has been used for a cluster of this name.
+    pub async fn has_stanza(&self) -> Result<bool, String> {
+        let directories = self.stanza_directories();
+        let found = try_join_all(directories.iter().map(|directory| self.files.list(directory))).await;
+        Ok(found.map_err(|why| self.failed(why))?.iter().any(|it| !it.files.is_empty() || !it.directories.is_empty()))
+    }
+
+    /// Whether a backup is complete. pgBackRest writes its manifest last; the name is not encrypted.
+    pub async fn has_backup(&self) -> Result<bool, String> {
+        let [backups, _] = self.stanza_directories();
+        let list = async |directory: &str| self.files.list(directory).await.map_err(|why| self.failed(why));
+        for label in list(&backups).await?.directories.iter().filter(|label| label.ends_with('F')) {
+            if list(&format!("{backups}/{label}")).await?.files.iter().any(|name| name == "backup.manifest") {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Renames the stanza of a founder that was lost before its first backup, to `STANZA.before-NUMBER`.
+    pub async fn set_stanza_aside(&self, number: u64) -> Result<(), String> {
+        for directory in self.stanza_directories() {
+            self.files
+                .rename(&directory, &format!("{directory}.before-{number}"))
+                .await
+                .map_err(|why| self.failed(why))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::cluster::fleet::DataOrigin;
+
+    fn store(directory: &Path, digit: &str) -> RecordStore {
+        let text =
+            format!("scope: demo\nfleet: {{size: 3}}\nbackup: {{engine: pgbackrest, repository: {directory:?}}}");
+        let config = FleetConfig::build("/fleet.yml", &text, &mut |_| Ok(None)).unwrap();
+        RecordStore::open(&config, FleetKey::parse(&digit.repeat(64)).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_key_survives_an_editor() {
+        let key = FleetKey::generate().unwrap();
+        let sealed = FleetKey::parse(&key).unwrap().seal("a", &"secret").unwrap();
+        for text in [format!("{key}\r\n"), format!("\u{feff}{key}"), format!(" {} ", key.to_uppercase())] {
+            assert_eq!(FleetKey::parse(&text).unwrap().open::<String>("a", &sealed).unwrap(), "secret");
+        }
+        assert!(
+            [&key[1..], &format!("{key}0"), &format!("g{}", &key[1..]), ""]
+                .iter()
+                .all(|it| FleetKey::parse(it).is_none())
+        );
+        assert_eq!(FleetKey::parse(&key).unwrap().open::<String>("b", &sealed), None, "another path");
+        assert!(!String::from_utf8_lossy(&sealed).contains("secret"));
+    }
+
+    #[tokio::test]
+    async fn one_of_many_claims_wins() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store(dir.path(), "1");
+        store.check_condition().await.unwrap();
+        assert!(!store.exists().await.unwrap());
+        store.create(None).await.unwrap();
+        assert!(store.create(None).await.is_err());
+        for number in 1..=11 {
+            let claims = Vec::from_iter((0..5).map(|host| Generation {
+                number,
+                founder: host.to_string(),
+                origin: DataOrigin::New,
+            }));
+            let results = try_join_all(claims.iter().map(|claim| store.claim(claim))).await.unwrap();
+            let winners =
+                Vec::from_iter(claims.into_iter().zip(results).filter(|(_, won)| *won).map(|(claim, _)| claim));
+            assert_eq!(Vec::from_iter(store.read().await.unwrap().generation), winners);
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_report_may_be_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let (own, other) = (store(dir.path(), "1"), store(dir.path(), "2"));
+        assert!(own.id().await.unwrap_err().contains("there is no record"));
+        own.create(Some(&Generation { number: 1, founder: "a".to_owned(), origin: DataOrigin::New })).await.unwrap();
+        own.publish(&FleetState { generation: 1, ..FleetState::default() }).await.unwrap();
+        own.report("a", &HostReport::default()).await.unwrap();
+        assert!(other.id().await.unwrap_err().contains("this key does not open"));
+        let path = |name: &str| dir.path().join("pgherd/demo").join(name);
+        fs::copy(path("hosts/a"), path("hosts/b")).unwrap();
+        for stray in ["hosts/.DS_Store", "generation/1~", "state/README", "order"] {
+            fs::write(path(stray), "").unwrap();
+        }
+        assert_eq!(Vec::from_iter(own.read().await.unwrap().hosts.into_keys()), ["a"]);
+        for name in ["generation/1", "state/1"] {
+            let whole = fs::read(path(name)).unwrap();
+            fs::write(path(name), &whole[..whole.len() - 1]).unwrap();
+            assert!(own.read().await.unwrap_err().contains(name));
+            fs::write(path(name), whole).unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_backup_counts_when_it_is_complete() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, label) = (store(dir.path(), "1"), dir.path().join("backup/demo/20260101-000000F"));
+        assert!(!store.has_stanza().await.unwrap());
+        fs::create_dir_all(&label).unwrap();
+        fs::write(label.join("backup.manifest.copy"), "").unwrap();
+        assert!(store.has_stanza().await.unwrap() && !store.has_backup().await.unwrap());
+        fs::write(label.join("backup.manifest"), "").unwrap();
+        assert!(store.has_backup().await.unwrap());
+        store.set_stanza_aside(2).await.unwrap();
+        assert!(
+            !store.has_stanza().await.unwrap() && dir.path().join("backup/demo.before-2/20260101-000000F").exists()
+        );
+    }
+}

@@ -1,0 +1,132 @@
+//! Looks at the member of this host: its files, its REST API and its DCS.
+
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use nix::fcntl::OFlag;
+use tokio::time::timeout;
+
+use crate::agent::service::departure;
+use crate::api::NodeStatus;
+use crate::cluster::fleet::{FleetState, HostPhase, HostReport};
+use crate::cluster::wal_on_disk::WalOnDisk;
+use crate::cluster::{ClusterView, Lsn, Timeline};
+use crate::config::LocalConfig;
+use crate::config::new_member::PASSWORDS;
+use crate::etcd::OwnEtcd;
+use crate::io::tls::host_files::{CA, CA_KEY, CROSS, STAGED};
+use crate::setup::files::Writer;
+use crate::setup::host::{self, MAJOR};
+use crate::setup::places::Places;
+use crate::setup::{client, external_dcs};
+
+/// How long the member and the DCS may take to answer. A lost etcd server that is asked first needs some of it.
+const LIMIT: Duration = Duration::from_secs(6);
+
+/// No certificate or password is larger, in bytes.
+const MAX_SECRET: u64 = 1 << 20;
+
+/// What is seen of a member.
+#[derive(Default)]
+pub(super) struct Probe {
+    /// Without generation, invitation and activity.
+    pub(super) report: HostReport,
+    /// If it leads: the state, without generation and files.
+    pub(super) state: Option<FleetState>,
+    /// `None`: no majority of the etcd servers answers.
+    pub(super) view: Option<Arc<ClusterView>>,
+}
+
+/// Asks the member and its DCS, unless it `is_superseded`.
+pub(super) async fn probe(places: &Places, local: &LocalConfig, is_superseded: bool) -> Probe {
+    let api = Some(local.restapi.connect_address.clone());
+    if is_superseded {
+        return Probe {
+            report: HostReport { api, phase: HostPhase::Superseded, ..HostReport::default() },
+            ..Probe::default()
+        };
+    }
+    let (status, view) = tokio::join!(timeout(LIMIT, status(places, local)), timeout(LIMIT, view(places, local)));
+    let (status, view, list) = (status.ok().flatten().unwrap_or_default(), view.ok().flatten(), places.server_list());
+    let is_running =
+        |roles: &[&str]| status.state == "running" && status.role.as_deref().is_some_and(|it| roles.contains(&it));
+    let (is_primary, has_lock) =
+        (is_running(&["primary"]), view.as_ref().is_some_and(|view| view.has_lock(&local.name)));
+    let streams = status.data.get("replication_state").is_some_and(|state| state == "streaming");
+    let phase = match () {
+        () if departure::has_left(host::data_dir(local), local) => HostPhase::Left,
+        () if list.is_removed => HostPhase::Forgotten,
+        () if has_lock && is_running(&["primary", "standby_leader"]) => HostPhase::Leads,
+        () if streams && is_running(&["replica"]) => HostPhase::Streams,
+        () => HostPhase::NotReady,
+    };
+    let state = view.as_deref().filter(|_| phase == HostPhase::Leads).and_then(|view| {
+        Some(FleetState {
+            system_id: view.initialize.clone().filter(|id| !id.is_empty())?,
+            major: status.server_version? / MAJOR,
+            hosts: list.hosts.keys().cloned().collect(),
+            voters: list.servers.iter().map(|url| list.host_of(url).to_owned()).collect(),
+            config: view.config_document()?.clone(),
+            ..FleetState::default()
+        })
+    });
+    let sees_leader = is_primary || view.as_ref().is_some_and(|view| view.leader_name().is_some());
+    let (wal, has_majority) = (end_of_wal(&status), view.is_some());
+    Probe { report: HostReport { api, phase, wal, has_majority, sees_leader, ..HostReport::default() }, state, view }
+}
+
+async fn status(places: &Places, local: &LocalConfig) -> Option<NodeStatus> {
+    let url = format!("https://{}", local.restapi.connect_address);
+    let status = client(&places.ca()).ok()?.node_status(&url).await.ok()?;
+    (status.data.get("patroni")?.get("name")? == local.name.as_str()).then_some(status)
+}
+
+async fn view(places: &Places, local: &LocalConfig) -> Option<Arc<ClusterView>> {
+    let config = external_dcs::read(&places.member(&local.scope).to_string_lossy()).ok()?;
+    let (dcs, etcd) = (external_dcs::connect(&config, &local.scope).ok()?, OwnEtcd::open(&config.dcs).ok()??);
+    let (view, has_majority) = tokio::join!(dcs.load(), etcd.has_majority());
+    view.ok().filter(|_| has_majority)
+}
+
+fn end_of_wal(status: &NodeStatus) -> Option<(Timeline, Lsn)> {
+    let Some(xlog) = status.data.get("xlog") else {
+        return WalOnDisk::of(&status.data).and_then(|wal| wal.timeline.zip(wal.end));
+    };
+    let end =
+        ["location", "received_location", "replayed_location"].iter().filter_map(|key| xlog[key].as_u64()).max()?;
+    // A standby that does not stream may not know its timeline.
+    let timeline = status.data.get("timeline").and_then(|number| u32::try_from(number.as_u64()?).ok());
+    Some((Timeline(timeline.unwrap_or_default()), Lsn(end)))
+}
+
+/// The files that a later generation gets, below the directory of the configuration. The CA comes last, because the
+/// other files count as left over only while it is missing.
+pub(super) fn secret_paths(cluster: &str) -> Vec<PathBuf> {
+    let passwords = PASSWORDS.map(|name| Places::secrets(cluster).join(name));
+    passwords.into_iter().chain([CROSS, CA_KEY, CA].map(|name| Path::new("tls").join(name))).collect()
+}
+
+/// Reads them. `None`: `rotate authority` is replacing them, so they may not fit together.
+pub(super) fn secrets(places: &Places, cluster: &str, writer: &Writer) -> Option<BTreeMap<String, String>> {
+    if places.tls().join(STAGED).exists() {
+        return None;
+    }
+    let paths =
+        secret_paths(cluster).into_iter().filter(|path| !path.ends_with(CROSS) || places.config.join(path).exists());
+    paths.map(|path| Some((path.display().to_string(), read_secret(&places.config.join(&path), writer)?))).collect()
+}
+
+/// The services can put links into these directories, so root reads only what they could read themselves.
+fn read_secret(path: &Path, writer: &Writer) -> Option<String> {
+    let flags = (OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK).bits();
+    let (file, mut text) = (std::fs::File::options().read(true).custom_flags(flags).open(path).ok()?, String::new());
+    let found = file.metadata().ok()?;
+    let is_theirs = writer.user.as_ref().is_none_or(|user| {
+        found.uid() == user.uid.as_raw() || found.gid() == user.gid.as_raw() || found.mode() & 0o004 != 0
+    });
+    (is_theirs && file.take(MAX_SECRET).read_to_string(&mut text).is_ok()).then_some(text)
+}

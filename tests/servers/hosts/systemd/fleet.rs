@@ -1,0 +1,96 @@
+//! The story of the book's page on fleets, with the user data that `pgherdctl` generates.
+
+use std::fmt::Write as _;
+use std::time::Instant;
+
+use pgherd::config::backup::shell_quote;
+use pgherd::config::yaml;
+
+use super::{ALL, Machines, assert_nothing_lost, boot_id, start_writer, wait_for_boot};
+use crate::hosts::lab::{self, Lab};
+use crate::hosts::writer::Writer;
+use crate::support::pages::section;
+
+/// What cloud-init does with the user data.
+fn boot_script(user_data: &str) -> String {
+    assert!(user_data.starts_with("#cloud-config\n"), "{user_data}");
+    let (document, mut script) = (yaml::read(user_data).unwrap(), String::new());
+    for file in document["write_files"].as_array().unwrap() {
+        let [path, owner, mode, text] =
+            ["path", "owner", "permissions", "content"].map(|key| shell_quote(file[key].as_str().unwrap()));
+        writeln!(script, "printf %s {text} >{path}; chown {owner} {path}; chmod {mode} {path}").unwrap();
+    }
+    script
+        + &Vec::from_iter(document["runcmd"].as_array().unwrap().iter().map(|line| line.as_str().unwrap())).join("\n")
+}
+
+/// Follows the page until three machines run. Returns what a new one runs at its first boot.
+fn create(lab: &Lab) -> (Machines, String, Writer) {
+    let hosts = Machines::new(lab, 3);
+    let page = section("fleet", "Create a fleet");
+    let file = page.text.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```")).unwrap().0;
+    hosts.succeeds(0, &format!("cd; printf %s {} >fleet.yml; {}", shell_quote(file), page.blocks()[0]));
+    let script = boot_script(&hosts.succeeds(0, "cat ~/user-data"));
+    hosts.succeeds(0, &script);
+    hosts.until(0, "pgherdctl list --check");
+    let writer = start_writer(&hosts);
+    (1..3).for_each(|host| drop(hosts.succeeds(host, &script)));
+    (hosts, script, writer)
+}
+
+fn wait_whole(hosts: &Machines, seen_by: usize) -> String {
+    let said = hosts.until(seen_by, section("fleet", "Lose a machine").blocks()[0]);
+    hosts.wait_healthy(seen_by);
+    said
+}
+
+#[test]
+fn a_new_machine_takes_the_place_of_the_leaders() {
+    lab::run(|lab| {
+        let (mut hosts, script, writer) = create(lab);
+        let first = |said: &str| said.lines().next().unwrap().to_owned();
+        assert!(section("fleet", "Lose a machine").text.contains(&first(&wait_whole(&hosts, 1))));
+        hosts.succeeds(
+            1,
+            "! systemctl is-enabled pgherd@demo pgherd-etcd && ! find /mnt/backups ! -user postgres | grep .",
+        );
+        hosts.cut_power(&[0]);
+        let lost = Instant::now();
+        hosts.install(&[0]);
+        hosts.succeeds(0, &script);
+        lab.wait("write", |_| writer.rows_since(lost).iter().any(|row| row.sent > lost));
+        hosts.until(0, "journalctl -u pgherd-up | grep 'follows the leader'");
+        println!("{}", wait_whole(&hosts, 0));
+        assert_nothing_lost(lab, &hosts, &writer, "the replacement of the leader's machine");
+    });
+}
+
+#[test]
+#[ignore = "`make test-fleet` runs it"]
+fn a_fleet_outlasts_reboots_and_the_loss_of_most_machines() {
+    lab::run(|lab| {
+        let (mut hosts, script, mut writer) = create(lab);
+        wait_whole(&hosts, 1);
+        let interruptions = writer.interruptions();
+        ALL.iter().for_each(|host| drop(hosts.succeeds(*host, "systemctl restart pgherd-up")));
+        wait_whole(&hosts, 1);
+        assert_eq!(writer.interruptions(), interruptions, "PostgreSQL goes on");
+        let before = boot_id(&hosts, 0);
+        hosts.run(0, "systemctl reboot");
+        wait_for_boot(&hosts, 0, &before);
+        assert_nothing_lost(lab, &hosts, &writer, "the leader's reboot");
+        hosts.cut_power(&ALL);
+        hosts.boot(&ALL);
+        assert_nothing_lost(lab, &hosts, &writer, "a power cut of all machines");
+        writer.stop();
+
+        hosts.cut_power(&[1, 2]);
+        let advice = hosts.until(0, "pgherdctl list | grep -o 'pgherdctl fleet recover .*'");
+        println!("{}", hosts.succeeds(0, &format!("{} --yes", advice.trim())));
+        hosts.install(&[1]);
+        hosts.succeeds(1, &script);
+        hosts.boot(&[2]);
+        wait_whole(&hosts, 0);
+        assert_nothing_lost(lab, &hosts, &writer, "the recovery");
+    });
+}
