@@ -193,6 +193,12 @@ impl RecordStore {
         })
     }
 
+    /// Whether a record is there that this key does not open.
+    pub async fn has_other_key(&self) -> bool {
+        let (path, file) = (self.path("fleet"), self.files.read(&self.path("fleet")).await);
+        file.ok().flatten().is_some_and(|file| self.key.open::<Mark>(&path, &file).is_none())
+    }
+
     /// Reads all but [`FleetRecord::has_backup`]. The reports come after the generation: a founder must see each
     /// report that was written before its claim.
     pub async fn read(&self) -> Result<FleetRecord, String> {
@@ -367,6 +373,7 @@ mod tests {
         own.publish(&FleetState { generation: 1, ..FleetState::default() }).await.unwrap();
         own.report("a", &HostReport::default()).await.unwrap();
         assert!(other.id().await.unwrap_err().contains("this key does not open"));
+        assert!(other.has_other_key().await && !own.has_other_key().await);
         let path = |name: &str| dir.path().join("pgherd/demo").join(name);
         fs::copy(path("hosts/a"), path("hosts/b")).unwrap();
         for stray in ["hosts/.DS_Store", "generation/1~", "state/README", "order"] {

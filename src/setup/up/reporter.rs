@@ -137,7 +137,12 @@ impl Rounds {
 
     async fn round(&mut self, report: &mut HostReport, fleet: &str) -> Result<OpenRecord, String> {
         let store = self.store.clone().map_or_else(|| RecordStore::of(&self.config), Ok)?;
-        let id = store.id().await?;
+        let id = store.id().await;
+        // That is no outage, after which a member may start: the fleet may have gone on with a new key.
+        if id.is_err() && store.has_other_key().await {
+            self.last = Err(Instant::now());
+        }
+        let id = id?;
         report.generation.take_if(|_| id != fleet);
         store.report(&self.name, report).await?;
         let mut content = store.read().await?;

@@ -360,8 +360,17 @@ fn a_running_cluster_becomes_a_fleet() {
         platform.cut_power(&[2]);
         let leader = platform.lab.leader(0).unwrap();
         platform.until("end of its key", |it| !it.lab.succeeds(0, &["list", "--format", "json"]).contains(&address(2)));
-        network::shell(&format!("cd {}; rm fleet.key; mv backups/pgherd old", platform.dir.display()));
+        network::shell(&format!(
+            "cd {}; mkdir old; mv fleet.key backups/pgherd old; cp fleet.yml old",
+            platform.dir.display()
+        ));
         platform.lab.succeeds(leader, &["fleet", "create", file.to_str().unwrap()]);
+        let began = Instant::now();
+        Platform { lab: platform.lab, dir: platform.dir.join("old") }.boot(&[2]);
+        platform.lab.wait_for(2, "this key does not open");
+        platform.until("end of all waiting times", |_| began.elapsed().as_secs() > 2 * WAITING);
+        platform.lab.assert_safe(!platform.lab.output(2).contains("starts its member"), "a start with the old key");
+        platform.lab.stop(2);
         platform.boot(&[2]);
         platform.lab.wait_for(2, "has a member that is not the fleet's");
         platform.until("adopted members", |it| it.status()["ready"] == 2);
