@@ -9,6 +9,9 @@ use serde_json::{Map, Value};
 
 use super::{Lsn, Timeline};
 
+/// A host that has missed so many of its reports counts as absent.
+pub const MISSED_BEATS: u32 = 4;
+
 /// The record, as one host has read it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FleetRecord {

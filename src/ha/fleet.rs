@@ -4,7 +4,7 @@
 //! Only a conditional write in the record begins a generation, and only its founder creates or restores a cluster.
 //! A host writes its report before it reads the record, and a founder reads the reports after its claim. So either
 //! the host sees the new generation and does not start, or the founder sees the host and waits until it has stopped.
-//! What remains is a host that runs, but neither writes nor answers. Nobody can tell it from a dead one, so a new
+//! The other hosts cannot tell a dead host from one that runs, but neither writes reports nor answers. So a new
 //! generation needs the owner's consent: `recover_after`, or `pgherdctl fleet recover`.
 //!
 //! Elsewhere: `cluster/fleet.rs` has the record, `setup/up` executes the steps, and `etcd/step.rs` moves the servers.
@@ -236,8 +236,8 @@ impl<'a> Rules<'a> {
         }
     }
 
-    /// The duties of the leader's host. A new cluster admits nobody before its first backup: until its state is
-    /// written, the loss of its founder leads to another new one.
+    /// The leader's host writes the state, invites and forgets. It invites no host to a new cluster before the first
+    /// backup: until the state is written, another founder would create the cluster again.
     fn lead(&self) -> FleetStep {
         let Some(state) = &self.sight.own.state else { return FleetStep::Wait(WaitReason::OwnMember) };
         if self.own_founding() == Some(&DataOrigin::New) && !self.record.has_backup {

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use crate::cluster::etcd_state::wanted_voters;
-use crate::cluster::fleet::{FleetRecord, HostPhase, HostReport};
+use crate::cluster::fleet::{FleetRecord, HostPhase, HostReport, MISSED_BEATS};
 use crate::config::fleet::{FLEET_FILE, FleetConfig};
 use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::documents::{Fleet, FleetHost};
@@ -15,9 +15,6 @@ use crate::io::record::{self, RecordStore};
 
 mod create;
 mod recover;
-
-/// A host whose report is older than so many of its beats is shown as silent.
-const MISSED_BEATS: u64 = 4;
 
 /// Subcommands of `fleet`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -104,7 +101,8 @@ async fn status(context: &Context<'_>, config: &FleetConfig, is_checked: bool) -
 
 /// `now_ms`: since the epoch.
 fn view(config: &FleetConfig, record: &FleetRecord, now_ms: i64) -> Fleet {
-    let is_silent = |report: &HostReport| now_ms.abs_diff(report.at_ms) > report.beat_ms.saturating_mul(MISSED_BEATS);
+    let is_silent =
+        |report: &HostReport| now_ms.abs_diff(report.at_ms) > report.beat_ms.saturating_mul(MISSED_BEATS.into());
     let ready = || record.hosts.iter().filter(|(_, report)| record.is_ready(report) && !is_silent(report));
     let host = |(name, report): (&String, &HostReport)| FleetHost {
         name: name.clone(),

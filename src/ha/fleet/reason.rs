@@ -24,7 +24,7 @@ pub enum WaitReason {
     FirstBackup,
     /// This host may still run a member of an earlier generation.
     Unsettled(String),
-    /// Nobody leads, and too few hosts are lost for a new generation.
+    /// The cluster has no leader, and too few hosts are lost for a new generation.
     Election,
     /// Most hosts are lost, and a new generation needs the owner's order.
     Order,

@@ -5,10 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::cluster::fleet::FleetRecord;
-
-/// A counter that has missed so many of its beats stands still.
-const MISSED_BEATS: u32 = 4;
+use crate::cluster::fleet::{FleetRecord, MISSED_BEATS};
 
 /// What one host has measured.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

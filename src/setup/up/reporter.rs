@@ -106,7 +106,7 @@ struct Rounds {
     config: FleetConfig,
     name: String,
     client: Client,
-    /// `None` after an error: the key may be corrected meanwhile.
+    /// An error drops it, so that the next round reads the key again.
     store: Option<RecordStore>,
     counter: u64,
     silences: Silences,

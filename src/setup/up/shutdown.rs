@@ -1,7 +1,7 @@
 //! What a machine does before it is off. A reboot looks the same as its end.
 //!
-//! A platform ends several machines at once. If the leader and a standby just stopped, the others could not know that
-//! they have all commits, and nobody would take over. So no agent stops before it has seen another member lead.
+//! A platform ends several machines at once. If the leader and a standby just stopped, the other standbys would lack
+//! the quorum for a failover. So a host stops its agent only after it has seen another member lead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,11 @@ impl Machine<'_> {
         if stopped.is_ok() {
             tokio::select! {
                 () = stop.forced() => {}
-                _ = timeout(LIMIT, self.say_farewell()) => {}
+                farewell = timeout(LIMIT, self.say_farewell()) => match farewell {
+                    Ok(Some(())) => {}
+                    Ok(None) => self.tell("has written no farewell, so the leader waits for `forget_after`"),
+                    Err(_) => self.tell("ends before it is forgotten; `pgherdctl fleet status` shows when that is done"),
+                },
             }
         }
         self.programs.stop_children(&stop).await;
@@ -55,22 +59,24 @@ impl Machine<'_> {
         while began.elapsed() < LIMIT && switchovers < SWITCHOVERS {
             let seen = probe::probe(&self.places, &local, false).await;
             match seen.view.filter(|view| view.members.len() > 1)?.leader_name() {
-                Some(leader) if *leader != local.name => break,
+                Some(leader) if *leader != local.name => return Some(()),
                 Some(_) => {
                     switchovers += 1;
                     let args = ["switchover", "--leader", local.name.as_str(), "--yes"];
-                    let switchover = timeout(LIMIT, self.pgherdctl(&args, Exit::Done)).await.ok()?;
+                    let switchover = timeout(LIMIT, self.pgherdctl(&args, Exit::Done)).await;
+                    let switchover = switchover.unwrap_or_else(|_| Err(Failure::new("it has not ended in time")));
                     switchover.unwrap_or_else(|error| say(&format!("No switchover: {}", chain(&error))));
                 }
                 None => {}
             }
             sleep(SHORT_PAUSE).await;
         }
+        say(&format!("{} stops, although no other member leads", local.name));
         Some(())
     }
 
     /// The farewell lets the leader forget this host without a wait. If enough others remain, this returns when that
-    /// is done, and its etcd server has moved.
+    /// is done, and its etcd server has moved. `None`: the record cannot be used.
     async fn say_farewell(&mut self) -> Option<()> {
         let last = &self.last.as_ref().filter(|last| last.record.is_ok())?.report;
         let (phase, generation, api) = (HostPhase::Farewell, self.note.get().generation, last.api.clone());

@@ -354,7 +354,7 @@ fn a_running_cluster_becomes_a_fleet() {
         platform.wait_whole(&[0, 1]);
         assert_eq!((platform.sql(1, "TABLE early"), &platform.status()["generation"]), ("7".to_owned(), &1.into()));
 
-        // The book's steps for a new key. A host that is off meanwhile may be one from before a recovery.
+        // The operator replaces the key as the book says. The fleet refuses a host that was off during these steps.
         platform.launch(&[2]);
         platform.wait_whole(&[0, 1, 2]);
         platform.cut_power(&[2]);

@@ -398,7 +398,7 @@ impl World {
         Ok(())
     }
 
-    /// Nobody has the passwords of a cluster before the first state is written.
+    /// No client has the passwords of a cluster before the first state is written.
     fn check_writers(&self) -> Result<(), String> {
         let first = self.generations.iter().rfind(|it| it.origin == DataOrigin::New).map_or(0, |it| it.number);
         let writing = self.clusters.range(first..).filter(|(_, cluster)| cluster.leader.is_some());

@@ -87,7 +87,7 @@ pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path
         }
         leader = order(context, config, &mut watch) => leader.map_err(|error| error.next(&status)),
     };
-    // It has no effect any more.
+    // This only tidies up: the machines ignore an order whose counter stands still.
     let _ = watch.store.order(None).await;
     let (leader, scope) = (leader?, &config.scope);
     context.report(&match watch.record.number() {
