@@ -67,7 +67,8 @@ pub enum GenerateCommand {
 #[derive(Clone, Debug, clap::Args)]
 #[command(add = Features::SHOW.pgherdctl_only(), after_help = "\
 Examples:
-  pgherdctl generate haproxy demo > /etc/haproxy/demo.cfg    loaded in addition to haproxy.cfg")]
+  pgherdctl generate haproxy demo > /etc/haproxy/demo.cfg    loaded in addition to haproxy.cfg
+  pgherdctl generate haproxy demo --dns db.example.com")]
 pub struct HaproxyArgs {
     #[command(flatten)]
     pub cluster: ClusterArgs,
@@ -80,6 +81,9 @@ pub struct HaproxyArgs {
     /// Port that leads to the replicas
     #[arg(long, value_name = "PORT", default_value_t = 5001)]
     pub replica_port: u16,
+    /// Follow the addresses of this DNS name, instead of naming the present members
+    #[arg(long, value_name = "NAME", value_parser = dns_name)]
+    pub dns: Option<String>,
 }
 
 /// Arguments of `generate pgbouncer`.
@@ -168,7 +172,8 @@ pub(super) async fn run(context: &Context<'_>, command: &GenerateCommand) -> Res
             let cluster = Cluster::load(context, args.cluster.given()).await?;
             let (address, primary, replicas) = (args.listen.clone(), args.port, args.replica_port);
             let listen = haproxy::Listen { address, primary, replicas };
-            let text = haproxy::configuration(&cluster.name, &cluster.members, &listen, ctl);
+            args.dns.iter().try_for_each(|_| cluster.check_alike())?;
+            let text = haproxy::configuration(&cluster.name, &cluster.members, args.dns.as_deref(), &listen, ctl);
             ("haproxy", Some(cluster.name), text)
         }
         GenerateCommand::Pgbouncer(args) => {
@@ -249,6 +254,16 @@ impl Cluster {
         Ok(Self { name, view, members })
     }
 
+    /// Fails unless only their addresses tell the members apart.
+    fn check_alike(&self) -> Result<(), CtlError> {
+        let kind = |member: &Endpoint| (member.port, member.api_port, member.is_https, member.is_pgherd);
+        let Some([one, other]) = self.members.windows(2).find(|pair| kind(&pair[0]) != kind(&pair[1])) else {
+            return Ok(());
+        };
+        let error = CtlError::new(format!("{} and {} differ in their ports, TLS or agent", one.name, other.name));
+        Err(error.next("a DNS name has only addresses; make the members alike, or leave out --dns"))
+    }
+
     /// The member with this name, by default the one whose configuration file is used.
     fn member(&self, context: &Context<'_>, name: Option<&str>) -> Result<&Endpoint, CtlError> {
         let own = context.settings.document.get("name").and_then(|name| name.as_str());
@@ -315,6 +330,17 @@ fn user_data(file: &Path) -> Result<(String, String), CtlError> {
 fn listen_address(text: &str) -> Result<String, String> {
     let is_valid = text == "*" || text.parse::<IpAddr>().is_ok();
     if is_valid { Ok(text.to_owned()) } else { Err("is neither an IP address nor *".to_owned()) }
+}
+
+fn dns_name(text: &str) -> Result<String, String> {
+    let is_label = |label: &str| {
+        label.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+            && label.len() < 64
+    };
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let is_valid = name.split('.').all(is_label) && name.parse::<IpAddr>().is_err();
+    if is_valid { Ok(name.to_owned()) } else { Err("is not a DNS name, such as db.example.com".to_owned()) }
 }
 
 fn server_address(text: &str) -> Result<(String, u16), String> {

@@ -106,6 +106,9 @@ async fn generated_files() {
         ("consul.yml", "keepalived --address 10.0.0.100 --interface lo".to_owned()),
         ("consul.yml", format!("keepalived {ADDRESS} --member pg7")),
         ("consul.yml", "systemd /nowhere.yml".to_owned()),
+        ("node.yml", "haproxy --dns db.example.com".to_owned()),
+        ("node.yml", "haproxy --dns 10.0.0.1".to_owned()),
+        ("node.yml", "haproxy --dns db#1".to_owned()),
     ] {
         all += &format!("\n$ pgherdctl generate {args}\n{}", fixture.run(config, &args).await.unwrap_err());
     }

@@ -29,9 +29,25 @@ pub struct Listen {
     pub replicas: u16,
 }
 
-/// Returns the configuration. HAProxy must load it after a file with the section `global`.
-pub fn configuration(cluster: &str, members: &[Endpoint], listen: &Listen, ctl: &CtlConfig) -> String {
+/// How many addresses of a DNS name are used.
+const DNS_SERVERS: usize = 32;
+
+/// Returns the configuration. HAProxy must load it after a file with the section `global`. With `dns`, the servers are
+/// the addresses of that name, and have the ports of the first member.
+pub fn configuration(
+    cluster: &str,
+    members: &[Endpoint],
+    dns: Option<&str>,
+    listen: &Listen,
+    ctl: &CtlConfig,
+) -> String {
     let cluster = identifier(cluster);
+    let members = if dns.is_some() { &members[..members.len().min(1)] } else { members };
+    let server = |member| dns.map_or_else(|| server(member, ctl), |name| server_template(&cluster, name, member, ctl));
+    let (members_note, resolvers) = match dns {
+        None => ("Write it again after members were added or removed.".to_owned(), String::new()),
+        Some(name) => (format!("The members are the addresses of {name}."), resolvers(&cluster)),
+    };
     let Listen { address, primary, replicas } = listen;
     let [primary, replicas] = [primary, replicas].map(|port| match address.contains(':') {
         true => join_host_port(address, *port),
@@ -43,10 +59,10 @@ pub fn configuration(cluster: &str, members: &[Endpoint], listen: &Listen, ctl: 
     let key_note = if has_tls { key_note(ctl) } else { String::new() };
     let mut text = format!(
         r#"# HAProxy for the PostgreSQL cluster {cluster}, written by `pgherdctl generate haproxy`.
-# Write it again after members were added or removed.
+# {members_note}
 # Load it in addition to the main file: haproxy -f /etc/haproxy/haproxy.cfg -f THIS_FILE
 # PostgreSQL sees HAProxy's address instead of the clients': pg_hba.conf cannot distinguish them.
-{key_note}
+{key_note}{resolvers}
 defaults
     mode tcp
     log global
@@ -77,30 +93,51 @@ listen {cluster}_primary
     );
     for member in members {
         let checks = match (member.is_https, member.is_pgherd) {
+            (false, true) if dns.is_some() => format!(" agent-port {}", member.api_port),
             (false, true) => agent_check(member),
             (true, true) => " no-agent-check fastinter 100ms fall 2".to_owned(),
             (_, false) => " no-agent-check inter 1s downinter 500ms fall 2".to_owned(),
         };
-        let _ = writeln!(text, "{}{checks}", server(member, ctl));
+        let _ = writeln!(text, "{}{checks}", server(member));
     }
-    let _ = write!(
-        text,
+    text += &replicas_section(&cluster, &replicas);
+    for member in members {
+        let _ = writeln!(text, "{}", server(member));
+    }
+    text.truncate(text.trim_end().len());
+    text
+}
+
+/// The section for the replicas, without its servers.
+fn replicas_section(cluster: &str, bind: &str) -> String {
+    format!(
         "
 # The replicas, or the leader if there is none.
 listen {cluster}_replicas
-    bind {replicas}
+    bind {bind}
     balance leastconn
     use_backend {cluster}_primary if {{ nbsrv({cluster}_replicas) eq 0 }}
     option httpchk GET /replica
     http-check expect status 200
     default-server init-addr last,libc,none on-marked-down shutdown-sessions rise 1 inter 1s fastinter 500ms fall 3
 "
-    );
-    for member in members {
-        let _ = writeln!(text, "{}", server(member, ctl));
-    }
-    text.truncate(text.trim_end().len());
-    text
+    )
+}
+
+fn resolvers(cluster: &str) -> String {
+    format!(
+        "
+resolvers {cluster}_dns
+    parse-resolv-conf
+    accepted_payload_size 8192
+    # Neither an outage of DNS nor one incomplete answer takes a server out. The health checks find those that are lost.
+    hold nx 24h
+    hold other 24h
+    hold refused 24h
+    hold timeout 24h
+    hold obsolete 1m
+"
+    )
 }
 
 /// How to give HAProxy the key of the client certificate, as a comment. HAProxy has no setting for the key's file, and
@@ -121,23 +158,31 @@ fn server(member: &Endpoint, ctl: &CtlConfig) -> String {
     if member.api_host != member.host {
         let _ = write!(line, " addr {}", member.api_host);
     }
-    let _ = write!(line, " port {}", member.api_port);
-    if member.is_https {
-        line += " check-ssl";
-        line += &match ca_file(ctl) {
-            Some(file) => format!(" verify required ca-file {}", quoted(file)),
-            None if ctl.insecure => " verify none".to_owned(),
-            None => " verify required ca-file @system-ca".to_owned(),
-        };
-        // Without this, every certificate of the CA is accepted. HAProxy does not compare IP addresses.
-        if !line.ends_with(" verify none") && member.api_host.parse::<IpAddr>().is_err() {
-            let _ = write!(line, " verifyhost {}", member.api_host);
-        }
-        if let Some(file) = &ctl.certfile {
-            let _ = write!(line, " crt {}", quoted(file));
-        }
+    let _ = write!(line, " port {}{}", member.api_port, tls(member, ctl));
+    // Without this, every certificate of the CA is accepted. HAProxy does not compare IP addresses.
+    if member.is_https && !ctl.insecure && member.api_host.parse::<IpAddr>().is_err() {
+        let _ = write!(line, " verifyhost {}", member.api_host);
     }
     line
+}
+
+/// The servers at the addresses of a DNS name, with the ports of `member`.
+fn server_template(cluster: &str, name: &str, member: &Endpoint, ctl: &CtlConfig) -> String {
+    let (port, api_port, tls) = (member.port, member.api_port, tls(member, ctl));
+    let source = format!("resolvers {cluster}_dns init-addr none");
+    format!("    server-template member {DNS_SERVERS} {name}:{port} {source} check port {api_port}{tls}")
+}
+
+/// The options of a health check with TLS.
+fn tls(member: &Endpoint, ctl: &CtlConfig) -> String {
+    let verify = match ca_file(ctl) {
+        _ if !member.is_https => return String::new(),
+        Some(file) => format!("required ca-file {}", quoted(file)),
+        None if ctl.insecure => "none".to_owned(),
+        None => "required ca-file @system-ca".to_owned(),
+    };
+    let certificate = ctl.certfile.as_ref().map(|file| format!(" crt {}", quoted(file)));
+    format!(" check-ssl verify {verify}{}", certificate.unwrap_or_default())
 }
 
 fn agent_check(member: &Endpoint) -> String {
