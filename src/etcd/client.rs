@@ -104,7 +104,9 @@ pub(super) struct View {
 /// The state of one server.
 pub(super) struct ServerStatus {
     pub(super) id: u64,
+    /// 0: it knows none.
     pub(super) leader: u64,
+    pub(super) is_learner: bool,
     /// etcd accepts no writes, because a server has used up its space.
     pub(super) is_full: bool,
     pub(super) version: Option<EtcdVersion>,
@@ -256,6 +258,7 @@ impl Connections {
         Ok(ServerStatus {
             id,
             leader: status.leader(),
+            is_learner: status.is_learner(),
             is_full,
             version: EtcdVersion::parse(status.version()),
             applied,

@@ -29,6 +29,7 @@ mod lead;
 mod program;
 mod recovery;
 mod rotation;
+mod stall;
 mod update;
 
 /// The pause between two looks at the state.
@@ -126,6 +127,8 @@ struct Service {
     freed: Option<Instant>,
     /// When the keys of this host's server were last compared with the others'.
     compared: Option<Instant>,
+    /// Since when this host's server has named a leader, and answered no read.
+    stalled_since: Option<Instant>,
     /// When the other hosts were last asked for their generation.
     asked_generation: Option<Instant>,
     /// etcd was started as [`StartAs::Survivor`], and has not answered yet.
@@ -159,6 +162,7 @@ impl Service {
             last_hope: Instant::now(),
             freed: None,
             compared: None,
+            stalled_since: None,
             asked_generation: None,
             is_forced: false,
             programs: program::ProgramChoice::default(),
@@ -185,7 +189,11 @@ impl Service {
             self.note_end()?;
             files.complete();
             let view = match self.find_successor().await? {
-                None => self.look().await,
+                None => {
+                    let view = self.look().await;
+                    self.stop_if_stalled(view.as_ref()).await;
+                    view
+                }
                 successor => successor,
             };
             if let Some(view) = &view

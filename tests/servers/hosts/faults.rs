@@ -1,6 +1,7 @@
 //! Faults of hosts and of their etcd servers while hosts come and go. `make test-hosts` runs these.
 
 use std::fs;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
@@ -26,11 +27,16 @@ pub fn raft_leader(lab: &Lab) -> usize {
     (0..3).max_by_key(term).unwrap()
 }
 
-/// Signals etcd, and not the service that runs it.
-pub fn signal_etcd(lab: &Lab, host: usize, signal: Signal) {
+/// The process of etcd, and not that of the service that runs it.
+fn etcd_process(lab: &Lab, host: usize) -> Pid {
     let servers = processes_of(&lab.dir(host).join("etcd")).into_iter().filter(|(_, line)| line.starts_with("etcd "));
-    let count = servers.filter(|(pid, _)| kill(Pid::from_raw(pid.cast_signed()), signal).is_ok()).count();
-    assert_eq!(count, 1, "{}", name(host));
+    let servers = Vec::from_iter(servers.map(|(pid, _)| Pid::from_raw(pid.cast_signed())));
+    assert_eq!(servers.len(), 1, "{}", name(host));
+    servers[0]
+}
+
+pub fn signal_etcd(lab: &Lab, host: usize, signal: Signal) {
+    kill(etcd_process(lab, host), signal).unwrap();
 }
 
 pub fn wait_for_servers(lab: &mut Lab, seen_by: usize) {
@@ -77,6 +83,37 @@ fn the_leader_leads_through_faults_of_etcd() {
         assert_nothing_lost(lab, &writer, 0, "the faults of etcd");
         (0..3).for_each(|host| lab.power_off(host));
         lab.check_limits();
+    });
+}
+
+/// A write to the log that never ends stalls etcd's loop for Raft, while its other threads go on.
+#[test]
+#[ignore = "`make test-hosts` runs it"]
+fn only_a_stalled_etcd_server_is_restarted() {
+    const RESTART: &str = "has answered no read";
+    lab::run(|lab| {
+        create(lab);
+        let writer = Writer::start(3, &lab.password(0));
+        let restarts = |lab: &Lab| [0, 1, 2].map(|host| etcd_log(lab, host).matches(RESTART).count());
+        let mut expected = [0; 3];
+        for distance in [0, 1] {
+            let host = (raft_leader(lab) + distance) % 3;
+            let (mut strace, pid) = (Command::new("strace"), etcd_process(lab, host));
+            strace.args(["-f", "-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=40s", "-p"]);
+            strace.arg(pid.to_string());
+            lab.keep(strace);
+            expected[host] += 1;
+            lab.wait("restart", |lab| restarts(lab) == expected && kill(pid, None).is_err());
+            wait_for_servers(lab, 0);
+        }
+        // A server without a majority answers no read, either.
+        let until = Instant::now() + Duration::from_secs(30);
+        [1, 2].into_iter().for_each(|host| signal_etcd(lab, host, Signal::SIGSTOP));
+        lab.wait("end of the stop", |_| Instant::now() > until);
+        [1, 2].into_iter().for_each(|host| signal_etcd(lab, host, Signal::SIGCONT));
+        wait_for_servers(lab, 0);
+        assert_eq!(restarts(lab), expected);
+        assert_nothing_lost(lab, &writer, 0, "the restarts");
     });
 }
 
