@@ -118,6 +118,7 @@ fmt:
 lint: $(CARGO_DENY)
 	$(CARGO) clippy --all-targets -- -D warnings
 	shellcheck .ci/debian-postgresql .ci/in-memory
+	target/venv/bin/cfn-lint deploy/aws/fleet.yml
 	$(CARGO_DENY) --locked --log-level error --config .ci/deny.toml check bans licenses sources
 
 doc: book
