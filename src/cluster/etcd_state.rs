@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::MemberName;
+
 /// The number of voters for this number of hosts.
 pub fn wanted_voters(hosts: usize) -> usize {
     match hosts {
@@ -76,6 +78,11 @@ impl EtcdState {
     /// The hosts whose servers vote.
     pub fn voters(&self) -> impl Iterator<Item = &EtcdHost> {
         self.hosts.iter().filter(|host| host.seat == EtcdSeat::Voter)
+    }
+
+    /// The host whose member has this replication slot. A slot's name lacks `-` and `.`.
+    pub fn host_with_slot(&self, slot: &str) -> Option<&str> {
+        self.hosts.iter().map(|host| host.name.as_str()).find(|name| MemberName::from(*name).slot_name() == slot)
     }
 
     /// The voters that do not answer.
@@ -201,12 +208,15 @@ impl EtcdState {
     }
 
     fn start_advice(&self, hosts: &[&str]) -> String {
+        let others = Vec::from_iter(hosts.iter().copied().filter(|host| self.own_host.as_deref() != Some(host)));
         match self.has_units {
-            _ if self.fleet_file.is_some() && !hosts.iter().all(|host| self.own_host.as_deref() == Some(host)) => {
-                format!("boot {}, or let the platform start other machines", hosts.join(", "))
+            // Without a majority, no machine joins.
+            _ if self.fleet_file.is_some() && !others.is_empty() => {
+                let or = if self.has_majority { ", or let the platform start other machines" } else { "" };
+                format!("boot {}{or}", others.join(", "))
             }
             false if self.fleet_file.is_some() => "repeat the `pgherd up` of this host".to_owned(),
-            true if hosts.iter().all(|host| self.own_host.as_deref() == Some(host)) => {
+            true if others.is_empty() => {
                 "on this host: systemctl start pgherd-etcd; if it runs already: journalctl -u pgherd-etcd".to_owned()
             }
             true => format!("boot {}, or run there: systemctl start pgherd-etcd", hosts.join(", ")),
@@ -274,6 +284,16 @@ pub(crate) mod tests {
         ] {
             let outage = state.outage("demo").unwrap();
             assert!(outage.text.ends_with(text) && outage.next.last().unwrap().ends_with(last_step), "{outage:?}");
+        }
+    }
+
+    #[test]
+    fn new_machines_help_only_a_fleet_with_a_majority() {
+        for (seats, step) in
+            [("VVv", "boot c, or let the platform start other machines"), ("Vvv", "boot b, c"), ("vvv", "boot b, c")]
+        {
+            let state = EtcdState { fleet_file: Some("/f".to_owned()), ..state(seats) };
+            assert_eq!(state.outage("demo").unwrap_or_else(|| state.problems("demo").remove(0)).next[0], step);
         }
     }
 

@@ -66,6 +66,10 @@ fn add_services(hosts: &mut Vec<(RotatingHost, Way)>, scope: &str, services: Ser
     for (name, (address, report)) in services {
         let member = report.as_ref().and_then(|report| report.members.get(scope)).unwrap_or(&name);
         let place = hosts.iter().position(|(host, _)| slot(&host.name) == slot(member));
+        // An absent member may be known only by its replication slot.
+        if let Some(place) = place.filter(|place| matches!(hosts[*place].1, Way::Absent)) {
+            hosts[place].0.name.clone_from(member);
+        }
         let Some(ServiceReport { files, server_trusts, members }) = report.clone() else {
             let why = "its service for etcd does not answer, or runs an earlier version of pgherd".to_owned();
             match place {

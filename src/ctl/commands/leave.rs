@@ -89,8 +89,8 @@ struct Removal<'a> {
 /// Runs `leave`.
 pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit, CtlError> {
     let removal = Removal::new(context, args.cluster.given(), &args.member)?;
-    let removal = Removal { is_forced: args.force, ..removal };
     let view = removal.session.load_known().await?;
+    let removal = Removal { is_forced: args.force, ..removal.with_name_of_host(&view).await };
     let Some(member) = view.member(&removal.name) else {
         // It has stopped during an earlier call, or is lost.
         return removal.forget_absent(&view).await;
@@ -109,6 +109,7 @@ pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit,
 pub(super) async fn forget(context: &Context<'_>, args: &ForgetArgs) -> Result<Exit, CtlError> {
     let removal = Removal::new(context, args.cluster.given(), &args.member)?;
     let view = removal.session.load_known().await?;
+    let removal = removal.with_name_of_host(&view).await;
     let (name, cluster) = (&removal.name, removal.session.cluster);
     let Some(member) = view.member(name) else { return removal.forget_absent(&view).await };
     if removal.answers(member.api_url()).await {

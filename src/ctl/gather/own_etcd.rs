@@ -83,6 +83,11 @@ pub(crate) async fn beside(
         let may_return = |name: &str| etcd.as_ref().is_none_or(|etcd| etcd.hosts.iter().any(|host| host.name == name));
         for part in &mut view.parts {
             part.missing.retain(|it| it.known_from != KnownFrom::EarlierList || may_return(&it.name));
+            for member in part.missing.iter_mut().filter(|it| it.known_from == KnownFrom::Slot) {
+                if let Some(name) = etcd.as_ref().and_then(|etcd| etcd.host_with_slot(&member.name)) {
+                    member.name = name.to_owned();
+                }
+            }
         }
         // The answer of the DCS proves a majority.
         let has_answered = view.source.is_dcs();

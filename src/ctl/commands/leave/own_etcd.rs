@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::OptionFuture;
 
 use super::Removal;
+use crate::cluster::ClusterView;
 use crate::ctl::change::waiter::Waiter;
 use crate::ctl::gather::own_etcd::{self, EtcdAccess};
 use crate::ctl::{CtlError, Exit};
@@ -13,6 +14,18 @@ use crate::ctl::{CtlError, Exit};
 const REMOVAL_LIMIT: Duration = Duration::from_secs(60);
 
 impl Removal<'_> {
+    /// Messages may name a lost member by its replication slot. With that name, its host would stay.
+    pub(super) async fn with_name_of_host(self, view: &ClusterView) -> Self {
+        if !self.name.contains('_') || view.member(&self.name).is_some() {
+            return self;
+        }
+        let etcd = own_etcd::read(self.context).await.filter(|etcd| etcd.hosts.iter().all(|it| *self.name != *it.name));
+        match etcd.as_ref().and_then(|etcd| etcd.host_with_slot(&self.name)) {
+            Some(name) => Self { name: name.into(), ..self },
+            None => self,
+        }
+    }
+
     /// Refuses if etcd needs the host because other servers do not answer: it would keep its server.
     pub(super) async fn check_etcd(&self) -> Result<(), CtlError> {
         let Some(etcd) = own_etcd::read(self.context).await.filter(|etcd| !etcd.silent_voters().is_empty()) else {
