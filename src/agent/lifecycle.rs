@@ -57,6 +57,7 @@ use super::rotation::driver::RotationDriver;
 use super::rotation::member::MemberRotation;
 use super::service::departure;
 use super::service::volume;
+use super::serving::fleet::FleetChecks;
 use super::serving::gateway::Gateway;
 use super::serving::live_status::LiveStatusCache;
 use super::serving::login_check::LoginCheck;
@@ -294,6 +295,7 @@ fn start_node(
     let following = Arc::clone(&rotation);
     let following = AbortOnDropHandle::new(spawn::task_on(&ports.helpers, async move { following.follow().await }));
     let node = AgentNode {
+        fleet: FleetChecks::new(files, server, &gateway),
         gateway,
         rotation,
         shared,

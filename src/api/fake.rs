@@ -331,6 +331,14 @@ impl RestBackend for FakeNode {
         Ok(LoginResult { login: user.word().to_owned(), problem: None, host: None })
     }
 
+    async fn fleet_problem(&self) -> Option<String> {
+        None
+    }
+
+    async fn read_load(&self) -> Option<f64> {
+        None
+    }
+
     fn hot_pages(&self) -> Option<Arc<crate::cluster::hot_pages::HotPages>> {
         Some(Arc::default())
     }

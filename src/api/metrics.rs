@@ -101,6 +101,13 @@ pub(super) fn forecast(facts: &NodeFacts, forecast: &FailoverForecast) -> String
     page.text
 }
 
+/// Returns the metrics of a fleet's member. They follow those of [`render`].
+pub(super) fn fleet(facts: &NodeFacts, read_load: f64) -> String {
+    let mut page = Page::new(facts, 256);
+    page.series("gauge", "pgherd_read_load", "Running statements of clients per processor.", read_load);
+    page.text
+}
+
 /// Returns the metrics of the backups, which the leader makes. They follow those of [`render`]. Unknown values are left
 /// out.
 pub(super) fn backups(facts: &NodeFacts, state: &BackupState) -> String {

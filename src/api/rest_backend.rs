@@ -100,6 +100,12 @@ pub trait RestBackend: Send + Sync + 'static {
     /// Returns the reason if the server does not answer, or if another request reads the same.
     async fn server_health(&self) -> Result<ServerHealth, String>;
 
+    /// In a fleet: returns why it could not do without another machine now. Takes at most a few seconds.
+    async fn fleet_problem(&self) -> Option<String>;
+
+    /// In a fleet: returns the running statements of clients per processor; `None` also if the server does not answer.
+    async fn read_load(&self) -> Option<f64>;
+
     /// Returns the last list of this primary's hot pages.
     fn hot_pages(&self) -> Option<Arc<HotPages>>;
 

@@ -130,10 +130,12 @@ async fn try_answer(
 }
 
 async fn metrics_page(node: &dyn RestBackend) -> ApiResponse {
+    let read_load = node.read_load().await;
     with_status_snapshot(node, true, |snapshot| {
+        let fleet = read_load.map(|load| metrics::fleet(snapshot.facts, load));
         let forecast = node.failover_forecast().map(|forecast| metrics::forecast(snapshot.facts, &forecast));
         let backups = node.backups().map(|state| metrics::backups(snapshot.facts, &state));
-        let page = metrics::render(snapshot) + &forecast.unwrap_or_default() + &backups.unwrap_or_default();
+        let page = metrics::render(snapshot) + &String::from_iter([forecast, backups, fleet].into_iter().flatten());
         ApiResponse::full(StatusCode::OK, metrics::CONTENT_TYPE, page)
     })
     .await
@@ -148,7 +150,10 @@ async fn health_check(node: &dyn RestBackend, request: &ApiRequest) -> ApiRespon
 }
 
 async fn readiness(node: &dyn RestBackend, request: &ApiRequest) -> ApiResponse {
-    let ready = with_status_snapshot(node, true, |snapshot| health::readiness(snapshot, &request.query)).await;
+    let mut ready = with_status_snapshot(node, true, |snapshot| health::readiness(snapshot, &request.query)).await;
+    if ready.is_ok() {
+        ready = node.fleet_problem().await.map_or(Ok(()), Err);
+    }
     ApiResponse::status_only(match ready {
         Ok(()) => StatusCode::OK,
         Err(why) => {

@@ -25,6 +25,10 @@ pub struct FleetRecord {
     pub order: Option<u64>,
     /// The repository has a complete backup. Only hosts that could begin or complete a generation look.
     pub has_backup: bool,
+    /// Its key is the one that follows from this host's certificate authority.
+    pub has_key_of_authority: bool,
+    /// Its key was replaced, and some files may still have the earlier one.
+    pub has_earlier_key: bool,
 }
 
 impl FleetRecord {
@@ -84,7 +88,7 @@ pub struct FleetState {
     pub system_id: String,
     /// The major version of PostgreSQL, such as 17.
     pub major: u32,
-    /// The hosts that the cluster's etcd lists.
+    /// The hosts that the cluster's own etcd lists; none with an external DCS.
     pub hosts: Vec<String>,
     /// Those whose etcd servers vote.
     pub voters: Vec<String>,
@@ -95,6 +99,11 @@ pub struct FleetState {
 }
 
 impl FleetState {
+    /// The key of its certificate authority, without white space, which an editor may change.
+    pub fn authority_key(&self) -> Option<String> {
+        self.files.get("tls/ca.key").map(|text| text.split_whitespace().collect())
+    }
+
     /// Whether the cluster is in maintenance mode.
     pub fn is_paused(&self) -> bool {
         self.config.get("pause").is_some_and(super::tags::is_truthy)
@@ -119,12 +128,16 @@ pub struct HostReport {
     pub phase: HostPhase,
     /// The end of its WAL when that was last known; `None`: it has no data, or they have never been in use.
     pub wal: Option<(Timeline, Lsn)>,
-    /// A majority of the etcd servers answers it.
+    /// A majority of the servers of the DCS answers it.
     pub has_majority: bool,
     /// Its DCS has a leader key, or its own server accepts writes.
     pub sees_leader: bool,
+    /// Its machine shuts down, and its member still runs.
+    pub is_leaving: bool,
     /// The token with which others join. Only the leader's host has one.
     pub invitation: Option<String>,
+    /// If it has recovered the cluster for its generation: up to when commits have survived, as a sentence.
+    pub recovered: Option<String>,
     /// For people: what it does or waits for.
     pub activity: String,
 }

@@ -73,6 +73,8 @@ pub struct HostReport {
     pub is_chain_full: bool,
     /// The addresses from which it may connect.
     pub addresses: Vec<String>,
+    /// In a fleet: the authority that its record has. A new one gets there only with a new key of the fleet.
+    pub fleet_authority: Option<String>,
 }
 
 /// The warning about what none of these hosts replaces; `None`: there is nothing.
@@ -94,6 +96,11 @@ impl HostReport {
             (true, true) if self.uses_passwords => Stage::Switched,
             (true, true) => Stage::Trusting,
         }
+    }
+
+    /// Whether the key of its fleet, or its copy of that, is from before its authority.
+    pub fn has_old_fleet_key(&self) -> bool {
+        self.fleet_authority.as_ref().is_some_and(|id| *id != self.trusts)
     }
 
     /// The staged authority, if the host's certificate is of it.

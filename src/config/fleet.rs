@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::address::{join_host_port, split_host_port};
@@ -15,15 +16,16 @@ use super::new_member::{HostSettings, NAME_RULE, is_name, new_member};
 use super::reader::{Findings, Section};
 use super::secret_files::{FileSetting, SecretReader};
 use super::{BackupConfig, Dynamic, LocalConfig, PostgresConfig, Secret, difflib, duration, ignored, merge, overlay};
+use crate::cluster::fleet::{HostPhase, HostReport};
 
 /// Where the unit `pgherd-up` expects the file.
 pub const FLEET_FILE: &str = "/etc/pgherd/fleet.yml";
 
-/// Beside the list of etcd servers: it has the path of the fleet's file, if the host belongs to one.
-pub const FLEET_MARKER: &str = "fleet";
-
 /// The sections that the file may have. All but `fleet` become a part of each member's configuration.
 const SECTIONS: [&str; 7] = ["scope", "fleet", "backup", "bootstrap", "postgresql", "log", "watchdog"];
+
+/// With one of these, the machines run no etcd.
+const EXTERNAL_DCS: [&str; 4] = ["etcd3", "etcd", "consul", "zookeeper"];
 
 /// The settings of the section `fleet`.
 const SETTINGS: [&str; 4] = ["size", "key_file", "forget_after", "recover_after"];
@@ -58,6 +60,16 @@ pub struct FleetConfig {
     pub files: Vec<FileSetting>,
 }
 
+/// What `pgherd up` tells the other programs of its host, in a file beside the certificates.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FleetMarker {
+    /// The path of the fleet's file.
+    pub file: String,
+    /// See [`HostReport::fleet_authority`](crate::cluster::rotation::HostReport::fleet_authority).
+    pub authority: Option<String>,
+}
+
 /// When a fleet acts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FleetPolicy {
@@ -67,9 +79,19 @@ pub struct FleetPolicy {
     pub forget_after: Duration,
     /// How long most hosts must be silent before a new generation begins; `None`: only on request.
     pub recover_after: Option<Duration>,
+    /// The machines run the DCS, so it is lost with them.
+    pub has_own_etcd: bool,
 }
 
 impl FleetPolicy {
+    /// Whether this host can get a leader without a new generation.
+    pub fn may_get_leader(&self, report: &HostReport) -> bool {
+        match self.has_own_etcd {
+            true => report.has_majority,
+            false => report.wal.is_some() && report.phase != HostPhase::Left,
+        }
+    }
+
     /// How often each host writes and reads the record: 20 times within the shorter waiting time, from 1 to 10 s.
     pub fn beat(&self) -> Duration {
         let shorter = self.recover_after.map_or(self.forget_after, |time| time.min(self.forget_after));
@@ -168,6 +190,12 @@ impl FleetConfig {
         Ok(Self { member, files, ..config })
     }
 
+    /// Adds the settings for the members to the configuration of one.
+    pub fn adapt(&self, document: &mut Map<String, Value>) {
+        document.retain(|key, _| self.policy.has_own_etcd || !EXTERNAL_DCS.contains(&key.as_str()));
+        merge::patch(document, &self.member);
+    }
+
     /// What an agent would only warn of in the members' settings. `pgherd up` does not refuse that, because a later
     /// version may find more.
     pub fn mistakes(&self) -> Option<String> {
@@ -185,7 +213,7 @@ impl FleetConfig {
         };
         let mut document = new_member(&self.scope, &host, "/tls", "/secrets", ("hosts", "127.0.0.1".into()));
         let usual = findings(&document);
-        merge::patch(&mut document, &self.member);
+        self.adapt(&mut document);
         let own = findings(&document).into_iter().filter(|it| it.severity > Severity::Info && !usual.contains(it));
         Some(Vec::from_iter(own.map(|finding| finding.message)).join("; ")).filter(|text| !text.is_empty())
     }
@@ -198,7 +226,7 @@ impl FleetConfig {
             return Err(invalid("scope", NAME_RULE));
         }
         let (fleet, backup) = (top.section("fleet"), BackupConfig::read(&top.section("backup"), &scope));
-        let policy = policy(&fleet)?;
+        let policy = policy(&fleet, !has_external_dcs(document))?;
         let key_file = directory.join(fleet.text("key_file").unwrap_or_else(|| "fleet.key".to_owned()));
         if let Some(finding) = findings.into_vec().into_iter().next() {
             return Err(invalid(&finding.path, finding.message));
@@ -237,6 +265,10 @@ fn findings(document: &Map<String, Value>) -> Vec<Finding> {
     all
 }
 
+fn has_external_dcs(document: &Map<String, Value>) -> bool {
+    EXTERNAL_DCS.iter().any(|section| document.contains_key(*section))
+}
+
 /// Refuses what is misspelt, and what differs between the machines.
 fn check_names(document: &Map<String, Value>) -> Result<(), ConfigError> {
     let keys = |section: &str| document.get(section).and_then(Value::as_object).into_iter().flat_map(Map::keys);
@@ -245,8 +277,18 @@ fn check_names(document: &Map<String, Value>) -> Result<(), ConfigError> {
         let next = difflib::did_you_mean(key, &known).unwrap_or_else(|| format!("it has: {}", known.join(", ")));
         Err(invalid(&format!("{prefix}{key}"), format!("does not belong into the file of a fleet; {next}")))
     };
-    if let Some(key) = document.keys().find(|key| !SECTIONS.contains(&key.as_str())) {
-        return unknown("", key, &SECTIONS);
+    let namespace = has_external_dcs(document).then_some("namespace");
+    let sections = Vec::from_iter(SECTIONS.into_iter().chain(EXTERNAL_DCS).chain(namespace));
+    if let Some(key) = document.keys().find(|key| !sections.contains(&key.as_str())) {
+        return unknown("", key, &sections);
+    }
+    for (index, section) in EXTERNAL_DCS.into_iter().filter(|section| document.contains_key(*section)).enumerate() {
+        if index > 0 {
+            return Err(invalid(section, "is a second DCS; remove one"));
+        }
+        if keys(section).next().is_none() || keys(section).any(|key| key == "hosts_file") {
+            return Err(invalid(section, "name the servers in it; without it, the machines run etcd themselves"));
+        }
     }
     if let Some(key) = keys("fleet").find(|key| !SETTINGS.contains(&key.as_str())) {
         return unknown("fleet.", key, &SETTINGS);
@@ -255,7 +297,7 @@ fn check_names(document: &Map<String, Value>) -> Result<(), ConfigError> {
     own.map_or(Ok(()), |key| Err(invalid(&format!("postgresql.{key}"), "is chosen by `pgherd up`; remove it")))
 }
 
-fn policy(fleet: &Section<'_>) -> Result<FleetPolicy, ConfigError> {
+fn policy(fleet: &Section<'_>, has_own_etcd: bool) -> Result<FleetPolicy, ConfigError> {
     let size = fleet.text("size").and_then(|text| text.trim().parse().ok()).filter(|size| (1..=LARGEST).contains(size));
     let size = size.ok_or_else(|| {
         invalid(
@@ -274,7 +316,7 @@ fn policy(fleet: &Section<'_>) -> Result<FleetPolicy, ConfigError> {
     let forget_after = time("forget_after", text("forget_after").as_deref().unwrap_or("10min"), "")?;
     let recover_after = text("recover_after").filter(|text| !text.trim().eq_ignore_ascii_case("never"));
     let recover_after = recover_after.map(|text| time("recover_after", &text, ", or never")).transpose()?;
-    Ok(FleetPolicy { size, forget_after, recover_after })
+    Ok(FleetPolicy { size, forget_after, recover_after, has_own_etcd })
 }
 
 fn repository(engine: &PgBackRestConfig) -> Result<Repository, ConfigError> {
@@ -365,7 +407,11 @@ mod tests {
             (format!("scope: demo\nfleet: {{size: 3, recover_after: off}}\n{BACKUP}"), "or never"),
             (format!("scope: demo\nfleet: {{size: 3, recover_after: 0}}\n{BACKUP}"), "at least 10s"),
             (format!("scope: demo\nfleet: {{size: 3, forget_after: never}}\n{BACKUP}"), "fleet.forget_after"),
-            (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\netcd3: {{host: a}}"), "etcd3: does not belong"),
+            (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\nkubernetes: {{}}"), "kubernetes: does not belong"),
+            (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\nnamespace: /a"), "namespace: does not belong"),
+            (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\netcd3:"), "name the servers"),
+            (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\netcd: {{hosts_file: a}}"), "name the servers"),
+            (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\netcd: {{host: a}}\nconsul: {{host: a}}"), "second"),
             (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\npostgresql: {{data_dir: /d}}"), "is chosen by"),
             ("scope: demo\nfleet: {size: 3}".to_owned(), "needs `engine: pgbackrest`"),
             ("scope: demo\nfleet: {size: 3}\nbackup: {engine: pgbackrest, repository: b}".to_owned(), "repository"),
@@ -385,10 +431,24 @@ mod tests {
         for (more, said) in [
             ("postgresql: {paramters: {}}", "paramters"),
             ("log: {level: LOUD}", "LOUD"),
+            ("consul: {host: a, tokn: b}", "tokn"),
             ("bootstrap: {dcs: {ttl: banana}}", "banana"),
             ("bootstrap: {dcs: {backup: {retension: {full: 3}}}}", "retension"),
         ] {
             assert!(mistakes(more).is_some_and(|text| text.contains(said)), "{more}: {:?}", mistakes(more));
+        }
+    }
+
+    #[test]
+    fn an_external_dcs_replaces_the_own_etcd() {
+        for section in EXTERNAL_DCS {
+            let servers = if section == "zookeeper" { json!({"hosts": ["a:1"]}) } else { json!({"host": "a:1"}) };
+            let text = format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\nnamespace: /a\n{section}: {servers}");
+            let (config, mut document) = (build(&text).unwrap(), Map::new());
+            document.insert("etcd3".to_owned(), json!({"hosts_file": "servers"}));
+            config.adapt(&mut document);
+            assert_eq!((config.policy.has_own_etcd, config.mistakes()), (false, None), "{section}");
+            assert_eq!((&document[section], document.contains_key("etcd3")), (&servers, section == "etcd3"));
         }
     }
 

@@ -20,12 +20,15 @@ use crate::config::DcsConfig;
 use crate::config::address::split_host_port;
 use crate::config::backup::shell_quote;
 use crate::config::etcd_servers::{STATE_DIRECTORY, ServerList};
-use crate::config::fleet::FLEET_MARKER;
 use crate::io::distribution::Software;
+use crate::io::tls::host_files::HostFiles;
 use crate::io::{files, interfaces};
 
 /// How long etcd may refuse to remove a server.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+
+/// How long the service may take to begin a new generation. Each of its requests to a lost host takes seconds.
+pub const RECOVER_LIMIT: Duration = Duration::from_secs(45);
 
 /// What to give to `--address` if this host no longer has the address in the URL of its server.
 fn new_address(url: &str) -> Option<String> {
@@ -41,6 +44,7 @@ pub type ServiceReports = BTreeMap<String, (String, Option<ServiceReport>)>;
 /// The etcd servers that `pgherd etcd` runs, as this host knows them.
 pub struct OwnEtcd {
     file: PathBuf,
+    tls: HostFiles,
     /// The servers and hosts when the command began.
     pub list: ServerList,
     connections: Connections,
@@ -53,7 +57,8 @@ impl OwnEtcd {
         let Some(file) = config.hosts_file.as_ref().map(PathBuf::from) else { return Ok(None) };
         let path = |path: &Option<String>| path.as_ref().map(PathBuf::from).unwrap_or_default();
         let files = ClientFiles { ca: path(&config.cacert), cert: path(&config.cert), key: path(&config.key) };
-        Ok(Some(Self { list: read(&file)?, file, connections: Connections::new(files) }))
+        let tls = HostFiles::beside(&files.ca);
+        Ok(Some(Self { list: read(&file)?, file, tls, connections: Connections::new(files) }))
     }
 
     /// The state that a majority of the servers has. Hosts that had no server may have one by now.
@@ -116,7 +121,7 @@ impl OwnEtcd {
             own_host: list.own_host.clone(),
             new_address: own.and_then(|url| new_address(url)),
             has_units: self.file.starts_with(STATE_DIRECTORY),
-            fleet_file: files::read_small(&self.file.with_file_name(FLEET_MARKER)).ok().map(|file| shell_quote(&file)),
+            fleet_file: self.tls.fleet().map(|marker| shell_quote(&marker.file)),
         })
     }
 

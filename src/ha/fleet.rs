@@ -16,9 +16,11 @@ use std::time::Duration;
 use crate::cluster::fleet::{DataOrigin, FleetRecord, FleetState, Generation, HostPhase, HostReport};
 use crate::config::fleet::FleetPolicy;
 
+mod handover;
 mod reason;
 mod silence;
 
+pub use handover::{ShutdownStep, at_shutdown, keeps_server};
 pub use reason::WaitReason;
 pub use silence::Silences;
 
@@ -74,10 +76,8 @@ pub enum FleetStep {
     Create,
     /// The same for a member that restores the backups.
     Restore,
-    /// Begin again with one etcd server, on this host.
-    RecoverEtcd,
-    /// Make its member the leader.
-    Promote,
+    /// Let its member lead the generation, by the procedure in `operations/generation.rs`.
+    Recover,
     /// Set the files of another generation aside, and join.
     Join {
         /// The address of the leader's REST API.
@@ -85,12 +85,16 @@ pub enum FleetStep {
         /// Of the invitation.
         token: String,
     },
+    /// Give the record the key that follows from the new certificate authority.
+    ReplaceKey,
+    /// Encrypt the rest of the record with that key.
+    EndEarlierKey,
     /// Write the state.
     Publish(FleetState),
     /// Make an invitation for these hosts.
     Invite(BTreeSet<String>),
-    /// Remove this host from the cluster and from the record.
-    Forget(String),
+    /// Remove these hosts from the cluster and from the record, at once: etcd then gives no seat to one of them.
+    Forget(Vec<String>),
 }
 
 /// Returns the next step of a machine.
@@ -149,10 +153,12 @@ impl<'a> Rules<'a> {
             _ if !own.is_started => FleetStep::Start,
             // The repository is older than this host. It must not replace what a later one has written there.
             _ if report.generation > Some(latest) => FleetStep::Wait(WaitReason::Content),
+            (HostPhase::Leads, Some(DataOrigin::Survivor | DataOrigin::Backups)) if report.recovered.is_none() => {
+                FleetStep::Recover
+            }
             (HostPhase::Leads, _) => self.lead(),
             (HostPhase::NotReady, None) if !report.has_majority && self.is_dropped() => FleetStep::Withdraw,
-            (_, Some(DataOrigin::Survivor)) if !report.has_majority => FleetStep::RecoverEtcd,
-            (_, Some(DataOrigin::Survivor)) => FleetStep::Promote,
+            (_, Some(DataOrigin::Survivor)) => FleetStep::Recover,
             (_, Some(DataOrigin::New | DataOrigin::Backups | DataOrigin::Adopted { .. })) => {
                 FleetStep::Wait(WaitReason::OwnMember)
             }
@@ -196,7 +202,8 @@ impl<'a> Rules<'a> {
         let is_listed = |state: &FleetState| state.hosts.iter().any(|name| name == self.sight.name);
         let has_leader =
             self.present().any(|(_, report)| self.record.is_ready(report) && report.phase == HostPhase::Leads);
-        has_leader && self.record.is_established() && !self.record.state.as_ref().is_some_and(is_listed)
+        let has_list = self.sight.policy.has_own_etcd && self.record.is_established();
+        has_leader && has_list && !self.record.state.as_ref().is_some_and(is_listed)
     }
 
     /// A member from before this record belongs to the fleet only if it ran when that was created.
@@ -243,6 +250,14 @@ impl<'a> Rules<'a> {
         if self.own_founding() == Some(&DataOrigin::New) && !self.record.has_backup {
             return FleetStep::Wait(WaitReason::FirstBackup);
         }
+        if self.record.has_earlier_key {
+            return FleetStep::EndEarlierKey;
+        }
+        // The hosts that `rotate authority` shuts out have the present key, so that must not open the new secrets.
+        let is_rotated = self.record.state.as_ref().is_some_and(|old| old.authority_key() != state.authority_key());
+        if is_rotated && !self.record.has_key_of_authority {
+            return FleetStep::ReplaceKey;
+        }
         if self.record.state.as_ref() != Some(state) {
             return FleetStep::Publish(state.clone());
         }
@@ -256,7 +271,8 @@ impl<'a> Rules<'a> {
 
     fn forget(&self) -> FleetStep {
         let FleetSight { policy, silences, .. } = self.sight;
-        let is_whole = self.present().filter(|(_, report)| self.record.is_ready(report)).count() >= policy.size;
+        let is_whole =
+            self.present().filter(|(_, it)| self.record.is_ready(it) && !it.is_leaving).count() >= policy.size;
         let (mut due, mut waiting) = (Vec::new(), WaitReason::Content);
         for (name, report) in self.others() {
             let (silence, has_gone) = (silences.of(name), report.phase == HostPhase::Farewell);
@@ -266,16 +282,14 @@ impl<'a> Rules<'a> {
             let is_replaced = report.api.is_some() && self.present().any(|(_, other)| other.api == report.api);
             let is_over = has_gone || silence >= policy.forget_after;
             if is_replaced || (is_over && (is_whole || report.api.is_none())) {
-                due.push(name);
+                due.push(name.to_owned());
             } else if is_over {
                 waiting = WaitReason::Replacement(name.to_owned());
             } else {
                 waiting = WaitReason::Silent(name.to_owned(), policy.forget_after - silence);
             }
         }
-        // One that cannot be forgotten does not block the others.
-        let turn = usize::try_from(self.sight.report.counter).unwrap_or_default().checked_rem(due.len());
-        turn.map_or(FleetStep::Wait(waiting), |turn| FleetStep::Forget(due[turn].to_owned()))
+        if due.is_empty() { FleetStep::Wait(waiting) } else { FleetStep::Forget(due) }
     }
 
     fn without_leader(&self) -> FleetStep {
@@ -333,8 +347,9 @@ impl<'a> Rules<'a> {
     fn may_recover(&self, last: &Generation) -> Result<(), WaitReason> {
         let FleetSight { policy, silences, .. } = self.sight;
         let (is_ordered, state, lost_for) = (silences.is_ordered(), self.record.state.as_ref(), self.lost_for(last));
-        let has_etcd = |(_, report): (&str, &HostReport)| report.has_majority && report.generation == Some(last.number);
-        if lost_for.is_zero() || self.present().any(has_etcd) {
+        let may_go_on =
+            |(_, report): (&str, &HostReport)| policy.may_get_leader(report) && report.generation == Some(last.number);
+        if lost_for.is_zero() || self.present().any(may_go_on) {
             let is_founded = self.record.is_established() || last.founder == self.sight.name;
             return Err(if is_founded { WaitReason::Election } else { WaitReason::Founder(last.founder.clone()) });
         }
@@ -382,7 +397,8 @@ mod tests {
     #[test]
     fn only_the_members_that_ran_are_adopted() {
         let adopted = DataOrigin::Adopted { system_id: "7".to_owned(), members: vec!["a".to_owned()] };
-        let policy = FleetPolicy { size: 3, forget_after: Duration::from_secs(600), recover_after: None };
+        let policy =
+            FleetPolicy { size: 3, forget_after: Duration::from_secs(600), recover_after: None, has_own_etcd: true };
         for (origin, name, system_id, is_adopted) in [
             (Some(adopted.clone()), "a", Some("7"), true),
             (Some(adopted.clone()), "lost", Some("7"), false),

@@ -8,16 +8,15 @@
 //! order          the counter of `pgherdctl fleet recover`
 //! ```
 //!
-//! Each file is [`MAGIC`], a random nonce of 12 bytes, and JSON that ChaCha20-Poly1305 has encrypted with the fleet's
-//! key. The path is authenticated, too, so no file can stand in for another.
+//! All are encrypted with the [`FleetKey`]. One write of `fleet` replaces that: the file then has the earlier key, too,
+//! until the others are encrypted again. So one key opens the whole record at any time.
 
 use std::path::Path;
 
 use futures::future::{join_all, try_join_all};
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::failure::Failure;
 use super::repository::RepositoryFiles;
@@ -26,11 +25,9 @@ use crate::cluster::fleet::{FleetRecord, FleetState, Generation, HostReport};
 use crate::config::fleet::FleetConfig;
 use crate::config::secret_files::FileSetting;
 
-/// The beginning of each file, with the version of the format.
-const MAGIC: &[u8] = b"pgherd fleet 1\n";
+mod key;
 
-/// The length of the key, which its file has as hexadecimal digits.
-const KEY_BYTES: usize = 32;
+pub use key::FleetKey;
 
 /// More reports than these are no fleet's.
 const MAX_HOSTS: usize = 1000;
@@ -46,53 +43,14 @@ pub fn read_config(path: &Path) -> Result<FleetConfig, Failure> {
     FleetConfig::build(&whole.to_string_lossy(), &text, &mut secret).map_err(|error| failed().because(error))
 }
 
-/// The key that encrypts a record.
-#[derive(Clone)]
-pub struct FleetKey(LessSafeKey);
-
-impl FleetKey {
-    /// The text of a new key.
-    pub fn generate() -> std::io::Result<String> {
-        Ok(random::password()? + &random::password()?)
-    }
-
-    /// `None`: the text is not 64 hexadecimal digits.
-    pub fn parse(text: &str) -> Option<Self> {
-        let digits = text.trim_start_matches('\u{feff}').trim().chars().map(|digit| digit.to_digit(16));
-        let digits = digits.collect::<Option<Vec<u32>>>().filter(|digits| digits.len() == 2 * KEY_BYTES)?;
-        let bytes: Vec<u8> = digits.chunks(2).filter_map(|pair| u8::try_from(16 * pair[0] + pair[1]).ok()).collect();
-        UnboundKey::new(&CHACHA20_POLY1305, &bytes).ok().map(LessSafeKey::new).map(Self)
-    }
-
-    /// Reads its file.
-    pub fn read(path: &str) -> Result<Self, String> {
-        let next = "copy the key that `pgherdctl fleet create` has written";
-        let secret = secret_file::read(Path::new(path)).map_err(|why| format!("{path} {why}; {next}"))?;
-        Self::parse(&secret.text).ok_or_else(|| format!("{path} does not consist of 64 hexadecimal digits; {next}"))
-    }
-
-    fn seal(&self, path: &str, value: &impl Serialize) -> Result<Vec<u8>, String> {
-        let mut text = serde_json::to_vec(value).map_err(|error| error.to_string())?;
-        let mut nonce = [0; NONCE_LEN];
-        let sealed = SystemRandom::new().fill(&mut nonce).and_then(|()| {
-            self.0.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(path), &mut text)
-        });
-        sealed.map(|()| [MAGIC, &nonce, &text].concat()).map_err(|_| format!("{path} cannot be encrypted"))
-    }
-
-    fn open<T: DeserializeOwned>(&self, path: &str, file: &[u8]) -> Option<T> {
-        let (nonce, text) = file.strip_prefix(MAGIC)?.split_first_chunk()?;
-        let mut text = text.to_vec();
-        let plain = self.0.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(path), &mut text).ok()?;
-        serde_json::from_slice(plain).ok()
-    }
-}
-
 /// The file `fleet`.
 #[derive(Serialize, Deserialize)]
 struct Mark {
     /// Tells this record from an earlier one in the same place, whose generations had the same numbers.
     id: String,
+    /// While the key is being replaced: the one before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    earlier_key: Option<String>,
 }
 
 /// The record in its repository. Errors are sentences that name the place and the next step.
@@ -100,6 +58,8 @@ struct Mark {
 pub struct RecordStore {
     files: RepositoryFiles,
     key: FleetKey,
+    /// As [`Self::id`] has found it. It is only used to read.
+    earlier_key: Option<FleetKey>,
     repository: String,
     /// `pgherd/SCOPE`.
     root: String,
@@ -112,6 +72,7 @@ impl RecordStore {
         Ok(Self {
             files: RepositoryFiles::open(&config.repository)?,
             key,
+            earlier_key: None,
             repository: config.repository.to_string(),
             root: format!("pgherd/{}", config.scope),
             stanza: config.stanza.clone(),
@@ -121,6 +82,17 @@ impl RecordStore {
     /// The same with the key of the configuration.
     pub fn of(config: &FleetConfig) -> Result<Self, String> {
         Self::open(config, FleetKey::read(&config.key_file)?)
+    }
+
+    /// The same record with another key.
+    #[must_use]
+    pub fn with_key(&self, key: FleetKey) -> Self {
+        Self { key, earlier_key: None, ..self.clone() }
+    }
+
+    /// The key with which it writes.
+    pub fn key(&self) -> &FleetKey {
+        &self.key
     }
 
     /// Where the record is, for messages.
@@ -136,13 +108,18 @@ impl RecordStore {
         format!("{} cannot be used: {why}", self.repository)
     }
 
+    fn decrypt<T: DeserializeOwned>(&self, name: &str, file: &[u8]) -> Option<T> {
+        [&self.key].into_iter().chain(&self.earlier_key).find_map(|key| key.open(&self.path(name), file))
+    }
+
     async fn get<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, String> {
         let Some(file) = self.files.read(&self.path(name)).await.map_err(|why| self.failed(why))? else {
             return Ok(None);
         };
-        self.key.open(&self.path(name), &file).map(Some).ok_or_else(|| {
+        self.decrypt(name, &file).map(Some).ok_or_else(|| {
             format!(
-                "this key does not open {}/{name}; use the key of that fleet, or put back a copy of the file",
+                "this key does not open {}/{name}; use the present key of that fleet, which `rotate authority` \
+                 replaces on its members, or put back a copy of the file",
                 self.place()
             )
         })
@@ -151,7 +128,7 @@ impl RecordStore {
     /// For files that their writers replace all the time: a damaged one counts as missing.
     async fn get_if_whole<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, String> {
         let file = self.files.read(&self.path(name)).await.map_err(|why| self.failed(why))?;
-        Ok(file.and_then(|file| self.key.open(&self.path(name), &file)))
+        Ok(file.and_then(|file| self.decrypt(name, &file)))
     }
 
     async fn put(&self, name: &str, value: &impl Serialize) -> Result<(), String> {
@@ -183,8 +160,11 @@ impl RecordStore {
     }
 
     /// The ID of the record. Nothing may be written before this has succeeded.
-    pub async fn id(&self) -> Result<String, String> {
-        self.get::<Mark>("fleet").await?.map(|mark| mark.id).ok_or_else(|| {
+    pub async fn id(&mut self) -> Result<String, String> {
+        self.earlier_key = None;
+        let mark = self.get::<Mark>("fleet").await?;
+        self.earlier_key = mark.as_ref().and_then(|mark| FleetKey::parse(mark.earlier_key.as_ref()?));
+        mark.map(|mark| mark.id).ok_or_else(|| {
             format!(
                 "there is no record at {}; check `scope`, the repository and its mount. A new fleet needs `pgherdctl \
                  fleet create`",
@@ -199,8 +179,28 @@ impl RecordStore {
         file.ok().flatten().is_some_and(|file| self.key.open::<Mark>(&path, &file).is_none())
     }
 
-    /// Reads all but [`FleetRecord::has_backup`]. The reports come after the generation: a founder must see each
-    /// report that was written before its claim.
+    /// Gives the record with this ID a new key. [`Self::end_earlier_key`] must follow.
+    pub async fn replace_key(&self, id: &str, new: FleetKey) -> Result<(), String> {
+        self.with_key(new).put("fleet", &Mark { id: id.to_owned(), earlier_key: Some(self.key.text()) }).await
+    }
+
+    /// Encrypts the files again that have the earlier key, and then forgets that.
+    pub async fn end_earlier_key(&self, id: &str) -> Result<(), String> {
+        for directory in ["generation", "state", "hosts"] {
+            for name in self.files.list(&self.path(directory)).await.map_err(|why| self.failed(why))?.files {
+                let name = format!("{directory}/{name}");
+                let file = self.files.read(&self.path(&name)).await.map_err(|why| self.failed(why))?;
+                let old = file.and_then(|file| self.earlier_key.as_ref()?.open::<Value>(&self.path(&name), &file));
+                if let Some(value) = old {
+                    self.put(&name, &value).await?;
+                }
+            }
+        }
+        self.put("fleet", &Mark { id: id.to_owned(), earlier_key: None }).await
+    }
+
+    /// Reads all but [`FleetRecord::has_backup`] and [`FleetRecord::has_key_of_authority`]. The reports come after the
+    /// generation: a founder must see each report that was written before its claim.
     pub async fn read(&self) -> Result<FleetRecord, String> {
         let state = self.latest("state").await?;
         let generation = self.latest("generation").await?;
@@ -212,7 +212,8 @@ impl RecordStore {
             Ok::<_, String>(self.get_if_whole(&format!("hosts/{name}")).await?.map(|report| (name, report)))
         };
         let hosts = try_join_all(names.into_iter().map(report)).await?.into_iter().flatten().collect();
-        Ok(FleetRecord { generation, state, hosts, order: self.get_if_whole("order").await?, has_backup: false })
+        let (order, has_earlier_key) = (self.get_if_whole("order").await?, self.earlier_key.is_some());
+        Ok(FleetRecord { generation, state, hosts, order, has_earlier_key, ..FleetRecord::default() })
     }
 
     /// Writes the report of a host.
@@ -273,7 +274,7 @@ impl RecordStore {
         {
             return Err(taken());
         }
-        let mark = Mark { id: random::password().map_err(|error| error.to_string())? };
+        let mark = Mark { id: random::password().map_err(|error| error.to_string())?, earlier_key: None };
         self.put_if_absent("fleet", &mark).await?.then_some(()).ok_or_else(taken)
     }
 
@@ -327,22 +328,6 @@ mod tests {
         RecordStore::open(&config, FleetKey::parse(&digit.repeat(64)).unwrap()).unwrap()
     }
 
-    #[test]
-    fn a_key_survives_an_editor() {
-        let key = FleetKey::generate().unwrap();
-        let sealed = FleetKey::parse(&key).unwrap().seal("a", &"secret").unwrap();
-        for text in [format!("{key}\r\n"), format!("\u{feff}{key}"), format!(" {} ", key.to_uppercase())] {
-            assert_eq!(FleetKey::parse(&text).unwrap().open::<String>("a", &sealed).unwrap(), "secret");
-        }
-        assert!(
-            [&key[1..], &format!("{key}0"), &format!("g{}", &key[1..]), ""]
-                .iter()
-                .all(|it| FleetKey::parse(it).is_none())
-        );
-        assert_eq!(FleetKey::parse(&key).unwrap().open::<String>("b", &sealed), None, "another path");
-        assert!(!String::from_utf8_lossy(&sealed).contains("secret"));
-    }
-
     #[tokio::test]
     async fn one_of_many_claims_wins() {
         let dir = tempfile::tempdir().unwrap();
@@ -367,7 +352,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_report_may_be_damaged() {
         let dir = tempfile::tempdir().unwrap();
-        let (own, other) = (store(dir.path(), "1"), store(dir.path(), "2"));
+        let (mut own, mut other) = (store(dir.path(), "1"), store(dir.path(), "2"));
         assert!(own.id().await.unwrap_err().contains("there is no record"));
         own.create(Some(&Generation { number: 1, founder: "a".to_owned(), origin: DataOrigin::New })).await.unwrap();
         own.publish(&FleetState { generation: 1, ..FleetState::default() }).await.unwrap();
@@ -386,6 +371,24 @@ mod tests {
             assert!(own.read().await.unwrap_err().contains(name));
             fs::write(path(name), whole).unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn one_key_opens_the_whole_record_during_its_replacement() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut old, mut new) = (store(dir.path(), "1"), store(dir.path(), "2"));
+        old.create(Some(&Generation { number: 1, founder: "a".to_owned(), origin: DataOrigin::New })).await.unwrap();
+        old.publish(&FleetState { generation: 1, ..FleetState::default() }).await.unwrap();
+        old.report("silent", &HostReport::default()).await.unwrap();
+        let (id, before) = (old.id().await.unwrap(), old.read().await.unwrap());
+        old.replace_key(&id, new.key().clone()).await.unwrap();
+        assert!(old.id().await.unwrap_err().contains("this key does not open"));
+        assert_eq!(new.id().await.unwrap(), id);
+        assert_eq!(new.read().await.unwrap(), FleetRecord { has_earlier_key: true, ..before.clone() });
+        new.end_earlier_key(&id).await.unwrap();
+        old.report("removed", &HostReport::default()).await.unwrap();
+        assert_eq!((new.id().await.unwrap(), new.read().await.unwrap()), (id, before));
+        assert!(old.read().await.is_err());
     }
 
     #[tokio::test]

@@ -3,7 +3,10 @@
 //!
 //! Each phase brings the hosts to the next [`Stage`], and is chosen from what they report. So any member can go on
 //! after a crash, and a later order completes what an earlier one has begun. If a host that got the new secrets has
-//! left since, a second round follows. Elsewhere: `agent/rotation` has a member's part and the requests to the hosts,
+//! left since, a second round follows. In a fleet, the leader's `pgherd up` then replaces the key of the record, which
+//! the run waits for.
+//!
+//! Elsewhere: `agent/rotation` has a member's part and the requests to the hosts,
 //! and `etcd/run/rotation.rs` that of an arbiter.
 
 use std::collections::BTreeSet;
@@ -172,10 +175,22 @@ impl<'a> AuthorityRotation<'a> {
         listed(hosts, pending).map(|why| stop(why).after(limit))
     }
 
+    /// A host derives the next key of its fleet from its authority, so it must not miss one.
+    fn old_fleet_key(&self, hosts: &[RotatingHost], shortfall: Shortfall) -> Option<Shortfall> {
+        let late = reports(hosts).filter(|(_, report)| report.has_old_fleet_key()).map(|(host, _)| host.name.as_str());
+        let late = Some(Vec::from_iter(late).join(", ")).filter(|names| !names.is_empty())?;
+        let next = "`pgherd up` replaces it by itself when it runs there and on the leader's host, and reaches the \
+                    repository. From then on, only the members have the key. When they do, repeat this command, and \
+                    follow what it says about ca.pem and the user data";
+        let within = Duration::from_secs(self.order.within.unwrap_or(USUAL_WAIT));
+        Some(shortfall.because(format!("the fleet's key is not replaced on {late}")).next(next).after(within))
+    }
+
     fn choose(&self, notes: &RotationNotes, hosts: &[RotatingHost]) -> Next<RotationPhase> {
         let Some(authority) = self.current(notes, hosts) else {
             let begin = || Next::Do(RotationPhase::Begin(hosts.iter().map(|host| host.name.clone()).collect()));
-            return self.hindrance(notes, hosts, None).map_or_else(begin, Next::Wait);
+            let earlier = || self.old_fleet_key(hosts, Shortfall::failed("an earlier rotation is not complete"));
+            return self.hindrance(notes, hosts, None).or_else(earlier).map_or_else(begin, Next::Wait);
         };
         let advance = |to| Next::Do(RotationPhase::Advance(to, authority.clone()));
         // A new leader may lack the commit with the passwords that its standbys send. That must not wait for a host.
@@ -197,7 +212,11 @@ impl<'a> AuthorityRotation<'a> {
             Stage::Switched => advance(Stage::Finished),
             // Until here, the old password could issue logins.
             Stage::Finished if !notes.is_revoked => Next::Do(RotationPhase::Revoke),
-            Stage::Finished => Next::Conclude,
+            Stage::Finished => {
+                let partly =
+                    Shortfall::partly("the certificates and passwords are new, but the rotation is not complete");
+                self.old_fleet_key(hosts, partly).map_or(Next::Conclude, Next::Wait)
+            }
         }
     }
 
@@ -291,7 +310,9 @@ impl Procedure for AuthorityRotation<'_> {
             Next::Conclude => {
                 let names = hosts.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", ");
                 let kept = not_replaced(reports(hosts).map(|(_, report)| report)).map(|text| format!("; {text}"));
-                let next = format!("now give applications the new ca.pem{}", kept.unwrap_or_default());
+                let is_fleet = reports(hosts).any(|(_, report)| report.fleet_authority.is_some());
+                let key = if is_fleet { ", and the platform the fleet's new key" } else { "" };
+                let next = format!("now give applications the new ca.pem{key}{}", kept.unwrap_or_default());
                 Ok(format!("{names} accept only new certificates and passwords; {next}"))
             }
             Next::Wait(shortfall) => Err(shortfall.after(Duration::ZERO)),

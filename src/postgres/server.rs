@@ -53,7 +53,7 @@ use crate::io::spawn;
 
 use super::client::connection::{self, CONNECT_LIMIT, ConnectionFailure, PgSession, SessionPool};
 use super::client::{primary_check, query};
-use super::create::{bootstrap, clone};
+use super::create::{bootstrap, clone, last_commit};
 use super::data::data_dir_removal::{self, RetentionLimits};
 use super::data::{crash_recovery, mounts, rewind, unfinished};
 use super::installation::Installation;
@@ -273,6 +273,11 @@ impl Server {
     /// Waits at most `limit` until every callback so far was started. For the end of the agent.
     pub async fn wait_for_callbacks(&self, limit: Duration) {
         self.inner.callbacks.wait_until_taken(limit).await;
+    }
+
+    /// The number of statements that clients run; `None`: the server does not answer.
+    pub async fn running_statements(&self) -> Option<u32> {
+        self.inner.run_query(QUERY_LIMIT, |client| Box::pin(query::running_statements(client))).await.ok()
     }
 }
 
@@ -554,6 +559,7 @@ impl Postgres for Server {
         let installation = &self.inner.installation;
         let session = installation.connect(&installation.superuser_params()).await?;
         bootstrap::ensure_superuser(installation, &session).await?;
+        last_commit::note(&session, installation.data_dir()).await;
         drop(session);
         // From here on, the passwords are known, and the operator's script finds the server as it will stay.
         custom_bootstrap::end(&self.inner, cancel).await?;

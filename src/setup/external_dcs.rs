@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use crate::config::secret_files::FileSetting;
-use crate::config::{DcsConfig, OperatorConfig};
+use crate::config::{DcsConfig, LocalConfig, OperatorConfig};
 use crate::dcs::{self, ClusterLocation, Dcs, DcsError, Timing};
 use crate::io::failure::Failure;
 use crate::io::{files, secret_file};
@@ -33,10 +33,31 @@ pub(super) async fn settings(source: &str, cluster: &str) -> Result<Map<String, 
     Ok(document)
 }
 
+const TIMING: Timing = Timing { ttl: LIMIT.saturating_mul(4), loop_wait: LIMIT, retry_timeout: LIMIT };
+
+fn location<'a>(config: &'a OperatorConfig, cluster: &'a str) -> ClusterLocation<'a> {
+    ClusterLocation { namespace: &config.namespace, scope: cluster, citus_group: None }
+}
+
 /// Opens the DCS of this configuration. No request is sent yet.
 pub(super) fn connect(config: &OperatorConfig, cluster: &str) -> Result<Arc<dyn Dcs>, DcsError> {
-    let location = ClusterLocation { namespace: &config.namespace, scope: cluster, citus_group: None };
-    dcs::connect_as_operator(&config.dcs, &location, Timing { ttl: LIMIT * 4, loop_wait: LIMIT, retry_timeout: LIMIT })
+    dcs::connect_as_operator(&config.dcs, &location(config, cluster), TIMING)
+}
+
+/// The same for the configuration in a file.
+pub(super) fn open(file: &Path, cluster: &str) -> Result<Arc<dyn Dcs>, Failure> {
+    connect(&read(&file.to_string_lossy())?, cluster).map_err(unusable)
+}
+
+pub(super) fn unusable(error: DcsError) -> Failure {
+    Failure::new("the DCS cannot be used").because(error)
+}
+
+/// Deletes the key of a member whose agent and server have stopped. Otherwise it would stay for `ttl`.
+pub(super) async fn withdraw(file: &Path, local: &LocalConfig) -> Result<(), Failure> {
+    let config = read(&file.to_string_lossy())?;
+    let dcs = dcs::connect_as_member(&config.dcs, &location(&config, &local.scope), local.name.clone(), TIMING);
+    dcs.map_err(unusable)?.withdraw_member().await.map_err(unusable)
 }
 
 /// Reads the DCS from a URL or a file.

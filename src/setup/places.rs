@@ -6,7 +6,6 @@ use nix::unistd::User;
 
 use crate::config::backup::shell_quote;
 use crate::config::etcd_servers::{STATE_DIRECTORY, ServerList};
-use crate::config::fleet::FLEET_MARKER;
 use crate::config::new_member::{ARBITER_SETTINGS, ETCD_SETTINGS};
 use crate::io::failure::Failure;
 
@@ -97,11 +96,6 @@ impl Places {
     /// The list of the cluster's etcd servers.
     pub(super) fn servers(&self) -> PathBuf {
         self.state.join("servers")
-    }
-
-    /// See [`FLEET_MARKER`].
-    pub(super) fn fleet_marker(&self) -> PathBuf {
-        self.state.join(FLEET_MARKER)
     }
 
     /// The directory of `pgherd up`. As root, that writes nowhere else where the services can.

@@ -116,7 +116,7 @@ fn own_files(places: &Places) -> Vec<PathBuf> {
         let drop_in = places.dir.is_none().then(|| mounts::drop_in_file(cluster));
         drop_in.into_iter().chain([places.member(cluster), places.config.join(Places::secrets(cluster))])
     };
-    let of_etcd = [places.arbiter(), places.etcd(), places.etcd_data(), places.servers(), places.fleet_marker()];
+    let of_etcd = [places.arbiter(), places.etcd(), places.etcd_data(), places.servers()];
     let certificates = host_files::ALL.map(|name| places.tls().join(name));
     let members = places.members();
     members.iter().flat_map(of_member).chain(of_etcd).chain(certificates).filter(|path| path.exists()).collect()

@@ -6,6 +6,7 @@
 //! probe     the state of its member
 //! reporter  the task that writes and reads the record
 //! steps     the steps
+//! recovery  the step with which a founder goes on after the loss of hosts
 //! shutdown  what the machine does before it is off
 //! liveness  the answer to health checks while no agent runs
 //! ```
@@ -20,12 +21,14 @@ use tokio::time::{Instant, sleep};
 use crate::agent::commands::cli::UpArgs;
 use crate::cluster::fleet::{FleetState, HostPhase, HostReport};
 use crate::cluster::{Lsn, Timeline, printable};
-use crate::config::fleet::FleetConfig;
+use crate::config::fleet::{FleetConfig, FleetMarker};
 use crate::config::new_member::is_name;
 use crate::ha::fleet::{self, FleetSight, FleetStep, OwnFacts, WaitReason};
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::failure::{Failure, FailureKind, chain};
 use crate::io::stop_request::StopRequest;
+use crate::io::tls::authority::only_id;
+use crate::io::tls::host_files::{CA, FLEET, HostFiles};
 use crate::io::{random, record};
 
 use super::files::Writer;
@@ -33,11 +36,12 @@ use super::host;
 use super::inviter::API_PORT;
 use super::places::Places;
 use super::services::OnDemand;
-use super::{existing, init, peers, say};
+use super::{existing, hand_over, init, peers, say};
 
 mod liveness;
 mod note;
 mod probe;
+mod recovery;
 mod reporter;
 mod shutdown;
 mod steps;
@@ -86,6 +90,7 @@ pub async fn up(args: &UpArgs) -> Result<(), Failure> {
         stand_in: None,
         invitation: None,
         is_superseded: false,
+        recovered: None,
         activity: String::new(),
         last: None,
     };
@@ -113,6 +118,8 @@ struct Machine<'a> {
     invitation: Option<(String, BTreeSet<String>, Instant)>,
     /// The member was stopped for a later generation.
     is_superseded: bool,
+    /// See [`HostReport::recovered`].
+    recovered: Option<String>,
     /// See [`HostReport::wal`].
     wal: Option<(Timeline, Lsn)>,
     /// See [`HostReport::activity`].
@@ -128,6 +135,9 @@ impl Machine<'_> {
             let is_repeated = before.replace(step.clone()).is_some_and(|before| before == step);
             let activity = match (&step, &reading.record) {
                 (FleetStep::Wait(WaitReason::NoRecord), Err((why, _))) => Some(format!("cannot use the record: {why}")),
+                (FleetStep::Wait(WaitReason::Content), Ok(record)) if record.unsaved_key.is_some() => {
+                    record.unsaved_key.clone()
+                }
                 _ => steps::activity(&step),
             };
             // The cause of a failure stays while the step is repeated.
@@ -160,7 +170,7 @@ impl Machine<'_> {
         let stop = Arc::clone(&self.stop);
         let look = async {
             let (report, own) = self.look().await;
-            Ok::<_, Failure>((self.reporter.exchange(report, &self.note.get().fleet).await?, own))
+            Ok::<_, Failure>((self.exchange(report).await?, own))
         };
         let (reading, own) = tokio::select! {
             biased;
@@ -172,7 +182,8 @@ impl Machine<'_> {
             self.say_role(report.phase);
         }
         // A full disk must not keep a member from stopping.
-        self.remember(&reading).unwrap_or_else(|error| say(&format!("Warning: {}", chain(&error))));
+        let noted = self.remember(&reading).and(self.mark(&reading));
+        noted.unwrap_or_else(|error| say(&format!("Warning: {}", chain(&error))));
         let record = record.as_ref().map(|record| &record.content).map_err(|(_, unread)| *unread);
         let sight = FleetSight {
             policy: &self.config.policy,
@@ -183,6 +194,11 @@ impl Machine<'_> {
             silences,
         };
         Ok(Some((fleet::decide(&sight), reading)))
+    }
+
+    async fn exchange(&mut self, report: HostReport) -> Result<Arc<Reading>, Failure> {
+        let key = probe::key_of_authority(&self.places, &self.writer);
+        self.reporter.exchange(report, &self.note.get().fleet, key).await
     }
 
     /// The state of this host.
@@ -215,8 +231,8 @@ impl Machine<'_> {
             state: seen.state.and_then(complete),
             invited: invited.unwrap_or_default(),
         };
-        let (generation, activity) = (note.generation, self.activity.clone());
-        (HostReport { generation, wal: self.wal, invitation, activity, ..seen.report }, own)
+        let (generation, recovered, activity) = (note.generation, self.recovered.clone(), self.activity.clone());
+        (HostReport { generation, wal: self.wal, invitation, recovered, activity, ..seen.report }, own)
     }
 
     /// Notes whether this host's generation is still the latest. The time is written once per `patience`.
@@ -230,6 +246,24 @@ impl Machine<'_> {
                 (note.confirmed_at, note.wal) = (is_latest.then_some(now), self.wal);
             }
         })
+    }
+
+    /// Tells the agent and `pgherdctl` that this host's member is the fleet's, and how far a rotation has come.
+    fn mark(&self, reading: &Reading) -> Result<(), Failure> {
+        let (Ok(record), true) = (&reading.record, self.programs.is_started()) else { return Ok(()) };
+        if reading.report.generation.is_none() || record.unsaved_key.is_some() {
+            return Ok(());
+        }
+        let (tls, certificate) = (HostFiles::beside(&self.places.ca()), format!("tls/{CA}"));
+        let marker = FleetMarker {
+            file: std::path::absolute(&self.args.file).unwrap_or_default().display().to_string(),
+            authority: record.content.state.as_ref().and_then(|state| Some(only_id(state.files.get(&certificate)?))),
+        };
+        if tls.fleet().as_ref() == Some(&marker) {
+            return Ok(());
+        }
+        hand_over(&self.writer, &self.places)?;
+        self.writer.replace_as_user(&tls.path(FLEET), &format!("{:#}\n", serde_json::json!(marker)), "022")
     }
 
     fn say_role(&self, phase: HostPhase) {

@@ -19,7 +19,7 @@ const TEN_MINUTES: Duration = Duration::from_secs(600);
 const SETTLING: u32 = 250;
 
 fn policy(size: usize, recovers: bool) -> FleetPolicy {
-    FleetPolicy { size, forget_after: TEN_MINUTES, recover_after: recovers.then_some(TEN_MINUTES) }
+    FleetPolicy { size, forget_after: TEN_MINUTES, recover_after: recovers.then_some(TEN_MINUTES), has_own_etcd: true }
 }
 
 fn seeds() -> Range<u64> {
@@ -29,7 +29,12 @@ fn seeds() -> Range<u64> {
 }
 
 /// Applies one fault, or ends one, on each machine with some probability.
-fn disturb(world: &mut World, rng: &mut SeededRng, loses_repository: bool) {
+fn disturb(world: &mut World, rng: &mut SeededRng, loses_repository: bool) -> Result<(), String> {
+    if rng.one_in(4) {
+        world.rotate_authority();
+        // A fault comes at any step of the key's replacement.
+        world.run(*rng.pick(&[0, 1, 2, 3]))?;
+    }
     let (kind, share) = (rng.below(10), *rng.pick(&[20, 50, 70, 100]));
     for name in world.names() {
         match kind {
@@ -46,23 +51,25 @@ fn disturb(world: &mut World, rng: &mut SeededRng, loses_repository: bool) {
         world.fill_up(rng.below(3) == 0);
     }
     world.is_ordered = rng.one_in(8);
+    Ok(())
 }
 
 fn play(seed: u64, defect: Option<Defect>) -> Result<(), String> {
     let mut rng = SeededRng::new(seed);
-    let mut world = World::new(policy(*rng.pick(&[1, 3, 3, 5]), rng.one_in(2)), rng.seed(), defect);
+    let policy = FleetPolicy { has_own_etcd: !rng.one_in(4), ..policy(*rng.pick(&[1, 3, 3, 5]), rng.one_in(2)) };
+    let mut world = World::new(policy, rng.seed(), defect);
     let loses_repository = rng.one_in(2);
     world.fill_up(false);
     for _ in 0..rng.between(1, 8) {
         world.run(*rng.pick(&[1, 2, 4, 8, 20, 70, 100]))?;
-        disturb(&mut world, &mut rng, loses_repository);
+        disturb(&mut world, &mut rng, loses_repository)?;
     }
     for name in world.names() {
         world.reconnect(&name);
         if rng.one_in(2) { world.boot(&name) } else { world.terminate_if_off(&name) }
     }
     world.fill_up(false);
-    world.is_ordered = true;
+    (world.is_ordered, world.hands_out_key) = (true, true);
     world.run_until_whole(SETTLING)
 }
 
@@ -79,6 +86,7 @@ fn each_invariant_finds_its_defect() {
         (Defect::UnitsStartAtBoot, "two generations write"),
         (Defect::StateAndBackupsHidden, "an empty cluster"),
         (Defect::ReportsAreCached, "still writes its reports"),
+        (Defect::KeyCountsAsNew, "an earlier key opens"),
     ] {
         let is_found = (0..2000).any(|seed| play(seed, Some(defect)).is_err_and(|failure| failure.contains(invariant)));
         assert!(is_found, "{defect:?}");
@@ -129,6 +137,34 @@ fn a_new_generation_needs_silence_and_consent() {
         world.run(SETTLING).unwrap();
         assert_eq!(world.origins()[1..], Vec::from_iter(origin), "{what}");
     }
+}
+
+#[test]
+fn with_an_external_dcs_only_the_loss_of_all_members_needs_a_generation() {
+    for (lost, origin) in [(1, None), (2, None), (3, Some(DataOrigin::Backups))] {
+        let mut world = World::new(FleetPolicy { has_own_etcd: false, ..policy(3, true) }, 1, None);
+        world.fill_up(false);
+        world.run_until_whole(30).unwrap();
+        world.names()[..lost].iter().for_each(|name| world.terminate(name, false));
+        world.fill_up(false);
+        world.is_ordered = true;
+        world.run_until_whole(SETTLING).unwrap();
+        assert_eq!(world.origins()[1..], Vec::from_iter(origin), "{lost}");
+    }
+}
+
+#[test]
+fn after_a_rotation_only_the_members_have_the_key() {
+    let (mut world, names) = whole(false);
+    world.launch(false);
+    world.rotate_authority();
+    world.switch_off("m04", false);
+    world.run(10).unwrap();
+    world.boot("m04");
+    world.run(SETTLING).unwrap();
+    assert!(world.has_leader() && names.iter().all(|name| world.is_listed(name)) && !world.is_listed("m04"));
+    world.hands_out_key = true;
+    world.run_until_whole(30).unwrap();
 }
 
 #[test]

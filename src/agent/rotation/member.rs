@@ -188,6 +188,7 @@ impl MemberRotation {
                 kept: files.kept.clone(),
                 is_chain_full: files.tls.authority()?.is_chain_full(),
                 addresses: interfaces::addresses().iter().map(ToString::to_string).collect(),
+                fleet_authority: files.tls.fleet().and_then(|marker| marker.authority),
                 ..HostReport::default()
             };
             Ok((report, lacking))

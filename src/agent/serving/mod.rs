@@ -1,6 +1,7 @@
 //! The agent's side of the REST API. Begin with [`rest_backend`].
 
 pub(super) mod admission;
+pub(super) mod fleet;
 pub(super) mod gateway;
 pub(super) mod live_status;
 pub(super) mod login_check;

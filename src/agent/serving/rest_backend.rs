@@ -30,6 +30,7 @@ use crate::ha::{Reply, RequestKind};
 use crate::io::clock::since_boot;
 use crate::io::spawn;
 
+use super::fleet::FleetChecks;
 use super::gateway::{Gateway, audit};
 use super::live_status::LiveStatusCache;
 use super::login_check::LoginCheck;
@@ -84,6 +85,7 @@ pub(crate) struct AgentNode {
     pub(crate) files: Arc<ConfigFiles>,
     pub(crate) shared_load: SharedLoad,
     pub(crate) forecast: LastForecast,
+    pub(crate) fleet: FleetChecks,
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) rotation: Arc<MemberRotation>,
 }
@@ -234,6 +236,14 @@ impl api::RestBackend for AgentNode {
     async fn check_login(&self, user: DatabaseUser) -> Result<LoginResult, String> {
         let view = self.shared.snapshot();
         self.logins.check(user, view.as_deref().and_then(ClusterView::leader_member)).await
+    }
+
+    async fn fleet_problem(&self) -> Option<String> {
+        self.fleet.etcd_problem().await
+    }
+
+    async fn read_load(&self) -> Option<f64> {
+        self.fleet.read_load().await
     }
 
     fn hot_pages(&self) -> Option<Arc<HotPages>> {

@@ -40,7 +40,7 @@ pub(super) fn describe(endpoint: Endpoint) -> RouteText {
             )
             .statuses(&[(200, "The loop runs."), (503, "The loop hangs.")]),
         Endpoint::Readiness => health("The member leads, or streams with little lag.")
-            .details("The response has no body.")
+            .details("In a fleet, all servers of its own etcd must answer, too. The response has no body.")
             .query(bodies::READINESS_QUERY)
             .statuses(&[(200, "The member is ready."), (503, "The member is not ready.")]),
         Endpoint::Watch => health("A health check whose response waits for a change of role.")

@@ -45,7 +45,7 @@ pub(super) fn page() -> String {
 
 /// Returns the sections: title, introduction, and a response with their metrics. A metric belongs to the first section
 /// that has it.
-fn examples() -> [(&'static str, &'static str, String); 6] {
+fn examples() -> [(&'static str, &'static str, String); 7] {
     let render = |facts: &NodeFacts, live: Option<&LiveStatus>| {
         metrics::render(&StatusSnapshot { facts, live, view: None, dynamic: &facts.dynamic })
     };
@@ -70,6 +70,11 @@ fn examples() -> [(&'static str, &'static str, String); 6] {
             "Backups",
             "Present on the leader, if backups are configured. Unknown values are left out.",
             metrics::backups(&reporting, &full_backup_state()),
+        ),
+        (
+            "Fleets",
+            "Present in [a fleet](../fleet.md#health-checks) while PostgreSQL answers.",
+            metrics::fleet(&plain, 1.0),
         ),
     ]
 }

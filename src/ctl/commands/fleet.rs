@@ -3,6 +3,8 @@
 
 use std::path::PathBuf;
 
+use tokio::time::sleep;
+
 use crate::cluster::etcd_state::wanted_voters;
 use crate::cluster::fleet::{FleetRecord, HostPhase, HostReport, MISSED_BEATS};
 use crate::config::fleet::{FLEET_FILE, FleetConfig};
@@ -62,7 +64,8 @@ Examples:
 pub struct StatusArgs {
     #[command(flatten)]
     pub fleet: FileArgs,
-    /// Fail unless one host leads, `size` hosts are ready, no others are left, and etcd has all its servers
+    /// Fail unless one host leads, `size` hosts are ready, no others are left, and etcd has all its servers;
+    /// waits for a new report of each host
     #[arg(long = "check", id = "is_checked")]
     pub check: bool,
 }
@@ -87,13 +90,24 @@ fn unreadable(why: String) -> CtlError {
 
 /// Opens a record that exists.
 async fn open(config: &FleetConfig) -> Result<RecordStore, CtlError> {
-    let store = RecordStore::of(config).map_err(|why| unreadable(why).with_exit(Exit::Usage))?;
+    let mut store = RecordStore::of(config).map_err(|why| unreadable(why).with_exit(Exit::Usage))?;
     store.id().await.map(|_| store).map_err(unreadable)
 }
 
 async fn status(context: &Context<'_>, config: &FleetConfig, is_checked: bool) -> Result<Exit, CtlError> {
-    let record = open(config).await?.read().await.map_err(unreadable)?;
-    let fleet = view(config, &record, context.ui.timestamp().as_millisecond());
+    let store = open(config).await?;
+    let first = store.read().await.map_err(unreadable)?;
+    let now = |record: &FleetRecord| view(config, record, context.ui.timestamp().as_millisecond());
+    let (mut fleet, mut is_confirmed) = (now(&first), !is_checked);
+    // The last report of a lost host looks like any other until it counts as silent.
+    while fleet.is_whole && !is_confirmed {
+        sleep(config.policy.beat() / 4).await;
+        let record = store.read().await.map_err(unreadable)?;
+        let is_new = |(name, report): (&String, &HostReport)| {
+            first.hosts.get(name).is_none_or(|earlier| earlier.counter != report.counter)
+        };
+        (fleet, is_confirmed) = (now(&record), record.hosts.iter().all(is_new));
+    }
     let format = context.extended.format.unwrap_or_default();
     context.ui.data_styled(&render::fleet::fleet(&fleet, format, context.ui.stdout_style()))?;
     Ok(if is_checked && !fleet.is_whole { Exit::Failed } else { Exit::Done })
@@ -114,8 +128,9 @@ fn view(config: &FleetConfig, record: &FleetRecord, now_ms: i64) -> Fleet {
     };
     let leaders = Vec::from_iter(ready().filter(|(_, report)| report.phase == HostPhase::Leads).map(|(name, _)| name));
     let state = record.state.as_ref().filter(|_| record.is_established());
-    let has_servers =
-        state.is_some_and(|state| state.voters.len() == wanted_voters(state.hosts.len().max(ready().count())));
+    let has_servers = state.is_some_and(|state| {
+        !config.policy.has_own_etcd || state.voters.len() == wanted_voters(state.hosts.len().max(ready().count()))
+    });
     Fleet {
         is_whole: leaders.len() == 1 && has_servers && ready().count() >= config.policy.size.max(record.hosts.len()),
         cluster: config.scope.clone(),

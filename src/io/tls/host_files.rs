@@ -10,6 +10,7 @@ use nix::unistd::{AccessFlags, User, access, geteuid};
 use super::authority::{self, SigningAuthority, Subject};
 use super::{Identity, ca_verifies, read_identity};
 use crate::config::backup::shell_quote;
+use crate::config::fleet::FleetMarker;
 use crate::io::failure::chain;
 use crate::io::files;
 
@@ -28,10 +29,12 @@ pub(crate) const KEY: &str = "node.key";
 pub(crate) const STAGED: &str = "rotation.key";
 /// The random number by which the cluster recognises a repeated `pgherd join`.
 pub(crate) const NONCE: &str = "join.key";
+/// The [`FleetMarker`], if the host belongs to a fleet.
+pub(crate) const FLEET: &str = "fleet.json";
 
 /// All files that may be there. The authority is the last.
-pub(crate) const ALL: [&str; 10] =
-    [NEXT_CERTIFICATE, NEXT_KEY, NEXT_CA, STAGED, NONCE, CROSS, CERTIFICATE, KEY, CA_KEY, CA];
+pub(crate) const ALL: [&str; 11] =
+    [FLEET, NEXT_CERTIFICATE, NEXT_KEY, NEXT_CA, STAGED, NONCE, CROSS, CERTIFICATE, KEY, CA_KEY, CA];
 
 const NEXT_CERTIFICATE: &str = "node.pem.next";
 const NEXT_KEY: &str = "node.key.next";
@@ -102,6 +105,11 @@ impl HostFiles {
     /// The fingerprint of the authority of the host's certificate.
     pub(crate) fn issuer(&self) -> Result<String, String> {
         Ok(authority::root_id(&self.read(CERTIFICATE)?))
+    }
+
+    /// `None`: the host belongs to no fleet.
+    pub(crate) fn fleet(&self) -> Option<FleetMarker> {
+        serde_json::from_str(&self.read(FLEET).ok()?).ok()
     }
 
     /// The authority with its key.

@@ -528,6 +528,13 @@ pub async fn databases(client: &Client) -> Result<(u64, Vec<String>), Error> {
     Ok((row.try_get::<_, i64>(0)?.unsigned_abs(), row.try_get(1)?))
 }
 
+/// Returns the number of statements that clients run, without those of agents.
+pub async fn running_statements(client: &Client) -> Result<u32, Error> {
+    const QUERY: &str = "SELECT pg_catalog.count(*)::int4 FROM pg_catalog.pg_stat_activity \
+         WHERE backend_type = 'client backend' AND state = 'active' AND application_name NOT LIKE 'Patroni%'";
+    Ok(client.query_typed_one(QUERY, &[]).await?.try_get::<_, i32>(0)?.unsigned_abs())
+}
+
 /// Whether a standby streams from an upstream that has answered.
 pub async fn is_receiving(client: &Client) -> Result<bool, Error> {
     const QUERY: &str = "SELECT FROM pg_catalog.pg_stat_wal_receiver v, pg_catalog.pg_stat_activity a \

@@ -64,15 +64,16 @@ impl OnDemand {
             mounts::write_drop_in(local)?;
             // This reloads the units, too.
             self.disable()?;
-            systemctl(&["start", "--no-block", ETCD_UNIT, &self.agent])?;
+            let etcd = self.places.etcd().exists().then_some(ETCD_UNIT);
+            systemctl(&[&["start", "--no-block", &self.agent], etcd.as_slice()].concat())?;
         } else {
             let in_use = || Failure::new("another command runs the member of this directory; end it with Ctrl-C");
             let (lock, mut children) =
                 (lock(&self.places)?.ok_or_else(in_use)?, children(&self.places, Some(&local.scope))?);
-            if let [etcd, agent] = children.as_mut_slice() {
+            if let [etcd, _] = children.as_mut_slice() {
                 start_etcd(etcd).await?;
-                agent.start()?;
             }
+            children.last_mut().map_or(Ok(()), Child::start)?;
             (self.lock, self.children) = (Some(lock), children);
         }
         self.is_started = true;
@@ -100,7 +101,7 @@ impl OnDemand {
     /// Stops the agent at a shutdown. systemd would do that only after this command, so it gets the signal from here.
     pub(in crate::setup) async fn end_agent(&mut self, stop: &StopRequest) {
         if self.places.dir.is_some() {
-            return stop_all(self.children.split_off(self.children.len().min(1)), stop).await;
+            return stop_all(Vec::from_iter(self.children.pop()), stop).await;
         }
         let agent = || systemctl(&["show", "--property=MainPID", "--value", &self.agent]).ok()?.trim().parse().ok();
         if let Some(pid) = agent().filter(|pid| send(*pid, Signal::SIGTERM)) {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use nix::fcntl::OFlag;
 use tokio::time::timeout;
 
@@ -18,6 +19,7 @@ use crate::cluster::{ClusterView, Lsn, Timeline};
 use crate::config::LocalConfig;
 use crate::config::new_member::PASSWORDS;
 use crate::etcd::OwnEtcd;
+use crate::io::record::FleetKey;
 use crate::io::tls::host_files::{CA, CA_KEY, CROSS, STAGED};
 use crate::setup::files::Writer;
 use crate::setup::host::{self, MAJOR};
@@ -37,7 +39,7 @@ pub(super) struct Probe {
     pub(super) report: HostReport,
     /// If it leads: the state, without generation and files.
     pub(super) state: Option<FleetState>,
-    /// `None`: no majority of the etcd servers answers.
+    /// `None`: no majority of the servers of the DCS answers.
     pub(super) view: Option<Arc<ClusterView>>,
 }
 
@@ -87,9 +89,10 @@ async fn status(places: &Places, local: &LocalConfig) -> Option<NodeStatus> {
 
 async fn view(places: &Places, local: &LocalConfig) -> Option<Arc<ClusterView>> {
     let config = external_dcs::read(&places.member(&local.scope).to_string_lossy()).ok()?;
-    let (dcs, etcd) = (external_dcs::connect(&config, &local.scope).ok()?, OwnEtcd::open(&config.dcs).ok()??);
-    let (view, has_majority) = tokio::join!(dcs.load(), etcd.has_majority());
-    view.ok().filter(|_| has_majority)
+    let (dcs, etcd) = (external_dcs::connect(&config, &local.scope).ok()?, OwnEtcd::open(&config.dcs).ok()?);
+    let majority = OptionFuture::from(etcd.as_ref().map(OwnEtcd::has_majority));
+    let majority = async { if majority.await == Some(false) { Err(()) } else { Ok(()) } };
+    tokio::try_join!(async { dcs.load().await.map_err(drop) }, majority).ok().map(|(view, ())| view)
 }
 
 fn end_of_wal(status: &NodeStatus) -> Option<(Timeline, Lsn)> {
@@ -118,6 +121,11 @@ pub(super) fn secrets(places: &Places, cluster: &str, writer: &Writer) -> Option
     let paths =
         secret_paths(cluster).into_iter().filter(|path| !path.ends_with(CROSS) || places.config.join(path).exists());
     paths.map(|path| Some((path.display().to_string(), read_secret(&places.config.join(&path), writer)?))).collect()
+}
+
+/// See [`FleetKey::of_authority`]. `None`: this host has no authority.
+pub(super) fn key_of_authority(places: &Places, writer: &Writer) -> Option<FleetKey> {
+    read_secret(&places.tls().join(CA_KEY), writer).map(|text| FleetKey::of_authority(&text))
 }
 
 /// The services can put links into these directories, so root reads only what they could read themselves.

@@ -17,7 +17,7 @@ use crate::config::fleet::FleetConfig;
 use crate::ha::fleet::Silences;
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::failure::Failure;
-use crate::io::record::RecordStore;
+use crate::io::record::{FleetKey, RecordStore};
 use crate::io::spawn;
 
 /// How long a host whose counter stands still may take to answer, unless the beat is shorter.
@@ -30,6 +30,8 @@ struct Request {
     report: HostReport,
     /// The ID of the record that the report's generation belongs to.
     fleet: String,
+    /// The key that the record has, or will have, if the host's authority is from a rotation.
+    key_of_authority: Option<FleetKey>,
 }
 
 /// The result of one round.
@@ -49,6 +51,8 @@ pub(super) struct OpenRecord {
     pub(super) store: RecordStore,
     pub(super) id: String,
     pub(super) content: FleetRecord,
+    /// Why this host's file does not have the key.
+    pub(super) unsaved_key: Option<String>,
 }
 
 /// The handle of the task.
@@ -78,9 +82,14 @@ impl Reporter {
     }
 
     /// Writes this report now and from now on, and returns the record as it is afterwards. A farewell is the last one.
-    pub(super) async fn exchange(&mut self, report: HostReport, fleet: &str) -> Result<Arc<Reading>, Failure> {
+    pub(super) async fn exchange(
+        &mut self,
+        report: HostReport,
+        fleet: &str,
+        key_of_authority: Option<FleetKey>,
+    ) -> Result<Arc<Reading>, Failure> {
         let number = self.requests.borrow().number + 1;
-        self.requests.send_replace(Request { number, report, fleet: fleet.to_owned() });
+        self.requests.send_replace(Request { number, report, fleet: fleet.to_owned(), key_of_authority });
         let reading = self.readings.wait_for(|reading| reading.as_ref().is_some_and(|it| it.request == number)).await;
         reading.ok().and_then(|reading| reading.clone()).ok_or_else(|| Failure::new("this host's reports have ended"))
     }
@@ -119,11 +128,11 @@ impl Rounds {
         let beat = self.config.policy.beat();
         let mut is_asked = requests.changed().await.is_ok();
         while is_asked {
-            let Request { number, mut report, fleet } = requests.borrow_and_update().clone();
+            let Request { number, mut report, fleet, key_of_authority } = requests.borrow_and_update().clone();
             self.counter += 1;
             (report.counter, report.at_ms) = (self.counter, SystemClock.now_ms());
             report.beat_ms = u64::try_from(beat.as_millis()).unwrap_or(u64::MAX);
-            let record = self.round(&mut report, &fleet).await.map_err(|why| {
+            let record = self.round(&mut report, &fleet, key_of_authority.as_ref()).await.map_err(|why| {
                 let since = self.last.err().unwrap_or_else(Instant::now);
                 (self.store, self.last) = (None, Err(since));
                 (why, since.elapsed())
@@ -135,17 +144,35 @@ impl Rounds {
         }
     }
 
-    async fn round(&mut self, report: &mut HostReport, fleet: &str) -> Result<OpenRecord, String> {
-        let store = self.store.clone().map_or_else(|| RecordStore::of(&self.config), Ok)?;
-        let id = store.id().await;
-        // That is no outage, after which a member may start: the fleet may have gone on with a new key.
+    /// Returns the record and its ID, with the key in use or else with the next one.
+    async fn open(&mut self, next_key: Option<&FleetKey>) -> Result<(RecordStore, String), String> {
+        let mut store = self.store.clone().map_or_else(|| RecordStore::of(&self.config), Ok)?;
+        let mut id = store.id().await;
         if id.is_err() && store.has_other_key().await {
-            self.last = Err(Instant::now());
+            if let Some(key) = next_key {
+                store = store.with_key(key.clone());
+                id = store.id().await;
+            }
+            // That is no outage, after which a member may start: the fleet may have gone on without this host.
+            if id.is_err() {
+                self.last = Err(Instant::now());
+            }
         }
-        let id = id?;
+        id.map(|id| (store, id))
+    }
+
+    async fn round(
+        &mut self,
+        report: &mut HostReport,
+        fleet: &str,
+        key_of_authority: Option<&FleetKey>,
+    ) -> Result<OpenRecord, String> {
+        let (store, id) = self.open(key_of_authority).await?;
+        let new_key = key_of_authority.filter(|key| *key == store.key());
+        let unsaved_key = new_key.and_then(|key| key.save(&self.config.key_file).err());
         report.generation.take_if(|_| id != fleet);
         store.report(&self.name, report).await?;
-        let mut content = store.read().await?;
+        let mut content = FleetRecord { has_key_of_authority: new_key.is_some(), ..store.read().await? };
         if !(content.is_established() && report.sees_leader) {
             content.has_backup = store.has_backup().await?;
         }
@@ -154,7 +181,7 @@ impl Rounds {
         (self.store, self.last) = (Some(store.clone()), Ok(Instant::now()));
         let answering = self.answering(&content).await;
         self.silences.observe(&content, &answering, elapsed);
-        Ok(OpenRecord { store, id, content })
+        Ok(OpenRecord { store, id, content, unsaved_key })
     }
 
     /// The hosts that write no reports, but run. Another machine may have the address of a lost one.

@@ -1,21 +1,29 @@
 //! What a machine does before it is off. A reboot looks the same as its end.
-//!
-//! A platform ends several machines at once. If the leader and a standby just stopped, the other standbys would lack
-//! the quorum for a failover. So a host stops its agent only after it has seen another member lead.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
+use super::steps::pgherdctl;
 use super::{Machine, SHORT_PAUSE, probe};
-use crate::cluster::fleet::{HostPhase, HostReport};
+use crate::cluster::fleet::{FleetRecord, HostPhase, HostReport};
+use crate::cluster::{ClusterView, MemberName};
+use crate::config::LocalConfig;
 use crate::ctl::Exit;
+use crate::etcd::OwnEtcd;
+use crate::ha::fleet::{ShutdownStep, Silences, at_shutdown, keeps_server};
 use crate::io::failure::{Failure, chain};
-use crate::setup::{existing, host, reset, say};
+use crate::setup::{existing, external_dcs, host, reset, say};
 
 /// How long a machine waits for another leader, and then until it is forgotten.
 const LIMIT: Duration = Duration::from_secs(30);
+
+/// Machines that are ended together begin their shutdown within about this time.
+const GATHERING: Duration = Duration::from_secs(1);
+
+/// How long the repository may delay each step of the handover.
+const REPORT_LIMIT: Duration = Duration::from_secs(2);
 
 /// How often a leader tries a switchover: the candidate may be shutting down, too.
 const SWITCHOVERS: u32 = 3;
@@ -44,7 +52,7 @@ impl Machine<'_> {
                 farewell = timeout(LIMIT, self.say_farewell()) => match farewell {
                     Ok(Some(())) => {}
                     Ok(None) => self.tell("has written no farewell, so the leader waits for `forget_after`"),
-                    Err(_) => self.tell("ends before it is forgotten; `pgherdctl fleet status` shows when that is done"),
+                    Err(_) => self.tell("waits no longer; `pgherdctl fleet status` shows what the others do"),
                 },
             }
         }
@@ -52,27 +60,55 @@ impl Machine<'_> {
         stopped
     }
 
-    /// Hands over if this host leads. It does not wait where no other leader can come.
-    async fn wait_for_other_leader(&self) -> Option<()> {
+    /// Follows [`at_shutdown`]. It does not wait where no other leader can come.
+    async fn wait_for_other_leader(&mut self) -> Option<()> {
         let (local, began) = (existing(&self.places, &self.config.scope).ok()??, Instant::now());
         let mut switchovers = 0;
+        self.report_leaving().await;
+        sleep(GATHERING).await;
         while began.elapsed() < LIMIT && switchovers < SWITCHOVERS {
-            let seen = probe::probe(&self.places, &local, false).await;
-            match seen.view.filter(|view| view.members.len() > 1)?.leader_name() {
-                Some(leader) if *leader != local.name => return Some(()),
-                Some(_) => {
+            let (record, silences) = self.report_leaving().await.unwrap_or_default();
+            let view = probe::probe(&self.places, &local, false).await.view.filter(|view| view.members.len() > 1)?;
+            match at_shutdown(&local.name, view.leader_name().map(MemberName::as_str), &record, &silences) {
+                ShutdownStep::Stop => return Some(()),
+                ShutdownStep::Wait => {}
+                ShutdownStep::SwitchOver(candidate) => {
                     switchovers += 1;
-                    let args = ["switchover", "--leader", local.name.as_str(), "--yes"];
-                    let switchover = timeout(LIMIT, self.pgherdctl(&args, Exit::Done)).await;
-                    let switchover = switchover.unwrap_or_else(|_| Err(Failure::new("it has not ended in time")));
-                    switchover.unwrap_or_else(|error| say(&format!("No switchover: {}", chain(&error))));
+                    // The candidate may be one that must not lead.
+                    self.switch_over(&local, candidate.filter(|_| switchovers < SWITCHOVERS)).await;
                 }
-                None => {}
             }
             sleep(SHORT_PAUSE).await;
         }
-        say(&format!("{} stops, although no other member leads", local.name));
+        say(&format!("{} stops, although no member that stays is seen to lead", local.name));
         Some(())
+    }
+
+    /// Returns the record as it is afterwards.
+    async fn report_leaving(&mut self) -> Option<(FleetRecord, Silences)> {
+        let last = self.last.as_ref().filter(|last| last.record.is_ok())?.report.clone();
+        let report = HostReport { is_leaving: true, invitation: None, activity: self.activity.clone(), ..last };
+        let reading = timeout(REPORT_LIMIT, self.exchange(report)).await.ok()?.ok()?;
+        Some((reading.record.as_ref().ok()?.content.clone(), reading.silences.clone()))
+    }
+
+    /// Returns when another member has the leader key. The command would wait longer.
+    async fn switch_over(&self, local: &LocalConfig, candidate: Option<String>) {
+        let (file, candidate) = (self.places.member(&local.scope), candidate.map(|name| format!("--candidate={name}")));
+        let args =
+            Vec::from_iter(["switchover", "--leader", &local.name, "--yes"].into_iter().chain(candidate.as_deref()));
+        let other_leads = async {
+            let is_other = |view: Arc<ClusterView>| view.leader_name().is_some_and(|leader| *leader != local.name);
+            while !probe::probe(&self.places, local, false).await.view.is_some_and(is_other) {
+                sleep(GATHERING).await;
+            }
+        };
+        let ended = tokio::select! {
+            () = other_leads => Ok(()),
+            () = sleep(LIMIT) => Err(Failure::new("it has not ended in time")),
+            ended = pgherdctl(&file, &args, Exit::Done) => ended.map(drop),
+        };
+        ended.unwrap_or_else(|error| say(&format!("No switchover: {}", chain(&error))));
     }
 
     /// The farewell lets the leader forget this host without a wait. If enough others remain, this returns when that
@@ -81,15 +117,40 @@ impl Machine<'_> {
         let last = &self.last.as_ref().filter(|last| last.record.is_ok())?.report;
         let (phase, generation, api) = (HostPhase::Farewell, self.note.get().generation, last.api.clone());
         let report = HostReport { phase, generation, api, wal: self.wal, ..HostReport::default() };
-        let reading = self.reporter.exchange(report, &self.note.get().fleet).await.ok()?;
+        let reading = self.exchange(report).await.ok()?;
         let record = &reading.record.as_ref().ok()?.content;
-        let others =
-            record.hosts.iter().filter(|(name, report)| record.is_ready(report) && reading.silences.is_present(name));
-        if others.count() >= self.config.policy.size && self.programs.is_started() {
+        let others = record.hosts.iter().filter(|(name, report)| {
+            record.is_ready(report) && !report.is_leaving && reading.silences.is_present(name)
+        });
+        if !self.programs.is_started() {
+            return Some(());
+        }
+        if others.count() < self.config.policy.size {
+            self.keep_majority(record, &reading.silences).await;
+            return Some(());
+        }
+        // If this fails, the leader waits for the end of the key.
+        if let Ok(Some(local)) = existing(&self.places, &self.config.scope) {
+            let _ = external_dcs::withdraw(&self.places.member(&local.scope), &local).await;
+        }
+        if self.config.policy.has_own_etcd {
             self.tell(&format!("has stopped its member, and waits up to {} s until it is forgotten", LIMIT.as_secs()));
             while !self.places.server_list().is_removed {
                 sleep(SHORT_PAUSE).await;
             }
+        }
+        Some(())
+    }
+
+    /// Returns when etcd can do without this host's server, or waiting is of no use. `None`: its state is not known.
+    async fn keep_majority(&mut self, record: &FleetRecord, silences: &Silences) -> Option<()> {
+        let (name, file) = (self.note.get().name.clone(), self.places.member(&self.config.scope));
+        let etcd = OwnEtcd::open(&external_dcs::read(&file.to_string_lossy()).ok()?.dcs).ok()??;
+        let mut state = etcd.state().await.ok()?;
+        while keeps_server(&name, &state, record, silences) {
+            self.tell(&format!("keeps its etcd server for up to {} s, because the majority needs it", LIMIT.as_secs()));
+            sleep(SHORT_PAUSE).await;
+            state = etcd.state().await.ok()?;
         }
         Some(())
     }

@@ -2,33 +2,40 @@
 //! repeated after a crash.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 
+use futures::future::join_all;
 use serde_json::Value;
 use tokio::process::Command;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::reporter::OpenRecord;
 use super::{INVITATION, Machine, probe};
 use crate::agent::commands::cli::{HostArgs, InitArgs, JoinArgs};
-use crate::cluster::fleet::{DataOrigin, FleetState, Generation};
+use crate::cluster::fleet::{DataOrigin, FleetRecord, FleetState, Generation};
 use crate::cluster::operations::invitations::MAX_USES;
 use crate::config::etcd_servers::ServerList;
-use crate::config::merge;
 use crate::config::new_member::add_backups;
 use crate::ctl::Exit;
-use crate::etcd::{self, OwnEtcd};
+use crate::etcd;
 use crate::ha::fleet::FleetStep;
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::distribution::Software;
 use crate::io::failure::Failure;
 use crate::io::interfaces::is_own;
+use crate::io::record::FleetKey;
 use crate::setup::backups::Backups;
+use crate::setup::external_dcs::{self, unusable};
 use crate::setup::files::Access;
 use crate::setup::host::{self, Host, Programs};
 use crate::setup::places::Places;
 use crate::setup::reset::{self, Belongings};
-use crate::setup::{existing, external_dcs, hand_over, init, join, new_address, say, written};
+use crate::setup::{existing, hand_over, init, join, new_address, say, written};
+
+/// How long pgBackRest may take to print its version.
+const ENGINE_LIMIT: Duration = Duration::from_secs(30);
 
 /// What a machine does during a step, as a sentence that begins with its name. `None`: it is not worth a line.
 pub(super) fn activity(step: &FleetStep) -> Option<String> {
@@ -39,11 +46,12 @@ pub(super) fn activity(step: &FleetStep) -> Option<String> {
         FleetStep::Withdraw => "stops its member, which the cluster has forgotten".to_owned(),
         FleetStep::Create => "creates the cluster".to_owned(),
         FleetStep::Restore => "restores the cluster from its backups".to_owned(),
-        FleetStep::RecoverEtcd => "recovers etcd".to_owned(),
-        FleetStep::Promote => "lets its member take over".to_owned(),
+        FleetStep::Recover => "recovers the cluster".to_owned(),
+        FleetStep::ReplaceKey => "replaces the key of the fleet; new machines need the new one".to_owned(),
         FleetStep::Join { .. } => "joins the cluster".to_owned(),
-        FleetStep::Forget(name) => format!("forgets {name}"),
-        FleetStep::Claim(_) | FleetStep::Enter | FleetStep::Publish(_) | FleetStep::Invite(_) => return None,
+        FleetStep::Forget(names) => format!("forgets {}", names.join(", ")),
+        FleetStep::Claim(generation) => format!("tries to begin generation {}", generation.number),
+        FleetStep::Enter | FleetStep::EndEarlierKey | FleetStep::Publish(_) | FleetStep::Invite(_) => return None,
     })
 }
 
@@ -57,24 +65,16 @@ impl Machine<'_> {
             FleetStep::GiveWay => self.stop_member().await.map(|()| self.is_superseded = true),
             FleetStep::Withdraw => self.withdraw().await,
             FleetStep::Claim(generation) => self.claim(generation, record()?).await,
-            FleetStep::Enter => self.enter(record()?).and_then(|()| self.programs.disable()).and_then(|()| self.mark()),
+            FleetStep::Enter => self.enter(record()?).and_then(|()| self.programs.disable()),
             FleetStep::Create => self.found(record()?, false).await,
             FleetStep::Restore => self.found(record()?, true).await,
-            FleetStep::RecoverEtcd => self.recover_etcd().await,
-            FleetStep::Promote => {
-                let name = self.note.get().name.clone();
-                self.run_command(&["failover", "--candidate", &name, "--force"], Exit::Done).await
-            }
+            FleetStep::Recover => self.recover(record()?).await,
             FleetStep::Join { api, token } => self.join(api, token, record()?).await,
-            FleetStep::Publish(state) => self.publish(state, record()?).await,
+            FleetStep::ReplaceKey => self.replace_key(record()?).await,
+            FleetStep::EndEarlierKey => record()?.store.end_earlier_key(&record()?.id).await.map_err(Failure::new),
+            FleetStep::Publish(state) => record()?.store.publish(state).await.map_err(Failure::new),
             FleetStep::Invite(names) => self.invite(names).await,
-            FleetStep::Forget(name) => {
-                // The cluster knows nothing of a machine that was lost before it joined.
-                self.run_command(&["forget", "--yes", "--", &self.config.scope, name], Exit::NotFound).await?;
-                record()?.store.forget(name).await.map_err(Failure::new)?;
-                say(&format!("{name} is forgotten"));
-                Ok(())
-            }
+            FleetStep::Forget(names) => self.forget(names, record()?).await,
         }
     }
 
@@ -85,7 +85,6 @@ impl Machine<'_> {
     async fn start(&mut self) -> Result<(), Failure> {
         self.follow_address().await?;
         hand_over(&self.writer, &self.places)?;
-        self.mark()?;
         self.programs.start(&written(&self.places, &self.config.scope)?).await
     }
 
@@ -95,12 +94,6 @@ impl Machine<'_> {
         let kept = known.map(|host| host.address).filter(|address| self.args.address.is_none() && is_own(*address));
         let args = HostArgs { address: Some(kept.map_or_else(|| self.address(), Ok)?), ..self.args.host() };
         new_address::follow(&args, &self.places, &self.writer, None).await.map(drop)
-    }
-
-    /// Lets `pgherdctl` on this host give the advice for a fleet.
-    fn mark(&self) -> Result<(), Failure> {
-        let file = std::path::absolute(&self.args.file).unwrap_or_default();
-        self.writer.replace_as_user(&self.places.fleet_marker(), &file.to_string_lossy(), "022")
     }
 
     /// In maintenance mode, PostgreSQL outlives its agent.
@@ -119,9 +112,13 @@ impl Machine<'_> {
     /// A founder that lacks a program would block the others.
     async fn claim(&mut self, generation: &Generation, record: &OpenRecord) -> Result<(), Failure> {
         Programs::find(record.content.state.as_ref().map(|state| state.major))?;
-        etcd::check_program(None).await.map_err(Failure::new)?;
+        match self.config.policy.has_own_etcd {
+            true => etcd::check_program(None).await.map_err(Failure::new)?,
+            false => self.check_external_dcs(generation).await?,
+        }
         let (engine, advice) = (&self.config.engine, Software::Pgbackrest.advice());
-        let ran = Command::new(engine).arg("version").output().await;
+        let ran = timeout(ENGINE_LIMIT, Command::new(engine).arg("version").kill_on_drop(true).output()).await;
+        let ran = ran.unwrap_or_else(|late| Err(late.into()));
         ran.map_err(|error| Failure::new(format!("{engine}: {error}; {advice}")))?;
         self.address()?;
         if record.store.claim(generation).await.map_err(Failure::new)? {
@@ -142,15 +139,23 @@ impl Machine<'_> {
             note.generation = Some(record.content.number());
             note.confirmed_at = Some(SystemClock.since_epoch().as_secs());
         })?;
-        self.is_superseded = false;
+        (self.is_superseded, self.recovered) = (false, None);
         Ok(())
     }
 
-    /// Stops the programs, and sets the files of another generation aside, or those of an interrupted step.
+    /// Stops the programs, and sets the files of another generation aside, those from before a rotation, or those of an
+    /// interrupted step.
     async fn make_room(&mut self, record: &OpenRecord) -> Result<(), Failure> {
         self.stop_member().await?;
         let (note, member) = (self.note.get(), existing(&self.places, &self.config.scope)?);
-        if member.is_some() && note.fleet == record.id && note.generation == Some(record.content.number()) {
+        let of_record = record.content.state.as_ref().and_then(FleetState::authority_key);
+        let own = probe::key_of_authority(&self.places, &self.writer);
+        let is_shut_out = of_record.zip(own).is_some_and(|(text, own)| FleetKey::of_authority(&text) != own);
+        if member.is_some()
+            && note.fleet == record.id
+            && note.generation == Some(record.content.number())
+            && !is_shut_out
+        {
             return Ok(());
         }
         if let Some(other) = self.places.members().iter().find(|cluster| **cluster != self.config.scope) {
@@ -173,6 +178,7 @@ impl Machine<'_> {
     async fn found(&mut self, record: &OpenRecord, restore: bool) -> Result<(), Failure> {
         let OpenRecord { store, content, .. } = record;
         self.make_room(record).await?;
+        let dcs = self.clear_external_dcs(content).await?.then(|| self.args.file.display().to_string());
         if !restore && store.has_stanza().await.map_err(Failure::new)? {
             if content.number() == 1 {
                 let (repository, stanza) = (&self.config.repository, &self.config.stanza);
@@ -193,12 +199,13 @@ impl Machine<'_> {
             cluster: config.scope.clone(),
             restore,
             pg_version,
+            dcs,
             host: self.host_args(),
             ..InitArgs::default()
         };
         let adapt = |document: &mut _| {
             add_backups(document, Value::Null);
-            merge::patch(document, &config.member);
+            config.adapt(document);
         };
         init::write(&args, places, writer, adapt).await
     }
@@ -216,32 +223,41 @@ impl Machine<'_> {
         }
     }
 
-    async fn recover_etcd(&mut self) -> Result<(), Failure> {
-        let config = external_dcs::read(&self.places.member(&self.config.scope).to_string_lossy())?;
-        let etcd = OwnEtcd::open(&config.dcs).map_err(Failure::new)?;
-        let voters =
-            etcd.ok_or_else(|| Failure::new("this host runs no etcd"))?.voters().await.map_err(Failure::new)?;
-        let lost = voters.into_iter().filter(|(name, answers)| !answers && *name != self.note.get().name);
-        let lost = format!("--lost={}", Vec::from_iter(lost.map(|(name, _)| name)).join(","));
-        // A standby does not take over by itself.
-        self.run_command(&["dcs", "recover", &lost], Exit::Partly).await
+    /// The keys of an earlier generation would keep a founder from creating or restoring its data. Returns whether
+    /// the DCS is external.
+    async fn clear_external_dcs(&self, record: &FleetRecord) -> Result<bool, Failure> {
+        if self.config.policy.has_own_etcd {
+            return Ok(false);
+        }
+        let dcs = external_dcs::open(&self.args.file, &self.config.scope)?;
+        let view = dcs.load().await.map_err(unusable)?;
+        if let Some(name) = view.leader_name().or(view.members.first().map(|member| &member.name)) {
+            return Err(Failure::new(format!("the DCS still has a key of {name}; stop that member")));
+        }
+        let ids = view.system_id().zip(record.state.as_ref());
+        if record.number() > 1 && ids.is_none_or(|(id, state)| id.to_string() == state.system_id) {
+            dcs.delete_cluster().await.map_err(unusable)?;
+        }
+        Ok(true)
     }
 
-    /// A restored cluster has the dynamic configuration of its last backup, and the record has a later one.
-    async fn publish(&mut self, state: &FleetState, record: &OpenRecord) -> Result<(), Failure> {
-        let OpenRecord { store, content, .. } = record;
-        let is_restored =
-            content.generation.as_ref().is_some_and(|generation| generation.origin == DataOrigin::Backups);
-        let mut state = state.clone();
-        if let Some(before) = content.state.as_ref().filter(|_| is_restored && !content.is_established()) {
-            state.config.clone_from(&before.config);
-            state.config.shift_remove("pause");
-            let failed = |error| Failure::new("cannot write the dynamic configuration").because(error);
-            let config = external_dcs::read(&self.places.member(&self.config.scope).to_string_lossy())?;
-            let dcs = external_dcs::connect(&config, &self.config.scope).map_err(failed)?;
-            dcs.write_config(&state.config, None).await.map_err(failed)?;
+    /// An external DCS shows a leader that reaches neither the repository nor this machine.
+    async fn check_external_dcs(&self, generation: &Generation) -> Result<(), Failure> {
+        let scope = &self.config.scope;
+        let view = external_dcs::open(&self.args.file, scope)?.load().await.map_err(unusable)?;
+        if generation.number == 1 && view.initialize.is_some() {
+            let next = "choose another `scope`, or run `pgherdctl fleet create` on one of its members";
+            return Err(Failure::new(format!("the DCS has a cluster {scope} already; {next}")));
         }
-        store.publish(&state).await.map_err(Failure::new)
+        view.leader_name().map_or(Ok(()), |name| Err(Failure::new(format!("{name} has the leader key in the DCS"))))
+    }
+
+    async fn replace_key(&mut self, record: &OpenRecord) -> Result<(), Failure> {
+        // Its token names the earlier authority.
+        self.invitation = None;
+        let new = probe::key_of_authority(&self.places, &self.writer);
+        let new = new.ok_or_else(|| Failure::new("the key of the certificate authority cannot be read"))?;
+        record.store.replace_key(&record.id, new).await.map_err(Failure::new)
     }
 
     async fn invite(&mut self, names: &BTreeSet<String>) -> Result<(), Failure> {
@@ -254,26 +270,27 @@ impl Machine<'_> {
     }
 
     /// It ends early for a signal, or for a new generation.
-    async fn run_command(&mut self, args: &[&str], accepted: Exit) -> Result<(), Failure> {
-        let command = self.pgherdctl(args, accepted);
-        self.unless_interrupted(command).await.unwrap_or_else(|| Err(Failure::new("interrupted")))
+    async fn forget(&mut self, names: &[String], record: &OpenRecord) -> Result<(), Failure> {
+        let (file, scope) = (self.places.member(&self.config.scope), &self.config.scope);
+        let forget = async |name: &String| {
+            // The cluster knows nothing of a machine that was lost before it joined.
+            pgherdctl(&file, &["forget", "--yes", "--", scope, name], Exit::NotFound).await?;
+            record.store.forget(name).await.map_err(Failure::new)?;
+            say(&format!("{name} is forgotten"));
+            Ok(())
+        };
+        let ends = self.unless_interrupted(join_all(names.iter().map(forget))).await;
+        ends.ok_or_else(|| Failure::new("interrupted"))?.into_iter().collect()
     }
+}
 
-    /// Runs `pgherdctl` for this host's cluster. `accepted`: another exit code that is no failure.
-    pub(super) fn pgherdctl(&self, args: &[&str], accepted: Exit) -> impl Future<Output = Result<(), Failure>> + use<> {
-        let mut command = Command::new(std::env::current_exe().unwrap_or_default().with_file_name("pgherdctl"));
-        command
-            .arg("-c")
-            .arg(self.places.member(&self.config.scope))
-            .args(args)
-            .stdin(Stdio::null())
-            .kill_on_drop(true);
-        async move {
-            let ended = command.output().await.map_err(|error| Failure::new("cannot run pgherdctl").because(error))?;
-            if ended.status.success() || ended.status.code() == Some(accepted.code().into()) {
-                return Ok(());
-            }
-            Err(Failure::new(String::from_utf8_lossy(&ended.stderr).trim()))
-        }
+/// Runs `pgherdctl` with a member's file, and returns its output. `accepted`: another exit code that is no failure.
+pub(super) async fn pgherdctl(member: &Path, args: &[&str], accepted: Exit) -> Result<String, Failure> {
+    let mut command = Command::new(std::env::current_exe().unwrap_or_default().with_file_name("pgherdctl"));
+    command.arg("-c").arg(member).args(args).stdin(Stdio::null()).kill_on_drop(true);
+    let ended = command.output().await.map_err(|error| Failure::new("cannot run pgherdctl").because(error))?;
+    if ended.status.success() || ended.status.code() == Some(accepted.code().into()) {
+        return Ok(String::from_utf8_lossy(&ended.stdout).into_owned());
     }
+    Err(Failure::new(String::from_utf8_lossy(&ended.stderr).trim()))
 }

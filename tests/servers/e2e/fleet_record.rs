@@ -20,7 +20,7 @@ async fn an_object_store_lets_one_claim_win() {
     // In its first seconds, SeaweedFS answers no conditional write.
     let is_created = async || cluster.ctl(&["fleet", "create", file.to_str().unwrap()]).status.success();
     cluster.until("the record", Duration::from_secs(90), is_created).await;
-    let store = RecordStore::of(&read_config(&file).unwrap()).unwrap();
+    let mut store = RecordStore::of(&read_config(&file).unwrap()).unwrap();
     store.id().await.unwrap();
     for number in 1..=4 {
         let claims = Vec::from_iter((0..5).map(|host| Generation {

@@ -58,7 +58,7 @@ mod process;
 mod recover;
 mod recover_owners;
 mod replicas;
-mod repositories;
+pub mod repositories;
 mod restore;
 mod rewind;
 mod roles_and_sites;

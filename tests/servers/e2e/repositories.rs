@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::{CertificateParams, KeyPair, SanType};
 use serde_json::{Value, json};
 
 use crate::e2e::backup::certificate_authority;
@@ -103,29 +103,38 @@ pub struct ObjectStore {
 }
 
 impl ObjectStore {
-    /// `None`: SeaweedFS is not installed. The certificate of its CA is in `ca.pem`.
-    pub async fn start(cluster: &Cluster) -> Option<Self> {
+    /// Writes the files of a store at this address, with the certificate of its CA in `ca.pem`. Returns the program and
+    /// its arguments for that directory, in which `store` must exist. `ports`: nine; the first three are for S3 without
+    /// and with TLS, and for files. `None`: SeaweedFS is not installed.
+    pub fn prepare(address: &str, ports: &[u16], write: impl Fn(&str, &str)) -> Option<(PathBuf, Vec<String>)> {
         let program = installed("seaweedfs/4/bin/weed")?;
         let (ca, key) = (certificate_authority(), KeyPair::generate().unwrap());
-        let certificate = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap().signed_by(&key, &ca).unwrap();
-        cluster.write("ca.pem", &ca.pem());
-        cluster.write("store.crt", &certificate.pem());
-        cluster.write("store.key", &key.serialize_pem());
+        let mut subject = CertificateParams::new(vec![address.to_owned()]).unwrap();
+        // pgBackRest 2.45 compares only DNS names.
+        subject.subject_alt_names.push(SanType::DnsName(address.try_into().unwrap()));
+        let certificate = subject.signed_by(&key, &ca).unwrap();
+        write("ca.pem", &ca.pem());
+        write("store.crt", &certificate.pem());
+        write("store.key", &key.serialize_pem());
         let credentials = json!([{"accessKey": "pgherd", "secretKey": SECRET_KEY}]);
         let users = json!({"identities": [{"name": "pgherd", "credentials": credentials, "actions": ["Admin"]}]});
-        cluster.write("users.json", &users.to_string());
-        cluster.make_dir("store");
-
-        let ports: Vec<u16> = (0..9).map(|_| free_port()).collect();
-        let mut arguments: Vec<String> = "-logtostderr server -dir=store -ip=127.0.0.1 -ip.bind=127.0.0.1 -filer -s3 \
-            -s3.port.iceberg=0 -s3.cert.file=store.crt -s3.key.file=store.key -s3.config=users.json \
-            -master.volumeSizeLimitMB=64 -volume.max=30 -volume.preStopSeconds=0"
-            .split_whitespace()
-            .map(str::to_owned)
-            .collect();
+        write("users.json", &users.to_string());
+        let arguments = format!(
+            "-logtostderr server -dir=store -ip={address} -ip.bind={address} -filer -s3 -s3.port.iceberg=0 \
+             -s3.cert.file=store.crt -s3.key.file=store.key -s3.config=users.json -master.volumeSizeLimitMB=64 \
+             -volume.max=30 -volume.preStopSeconds=0"
+        );
         let names = "s3.port s3.port.https filer.port s3.port.grpc filer.port.grpc master.port master.port.grpc \
                      volume.port volume.port.grpc";
-        arguments.extend(names.split_whitespace().zip(&ports).map(|(name, port)| format!("-{name}={port}")));
+        let ports = names.split_whitespace().zip(ports).map(|(name, port)| format!("-{name}={port}"));
+        Some((program, arguments.split_whitespace().map(str::to_owned).chain(ports).collect()))
+    }
+
+    /// `None`: SeaweedFS is not installed.
+    pub async fn start(cluster: &Cluster) -> Option<Self> {
+        let ports: Vec<u16> = (0..9).map(|_| free_port()).collect();
+        let (program, arguments) = Self::prepare("127.0.0.1", &ports, |name, text| cluster.write(name, text))?;
+        cluster.make_dir("store");
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         let server = Service::start(cluster, &program, &arguments);
         let [plain, secured, filer] = [ports[0], ports[1], ports[2]];

@@ -1,121 +1,22 @@
 //! `pgherd up` on hosts that a script starts and ends, as a platform does. `make test-fleet` runs all of it.
 
+mod balancer;
+mod platform;
+mod stores;
+
 use std::fs;
-use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use pgherd::ctl::Exit;
 use serde_json::Value;
 
+use super::assert_nothing_lost;
 use super::lab::{self, CLUSTER, Lab, text};
-use super::writer::{Writer, psql};
-use super::{assert_nothing_lost, query};
+use super::writer::psql;
 use crate::support::network::{self, Cut, address};
-
-/// The waiting times of these fleets, in seconds.
-const WAITING: u64 = 10;
-
-/// The host from which the operator looks at the record.
-const OFFICE: usize = 6;
-
-/// A fleet, and the platform that runs its machines.
-struct Platform<'a> {
-    lab: &'a mut Lab,
-    dir: PathBuf,
-}
-
-impl<'a> Platform<'a> {
-    /// Writes the file. `settings`: of the section `fleet`.
-    fn describe(lab: &'a mut Lab, name: &str, settings: &str) -> Self {
-        let dir = lab.programs.with_file_name(name);
-        network::shell(&format!("install -d -o postgres {0} {0}/backups", dir.display()));
-        let backup = format!("backup: {{engine: pgbackrest, repository: {}/backups}}", dir.display());
-        fs::write(dir.join("fleet.yml"), format!("scope: {CLUSTER}\nfleet: {{{settings}}}\n{backup}\n")).unwrap();
-        Self { lab, dir }
-    }
-
-    fn create(lab: &'a mut Lab, size: usize, recover_after: &str) -> Self {
-        let settings = format!("size: {size}, forget_after: {WAITING}s, recover_after: {recover_after}");
-        let platform = Self::describe(lab, "fleet", &settings);
-        platform.succeeds(&["create"]);
-        platform
-    }
-
-    fn command(&self, args: &[&str]) -> Output {
-        self.lab.on(OFFICE, "pgherdctl").arg("fleet").args(args).arg(self.dir.join("fleet.yml")).output().unwrap()
-    }
-
-    fn succeeds(&self, args: &[&str]) -> String {
-        let output = self.command(args);
-        assert!(output.status.success(), "{args:?}: {}{}", text(&output), self.lab.logs());
-        text(&output)
-    }
-
-    fn status(&self) -> Value {
-        serde_json::from_slice(&self.command(&["status", "--format", "json"]).stdout).unwrap()
-    }
-
-    fn boot(&mut self, hosts: &[usize]) {
-        let file = self.dir.join("fleet.yml");
-        for host in hosts {
-            network::restore(*host);
-            self.lab.begin(*host, &["up", file.to_str().unwrap(), "--address", &address(*host)]);
-        }
-    }
-
-    /// Boots machines with new disks.
-    fn launch(&mut self, hosts: &[usize]) {
-        hosts.iter().for_each(|host| drop(fs::remove_dir_all(self.lab.dir(*host))));
-        self.boot(hosts);
-    }
-
-    fn cut_power(&mut self, hosts: &[usize]) {
-        hosts.iter().for_each(|host| network::cut(*host, Cut::Cable));
-        hosts.iter().for_each(|host| self.lab.power_off(*host));
-    }
-
-    fn until(&mut self, what: &str, mut is_done: impl FnMut(&mut Platform<'_>) -> bool) {
-        let dir = self.dir.clone();
-        self.lab.wait(what, |lab| {
-            std::thread::sleep(Duration::from_millis(300));
-            is_done(&mut Platform { lab, dir: dir.clone() })
-        });
-    }
-
-    /// Waits until exactly these hosts are in the record and in the cluster, and all is well.
-    fn wait_whole(&mut self, hosts: &[usize]) {
-        let mut wanted = Vec::from_iter(hosts.iter().map(|host| format!("{}:8008", address(*host))));
-        wanted.sort();
-        self.until(&format!("fleet of {hosts:?}"), |platform| {
-            let status = platform.status();
-            let mut found = Vec::from_iter(status["hosts"].as_array().unwrap().iter().map(|host| host["api"].as_str()));
-            found.sort_unstable();
-            found.into_iter().eq(wanted.iter().map(|api| Some(&**api))) && status["ready"] == hosts.len()
-        });
-        self.until("healthy cluster", |it| it.lab.ctl(hosts[0], &["list", "--check"]).status.success());
-    }
-
-    /// The first host leads, and a client writes to whichever host does.
-    fn start_writing(&mut self, hosts: &[usize]) -> Writer {
-        self.launch(&[0]);
-        self.lab.wait_for(0, "leads cluster");
-        let writer = Writer::start(OFFICE, &self.lab.password(0));
-        self.launch(&hosts[1..]);
-        self.wait_whole(hosts);
-        writer
-    }
-
-    fn wait_for_write(&mut self, writer: &Writer) {
-        let now = Instant::now();
-        self.lab.wait("write", |_| writer.rows_since(now).iter().any(|row| row.sent > now));
-    }
-
-    fn sql(&self, host: usize, sql: &str) -> String {
-        let output = query(self.lab, host, sql);
-        assert!(output.status.success(), "{sql}: {}", text(&output));
-        String::from_utf8(output.stdout).unwrap().lines().last().unwrap_or_default().to_owned()
-    }
-}
+use balancer::Balancer;
+use platform::{OFFICE, Platform, WAITING};
 
 /// The status code of a health check.
 fn health(host: usize, path: &str) -> String {
@@ -156,8 +57,7 @@ fn a_wrong_key_an_empty_mount_and_an_unreachable_repository_create_nothing() {
             let mut wrong = Platform::describe(lab, &format!("wrong{host}"), "size: 1");
             let own = wrong.dir.join("backups");
             let repository = repository.replace("OWN", own.to_str().unwrap());
-            let text = fs::read_to_string(wrong.dir.join("fleet.yml")).unwrap();
-            fs::write(wrong.dir.join("fleet.yml"), text.replace(own.to_str().unwrap(), &repository)).unwrap();
+            wrong.edit(own.to_str().unwrap(), &repository);
             fs::write(wrong.dir.join("fleet.key"), key).unwrap();
             wrong.launch(&[host]);
             wrong.lab.wait_for(host, said);
@@ -186,13 +86,73 @@ fn lose_all(platform: &mut Platform<'_>, lost: &[usize], new: &[usize], order: i
     let since = Instant::now();
     platform.until("some beats", |_| since.elapsed() > Duration::from_secs(3));
     platform.cut_power(lost);
+    assert_eq!(platform.command(&["status", "--check"]).status.code(), Some(1), "their last reports are new");
     platform.launch(new);
     order(platform);
     platform.wait_whole(new);
+    let events = platform.lab.succeeds(new[0], &["events", "--format", "tsv"]);
+    assert!(events.contains("has the commits of the backups up to 2"), "{events}");
     let found =
         psql(new[0], &password).args(["-c", "SELECT number, current_setting('work_mem') FROM late"]).output().unwrap();
     assert_eq!(text(&found), "7|7MB\n", "rows, settings and passwords{}", platform.lab.logs());
     assert_eq!(fs::read(platform.lab.dir(new[0]).join("tls/ca.pem")).unwrap(), ca);
+}
+
+/// Runs `rotate authority`, after which only the members have the key, and lets the operator fetch that.
+fn rotate(platform: &mut Platform<'_>, hosts: &[usize]) {
+    let key = |file: std::path::PathBuf| fs::read_to_string(file.with_file_name("fleet.key")).unwrap();
+    let said = platform.lab.succeeds(hosts[0], &["rotate", "authority", "--yes"]);
+    let (old, new) = (key(platform.dir.join("fleet.yml")), key(platform.file_of(hosts[0])));
+    assert!(old != new && hosts.iter().all(|host| key(platform.file_of(*host)) == new), "{said}");
+    assert!(text(&platform.command(&["status"])).contains("this key does not open"));
+    let advice = said.split_once("on a member: pgherdctl ").and_then(|(_, rest)| rest.lines().next()).unwrap();
+    assert!(platform.lab.succeeds(hosts[0], &Vec::from_iter(advice.split(' '))).contains(new.trim()));
+    fs::write(platform.dir.join("fleet.key"), new).unwrap();
+}
+
+#[test]
+#[ignore = "`make test-fleet` runs it"]
+fn a_rotation_shuts_a_former_machine_out_of_the_record() {
+    lab::run(|lab| {
+        let mut platform = Platform::create(lab, 3, "never");
+        let writer = platform.start_writing(&[0, 1, 2, 3]);
+        platform.cut_power(&[3]);
+        platform.wait_whole(&[0, 1, 2]);
+        platform.until("state without it", |it| it.command(&["status", "--check"]).status.success());
+        // Without the repository, the key stays, and the command says so.
+        let backups = platform.dir.join("backups/pgherd").display().to_string();
+        network::shell(&format!("mv {backups} {backups}.away"));
+        for (code, said) in [(Exit::Partly, "certificates and passwords are new"), (Exit::Failed, "earlier rotation")] {
+            let output = platform.lab.ctl(0, &["rotate", "authority", "--yes", "--within", "3"]);
+            assert!(output.status.code() == Some(code.code().into()) && text(&output).contains(said), "{output:?}");
+        }
+        network::shell(&format!("mv {backups}.away {backups}"));
+        rotate(&mut platform, &[0, 1, 2]);
+        let began = Instant::now();
+        platform.boot(&[3]);
+        platform.lab.wait_for(3, "this key does not open");
+        platform.until("end of all waiting times", |_| began.elapsed().as_secs() > WAITING);
+        platform.lab.assert_safe(!platform.lab.output(3).contains("starts its member"), "a start with the old key");
+        platform.hand_out(3);
+        platform.wait_whole(&[0, 1, 2, 3]);
+        assert!(platform.lab.output(3).contains("The earlier data are kept in"));
+        assert_nothing_lost(platform.lab, &writer, 0, "the rotations");
+    });
+}
+
+#[test]
+#[ignore = "`make test-fleet` runs it"]
+fn a_lost_host_can_be_forgotten_by_the_name_of_its_slot() {
+    lab::run(|lab| {
+        let mut platform = Platform::create(lab, 2, "never");
+        platform.start_writing(&[0, 1]).stop();
+        let name = platform.lab.output(1).split(' ').next().unwrap().to_owned();
+        platform.cut_power(&[1]);
+        platform.until("end of its key", |it| !it.lab.succeeds(0, &["list", "--format", "name"]).contains(&name));
+        platform.lab.succeeds(0, &["forget", &name.replace('-', "_"), "--yes"]);
+        platform
+            .until("end of its host", |it| !fs::read_to_string(it.lab.dir(0).join("servers")).unwrap().contains(&name));
+    });
 }
 
 #[test]
@@ -203,13 +163,19 @@ fn a_lost_cluster_returns_from_its_backups_on_request() {
         platform.wait_whole(&[0]);
         platform.until("state", |it| it.dir.join("backups/pgherd/demo/state/1").exists());
         assert!(text(&platform.command(&["recover", "--yes"])).contains("nothing to recover"));
+        platform.until("whole fleet", |it| it.command(&["status", "--check"]).status.success());
+        rotate(&mut platform, &[0]);
         lose_all(&mut platform, &[0], &[1], |platform| {
             platform.lab.wait_for(1, "a new generation needs `pgherdctl fleet recover`");
-            assert_eq!(platform.command(&["status", "--check"]).status.code(), Some(1));
-            assert!(platform.succeeds(&["recover", "--yes"]).contains("in generation 2"));
+            let said = platform.succeeds(&["recover", "--yes"]);
+            assert!(said.contains("in generation 2") && said.contains("commits of the backups up to 2"), "{said}");
         });
+        let balancer = Balancer::start(&mut platform, 1);
+        balancer.leads_to(&mut platform, &[1], 5000, 1);
         platform.boot(&[0]);
         platform.wait_whole(&[0, 1]);
+        balancer.leads_to(&mut platform, &[0, 1], 5001, 0);
+        balancer.leads_to(&mut platform, &[0, 1], 5000, 1);
         let said = platform.lab.output(0);
         platform.lab.assert_safe(!said.contains("leads cluster"), "the lost host has led again");
         assert!(said.contains("The earlier data are kept in"), "{said}");
@@ -262,11 +228,13 @@ fn machines_are_replaced_and_removed_without_a_lost_row() {
             platform.lab.record(&format!("pause while host {old} is replaced"), 3, writer.longest_pause_since(began));
         }
         platform.cut_power(&[3]);
+        platform.until("a member that is not ready", |_| health(0, "/readiness") == "503");
         platform.launch(&[3]);
         platform.until("new name", |it| it.lab.output(3).contains("follows the leader"));
         platform.launch(&[4, 5]);
         hosts.extend([4, 5]);
         platform.wait_whole(&hosts);
+        platform.until("ready members", |_| hosts.iter().all(|host| health(*host, "/readiness") == "200"));
         let leader = platform.lab.leader(4).unwrap();
         let leaving = [leader, if leader == 5 { 4 } else { 5 }];
         let began = Instant::now();
@@ -275,6 +243,7 @@ fn machines_are_replaced_and_removed_without_a_lost_row() {
         hosts.retain(|host| !leaving.contains(host));
         platform.wait_whole(&hosts);
         platform.lab.record("from five machines to three", 30, began.elapsed());
+        platform.lab.record("pause while two shut down", 3, writer.longest_pause_since(began));
         assert_eq!(platform.sql(hosts[0], "SELECT count(*) FROM pg_replication_slots"), "2");
         assert_eq!(platform.lab.etcd_servers(hosts[0]), 3);
         // It was only a reboot.
@@ -283,6 +252,25 @@ fn machines_are_replaced_and_removed_without_a_lost_row() {
         platform.wait_whole(&hosts);
         assert!(leaving.iter().all(|host| !platform.lab.output(*host).contains("earlier data")));
         assert_nothing_lost(platform.lab, &writer, hosts[0], "all changes");
+    });
+}
+
+#[test]
+#[ignore = "`make test-fleet` runs it"]
+fn two_of_four_machines_shut_down_and_leave_a_majority() {
+    lab::run(|lab| {
+        let (mut platform, all) = (Platform::create(lab, 3, "never"), [0, 1, 2, 3]);
+        let writer = platform.start_writing(&all);
+        let has_server = |host: &usize| platform.lab.dir(*host).join("etcd/data").exists();
+        let leaving = [0, (1..4).find(has_server).unwrap()];
+        leaving.iter().for_each(|host| platform.lab.terminate(*host));
+        leaving.iter().for_each(|host| platform.lab.wait_end(*host));
+        platform.wait_for_write(&writer);
+        platform.launch(&[4]);
+        let hosts = Vec::from_iter((0..5).filter(|host| !leaving.contains(host)));
+        platform.wait_whole(&hosts);
+        assert_eq!(platform.status()["generation"], 1);
+        assert_nothing_lost(platform.lab, &writer, hosts[0], "the shutdowns");
     });
 }
 
@@ -318,6 +306,8 @@ fn writes_return_after_the_loss_of_most_or_all_machines() {
         platform.wait_for_write(&writer);
         platform.lab.record("writes after the loss of two", WAITING + 60, began.elapsed());
         platform.wait_whole(&[2, 3, 4]);
+        let events = platform.lab.succeeds(3, &["events", "--format", "tsv"]);
+        assert!(events.lines().any(|line| line.contains("the commits of host3") && line.contains("UTC")), "{events}");
         // They have a majority of the earlier etcd.
         let returned = Instant::now();
         platform.boot(&[0, 1]);
@@ -350,28 +340,26 @@ fn a_running_cluster_becomes_a_fleet() {
         platform.launch(&[1]);
         platform.lab.wait_for(1, "waits for host1");
         platform.lab.stop(0);
+        platform.hand_out(0);
         platform.boot(&[0]);
         platform.wait_whole(&[0, 1]);
         assert_eq!((platform.sql(1, "TABLE early"), &platform.status()["generation"]), ("7".to_owned(), &1.into()));
 
-        // The operator replaces the key as the book says. The fleet refuses a host that was off during these steps.
+        // The operator replaces a lost key as the book says. The fleet refuses a host that was off during these steps.
         platform.launch(&[2]);
         platform.wait_whole(&[0, 1, 2]);
         platform.cut_power(&[2]);
         let leader = platform.lab.leader(0).unwrap();
         platform.until("end of its key", |it| !it.lab.succeeds(0, &["list", "--format", "json"]).contains(&address(2)));
-        network::shell(&format!(
-            "cd {}; mkdir old; mv fleet.key backups/pgherd old; cp fleet.yml old",
-            platform.dir.display()
-        ));
+        network::shell(&format!("cd {}; mkdir old; mv fleet.key backups/pgherd old", platform.dir.display()));
         platform.lab.succeeds(leader, &["fleet", "create", file.to_str().unwrap()]);
         let began = Instant::now();
-        Platform { lab: platform.lab, dir: platform.dir.join("old") }.boot(&[2]);
+        (0..2).for_each(|host| platform.hand_out(host));
+        platform.boot(&[2]);
         platform.lab.wait_for(2, "this key does not open");
         platform.until("end of all waiting times", |_| began.elapsed().as_secs() > 2 * WAITING);
         platform.lab.assert_safe(!platform.lab.output(2).contains("starts its member"), "a start with the old key");
-        platform.lab.stop(2);
-        platform.boot(&[2]);
+        platform.hand_out(2);
         platform.lab.wait_for(2, "has a member that is not the fleet's");
         platform.until("adopted members", |it| it.status()["ready"] == 2);
         assert!(!platform.lab.output(2).contains("starts its member"));

@@ -164,6 +164,12 @@ impl Lab {
         read()
     }
 
+    /// Starts a program that ends with the test. Its output is in the directory of the hosts.
+    pub fn keep(&mut self, mut command: Command) {
+        let output = File::create(self.dir.path().join(format!("other{}.output", self.others.len()))).unwrap();
+        self.others.push(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
+    }
+
     pub fn output(&self, host: usize) -> String {
         fs::read_to_string(self.dir.path().join(format!("{}.output", name(host)))).unwrap_or_default()
     }

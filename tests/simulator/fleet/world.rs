@@ -9,6 +9,7 @@ use pgherd::cluster::fleet::{DataOrigin, FleetRecord, FleetState, Generation, Ho
 use pgherd::cluster::{Lsn, Timeline};
 use pgherd::config::fleet::FleetPolicy;
 use pgherd::ha::fleet::{FleetSight, FleetStep, OwnFacts, Silences, decide};
+use pgherd::operations::generation::{FounderState, GenerationPhase, GenerationPlan};
 
 use crate::rng::SeededRng;
 
@@ -18,6 +19,7 @@ pub(super) enum Defect {
     UnitsStartAtBoot,
     StateAndBackupsHidden,
     ReportsAreCached,
+    KeyCountsAsNew,
 }
 
 /// What outlasts a boot, and the machine's network.
@@ -31,6 +33,9 @@ pub(super) struct Machine {
     cluster: Option<u64>,
     pub(super) wal: Option<u64>,
     is_removed: bool,
+    /// Authorities and the keys that follow from them have the same numbers. The first key follows from none.
+    authority: u64,
+    key: u64,
     confirmed_at: Option<u32>,
     /// When it has last written a report other than a farewell.
     wrote_at: Option<u32>,
@@ -46,6 +51,8 @@ struct Process {
     invited: BTreeSet<String>,
     silences: Silences,
     unread: u32,
+    /// The last phase of its recovery.
+    recovery: Option<GenerationPhase>,
     stage: Stage,
 }
 
@@ -64,6 +71,8 @@ struct Cluster {
     voters: BTreeSet<String>,
     leader: Option<String>,
     awaits_promotion: bool,
+    /// An external DCS has the keys of a later generation.
+    is_deleted: bool,
 }
 
 pub(super) struct World {
@@ -78,6 +87,11 @@ pub(super) struct World {
     clusters: BTreeMap<u64, Cluster>,
     generations: Vec<Generation>,
     record: FleetRecord,
+    /// That of the record, and the last one of an authority.
+    key: u64,
+    last_authority: u64,
+    /// The operator gives the present key to the machines that lack it.
+    pub(super) hands_out_key: bool,
     cached: BTreeMap<String, HostReport>,
     pub(super) is_ordered: bool,
     pub(super) is_paused: bool,
@@ -100,6 +114,9 @@ impl World {
             clusters: BTreeMap::new(),
             generations: Vec::new(),
             record: FleetRecord::default(),
+            key: 0,
+            last_authority: 0,
+            hands_out_key: false,
             cached: BTreeMap::new(),
             is_ordered: false,
             is_paused: false,
@@ -140,7 +157,8 @@ impl World {
         self.launched += 1;
         let address = self.free_addresses.pop().filter(|_| reuses_address).unwrap_or(self.launched);
         let name = format!("m{:02}", self.launched);
-        self.machines.insert(name.clone(), Machine { address, reaches_repository: true, ..Machine::default() });
+        self.machines
+            .insert(name.clone(), Machine { address, reaches_repository: true, key: self.key, ..Machine::default() });
         self.boot(&name);
     }
 
@@ -157,8 +175,10 @@ impl World {
     }
 
     pub(super) fn switch_off(&mut self, name: &str, says_farewell: bool) {
-        let Some(machine) = self.machines.get(name).filter(|machine| machine.process.is_some()) else { return };
-        if says_farewell && machine.reaches_repository {
+        if self.machines.get(name).is_none_or(|machine| machine.process.is_none()) {
+            return;
+        }
+        if says_farewell && self.opens_record(name) {
             let report = HostReport { phase: HostPhase::Farewell, sees_leader: false, ..self.look(name).0 };
             self.record.hosts.insert(name.to_owned(), HostReport { has_majority: false, invitation: None, ..report });
             self.machine(name).wrote_at = None;
@@ -184,6 +204,32 @@ impl World {
         (machine.side, machine.reaches_repository) = (0, true);
     }
 
+    fn opens_record(&self, name: &str) -> bool {
+        let machine = &self.machines[name];
+        machine.reaches_repository && (self.hands_out_key || [machine.key, machine.authority].contains(&self.key))
+    }
+
+    fn authority_of_record(&self) -> u64 {
+        self.record.state.as_ref().and_then(FleetState::authority_key).map_or(0, |number| number.parse().unwrap())
+    }
+
+    /// `rotate authority`, which needs all hosts, and the end of the last replacement of the key.
+    pub(super) fn rotate_authority(&mut self) {
+        let number = self.record.number();
+        let Some(cluster) = self.clusters.get(&number).filter(|_| self.record.is_established()) else { return };
+        let is_there = |name: &String| {
+            let has_key = |it: &Machine| (it.authority, it.key) == (self.authority_of_record(), self.key);
+            self.majority(name) == Some(number) && has_key(&self.machines[name])
+        };
+        if cluster.leader.is_some() && cluster.hosts.iter().all(is_there) {
+            self.last_authority += 1;
+            for name in cluster.hosts.clone() {
+                self.machine(&name).authority = self.last_authority;
+                self.note(&name, "new authority");
+            }
+        }
+    }
+
     fn runs(&self, name: &str) -> Option<&Machine> {
         self.machines.get(name).filter(|machine| machine.process.as_ref().is_some_and(|process| process.is_started))
     }
@@ -191,7 +237,10 @@ impl World {
     /// The cluster in which this host reaches a majority.
     fn majority(&self, name: &str) -> Option<u64> {
         let own = self.runs(name).filter(|machine| !machine.is_removed)?;
-        let voters = &self.clusters[&own.cluster?].voters;
+        let Cluster { voters, is_deleted, .. } = &self.clusters[&own.cluster?];
+        if !self.policy.has_own_etcd {
+            return own.cluster.filter(|_| own.side == 0 && !is_deleted);
+        }
         let is_reached = |other: &Machine| other.side == own.side && other.cluster == own.cluster && !other.is_removed;
         let reached = voters.iter().filter(|voter| self.runs(voter).is_some_and(is_reached)).count();
         own.cluster.filter(|_| 2 * reached > voters.len())
@@ -200,16 +249,19 @@ impl World {
     /// What etcd and the agents do by themselves.
     fn run_clusters(&mut self) {
         for number in Vec::from_iter(self.clusters.keys().copied()) {
-            let together = self.names().into_iter().filter(|name| self.majority(name) == Some(number));
+            let together = Vec::from_iter(self.names().into_iter().filter(|name| self.majority(name) == Some(number)));
+            if !self.policy.has_own_etcd {
+                self.clusters.get_mut(&number).unwrap().hosts.extend(together.clone());
+            }
             let (listed, removed): (Vec<String>, Vec<String>) =
-                together.partition(|name| self.clusters[&number].hosts.contains(name));
+                together.into_iter().partition(|name| self.clusters[&number].hosts.contains(name));
             removed.iter().for_each(|name| self.machine(name).is_removed = true);
             let cluster = self.clusters.get_mut(&number).unwrap();
             let has_data = |name: &&String| self.machines[*name].wal.is_some() && !cluster.awaits_promotion;
             let leader = cluster.leader.take().filter(|leader| listed.contains(leader));
             cluster.leader = leader.or_else(|| listed.iter().find(has_data).cloned());
             let wanted = wanted_voters(cluster.hosts.len());
-            if listed.len() >= wanted {
+            if listed.len() >= wanted && self.policy.has_own_etcd {
                 cluster.voters = listed[..wanted].iter().cloned().collect();
             }
             if cluster.leader.is_some() {
@@ -239,7 +291,8 @@ impl World {
         let state = cluster.filter(|_| leads).map(|cluster| FleetState {
             generation: machine.generation.unwrap(),
             hosts: cluster.hosts.iter().cloned().collect(),
-            voters: cluster.voters.iter().cloned().collect(),
+            voters: cluster.voters.iter().filter(|_| self.policy.has_own_etcd).cloned().collect(),
+            files: [("tls/ca.key".to_owned(), machine.authority.to_string())].into(),
             config: [("pause".to_owned(), self.is_paused.into())].into_iter().collect(),
             ..FleetState::default()
         });
@@ -252,6 +305,7 @@ impl World {
             has_majority: cluster.is_some(),
             sees_leader: cluster.is_some_and(|cluster| cluster.leader.is_some()),
             invitation: (leads && !process.invited.is_empty()).then(|| name.to_owned()),
+            recovered: (process.recovery == Some(GenerationPhase::Record)).then(String::new),
             phase,
             ..HostReport::default()
         };
@@ -262,7 +316,10 @@ impl World {
 
     fn read(&mut self, name: &str) -> FleetRecord {
         let mut record = self.record.clone();
+        record.has_key_of_authority = self.key > 0 && self.machines[name].authority == self.key;
+        self.machine(name).key = self.key;
         match self.defect {
+            Some(Defect::KeyCountsAsNew) => record.has_key_of_authority = true,
             Some(Defect::StateAndBackupsHidden) if self.machines[name].cluster.is_none() && !self.has_leader() => {
                 (record.state, record.has_backup) = (None, false);
             }
@@ -279,7 +336,8 @@ impl World {
 
     fn decide(&mut self, name: &str, report: &HostReport, own: &OwnFacts) -> Result<Stage, String> {
         let (side, beat, tick) = (self.machines[name].side, self.policy.beat(), self.tick);
-        let record = self.machines[name].reaches_repository.then(|| self.read(name));
+        let record = self.opens_record(name).then(|| self.read(name));
+        let has_other_key = record.is_none() && self.machines[name].reaches_repository;
         let answers = |other: &String| self.runs(other).is_some_and(|machine| machine.side == side);
         let is_cached = self.defect == Some(Defect::ReportsAreCached);
         let answering = self.names().into_iter().filter(|other| answers(other) && !is_cached).collect();
@@ -289,12 +347,20 @@ impl World {
             process.silences.observe(record, &answering, if process.unread > 0 { Duration::ZERO } else { beat });
             machine.confirmed_at = (report.generation >= Some(record.number())).then_some(tick);
         }
-        process.unread = if record.is_some() { 0 } else { process.unread + 1 };
+        process.unread = if record.is_some() {
+            0
+        } else if has_other_key {
+            1
+        } else {
+            process.unread + 1
+        };
         let (number, record) =
             (record.as_ref().map_or(0, FleetRecord::number), record.as_ref().ok_or(process.unread * beat));
         let step = decide(&FleetSight { policy: &self.policy, name, report, own, record, silences: &process.silences });
-        if let FleetStep::Forget(lost) = &step
-            && self.machines.get(lost).and_then(|machine| machine.wrote_at).is_some_and(|at| tick - at <= 2)
+        let writes =
+            |name: &&String| self.machines.get(*name).and_then(|it| it.wrote_at).is_some_and(|at| tick - at <= 2);
+        if let FleetStep::Forget(names) = &step
+            && let Some(lost) = names.iter().find(writes)
         {
             return Err(format!("{name} forgets {lost}, which still writes its reports"));
         }
@@ -310,18 +376,45 @@ impl World {
         let machine = self.machine(name);
         machine.wal.take_if(|_| !keeps_data && machine.generation != Some(number));
         (machine.generation, machine.is_removed) = (Some(number), false);
-        self.process(name).is_superseded = false;
+        (self.process(name).is_superseded, self.process(name).recovery) = (false, None);
+    }
+
+    /// One phase of the procedure. Without one, its patience is over, and it begins anew.
+    fn recover(&mut self, name: &str, number: u64) {
+        let majority = self.majority(name);
+        let seen = match majority.map(|it| self.clusters[&it].leader.as_deref()) {
+            None => FounderState::WithoutDcs,
+            Some(None) => FounderState::Candidate,
+            Some(Some(leader)) if leader == name => FounderState::Leads,
+            Some(Some(_)) => FounderState::Waiting,
+        };
+        let is_restored = self.generations[usize::try_from(number).unwrap() - 1].origin == DataOrigin::Backups;
+        let phase = GenerationPlan { is_restored, has_own_etcd: self.policy.has_own_etcd }
+            .due(self.process(name).recovery, seen);
+        self.process(name).recovery = phase;
+        match phase {
+            Some(GenerationPhase::RecoverEtcd) => self.begin_cluster(name, number, true),
+            Some(GenerationPhase::Promote) => {
+                majority.iter().for_each(|it| self.clusters.get_mut(it).unwrap().awaits_promotion = false);
+            }
+            Some(GenerationPhase::Configure | GenerationPhase::Record) | None => {}
+        }
     }
 
     fn begin_cluster(&mut self, name: &str, number: u64, awaits_promotion: bool) {
         let own = BTreeSet::from([name.to_owned()]);
-        self.clusters.insert(number, Cluster { hosts: own.clone(), voters: own, leader: None, awaits_promotion });
+        self.clusters.values_mut().for_each(|earlier| earlier.is_deleted = true);
+        self.clusters
+            .insert(number, Cluster { hosts: own.clone(), voters: own, awaits_promotion, ..Cluster::default() });
         let machine = self.machine(name);
         (machine.cluster, machine.wal) = (Some(number), machine.wal.or(Some(0)));
     }
 
     fn execute(&mut self, name: &str, step: FleetStep, number: u64) -> Result<(), String> {
-        let (reaches_repository, majority) = (self.machines[name].reaches_repository, self.majority(name));
+        let (reaches_repository, majority) = (self.opens_record(name), self.majority(name));
+        let is_external = !self.policy.has_own_etcd;
+        let is_dcs_silent = is_external && self.machines[name].side != 0;
+        let has_members = self.names().iter().any(|other| self.majority(other).is_some());
         if !matches!(step, FleetStep::Wait(_)) {
             self.note(name, &step);
         }
@@ -331,30 +424,38 @@ impl World {
                 *self.process(name) = Process { is_started: false, is_superseded: true, ..self.process(name).clone() }
             }
             FleetStep::Withdraw => (self.process(name).is_started, self.machine(name).is_removed) = (false, true),
-            FleetStep::Enter => self.enter(name, number, true),
+            FleetStep::Enter => {
+                self.enter(name, number, true);
+                if is_external {
+                    self.begin_cluster(name, number, true);
+                }
+            }
+            FleetStep::Claim(_) if is_dcs_silent || (is_external && self.has_leader()) => {}
+            FleetStep::Create | FleetStep::Restore if is_dcs_silent || (is_external && has_members) => {}
             FleetStep::Create if self.record.state.is_some() => {
                 return Err(format!("{name} creates an empty cluster beside backups"));
             }
             FleetStep::Create | FleetStep::Restore => {
                 self.enter(name, number, false);
-                self.process(name).is_started = false;
+                (self.process(name).is_started, self.machine(name).authority) = (false, self.authority_of_record());
                 self.begin_cluster(name, number, false);
             }
-            FleetStep::RecoverEtcd => self.begin_cluster(name, number, true),
-            FleetStep::Promote => {
-                majority.iter().for_each(|it| self.clusters.get_mut(it).unwrap().awaits_promotion = false)
-            }
+            FleetStep::Recover => self.recover(name, number),
             FleetStep::Join { token: inviter, .. } => {
                 let is_reached = self.runs(&inviter).is_some_and(|other| other.side == self.machines[name].side);
                 if let Some(cluster) = self.majority(&inviter).filter(|_| is_reached) {
                     self.enter(name, number, false);
                     (self.process(name).is_started, self.machine(name).cluster) = (false, Some(cluster));
+                    self.machine(name).authority = self.machines[&inviter].authority;
                     self.clusters.get_mut(&cluster).unwrap().hosts.insert(name.to_owned());
                 }
             }
             FleetStep::Invite(names) => self.process(name).invited = names,
             FleetStep::Wait(_) => {}
             FleetStep::Claim(_) | FleetStep::Publish(_) | FleetStep::Forget(_) if !reaches_repository => {}
+            FleetStep::ReplaceKey | FleetStep::EndEarlierKey if !reaches_repository => {}
+            FleetStep::ReplaceKey => (self.key, self.record.has_earlier_key) = (self.machines[name].authority, true),
+            FleetStep::EndEarlierKey => self.record.has_earlier_key = false,
             FleetStep::Claim(generation) if generation.number > self.record.number() => {
                 self.generations.push(generation.clone());
                 self.record.generation = Some(generation);
@@ -363,11 +464,15 @@ impl World {
                 if self.record.state.as_ref().is_none_or(|it| it.generation <= state.generation) =>
             {
                 self.record.state = Some(state);
+                if self.authority_of_record() > self.key {
+                    return Err("an earlier key opens the new secrets".to_owned());
+                }
             }
             FleetStep::Claim(_) | FleetStep::Publish(_) => {}
             // `pgherdctl forget` refuses a member that has its key in the DCS.
-            FleetStep::Forget(lost) => {
-                if let Some(cluster) = majority.filter(|_| self.majority(&lost) != majority) {
+            FleetStep::Forget(names) => {
+                for lost in names {
+                    let Some(cluster) = majority.filter(|_| self.majority(&lost) != majority) else { continue };
                     let cluster = self.clusters.get_mut(&cluster).unwrap();
                     cluster.hosts.remove(&lost);
                     cluster.voters.remove(&lost);
@@ -383,7 +488,7 @@ impl World {
             Stage::Idle => {
                 self.counter += 1;
                 let (report, own) = self.look(name);
-                if self.machines[name].reaches_repository {
+                if self.opens_record(name) {
                     self.record.hosts.insert(name.to_owned(), report.clone());
                     self.machine(name).wrote_at = Some(self.tick);
                 } else if report.generation < Some(self.record.number()) {

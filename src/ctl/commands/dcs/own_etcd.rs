@@ -14,13 +14,10 @@ use crate::ctl::log::CommandEvent;
 use crate::ctl::log::record;
 use crate::ctl::view::ClusterTiming;
 use crate::ctl::{Context, CtlError, Exit};
-use crate::etcd::OwnEtcd;
+use crate::etcd::{OwnEtcd, RECOVER_LIMIT};
 
 /// How long a host may take to get a new server.
 const REPLACE_LIMIT: Duration = Duration::from_secs(60);
-
-/// How long the service may take to begin a new generation. Each of its requests to a lost host takes seconds.
-const RECOVER_LIMIT: Duration = Duration::from_secs(45);
 
 /// How much longer than `ttl` the members may take to elect a leader: they first have to find the new server.
 const ELECTION_MARGIN: Duration = Duration::from_secs(15);

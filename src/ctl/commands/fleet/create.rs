@@ -86,7 +86,8 @@ async fn running_cluster(
     let (FleetConfig { scope, repository, .. }, settings) = (config, &context.settings);
     let has_own_etcd = matches!(&settings.dcs, DcsConfig::Etcd3(etcd) if etcd.hosts_file.is_some());
     let member = settings.document.get("name").map(merge::text).filter(|_| settings.scope.as_ref() == Some(scope));
-    let Some(founder) = member.filter(|_| has_own_etcd) else {
+    let is_set_up = settings.ctl.cacert.as_ref().is_some_and(|ca| ca.ends_with("tls/ca.pem"));
+    let Some(founder) = member.filter(|_| is_set_up && has_own_etcd == config.policy.has_own_etcd) else {
         if !store.has_stanza().await.map_err(unreadable)? {
             return Ok(None);
         }
@@ -95,7 +96,7 @@ async fn running_cluster(
         ))
         .next(
             "choose another name or repository; to continue that cluster, run this command as root on a member that \
-             `pgherd init` or `pgherd join` has set up",
+             `pgherd init` or `pgherd join` has set up, and name its DCS in the file if that is external",
         ));
     };
     let view = context.load_known(scope, context.default_group()).await?;

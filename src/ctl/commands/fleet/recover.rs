@@ -34,6 +34,7 @@ struct RecordWatch {
 
 impl RecordWatch {
     async fn read(&mut self) -> Result<(), String> {
+        self.store.id().await?;
         self.record = self.store.read().await?;
         self.silences.observe(&self.record, &BTreeSet::new(), self.read_at.elapsed());
         self.read_at = Instant::now();
@@ -78,7 +79,7 @@ pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path
         return Err(CtlError::new("not confirmed: nothing was changed"));
     }
     context.log.add(CommandEvent::Requested("new generation".to_owned()));
-    let before = watch.record.number();
+    let (before, was_established) = (watch.record.number(), watch.record.is_established());
     let leader = tokio::select! {
         biased;
         () = context.ui.wait_for_interrupt() => {
@@ -91,9 +92,15 @@ pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path
     let _ = watch.store.order(None).await;
     let (leader, scope) = (leader?, &config.scope);
     context.report(&match watch.record.number() {
-        number if number == before => format!("{leader} leads cluster {scope} again, which needed no new generation"),
+        number if number == before && was_established => {
+            format!("{leader} leads cluster {scope} again, which needed no new generation")
+        }
         number => format!("{leader} leads cluster {scope}, in generation {number}"),
     })?;
+    let recovered = watch.record.hosts.get(&leader).and_then(|report| report.recovered.as_ref());
+    if let Some(text) = recovered.filter(|_| watch.record.number() > before || !was_established) {
+        context.report(&format!("Its {}", printable::line(text)))?;
+    }
     Ok(Exit::Done)
 }
 
@@ -120,9 +127,10 @@ async fn find_lost_hosts(
         let error = CtlError::new(format!("no machine of fleet {scope} runs `pgherd up`")).with_exit(Exit::Unreachable);
         return Err(error.next("start one, and repeat this command"));
     }
-    let has_etcd = |report: &HostReport| report.has_majority && report.generation == Some(watch.record.number());
-    if let Some((name, _)) = watch.present().find(|(_, report)| has_etcd(report)) {
-        let error = CtlError::new("etcd has a majority, so the members can choose a leader without a new generation");
+    let may_go_on = |it: &HostReport| config.policy.may_get_leader(it) && it.generation == Some(watch.record.number());
+    if let Some((name, _)) = watch.present().find(|(_, report)| may_go_on(report)) {
+        let why = if config.policy.has_own_etcd { "etcd has a majority" } else { "a member with data is left" };
+        let error = CtlError::new(format!("{why}, so the members can choose a leader without a new generation"));
         return Err(error.next(format!("on {}: pgherdctl explain", printable::line(name))));
     }
     let is_lost = |name: &&String| !watch.present().any(|(present, _)| present == *name);

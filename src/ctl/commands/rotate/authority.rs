@@ -13,12 +13,15 @@ use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::rotation::{RotationOrder, not_replaced};
 use crate::cluster::upgrade::UPGRADE;
 use crate::cluster::{ClusterView, MemberName};
+use crate::config::backup::shell_quote;
+use crate::config::fleet::FLEET_FILE;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::operation;
 use crate::ctl::gather::{logins, own_etcd};
 use crate::ctl::log::CommandEvent;
 use crate::ctl::plan::{Prompt, PromptAnswer};
 use crate::ctl::{Context, CtlError, Exit};
+use crate::io::tls::host_files::HostFiles;
 
 pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit, CtlError> {
     if args.new_password_file.is_some() || args.generate.is_some() || args.generate_into.is_some() {
@@ -41,8 +44,9 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
     let order =
         RotationOrder { hosts: hosts(context, &view).await, keep_logins: names(&kept), within: Some(args.within) };
     // A member refuses and records the order of a lower role, which therefore needs no question.
+    let mut is_fleet = false;
     if known.role == AccessRole::Administer {
-        check_members(&session, &view).await?;
+        is_fleet = check_members(&session, &view).await?;
         confirm(&session, &view, &order, &revoked, args.force).await?;
     }
     let terms = OrderTerms { force: args.force, ..OrderTerms::default() };
@@ -62,6 +66,14 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
         "That is {ca}. Applications work with the old one, but until they have the new one, the owner of a removed \
          host could pose as a server to them"
     ))?;
+    if is_fleet {
+        let file = context.settings.ctl.cacert.as_ref().and_then(|ca| HostFiles::beside(ca.as_ref()).fleet());
+        let file = shell_quote(file.as_ref().map_or(FLEET_FILE, |marker| &marker.file));
+        session.result(&format!(
+            "Only the members have the fleet's new key. Keep a copy of it. No machine joins until the platform has new \
+             user data; on a member: pgherdctl generate cloud-init {file}"
+        ))?;
+    }
     for NamedLogin { name, role, .. } in &revoked {
         let command = format!("pgherdctl login create {name} {cluster} --role {role} --output {name}-{id}.yml");
         session.result(&format!("To issue {name} again: {command}"))?;
@@ -95,8 +107,9 @@ async fn hosts(context: &Context<'_>, view: &ClusterView) -> Vec<String> {
     hosts
 }
 
-/// Fails for what the leader would find, too, and warns if clients may lose their way to the cluster.
-async fn check_members(session: &ClusterSession<'_>, view: &ClusterView) -> Result<(), CtlError> {
+/// Fails for what the leader would find, too, and warns if clients may lose their way to the cluster. Returns whether
+/// that is a fleet.
+async fn check_members(session: &ClusterSession<'_>, view: &ClusterView) -> Result<bool, CtlError> {
     let client = session.context().api(logins::ANSWER_LIMIT)?;
     let reports = join_all(view.members.iter().map(|member| report_of(&client, member))).await;
     let reports = || view.members.iter().zip(&reports).filter_map(|(member, it)| Some((member, it.as_ref().ok()?)));
@@ -112,7 +125,11 @@ async fn check_members(session: &ClusterSession<'_>, view: &ClusterView) -> Resu
              the files of logins still have it",
         )?;
     }
-    Ok(())
+    let is_fleet = reports().any(|(_, report)| report.fleet_authority.is_some());
+    if is_fleet {
+        session.message("The fleet gets a new key, too. New machines will need it.")?;
+    }
+    Ok(is_fleet)
 }
 
 async fn confirm(

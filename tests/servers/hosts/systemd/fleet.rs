@@ -1,14 +1,16 @@
-//! The story of the book's page on fleets, with the user data that `pgherdctl` generates.
+//! The story of the book's page on fleets, with the user data that `pgherdctl` generates, and those of `deploy/aws`.
 
 use std::fmt::Write as _;
 use std::time::Instant;
 
 use pgherd::config::backup::shell_quote;
-use pgherd::config::yaml;
+use pgherd::config::fleet::{FLEET_FILE, FleetConfig};
+use pgherd::config::{merge, yaml};
 
 use super::{ALL, Machines, assert_nothing_lost, boot_id, start_writer, wait_for_boot};
 use crate::hosts::lab::{self, Lab};
 use crate::hosts::writer::Writer;
+use crate::support::network;
 use crate::support::pages::section;
 
 /// What cloud-init does with the user data.
@@ -23,6 +25,42 @@ fn boot_script(user_data: &str) -> String {
     script
         + &Vec::from_iter(document["runcmd"].as_array().unwrap().iter().map(|line| line.as_str().unwrap())).join("\n")
 }
+
+/// The user data of the template, as CloudFormation completes them. Only the repository is another.
+fn user_data_of_template(key: &str, repository: Option<&str>) -> String {
+    let template = yaml::read(include_str!("../../../../deploy/aws/fleet.yml")).unwrap();
+    let sub =
+        &template["Resources"]["Machine"]["Properties"]["LaunchTemplateData"]["UserData"]["Fn::Base64"]["Fn::Sub"];
+    let default = |name: &str| merge::text(&template["Parameters"][name]["Default"]);
+    let values = [
+        ("Repository", repository.or(sub[1]["Repository"]["Fn::Sub"].as_str()).unwrap()),
+        ("Cluster", &default("Cluster")),
+        ("Size", &default("Size")),
+        ("RecoverAfter", &default("RecoverAfter")),
+        ("FleetKey", key),
+        ("Backups", "bucket"),
+        ("AWS::Region", "region-1"),
+        ("AWS::URLSuffix", "example.com"),
+        ("AWS::StackName", "stack"),
+    ];
+    let text = sub[0].as_str().unwrap().to_owned();
+    let text = values.iter().fold(text, |text, (name, value)| text.replace(&format!("${{{name}}}"), value));
+    assert!(!text.contains("${"), "{text}");
+    text
+}
+
+#[test]
+fn the_template_has_a_usable_file_and_script() {
+    let document = yaml::read(&user_data_of_template(&"1".repeat(64), None)).unwrap();
+    let content = |index: usize| document["write_files"][index]["content"].as_str().unwrap();
+    let config = FleetConfig::build(FLEET_FILE, content(0), &mut |_| Ok(None)).unwrap();
+    assert_eq!((config.repository.to_string().as_str(), config.mistakes()), ("s3://bucket/demo", None));
+    network::shell(&format!("printf %s {} | shellcheck - >&2", shell_quote(content(2))));
+}
+
+/// An image for AWS, on which `aws` only notes its arguments.
+const IMAGE: &str = r#"umask 022; mkdir -p /var/lib/cloud/data; echo i-7 >/var/lib/cloud/data/instance-id
+    printf '#!/bin/sh\necho "$AWS_DEFAULT_REGION $*" >>/tmp/aws' >/usr/local/bin/aws; chmod +x /usr/local/bin/aws"#;
 
 /// Follows the page until three machines run. Returns what a new one runs at its first boot.
 fn create(lab: &Lab) -> (Machines, String, Writer) {
@@ -47,7 +85,8 @@ fn wait_whole(hosts: &Machines, seen_by: usize) -> String {
 #[test]
 fn a_new_machine_takes_the_place_of_the_leaders() {
     lab::run(|lab| {
-        let (mut hosts, script, writer) = create(lab);
+        let (mut hosts, _, writer) = create(lab);
+        let key = hosts.succeeds(0, "cat /etc/pgherd/fleet.key");
         let first = |said: &str| said.lines().next().unwrap().to_owned();
         assert!(section("fleet", "Lose a machine").text.contains(&first(&wait_whole(&hosts, 1))));
         hosts.succeeds(
@@ -57,11 +96,15 @@ fn a_new_machine_takes_the_place_of_the_leaders() {
         hosts.cut_power(&[0]);
         let lost = Instant::now();
         hosts.install(&[0]);
-        hosts.succeeds(0, &script);
+        hosts.succeeds(0, IMAGE);
+        hosts.succeeds(0, &boot_script(&user_data_of_template(key.trim(), Some("/mnt/backups"))));
         lab.wait("write", |_| writer.rows_since(lost).iter().any(|row| row.sent > lost));
         hosts.until(0, "journalctl -u pgherd-up | grep 'follows the leader'");
         println!("{}", wait_whole(&hosts, 0));
         assert_nothing_lost(lab, &hosts, &writer, "the replacement of the leader's machine");
+        hosts.until(0, "grep '^region-1 cloudformation signal-resource --stack-name stack .* i-7 ' /tmp/aws");
+        hosts.succeeds(0, "systemd-run --uid postgres psql -c 'SELECT pg_sleep(600)'");
+        hosts.until(0, "grep -E 'put-metric-data .* Stack=stack --value [0.]*[1-9]' /tmp/aws");
     });
 }
 

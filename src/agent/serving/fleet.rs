@@ -1,0 +1,99 @@
+//! What the platform of a fleet asks a member beyond the usual checks. In other clusters, this sends no request.
+
+use std::num::NonZero;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+
+use super::gateway::Gateway;
+use crate::agent::config::configuration::ConfigFiles;
+use crate::io::spawn;
+use crate::io::tls::host_files::HostFiles;
+use crate::postgres::Server;
+
+/// These requests need no password, so they share an answer for this time.
+const MAX_AGE: Duration = Duration::from_secs(1);
+
+/// How long the disk may take. Afterwards, the last answer counts.
+const DISK_LIMIT: Duration = Duration::from_millis(100);
+
+/// The last answer, and when it came.
+#[derive(Default)]
+struct SharedAnswer<T>(Mutex<Option<(T, Instant)>>);
+
+impl<T: Clone> SharedAnswer<T> {
+    async fn or_ask(&self, ask: impl Future<Output = T>) -> T {
+        let mut last = self.0.lock().await;
+        match last.as_ref().filter(|(_, at)| at.elapsed() < MAX_AGE) {
+            Some((answer, _)) => answer.clone(),
+            None => last.insert((ask.await, Instant::now())).0.clone(),
+        }
+    }
+}
+
+/// The checks of one member.
+pub(crate) struct FleetChecks {
+    files: Arc<ConfigFiles>,
+    server: Arc<Server>,
+    gateway: Arc<Gateway>,
+    processors: u32,
+    /// Held until the disk has answered.
+    reading: Arc<Mutex<()>>,
+    is_fleet: Arc<AtomicBool>,
+    etcd_problem: SharedAnswer<Option<String>>,
+    statements: SharedAnswer<Option<u32>>,
+}
+
+impl FleetChecks {
+    pub(crate) fn new(files: &Arc<ConfigFiles>, server: &Arc<Server>, gateway: &Arc<Gateway>) -> Self {
+        let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
+        Self {
+            files: Arc::clone(files),
+            server: Arc::clone(server),
+            gateway: Arc::clone(gateway),
+            processors: u32::try_from(processors).unwrap_or(u32::MAX),
+            reading: Arc::default(),
+            is_fleet: Arc::default(),
+            etcd_problem: SharedAnswer::default(),
+            statements: SharedAnswer::default(),
+        }
+    }
+
+    /// A running member can become a part of a fleet.
+    async fn is_fleet(&self) -> bool {
+        let Some(ca) = self.files.local().ctl.cacert.clone() else { return false };
+        let is_fleet = Arc::clone(&self.is_fleet);
+        let read = async {
+            let turn = Arc::clone(&self.reading).lock_owned().await;
+            spawn::blocking(move || {
+                let _turn = turn;
+                is_fleet.store(HostFiles::beside(ca.as_ref()).fleet().is_some(), Ordering::Relaxed);
+            })
+            .await
+        };
+        let _ = timeout(DISK_LIMIT, read).await;
+        self.is_fleet.load(Ordering::Relaxed)
+    }
+
+    /// Why the platform must not end another machine yet: the fleet's own etcd lacks a server.
+    pub(crate) async fn etcd_problem(&self) -> Option<String> {
+        let ask = async {
+            let Some(etcd) = self.gateway.own_etcd().await? else { return Ok(()) };
+            let (state, cluster) = (etcd.state().await?, self.files.local().scope.clone());
+            state.outage(&cluster).or_else(|| state.problems(&cluster).pop()).map_or(Ok(()), |it| Err(it.text))
+        };
+        if self.is_fleet().await { self.etcd_problem.or_ask(async { ask.await.err() }).await } else { None }
+    }
+
+    /// The running statements of clients per processor.
+    pub(crate) async fn read_load(&self) -> Option<f64> {
+        if !self.is_fleet().await {
+            return None;
+        }
+        let statements = self.statements.or_ask(self.server.running_statements()).await?;
+        Some(f64::from(statements) / f64::from(self.processors))
+    }
+}

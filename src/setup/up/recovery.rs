@@ -1,0 +1,162 @@
+//! Runs the procedure of `operations::generation` on the founder's host.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::reporter::OpenRecord;
+use super::steps::pgherdctl;
+use super::{Machine, SHORT_PAUSE, probe};
+use crate::cluster::fleet::{DataOrigin, HostPhase};
+use crate::cluster::operations::running::{Run, RunOutcome, RunResult};
+use crate::cluster::{Operation, Operations};
+use crate::config::LocalConfig;
+use crate::ctl::Exit;
+use crate::dcs::update_operations;
+use crate::etcd::{OwnEtcd, RECOVER_LIMIT};
+use crate::io::clock::{Clock as _, SystemClock};
+use crate::io::failure::{Failure, chain};
+use crate::operations::generation::{FleetRecovery, FounderPorts, FounderState, GenerationPhase, GenerationPlan};
+use crate::operations::record::{RecordStore, RunOrigin, RunRecord};
+use crate::operations::runner;
+use crate::postgres::create::last_commit;
+use crate::setup::external_dcs::{self, unusable};
+use crate::setup::places::Places;
+use crate::setup::{say, written};
+
+/// How long the query for the last commit may take.
+const QUERY_LIMIT: Duration = Duration::from_secs(10);
+
+struct Founder {
+    places: Places,
+    local: LocalConfig,
+    /// What `op list` and `events` show, without the outcome.
+    operation: Operation,
+    /// The beginning of the outcome: `generation 2 has the commits of the backups`.
+    subject: String,
+    /// Returns the rest of it.
+    query: String,
+    /// The dynamic configuration in the fleet's record.
+    config: Option<Map<String, Value>>,
+}
+
+impl Machine<'_> {
+    /// It ends early for a signal, or for a later generation.
+    pub(super) async fn recover(&mut self, record: &OpenRecord) -> Result<(), Failure> {
+        let (scope, content) = (&self.config.scope, &record.content);
+        let (local, number) = (written(&self.places, scope)?, content.number());
+        let is_restored = content.generation.as_ref().is_some_and(|it| it.origin == DataOrigin::Backups);
+        let run = Run {
+            // The DCS may have the generations of an earlier record.
+            id: format!("generation-{number}-{:.4}", record.id),
+            at_ms: SystemClock.now_ms(),
+            command: "fleet recover".to_owned(),
+            actor: Some(format!("pgherd up on {}", local.name)),
+            ..Run::default()
+        };
+        let source = if is_restored { "the backups" } else { local.name.as_str() };
+        let mut procedure = FleetRecovery {
+            plan: GenerationPlan { is_restored, has_own_etcd: self.config.policy.has_own_etcd },
+            ports: Founder {
+                places: self.places.clone(),
+                operation: run.as_operation(),
+                subject: format!("generation {number} has the commits of {source}"),
+                query: match is_restored {
+                    true => format!("SELECT pg_catalog.pg_read_file('{}')", last_commit::FILE),
+                    false => last_commit::QUERY.to_owned(),
+                },
+                config: content.state.as_ref().map(|state| state.config.clone()),
+                local,
+            },
+        };
+        let dcs = external_dcs::open(&self.places.member(scope), scope)?;
+        let store = RecordStore { dcs, clock: Arc::new(SystemClock), stop: CancellationToken::new() };
+        let run = RunRecord::new(store, run, RunOrigin::Local, false);
+        let end = self.unless_interrupted(Box::pin(runner::run(&mut procedure, &run, || true))).await;
+        let outcome = end.ok_or_else(|| Failure::new("interrupted"))?.outcome;
+        if outcome.result != RunResult::Done {
+            return Err(Failure::new(outcome.text()));
+        }
+        self.tell(&format!("has recovered the cluster: {}", outcome.message));
+        self.recovered = Some(outcome.message);
+        Ok(())
+    }
+}
+
+impl FounderPorts for Founder {
+    async fn look(&mut self) -> FounderState {
+        let seen = probe::probe(&self.places, &self.local, false).await;
+        match seen.view {
+            _ if seen.report.phase == HostPhase::Leads => FounderState::Leads,
+            None => FounderState::WithoutDcs,
+            Some(view) if view.leader_name().is_some() || view.member(&self.local.name).is_none() => {
+                FounderState::Waiting
+            }
+            Some(_) => FounderState::Candidate,
+        }
+    }
+
+    async fn take(&mut self, phase: GenerationPhase) -> Result<Option<String>, String> {
+        let failover = ["failover", "--candidate", self.local.name.as_str(), "--force"];
+        let done = match phase {
+            GenerationPhase::RecoverEtcd => self.recover_etcd().await,
+            GenerationPhase::Promote => pgherdctl(&self.file(), &failover, Exit::Done).await.map(drop),
+            GenerationPhase::Configure => self.configure().await,
+            GenerationPhase::Record => return Ok(Some(self.record().await)),
+        };
+        done.map(|()| None).map_err(|error| chain(&error))
+    }
+}
+
+impl Founder {
+    fn file(&self) -> PathBuf {
+        self.places.member(&self.local.scope)
+    }
+
+    async fn recover_etcd(&self) -> Result<(), Failure> {
+        let etcd = OwnEtcd::open(&external_dcs::read(&self.file().to_string_lossy())?.dcs).map_err(Failure::new)?;
+        let etcd = etcd.ok_or_else(|| Failure::new("this host runs no etcd"))?;
+        // An arbiter does not learn of a new generation. And this host's server may have been recovered already.
+        if !etcd.state().await.map_err(Failure::new)?.lacks_servers() {
+            return Err(Failure::new("most etcd servers run; see whether they reach each other at their second port"));
+        }
+        etcd.order_recovery().map_err(Failure::new)?;
+        let began = Instant::now();
+        while !etcd.is_recovered().await {
+            if began.elapsed() > RECOVER_LIMIT {
+                etcd.withdraw_recovery();
+                return Err(Failure::new("no new etcd server answers; see: journalctl -u pgherd-etcd"));
+            }
+            sleep(SHORT_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    async fn configure(&self) -> Result<(), Failure> {
+        let Some(mut config) = self.config.clone() else { return Ok(()) };
+        config.shift_remove("pause");
+        let dcs = external_dcs::open(&self.file(), &self.local.scope)?;
+        dcs.write_config(&config, None).await.map(drop).map_err(unusable)
+    }
+
+    /// No failure of this keeps other machines from joining.
+    async fn record(&self) -> String {
+        let (file, query) = (self.file(), ["query", "--command", &self.query]);
+        let answer = timeout(QUERY_LIMIT, pgherdctl(&file, &query, Exit::Done)).await.ok().and_then(Result::ok);
+        let end = answer.as_deref().and_then(|answer| answer.lines().nth(1)).filter(|end| !end.trim().is_empty());
+        let message = match end {
+            Some(end) => format!("{} up to {end}", self.subject),
+            None => format!("{}; the time of the last one is not known", self.subject),
+        };
+        let outcome = RunOutcome::new(RunResult::Done, &message).recorded(SystemClock.now_ms());
+        let add = |all: &mut Operations| all.put(Operation { outcome: outcome.clone(), ..self.operation.clone() });
+        let added =
+            async { update_operations(&*external_dcs::open(&file, &self.local.scope)?, add).await.map_err(unusable) };
+        added.await.unwrap_or_else(|error| say(&format!("Warning: the recovery is not recorded: {}", chain(&error))));
+        message
+    }
+}

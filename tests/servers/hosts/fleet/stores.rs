@@ -1,0 +1,88 @@
+//! Fleets with their backups in an object store, and with an external DCS.
+
+use std::fs;
+
+use serde_json::json;
+
+use super::platform::{OFFICE, Platform, WAITING};
+use super::{lose_all, rotate};
+use crate::e2e::repositories::{ObjectStore, SECRET_KEY};
+use crate::hosts::assert_nothing_lost;
+use crate::hosts::lab::{self, Lab, text};
+use crate::support::network::{self, address};
+
+#[test]
+#[ignore = "`make test-fleet` runs it"]
+fn a_fleet_lives_in_an_object_store() {
+    lab::run(|lab| {
+        let settings = format!("size: 2, forget_after: {WAITING}s, recover_after: {WAITING}s");
+        let mut platform = Platform::describe(lab, "fleet", &settings);
+        let (dir, ports) = (platform.dir.clone(), Vec::from_iter(9000..9009));
+        let write = |name: &str, text: &str| fs::write(dir.join(name), text).unwrap();
+        let (program, arguments) = ObjectStore::prepare(&address(OFFICE), &ports, write).unwrap();
+        network::shell(&format!("install -d -o postgres {}/store", dir.display()));
+        let mut server = platform.lab.on(OFFICE, program.to_str().unwrap());
+        server.args(arguments).current_dir(&dir);
+        platform.lab.keep(server);
+        let bucket = format!("http://{}:{}/buckets/backups/", address(OFFICE), ports[2]);
+        platform.until("bucket", |it| {
+            let mut curl = it.lab.on(OFFICE, "/usr/bin/curl");
+            curl.args(["--fail", "--noproxy", "*", "-X", "POST", &bucket]).output().unwrap().status.success()
+        });
+        let repository = json!({
+            "type": "s3", "path": "/demo", "bucket": "backups", "endpoint": address(OFFICE), "port": ports[1],
+            "uri_style": "path", "region": "us-east-1", "ca_file": dir.join("ca.pem"),
+            "key": "pgherd", "key_secret": SECRET_KEY,
+        });
+        platform.edit(dir.join("backups").to_str().unwrap(), &repository.to_string());
+        // In its first seconds, SeaweedFS answers no conditional write.
+        platform.until("record", |it| it.command(&["create"]).status.success());
+        platform.launch(&[0]);
+        platform.lab.wait_for(0, "leads cluster");
+        platform.launch(&[1]);
+        platform.wait_whole(&[0, 1]);
+        rotate(&mut platform, &[0, 1]);
+        lose_all(&mut platform, &[0, 1], &[2, 3], |_| {});
+    });
+}
+
+#[test]
+#[ignore = "`make test-fleet` runs it"]
+fn a_fleet_uses_an_external_dcs() {
+    lab::run(|lab| {
+        let (listen, data) = (format!("{}:2379", address(OFFICE)), lab.dir(OFFICE).display().to_string());
+        lab.beside(OFFICE, &["dcs", "--insecure", "--listen", &listen, "--data-dir", &data], "listen");
+        let settings = format!("size: 2, forget_after: {WAITING}s");
+        let describe = |lab: &mut Lab, name: &str| {
+            let platform = Platform::describe(lab, name, &settings);
+            platform.edit("fleet:", &format!("etcd3: {{host: '{listen}'}}\nnamespace: /fleets\nfleet:"));
+            platform.succeeds(&["create"]);
+            platform.dir
+        };
+        let (dir, namesake) = (describe(lab, "fleet"), describe(lab, "namesake"));
+        let mut platform = Platform { lab, dir };
+        let mut writer = platform.start_writing(&[0, 1]);
+        let mut other = Platform { lab: platform.lab, dir: namesake };
+        other.launch(&[5]);
+        other.lab.wait_for(5, "the DCS has a cluster demo already");
+        other.lab.stop(5);
+
+        platform.launch(&[2]);
+        platform.wait_whole(&[0, 1, 2]);
+        platform.lab.stop(0);
+        platform.wait_whole(&[1, 2]);
+        platform.succeeds(&["status", "--check"]);
+        assert_nothing_lost(platform.lab, &writer, 1, "the replacement of the leader's machine");
+        writer.stop();
+        assert!((0..3).all(|host| !platform.lab.dir(host).join("etcd").exists()));
+        let leader = platform.lab.leader(1).unwrap();
+        lose_all(&mut platform, &[leader, 3 - leader], &[3, 4], |platform| {
+            let said = platform.command(&["recover", "--yes"]);
+            assert!(said.status.success() && text(&said).contains("in generation 2"), "{}", text(&said));
+        });
+        platform.boot(&[leader]);
+        platform.wait_whole(&[3, 4, leader]);
+        let said = platform.lab.output(leader);
+        platform.lab.assert_safe(!said.contains("leads cluster"), "the lost host has led again");
+    });
+}
