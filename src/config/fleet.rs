@@ -15,7 +15,9 @@ use super::generate::map_at;
 use super::new_member::{HostSettings, NAME_RULE, is_name, new_member};
 use super::reader::{Findings, Section};
 use super::secret_files::{FileSetting, SecretReader};
-use super::{BackupConfig, Dynamic, LocalConfig, PostgresConfig, Secret, difflib, duration, ignored, merge, overlay};
+use super::{
+    BackupConfig, Dynamic, LocalConfig, PostgresConfig, Secret, difflib, duration, ignored, merge, overlay, parameters,
+};
 use crate::cluster::fleet::{HostPhase, HostReport};
 
 /// Where the unit `pgherd-up` expects the file.
@@ -260,6 +262,7 @@ fn findings(document: &Map<String, Value>) -> Vec<Finding> {
     let mut all =
         [ignored::in_file(document), ignored::in_dynamic(&dynamic), Dynamic::from_document(&dynamic).1, of_member]
             .concat();
+    all.extend(parameters::problems_in_file(&Value::Object(document.clone())));
     all.sort_by(|one, other| one.message.cmp(&other.message));
     all.dedup();
     all
@@ -426,10 +429,15 @@ mod tests {
         let mistakes =
             |more: &str| build(&format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\n{more}")).unwrap().mistakes();
         assert_eq!(mistakes("bootstrap: {dcs: {ttl: 30, postgresql: {parameters: {work_mem: 8MB}}}}"), None);
+        assert_eq!(mistakes("postgresql: {parameters: {pg_stat_statements.max: 100}}"), None);
         assert_eq!(mistakes("bootstrap: {backup: {accept_loss: true}}\nlog: {type: json}"), None);
         assert_eq!(with_repository(&format!("{S3}, key: k, key_secret_file: s")).unwrap().mistakes(), None);
         for (more, said) in [
             ("postgresql: {paramters: {}}", "paramters"),
+            ("postgresql: {parameters: {shared_buffers: lots}}", "lots"),
+            ("postgresql: {parameters: {work_memm: 8MB}}", "did you mean `work_mem`"),
+            ("postgresql: {parameters_replica: {work_memm: 8MB}}", "work_memm"),
+            ("bootstrap: {dcs: {postgresql: {parameters: {work_mem: 8 megs}}}}", "8 megs"),
             ("log: {level: LOUD}", "LOUD"),
             ("consul: {host: a, tokn: b}", "tokn"),
             ("bootstrap: {dcs: {ttl: banana}}", "banana"),

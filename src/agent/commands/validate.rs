@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::config::by_role::{PARAMETERS, pending_after_role_change, with_variants};
+use crate::config::by_role::pending_after_role_change;
 use crate::config::generate::FILL_IN;
 use crate::config::overlay::MergedConfig;
 use crate::config::pg_environment;
@@ -232,21 +232,8 @@ fn check_local(
 /// The parameters that no version of PostgreSQL would take as they are, or not at a promotion.
 fn wrong_parameters(local: &LocalConfig) -> Vec<Finding> {
     let document = Value::Object(local.document.clone());
-    let of_section = |section: String| {
-        let all = section.split('.').fold(&document, |value, key| &value[key]).as_object().into_iter().flatten();
-        let free = all.filter(|(name, _)| !parameters::is_controlled(name));
-        free.filter_map(move |(name, value)| {
-            Some(Finding::warning(format!("{section}.{name}"), parameters::problem(name, value)?))
-        })
-    };
     let pending = pending_after_role_change(&document).into_iter().map(|(path, text)| Finding::warning(path, text));
-    let sections = |place| with_variants(PARAMETERS).map(move |key| format!("{place}.{key}"));
-    ["postgresql", "bootstrap.dcs.postgresql"]
-        .into_iter()
-        .flat_map(sections)
-        .flat_map(of_section)
-        .chain(pending)
-        .collect()
+    parameters::problems_in_file(&document).into_iter().chain(pending).collect()
 }
 
 /// The files and directories without which the agent or its server does not start. They may yet be created.

@@ -14,7 +14,7 @@ use crate::cluster::tags::as_boolish;
 pub use controlled::{CONTROLLED, ControlledParameter, controlled, for_version, is_controlled, with_defaults};
 pub(in crate::config) use controlled::{derived, parameter_text};
 pub use effect::{NOT_LOWER_ON_STANDBYS, ParameterEffect, effect};
-pub use problem::problem;
+pub use problem::{problem, problems_in_file};
 pub use table::{ParameterCheck, canonical_name, check, check_recovery, is_recovery_parameter, known};
 
 /// The major versions of PostgreSQL for which a parameter may be valid.

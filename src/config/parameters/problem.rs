@@ -2,11 +2,24 @@
 
 use serde_json::Value;
 
-use super::{MAJOR_VERSIONS, ParameterCheck, check, is_recovery_parameter, known};
+use super::{MAJOR_VERSIONS, ParameterCheck, check, is_controlled, is_recovery_parameter, known};
+use crate::config::Finding;
+use crate::config::by_role::{PARAMETERS, with_variants};
 use crate::config::difflib::close_match;
 
 /// Some parameters exist only since a minor version. This one is newer than all of them.
 const NEWEST_MINOR: u32 = 98;
+
+/// The problems with all parameters in a member's configuration, except those that the agent controls.
+pub fn problems_in_file(document: &Value) -> Vec<Finding> {
+    let of_section = |section: String| {
+        let all = section.split('.').fold(document, |value, key| &value[key]).as_object().into_iter().flatten();
+        let free = all.filter(|(name, _)| !is_controlled(name));
+        free.filter_map(move |(name, value)| Some(Finding::warning(format!("{section}.{name}"), problem(name, value)?)))
+    };
+    let sections = |place| with_variants(PARAMETERS).map(move |key| format!("{place}.{key}"));
+    ["postgresql", "bootstrap.dcs.postgresql"].into_iter().flat_map(sections).flat_map(of_section).collect()
+}
 
 /// The problem with a PostgreSQL parameter; `None` if any supported version accepts it, because the version of the
 /// members is not known here.
