@@ -26,6 +26,9 @@ pub const BACKUP_METHOD: &str = "backup";
 /// The setting of that bootstrap method with which it may end at a gap in the archive.
 pub const ACCEPT_LOSS: &str = "accept_loss";
 
+/// The field of `bootstrap.backup` with a timeline that the cluster is known to have been on.
+pub const VIA_TIMELINE: &str = "via_timeline";
+
 /// How often each agent rewrites the [`presence_file`].
 pub const PRESENCE_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -10,7 +10,7 @@ use crate::cluster::backup::{Backup, BackupKind, BackupStandby, BackupWork};
 use crate::cluster::restore::{Branch, Drill, RestorePoint, RestoreTarget};
 use crate::cluster::tags::as_boolish;
 use crate::cluster::{HistoryLine, Lsn, SystemId, Timeline, Upstream};
-use crate::config::backup::{ACCEPT_LOSS, BackupEngine};
+use crate::config::backup::{ACCEPT_LOSS, BackupEngine, VIA_TIMELINE};
 use crate::config::{BackupPolicy, BootstrapConfig, PostgresConfig};
 
 use super::backup_job::{self, RestoreJob, RestorePlace, RestorePurpose};
@@ -357,8 +357,16 @@ async fn check_archive(
 }
 
 /// The fields of `bootstrap.backup` that are no target. The last three are those of every `bootstrap.method`.
-const BESIDE_TARGET: [&str; 7] =
-    ["stanza", "backup", "timeline", ACCEPT_LOSS, "recovery_conf", "keep_existing_recovery_conf", "no_params"];
+const BESIDE_TARGET: [&str; 8] = [
+    "stanza",
+    "backup",
+    "timeline",
+    VIA_TIMELINE,
+    ACCEPT_LOSS,
+    "recovery_conf",
+    "keep_existing_recovery_conf",
+    "no_params",
+];
 
 /// Fills the empty data directory for a new cluster, as `bootstrap.backup` says. The server recovers to the target when
 /// it is started, and then promotes itself.
@@ -390,7 +398,11 @@ pub async fn restore_cluster(
     let known = backups_of(installation, job.stanza.as_deref(), cancel).await?;
     if is_to_end && job.timeline.is_none() {
         let accepts_loss = section.get(ACCEPT_LOSS).and_then(as_boolish) == Some(true);
-        job.timeline = last_timeline(installation, &job, &known, accepts_loss, cancel).await?.map(|it| it.to_string());
+        let invalid = |_| PgError::Refused(format!("bootstrap.backup.{VIA_TIMELINE} must be the number of a timeline"));
+        let via =
+            section.get(VIA_TIMELINE).map(|value| text(value).parse().map(Timeline)).transpose().map_err(invalid)?;
+        let last = last_timeline(installation, &job, &known, via, accepts_loss, cancel).await?;
+        job.timeline = last.map(|timeline| timeline.to_string());
     }
     let source = known.into_iter().rev().find_map(|backup| backup.system_id);
     let (again, data_dir) = (source.clone(), installation.data_dir());
@@ -418,6 +430,7 @@ async fn last_timeline(
     installation: &Installation,
     job: &RestoreJob,
     known: &[Backup],
+    via: Option<Timeline>,
     accepts_loss: bool,
     cancel: &CancellationToken,
 ) -> Result<Option<Timeline>, PgError> {
@@ -427,7 +440,7 @@ async fn last_timeline(
     let backup = known.iter().rfind(|backup| job.backup.as_ref().is_none_or(|name| backup.name == *name));
     let backup = backup.filter(|it| !has_several && known.last().is_some_and(|last| last.system_id == it.system_id));
     let Some(backup) = backup else { return Ok(None) };
-    let Some(end) = archive_end::find(installation, job.stanza.as_deref(), backup, cancel).await? else {
+    let Some(end) = archive_end::find(installation, job.stanza.as_deref(), backup, via, cancel).await? else {
         return Ok(None);
     };
     match end.gap {

@@ -3,7 +3,7 @@
 //! Without a target, PostgreSQL takes the first file that it cannot fetch for the end of the archive, and begins a new
 //! timeline there. Every later restore would follow that timeline.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use tokio_util::sync::CancellationToken;
@@ -31,11 +31,13 @@ pub(crate) struct ArchiveEnd {
     pub(crate) gap: Option<String>,
 }
 
-/// Lists the archive from this backup on. `None`: the WAL of the backup is unknown.
+/// Lists the archive from this backup on. `None`: the WAL of the backup is unknown. If the archive has the timeline
+/// `via`, later ones that do not come from it are passed over: a second primary has written them.
 pub(crate) async fn find(
     installation: &Installation,
     stanza: Option<&str>,
     backup: &Backup,
+    via: Option<Timeline>,
     cancel: &CancellationToken,
 ) -> Result<Option<ArchiveEnd>, PgError> {
     let (Some(first), Some(since)) = (timeline_of(&backup.wal.0), backup.wal.0.get(..DIRECTORY_DIGITS)) else {
@@ -48,10 +50,18 @@ pub(crate) async fn find(
         files.extend(archive.list(Some(&directory)).await?);
     }
     let histories = files.keys().filter(|name| name.ends_with(".history")).filter_map(|name| timeline_of(name));
-    let latest = histories.fold(first, Timeline::max);
-    let lines = if latest > first { parse_history(&archive.read(&latest.history_file()).await?) } else { Vec::new() };
-    let earlier = Vec::from_iter(lines.iter().map(|line| (line.timeline, line.switch)));
-    Ok(end(backup, &earlier, latest, &files))
+    let later = BTreeSet::from_iter(histories.filter(|timeline| *timeline > first));
+    let via = via.filter(|via| *via == first || later.contains(via));
+    for latest in later.into_iter().rev() {
+        let lines = parse_history(&archive.read(&latest.history_file()).await?);
+        if via.is_none_or(|via| via == latest || lines.iter().any(|line| line.timeline == via)) {
+            let earlier = Vec::from_iter(lines.iter().map(|line| (line.timeline, line.switch)));
+            return Ok(end(backup, &earlier, latest, &files));
+        }
+        tracing::warn!("timeline {latest} in the archive is that of a second primary, and is not restored");
+        files.retain(|name, _| timeline_of(name) != Some(latest));
+    }
+    Ok(end(backup, &[], first, &files))
 }
 
 /// `earlier`: the timelines that lead to the `latest` one with a history, each with its end.
