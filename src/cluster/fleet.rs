@@ -3,11 +3,12 @@
 //! Machines of different versions read one record, so a field keeps its name, and a new one needs a default.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::{Lsn, Timeline};
+use super::{ClusterView, Lsn, Timeline};
 
 /// A host that has missed so many of its reports counts as absent.
 pub const MISSED_BEATS: u32 = 4;
@@ -40,6 +41,18 @@ impl FleetRecord {
     /// Whether the host of a report counts for the size of the fleet, unless it is silent.
     pub fn is_ready(&self, report: &HostReport) -> bool {
         report.generation == Some(self.number()) && matches!(report.phase, HostPhase::Leads | HostPhase::Streams)
+    }
+
+    /// The latest timeline that a host has reported since the generation of the state.
+    pub fn last_timeline(&self) -> Option<Timeline> {
+        let since = self.state.as_ref().map(|state| state.generation);
+        let reports = self.hosts.values().filter(|report| report.generation >= since.or(Some(1)));
+        reports.filter_map(|report| Some(report.wal?.0)).max().filter(|timeline| timeline.0 > 0)
+    }
+
+    /// Whether the cluster was in maintenance mode when a leader last wrote the state.
+    pub fn is_paused(&self) -> bool {
+        self.state.as_ref().is_some_and(FleetState::is_paused)
     }
 
     /// Whether the latest generation has had a leader, who has written its state.
@@ -114,7 +127,7 @@ impl FleetState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostReport {
-    /// Differs from that of the report before.
+    /// Differs from that of the report before. 0: see [`Self::in_place_of_host`].
     pub counter: u64,
     /// By the host's clock, in milliseconds since the epoch. It is only shown: no decision depends on it.
     pub at_ms: i64,
@@ -140,6 +153,35 @@ pub struct HostReport {
     pub recovered: Option<String>,
     /// For people: what it does or waits for.
     pub activity: String,
+}
+
+impl HostReport {
+    /// What others write for a member without `pgherd up`. It would not learn of a new generation, so none begins while
+    /// it answers at `api`. Its WAL is unknown, and may be the most.
+    pub fn in_place_of_host(api: &str, generation: u64, beat: Duration, now_ms: i64) -> Self {
+        Self {
+            at_ms: now_ms,
+            beat_ms: u64::try_from(beat.as_millis()).unwrap_or(u64::MAX),
+            api: Some(api.to_owned()),
+            generation: Some(generation),
+            phase: HostPhase::NotReady,
+            wal: Some((Timeline(0), Lsn(0))),
+            activity: "has never reported; run `pgherd up` there. While its member answers, no new generation begins"
+                .to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// Whether [`Self::in_place_of_host`] has made it.
+    pub fn is_in_place_of_host(&self) -> bool {
+        self.counter == 0
+    }
+}
+
+/// By name: address and port of the REST API of each member.
+pub fn apis_of(view: &ClusterView) -> BTreeMap<String, String> {
+    let api = |url: &str| Some(url.split_once("://")?.1.split('/').next()?.to_owned());
+    view.members.iter().filter_map(|member| Some((member.name.to_string(), api(member.api_url()?)?))).collect()
 }
 
 /// What the member of a host does.

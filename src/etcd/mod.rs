@@ -29,4 +29,4 @@ pub mod settings;
 mod step;
 mod version;
 
-pub use operator::{OwnEtcd, RECOVER_LIMIT, ServiceReports, check_program};
+pub use operator::{OwnEtcd, ServiceReports, check_program};

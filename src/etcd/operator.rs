@@ -27,9 +27,6 @@ use crate::io::{files, interfaces};
 /// How long etcd may refuse to remove a server.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 
-/// How long the service may take to begin a new generation. Each of its requests to a lost host takes seconds.
-pub const RECOVER_LIMIT: Duration = Duration::from_secs(45);
-
 /// What to give to `--address` if this host no longer has the address in the URL of its server.
 fn new_address(url: &str) -> Option<String> {
     let (host, _) = split_host_port(url.split_once("://")?.1, 0)?;
@@ -51,6 +48,9 @@ pub struct OwnEtcd {
 }
 
 impl OwnEtcd {
+    /// How long the service may take to begin a new generation. Each of its requests to a lost host takes seconds.
+    pub const RECOVER_LIMIT: Duration = Duration::from_secs(45);
+
     /// `None`: the members find their DCS in another way than by `etcd3.hosts_file`.
     pub fn open(config: &DcsConfig) -> Result<Option<Self>, String> {
         let DcsConfig::Etcd3(config) = config else { return Ok(None) };

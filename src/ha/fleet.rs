@@ -10,7 +10,7 @@
 //! Elsewhere: `cluster/fleet.rs` has the record, `setup/up` executes the steps, and `etcd/step.rs` moves the servers.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::cluster::fleet::{DataOrigin, FleetRecord, FleetState, Generation, HostPhase, HostReport};
@@ -55,6 +55,8 @@ pub struct OwnFacts {
     pub state: Option<FleetState>,
     /// The hosts for which its invitation was made.
     pub invited: BTreeSet<String>,
+    /// By name: the REST API of each member in its DCS.
+    pub members: BTreeMap<String, String>,
 }
 
 /// What a machine does next.
@@ -91,6 +93,13 @@ pub enum FleetStep {
     EndEarlierKey,
     /// Write the state.
     Publish(FleetState),
+    /// Write a report in the place of a member that has none.
+    Enlist {
+        /// Of the member.
+        name: String,
+        /// The address of its REST API.
+        api: String,
+    },
     /// Make an invitation for these hosts.
     Invite(BTreeSet<String>),
     /// Remove these hosts from the cluster and from the record, at once: etcd then gives no seat to one of them.
@@ -100,10 +109,14 @@ pub enum FleetStep {
 /// Returns the next step of a machine.
 #[must_use]
 pub fn decide(sight: &FleetSight<'_>) -> FleetStep {
-    match sight.record {
+    let step = match sight.record {
         Ok(record) => Rules { sight, record }.next(),
         Err(unread) => without_record(sight, unread),
-    }
+    };
+    let lacks_dcs =
+        matches!(sight.report.phase, HostPhase::NotReady | HostPhase::Streams) && !sight.report.has_majority;
+    let is_idle = matches!(step, FleetStep::Wait(WaitReason::Content | WaitReason::Election));
+    if lacks_dcs && is_idle { FleetStep::Wait(WaitReason::Dcs) } else { step }
 }
 
 /// An outage of the repository stops no member. After a boot, a host waits for it a while, and then starts unless a new
@@ -161,6 +174,9 @@ impl<'a> Rules<'a> {
             (_, Some(DataOrigin::Survivor)) => FleetStep::Recover,
             (_, Some(DataOrigin::New | DataOrigin::Backups | DataOrigin::Adopted { .. })) => {
                 FleetStep::Wait(WaitReason::OwnMember)
+            }
+            (HostPhase::NotReady, None) if report.sees_leader && self.record.is_paused() => {
+                FleetStep::Wait(WaitReason::Resume)
             }
             (_, None) if report.sees_leader => FleetStep::Wait(WaitReason::Content),
             (_, None) => self.without_leader(),
@@ -261,6 +277,11 @@ impl<'a> Rules<'a> {
         if self.record.state.as_ref() != Some(state) {
             return FleetStep::Publish(state.clone());
         }
+        if let Some((name, api)) =
+            self.sight.own.members.iter().find(|(name, _)| !self.record.hosts.contains_key(*name))
+        {
+            return FleetStep::Enlist { name: name.clone(), api: api.clone() };
+        }
         let waiting = self.present().filter(|(_, report)| needs_invitation(report));
         let waiting: BTreeSet<String> = waiting.map(|(name, _)| name.to_owned()).collect();
         if !waiting.is_subset(&self.sight.own.invited) {
@@ -346,7 +367,7 @@ impl<'a> Rules<'a> {
     /// Whether the last generation is over.
     fn may_recover(&self, last: &Generation) -> Result<(), WaitReason> {
         let FleetSight { policy, silences, .. } = self.sight;
-        let (is_ordered, state, lost_for) = (silences.is_ordered(), self.record.state.as_ref(), self.lost_for(last));
+        let (is_ordered, lost_for) = (silences.is_ordered(), self.lost_for(last));
         let may_go_on =
             |(_, report): (&str, &HostReport)| policy.may_get_leader(report) && report.generation == Some(last.number);
         if lost_for.is_zero() || self.present().any(may_go_on) {
@@ -357,7 +378,7 @@ impl<'a> Rules<'a> {
         let limit = match limit {
             _ if is_ordered => policy.patience(),
             None => return Err(WaitReason::Order),
-            Some(_) if state.is_some_and(FleetState::is_paused) => return Err(WaitReason::Paused),
+            Some(_) if self.record.is_paused() => return Err(WaitReason::Paused),
             Some(limit) if lost_for >= limit && 2 * machines <= policy.size => {
                 return Err(WaitReason::Machines(machines));
             }
@@ -394,11 +415,77 @@ impl<'a> Rules<'a> {
 mod tests {
     use super::*;
 
+    const POLICY: FleetPolicy =
+        FleetPolicy { size: 3, forget_after: Duration::from_secs(600), recover_after: None, has_own_etcd: true };
+
+    fn step(name: &str, report: &HostReport, own: &OwnFacts, record: &FleetRecord) -> FleetStep {
+        decide(&FleetSight { policy: &POLICY, name, report, own, record: Ok(record), silences: &Silences::default() })
+    }
+
+    #[test]
+    fn a_member_says_what_holds_it_up() {
+        for (phase, is_paused, has_majority, reason) in [
+            (HostPhase::NotReady, true, true, WaitReason::Resume),
+            (HostPhase::NotReady, false, true, WaitReason::Content),
+            (HostPhase::Streams, true, true, WaitReason::Content),
+            (HostPhase::NotReady, false, false, WaitReason::Dcs),
+            (HostPhase::Streams, false, false, WaitReason::Dcs),
+        ] {
+            let config = [("pause".to_owned(), is_paused.into())].into_iter().collect();
+            let record =
+                FleetRecord { state: Some(FleetState { config, ..FleetState::default() }), ..FleetRecord::default() };
+            let report =
+                HostReport { generation: Some(0), phase, has_majority, sees_leader: true, ..HostReport::default() };
+            let own = OwnFacts { is_started: true, ..OwnFacts::default() };
+            assert_eq!(step("a", &report, &own, &record), FleetStep::Wait(reason), "{phase:?} {is_paused}");
+        }
+    }
+
+    #[test]
+    fn a_member_without_reports_is_enlisted_and_holds_up_a_recovery() {
+        let state = FleetState {
+            generation: 1,
+            voters: vec!["a".to_owned(), "b".to_owned(), "c".to_owned()],
+            ..FleetState::default()
+        };
+        let generation = Some(Generation { number: 1, founder: "a".to_owned(), origin: DataOrigin::New });
+        let mut record =
+            FleetRecord { generation, state: Some(state.clone()), has_backup: true, ..FleetRecord::default() };
+        let leader = HostReport {
+            counter: 1,
+            beat_ms: 1000,
+            generation: Some(1),
+            phase: HostPhase::Leads,
+            ..HostReport::default()
+        };
+        record.hosts = ["a", "b"].map(|name| (name.to_owned(), leader.clone())).into();
+        let members = ["a", "b", "c"].map(|name| (name.to_owned(), format!("{name}:8008"))).into();
+        let own = OwnFacts { is_started: true, state: Some(state), members, ..OwnFacts::default() };
+        assert_eq!(
+            step("a", &leader, &own, &record),
+            FleetStep::Enlist { name: "c".to_owned(), api: "c:8008".to_owned() }
+        );
+
+        record.hosts.insert("c".to_owned(), HostReport::in_place_of_host("c:8008", 1, Duration::from_secs(1), 0));
+        let claim = Generation { number: 2, founder: "new".to_owned(), origin: DataOrigin::Backups };
+        for (answering, expected) in
+            [("c", FleetStep::Wait(WaitReason::Unsettled("c".to_owned()))), ("", FleetStep::Claim(claim))]
+        {
+            let mut silences = Silences::default();
+            for counter in 0..3 {
+                record.order = Some(counter);
+                silences.observe(&record, &[answering.to_owned()].into(), POLICY.forget_after);
+            }
+            let (report, own) = (&HostReport::default(), &OwnFacts::default());
+            let sight =
+                FleetSight { policy: &POLICY, name: "new", report, own, record: Ok(&record), silences: &silences };
+            assert_eq!(decide(&sight), expected, "{answering}");
+        }
+    }
+
     #[test]
     fn only_the_members_that_ran_are_adopted() {
         let adopted = DataOrigin::Adopted { system_id: "7".to_owned(), members: vec!["a".to_owned()] };
-        let policy =
-            FleetPolicy { size: 3, forget_after: Duration::from_secs(600), recover_after: None, has_own_etcd: true };
         for (origin, name, system_id, is_adopted) in [
             (Some(adopted.clone()), "a", Some("7"), true),
             (Some(adopted.clone()), "lost", Some("7"), false),
@@ -412,16 +499,8 @@ mod tests {
             let record = &FleetRecord { generation, ..FleetRecord::default() };
             let report = &HostReport { api: Some(String::new()), phase: HostPhase::NotReady, ..HostReport::default() };
             let own = &OwnFacts { system_id: system_id.map(str::to_owned), ..OwnFacts::default() };
-            let step = decide(&FleetSight {
-                policy: &policy,
-                name,
-                report,
-                own,
-                record: Ok(record),
-                silences: &Silences::default(),
-            });
             let expected = if is_adopted { FleetStep::Enter } else { FleetStep::Wait(WaitReason::Foreign) };
-            assert_eq!(step, expected, "{name} {system_id:?} {record:?}");
+            assert_eq!(step(name, report, own, record), expected, "{name} {system_id:?} {record:?}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The recovery of a fleet: the founder of a new generation lets its member lead, and says which commits have survived.
 //!
-//! Phases of a survivor: begin again with one etcd server; take over, when the key of the lost leader has ended. After a
-//! restore of the backups: write the dynamic configuration. Last: record the outcome. There may be no DCS at first, so
-//! the run has no record in it; each phase is chosen from the member's state, and can be repeated. Elsewhere:
+//! Phases of a survivor: begin again with one etcd server; take over, when the key of the lost leader has ended. After
+//! a restore of the backups: write the dynamic configuration. Last: record the outcome. There may be no DCS at first,
+//! so the run has no record in it; each phase is chosen from the member's state, and can be repeated. Elsewhere:
 //! `ha/fleet.rs` chooses the founder, and `setup/up/recovery.rs` does the work.
 
 use std::time::Duration;

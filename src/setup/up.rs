@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::agent::commands::cli::UpArgs;
-use crate::cluster::fleet::{FleetState, HostPhase, HostReport};
+use crate::cluster::fleet::{FleetState, HostPhase, HostReport, apis_of};
 use crate::cluster::{Lsn, Timeline, printable};
 use crate::config::fleet::{FleetConfig, FleetMarker};
 use crate::config::new_member::is_name;
@@ -230,6 +230,7 @@ impl Machine<'_> {
             confirmed: note.confirmed_at.map(|at| SystemClock.since_epoch().abs_diff(Duration::from_secs(at))),
             state: seen.state.and_then(complete),
             invited: invited.unwrap_or_default(),
+            members: seen.view.as_deref().map(apis_of).unwrap_or_default(),
         };
         let (generation, recovered, activity) = (note.generation, self.recovered.clone(), self.activity.clone());
         (HostReport { generation, wal: self.wal, invitation, recovered, activity, ..seen.report }, own)

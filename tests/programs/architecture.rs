@@ -77,7 +77,6 @@ const LAYERS: &[(&str, &[&str])] = &[
             "dcs",
             "operations",
             "etcd::OwnEtcd",
-            "etcd::RECOVER_LIMIT",
             "agent::commands::cli",
             "agent::commands::inspection",
             "postgres::client::auth_methods",

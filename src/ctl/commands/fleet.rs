@@ -124,7 +124,12 @@ fn view(config: &FleetConfig, record: &FleetRecord, now_ms: i64) -> Fleet {
         phase: report.phase,
         age_seconds: now_ms.saturating_sub(report.at_ms) / 1000,
         is_silent: is_silent(report),
-        activity: report.activity.clone(),
+        // That of a silent host is over.
+        activity: if is_silent(report) && !report.is_in_place_of_host() {
+            String::new()
+        } else {
+            report.activity.clone()
+        },
     };
     let leaders = Vec::from_iter(ready().filter(|(_, report)| report.phase == HostPhase::Leads).map(|(name, _)| name));
     let state = record.state.as_ref().filter(|_| record.is_established());

@@ -27,7 +27,7 @@ pub fn fleet(fleet: &Fleet, format: Format, style: TermStyle) -> String {
                 true => "No machine has run `pgherd up` with this record and key".to_owned(),
                 false => pgherdctl::table(&titles.map(Column::left), &rows, style),
             });
-            let active = fleet.hosts.iter().filter(|host| !host.is_silent && !host.activity.is_empty());
+            let active = fleet.hosts.iter().filter(|host| !host.activity.is_empty());
             lines.extend(active.map(|host| pgherdctl::field(&format!("{} {}", host.name, host.activity))));
             lines.join("\n")
         }

@@ -26,12 +26,16 @@ pub enum WaitReason {
     Unsettled(String),
     /// The cluster has no leader, and too few hosts are lost for a new generation.
     Election,
+    /// Its member reaches no majority of the servers of the DCS, and no new generation is due.
+    Dcs,
     /// Most hosts are lost, and a new generation needs the owner's order.
     Order,
     /// Most hosts are lost, and a new generation begins after this time.
     Recovery(Duration),
     /// The cluster was in maintenance mode.
     Paused,
+    /// The cluster is in maintenance mode, and its member does not stream.
+    Resume,
     /// Only so many machines are there, which is no majority of `size`.
     Machines(usize),
     /// No host has data, and the repository has no backup.
@@ -62,11 +66,12 @@ impl fmt::Display for WaitReason {
             Self::Invitation => f.write_str("waits for an invitation from the leader's host"),
             Self::Founder(name) => write!(f, "waits for {name}, which sets the cluster up"),
             Self::OwnMember => {
-                f.write_str("waits until its member leads; `pgherdctl explain` there says how far it is")
+                f.write_str("waits until its member leads; `pgherdctl explain` there says how far it is, and the agent's log what fails")
             }
             Self::FirstBackup => f.write_str("waits for the first backup; `pgherdctl list` there says if it fails"),
-            Self::Unsettled(name) => write!(f, "waits until {name} has stopped its member, or is silent"),
+            Self::Unsettled(name) => write!(f, "waits until {name} reports that its member has stopped, or is silent; if it lacks `pgherd up`, start that there"),
             Self::Election => f.write_str("waits for a leader; `pgherdctl explain` on a member says why there is none"),
+            Self::Dcs => f.write_str("does not reach the DCS; `pgherdctl dcs check` there says why"),
             Self::Order => write!(f, "misses most hosts; unless they return, {ORDER}"),
             Self::Recovery(left) => {
                 write!(
@@ -76,6 +81,7 @@ impl fmt::Display for WaitReason {
                 )
             }
             Self::Paused => write!(f, "misses most hosts; the cluster was in maintenance mode, so {ORDER}"),
+            Self::Resume => f.write_str("waits for `pgherdctl resume`: in maintenance mode, no member gets data or is started"),
             Self::Machines(count) => write!(f, "misses most hosts; with only {count} of its machines, {ORDER}"),
             Self::NoBackup => f.write_str("finds neither a host with data nor a backup; put the backups back"),
             Self::Silent(name, left) => write!(f, "forgets {name}, which is silent, within {} min", minutes(*left)),

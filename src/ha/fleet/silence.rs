@@ -76,7 +76,12 @@ impl Silences {
         self.hosts.get(name).is_some_and(Pulse::moves)
     }
 
-    /// Whether its counter stands still, so that its REST API is worth asking.
+    /// Whether the next reading, after this time, may find the host silent. Its REST API must be asked before.
+    pub fn may_be_silent_after(&self, name: &str, elapsed: Duration) -> bool {
+        self.hosts.get(name).is_some_and(|it| Pulse::after(Some(it), it.counter, it.beat, elapsed).stands_still())
+    }
+
+    /// Whether its counter stands still.
     pub fn stands_still(&self, name: &str) -> bool {
         self.hosts.get(name).is_some_and(Pulse::stands_still)
     }

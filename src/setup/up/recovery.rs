@@ -17,7 +17,7 @@ use crate::cluster::{Operation, Operations};
 use crate::config::LocalConfig;
 use crate::ctl::Exit;
 use crate::dcs::update_operations;
-use crate::etcd::{OwnEtcd, RECOVER_LIMIT};
+use crate::etcd::OwnEtcd;
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::failure::{Failure, chain};
 use crate::operations::generation::{FleetRecovery, FounderPorts, FounderState, GenerationPhase, GenerationPlan};
@@ -127,7 +127,7 @@ impl Founder {
         etcd.order_recovery().map_err(Failure::new)?;
         let began = Instant::now();
         while !etcd.is_recovered().await {
-            if began.elapsed() > RECOVER_LIMIT {
+            if began.elapsed() > OwnEtcd::RECOVER_LIMIT {
                 etcd.withdraw_recovery();
                 return Err(Failure::new("no new etcd server answers; see: journalctl -u pgherd-etcd"));
             }

@@ -179,14 +179,14 @@ impl Rounds {
         // A process that was suspended has seen nothing in that time.
         let elapsed = self.last.map_or(Duration::ZERO, |last| last.elapsed().min(3 * self.config.policy.beat()));
         (self.store, self.last) = (Some(store.clone()), Ok(Instant::now()));
-        let answering = self.answering(&content).await;
+        let answering = self.answering(&content, elapsed).await;
         self.silences.observe(&content, &answering, elapsed);
         Ok(OpenRecord { store, id, content, unsaved_key })
     }
 
     /// The hosts that write no reports, but run. Another machine may have the address of a lost one.
-    async fn answering(&self, record: &FleetRecord) -> BTreeSet<String> {
-        let still = record.hosts.iter().filter(|(name, _)| self.silences.stands_still(name));
+    async fn answering(&self, record: &FleetRecord, elapsed: Duration) -> BTreeSet<String> {
+        let still = record.hosts.iter().filter(|(name, _)| self.silences.may_be_silent_after(name, elapsed));
         let ask = |(name, report): (&String, &HostReport)| {
             let (name, api, client) = (name.clone(), report.api.clone(), self.client.clone());
             async move {

@@ -9,7 +9,7 @@ use super::steps::pgherdctl;
 use super::{Machine, SHORT_PAUSE, probe};
 use crate::cluster::fleet::{FleetRecord, HostPhase, HostReport};
 use crate::cluster::{ClusterView, MemberName};
-use crate::config::LocalConfig;
+use crate::config::{Dynamic, LocalConfig};
 use crate::ctl::Exit;
 use crate::etcd::OwnEtcd;
 use crate::ha::fleet::{ShutdownStep, Silences, at_shutdown, keeps_server};
@@ -69,6 +69,15 @@ impl Machine<'_> {
         while began.elapsed() < LIMIT && switchovers < SWITCHOVERS {
             let (record, silences) = self.report_leaving().await.unwrap_or_default();
             let view = probe::probe(&self.places, &local, false).await.view.filter(|view| view.members.len() > 1)?;
+            if view.config_document().is_some_and(|config| Dynamic::from_document(config).0.pause) {
+                if view.has_lock(&local.name) {
+                    say(&format!(
+                        "{} hands nothing over in maintenance mode; no member leads before `pgherdctl resume`",
+                        local.name
+                    ));
+                }
+                return Some(());
+            }
             match at_shutdown(&local.name, view.leader_name().map(MemberName::as_str), &record, &silences) {
                 ShutdownStep::Stop => return Some(()),
                 ShutdownStep::Wait => {}
@@ -125,7 +134,7 @@ impl Machine<'_> {
         if !self.programs.is_started() {
             return Some(());
         }
-        if others.count() < self.config.policy.size {
+        if others.count() < self.config.policy.size || record.is_paused() {
             self.keep_majority(record, &reading.silences).await;
             return Some(());
         }

@@ -14,9 +14,11 @@ use tokio::time::{Instant, timeout};
 use super::reporter::OpenRecord;
 use super::{INVITATION, Machine, probe};
 use crate::agent::commands::cli::{HostArgs, InitArgs, JoinArgs};
-use crate::cluster::fleet::{DataOrigin, FleetRecord, FleetState, Generation};
+use crate::cluster::fleet::{DataOrigin, FleetRecord, FleetState, Generation, HostReport};
 use crate::cluster::operations::invitations::MAX_USES;
+use crate::config::backup::{BACKUP_METHOD, VIA_TIMELINE};
 use crate::config::etcd_servers::ServerList;
+use crate::config::generate::map_at;
 use crate::config::new_member::add_backups;
 use crate::ctl::Exit;
 use crate::etcd;
@@ -51,7 +53,11 @@ pub(super) fn activity(step: &FleetStep) -> Option<String> {
         FleetStep::Join { .. } => "joins the cluster".to_owned(),
         FleetStep::Forget(names) => format!("forgets {}", names.join(", ")),
         FleetStep::Claim(generation) => format!("tries to begin generation {}", generation.number),
-        FleetStep::Enter | FleetStep::EndEarlierKey | FleetStep::Publish(_) | FleetStep::Invite(_) => return None,
+        FleetStep::Enter
+        | FleetStep::EndEarlierKey
+        | FleetStep::Publish(_)
+        | FleetStep::Invite(_)
+        | FleetStep::Enlist { .. } => return None,
     })
 }
 
@@ -73,6 +79,16 @@ impl Machine<'_> {
             FleetStep::ReplaceKey => self.replace_key(record()?).await,
             FleetStep::EndEarlierKey => record()?.store.end_earlier_key(&record()?.id).await.map_err(Failure::new),
             FleetStep::Publish(state) => record()?.store.publish(state).await.map_err(Failure::new),
+            FleetStep::Enlist { name, api } => {
+                let OpenRecord { store, content, .. } = record()?;
+                let report = HostReport::in_place_of_host(
+                    api,
+                    content.number(),
+                    self.config.policy.beat(),
+                    SystemClock.now_ms(),
+                );
+                store.report(name, &report).await.map_err(Failure::new)
+            }
             FleetStep::Invite(names) => self.invite(names).await,
             FleetStep::Forget(names) => self.forget(names, record()?).await,
         }
@@ -206,6 +222,9 @@ impl Machine<'_> {
         let adapt = |document: &mut _| {
             add_backups(document, Value::Null);
             config.adapt(document);
+            if let Some(timeline) = content.last_timeline().filter(|_| restore) {
+                map_at(document, &["bootstrap", BACKUP_METHOD]).entry(VIA_TIMELINE).or_insert(timeline.0.into());
+            }
         };
         init::write(&args, places, writer, adapt).await
     }

@@ -235,7 +235,12 @@ fn machines_are_replaced_and_removed_without_a_lost_row() {
         hosts.extend([4, 5]);
         platform.wait_whole(&hosts);
         platform.until("ready members", |_| hosts.iter().all(|host| health(*host, "/readiness") == "200"));
-        let leader = platform.lab.leader(4).unwrap();
+        let mut leader = None;
+        platform.until("leader", |it| {
+            leader = it.lab.leader(4);
+            leader.is_some()
+        });
+        let leader = leader.unwrap();
         let leaving = [leader, if leader == 5 { 4 } else { 5 }];
         let began = Instant::now();
         leaving.iter().for_each(|host| platform.lab.terminate(*host));
@@ -316,8 +321,16 @@ fn writes_return_after_the_loss_of_most_or_all_machines() {
             .lab
             .assert_safe(writer.rows_since(returned).iter().all(|row| row.host == 2), "a lost host has written");
         writer.stop();
+        let timeline: u32 = platform
+            .sql(2, "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int")
+            .parse()
+            .unwrap();
         lose_all(&mut platform, &[0, 1, 2, 3, 4], &[5, 0, 1], |platform| {
             let began = Instant::now();
+            // A second primary has left a later timeline, which does not come from the fleet's.
+            let archive = fs::read_dir(platform.dir.join("backups/archive/demo")).unwrap().flatten();
+            let archive = archive.map(|entry| entry.path()).find(|path| path.is_dir()).unwrap();
+            fs::write(archive.join(format!("{:08X}.history", timeline + 1)), "1\t0/FF000000\tno target\n").unwrap();
             platform.until("new leader", |it| it.status()["generation"] == 3 && it.status()["leader"].is_string());
             platform.lab.record("writes after the loss of all", WAITING + 60, began.elapsed());
         });
@@ -339,6 +352,10 @@ fn a_running_cluster_becomes_a_fleet() {
         platform.lab.succeeds(0, &["fleet", "create", file.to_str().unwrap()]);
         platform.launch(&[1]);
         platform.lab.wait_for(1, "waits for host1");
+        assert!(platform.succeeds(&["status"]).contains("host1 has never reported"));
+        let refused = platform.command(&["recover", "--yes"]);
+        assert!(refused.status.code() == Some(1) && platform.status()["generation"] == 1, "{}", text(&refused));
+        assert!(!platform.lab.output(1).contains("misses most hosts"), "host1 has answered all the time");
         platform.lab.stop(0);
         platform.hand_out(0);
         platform.boot(&[0]);

@@ -311,7 +311,7 @@ impl World {
         };
         let confirmed = machine.confirmed_at.map(|tick| (self.tick - tick) * self.policy.beat());
         let (is_started, invited) = (process.is_started, process.invited.clone());
-        (report, OwnFacts { is_started, system_id: None, confirmed, state, invited })
+        (report, OwnFacts { is_started, confirmed, state, invited, ..OwnFacts::default() })
     }
 
     fn read(&mut self, name: &str) -> FleetRecord {
@@ -451,6 +451,7 @@ impl World {
                 }
             }
             FleetStep::Invite(names) => self.process(name).invited = names,
+            FleetStep::Enlist { name, .. } => unreachable!("{name} runs `pgherd up`, as all machines do"),
             FleetStep::Wait(_) => {}
             FleetStep::Claim(_) | FleetStep::Publish(_) | FleetStep::Forget(_) if !reaches_repository => {}
             FleetStep::ReplaceKey | FleetStep::EndEarlierKey if !reaches_repository => {}

@@ -14,7 +14,7 @@ use crate::ctl::log::CommandEvent;
 use crate::ctl::log::record;
 use crate::ctl::view::ClusterTiming;
 use crate::ctl::{Context, CtlError, Exit};
-use crate::etcd::{OwnEtcd, RECOVER_LIMIT};
+use crate::etcd::OwnEtcd;
 
 /// How long a host may take to get a new server.
 const REPLACE_LIMIT: Duration = Duration::from_secs(60);
@@ -196,7 +196,7 @@ async fn begin_generation(context: &Context<'_>, etcd: &OwnEtcd) -> Result<(), C
     etcd.order_recovery().map_err(failed)?;
     context.log.add(CommandEvent::Requested("recovery of etcd".to_owned()));
     let _progress = context.ui.progress("waiting for the service pgherd-etcd");
-    if Waiter::default().until_true(RECOVER_LIMIT, async || etcd.is_recovered().await).await {
+    if Waiter::default().until_true(OwnEtcd::RECOVER_LIMIT, async || etcd.is_recovered().await).await {
         return Ok(());
     }
     Err(match etcd.withdraw_recovery() {

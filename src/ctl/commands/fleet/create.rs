@@ -1,9 +1,10 @@
 //! `fleet create`.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use crate::cluster::fleet::{DataOrigin, Generation};
+use crate::cluster::fleet::{DataOrigin, Generation, HostReport, apis_of};
 use crate::cluster::printable;
 use crate::config::backup::shell_quote;
 use crate::config::fleet::FleetConfig;
@@ -32,7 +33,7 @@ pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path
             error.next(format!("see it with its key: pgherdctl fleet status {file}; or choose another `scope`"))
         );
     }
-    let first = running_cluster(context, config, &store).await?;
+    let (first, members) = running_cluster(context, config, &store).await?.unzip();
     if context.extended.dry_run {
         context.report(&format!("Would create the record of fleet {scope} in {}", store.place()))?;
         return Ok(Exit::Done);
@@ -42,6 +43,11 @@ pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path
     if let Some(text) = new {
         let written = files::create_private(key_file.as_ref(), format!("{text}\n").as_bytes());
         written.map_err(|error| no_key(format!("{key_file}: {error}")).next("name another place in fleet.key_file"))?;
+    }
+    for (name, api) in members.iter().flatten() {
+        let now_ms = context.ui.timestamp().as_millisecond();
+        let report = HostReport::in_place_of_host(api, 1, config.policy.beat(), now_ms);
+        store.report(name, &report).await.map_err(unreadable)?;
     }
     store.create(first.as_ref()).await.map_err(|why| unreadable(why).with_exit(Exit::Unknown))?;
     context.report(&format!("The record of fleet {scope} is in {}", store.place()))?;
@@ -77,12 +83,12 @@ fn check_owner(config: &FleetConfig) -> Result<(), CtlError> {
     })
 }
 
-/// The first generation, if this host is a member of the cluster that has its backups in the repository.
+/// The first generation and its members, if this host is a member of the cluster whose backups are in the repository.
 async fn running_cluster(
     context: &Context<'_>,
     config: &FleetConfig,
     store: &RecordStore,
-) -> Result<Option<Generation>, CtlError> {
+) -> Result<Option<(Generation, BTreeMap<String, String>)>, CtlError> {
     let (FleetConfig { scope, repository, .. }, settings) = (config, &context.settings);
     let has_own_etcd = matches!(&settings.dcs, DcsConfig::Etcd3(etcd) if etcd.hosts_file.is_some());
     let member = settings.document.get("name").map(merge::text).filter(|_| settings.scope.as_ref() == Some(scope));
@@ -96,7 +102,8 @@ async fn running_cluster(
         ))
         .next(
             "choose another name or repository; to continue that cluster, run this command as root on a member that \
-             `pgherd init` or `pgherd join` has set up, and name its DCS in the file if that is external",
+             `pgherd init` or `pgherd join` has set up, and name its DCS in the file if that is external; with --dir, \
+             add -c and the member's file",
         ));
     };
     let view = context.load_known(scope, context.default_group()).await?;
@@ -104,7 +111,10 @@ async fn running_cluster(
     match (system_id, store.has_backup().await.map_err(unreadable)?) {
         (Some(system_id), true) => {
             let members = view.members.iter().map(|member| member.name.to_string()).collect();
-            Ok(Some(Generation { number: 1, founder, origin: DataOrigin::Adopted { system_id, members } }))
+            Ok(Some((
+                Generation { number: 1, founder, origin: DataOrigin::Adopted { system_id, members } },
+                apis_of(&view),
+            )))
         }
         (None, _) | (_, false) => {
             let error = CtlError::new(format!("this host is a member of {scope}, of which {repository} has no backup"));

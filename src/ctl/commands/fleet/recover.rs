@@ -54,6 +54,12 @@ impl RecordWatch {
         leader.map(|(name, _)| printable::line(name).into_owned())
     }
 
+    /// Whether the founder of the latest generation is at work.
+    fn is_being_founded(&self) -> bool {
+        let founder = self.record.generation.as_ref().map(|generation| &generation.founder);
+        !self.record.is_established() && self.present().any(|(name, _)| Some(name) == founder)
+    }
+
     /// What the machines say.
     fn activities(&self) -> String {
         let lines = Vec::from_iter(self.present().map(|(name, report)| format!("{name} {}", report.activity)));
@@ -156,7 +162,7 @@ async fn order(context: &Context<'_>, config: &FleetConfig, watch: &mut RecordWa
         if let Some(leader) = watch.leader() {
             return Ok(leader);
         }
-        let has_begun = watch.record.number() > before || !watch.record.is_established();
+        let has_begun = watch.record.number() > before || watch.is_being_founded();
         let (limit, text, exit) = match (&problem, has_begun) {
             (None, false) => (4 * config.policy.patience(), "no machine has begun a new generation", Exit::Failed),
             (Some(_), false) => {

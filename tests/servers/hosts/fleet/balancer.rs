@@ -3,7 +3,9 @@
 use std::fs;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::platform::Platform;
 use crate::hosts::lab::text;
@@ -18,7 +20,7 @@ fn name_server(hosts: Arc<Mutex<Vec<usize>>>) -> u16 {
         while let Ok((_, client)) = socket.recv_from(&mut query) {
             // The header, the name up to its empty label, its type and its class.
             let end = 12 + query[12..].iter().position(|byte| *byte == 0).unwrap() + 5;
-            let hosts = if query[end - 3] == 1 { hosts.lock().unwrap().clone() } else { Vec::new() };
+            let hosts = if query[end - 3] == 1 { hosts.lock().clone() } else { Vec::new() };
             let head = [0x81, 0x80, 0, 1, 0, u8::try_from(hosts.len()).unwrap(), 0, 0, 0, 0];
             let mut answer = [&query[..2], &head, &query[12..end]].concat();
             for host in hosts {
@@ -51,7 +53,7 @@ impl Balancer {
 
     /// Gives the name these hosts, and waits until the port for the leader or for the replicas leads to one.
     pub fn leads_to(&self, platform: &mut Platform<'_>, hosts: &[usize], port: u16, wanted: usize) {
-        hosts.clone_into(&mut self.0.lock().unwrap());
+        hosts.clone_into(&mut self.0.lock());
         let (target, password) = (format!("host=127.0.0.1 port={port} user=postgres"), platform.lab.password(wanted));
         platform.until(&format!("way to host {wanted} at port {port}"), |_| {
             let mut psql = Command::new("psql");
