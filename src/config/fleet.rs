@@ -412,7 +412,7 @@ mod tests {
             (format!("scope: demo\nfleet: {{size: 3, forget_after: never}}\n{BACKUP}"), "fleet.forget_after"),
             (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\nkubernetes: {{}}"), "kubernetes: does not belong"),
             (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\nnamespace: /a"), "namespace: does not belong"),
-            (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\netcd3:"), "name the servers"),
+            (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\netcd3: {{}}"), "name the servers"),
             (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\netcd: {{hosts_file: a}}"), "name the servers"),
             (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\netcd: {{host: a}}\nconsul: {{host: a}}"), "second"),
             (format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\npostgresql: {{data_dir: /d}}"), "is chosen by"),

@@ -272,6 +272,7 @@ mod tests {
         "into_database",
         "database",
         "lost",
+        "dns",
         "user",
         "options",
     ];
