@@ -17,8 +17,9 @@ async fn an_object_store_lets_one_claim_win() {
     let backup = json!({"engine": "pgbackrest", "repository": server.for_pgbackrest(&cluster)});
     cluster.write("fleet.yml", &json!({"scope": "demo", "fleet": {"size": 3}, "backup": backup}).to_string());
     let file = cluster.path("fleet.yml");
-    // In its first seconds, SeaweedFS answers no conditional write.
-    let is_created = async || cluster.ctl(&["fleet", "create", file.to_str().unwrap()]).status.success();
+    // In its first seconds, SeaweedFS answers no conditional write, and may still carry it out.
+    let succeeds = |command: &str| cluster.ctl(&["fleet", command, file.to_str().unwrap()]).status.success();
+    let is_created = async || succeeds("create") || succeeds("status");
     cluster.until("the record", Duration::from_secs(90), is_created).await;
     let mut store = RecordStore::of(&read_config(&file).unwrap()).unwrap();
     store.id().await.unwrap();
