@@ -248,6 +248,8 @@ async fn basebackup(
         .arg(format!("--pgdata={}", installation.data_dir().display()))
         // What it leaves in the data directory tells whether it has written to the tablespaces.
         .args(["-X", "stream", "--no-clean"])
+        // Without a terminal, it would try an empty password again and again.
+        .arg("--no-password")
         .arg(format!("--dbname={connstring}"))
         .args(is_measurable.then_some("--progress"))
         .args(options);
