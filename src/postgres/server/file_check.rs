@@ -159,7 +159,8 @@ fn copy_without_data(data_dir: &Path) -> io::Result<Option<TempDir>> {
         return Ok(None);
     }
     let copy = private_directory()?;
-    std::fs::create_dir(copy.path().join("global"))?;
+    // A library may create directories of its own in `base` when it is loaded.
+    ["global", "base"].iter().try_for_each(|name| std::fs::create_dir(copy.path().join(name)))?;
     std::fs::copy(data_dir.join("global/pg_control"), copy.path().join("global/pg_control"))?;
     for entry in std::fs::read_dir(data_dir)? {
         let entry = entry?;
