@@ -37,6 +37,9 @@ pub(crate) async fn hand_over(
     let context = session.context();
     let mut view = session.load_known().await?;
     session.show_before_question(&view, is_forced)?;
+    if let Some(text) = plans::unknown_loss(kind, &view).filter(|_| session.groups() != Groups::All) {
+        session.warn(text)?;
+    }
     let mut plan = plan(context, &mut session, &mut view, kind, options, is_forced).await?;
     let candidate = plan.candidate.as_deref().filter(|name| !name.is_empty());
     if let Some((why, next)) = candidate.and_then(|name| barred_by_failsafe(session.cluster, &view, name)) {

@@ -194,6 +194,14 @@ fn select_leader(
     Ok(named.to_owned())
 }
 
+/// The warning for a failover whose loss no lag shows: the DCS has lost the position of the last leader.
+pub(crate) fn unknown_loss(kind: HandoverKind, view: &ClusterView) -> Option<&'static str> {
+    (kind == HandoverKind::Failover && view.is_unlocked() && view.status.optime.is_none() && !view.members.is_empty())
+        .then_some(
+            "the position of the last leader is not known, so a member may lack commits although it shows no lag",
+        )
+}
+
 /// The members that may become the leader, sorted by name.
 pub(crate) fn candidates(view: &ClusterView) -> Vec<&str> {
     let is_leader = |member: &&Member| view.has_lock(&member.name);
@@ -405,6 +413,21 @@ mod tests {
         let leader = leader.map(|name| LeaderKey { name: name.into(), version: Version::new(1), session: None });
         let members = names.iter().map(|name| Member::unknown((*name).into())).collect();
         ClusterView { leader, members, ..ClusterView::default() }
+    }
+
+    #[test]
+    fn a_failover_warns_if_no_lag_can_show_its_loss() {
+        let cases = [
+            (HandoverKind::Failover, None, None, true),
+            (HandoverKind::Failover, None, Some(crate::cluster::Lsn(9)), false),
+            (HandoverKind::Failover, Some("a"), None, false),
+            (HandoverKind::Switchover, None, None, false),
+        ];
+        for (kind, leader, position, warns) in cases {
+            let mut view = cluster(leader, &["a", "b"]);
+            view.status.optime = position;
+            assert_eq!(unknown_loss(kind, &view).is_some(), warns, "{kind:?} {leader:?} {position:?}");
+        }
     }
 
     fn now() -> Zoned {
