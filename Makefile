@@ -15,7 +15,7 @@ FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help book build install package image demo quick test build-for-glibc setup-demo setup-book setup-package setup-test setup-container test-container test-series test-seeds test-witnesses test-hosts test-fleet test-systemd test-install test-large test-upgrade test-consumers test-postgresql-19 setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help book build install package image demo quick test build-for-glibc setup-demo setup-book setup-package setup-test setup-container test-container test-series test-seeds test-witnesses test-hosts test-fleet test-citus test-systemd test-install test-large test-upgrade test-consumers test-postgresql-19 setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
@@ -34,6 +34,7 @@ help:
 	@echo 'make test-witnesses    faults of a leader with `fast_failover`, with times (needs root; takes hours, or give ROUNDS=5)'
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
 	@echo 'make test-fleet        machines that a script starts and ends, with times; ROUNDS=4 for fewer simultaneous starts (needs root)'
+	@echo 'make test-citus        Citus clusters with the real extension; PGHERD_TEST_CITUS names the programs of its PostgreSQL'
 	@echo 'make test-systemd      the package on three hosts with systemd: their life, and emergencies with their repairs (needs root)'
 	@echo 'make test-upgrade      major upgrades between all versions, some under load with times, and agents killed at each step'
 	@echo 'make test-consumers    a subscriber through 20 failovers under load'
@@ -145,6 +146,14 @@ test-hosts: setup-test
 test-fleet: export PGHERD_TEST_NO_SKIP := 1
 test-fleet: setup-test
 	$(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS)) $(CARGO) test --test servers -- --include-ignored --nocapture --test-threads 1 fleet
+
+test-citus: export PGHERD_TEST_NO_SKIP := 1
+test-citus:
+	@[ -x "$$PGHERD_TEST_CITUS/pg_config" ] && [ -e "$$("$$PGHERD_TEST_CITUS/pg_config" --pkglibdir)/citus.so" ] || { \
+	  echo 'This needs a PostgreSQL with Citus, which the user postgres can read. Name the directory of its programs:'; \
+	  echo '  make test-citus PGHERD_TEST_CITUS=/usr/lib/postgresql/17/bin'; exit 1; }
+	@.ci/setup test
+	$(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS)) $(CARGO) test --test servers -- --include-ignored --nocapture --test-threads 1 e2e::citus::
 
 test-systemd: export PGHERD_TEST_NO_SKIP := 1
 test-systemd: setup-test

@@ -32,6 +32,7 @@ use crate::postgres::processes::freeze;
 use crate::postgres::processes::process::{stop_immediately, ticks};
 use crate::postgres::{Postgres, Server};
 
+use super::citus::CitusMember;
 use super::config::configuration::ConfigFiles;
 use super::config::connection_check;
 use super::config::file_watch;
@@ -284,18 +285,21 @@ fn start_node(
     server: &Arc<Server>,
     parts: NodeParts,
     stop: &CancellationToken,
-) -> (Arc<AgentNode>, [AbortOnDropHandle<()>; 3]) {
+) -> (Arc<AgentNode>, Vec<AbortOnDropHandle<()>>) {
     let NodeParts { shared, ports, peers, program } = parts;
     let prewarm = Prewarm::new(Arc::clone(&shared), Arc::clone(server), Arc::clone(&peers));
     let prewarm = AbortOnDropHandle::new(spawn::task_on(&ports.helpers, prewarm.run()));
     let gateway = Arc::new(Gateway::new(files, &shared));
     let rotation = Arc::new(MemberRotation::new(files, server, &shared));
     let driver = RotationDriver::new(files, &gateway, &rotation);
-    let (operations, work) = AgentOperations::start(server, &shared, &ports, peers, driver, stop);
+    let citus = CitusMember::new(files, server, &shared, &peers, &gateway);
+    let among_groups = citus.clone().map(|citus| AbortOnDropHandle::new(spawn::task_on(&ports.helpers, citus.run())));
+    let (operations, work) = AgentOperations::start(server, &shared, &ports, peers, (driver, citus.clone()), stop);
     let following = Arc::clone(&rotation);
     let following = AbortOnDropHandle::new(spawn::task_on(&ports.helpers, async move { following.follow().await }));
     let node = AgentNode {
         fleet: FleetChecks::new(files, server, &gateway),
+        citus,
         gateway,
         rotation,
         shared,
@@ -312,7 +316,7 @@ fn start_node(
         shared_load: SharedLoad::default(),
         forecast: LastForecast::default(),
     };
-    (Arc::new(node), [work, following, prewarm])
+    (Arc::new(node), [work, following, prewarm].into_iter().chain(among_groups).collect())
 }
 
 /// Tells systemd that the loop works, as `GET /liveness` does. This runs on the loop's thread, so a blocked thread is
@@ -421,7 +425,7 @@ fn refuse_root() -> Result<(), StartError> {
 fn connect(local: &LocalConfig, files: &ConfigFiles) -> Result<Arc<dyn Leadership>, StartError> {
     let (settings, _) = Dynamic::from_document(&files.last_known_dynamic());
     let timing = Timing { ttl: settings.ttl, loop_wait: settings.loop_wait, retry_timeout: settings.retry_timeout };
-    let citus_group = local.citus.as_ref().map(|(group, _)| *group);
+    let citus_group = local.citus.as_ref().map(|citus| citus.group);
     let place = ClusterLocation { namespace: &local.namespace, scope: &local.scope, citus_group };
     dcs::connect_as_member(&local.dcs, &place, local.name.clone(), timing).map_err(|error| StartError(chain(&error)))
 }

@@ -1,6 +1,7 @@
 //! The agent beside each PostgreSQL server, and the other commands of `pgherd`.
 
 mod backups;
+mod citus;
 pub mod commands;
 mod config;
 mod cycle;

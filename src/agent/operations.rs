@@ -11,20 +11,22 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 use super::backups::Backups;
+use super::citus::CitusMember;
 use super::cycle::peers::RestPeers;
 use super::ports::Ports;
 use super::rotation::driver::RotationDriver;
 use super::shared_state::SharedState;
 use super::upgrades::Upgrades;
 use crate::api::{CommandReply, OperationCommand, RunSelector};
-use crate::cluster::ClusterView;
 use crate::cluster::backup::{BackupState, RestorePhase};
 use crate::cluster::operations::order::Order;
 use crate::cluster::operations::running::{Run, RunOutcome, RunResult, RunState};
 use crate::cluster::restore::RestoreOrder;
 use crate::cluster::upgrade::{AcceptedUpgrade, Rehearsal, UpgradeOutcome, UpgradeReport, UpgradeState};
+use crate::cluster::{ClusterView, citus};
 use crate::dcs::Dcs;
 use crate::io::spawn;
+use crate::operations::citus::ShardHost;
 use crate::operations::host::{BackupHost, OperationHost, OwnMember, UpgradeHost};
 use crate::operations::queue::OperationQueue;
 use crate::operations::record::RecordStore;
@@ -45,6 +47,7 @@ struct AgentHost {
     backups: Arc<Backups>,
     upgrades: Upgrades,
     rotation: RotationDriver,
+    citus: Option<Arc<CitusMember>>,
     /// The last upgrade or rehearsal that has ended. The queue forgets it after some backups.
     last_upgrade: Mutex<Option<RunState>>,
 }
@@ -57,7 +60,7 @@ impl AgentOperations {
         shared: &Arc<SharedState>,
         ports: &Ports,
         peers: Arc<RestPeers>,
-        rotation: RotationDriver,
+        (rotation, citus): (RotationDriver, Option<Arc<CitusMember>>),
         stop: &CancellationToken,
     ) -> (Arc<Self>, AbortOnDropHandle<()>) {
         let dcs = || Arc::clone(&ports.dcs);
@@ -68,6 +71,7 @@ impl AgentOperations {
             backups: Arc::new(Backups::new(Arc::clone(server), Arc::clone(shared))),
             upgrades: Upgrades::new(Arc::clone(server), Arc::clone(shared), dcs(), peers, stop.clone()),
             rotation,
+            citus,
             last_upgrade: Mutex::default(),
         });
         let store = RecordStore { dcs: dcs(), clock: Arc::clone(&ports.clock), stop: stop.clone() };
@@ -162,10 +166,12 @@ impl AgentOperations {
                 false => Err("no such operation waits for the request to continue".to_owned()),
             },
             OperationCommand::Cancel(selector) => self.cancel(&selector).map(|()| "cancelled".to_owned()),
-            OperationCommand::Plan(order) => match self.queue.check_room(&order) {
-                Ok(()) => return backups.plan_only(order).await,
-                Err(why) => Err(why),
-            },
+            OperationCommand::Plan(order) => {
+                match self.host.check_group(order.facts().command).and_then(|()| self.queue.check_room(&order)) {
+                    Ok(()) => return backups.plan_only(order).await,
+                    Err(why) => Err(why),
+                }
+            }
             // The point would be lost with the present data, so it is refused when a restore would be.
             OperationCommand::RestorePoint(name) => {
                 match self.queue.check_room(&Order::Restore(RestoreOrder::to_end(None))) {
@@ -173,7 +179,10 @@ impl AgentOperations {
                     Err(why) => Err(why),
                 }
             }
-            OperationCommand::PlanClone(order) => return backups.plan_clone(order).await,
+            OperationCommand::PlanClone(order) => match self.host.check_group("clone") {
+                Ok(()) => return backups.plan_clone(order).await,
+                Err(why) => Err(why),
+            },
             OperationCommand::FindOldData => return upgrades.find_old_data().await,
             OperationCommand::DeleteOldData => return upgrades.delete_old_data().await,
         };
@@ -209,6 +218,12 @@ fn selected(selector: &RunSelector) -> impl Fn(&Order, &Run) -> bool {
 }
 
 impl AgentHost {
+    /// Refuses what must not be done to one group of several.
+    fn check_group(&self, command: &str) -> Result<(), String> {
+        let refusal = citus::refusal(command).filter(|_| self.citus.is_some());
+        refusal.map_or(Ok(()), |(why, next)| Err(format!("{why}; {next}")))
+    }
+
     async fn discard_earlier_copy(&self) {
         let data_dir = self.server.installation().data_dir();
         if !staged_copy::exists(&data_dir) || staged_copy::is_replacing_data_dir(&data_dir) {
@@ -266,6 +281,12 @@ impl OperationHost for AgentHost {
     }
 
     async fn check(&self, order: &mut Order) -> Result<Value, String> {
+        self.check_group(order.facts().command)?;
+        if let Order::MoveShards(order) = order
+            && self.leads()
+        {
+            return self.citus.as_ref().ok_or("this cluster has no groups")?.shards.check(order).await;
+        }
         if let Order::Upgrade(order) = order {
             return Ok(json!(self.upgrades.check(order).await?));
         }
@@ -310,5 +331,9 @@ impl OperationHost for AgentHost {
 
     fn rotation(&self) -> &dyn RotationHost {
         &self.rotation
+    }
+
+    fn shards(&self) -> Option<&dyn ShardHost> {
+        self.citus.as_ref().map(|citus| &citus.shards as _)
     }
 }

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::api::{FailsafeRefusal, FailsafeRequest, RoleState};
 use crate::cluster::backup::BackupSummary;
+use crate::cluster::citus::GroupsReport;
 use crate::cluster::hot_pages::HotPages;
 use crate::cluster::{
     ClusterView, Commits, InstanceState, LeaderKey, Lsn, MemberName, Role, ScheduledRestart, WalOnDisk,
@@ -122,6 +123,8 @@ pub struct AgentState {
     pub(super) hot_pages: Option<(i64, Arc<HotPages>)>,
     /// See [`crate::cluster::MemberReport::is_warming`].
     pub(super) is_warming: bool,
+    /// See [`crate::cluster::MemberReport::groups`].
+    pub(super) groups: Option<GroupsReport>,
 }
 
 impl AgentState {
@@ -180,6 +183,7 @@ impl SharedState {
             fast_failover: None,
             hot_pages: None,
             is_warming: false,
+            groups: None,
             unable_from: None,
             last_decision: (0, String::new()),
             advice: None,

@@ -339,6 +339,18 @@ impl RestBackend for FakeNode {
         None
     }
 
+    fn is_coordinator(&self) -> bool {
+        false
+    }
+
+    async fn group_event(&self, _: crate::cluster::citus::GroupEvent) -> Result<(), String> {
+        Err("this is no coordinator".to_owned())
+    }
+
+    async fn shards(&self, _: bool) -> Result<Vec<crate::cluster::citus::shards::DatabaseShards>, String> {
+        Err("this is no coordinator".to_owned())
+    }
+
     fn hot_pages(&self) -> Option<Arc<crate::cluster::hot_pages::HotPages>> {
         Some(Arc::default())
     }

@@ -9,6 +9,7 @@
 
 pub mod access;
 mod bodies;
+mod citus;
 pub mod client;
 mod connection_limiter;
 #[cfg(test)]

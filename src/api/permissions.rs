@@ -57,6 +57,7 @@ pub(super) enum Endpoint {
     FailsafeRequest,
     Sigterm,
     Mpp,
+    Shards,
     ReadDcs,
     WriteConfig,
     WriteFailover,
@@ -121,6 +122,7 @@ pub(super) const ROUTES: &[Route] = &[
     guarded("GET", "/postgres_log", Endpoint::PostgresLog, Look),
     guarded("GET", "/server_health", Endpoint::ServerHealth, Look),
     guarded("GET", "/hot_pages", Endpoint::HotPages, Look),
+    guarded("GET", "/groups", Endpoint::Shards, Look),
     guarded("GET", "/login", Endpoint::Login, Look),
     guarded("GET", "/logins", Endpoint::Logins, Look),
     guarded("GET", "/backup_config", Endpoint::BackupConfig, Look),
@@ -182,6 +184,7 @@ pub fn role_for_order(order: &Order) -> AccessRole {
     match order {
         Order::Backup { .. } | Order::Verify | Order::Expire | Order::Drill { .. } | Order::Roll => Operate,
         Order::Recover(_)
+        | Order::MoveShards(_)
         | Order::Restore(_)
         | Order::Upgrade(_)
         | Order::Leave { .. }

@@ -248,6 +248,7 @@ fn command(endpoint: Endpoint) -> Option<(&'static str, Target)> {
         | Endpoint::FailsafeRequest
         | Endpoint::Sigterm
         | Endpoint::Mpp
+        | Endpoint::Shards
         | Endpoint::RunState
         | Endpoint::Health
         | Endpoint::Watch

@@ -64,7 +64,7 @@ impl Endpoint {
         match self {
             Self::Restart => RESTART_DEADLINE,
             // The size of the data is measured first.
-            Self::Backup | Self::Upgrade | Self::Submit => spare.max(ARCHIVE_DEADLINE),
+            Self::Backup | Self::Upgrade | Self::Submit | Self::Shards => spare.max(ARCHIVE_DEADLINE),
             Self::Handover(_) => 2 * dynamic.loop_wait.max(Duration::from_secs(10)) + 2 * spare,
             // The loop answers these, and a task that is being cancelled may delay it.
             Self::Reinitialize | Self::CancelRestart | Self::Leave | Self::Forget => 2 * dynamic.loop_wait + 2 * spare,

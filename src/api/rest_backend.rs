@@ -11,6 +11,8 @@ use tokio::time::Instant;
 
 use crate::cluster::access::Requester;
 use crate::cluster::backup::BackupState;
+use crate::cluster::citus::GroupEvent;
+use crate::cluster::citus::shards::DatabaseShards;
 use crate::cluster::hot_pages::HotPages;
 use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::operations::running::{Run, RunState};
@@ -105,6 +107,15 @@ pub trait RestBackend: Send + Sync + 'static {
 
     /// In a fleet: returns the running statements of clients per processor; `None` also if the server does not answer.
     async fn read_load(&self) -> Option<f64>;
+
+    /// Whether this member belongs to group 0 of a cluster with groups.
+    fn is_coordinator(&self) -> bool;
+
+    /// Acts on the event of another group, or says why not. It may wait until the writes to that group are paused.
+    async fn group_event(&self, event: GroupEvent) -> Result<(), String>;
+
+    /// Returns the shards of each database, if asked with what a rebalancing would move.
+    async fn shards(&self, with_plan: bool) -> Result<Vec<DatabaseShards>, String>;
 
     /// Returns the last list of this primary's hot pages.
     fn hot_pages(&self) -> Option<Arc<HotPages>>;

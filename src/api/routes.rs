@@ -14,6 +14,7 @@ use crate::config::{PAUSE_UNTIL, merge};
 use crate::dcs::DcsError;
 use crate::io::web_page;
 
+use super::citus;
 use super::gateway::{Verified, Versioned};
 use super::gateway_routes;
 use super::health::{self, Query};
@@ -81,10 +82,7 @@ async fn try_answer(
         Endpoint::BackupConfig => {
             Ok(node.backup_config().map_or_else(no_backups, |it| ApiResponse::full(StatusCode::OK, "text/plain", it)))
         }
-        Endpoint::UpgradeState => Ok(match node.upgrade() {
-            Some(state) => ApiResponse::json(StatusCode::OK, &state),
-            None => ApiResponse::text(StatusCode::NOT_FOUND, "no upgrade was requested since this agent started"),
-        }),
+        Endpoint::UpgradeState => Ok(upgrade_state(node)),
         Endpoint::Backup
         | Endpoint::CancelBackup
         | Endpoint::Upgrade
@@ -125,7 +123,8 @@ async fn try_answer(
             Err(why) => Err(ApiResponse::text(StatusCode::CONFLICT, why)),
         },
         Endpoint::Sigterm => Ok(ApiResponse::text(StatusCode::ACCEPTED, "shutdown scheduled")),
-        Endpoint::Mpp => request.body.required().map(|_| ApiResponse::text(StatusCode::OK, "OK")),
+        Endpoint::Mpp => citus::event(node, request).await,
+        Endpoint::Shards => citus::shards(node, request).await,
     }
 }
 
@@ -253,6 +252,13 @@ async fn server_health(node: &dyn RestBackend) -> Result<ApiResponse, ApiRespons
     match node.server_health().await {
         Ok(health) => Ok(ApiResponse::json(StatusCode::OK, &health)),
         Err(why) => Err(ApiResponse::text(StatusCode::SERVICE_UNAVAILABLE, why)),
+    }
+}
+
+fn upgrade_state(node: &dyn RestBackend) -> ApiResponse {
+    match node.upgrade() {
+        Some(state) => ApiResponse::json(StatusCode::OK, &state),
+        None => ApiResponse::text(StatusCode::NOT_FOUND, "no upgrade was requested since this agent started"),
     }
 }
 

@@ -10,6 +10,7 @@ pub mod archiving;
 pub mod backup;
 #[doc(hidden)]
 pub mod builder;
+pub mod citus;
 mod commit_wait;
 pub mod config_change;
 pub mod copying;

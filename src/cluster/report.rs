@@ -8,6 +8,7 @@ use serde_json::{Map, Value, json};
 use super::after_crash::AfterCrash;
 use super::archiving::Archiving;
 use super::backup::BackupSummary;
+use super::citus::GroupsReport;
 use super::commit_wait::CommitWait;
 use super::copying::CopyProgress;
 use super::faulty_setting::FaultySetting;
@@ -87,6 +88,8 @@ pub struct MemberReport {
     /// Only in the key: who has created the timeline of this standby, or the one before this primary's promotion, if
     /// `/history` does not say the same.
     pub timeline_creator: Option<TimelineCreator>,
+    /// Only in the key of the coordinator's leader.
+    pub groups: Option<GroupsReport>,
 }
 
 impl MemberReport {

@@ -53,7 +53,7 @@ const RESERVED_OPTIONS: [&str; 9] = [
 /// The name of this cluster in the repository, and the engine: the program that writes to the repository.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BackupConfig {
-    /// Name of the cluster in the repository; the scope by default.
+    /// Name of the cluster in the repository; by default the scope, followed by the group if there is one.
     pub stanza: String,
     /// The engine.
     pub engine: BackupEngine,
@@ -85,7 +85,7 @@ pub struct PgBackRestConfig {
 impl BackupConfig {
     /// `None` when no engine is configured, or when the section is invalid; in that case a finding describes the
     /// problem.
-    pub(super) fn read(section: &Section<'_>, scope: &str) -> Option<Self> {
+    pub(super) fn read(section: &Section<'_>, usual_stanza: &str) -> Option<Self> {
         section.map()?;
         let engine = match section.text("engine").as_deref() {
             Some("pgbackrest") => BackupEngine::PgBackRest(PgBackRestConfig::read(section)?),
@@ -102,7 +102,7 @@ impl BackupConfig {
                 return None;
             }
         };
-        Some(Self { stanza: section.text("stanza").unwrap_or_else(|| scope.to_owned()), engine })
+        Some(Self { stanza: section.text("stanza").unwrap_or_else(|| usual_stanza.to_owned()), engine })
     }
 
     /// The settings of pgBackRest. `None`: the engine is another one.

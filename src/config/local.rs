@@ -12,6 +12,7 @@ use crate::cluster::{MemberName, Tags};
 use super::address::{join_host_port, split_host_port, split_one_host_port};
 use super::backup::BackupConfig;
 use super::ciphers;
+use super::citus::{self, CitusConfig};
 use super::dcs::DcsConfig;
 use super::finding::{ConfigError, Finding, MissingSetting};
 use super::merge::text;
@@ -47,8 +48,8 @@ pub struct LocalConfig {
     pub watchdog: WatchdogConfig,
     /// Tags, in the order of the file.
     pub tags: Tags,
-    /// `citus.group` and `citus.database`, when both are valid.
-    pub citus: Option<(u32, String)>,
+    /// `None`: the cluster has no groups.
+    pub citus: Option<CitusConfig>,
     /// The merged document.
     pub document: Map<String, Value>,
 }
@@ -300,15 +301,15 @@ impl LocalConfig {
         let name = top.text("name").unwrap_or_default();
         check_name(&name)?;
         let restapi = RestApiConfig::read(&top.section("restapi"));
-        let citus = citus(&top);
-        if citus.is_some() {
-            top.warn(
-                "citus",
-                "the citus section is not used by this version: the member acts as one of a plain cluster",
-            );
+        let (scope, citus) = (top.text("scope").unwrap_or_default(), CitusConfig::read(&top));
+        let stanza = citus.as_ref().map_or_else(|| scope.clone(), |citus| citus.stanza(&scope));
+        let mut bootstrap =
+            document.contains_key("bootstrap").then(|| BootstrapConfig::read(&top.section("bootstrap")));
+        if let (Some(bootstrap), Some(_)) = (&mut bootstrap, &citus) {
+            citus::set_first_settings(&mut bootstrap.dcs);
         }
         let config = Self {
-            scope: top.text("scope").unwrap_or_default(),
+            scope,
             name: MemberName::new(name),
             namespace: namespace(&top),
             site: top.text("site"),
@@ -316,8 +317,8 @@ impl LocalConfig {
             ctl: CtlConfig::read(&top.section("ctl"), &top.section("restapi")),
             restapi,
             dcs: DcsConfig::read(&top),
-            backup: BackupConfig::read(&top.section("backup"), &top.text("scope").unwrap_or_default()),
-            bootstrap: document.contains_key("bootstrap").then(|| BootstrapConfig::read(&top.section("bootstrap"))),
+            backup: BackupConfig::read(&top.section("backup"), &stanza),
+            bootstrap,
             watchdog: WatchdogConfig::read(&top.section("watchdog")),
             tags: read_tags(&top.section("tags")),
             citus,
@@ -395,13 +396,6 @@ fn accept_old_layouts(document: &mut Map<String, Value>) {
 
 pub(super) fn namespace(top: &Section<'_>) -> String {
     top.text("namespace").unwrap_or_else(|| "service".to_owned())
-}
-
-/// Like Patroni, accepts the section only with an integer as group and a string as database.
-pub(super) fn citus(top: &Section<'_>) -> Option<(u32, String)> {
-    let section = top.section("citus");
-    let group = section.value("group")?.as_u64().and_then(|group| u32::try_from(group).ok())?;
-    Some((group, section.value("database")?.as_str()?.to_owned()))
 }
 
 /// User and password of a section. The old form `auth: user:password` is accepted, too.

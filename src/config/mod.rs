@@ -5,6 +5,7 @@ pub mod address;
 pub mod backup;
 pub mod by_role;
 pub mod ciphers;
+mod citus;
 pub mod command_line;
 pub mod dcs;
 pub(crate) mod difflib;
@@ -38,6 +39,7 @@ pub mod spilo;
 pub mod yaml;
 
 pub use backup::{BackupConfig, BackupPolicy};
+pub use citus::CitusConfig;
 pub use dcs::{
     Consistency, ConsulConfig, DcsConfig, Etcd3Config, ExhibitorConfig, KubernetesConfig, ServicePort, ZooKeeperConfig,
 };

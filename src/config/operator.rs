@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 
 use super::address::{Url, join_host_port};
+use super::citus::CitusConfig;
 use super::dcs::{DcsConfig, URL_SCHEMES};
 use super::finding::{ConfigError, Finding};
 use super::local::{self, CtlConfig};
@@ -23,8 +24,8 @@ pub struct OperatorConfig {
     pub dcs: DcsConfig,
     /// How to call the REST API of the members.
     pub ctl: CtlConfig,
-    /// `citus.group` and `citus.database`, when both are valid.
-    pub citus: Option<(u32, String)>,
+    /// `None`: the cluster has no groups.
+    pub citus: Option<CitusConfig>,
     /// The merged document, without the sections that only members use.
     pub document: Map<String, Value>,
 }
@@ -88,7 +89,7 @@ impl OperatorConfig {
             namespace: local::namespace(&top),
             dcs: DcsConfig::read(&top),
             ctl: CtlConfig::read(&top.section("ctl"), &restapi),
-            citus: local::citus(&top),
+            citus: CitusConfig::read(&top),
             document: document.clone(),
         };
         (config, findings.into_vec())
@@ -194,6 +195,6 @@ mod tests {
         assert!(config.ctl.insecure);
         assert_eq!(config.ctl.cacert.as_deref(), Some("ca"));
         assert_eq!(config.ctl.authentication.as_ref().map(|(user, _)| user.as_str()), Some("u"));
-        assert_eq!(config.citus, Some((0, "c".to_owned())));
+        assert_eq!(config.citus, Some(CitusConfig { group: 0, databases: vec!["c".to_owned()] }));
     }
 }

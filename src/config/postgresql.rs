@@ -13,6 +13,7 @@ use crate::cluster::upgrade::UpgradeRecord;
 use super::address::{join_host_port, split_host_port};
 use super::backup::{BACKUP_METHOD, BackupConfig, shell_quote};
 use super::by_role::{self, SettingsRole};
+use super::citus::{self, CitusConfig};
 use super::dynamic::{Dynamic, StandbyCluster, uses_slots};
 use super::finding::{ConfigError, Finding};
 use super::keepalive::Keepalive;
@@ -126,6 +127,8 @@ pub struct PostgresConfig {
     pub keepalive: Keepalive,
     /// Backups. `None`: not configured.
     pub backup: Option<BackupConfig>,
+    /// `None`: the cluster has no groups.
+    pub citus: Option<CitusConfig>,
 }
 
 /// Limits for data directories that are kept after a new clone has replaced them.
@@ -200,6 +203,13 @@ impl PostgresConfig {
         let roles = SettingsRole::in_cluster(self.standby_methods.is_some());
         let mut roles = roles.iter().filter_map(|role| self.roles.get(role));
         roles.any(|role| may_ask(role.has_parameter("hba_file"), &role.pg_hba))
+    }
+
+    /// The first directory in which the server creates a socket.
+    pub fn socket_directory(&self) -> Option<&str> {
+        let directories = self.parameters.get("unix_socket_directories").map(String::as_str);
+        let mut directories = directories.unwrap_or("/var/run/postgresql").split(',').map(str::trim);
+        directories.find(|directory| directory.starts_with('/'))
     }
 
     /// The same URL through the connection pooler, if there is one.
@@ -380,6 +390,7 @@ impl PostgresConfig {
             manages_standby_slots: false,
             keepalive: Keepalive::default(),
             backup: local.backup.clone(),
+            citus: local.citus.clone(),
         })
     }
 
@@ -396,6 +407,11 @@ impl PostgresConfig {
         self.parameters.insert("listen_addresses".to_owned(), self.listen_addresses.clone());
         self.parameters.insert("port".to_owned(), self.port.to_string());
         self.parameters.insert("cluster_name".to_owned(), self.scope.clone());
+        if self.citus.is_some() {
+            let socket = self.socket_directory().filter(|_| self.use_unix_socket);
+            let own_host = socket.unwrap_or_else(|| local_host(&self.listen_addresses)).to_owned();
+            citus::set_parameters(&mut self.parameters, &own_host);
+        }
         let all = std::mem::take(&mut self.parameters).into_iter();
         let (recovery, others): (BTreeMap<_, _>, _) = all.partition(|(name, _)| is_recovery_parameter(name));
         self.parameters = others;

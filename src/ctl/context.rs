@@ -17,6 +17,7 @@ use crate::dcs::{
     open_catalog, open_health_check,
 };
 
+use super::args::cluster::ALL_GROUPS;
 use super::args::extended_args::ExtendedArgs;
 use super::error::{CtlError, ErrorSubject};
 use super::exit::Exit;
@@ -272,15 +273,15 @@ impl<'a> Context<'a> {
     /// The groups of a command that works on all Citus groups by default.
     pub fn groups(&self) -> Groups {
         match (self.group, &self.settings.citus) {
+            (Some(ALL_GROUPS), _) | (None, Some(_)) => Groups::All,
             (Some(group), _) => Groups::One(group),
-            (None, Some(_)) => Groups::All,
             (None, None) => Groups::Plain,
         }
     }
 
     /// The groups of a command that works on the configured Citus group by default.
     pub fn default_group(&self) -> Groups {
-        match self.group.or(self.settings.citus.as_ref().map(|(group, _)| i64::from(*group))) {
+        match self.group.or(self.settings.citus.as_ref().map(|citus| i64::from(citus.group))) {
             Some(group) => Groups::One(group),
             None => Groups::Plain,
         }

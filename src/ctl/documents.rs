@@ -13,6 +13,7 @@ use crate::cluster::fleet::HostPhase;
 
 mod answers;
 mod backups;
+mod citus;
 mod events;
 mod members;
 mod migration;
@@ -24,6 +25,7 @@ pub use answers::{
     RequirementCheck, RequirementVerdict, RequirementWord, RunbookEntry, RunbookList, Severity,
 };
 pub use backups::{BackupDetails, BackupEntry, BackupList, RestorePointEntry};
+pub use citus::{GroupEntry, GroupList, GroupStateWord};
 pub use events::{EventRecord, Incident, IncidentStep, PastExplanation, Topology, utc};
 pub use members::{
     Archiving, BackupHealth, Cluster, ClusterList, Copying, Member, PendingReason, ScheduledRestart,
@@ -385,6 +387,7 @@ mod tests {
             schema::<Invitation>(),
             schema::<InvitationList>(),
             schema::<LoginList>(),
+            schema::<GroupList>(),
             schema::<RunbookList>(),
             schema::<GeneratedFile>(),
             schema::<Version>(),

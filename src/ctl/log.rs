@@ -81,6 +81,11 @@ impl CommandLog {
         self.events.lock().push(event);
     }
 
+    /// Adds what a part of the command, which has had a log of its own, has told the operator.
+    pub(super) fn adopt(&self, part: &Self) {
+        self.events.lock().extend(part.events().into_iter().filter(|event| matches!(event, CommandEvent::Tells(_))));
+    }
+
     /// Adds the leader if it has changed. A command may read the DCS for hours.
     pub(super) fn add_leader(&self, leader: Option<&MemberName>) {
         if self.leaders().last().is_none_or(|last| last.as_ref() != leader) {

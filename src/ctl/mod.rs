@@ -30,6 +30,7 @@ mod context;
 mod contexts;
 pub mod database;
 pub mod documents;
+mod each_group;
 mod error;
 mod events;
 mod exit;
@@ -282,7 +283,7 @@ async fn run_as_pgherdctl(context: &mut Context<'_>, cli: &mut Cli) -> Result<Ex
     }
     let result = tokio::select! {
         biased;
-        result = Box::pin(commands::run(context, command)) => result,
+        result = Box::pin(each_group::run(context, command, invoked.cluster.as_deref())) => result,
         // With `-f json` and the like, the document must say what the interrupted command has done.
         () = context.ui.wait_for_interrupt(), if is_change => Err(interrupt::error(&context.log)),
     };

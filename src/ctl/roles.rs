@@ -40,6 +40,8 @@ const COMMANDS: [(AccessRole, &[&str]); 3] = [
             "invite",
             "leave",
             "forget",
+            "group rebalance",
+            "group drain",
             "login create",
             "login revoke",
             "rotate",

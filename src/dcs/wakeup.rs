@@ -13,12 +13,12 @@ use crate::cluster::{ClusterView, Member};
 const POSITIONS: [&str; 5] = ["xlog_location", "replay_lsn", "receive_lsn", "timeline", COPYING];
 
 /// Whether the change from `before` to `after` should wake the loop of member `me` (`None`: a watcher that is not a
-/// member). Changes in other groups of a Citus cluster wake only such a watcher.
+/// member). Of the members, only the coordinator's leader is woken by changes in other groups, and not by positions.
 pub(super) fn is_significant(before: &ClusterView, after: &ClusterView, me: Option<&str>) -> bool {
     is_cluster_changed(before, after)
         || are_members_changed(before, after, me)
         || is_status_changed(before, after, me)
-        || (me.is_none() && are_workers_changed(before, after))
+        || (me.is_none_or(|me| after.has_lock(me)) && are_workers_changed(before, after, me.is_none()))
 }
 
 /// Whether the new value of one key is certainly no [`is_significant`] change. `relative` is the key without the
@@ -66,12 +66,12 @@ fn is_status_changed(before: &ClusterView, after: &ClusterView, me: Option<&str>
     before.status != after.status && !me.is_some_and(|me| after.has_lock(me))
 }
 
-fn are_workers_changed(before: &ClusterView, after: &ClusterView) -> bool {
+fn are_workers_changed(before: &ClusterView, after: &ClusterView, with_status: bool) -> bool {
+    let is_changed = |old: &ClusterView, new: &ClusterView| {
+        is_cluster_changed(old, new) || are_members_changed(old, new, None) || (with_status && old.status != new.status)
+    };
     before.workers.len() != after.workers.len()
-        || after
-            .workers
-            .iter()
-            .any(|(group, view)| before.workers.get(group).is_none_or(|old| is_significant(old, view, None)))
+        || after.workers.iter().any(|(group, view)| before.workers.get(group).is_none_or(|old| is_changed(old, view)))
 }
 
 #[cfg(test)]
@@ -228,9 +228,13 @@ mod tests {
     }
 
     #[test]
-    fn other_groups_wake_only_watchers_that_are_not_members() {
+    fn other_groups_wake_only_the_leader_and_watchers_that_are_not_members() {
         let mut after = view(&base());
         after.workers.insert(1, view(&base()));
+        assert!(is_woken(&after, "a"));
+        let mut moved_on = after.clone();
+        moved_on.workers.get_mut(&1).unwrap().status.optime = Some(Lsn(2));
+        assert!(!is_significant(&after, &moved_on, Some("a")) && is_significant(&after, &moved_on, None));
         assert!(!is_woken(&after, "b"));
         assert!(is_significant(&view(&base()), &after, None));
         assert!(!is_significant(&after, &after.clone(), None));

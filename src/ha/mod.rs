@@ -20,6 +20,7 @@
 //! asks to be called again. The next observation contains the outcome in its field `done`.
 
 pub mod backup;
+pub mod citus;
 mod decision;
 mod effect;
 pub mod fleet;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde_json::Value;
 
+use super::citus::ShardHost;
 use super::procedure::{Next, Shortfall};
 use super::record::RunRecord;
 use super::rotate::RotationHost;
@@ -58,6 +59,9 @@ pub trait OperationHost: Send + Sync {
 
     /// The certificates and passwords of all hosts.
     fn rotation(&self) -> &dyn RotationHost;
+
+    /// The shards of all groups; `None`: the cluster has none.
+    fn shards(&self) -> Option<&dyn ShardHost>;
 }
 
 /// The backup repository, and the copies that are restored from it.

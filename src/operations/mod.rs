@@ -21,6 +21,7 @@ pub mod record;
 pub mod runner;
 
 mod backup;
+pub mod citus;
 mod drill;
 pub mod generation;
 pub mod leave;
@@ -58,6 +59,12 @@ async fn carry_out(order: &Order, host: &dyn OperationHost, record: &RunRecord) 
             run(rotate::AuthorityRotation::new(host.rotation(), order, record, (own.name, own.scope)), record, leads)
                 .await
         }
+        Order::MoveShards(order) => match host.shards() {
+            Some(shards) => {
+                run(citus::ShardMove { host: shards, order, cluster: host.member().scope }, record, leads).await
+            }
+            None => RunOutcome::new(RunResult::Failed, "this cluster has no groups"),
+        },
         Order::Roll | Order::Leave { .. } | Order::Forget { .. } => {
             RunOutcome::new(RunResult::Failed, "only pgherdctl carries this out")
         }

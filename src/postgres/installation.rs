@@ -525,15 +525,8 @@ impl BinDirSearch {
 /// The host for local connections: the first socket directory if `on_socket` is set and there is one, else the first
 /// listen address.
 fn local_host(config: &PostgresConfig, on_socket: bool) -> String {
-    let socket = socket_directory(config).filter(|_| on_socket);
+    let socket = config.socket_directory().filter(|_| on_socket);
     socket.unwrap_or_else(|| config::postgresql::local_host(&config.listen_addresses)).to_owned()
-}
-
-/// The first directory in which the server creates a socket.
-pub(super) fn socket_directory(config: &PostgresConfig) -> Option<&str> {
-    let directories = config.parameters.get("unix_socket_directories").map(String::as_str);
-    let mut directories = directories.unwrap_or("/var/run/postgresql").split(',').map(str::trim);
-    directories.find(|directory| directory.starts_with('/'))
 }
 
 /// The path of a program if neither `bin_dir` nor a data directory says which version: from PATH, else from the newest

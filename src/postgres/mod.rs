@@ -5,6 +5,7 @@
 //! never fails as a whole.
 
 pub mod backup;
+pub mod citus;
 pub mod client;
 pub mod conf;
 mod configured;

@@ -29,8 +29,8 @@ mod wal_processes;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
@@ -121,7 +121,12 @@ struct ServerInner {
     /// The running server may have other settings than the agent's, which the watcher applies: the agent has adopted
     /// it, they have changed while it was starting, or they could not be applied.
     must_apply_settings: AtomicBool,
+    /// See [`Server::announce_planned_stops`].
+    stop_announcement: OnceLock<StopAnnouncement>,
 }
+
+/// Tells others that the server is about to stop.
+pub type StopAnnouncement = Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// Cached facts about the server and its files.
 #[derive(Default)]
@@ -242,6 +247,7 @@ impl Server {
             stopped_wal: Notify::new(),
             wal_processes: wal_processes::WalProcesses::default(),
             must_apply_settings: AtomicBool::new(false),
+            stop_announcement: OnceLock::new(),
         });
         let here = Arc::clone(&inner);
         let watchers = [
@@ -268,6 +274,11 @@ impl Server {
     /// The postmaster last seen, with the program that it ran, which helps to find its processes.
     pub fn known_server(&self) -> KnownServer {
         self.inner.installation.postmaster.known()
+    }
+
+    /// Sets, once, what a switchover, restart or shutdown waits for after its checkpoint. It needs a time limit.
+    pub fn announce_planned_stops(&self, announcement: StopAnnouncement) {
+        self.inner.stop_announcement.get_or_init(|| announcement);
     }
 
     /// Waits at most `limit` until every callback so far was started. For the end of the agent.

@@ -390,7 +390,9 @@ fn directories_of_the_cli_import_only_what_they_may() {
             let is_allowed = match (rule, command, path.strip_prefix("commands")) {
                 (Some((_, allowed)), _, _) => allowed.iter().any(|allowed| path.starts_with(allowed)),
                 (None, Some(command), Some(other)) => other.starts_with(&format!("::{command}")),
-                (None, None, Some(_)) => path_in_ctl == "mod.rs" || path_in_ctl.starts_with("patronictl/"),
+                (None, None, Some(_)) => {
+                    ["mod.rs", "each_group.rs"].contains(&path_in_ctl) || path_in_ctl.starts_with("patronictl/")
+                }
                 (None, _, None) => true,
             };
             if !is_allowed {

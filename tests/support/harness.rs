@@ -376,6 +376,11 @@ impl Cluster {
         }
     }
 
+    /// Whether the agent was started, and not ended by the test.
+    pub fn runs(&self, i: usize) -> bool {
+        self.members[i].agent.is_some()
+    }
+
     pub fn agent_has_ended(&mut self, i: usize) -> bool {
         self.members[i].agent.as_mut().is_none_or(|agent| agent.try_wait().unwrap().is_some())
     }

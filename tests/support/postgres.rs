@@ -19,6 +19,7 @@ pub(crate) fn config(name: &str, root: &Path, password: &str) -> PostgresConfig 
     let data_dir = root.join("data").display().to_string();
     PostgresConfig {
         backup: None,
+        citus: None,
         name: name.into(),
         scope: "demo".to_owned(),
         listen_addresses: "127.0.0.1".to_owned(),

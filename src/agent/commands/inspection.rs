@@ -258,7 +258,7 @@ mod tests {
         let raft = inspected("203.0.113.1", "raft: {self_addr: '203.0.113.1:2222', partner_addrs: []}\n");
         assert!(raft.errors.is_empty(), "etcd3 is used: {raft:?}");
         let citus = inspected("203.0.113.1", "citus: {group: 0, database: app}\n");
-        assert_eq!(paths(&citus.warnings), ["citus"]);
+        assert!(citus.warnings.is_empty(), "both programs know the section: {citus:?}");
         let back = inspected(
             "203.0.113.1",
             "ctl: {keyfile_password_file: /a}\nbackup: {engine: none}\netcd: {hosts_file: /b}\n",

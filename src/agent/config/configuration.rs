@@ -177,9 +177,9 @@ impl ConfigFiles {
     pub(crate) fn restored_dynamic(&self) -> Option<Map<String, Value>> {
         let local = self.local();
         let bootstrap = local.bootstrap.as_ref().filter(|bootstrap| bootstrap.method == BACKUP_METHOD)?;
-        let stanza = |section: &Map<String, Value>| Some(section.get("backup")?.get("stanza")?.as_str()?.to_owned());
-        let own = stanza(&local.document).unwrap_or_else(|| local.scope.clone());
-        let mut copy = cached_dynamic(&local).filter(|_| stanza(&bootstrap.section).is_none_or(|it| it == own))?;
+        let source = bootstrap.section.get("backup").and_then(|section| section.get("stanza")?.as_str());
+        let own = local.backup.as_ref().map_or(&local.scope, |backup| &backup.stanza);
+        let mut copy = cached_dynamic(&local).filter(|_| source.is_none_or(|source| source == own))?;
         copy.retain(|key, _| ![STAMP, "pause", PAUSE_UNTIL, UPGRADE, "standby_cluster"].contains(&key.as_str()));
         Some(copy)
     }
@@ -499,6 +499,11 @@ fn keep_until_restart(old: &LocalConfig, new: &mut LocalConfig) -> Vec<&'static 
     if new.site != old.site {
         new.site.clone_from(&old.site);
         kept.push("site");
+    }
+    if new.citus.as_ref().map(|citus| citus.group) != old.citus.as_ref().map(|citus| citus.group) {
+        // The default stanza has the number of the group.
+        (new.citus, new.backup) = (old.citus.clone(), old.backup.clone());
+        kept.push("citus.group");
     }
     // The connection to the same kind of DCS can change at run time; another kind needs a restart.
     if mem::discriminant(&new.dcs) != mem::discriminant(&old.dcs) {

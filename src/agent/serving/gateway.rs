@@ -48,7 +48,7 @@ pub(crate) struct Gateway {
 }
 
 fn location(local: &LocalConfig) -> ClusterLocation<'_> {
-    let citus_group = local.citus.as_ref().map(|(group, _)| *group);
+    let citus_group = local.citus.as_ref().map(|citus| citus.group);
     ClusterLocation { namespace: &local.namespace, scope: &local.scope, citus_group }
 }
 
@@ -78,6 +78,19 @@ impl Gateway {
         let dcs = blocking(move || dcs::connect_as_operator(&config.dcs, &location(&config), timing)).await?;
         *connection = Some((local, Arc::clone(&dcs)));
         Ok(dcs)
+    }
+
+    /// A new connection to the keys of another group.
+    pub(crate) async fn dcs_of_group(&self, group: u32) -> Result<Arc<dyn Dcs>, DcsError> {
+        let (local, timing) = (self.files.local(), Timing { retry_timeout: RETRY_TIMEOUT, ..Timing::default() });
+        let connect = move || {
+            dcs::connect_as_operator(
+                &local.dcs,
+                &ClusterLocation { citus_group: Some(group), ..location(&local) },
+                timing,
+            )
+        };
+        blocking(connect).await
     }
 
     /// `None`: the hosts of the cluster do not run its DCS.

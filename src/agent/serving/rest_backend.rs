@@ -18,6 +18,8 @@ use crate::api::server_health::ServerHealth;
 use crate::api::{FailoverForecast, FailsafeRefusal, FailsafeRequest, LiveStatus, NodeCommand, NodeFacts, RoleState};
 use crate::cluster::access::Requester;
 use crate::cluster::backup::BackupState;
+use crate::cluster::citus::GroupEvent;
+use crate::cluster::citus::shards::DatabaseShards;
 use crate::cluster::hot_pages::HotPages;
 use crate::cluster::operations::running::RunState;
 use crate::cluster::upgrade::UpgradeState;
@@ -37,6 +39,7 @@ use super::login_check::LoginCheck;
 use super::postgres_log::PostgresLog;
 use super::server_health::ServerHealthReader;
 use super::shared_load::SharedLoad;
+use crate::agent::citus::CitusMember;
 use crate::agent::config::configuration::ConfigFiles;
 use crate::agent::cycle::failover_forecast::LastForecast;
 use crate::agent::cycle::task::chain;
@@ -86,6 +89,7 @@ pub(crate) struct AgentNode {
     pub(crate) shared_load: SharedLoad,
     pub(crate) forecast: LastForecast,
     pub(crate) fleet: FleetChecks,
+    pub(crate) citus: Option<Arc<CitusMember>>,
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) rotation: Arc<MemberRotation>,
 }
@@ -244,6 +248,20 @@ impl api::RestBackend for AgentNode {
 
     async fn read_load(&self) -> Option<f64> {
         self.fleet.read_load().await
+    }
+
+    fn is_coordinator(&self) -> bool {
+        self.citus.as_ref().is_some_and(|citus| citus.coordinator.is_some())
+    }
+
+    async fn group_event(&self, event: GroupEvent) -> Result<(), String> {
+        let Some(coordinator) = self.citus.as_ref().and_then(|citus| citus.coordinator.as_ref()) else { return Ok(()) };
+        self.load().await.map_err(|error| chain(&error))?;
+        coordinator.handle(&event).await
+    }
+
+    async fn shards(&self, with_plan: bool) -> Result<Vec<DatabaseShards>, String> {
+        self.citus.as_ref().ok_or("this cluster has no groups")?.shards.describe(with_plan).await
     }
 
     fn hot_pages(&self) -> Option<Arc<HotPages>> {

@@ -318,6 +318,12 @@ pub(super) fn describe(endpoint: Endpoint) -> RouteText {
         Endpoint::RotationStep => internal("Makes this member take a step of `rotate authority`."),
         Endpoint::FailsafeRequest => internal("A primary that cannot reach the DCS asks to stay the leader."),
         Endpoint::Sigterm => internal("Answers 202 and does nothing. It exists for programs that expect Patroni."),
-        Endpoint::Mpp => internal("Answers 200 and does nothing. It exists for programs that expect Patroni."),
+        Endpoint::Mpp => internal(
+            "The leader of a Citus worker tells the coordinator that it stops or starts. The answer to `before_demote` \
+             comes when the writes are paused; it is 503 if they are not.",
+        ),
+        Endpoint::Shards => {
+            internal("The shards of a Citus cluster, for `pgherdctl group`. `/groups/plan` adds the moves.")
+        }
     }
 }

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::access::Requester;
 use crate::cluster::backup::{BackupKind, BackupWork};
+use crate::cluster::citus::shards::MoveOrder;
 use crate::cluster::lost_tables::TableSelection;
 use crate::cluster::names::MemberName;
 use crate::cluster::restore::RestoreOrder;
@@ -38,6 +39,8 @@ pub enum Order {
     Upgrade(UpgradeOrder),
     /// Replace the certificate authority, the certificates and the passwords.
     RotateAuthority(RotationOrder),
+    /// Spread the shards over the groups, or empty a group and remove it.
+    MoveShards(MoveOrder),
     /// Restart the members one after the other.
     Roll,
     /// Stop a member and remove it.
@@ -74,6 +77,8 @@ pub enum Claim {
     StagedData,
     /// The members and their roles: the operation changes them, or a change would destroy its work.
     Members,
+    /// The places of the shards.
+    Shards,
     /// One that a later version knows.
     #[serde(untagged)]
     Other(String),
@@ -121,6 +126,7 @@ impl Order {
             Self::Upgrade(order) if order.rehearse => agent("upgrade --rehearse", &[StagedData, Members], None),
             Self::Upgrade(_) => agent("upgrade", &[StagedData, Members], None),
             Self::RotateAuthority(_) => agent("rotate authority", &[Members], None),
+            Self::MoveShards(order) => agent(order.command(), &[Claim::Shards], None),
             Self::Roll => client("roll", &[Members]),
             Self::Leave { .. } => client("leave", &[Members]),
             // Another operation may be waiting for the lost member.
@@ -135,7 +141,7 @@ impl Order {
 
     /// Whether any leader can go on with it, any number of times: its phases need nothing that only one host has.
     pub fn is_portable(&self) -> bool {
-        matches!(self, Self::RotateAuthority(_))
+        matches!(self, Self::RotateAuthority(_) | Self::MoveShards(_))
     }
 
     /// What becomes of this order beside an open one of the same agent, which still has the claims `held`.

@@ -34,8 +34,10 @@ pub fn findings(view: &MembersView, limits: &CheckLimits, now: i64) -> Vec<Healt
     findings.extend([pause(view), restart(view), scheduled(view, limits)]);
     findings.extend(archive(view, now));
     findings.extend(backup(view, now));
+    findings.extend(super::citus::groups(view));
     // Without a majority of etcd, the other problems are its consequences.
     findings.insert(if view.etcd_outage().is_some() { 0 } else { findings.len() }, dcs(view));
+    super::citus::name_groups(view, &mut findings);
     findings
 }
 

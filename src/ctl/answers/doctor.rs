@@ -51,6 +51,7 @@ pub fn findings(survey: &Survey, view: &MembersView, latency: Latency, now: i64)
     findings.extend(watchdog(survey));
     findings.extend(witnesses(survey).filter(|it| it.severity != Severity::Ok || survey.etcd_obstacle().is_none()));
     findings.push(api(view));
+    findings.extend(super::citus::settings(view));
     let outdated = view.parts.iter().filter_map(|part| view.outdated_indexes(part));
     findings.extend(outdated.map(|it| HealthFinding::new("indexes", Severity::Warning, it.text).next(it.next)));
     if !findings.iter().any(|finding| finding.topic == "backup") {

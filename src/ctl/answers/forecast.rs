@@ -38,6 +38,7 @@ pub fn forecast(survey: &Survey) -> Forecast {
     let needs_others = |etcd: &&EtcdState| etcd.needed_hosts().iter().any(|host| leader.is_none_or(|it| it != *host));
     let site_loss = sites::loss(survey, &situation).map(|loss| loss.text);
     Forecast {
+        shards: None,
         cluster: survey.cluster.clone(),
         leader: leader.map(ToString::to_string),
         successors: successors.iter().map(|turn| names(turn)).collect(),

@@ -45,12 +45,8 @@ fn health(found: &Finding, severity: Severity) -> HealthFinding {
 
 fn before_pgherd(found: &Inspection) -> Vec<HealthFinding> {
     let fatal = |error| health(error, Severity::Critical).next("correct it: pgherd does not start with this");
-    let warning = |warning: &Finding| match warning.path.as_str() {
-        "citus" => health(warning, Severity::Critical).next("leave the members of this cluster to Patroni"),
-        _ => health(warning, Severity::Warning),
-    };
     let mut findings: Vec<HealthFinding> = found.errors.iter().map(fatal).collect();
-    findings.extend(found.warnings.iter().map(warning));
+    findings.extend(found.warnings.iter().map(|warning| health(warning, Severity::Warning)));
     findings.extend(invalid(found));
     if let Some(local) = &found.local {
         let unused = WITHOUT_EFFECT.into_iter().filter(|path| has(&local.document, path));
@@ -286,10 +282,7 @@ mod tests {
         };
         let is = |severity, topic: &str| (severity, topic.to_owned());
         let threads = is(Severity::Ok, "thread_pool_size");
-        assert_eq!(
-            topics(("thread_pool_size: 5", "citus: {group: 0, database: app}"), false),
-            [is(Severity::Critical, "citus")]
-        );
+        assert_eq!(topics(("thread_pool_size: 5", "citus: {group: 0, database: app}"), false), []);
         let call = ("  data_dir: /data", "  data_dir: /data\n  callbacks: {on_start: /usr/bin/patroni_aws}");
         assert_eq!(topics(call, false), [is(Severity::Warning, "postgresql.callbacks.on_start"), threads.clone()]);
         let secret = ("postgres, password: geheim", "postgres, password_file: /run/secret");

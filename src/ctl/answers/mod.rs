@@ -6,6 +6,7 @@ use std::ops::Deref;
 use super::documents::{HealthFinding, Severity};
 
 pub mod check;
+pub mod citus;
 pub mod condition;
 pub mod consumers;
 pub mod database_logins;

@@ -18,8 +18,15 @@ pub struct ClusterArgs {
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub struct GroupArg {
     /// Citus group
-    #[arg(long, allow_negative_numbers = true, add = Completion::Groups)]
+    #[arg(long, allow_negative_numbers = true, value_parser = group_number, add = Completion::Groups)]
     pub group: Option<i64>,
+}
+
+/// The value of `--group all`.
+pub(crate) const ALL_GROUPS: i64 = i64::MIN;
+
+fn group_number(text: &str) -> Result<i64, std::num::ParseIntError> {
+    if text == "all" { Ok(ALL_GROUPS) } else { text.parse() }
 }
 
 impl ClusterArgs {

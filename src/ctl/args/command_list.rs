@@ -19,6 +19,7 @@ pub(crate) const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
             "invite",
             "leave",
             "fleet",
+            "group",
             "op",
             "flush",
             "wait",

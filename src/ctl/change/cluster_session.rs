@@ -521,9 +521,13 @@ impl<'a> ClusterSession<'a> {
         self.context.ui.now()
     }
 
+    fn in_group(&self, text: &str) -> String {
+        view::advice_in_group(text, self.cluster, self.groups)
+    }
+
     /// Tells a result of the command.
     pub(crate) fn result(&self, line: &str) -> Result<(), CtlError> {
-        self.context.tell(Told::Result { member: None, text: line.to_owned() })
+        self.context.tell(Told::Result { member: None, text: self.in_group(line) })
     }
 
     /// Tells a successful result for one member.
@@ -540,7 +544,7 @@ impl<'a> ClusterSession<'a> {
         next: Option<&str>,
     ) -> Result<(), CtlError> {
         let member = Some((name.to_owned(), exit));
-        self.context.tell(Told::Problem { member, text: line.to_owned(), next: next.map(str::to_owned) })
+        self.context.tell(Told::Problem { member, text: line.to_owned(), next: next.map(|it| self.in_group(it)) })
     }
 
     /// Reports that a member has refused a request.
@@ -559,7 +563,7 @@ impl<'a> ClusterSession<'a> {
 
     /// Tells a problem, with the next step.
     pub(crate) fn problem(&self, line: &str, next: Option<&str>) -> Result<(), CtlError> {
-        self.context.tell(Told::Problem { member: None, text: line.to_owned(), next: next.map(str::to_owned) })
+        self.context.tell(Told::Problem { member: None, text: line.to_owned(), next: next.map(|it| self.in_group(it)) })
     }
 
     /// Tells a step of the change, with the time since the command began.
@@ -569,7 +573,7 @@ impl<'a> ClusterSession<'a> {
 
     /// Prints what the command is doing.
     pub(crate) fn message(&self, line: &str) -> Result<(), CtlError> {
-        self.context.ui.message(line)
+        self.context.ui.message(&self.in_group(line))
     }
 
     /// Prints a message that contains a statement.
@@ -579,7 +583,7 @@ impl<'a> ClusterSession<'a> {
 
     /// Prints a warning.
     pub(crate) fn warn(&self, line: &str) -> Result<(), CtlError> {
-        self.context.ui.warn(line)
+        self.context.ui.warn(&self.in_group(line))
     }
 
     /// A random number, for `restart --any`.

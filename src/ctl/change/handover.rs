@@ -5,11 +5,11 @@ use crate::api::{Client, HttpResponse};
 use crate::cluster::ClusterView;
 
 use super::advice::next_step;
-use super::claims;
 use super::cluster_session::ClusterSession;
 use super::follow::Follower;
 use super::member_request::{MemberRequest, RequestOutcome};
 use super::pooler::{PoolerArgs, Poolers};
+use super::{citus, claims};
 use crate::ctl::answers::failsafe::barred_by_failsafe;
 use crate::ctl::documents::{ChanceWord, MemberChance};
 use crate::ctl::plan::commits::Intent;
@@ -55,6 +55,7 @@ pub(crate) async fn hand_over(
     let is_now = kind == HandoverKind::Switchover && plan.scheduled.is_none();
     if is_now {
         claims::check_leader(&session, is_forced).await?;
+        citus::check_coordinator(&session, &view, |_| true, is_forced).await?;
     }
     if is_now && !consumers.ignore_consumers {
         consumers::protect(context, &session, &view, &mut plan).await?;
@@ -103,7 +104,10 @@ pub(crate) async fn plan<'a>(
 ) -> Result<HandoverPlan, CtlError> {
     if session.groups() == Groups::All {
         if context.is_confirmed(is_forced) {
-            return Err(CtlError::usage("For Citus clusters the --group must me specified"));
+            let error = CtlError::usage("For Citus clusters the --group must me specified");
+            return Err(
+                error.for_pgherdctl(format!("{} is a Citus cluster: name the group with --group", session.cluster))
+            );
         }
         let group = context.ui.prompt_integer("Citus group", "--group").await?;
         *session = ClusterSession::new(context, session.cluster, Groups::One(group))?;
@@ -213,6 +217,7 @@ async fn settle(
         return Ok(end);
     }
     follower.until_whole(session).await?;
+    let end = if end == Exit::Done { Box::pin(citus::wait_for_route(session)).await? } else { end };
     if end == Exit::Done && session.has_wait_option() { session.wait_until_healthy(before).await } else { Ok(end) }
 }
 

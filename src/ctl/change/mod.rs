@@ -2,6 +2,7 @@
 
 pub(super) mod advice;
 pub(super) mod backups;
+pub(super) mod citus;
 pub(super) mod claims;
 pub(super) mod cluster_session;
 pub(super) mod confirm;

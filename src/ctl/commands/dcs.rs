@@ -1,8 +1,10 @@
 //! `dcs`: checks the DCS, copies the keys of a cluster to another one, or repairs the cluster's own etcd.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::cluster::citus::is_removed;
 use crate::cluster::{ClusterView, Operations};
 use crate::config::secret_files::FileSetting;
 use crate::config::{Dynamic, OperatorConfig};
@@ -11,6 +13,7 @@ use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::gather::latency::measure;
 use crate::ctl::log::CommandEvent;
+use crate::ctl::view::Groups;
 use crate::ctl::{Context, CtlError, Exit};
 use crate::dcs::{Dcs, DcsError, StoreHealth, update_logins, update_operations};
 use crate::io::secret_file;
@@ -56,6 +59,7 @@ To move a cluster to another DCS without stopping PostgreSQL:
   pgherdctl dcs migrate --to NEW.yml
   then, on each member: enter the new DCS in its configuration, and restart its agent
   pgherdctl -c NEW.yml resume --wait
+In a Citus cluster, add `--group all` to `pause` and `resume`.
 The old keys are not changed. Until you remove them, you can move back with the same steps.
 Examples:
   pgherdctl dcs migrate demo --to NEW.yml")]
@@ -148,32 +152,30 @@ fn latency_line(what: &str, times: &[Duration]) -> String {
 }
 
 async fn migrate(context: &Context<'_>, name: &str, to: &Path) -> Result<Exit, CtlError> {
-    let groups = context.default_group();
-    let view = context.load(name, groups).await?;
+    let is_plain = context.groups() == Groups::Plain;
+    let mut view = context.load(name, if is_plain { Groups::Plain } else { Groups::All }).await?;
     context.check_known(name, &view)?;
-    let is_paused = view.config_document().is_some_and(|config| Dynamic::from_document(config).0.pause);
-    if !is_paused {
+    // The coordinator finds the workers in its own DCS, so all groups move.
+    let workers = std::mem::take(&mut view.workers).into_iter().map(|(group, view)| (Groups::One(group.into()), view));
+    let parts = Vec::from_iter(workers.chain([(if is_plain { Groups::Plain } else { Groups::One(0) }, view)]));
+    let is_paused = |view: &ClusterView| view.config_document().is_some_and(|it| Dynamic::from_document(it).0.pause);
+    if !parts.iter().all(|(_, view)| is_paused(view) || is_removed(view)) {
         let error = CtlError::new(format!("cluster {name} is not in maintenance mode"));
-        return Err(
-            error.next("run `pgherdctl pause --wait`, so that members that find no leader key do not stop PostgreSQL")
-        );
+        let all = if is_plain { "" } else { " --group all" };
+        return Err(error.next(format!(
+            "run `pgherdctl pause{all} --wait`, so that members that find no leader key do not stop PostgreSQL"
+        )));
     }
     let settings = read_config(to)?;
     if !context.gateways().is_empty() {
         return Err(CtlError::usage("a login does not reach the DCS itself").next("run this on a member, as root"));
     }
-    let new = context.dcs_of(&settings, name, groups)?;
-    let current = context.call_dcs(format!("could not read {}", to.display()), new.load()).await?;
-    if !current.members.is_empty() || current.leader_name().is_some() {
-        let error = CtlError::new(format!("members of cluster {name} already use that DCS"));
-        return Err(
-            error.next("it is the cluster's current DCS, or some members have moved already: compare both with `list`")
-        );
-    }
-    if *current != ClusterView::default() && !has_same_keys(&view, &current) {
-        let error = CtlError::new(format!("there are other keys of a cluster {name} in the new DCS"));
-        let next = format!("look at them with `pgherdctl -c {0} list`, and remove them with `remove`", to.display());
-        return Err(error.next(next));
+    let mut targets = Vec::new();
+    for (groups, view) in &parts {
+        let new = context.dcs_of(&settings, name, *groups)?;
+        let current = context.call_dcs(format!("could not read {}", to.display()), new.load()).await?;
+        check_unused(name, to, view, &groups.part(Arc::unwrap_or_clone(current)))?;
+        targets.push(new);
     }
     let section = settings.dcs.section();
     if context.extended.dry_run {
@@ -181,30 +183,61 @@ async fn migrate(context: &Context<'_>, name: &str, to: &Path) -> Result<Exit, C
         return Ok(Exit::Done);
     }
     context.log.add(CommandEvent::Requested(format!("copying the keys of cluster {name}")));
-    context.write_dcs(format!("could not copy the keys of cluster {name}"), copy_keys(&view, new.as_ref())).await?;
-    let old = context.dcs(name, groups)?;
-    let copy_operations = async {
-        let (known, _) = old.read_operations().await?;
-        let add = |all: &mut Operations| known.iter().for_each(|operation| all.put(operation.clone()));
-        update_operations(new.as_ref(), add).await?;
-        let logins = old.read_logins().await?;
-        update_logins(new.as_ref(), |all| all.clone_from(&logins)).await
-    };
-    context.write_dcs(format!("could not copy the operations and logins of cluster {name}"), copy_operations).await?;
-    let current = context.call_dcs("could not read the new keys".to_owned(), new.load()).await?;
-    if !has_same_keys(&view, &current) {
-        let error = CtlError::new("the new DCS does not contain the keys that were written to it");
-        return Err(error.next("another program may be writing there; stop it, remove the new keys, and try again"));
+    for ((groups, view), new) in parts.iter().zip(targets) {
+        copy_group(context, name, *groups, view, new.as_ref()).await?;
     }
     context.report(&format!("Copied the keys of cluster {name} to section `{section}` of {}", to.display()))?;
     context.report(
         "Now name the new DCS in each member's configuration and restart its agent; PostgreSQL continues to run",
     )?;
     context.report(&format!(
-        "When all members are in `pgherdctl -c {0} list`, run `pgherdctl -c {0} resume`",
-        to.display()
+        "When all members are in `pgherdctl -c {0} list`, run `pgherdctl -c {0} resume{1}`",
+        to.display(),
+        if is_plain { "" } else { " --group all" }
     ))?;
     Ok(Exit::Done)
+}
+
+/// Fails if the `current` keys in the new DCS are others than a copy of `view`.
+fn check_unused(name: &str, to: &Path, view: &ClusterView, current: &ClusterView) -> Result<(), CtlError> {
+    if !current.members.is_empty() || current.leader_name().is_some() {
+        let error = CtlError::new(format!("members of cluster {name} already use that DCS"));
+        return Err(
+            error.next("it is the cluster's current DCS, or some members have moved already: compare both with `list`")
+        );
+    }
+    if *current != ClusterView::default() && !has_same_keys(view, current) {
+        let error = CtlError::new(format!("there are other keys of a cluster {name} in the new DCS"));
+        let next = format!("look at them with `pgherdctl -c {0} list`, and remove them with `remove`", to.display());
+        return Err(error.next(next));
+    }
+    Ok(())
+}
+
+/// Copies a cluster, or one of its groups, and reads the copy.
+async fn copy_group(
+    context: &Context<'_>,
+    name: &str,
+    groups: Groups,
+    view: &ClusterView,
+    new: &dyn Dcs,
+) -> Result<(), CtlError> {
+    context.write_dcs(format!("could not copy the keys of cluster {name}"), copy_keys(view, new)).await?;
+    let old = context.dcs(name, groups)?;
+    let copy_operations = async {
+        let (known, _) = old.read_operations().await?;
+        let add = |all: &mut Operations| known.iter().for_each(|operation| all.put(operation.clone()));
+        update_operations(new, add).await?;
+        let logins = old.read_logins().await?;
+        update_logins(new, |all| all.clone_from(&logins)).await
+    };
+    context.write_dcs(format!("could not copy the operations and logins of cluster {name}"), copy_operations).await?;
+    let current = context.call_dcs("could not read the new keys".to_owned(), new.load()).await?;
+    if !has_same_keys(view, &current) {
+        let error = CtlError::new("the new DCS does not contain the keys that were written to it");
+        return Err(error.next("another program may be writing there; stop it, remove the new keys, and try again"));
+    }
+    Ok(())
 }
 
 /// Writes all keys that do not belong to a member's session; the members write those themselves. The key `initialize`

@@ -50,6 +50,7 @@ pub(super) async fn run(context: &Context<'_>, args: &DoctorArgs) -> Result<Exit
     let bad: Vec<String> =
         findings.iter().filter(|it| it.severity != Severity::Ok).map(|it| it.topic.clone()).collect();
     findings.retain(|finding| finding.severity != Severity::Ok || !bad.contains(&finding.topic));
+    views.iter().for_each(|view| crate::ctl::answers::citus::name_groups(view, &mut findings));
     findings.sort_by_key(|finding| Reverse(finding.severity));
     let diagnosis = Diagnosis { cluster: name.to_owned(), severity: worst(&findings), findings };
     let format = context.extended.format.unwrap_or_default();

@@ -137,6 +137,11 @@ async fn answer(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlEr
             consumers.add_to(&mut explanation, question == Question::Switchover);
         }
     }
+    if question == Question::Leader
+        && let Some((group, report)) = crate::ctl::gather::citus::own_group(context, &cluster).await
+    {
+        crate::ctl::answers::citus::add_to(&mut explanation, report.as_ref(), group, survey.view.is_unlocked());
+    }
     if let Some(why) = why_no_stream(context, &survey, &question).await {
         explanation.reasons.insert(usize::from(explanation.commit_wait.is_some()), why);
     }
@@ -145,6 +150,9 @@ async fn answer(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlEr
         && explanation.next.is_empty()
     {
         explanation.next.push(targets::advice(&survey.view, Some(name)));
+    }
+    for next in &mut explanation.next {
+        *next = crate::ctl::view::advice_in_group(next, &cluster, context.default_group());
     }
     let format = context.extended.format.unwrap_or_default();
     pager::styled(context, &answers::explanation(&explanation, format, context.ui.stdout_style()))?;

@@ -1,11 +1,12 @@
 //! `forecast`: predicts the failover if the leader were lost now.
 
+use crate::ctl::answers::citus::impact_of_failover;
 use crate::ctl::answers::consumers::Consumers;
 use crate::ctl::answers::forecast::forecast;
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::Features;
-use crate::ctl::gather::server_health;
 use crate::ctl::gather::survey::survey_with_etcd;
+use crate::ctl::gather::{self, server_health};
 use crate::ctl::output::pager;
 use crate::ctl::render::answers;
 use crate::ctl::{Context, CtlError, Exit};
@@ -31,6 +32,8 @@ pub(super) async fn run(context: &Context<'_>, args: &ForecastArgs) -> Result<Ex
     if let (Some(consumers), Some(next)) = (Consumers::of(&survey.view, &reports), forecast.successors.first()) {
         forecast.consumers = consumers.losses(next);
     }
+    let group = gather::citus::own_group(context, name).await;
+    forecast.shards = group.map(|(group, report)| impact_of_failover(report.as_ref(), group));
     let format = context.extended.format.unwrap_or_default();
     pager::styled(context, &answers::forecast(&forecast, format, context.ui.stdout_style()))?;
     Ok(if forecast.has_successor() { Exit::Done } else { Exit::NoCandidate })

@@ -194,7 +194,7 @@ pub(super) async fn run(context: &Context<'_>, command: &GenerateCommand) -> Res
             let cluster = Cluster::load(context, args.cluster.given()).await?;
             let member = cluster.member(context, args.member.as_deref())?;
             let (address, bits) = (args.address.0.to_string(), args.address.1);
-            let group = context.settings.citus.as_ref().map(|(group, _)| *group);
+            let group = context.settings.citus.as_ref().map(|citus| citus.group);
             let key = Layout::new(&context.settings.namespace, &cluster.name, group).key("leader");
             let dcs = &context.settings.dcs;
             let text = vip_manager::configuration(dcs, &key, &member.name, (&address, bits), &args.interface);

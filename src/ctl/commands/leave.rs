@@ -9,11 +9,11 @@ use crate::cluster::{ClusterView, MemberName};
 use crate::config::DcsConfig;
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Asks, Completion, Features};
-use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::handover::{ConsumerArgs, hand_over};
 use crate::ctl::change::member_request::MemberRequest;
 use crate::ctl::change::pooler::PoolerArgs;
+use crate::ctl::change::{citus, claims};
 use crate::ctl::gather::last_contact::last_contact;
 use crate::ctl::gather::member_cache::{CachedMember, MemberCache};
 use crate::ctl::log::CommandEvent;
@@ -91,12 +91,14 @@ pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit,
     let removal = Removal::new(context, args.cluster.given(), &args.member)?;
     let view = removal.session.load_known().await?;
     let removal = Removal { is_forced: args.force, ..removal.with_name_of_host(&view).await };
+    citus::check_last_member(&removal.session, &view, &removal.name).await?;
     let Some(member) = view.member(&removal.name) else {
         // It has stopped during an earlier call, or is lost.
         return removal.forget_absent(&view).await;
     };
     claims::check_members(&removal.session, args.force).await?;
     removal.check(&view)?;
+    citus::check_coordinator(&removal.session, &view, |name| removal.name == name, args.force).await?;
     if !removal.answers(member.api_url()).await {
         return Err(removal.silent(&view));
     }
@@ -111,6 +113,7 @@ pub(super) async fn forget(context: &Context<'_>, args: &ForgetArgs) -> Result<E
     let view = removal.session.load_known().await?;
     let removal = removal.with_name_of_host(&view).await;
     let (name, cluster) = (&removal.name, removal.session.cluster);
+    citus::check_last_member(&removal.session, &view, name).await?;
     let Some(member) = view.member(name) else { return removal.forget_absent(&view).await };
     if removal.answers(member.api_url()).await {
         let error = CtlError::new(format!("{name} runs, so it cannot be forgotten"));

@@ -19,6 +19,7 @@ mod fleet;
 pub(super) mod flush;
 mod forecast;
 mod generate;
+mod group;
 pub(super) mod history;
 mod incident;
 mod invite;
@@ -87,6 +88,9 @@ pub enum Command {
     /// Print configuration files for load balancers, systemd and monitoring
     #[command(subcommand)]
     Generate(generate::GenerateCommand),
+    /// Show the groups of a Citus cluster, and move shards between them
+    #[command(subcommand)]
+    Group(group::GroupCommand),
     /// Show when the cluster changed its timeline and its leader
     History(history::HistoryArgs),
     /// Report everything that has happened in a time span, with PostgreSQL's log
@@ -180,6 +184,7 @@ impl Command {
             | Self::Forecast(_)
             | Self::Forget(_)
             | Self::Generate(_)
+            | Self::Group(_)
             | Self::History(_)
             | Self::Incident(_)
             | Self::Invite(_)
@@ -225,6 +230,28 @@ impl Command {
         if let Self::Upgrade(args) = self { args.mode().to_owned() } else { String::new() }
     }
 
+    /// How the command treats the groups of a Citus cluster.
+    pub(super) fn in_groups(&self) -> InGroups {
+        let kinds = [
+            (
+                matches!(self, Self::Rotate(args) if args.password == rotate::SharedPassword::Superuser),
+                InGroups::As("rotate superuser"),
+            ),
+            (
+                matches!(self, Self::Roll(args) if args.members.is_empty() && args.candidate.is_none()),
+                InGroups::EachByDefault,
+            ),
+            (matches!(self, Self::EditConfig(args) if !args.uses_editor() && !args.reads_stdin()), InGroups::Each),
+            (
+                matches!(self, Self::Pause(_) | Self::Resume(_) | Self::Backup(backup::BackupCommand::Create(_))),
+                InGroups::Each,
+            ),
+            (matches!(self, Self::List(_) | Self::Topology(_) | Self::Check(_) | Self::Reload(_)), InGroups::Together),
+            (matches!(self, Self::Restart(_) | Self::Dcs(dcs::DcsCommand::Migrate(_))), InGroups::Together),
+        ];
+        kinds.into_iter().find(|(is_it, _)| *is_it).map_or(InGroups::One, |(_, kind)| kind)
+    }
+
     /// Checks arguments that the parser cannot check.
     pub fn check(&self) -> Result<(), String> {
         match self {
@@ -233,6 +260,21 @@ impl Command {
             _ => Ok(()),
         }
     }
+}
+
+/// What `--group all` means for a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum InGroups {
+    /// It is refused.
+    One,
+    /// The same; and whether the command may work on a group at all is decided under this name.
+    As(&'static str),
+    /// The command works on all groups at once.
+    Together,
+    /// It is run for one group after the other.
+    Each,
+    /// The same, also without the option.
+    EachByDefault,
 }
 
 /// The command line with some of its commands.
@@ -269,6 +311,7 @@ pub(super) async fn run(context: &Context<'_>, command: &Command) -> Result<Exit
         Command::Forecast(args) => forecast::run(context, args).await,
         Command::Forget(args) => leave::forget(context, args).await,
         Command::Generate(args) => generate::run(context, args).await,
+        Command::Group(args) => group::run(context, args).await,
         Command::History(args) => history::run(context, args).await,
         Command::Incident(args) => incident::run(context, args).await,
         Command::Invite(args) => invite::run(context, args).await,

@@ -58,8 +58,12 @@ pub(super) async fn run(context: &Context<'_>, args: &RemoveArgs) -> Result<Exit
     }
     delete(context, name, groups).await?;
     MemberCache::new(context.environment, &context.settings, name).delete();
-    context.report(&format!("Removed everything about cluster {name} from the DCS"))?;
+    context.report(&format!("Removed everything about {} from the DCS", subject(name, groups)))?;
     Ok(Exit::Done)
+}
+
+fn subject(name: &str, groups: Groups) -> String {
+    if let Groups::One(group) = groups { format!("group {group} of cluster {name}") } else { format!("cluster {name}") }
 }
 
 /// Reads the cluster. Of a Citus cluster, one group must be named.
@@ -85,7 +89,10 @@ pub(in crate::ctl) async fn delete(context: &Context<'_>, name: &str, groups: Gr
 
 /// Says what the command would delete, and what would bring it back.
 fn would_remove(context: &Context<'_>, name: &str, view: &ClusterView) -> Result<Exit, CtlError> {
-    let line = format!("Would remove everything about cluster {name} from the DCS, but no data of PostgreSQL");
+    let line = format!(
+        "Would remove everything about {} from the DCS, but no data of PostgreSQL",
+        subject(name, context.groups())
+    );
     context.tell(Told::Result { member: None, text: line })?;
     if let Some(leader) = view.leader_name() {
         context.ui.warn(&format!("{leader} leads the cluster: stop its agents first, or they write the keys again"))?;

@@ -6,12 +6,12 @@ use crate::cluster::{ClusterView, MemberName};
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::change::advice::next_step;
-use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::ctl::change::follow::Follower;
 use crate::ctl::change::member_request::MemberRequest;
 use crate::ctl::change::pooler::{PoolerArgs, during_restart};
 use crate::ctl::change::replay::wait_for_replay;
+use crate::ctl::change::{citus, claims};
 use crate::ctl::plan::commits::Intent;
 use crate::ctl::plan::restart::{self as plans, RestartOptions, RestartOrder, RestartPlan};
 use crate::ctl::plan::targets::{self, MemberAction, MemberSelector};
@@ -68,6 +68,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RestartArgs) -> Result<Exi
     session.check_commits(&view, &Vec::from_iter(names.chunks(together).map(Intent::Restart)), args.force).await?;
     if plan.scheduled.is_none() {
         claims::check_members(&session, args.force).await?;
+        citus::check_coordinator(&session, &view, |name| names.contains(&name), args.force).await?;
     }
     let follower = Follower::new(&session, &view);
     let end = execute(&session, &view, &plan, &args.poolers).await?;

@@ -17,7 +17,6 @@ use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::args::time_span::time_limit;
 use crate::ctl::change::advice::{after_failed_restart, next_step};
-use crate::ctl::change::claims;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::handover::{ConsumerArgs, hand_over};
 use crate::ctl::change::member_request::MemberRequest;
@@ -25,6 +24,7 @@ use crate::ctl::change::own_run::{OwnRun, PhaseError};
 use crate::ctl::change::pooler::{PoolerArgs, Poolers, during_restart};
 use crate::ctl::change::replay::wait_for_replay;
 use crate::ctl::change::waiter::Look;
+use crate::ctl::change::{citus, claims};
 use crate::ctl::gather::server_health;
 use crate::ctl::gather::survey::{survey, survey_with_etcd};
 use crate::ctl::log::CommandEvent;
@@ -86,7 +86,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RollArgs) -> Result<Exit, 
     let session = ClusterSession::new(context, cluster, context.groups())?;
     let view = session.load_known().await?;
     if session.groups() == Groups::All {
-        return Err(CtlError::usage("this cluster has Citus groups: name one with --group"));
+        return Err(CtlError::usage("members and a candidate belong to one Citus group: name it with --group"));
     }
     if Mode::of(view.config_document()).is_paused {
         let error = CtlError::new("in maintenance mode, no other member takes over from the leader");
@@ -257,6 +257,13 @@ impl Roll<'_> {
         }
         state.summary().iter().try_for_each(|line| session.message(line))?;
         self.check_commits(&state).await?;
+        citus::check_coordinator(
+            session,
+            &survey.view,
+            |name| self.selected.iter().any(|it| it == name),
+            self.args.force,
+        )
+        .await?;
         state.etcd_warnings().iter().try_for_each(|line| session.warn(line))?;
         // Fails before anything has changed if a PgBouncer cannot be paused.
         let poolers = self.args.poolers.addresses(&survey.view);

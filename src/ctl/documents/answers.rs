@@ -299,6 +299,8 @@ pub struct Forecast {
     /// If members have sites: which of them wait because of that, and what happens if the leader's site is lost, as
     /// sentences.
     pub sites: Vec<String>,
+    /// In a Citus cluster: what clients of the coordinator would see, as a sentence. Else null.
+    pub shards: Option<String>,
 }
 
 impl Forecast {

@@ -6,6 +6,7 @@ use super::view::{self, Groups, MembersView, ViewSource};
 use super::{Context, CtlError};
 
 pub(super) mod backups;
+pub(super) mod citus;
 pub(super) mod database_logins;
 pub(super) mod lag_times;
 pub(super) mod last_contact;

@@ -382,6 +382,7 @@ pub fn forecast(forecast: &Forecast, format: Format, style: TermStyle) -> String
     lines.extend(excluded.map(|line| wrapped("", &line, 2, style)));
     lines.extend(forecast.needed_hosts.iter().map(|line| wrapped("", &format!("Note: {line}."), 2, style)));
     lines.extend(forecast.double_loss.iter().map(|line| wrapped("", &format!("Two hosts: {line}."), 2, style)));
+    lines.extend(forecast.shards.iter().map(|line| wrapped("", &format!("Citus: {line}."), 2, style)));
     lines.extend(forecast.sites.iter().map(|line| wrapped("", &format!("Sites: {line}."), 2, style)));
     lines.extend(forecast.consumers.iter().map(|line| wrapped("", &format!("Logical consumers: {line}."), 2, style)));
     let line = |it: &FaultCost| {

@@ -4,6 +4,7 @@ use clap::ValueEnum;
 use clap::builder::PossibleValue;
 
 pub mod answers;
+pub mod citus;
 pub mod diff;
 pub mod events;
 pub mod fleet;

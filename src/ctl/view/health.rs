@@ -74,7 +74,7 @@ impl MembersView {
             });
             commits.into_iter().chain(problems_of_part(part)).map(named).collect()
         };
-        self.parts.iter().flat_map(named_problems).collect()
+        self.parts.iter().flat_map(named_problems).chain(self.group_problems()).collect()
     }
 
     /// A sentence without a full stop for each missing member that the cluster itself expects. One that only an earlier
@@ -210,15 +210,20 @@ pub enum Topic {
     Archive,
     /// Backups.
     Backup,
+    /// The shards of a group, which cannot be used.
+    Shards,
+    /// What the coordinator knows of the groups.
+    Groups,
 }
 
 impl Topic {
-    fn problem(self, text: impl Into<String>) -> Problem {
+    pub(super) fn problem(self, text: impl Into<String>) -> Problem {
         let runbook = match self {
             Self::Leader => Runbook::NoLeader,
             Self::Replication | Self::Lag => Runbook::ReplicaBehind,
             Self::Sync => Runbook::CommitsHang,
             Self::Archive | Self::Backup => Runbook::BackupsFail,
+            Self::Shards | Self::Groups => Runbook::GroupLost,
         };
         Problem { topic: self, member: None, text: text.into(), runbook }
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+use crate::cluster::citus;
 use crate::cluster::etcd_state::EtcdState;
 use crate::cluster::member::PGHERD_VERSION;
 use crate::cluster::tags::is_truthy;
@@ -40,6 +41,8 @@ pub struct MembersView {
 pub struct Part {
     /// The Citus group; 0 without Citus.
     pub group: i64,
+    /// The group was drained.
+    pub is_removed: bool,
     /// The key `initialize`: PostgreSQL's system identifier.
     pub initialize: Option<String>,
     /// The modes of the dynamic configuration.
@@ -213,7 +216,13 @@ pub fn members(name: &str, groups: Groups, cluster: &ClusterView, is_extended: b
     let group = if let Groups::One(group) = groups { group } else { 0 };
     let mut parts = vec![part(group, cluster)];
     if groups == Groups::All {
-        parts.extend(cluster.workers.iter().map(|(group, worker)| part(i64::from(*group), worker)));
+        parts.extend(
+            cluster
+                .workers
+                .iter()
+                .filter(|(_, worker)| !citus::has_left(worker))
+                .map(|(group, worker)| part(i64::from(*group), worker)),
+        );
         parts.sort_by_key(|part| part.group);
     }
     let is_unknown = *cluster == ClusterView::default();
@@ -241,6 +250,7 @@ pub fn part(group: i64, cluster: &ClusterView) -> Part {
     let missing = missing(cluster);
     Part {
         group,
+        is_removed: citus::is_removed(cluster),
         initialize: cluster.initialize.clone(),
         mode,
         leader,

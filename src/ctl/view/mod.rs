@@ -1,6 +1,7 @@
 //! A cluster as it is shown to operators: pure data, built from what was read. This module imports no other module of
 //! the CLI.
 
+mod citus;
 mod commits;
 mod delay;
 mod demand;
@@ -21,6 +22,7 @@ mod survey;
 mod text;
 mod upgrade;
 
+pub use citus::{advice_in_group, groups_report};
 #[cfg(test)]
 pub(super) use commits::tests as commit_tests;
 pub use commits::{Change, WaitingCommits};

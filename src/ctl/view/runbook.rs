@@ -17,6 +17,7 @@ pub enum Runbook {
     DcsDown,
     AllHostsLost,
     DataCentreLost,
+    GroupLost,
     BackupsFail,
     DataDamaged,
     HostStolen,
@@ -25,7 +26,7 @@ pub enum Runbook {
 }
 
 /// The topics of `check` and `doctor`, separated by spaces. A finding that knows its cause may name another runbook.
-const TOPICS: [(Runbook, &str); 12] = [
+const TOPICS: [(Runbook, &str); 13] = [
     (Runbook::NoLeader, "leader"),
     (Runbook::CommitsHang, "sync"),
     (Runbook::DiskFull, "disk wal"),
@@ -33,6 +34,7 @@ const TOPICS: [(Runbook, &str); 12] = [
     (Runbook::ReplicaBehind, "replication lag addresses"),
     (Runbook::NoFailover, "takeover candidates pause host_loss sites guard watchdog"),
     (Runbook::DcsDown, "dcs quorum"),
+    (Runbook::GroupLost, "groups citus"),
     (Runbook::BackupsFail, "archive backup"),
     (Runbook::DataDamaged, "checksums collation indexes wraparound"),
     (Runbook::HostStolen, "rotation"),
@@ -88,6 +90,7 @@ impl Runbook {
             Self::DcsDown => named!("dcs-down"),
             Self::AllHostsLost => named!("all-hosts-lost"),
             Self::DataCentreLost => named!("data-centre-lost"),
+            Self::GroupLost => named!("group-lost"),
             Self::BackupsFail => named!("backups-fail"),
             Self::DataDamaged => named!("data-damaged"),
             Self::HostStolen => named!("host-stolen"),

@@ -219,6 +219,9 @@ fn ignored(cx: &Context<'_>, slots: &mut BTreeMap<String, WantedSlot>) {
 }
 
 pub(super) fn is_ignored(cx: &Context<'_>, slot: &SlotState) -> bool {
+    if crate::cluster::citus::moves_a_shard(slot) && cx.is_primary() {
+        return true;
+    }
     cx.settings().ignore_slots.iter().filter_map(Value::as_object).any(|matcher| {
         let field = |key: &str, value: Option<&str>| {
             matcher.get(key).is_none_or(|wanted| wanted.as_str().is_some_and(|wanted| value == Some(wanted)))

@@ -17,7 +17,7 @@ use crate::config::{BackupPolicy, PostgresConfig};
 use super::backup_job::{self, RestoreJob, RestorePlace, RestorePurpose};
 use crate::postgres::PgError;
 use crate::postgres::create::copy_meter::CopyMeter;
-use crate::postgres::installation::{Installation, socket_directory};
+use crate::postgres::installation::Installation;
 use crate::postgres::processes::programs::{Program, ProgramOutput};
 use crate::postgres::wal::wal_files::is_segment;
 
@@ -90,7 +90,7 @@ fn text(config: &PostgresConfig, stanza: &str, engine: &PgBackRestConfig, key: O
     if let Some(user) = &config.superuser.username {
         set("user", user);
     }
-    if let Some(directory) = socket_directory(config) {
+    if let Some(directory) = config.socket_directory() {
         set("socket-path", directory);
     }
     lines.join("\n") + "\n"

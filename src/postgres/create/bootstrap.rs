@@ -11,8 +11,8 @@ use serde_json::{Map, Value};
 use tokio_postgres::Client;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::PostgresState;
 use crate::cluster::tags::is_truthy;
+use crate::cluster::{PostgresState, citus};
 use crate::config::backup::BACKUP_METHOD;
 use crate::config::{BootstrapConfig, Credentials, PostgresConfig, Secret};
 
@@ -204,9 +204,14 @@ async fn from_backup(
     cancel: &CancellationToken,
 ) -> Result<RestoreRecovery, PgError> {
     installation.set_state(PostgresState::CustomBootstrap);
-    let restored = backup_engine::restore_cluster(installation, bootstrap, cancel).await;
     let source = bootstrap.section.get("backup").and_then(|section| section.get("stanza")?.as_str());
-    if let Err(error) = restored.and_then(|()| inherited::check_stanza(&installation.config(), source)) {
+    let config = installation.config();
+    let is_copy = source.is_some_and(|source| config.backup.as_ref().is_some_and(|own| own.stanza != source));
+    let restored = match citus::refusal("clone").filter(|_| is_copy && config.citus.is_some()) {
+        Some((why, next)) => Err(PgError::Refused(format!("bootstrap.backup.stanza: {why}; {next}"))),
+        None => backup_engine::restore_cluster(installation, bootstrap, cancel).await,
+    };
+    if let Err(error) = restored.and_then(|()| inherited::check_stanza(&config, source)) {
         installation.set_state(PostgresState::CustomBootstrapFailed);
         return Err(error);
     }
@@ -279,6 +284,7 @@ pub async fn post_bootstrap(
             }
         }
     }
+    crate::postgres::citus::create_databases(installation).await?;
     if bootstrap.section.get("users").is_some_and(is_truthy) {
         tracing::error!(
             "User creation is not be supported starting from v4.0.0. Please use \"bootstrap.post_bootstrap\" script to \

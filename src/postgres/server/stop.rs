@@ -175,6 +175,14 @@ async fn stop_named(
     };
     if plan.checkpoint && plan.mode == StopMode::Fast && !inner.installation.state().0.is_starting() {
         checkpoint_before(inner, plan, postmaster, cancel).await?;
+        if let Some(announce) = inner.stop_announcement.get() {
+            tokio::select! {
+                biased;
+                () = cancel.cancelled() => return Err(PgError::Cancelled),
+                () = postmaster.ended() => {}
+                () = announce() => {}
+            }
+        }
     }
     if inner.installation.state().0 != PostgresState::Restarting {
         inner.installation.set_state(PostgresState::Stopping);

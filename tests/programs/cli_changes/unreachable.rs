@@ -19,7 +19,7 @@ use crate::support::prerequisites::free_port;
 
 /// For each subcommand, the arguments with which `pgherdctl` and `patronictl` read the DCS. A subcommand without a line
 /// here fails the test.
-const COMMANDS: [(&str, &str, &str); 44] = [
+const COMMANDS: [(&str, &str, &str); 45] = [
     ("backup", "list demo", ""),
     ("check", "demo", ""),
     ("clone", "demo new --to-end", ""),
@@ -35,6 +35,7 @@ const COMMANDS: [(&str, &str, &str); 44] = [
     ("forecast", "demo", ""),
     ("forget", "demo pg2 --yes", ""),
     ("generate", "haproxy demo", ""),
+    ("group", "list demo", ""),
     ("history", "demo", "demo"),
     ("incident", "demo", ""),
     ("invite", "demo", ""),

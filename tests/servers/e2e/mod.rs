@@ -8,6 +8,7 @@ mod busy;
 mod callbacks;
 mod cascading;
 mod circles;
+mod citus;
 mod commands;
 mod consumers;
 mod crash;

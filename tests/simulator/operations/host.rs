@@ -149,6 +149,10 @@ impl OperationHost for ModelHost {
     fn rotation(&self) -> &dyn RotationHost {
         self
     }
+
+    fn shards(&self) -> Option<&dyn pgherd::operations::citus::ShardHost> {
+        None
+    }
 }
 
 fn id(text: &str) -> SystemId {

@@ -225,9 +225,11 @@ fn pretty(view: &MembersView, is_tree: bool, style: TermStyle) -> String {
             true => format!("{which}{}", printable::line(&remark)),
             false => table::sentence(&format!("{which}{remark}"), Shade::Plain, style),
         };
-        lines.extend(table::sentences(view, part, style).into_iter().map(|text| format!("{which}{text}")));
-        lines.extend(remarks(view, part, is_tree, style.now).into_iter().map(remark));
+        let in_group = |text: String| crate::ctl::view::advice_in_group(&text, &view.cluster, view.groups_of(part));
+        lines.extend(table::sentences(view, part, style).into_iter().map(|text| format!("{which}{}", in_group(text))));
+        lines.extend(remarks(view, part, is_tree, style.now).into_iter().map(in_group).map(remark));
     }
+    lines.extend(crate::ctl::render::citus::remarks(view, style));
     lines.join("\n")
 }
 

@@ -14,6 +14,7 @@ pub(crate) fn config(parameters: &[(&str, &str)]) -> PostgresConfig {
     let user = |name: &str| Credentials { username: Some(name.to_owned()), ..Credentials::default() };
     PostgresConfig {
         backup: None,
+        citus: None,
         name: "n0".into(),
         scope: "demo".to_owned(),
         listen_addresses: "127.0.0.1".to_owned(),

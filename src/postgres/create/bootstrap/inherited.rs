@@ -94,9 +94,10 @@ pub(super) fn check_stanza(config: &PostgresConfig, source: Option<&str>) -> Res
     let data_dir = Path::new(&config.data_dir);
     let main = data_dir.join(format!("{}.conf", config.config_base_name));
     let text = fs::read_to_string(&main).or_else(|_| fs::read_to_string(write::copy_of(&main, data_dir)));
+    let usual = config.citus.as_ref().map_or_else(|| config.scope.clone(), |citus| citus.stanza(&config.scope));
     match postgresql::main_section(&text.unwrap_or_default()).remove("cluster_name") {
         // A stanza with this cluster's name is its own, whatever the cluster was called before.
-        Some(original) if original != config.scope && stanza != config.scope => Err(PgError::Refused(format!(
+        Some(original) if original != config.scope && stanza != usual => Err(PgError::Refused(format!(
             "this cluster would archive to the stanza {stanza} of the cluster {original}; remove backup.stanza, and set \
              bootstrap.backup.stanza to {stanza}"
         ))),

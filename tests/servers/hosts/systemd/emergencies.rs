@@ -339,7 +339,8 @@ fn plays() -> Vec<(String, Vec<&'static Act>)> {
 #[test]
 fn every_repair_of_a_runbook_has_its_emergency() {
     let mut written = BTreeSet::new();
-    for runbook in Runbook::value_variants().iter().map(|runbook| runbook.name()) {
+    // `e2e::citus` follows the runbook for groups.
+    for runbook in Runbook::value_variants().iter().filter(|it| **it != Runbook::GroupLost).map(|it| it.name()) {
         let sections = pages::sections(&format!("runbooks/{runbook}")).into_iter();
         let repairs = sections.filter(|it| !it.blocks().is_empty() && it.heading != "Check" && it.heading != "Proof");
         written.extend(repairs.map(|section| (runbook, section.heading)));

@@ -1,0 +1,92 @@
+//! The work of a member of a Citus cluster. It runs beside the loop, which never waits for it.
+//!
+//! Every leader creates the databases. A [`worker`]'s leader tells the coordinator when it stops and starts. The
+//! [`coordinator`]'s leader keeps a [`route`] to each group, does the [`upkeep`], and moves [`shards`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::config::configuration::ConfigFiles;
+use super::cycle::peers::RestPeers;
+use super::serving::gateway::Gateway;
+use super::shared_state::SharedState;
+use crate::postgres::{Server, citus};
+
+mod coordinator;
+mod database;
+mod route;
+mod shards;
+mod upkeep;
+mod worker;
+
+use coordinator::Coordinator;
+use shards::ShardMover;
+use worker::WorkerEvents;
+
+/// How often a leader looks for a database that was added to its settings, or could not be created.
+const CREATION_PERIOD: Duration = Duration::from_secs(5);
+
+/// The parts of the agent for Citus.
+pub(crate) struct CitusMember {
+    server: Arc<Server>,
+    shared: Arc<SharedState>,
+    /// `None`: this is a worker.
+    pub(super) coordinator: Option<Coordinator>,
+    /// `None`: this is the coordinator.
+    worker: Option<Arc<WorkerEvents>>,
+    pub(super) shards: ShardMover,
+}
+
+impl CitusMember {
+    /// `None`: the cluster has no groups.
+    pub(super) fn new(
+        files: &Arc<ConfigFiles>,
+        server: &Arc<Server>,
+        shared: &Arc<SharedState>,
+        peers: &Arc<RestPeers>,
+        gateway: &Arc<Gateway>,
+    ) -> Option<Arc<Self>> {
+        let config = files.local().citus.clone()?;
+        let worker = (!config.is_coordinator()).then(|| WorkerEvents::new(config.group, shared, peers, gateway));
+        if let Some(worker) = worker.clone() {
+            server.announce_planned_stops(Box::new(move || Box::pin(Arc::clone(&worker).before_stop())));
+        }
+        Some(Arc::new(Self {
+            coordinator: config.is_coordinator().then(|| Coordinator::new(server, shared, gateway)),
+            shards: ShardMover::new(server, shared, peers, gateway),
+            server: Arc::clone(server),
+            shared: Arc::clone(shared),
+            worker,
+        }))
+    }
+
+    /// Runs until the task is dropped.
+    pub(super) async fn run(self: Arc<Self>) {
+        let coordinator = futures::future::OptionFuture::from(self.coordinator.as_ref().map(Coordinator::run));
+        let worker = futures::future::OptionFuture::from(self.worker.as_deref().map(WorkerEvents::run));
+        tokio::join!(self.create_databases(), coordinator, worker);
+    }
+
+    /// A bootstrap creates them, too. This is for those that are configured later.
+    async fn create_databases(&self) {
+        let (installation, mut roles) = (self.server.installation(), self.shared.role_changes());
+        let (mut created, mut logged) = (None, String::new());
+        loop {
+            let wanted = installation.config().citus.clone();
+            if created != wanted && self.shared.leads_as_primary() && !self.shared.read(|state| state.settings.pause) {
+                match citus::create_databases(installation).await.map_err(|error| error.to_string()) {
+                    Ok(()) => created = wanted,
+                    Err(why) if why == logged => {}
+                    Err(why) => {
+                        warn!("the databases of the section `citus` are not complete: {why}");
+                        logged = why;
+                    }
+                }
+            }
+            let _ = timeout(CREATION_PERIOD, roles.changed()).await;
+        }
+    }
+}

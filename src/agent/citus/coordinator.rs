@@ -1,0 +1,196 @@
+//! Runs the tasks of the coordinator for as long as this member leads it, and publishes what they find.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::database::{KeptDatabase, WantedGroups};
+use super::route::{GroupRouter, GroupSignal, PauseOrder};
+use super::upkeep::DatabaseUpkeep;
+use crate::agent::serving::gateway::Gateway;
+use crate::agent::shared_state::SharedState;
+use crate::cluster::ClusterView;
+use crate::cluster::citus::{COORDINATOR, GroupEvent, GroupEventKind, GroupProblem, GroupsReport, NodeAddress};
+use crate::ha::citus::{evident_outages, wanted_groups};
+use crate::io::spawn;
+use crate::postgres::Server;
+
+/// How often the leader looks at the loop's view of the DCS, and at what its tasks have found.
+const PERIOD: Duration = Duration::from_millis(100);
+
+/// How often another member looks whether it leads, apart from changes of its role.
+const IDLE_PERIOD: Duration = Duration::from_secs(5);
+
+/// The longest `timeout` and `cooldown` that an event can ask for.
+const MAX_PAUSE: Duration = Duration::from_secs(600);
+
+/// How many signals may wait for the router of a group.
+const SIGNALS: usize = 8;
+
+pub(in crate::agent) struct Coordinator {
+    server: Arc<Server>,
+    shared: Arc<SharedState>,
+    gateway: Arc<Gateway>,
+    /// `None`: this member does not lead.
+    tasks: Mutex<Option<CoordinatorTasks>>,
+}
+
+/// Dropping them closes their connections, which ends every pause.
+struct CoordinatorTasks {
+    wanted: watch::Sender<WantedGroups>,
+    /// The view that `wanted` is from.
+    view: Arc<ClusterView>,
+    databases: Vec<Arc<KeptDatabase>>,
+    /// For each group, one for each database.
+    routers: BTreeMap<u32, Vec<mpsc::Sender<GroupSignal>>>,
+    handles: Vec<AbortOnDropHandle<()>>,
+}
+
+impl CoordinatorTasks {
+    fn follow(&mut self, view: Arc<ClusterView>, wanted: WantedGroups) {
+        for group in wanted.groups.keys() {
+            let start = |database: &Arc<KeptDatabase>| {
+                let (sender, signals) = mpsc::channel(SIGNALS);
+                let router = GroupRouter::new(Arc::clone(database), *group);
+                self.handles.push(AbortOnDropHandle::new(spawn::task(router.run(signals))));
+                sender
+            };
+            self.routers.entry(*group).or_insert_with(|| self.databases.iter().map(start).collect());
+        }
+        self.view = view;
+        self.wanted.send_if_modified(|known| std::mem::replace(known, wanted) != *known);
+    }
+
+    fn report(&self) -> GroupsReport {
+        let mut report = GroupsReport::default();
+        for database in &self.databases {
+            let state = database.state.borrow();
+            state.metadata.iter().for_each(|metadata| report.add_database(metadata, &state.shards));
+            let text = "the coordinator has not asked the groups yet".to_owned();
+            let problems =
+                state.problems.clone().unwrap_or_else(|| vec![GroupProblem { group: None, is_outage: false, text }]);
+            for problem in problems {
+                let is_everywhere = |other: &Arc<KeptDatabase>| {
+                    Arc::ptr_eq(other, database)
+                        || other.state.borrow().problems.iter().flatten().any(|it| *it == problem)
+                };
+                let problem = match self.databases.iter().all(is_everywhere) {
+                    true => problem,
+                    false => {
+                        GroupProblem { text: format!("in database {}, {}", database.name, problem.text), ..problem }
+                    }
+                };
+                if !report.problems.contains(&problem) {
+                    report.problems.push(problem);
+                }
+            }
+        }
+        let paused = self.databases.iter().flat_map(|database| database.state.borrow().paused.clone()).collect();
+        let wanted = self.wanted.borrow();
+        // Without groups, there has been no view yet.
+        if !wanted.groups.is_empty() {
+            report.problems.extend(evident_outages(&report, &wanted.groups, &paused));
+        }
+        report
+    }
+}
+
+impl Coordinator {
+    pub(super) fn new(server: &Arc<Server>, shared: &Arc<SharedState>, gateway: &Arc<Gateway>) -> Self {
+        let (server, shared, gateway) = (Arc::clone(server), Arc::clone(shared), Arc::clone(gateway));
+        Self { server, shared, gateway, tasks: Mutex::default() }
+    }
+
+    /// Runs until the task is dropped.
+    pub(super) async fn run(&self) {
+        let mut roles = self.shared.role_changes();
+        loop {
+            let report = self.refresh();
+            let leads = report.is_some();
+            if self.shared.read(|state| state.groups != report) {
+                self.shared.update(|state| state.groups = report);
+                self.shared.wake_loop();
+            }
+            if leads { sleep(PERIOD).await } else { drop(timeout(IDLE_PERIOD, roles.changed()).await) }
+        }
+    }
+
+    /// Starts, informs or ends the tasks. Without the DCS, they go on with its last view.
+    fn refresh(&self) -> Option<GroupsReport> {
+        let config = self.server.installation().config();
+        let names = config.citus.as_ref().map(|citus| citus.databases.as_slice()).unwrap_or_default();
+        let mut tasks = self.tasks.lock();
+        // A pause must outlast a probe of the own server that has had no answer.
+        let is_standby = self.shared.role_changes().borrow().is_primary == Some(false);
+        let has_databases = |tasks: &CoordinatorTasks| tasks.databases.iter().map(|it| &it.name).eq(names);
+        tasks.take_if(|tasks| !self.shared.leads() || is_standby || !has_databases(tasks));
+        if tasks.is_none() && self.shared.leads_as_primary() {
+            *tasks = Some(self.start(names));
+        }
+        let tasks = tasks.as_mut()?;
+        let is_resting = self.shared.read(|state| state.settings.pause);
+        let view = self.shared.snapshot().unwrap_or_else(|| Arc::clone(&tasks.view));
+        if !Arc::ptr_eq(&view, &tasks.view) || tasks.wanted.borrow().is_resting != is_resting {
+            let groups = wanted_groups(&view, &config.name);
+            tasks.follow(view, WantedGroups { groups, is_resting });
+        }
+        Some(tasks.report())
+    }
+
+    fn start(&self, names: &[String]) -> CoordinatorTasks {
+        // Nothing is changed before the first view.
+        let wanted = watch::Sender::new(WantedGroups { is_resting: true, ..WantedGroups::default() });
+        let databases =
+            Vec::from_iter(names.iter().map(|it| Arc::new(KeptDatabase::new(it, &self.server, wanted.subscribe()))));
+        let upkeep = |database: &Arc<KeptDatabase>| {
+            let upkeep = DatabaseUpkeep::new(Arc::clone(database), Arc::clone(&self.gateway));
+            AbortOnDropHandle::new(spawn::task(upkeep.run()))
+        };
+        let handles = databases.iter().map(upkeep).collect();
+        CoordinatorTasks { wanted, view: Arc::default(), databases, routers: BTreeMap::new(), handles }
+    }
+
+    /// Acts on an event of a worker; for `before_demote`, until the writes are paused. The view must be a new one.
+    ///
+    /// # Errors
+    ///
+    /// Says why the event has had no effect.
+    pub(in crate::agent) async fn handle(&self, event: &GroupEvent) -> Result<(), String> {
+        let GroupEvent { group, leader: name, .. } = event;
+        self.refresh();
+        let (leader, routers) = {
+            let tasks = self.tasks.lock();
+            let tasks = tasks.as_ref().ok_or("this member does not lead the coordinator")?;
+            if tasks.wanted.borrow().is_resting {
+                return Err("the coordinator is in maintenance mode".to_owned());
+            }
+            let worker = tasks.view.workers.get(group).filter(|it| *group != COORDINATOR && it.has_lock(name));
+            let leader = worker.and_then(ClusterView::leader_member).and_then(NodeAddress::of);
+            let leader =
+                leader.ok_or_else(|| format!("the sender is not known as the leader of worker group {group}"))?;
+            (leader, tasks.routers.get(group).cloned().unwrap_or_default())
+        };
+        let limited = |seconds| Duration::from_secs(seconds).min(MAX_PAUSE);
+        let mut pauses = Vec::new();
+        for router in routers {
+            let (answer, paused) = oneshot::channel();
+            let (leader, timeout, cooldown) = (leader.clone(), limited(event.timeout), limited(event.cooldown));
+            let signal = match event.kind {
+                GroupEventKind::BeforeDemote => GroupSignal::Stops(PauseOrder { leader, timeout, cooldown, answer }),
+                GroupEventKind::AfterPromote => GroupSignal::Promoted(leader),
+                // The router has the new leader from the view.
+                GroupEventKind::BeforePromote => return Ok(()),
+            };
+            router.try_send(signal).map_err(|_| format!("earlier events of group {group} still wait"))?;
+            pauses.extend((event.kind == GroupEventKind::BeforeDemote).then_some(paused));
+        }
+        let mut answers = join_all(pauses).await.into_iter();
+        answers.try_for_each(|answer| answer.map_err(|_| "this member no longer leads".to_owned())?)
+    }
+}

@@ -1,0 +1,167 @@
+//! Shows and moves the shards. It works on the coordinator's present leader, so a run outlasts a switchover.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use serde_json::Value;
+
+use crate::agent::cycle::peers::RestPeers;
+use crate::agent::cycle::task::chain;
+use crate::agent::serving::gateway::Gateway;
+use crate::agent::shared_state::SharedState;
+use crate::cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
+use crate::cluster::citus::{self, CitusMetadata};
+use crate::cluster::{ClusterView, Member, Upstream};
+use crate::config::CitusConfig;
+use crate::operations::citus::ShardHost;
+use crate::postgres::Server;
+use crate::postgres::citus::CitusSession;
+
+/// Time limit for the answer of a member that is told to leave.
+const LEAVE_LIMIT: Duration = Duration::from_secs(20);
+
+pub(in crate::agent) struct ShardMover {
+    server: Arc<Server>,
+    shared: Arc<SharedState>,
+    peers: Arc<RestPeers>,
+    gateway: Arc<Gateway>,
+}
+
+impl ShardMover {
+    pub(super) fn new(
+        server: &Arc<Server>,
+        shared: &Arc<SharedState>,
+        peers: &Arc<RestPeers>,
+        gateway: &Arc<Gateway>,
+    ) -> Self {
+        let (server, shared) = (Arc::clone(server), Arc::clone(shared));
+        Self { server, shared, peers: Arc::clone(peers), gateway: Arc::clone(gateway) }
+    }
+
+    async fn connect(&self, database: &str) -> Result<CitusSession, String> {
+        let installation = self.server.installation();
+        if !installation.config().citus.as_ref().is_some_and(CitusConfig::is_coordinator) {
+            return Err("this member belongs to a worker; send the request to the leader of group 0".to_owned());
+        }
+        if self.shared.leads_as_primary() {
+            return Ok(CitusSession::open(installation, database).await?);
+        }
+        let view = self.shared.snapshot().unwrap_or_default();
+        let leader = view.leader_member().filter(|it| it.is_running()).and_then(Member::address);
+        let (host, port) = leader.ok_or("the coordinator has no running leader")?;
+        let leader = Upstream { host: Some(host), port: Some(port), ..Upstream::default() };
+        Ok(CitusSession::open_at(installation, &leader, database).await?)
+    }
+
+    /// `GET /groups`.
+    pub(in crate::agent) async fn describe(&self, with_plan: bool) -> Result<Vec<DatabaseShards>, String> {
+        let mut all = Vec::new();
+        for name in self.databases() {
+            let session = self.connect(&name).await?;
+            all.push(if with_plan { session.shards_with_plan().await? } else { session.shards(true).await? });
+        }
+        let Some(first) = all.first_mut() else { return Ok(all) };
+        let (names, configured) = (self.connect(&first.name).await?.database_names().await?, self.databases());
+        for name in names.into_iter().filter(|name| !configured.contains(name)) {
+            if self.connect(&name).await?.has_workers().await? {
+                first.unmanaged.push(name);
+            }
+        }
+        Ok(all)
+    }
+
+    /// Checks an order before it is accepted.
+    pub(in crate::agent) async fn check(&self, order: &MoveOrder) -> Result<Value, String> {
+        let databases = self.describe(order.drain.is_none()).await?;
+        let view =
+            self.gateway.dcs().await.map_err(|error| chain(&error))?.load().await.map_err(|error| chain(&error))?;
+        match order.obstacle_in(&view, &databases) {
+            Some((why, next)) => Err(format!("{why}; {next}")),
+            None => Ok(Value::Null),
+        }
+    }
+
+    async fn rows(&self, database: &str) -> Result<(CitusSession, CitusMetadata), String> {
+        let session = self.connect(database).await?;
+        let metadata = session.metadata().await?;
+        Ok((session, metadata))
+    }
+}
+
+#[async_trait]
+impl ShardHost for ShardMover {
+    fn databases(&self) -> Vec<String> {
+        self.server.installation().config().citus.iter().flat_map(|citus| citus.databases.clone()).collect()
+    }
+
+    async fn shards(&self, database: &str) -> Result<DatabaseShards, String> {
+        Ok(self.connect(database).await?.shards(false).await?)
+    }
+
+    async fn job(&self, database: &str, id: Option<i64>) -> Result<Option<MoveJob>, String> {
+        Ok(self.connect(database).await?.job(id).await?)
+    }
+
+    async fn start_job(&self, database: &str, order: &MoveOrder) -> Result<Option<i64>, String> {
+        Ok(self.connect(database).await?.start_job(order).await?)
+    }
+
+    async fn cancel_job(&self, database: &str, id: i64) -> Result<(), String> {
+        Ok(self.connect(database).await?.cancel_job(id).await?)
+    }
+
+    async fn set_takes_shards(&self, database: &str, group: u32, takes: bool) -> Result<(), String> {
+        let (session, metadata) = self.rows(database).await?;
+        let Some(primary) = metadata.primary(group) else { return Ok(()) };
+        Ok(session.set_takes_shards(&primary.address, takes).await?)
+    }
+
+    async fn unregister(&self, database: &str, group: u32) -> Result<(), String> {
+        let (session, metadata) = self.rows(database).await?;
+        match metadata.primary(group) {
+            Some(primary) if session.ask(group, &primary.address).await.is_err() => {
+                session.disable(&primary.address).await?
+            }
+            // Copies that are left only take space there.
+            Some(_) => drop(self.connect(database).await?.drop_old_copies().await),
+            None => {}
+        }
+        // The primary comes first: while a lost one is registered, Citus changes no other row.
+        let mut rows = Vec::from_iter(metadata.nodes.iter().filter(|row| row.group == group));
+        rows.sort_by_key(|row| !row.is_primary);
+        for row in rows {
+            session.remove(&row.address).await?;
+        }
+        Ok(())
+    }
+
+    async fn group(&self, group: u32) -> Result<ClusterView, String> {
+        let view = async { self.gateway.dcs().await?.load().await }.await.map_err(|error| chain(&error))?;
+        Ok(view.workers.get(&group).cloned().unwrap_or_default())
+    }
+
+    async fn mark_removed(&self, group: u32) -> Result<(), String> {
+        let config = self.group(group).await?.config;
+        let mut document = config.as_ref().and_then(|key| key.document.clone()).unwrap_or_default();
+        document.insert(citus::REMOVED.to_owned(), true.into());
+        let write = async {
+            self.gateway.dcs_of_group(group).await?.write_config(&document, config.map(|it| it.version)).await
+        };
+        match write.await.map_err(|error| chain(&error))? {
+            true => Ok(()),
+            false => Err("its configuration was changed at the same time".to_owned()),
+        }
+    }
+
+    async fn dismiss(&self, member: &Member) -> Result<(), String> {
+        let name = &member.name;
+        let api_url = member.api_url().filter(|_| member.runs_pgherd());
+        let api_url = api_url.ok_or_else(|| format!("{name} runs Patroni, which cannot leave on request"))?;
+        match self.peers.client().with_timeout(LEAVE_LIMIT).post(api_url, "/leave", None).await {
+            Ok(answer) if answer.is_success() => Ok(()),
+            Ok(answer) => Err(format!("{name}: {:.200}", answer.text)),
+            Err(error) => Err(format!("{name}: {}", chain(&error))),
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! What is wrong between the coordinator of a Citus cluster and its groups. Pure.
+
+use super::groups::Groups;
+use super::health::{Problem, Topic};
+use super::members::{MembersView, Part};
+use crate::cluster::citus::{COORDINATOR, GroupProblem, GroupsReport, NodeAddress};
+use crate::cluster::{ClusterView, MemberReport};
+
+/// What the leader in these keys of group 0 reports; `None`: there is none, or it runs Patroni.
+pub fn groups_report(coordinator: &ClusterView) -> Option<GroupsReport> {
+    MemberReport::of(&coordinator.leader_member()?.data).groups
+}
+
+/// Adds `--group` to the commands for `cluster` in this text. Pasted without it, they would work on the group of the
+/// operator's configuration.
+pub fn advice_in_group(text: &str, cluster: &str, groups: Groups) -> String {
+    const PROGRAM: &str = "pgherdctl ";
+    let Groups::One(group) = groups else { return text.to_owned() };
+    let with_group = |command: &str| {
+        let is_for_all =
+            ["group ", "runbook "].iter().any(|word| command.starts_with(word)) || command.contains("--group");
+        let mut start = 0;
+        // The name follows at most two words of the command, and an ID.
+        for word in command.split(' ').take(4).filter(|_| !is_for_all) {
+            if start > 0 && word.trim_end_matches([';', ',', ')', '`', '\n']) == cluster {
+                let (before, after) = command.split_at(start + cluster.len());
+                return format!("{before} --group {group}{after}");
+            }
+            start += word.len() + 1;
+        }
+        command.to_owned()
+    };
+    let mut parts = text.split(PROGRAM);
+    let first = parts.next().unwrap_or_default().to_owned();
+    Vec::from_iter(std::iter::once(first).chain(parts.map(with_group))).join(PROGRAM)
+}
+
+impl MembersView {
+    /// The groups to name in advice about this part.
+    pub fn groups_of(&self, part: &Part) -> Groups {
+        if self.groups == Groups::Plain { Groups::Plain } else { Groups::One(part.group) }
+    }
+
+    /// The same, if group 0 is shown.
+    pub fn groups_report(&self) -> Option<&GroupsReport> {
+        let coordinator = self.parts.first()?;
+        coordinator.rows.iter().find(|row| Some(&row.name) == coordinator.leader.as_ref())?.report.groups.as_ref()
+    }
+
+    /// The reported problems, and those that the keys of the workers show before the coordinator has reported them.
+    pub fn group_problems(&self) -> Vec<Problem> {
+        let Some(report) = self.groups_report() else { return Vec::new() };
+        let is_reported = |problem: &GroupProblem| {
+            report.problems.iter().any(|it| it.group == problem.group && it.is_outage >= problem.is_outage)
+        };
+        let seen = self.parts.iter().filter_map(|part| from_keys(report, part)).filter(|it| !is_reported(it));
+        let problem = |found: GroupProblem| {
+            let impact = found.group.filter(|_| found.is_outage).and_then(|group| report.impact(group));
+            let text = impact.map_or_else(|| found.text.clone(), |impact| format!("{}; {impact}", found.text));
+            if found.is_outage { Topic::Shards } else { Topic::Groups }.problem(text)
+        };
+        report.problems.iter().cloned().chain(seen).map(problem).collect()
+    }
+
+    /// The workers without shards, if others have some.
+    pub fn empty_groups(&self) -> Vec<u32> {
+        let routes = self.groups_report().map(|report| report.routes.as_slice()).unwrap_or_default();
+        let is_used = routes.iter().any(|route| route.shards > 0);
+        routes.iter().filter(|it| is_used && it.shards == 0 && it.group != COORDINATOR).map(|it| it.group).collect()
+    }
+}
+
+fn from_keys(report: &GroupsReport, part: &Part) -> Option<GroupProblem> {
+    let group = u32::try_from(part.group).ok().filter(|group| *group != COORDINATOR)?;
+    let leader = part.rows.iter().find(|row| Some(&row.name) == part.leader.as_ref() && row.serves());
+    let leader = leader.and_then(|row| row.address.clone()).map(|(host, port)| NodeAddress { host, port }.to_string());
+    let (is_outage, text) = match (report.route(group), leader) {
+        (None, _) if part.is_removed => {
+            (false, format!("group {group} was drained, and its members have not left; repeat `group drain`"))
+        }
+        (None, Some(_)) => (false, format!("group {group} is not registered yet")),
+        (Some(_), None) => (true, format!("group {group} has no primary")),
+        (Some(route), Some(leader)) if route.primary.as_ref() != Some(&leader) => {
+            (true, format!("the coordinator does not send the statements for group {group} to {leader} yet"))
+        }
+        (None, None) | (Some(_), Some(_)) => return None,
+    };
+    Some(GroupProblem { group: Some(group), is_outage, text })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::cluster::{ConfigKey, LeaderKey, Member, Version};
+    use crate::ctl::view::members;
+
+    fn group(host: &str, more: &Value) -> ClusterView {
+        let mut data =
+            json!({"conn_url": format!("postgres://{host}:5432/postgres"), "role": "primary", "state": "running"});
+        data.as_object_mut().unwrap().extend(more.as_object().cloned().unwrap_or_default());
+        let member = Member { data: data.as_object().unwrap().clone(), ..Member::unknown(host.into()) };
+        let leader = LeaderKey { name: host.into(), version: Version::new(1), session: None };
+        ClusterView { leader: Some(leader), members: vec![member], ..ClusterView::default() }
+    }
+
+    #[test]
+    fn advice_names_its_group() {
+        let cases = [
+            ("  -> pgherdctl explain demo a2", "  -> pgherdctl explain demo @ a2"),
+            (
+                "pgherdctl explain demo; or: pgherdctl op show 12 demo",
+                "pgherdctl explain demo @; or: pgherdctl op show 12 demo @",
+            ),
+            ("see `pgherdctl backup list demo`", "see `pgherdctl backup list demo @`"),
+            (
+                "pgherdctl resume demo --group 0; pgherdctl roll demo",
+                "pgherdctl resume demo --group 0; pgherdctl roll demo @",
+            ),
+            ("pgherdctl group rebalance demo", "pgherdctl group rebalance demo"),
+            ("cluster demo: pgherdctl list demo2", "cluster demo: pgherdctl list demo2"),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(advice_in_group(text, "demo", Groups::One(1)), expected.replace('@', "--group 1"));
+            assert_eq!(advice_in_group(text, "demo", Groups::Plain), text);
+        }
+    }
+
+    #[test]
+    fn a_lost_group_is_reported_once_and_with_its_shards() {
+        let silent = json!([{"group": 1, "is_outage": true, "text": "silent"}]);
+        let removed =
+            ConfigKey { version: Version::new(1), document: json!({"citus_removed": true}).as_object().cloned() };
+        let drained = ClusterView { config: Some(removed), ..group("c", &Value::Null) };
+        let impact = "; statements for 8 of 32 shards, DDL and writes to reference tables fail or wait";
+        let cases = [
+            (1, group("a", &Value::Null), json!([]), vec![]),
+            (1, ClusterView::default(), json!([]), vec![format!("group 1 has no primary{impact}")]),
+            (1, ClusterView::default(), silent.clone(), vec![format!("silent{impact}")]),
+            (1, group("a", &Value::Null), silent, vec![format!("silent{impact}")]),
+            (1, group("b", &Value::Null), json!([]), vec![format!("to b:5432 yet{impact}")]),
+            (3, group("c", &Value::Null), json!([]), vec!["group 3 is not registered yet".to_owned()]),
+            (3, drained.clone(), json!([]), vec!["its members have not left".to_owned()]),
+            (3, ClusterView { members: Vec::new(), ..drained }, json!([]), vec![]),
+        ];
+        for (number, worker, problems, expected) in cases {
+            let routes = json!([{"group": 1, "primary": "a:5432", "shards": 8}, {"group": 2, "primary": "z:5432", "shards": 24}]);
+            let mut view = group("c0", &json!({"groups": {"routes": routes, "problems": problems}}));
+            view.workers.insert(number, worker);
+            let found = members("demo", Groups::All, &view, false).group_problems();
+            let is_expected = found.iter().zip(&expected).all(|(found, words)| found.text.contains(words));
+            assert!(is_expected && found.len() == expected.len(), "{expected:?}: {found:?}");
+        }
+    }
+}

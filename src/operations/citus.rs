@@ -1,0 +1,359 @@
+//! `group rebalance` and `group drain`. Citus moves the shards in a job of its own, which outlasts the agent and a
+//! change of the leader; this procedure starts that job, follows it, and removes a group that it has emptied.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::procedure::{Next, PhaseFacts, Position, Procedure, Shortfall};
+use super::record::RunRecord;
+use crate::cluster::citus::is_removed;
+use crate::cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
+use crate::cluster::{ClusterView, Member};
+
+#[cfg(test)]
+mod tests;
+
+/// The time between two looks at a job, and between two attempts.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the coordinator may be out of reach: a lease ends, and a server recovers from a crash.
+const COORDINATOR_LIMIT: Duration = Duration::from_secs(180);
+
+/// How long a change is tried again. Citus refuses it for some seconds after each change of a leader.
+const CHANGE_LIMIT: Duration = Duration::from_secs(30);
+
+/// How long the members of a group may take to stop.
+const LEAVE_LIMIT: Duration = Duration::from_secs(90);
+
+/// Into how many steps the progress of a job is divided for the operator.
+const PROGRESS_STEPS: u64 = 10;
+
+/// The coordinator, and the keys of the groups. Errors are sentences for the operator.
+#[async_trait]
+pub trait ShardHost: Send + Sync {
+    /// The databases with Citus.
+    fn databases(&self) -> Vec<String>;
+
+    /// Reads where the shards are, without their sizes.
+    async fn shards(&self, database: &str) -> Result<DatabaseShards, String>;
+
+    /// Reads a job; without an ID, the last one.
+    async fn job(&self, database: &str, id: Option<i64>) -> Result<Option<MoveJob>, String>;
+
+    /// Starts a job; `None`: no shard has to move.
+    async fn start_job(&self, database: &str, order: &MoveOrder) -> Result<Option<i64>, String>;
+
+    /// Tells a job to end.
+    async fn cancel_job(&self, database: &str, id: i64) -> Result<(), String>;
+
+    /// Sets whether shards may be placed in a group.
+    async fn set_takes_shards(&self, database: &str, group: u32, takes: bool) -> Result<(), String>;
+
+    /// Removes the rows of a group. Citus refuses that while it has shards.
+    async fn unregister(&self, database: &str, group: u32) -> Result<(), String>;
+
+    /// Reads the keys of a group.
+    async fn group(&self, group: u32) -> Result<ClusterView, String>;
+
+    /// Notes in the configuration of a group that it is not to be registered again.
+    async fn mark_removed(&self, group: u32) -> Result<(), String>;
+
+    /// Tells a member to stop its server and its agent. It keeps its data.
+    async fn dismiss(&self, member: &Member) -> Result<(), String>;
+}
+
+/// A phase. All but the first belong to `group drain`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum MovePhase {
+    /// Move the shards of this database.
+    Move(String),
+    /// Mark the group as removed, and remove its rows.
+    Remove,
+    /// Let its members leave: they still have the addresses of the other groups.
+    Dismiss,
+}
+
+/// The phases that are complete. None is repeated: under load, the sizes would call for another move each time.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct MoveNotes {
+    moved: BTreeSet<String>,
+    /// The shards that the jobs have moved.
+    shards: u64,
+    /// The members of the drained group that were not running, and so cannot be told to leave.
+    absent: Vec<String>,
+    is_removed: bool,
+    is_dismissed: bool,
+}
+
+pub(super) struct ShardsSeen {
+    databases: Vec<DatabaseShards>,
+    /// The keys of the group that is drained.
+    group: ClusterView,
+}
+
+impl ShardsSeen {
+    fn left_in(&self, group: u32) -> u64 {
+        self.databases.iter().filter_map(|database| database.group(group)).map(|it| it.shards).sum()
+    }
+
+    fn is_removed(&self, group: u32) -> bool {
+        is_removed(&self.group) && self.databases.iter().all(|database| database.group(group).is_none())
+    }
+}
+
+pub(super) struct ShardMove<'a> {
+    pub(super) host: &'a dyn ShardHost,
+    pub(super) order: &'a MoveOrder,
+    pub(super) cluster: String,
+}
+
+/// Repeats an attempt until it succeeds, the limit is over, or the run is cancelled.
+async fn persist<T, F>(limit: Duration, record: &RunRecord, attempt: impl Fn() -> F) -> Result<T, String>
+where
+    F: Future<Output = Result<T, String>>,
+{
+    let end = Instant::now() + limit;
+    loop {
+        match attempt().await {
+            Err(why) if Instant::now() < end && record.interruption().is_none() => {
+                record.with_run(|run| run.activity = format!("trying again, because of: {why}"));
+                sleep(INTERVAL).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// `5 of 16 shards moved, about 6 min left`. `first`: the number that was moved `elapsed` ago.
+fn progress(job: &MoveJob, first: u64, elapsed: Duration) -> String {
+    let left = (elapsed.as_secs() * job.shards.saturating_sub(job.moved)).checked_div(job.moved.saturating_sub(first));
+    let left = match left.filter(|_| job.moved < job.shards) {
+        Some(seconds @ ..120) => format!(", about {seconds} s left"),
+        Some(seconds) => format!(", about {} min left", seconds / 60),
+        None => String::new(),
+    };
+    let error = job.error.as_ref().map(|why| format!("; Citus repeats a move after: {why}")).unwrap_or_default();
+    format!("{} of {} shards moved{left}{error}", job.moved, job.shards)
+}
+
+impl ShardMove<'_> {
+    async fn look(&self) -> Result<ShardsSeen, String> {
+        let mut seen = ShardsSeen { databases: Vec::new(), group: ClusterView::default() };
+        for database in self.host.databases() {
+            seen.databases.push(self.host.shards(&database).await?);
+        }
+        if let Some(group) = self.order.drain {
+            seen.group = self.host.group(group).await?;
+        }
+        Ok(seen)
+    }
+
+    /// Follows the job that runs, if there is one, and then one of its own.
+    async fn move_shards(&self, database: &str, notes: &mut MoveNotes, record: &RunRecord) -> Result<(), String> {
+        let host = self.host;
+        if let Some(job) =
+            persist(COORDINATOR_LIMIT, record, || host.job(database, None)).await?.filter(MoveJob::is_open)
+        {
+            record.step(format!("job {} is moving shards in database {database}", job.id));
+            notes.shards += self.follow(database, job.id, record).await?;
+        }
+        if let Some(group) = self.order.drain {
+            persist(CHANGE_LIMIT, record, || host.set_takes_shards(database, group, false)).await?;
+        }
+        if let Some(id) = persist(CHANGE_LIMIT, record, || self.start(database)).await? {
+            notes.shards += self.follow(database, id, record).await?;
+        }
+        Ok(())
+    }
+
+    async fn start(&self, database: &str) -> Result<Option<i64>, String> {
+        match self.host.job(database, None).await?.filter(MoveJob::is_open) {
+            // The answer to an earlier attempt was lost.
+            Some(job) => Ok(Some(job.id)),
+            None => self.host.start_job(database, self.order).await,
+        }
+    }
+
+    /// Returns the number of shards that the job has moved, when it has finished.
+    async fn follow(&self, database: &str, id: i64, record: &RunRecord) -> Result<u64, String> {
+        let (began, mut first, mut told) = (Instant::now(), None, None);
+        loop {
+            let job = persist(COORDINATOR_LIMIT, record, || self.host.job(database, Some(id))).await?;
+            let job = job.ok_or_else(|| format!("job {id} is no longer known to the coordinator"))?;
+            if job.state == "finished" {
+                record.step(format!("{database}: {0} of {0} shards moved", job.shards));
+                return Ok(job.shards);
+            }
+            if !job.is_open() {
+                let why = job.error.map(|why| format!(": {why}")).unwrap_or_default();
+                return Err(format!("job {id} in database {database} has ended as `{}`{why}", job.state));
+            }
+            let text = format!("{database}: {}", progress(&job, *first.get_or_insert(job.moved), began.elapsed()));
+            let stage = Some(((job.moved * PROGRESS_STEPS).checked_div(job.shards), job.error));
+            if stage != told {
+                told = stage;
+                record.step(&text);
+            }
+            record.with_run(|run| run.activity = text);
+            if record.cancellation().run_until_cancelled(sleep(INTERVAL)).await.is_none() {
+                return Err("interrupted".to_owned());
+            }
+        }
+    }
+
+    /// After an operator has cancelled the run. If only its agent ends, the job goes on.
+    async fn take_back(&self, database: &str) -> Result<(), String> {
+        if let Some(job) = self.host.job(database, None).await?.filter(MoveJob::is_open) {
+            self.host.cancel_job(database, job.id).await?;
+        }
+        let (end, host) = (Instant::now() + CHANGE_LIMIT, self.host);
+        while Instant::now() < end && host.job(database, None).await?.is_some_and(|job| job.is_open()) {
+            sleep(INTERVAL).await;
+        }
+        if let Some(group) = self.order.drain {
+            for database in host.databases() {
+                host.set_takes_shards(&database, group, true).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove(&self, group: u32, record: &RunRecord) -> Result<(), String> {
+        persist(CHANGE_LIMIT, record, || self.host.mark_removed(group)).await?;
+        for database in self.host.databases() {
+            persist(CHANGE_LIMIT, record, || self.host.unregister(&database, group)).await?;
+        }
+        record.step(format!("group {group} is removed from the coordinator"));
+        Ok(())
+    }
+
+    /// The leader leaves last, so that no other member takes over.
+    async fn dismiss(&self, group: u32, record: &RunRecord) -> Result<(), String> {
+        let (end, mut told) = (Instant::now() + LEAVE_LIMIT, BTreeSet::new());
+        loop {
+            let view = self.host.group(group).await?;
+            let Some(member) = view.members.iter().min_by_key(|it| view.has_lock(&it.name)) else { return Ok(()) };
+            if told.insert(member.name.clone()) {
+                self.host.dismiss(member).await?;
+                record.step(format!("{} leaves", member.name));
+            }
+            if Instant::now() >= end || record.interruption().is_some() {
+                return Err(format!("{} still has its key", member.name));
+            }
+            sleep(INTERVAL / 5).await;
+        }
+    }
+
+    fn repeat(&self) -> String {
+        let group = self.order.drain.map(|group| format!(" --group {group}")).unwrap_or_default();
+        let blocks = if self.order.block_writes { " --block-writes" } else { "" };
+        format!("pgherdctl {} {}{group}{blocks}", self.order.command(), self.cluster)
+    }
+}
+
+impl Procedure for ShardMove<'_> {
+    type Phase = MovePhase;
+    type Notes = MoveNotes;
+    /// The coordinator may be changing its leader.
+    type Seen = Result<ShardsSeen, String>;
+    type Error = String;
+
+    async fn observe(&mut self, _: &Position<Self>) -> Result<Self::Seen, String> {
+        Ok(self.look().await)
+    }
+
+    fn next(&self, at: &Position<Self>, seen: &Self::Seen) -> Next<MovePhase> {
+        let (Ok(seen), notes) = (seen, &at.notes) else {
+            return self.postcondition(at, seen).map_or_else(Next::Wait, |_| Next::Conclude);
+        };
+        let has_work = |database: &&DatabaseShards| {
+            let has_shards = |group| database.group(group).is_some_and(|it| it.shards > 0);
+            !notes.moved.contains(&database.name) && self.order.drain.is_none_or(has_shards)
+        };
+        match (seen.databases.iter().find(has_work), self.order.drain) {
+            (Some(database), _) => Next::Do(MovePhase::Move(database.name.clone())),
+            (None, Some(group)) if seen.left_in(group) == 0 && !seen.is_removed(group) && !notes.is_removed => {
+                Next::Do(MovePhase::Remove)
+            }
+            (None, Some(group)) if seen.is_removed(group) && !seen.group.members.is_empty() && !notes.is_dismissed => {
+                Next::Do(MovePhase::Dismiss)
+            }
+            (None, _) => Next::Conclude,
+        }
+    }
+
+    fn describe(&self, phase: &MovePhase) -> PhaseFacts {
+        match phase {
+            MovePhase::Move(database) => PhaseFacts::of(format!("moving the shards of database {database}")),
+            MovePhase::Remove => PhaseFacts { is_irreversible: true, ..PhaseFacts::of("removing the group") },
+            MovePhase::Dismiss => PhaseFacts::of("letting the members of the group leave"),
+        }
+    }
+
+    async fn perform(&mut self, phase: &MovePhase, notes: &mut MoveNotes, record: &RunRecord) -> Result<(), String> {
+        let group = || self.order.drain.ok_or("the order names no group");
+        match phase {
+            MovePhase::Move(database) => {
+                let moved = self.move_shards(database, notes, record).await;
+                if record.with_run(|run| run.cancel) {
+                    self.take_back(database).await?;
+                }
+                moved?;
+                notes.moved.insert(database.clone());
+            }
+            MovePhase::Remove => {
+                notes.absent = self.host.group(group()?).await?.expected_names();
+                self.remove(group()?, record).await?;
+                notes.is_removed = true;
+            }
+            MovePhase::Dismiss => {
+                self.dismiss(group()?, record).await?;
+                notes.is_dismissed = true;
+            }
+        }
+        Ok(())
+    }
+
+    fn postcondition(&self, at: &Position<Self>, seen: &Self::Seen) -> Result<String, Shortfall> {
+        let again = format!("to go on: {}", self.repeat());
+        let seen = seen.as_ref().map_err(|why| {
+            let unknown = Shortfall::unknown("it is not known where the shards are; a job of Citus goes on by itself");
+            unknown.because(why.clone()).next(&again).after(COORDINATOR_LIMIT)
+        })?;
+        let moved = format!("shards moved: {}", at.notes.shards);
+        let running = seen.databases.iter().find_map(|database| database.job.as_ref());
+        let running =
+            running.map(|job| format!("; job {} of Citus is still {}", job.id, job.state)).unwrap_or_default();
+        let Some(group) = self.order.drain else {
+            return match seen.databases.iter().all(|database| at.notes.moved.contains(&database.name)) {
+                true => Ok(format!("the shards are balanced; {moved}")),
+                false => {
+                    Err(Shortfall::failed(format!("the shards are not balanced; none is lost{running}")).next(again))
+                }
+            };
+        };
+        let members = Vec::from_iter(seen.group.members.iter().map(|member| member.name.as_str())).join(", ");
+        match seen.left_in(group) {
+            left @ 1.. => {
+                Err(Shortfall::failed(format!("group {group} still has shards: {left}{running}")).next(again))
+            }
+            0 if !seen.is_removed(group) => {
+                Err(Shortfall::partly(format!("group {group} has no shards, and is not removed")).next(again))
+            }
+            0 if !members.is_empty() => {
+                let next = "stop their agents and disable them: they still have the addresses of the other groups";
+                Err(Shortfall::partly(format!("group {group} is removed, and still has members: {members}")).next(next))
+            }
+            0 if !at.notes.absent.is_empty() => Ok(format!(
+                "group {group} is removed; {moved}; these members did not run, and must stay off: {}",
+                at.notes.absent.join(", ")
+            )),
+            0 => Ok(format!("group {group} is removed, and its members have left; {moved}")),
+        }
+    }
+}
