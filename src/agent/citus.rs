@@ -17,6 +17,7 @@ use crate::postgres::{Server, citus};
 
 mod coordinator;
 mod database;
+mod hosts;
 mod route;
 mod shards;
 mod upkeep;
@@ -63,6 +64,10 @@ impl CitusMember {
         }))
     }
 
+    pub(super) fn server(&self) -> Arc<Server> {
+        Arc::clone(&self.server)
+    }
+
     /// Runs until the task is dropped.
     pub(super) async fn run(self: Arc<Self>) {
         let coordinator = futures::future::OptionFuture::from(self.coordinator.as_ref().map(Coordinator::run));
@@ -77,8 +82,13 @@ impl CitusMember {
         loop {
             let wanted = installation.config().citus.clone();
             if created != wanted && self.shared.leads_as_primary() && !self.shared.read(|state| state.settings.pause) {
-                match citus::create_databases(installation).await.map_err(|error| error.to_string()) {
-                    Ok(()) => created = wanted,
+                let complete = async {
+                    citus::create_databases(installation).await?;
+                    citus::logins::use_loopback(installation).await
+                };
+                match complete.await.map_err(|error| error.to_string()) {
+                    Ok(true) => created = wanted,
+                    Ok(false) => {}
                     Err(why) if why == logged => {}
                     Err(why) => {
                         warn!("the databases of the section `citus` are not complete: {why}");

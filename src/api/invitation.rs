@@ -18,6 +18,7 @@ use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
+use crate::cluster::citus::joining::GroupState;
 use crate::cluster::operations::invitations::InvalidInvitation;
 use crate::io::tls::{self, TlsError};
 
@@ -26,6 +27,9 @@ const HALF: usize = 16;
 
 /// The variable from which `pgherd join` takes its token. Unlike an argument, other users of the host cannot read it.
 pub const TOKEN_VARIABLE: &str = "PGHERD_TOKEN";
+
+/// The status code for a group that is missing or does not fit. The text names the next step.
+pub const WRONG_GROUP: u16 = 412;
 
 /// A token that a new host presents. It is a secret, so it has no `Debug`.
 pub struct Invitation {
@@ -180,6 +184,9 @@ pub struct JoinRequest {
     /// Takes the place of the token for an arbiter that only has another address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moves: Option<ArbiterProof>,
+    /// The group of the new member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<u32>,
 }
 
 /// Shows that a request comes from a host of the cluster. It needs no DCS, which may depend on that host.
@@ -234,6 +241,18 @@ pub struct JoinAnswer {
     /// The locales of the C library that the databases use.
     #[serde(default)]
     pub locales: Vec<String>,
+    /// The answer to [`JoinRequest::group`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<JoinGroup>,
+}
+
+/// The group that a host wants to join.
+#[derive(Serialize, Deserialize)]
+pub struct JoinGroup {
+    /// What there is of it.
+    pub state: GroupState,
+    /// The version of the extension that all groups need.
+    pub version: String,
 }
 
 /// A program of another host to which the new member connects.

@@ -12,6 +12,7 @@ use super::names::MemberName;
 use super::tags::is_truthy;
 use super::view::ClusterView;
 
+pub mod joining;
 pub mod shards;
 
 /// The group that clients connect to.

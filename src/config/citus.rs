@@ -8,6 +8,9 @@ use super::parameters::units;
 use super::reader::Section;
 use crate::cluster::citus::COORDINATOR;
 
+pub mod logins;
+pub mod new_member;
+
 const LIBRARY: &str = "citus";
 const LIBRARIES: &str = "shared_preload_libraries";
 const PREPARED: &str = "max_prepared_transactions";
@@ -19,6 +22,8 @@ pub struct CitusConfig {
     pub group: u32,
     /// The databases with the extension; at least one.
     pub databases: Vec<String>,
+    /// See [`logins`].
+    pub trusts_certificates: bool,
 }
 
 impl CitusConfig {
@@ -43,7 +48,7 @@ impl CitusConfig {
             let needs = "`group`, a number from 0, and `database`, a name (or `databases`, a list of names)";
             top.warn("citus", format!("the section citus is ignored, because it needs {needs}"));
         }
-        Some(Self { group: group?, databases })
+        Some(Self { group: group?, databases, trusts_certificates: section.flag("trust_certificates", false) })
     }
 
     /// Whether this group routes the statements to the others.
@@ -53,8 +58,13 @@ impl CitusConfig {
 
     /// The default name in a backup repository. Each group has data of its own.
     pub fn stanza(&self, scope: &str) -> String {
-        format!("{scope}-{}", self.group)
+        stanza_of(scope, self.group)
     }
+}
+
+/// The same for any group.
+pub fn stanza_of(scope: &str, group: u32) -> String {
+    format!("{scope}-{group}")
 }
 
 /// Makes quorum mode the default of a new group: a commit that only one group loses breaks a distributed transaction.

@@ -5,7 +5,7 @@ pub mod address;
 pub mod backup;
 pub mod by_role;
 pub mod ciphers;
-mod citus;
+pub mod citus;
 pub mod command_line;
 pub mod dcs;
 pub(crate) mod difflib;

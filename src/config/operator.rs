@@ -195,6 +195,9 @@ mod tests {
         assert!(config.ctl.insecure);
         assert_eq!(config.ctl.cacert.as_deref(), Some("ca"));
         assert_eq!(config.ctl.authentication.as_ref().map(|(user, _)| user.as_str()), Some("u"));
-        assert_eq!(config.citus, Some(CitusConfig { group: 0, databases: vec!["c".to_owned()] }));
+        assert_eq!(
+            config.citus,
+            Some(CitusConfig { group: 0, databases: vec!["c".to_owned()], trusts_certificates: false })
+        );
     }
 }

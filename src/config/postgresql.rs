@@ -13,7 +13,7 @@ use crate::cluster::upgrade::UpgradeRecord;
 use super::address::{join_host_port, split_host_port};
 use super::backup::{BACKUP_METHOD, BackupConfig, shell_quote};
 use super::by_role::{self, SettingsRole};
-use super::citus::{self, CitusConfig};
+use super::citus::{CitusConfig, logins, set_parameters};
 use super::dynamic::{Dynamic, StandbyCluster, uses_slots};
 use super::finding::{ConfigError, Finding};
 use super::keepalive::Keepalive;
@@ -25,6 +25,7 @@ use super::reader::{Findings, Section};
 use super::secret::Secret;
 pub use roles::RoleSettings;
 
+mod citus;
 mod roles;
 
 /// All settings for managing the local server. A change of the member's file or of the dynamic configuration creates a
@@ -278,6 +279,7 @@ impl PostgresConfig {
         });
         config.settle_places(shared_parameters, own_parameters, &section.section("parameters"));
         config.derive_parameters();
+        config.admit_groups();
         config.report_shared_only(own, own_parameters, &section);
         set_backup_defaults(&mut config, &section);
         let mut findings = findings.into_vec();
@@ -407,10 +409,13 @@ impl PostgresConfig {
         self.parameters.insert("listen_addresses".to_owned(), self.listen_addresses.clone());
         self.parameters.insert("port".to_owned(), self.port.to_string());
         self.parameters.insert("cluster_name".to_owned(), self.scope.clone());
-        if self.citus.is_some() {
+        if let Some(citus) = &self.citus {
             let socket = self.socket_directory().filter(|_| self.use_unix_socket);
             let own_host = socket.unwrap_or_else(|| local_host(&self.listen_addresses)).to_owned();
-            citus::set_parameters(&mut self.parameters, &own_host);
+            set_parameters(&mut self.parameters, &own_host);
+            if citus.trusts_certificates {
+                logins::present_certificate(&mut self.parameters);
+            }
         }
         let all = std::mem::take(&mut self.parameters).into_iter();
         let (recovery, others): (BTreeMap<_, _>, _) = all.partition(|(name, _)| is_recovery_parameter(name));

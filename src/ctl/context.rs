@@ -287,6 +287,11 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// The groups of a command that concerns the hosts. It reads all, and writes to the first.
+    pub(super) fn all_groups(&self) -> Groups {
+        if self.groups() == Groups::Plain { Groups::Plain } else { Groups::All }
+    }
+
     /// Opens the DCS of a cluster. The first call connects.
     pub fn dcs(&self, cluster: &str, groups: Groups) -> Result<Arc<dyn Dcs>, CtlError> {
         if let Some(members) = self.through_members(cluster)? {

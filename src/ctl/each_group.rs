@@ -33,7 +33,9 @@ pub(super) async fn run(context: &Context<'_>, command: &Command, cluster: Optio
         {
             context.ui.warn(&format!("this concerns only group {group}; for the whole cluster, add: --group all"))?;
         }
-        return run_once(context, command, cluster).await;
+        let mut own = context.clone();
+        own.group = commands::citus::group_of(context, command, cluster).await?;
+        return run_once(&own, command, cluster).await;
     }
     if !context.gateways().is_empty() {
         return Err(CtlError::usage("a login reaches only the group of its members").next("run this on a member"));

@@ -304,11 +304,11 @@ impl Connections {
         self.put_for(url, &format!("{ROTATING}{name}"), report, WAITING_TTL).await
     }
 
-    /// Whether any cluster in this etcd has a member with this name.
-    pub(super) async fn has_member(&self, url: &str, name: &str) -> Result<bool, String> {
+    /// How many clusters in this etcd have a member with this name.
+    pub(super) async fn count_members(&self, url: &str, name: &str) -> Result<usize, String> {
         let options = GetOptions::new().with_prefix().with_keys_only();
         let found = self.ask(url, async |client| client.get("/", Some(options)).await).await?;
-        Ok(found.kvs().iter().any(|pair| pair.key().ends_with(format!("/members/{name}").as_bytes())))
+        Ok(found.kvs().iter().filter(|pair| pair.key().ends_with(format!("/members/{name}").as_bytes())).count())
     }
 
     /// Removes a host from the list of hosts.

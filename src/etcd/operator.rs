@@ -133,8 +133,13 @@ impl OwnEtcd {
     /// Deletes the key of a host: the services of the other hosts then remove its server. `false`: the host stays,
     /// because it runs a member of another cluster.
     pub async fn remove_host(&self, name: &str) -> Result<bool, String> {
+        self.remove_host_with(name, 0).await
+    }
+
+    /// The same for a host on which so many members still run that are about to leave.
+    pub async fn remove_host_with(&self, name: &str, leaving: usize) -> Result<bool, String> {
         let url = self.view().await?.source;
-        if self.connections.has_member(&url, name).await? {
+        if self.connections.count_members(&url, name).await? > leaving {
             return Ok(false);
         }
         self.connections.forget(&url, name).await.map(|()| true)

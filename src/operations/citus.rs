@@ -62,6 +62,9 @@ pub trait ShardHost: Send + Sync {
     /// Notes in the configuration of a group that it is not to be registered again.
     async fn mark_removed(&self, group: u32) -> Result<(), String>;
 
+    /// Takes the host of a member out of the cluster's own etcd, after which its agent ends. `false`: it is not in one.
+    async fn release_host(&self, group: u32, name: &str) -> Result<bool, String>;
+
     /// Tells a member to stop its server and its agent. It keeps its data.
     async fn dismiss(&self, member: &Member) -> Result<(), String>;
 }
@@ -232,14 +235,25 @@ impl ShardMove<'_> {
         Ok(())
     }
 
-    /// The leader leaves last, so that no other member takes over.
+    async fn release_host(&self, group: u32, name: &str, record: &RunRecord) -> Result<bool, String> {
+        let was_host = persist(CHANGE_LIMIT, record, || self.host.release_host(group, name)).await?;
+        if was_host {
+            record.step(format!("etcd does without {name}"));
+        }
+        Ok(was_host)
+    }
+
+    /// The leader leaves last, so that no other member takes over. Each host leaves etcd first: a repeated run would
+    /// not find it without the key of its member.
     async fn dismiss(&self, group: u32, record: &RunRecord) -> Result<(), String> {
-        let (end, mut told) = (Instant::now() + LEAVE_LIMIT, BTreeSet::new());
+        let (mut end, mut told) = (Instant::now() + LEAVE_LIMIT, BTreeSet::new());
         loop {
             let view = self.host.group(group).await?;
             let Some(member) = view.members.iter().min_by_key(|it| view.has_lock(&it.name)) else { return Ok(()) };
             if told.insert(member.name.clone()) {
-                self.host.dismiss(member).await?;
+                let ends_anyway = self.release_host(group, &member.name, record).await? && member.runs_pgherd();
+                self.host.dismiss(member).await.or_else(|why| if ends_anyway { Ok(()) } else { Err(why) })?;
+                end = Instant::now() + LEAVE_LIMIT;
                 record.step(format!("{} leaves", member.name));
             }
             if Instant::now() >= end || record.interruption().is_some() {
@@ -308,6 +322,9 @@ impl Procedure for ShardMove<'_> {
             }
             MovePhase::Remove => {
                 notes.absent = self.host.group(group()?).await?.expected_names();
+                for name in &notes.absent {
+                    self.release_host(group()?, name, record).await?;
+                }
                 self.remove(group()?, record).await?;
                 notes.is_removed = true;
             }
@@ -346,7 +363,8 @@ impl Procedure for ShardMove<'_> {
                 Err(Shortfall::partly(format!("group {group} has no shards, and is not removed")).next(again))
             }
             0 if !members.is_empty() => {
-                let next = "stop their agents and disable them: they still have the addresses of the other groups";
+                let next =
+                    format!("they still have the addresses of the other groups: stop Patroni and disable it; {again}");
                 Err(Shortfall::partly(format!("group {group} is removed, and still has members: {members}")).next(next))
             }
             0 if !at.notes.absent.is_empty() => Ok(format!(

@@ -17,6 +17,16 @@ pub fn major(version: u32) -> u32 {
     if version >= 100_000 { version / 10_000 * 10_000 } else { version / 100 * 100 }
 }
 
+/// The version of an extension that is installed for the programs of this `pg_config`, such as `1.10`. Blocks.
+pub fn of_extension(pg_config: &Path, name: &str) -> Result<String, String> {
+    let ran = std::process::Command::new(pg_config).arg("--sharedir").output();
+    let directory = ran.map_err(|error| format!("{}: {error}", pg_config.display()))?.stdout;
+    let file = format!("{}/extension/{name}.control", String::from_utf8_lossy(&directory).trim());
+    let text = files::read_small(Path::new(&file)).map_err(|error| format!("{file}: {error}"))?;
+    let version = text.lines().find_map(|line| line.trim().strip_prefix("default_version")?.split('\'').nth(1));
+    version.map(str::to_owned).ok_or_else(|| format!("{file} has no default_version"))
+}
+
 /// Parses the first version in a text: `postgres (PostgreSQL) 15.18 (Debian …)`, `9.6.24`, `19devel`.
 pub fn parse(text: &str) -> Option<u32> {
     let number = text.split_whitespace().find(|word| word.starts_with(|c: char| c.is_ascii_digit()))?;

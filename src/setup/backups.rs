@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::api::invitation::JoinAnswer;
+use crate::cluster::citus::COORDINATOR;
 use crate::cluster::printable;
 use crate::config::backup::{PRESENCE_INTERVAL, presence_file, shell_quote};
+use crate::config::citus::stanza_of;
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::distribution::Software;
 use crate::io::failure::Failure;
@@ -115,7 +117,9 @@ pub(super) fn repository(directory: &Path, writer: &Writer) -> Result<PathBuf, F
 pub(super) async fn warn_unless_shared(answer: &JoinAnswer, writer: &Writer) {
     let setting = |key: &str| answer.document.get("backup")?.get(key)?.as_str();
     let Some(directory) = setting("repository").map(Path::new) else { return };
-    let file = directory.join("backup").join(setting("stanza").unwrap_or(&answer.scope)).join("backup.info");
+    // A new group has no backups yet.
+    let usual = if answer.group.is_some() { stanza_of(&answer.scope, COORDINATOR) } else { answer.scope.clone() };
+    let file = directory.join("backup").join(setting("stanza").unwrap_or(&usual)).join("backup.info");
     let checked = async {
         repository(directory, writer)
             .map_err(|error| format!("{error}: {}", error.source().map(ToString::to_string).unwrap_or_default()))?;

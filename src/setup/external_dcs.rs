@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
+use crate::cluster::citus::COORDINATOR;
 use crate::config::secret_files::FileSetting;
 use crate::config::{DcsConfig, LocalConfig, OperatorConfig};
 use crate::dcs::{self, ClusterLocation, Dcs, DcsError, Timing};
@@ -20,9 +21,18 @@ const LIMIT: Duration = Duration::from_secs(5);
 pub(super) async fn settings(source: &str, cluster: &str) -> Result<Map<String, Value>, Failure> {
     let config = read(source)?;
     let unreachable = |error| Failure::new("the DCS of --dcs cannot be used").because(error);
-    let view = connect(&config, cluster).map_err(unreachable)?.load().await.map_err(unreachable)?;
+    let mut exists = false;
+    for citus_group in [None, Some(COORDINATOR)] {
+        let dcs = dcs::connect_as_operator(
+            &config.dcs,
+            &ClusterLocation { citus_group, ..location(&config, cluster) },
+            TIMING,
+        );
+        let view = dcs.map_err(unreachable)?.load().await.map_err(unreachable)?;
+        exists |= view.initialize.is_some() || !view.members.is_empty() || !view.workers.is_empty();
+    }
     // The new member would become a part of it, with other passwords.
-    if view.initialize.is_some() || !view.members.is_empty() {
+    if exists {
         return Err(Failure::new(format!(
             "the DCS has a cluster {cluster} already; choose another name, or add this host with `pgherd join`. If \
              Patroni runs it, see `pgherdctl migrate check`"
@@ -35,8 +45,13 @@ pub(super) async fn settings(source: &str, cluster: &str) -> Result<Map<String, 
 
 const TIMING: Timing = Timing { ttl: LIMIT.saturating_mul(4), loop_wait: LIMIT, retry_timeout: LIMIT };
 
+/// What belongs to the hosts of all groups is among the keys of the first one.
 fn location<'a>(config: &'a OperatorConfig, cluster: &'a str) -> ClusterLocation<'a> {
-    ClusterLocation { namespace: &config.namespace, scope: cluster, citus_group: None }
+    ClusterLocation {
+        namespace: &config.namespace,
+        scope: cluster,
+        citus_group: config.citus.as_ref().map(|_| COORDINATOR),
+    }
 }
 
 /// Opens the DCS of this configuration. No request is sent yet.

@@ -42,6 +42,8 @@ pub(super) struct Host {
     /// etcd's port for clients. Its servers reach each other at the next one.
     pub(super) etcd_port: u16,
     pub(super) kind: HostKind,
+    /// The group of its member, if that is set up.
+    pub(super) group: Option<u32>,
 }
 
 /// What runs on a host. The ports of the other programs are 0.
@@ -105,6 +107,7 @@ impl Host {
             name,
             address,
             kind,
+            group: None,
         };
         host.check_ports().map(|()| host)
     }
@@ -137,6 +140,7 @@ impl Host {
             port,
             api_port,
             kind: if etcd.is_some() { HostKind::Both } else { HostKind::Member },
+            group: local.citus.as_ref().map(|citus| citus.group),
             etcd_port: etcd.map_or(0, |etcd| etcd.client_port),
         })
     }

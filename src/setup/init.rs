@@ -6,10 +6,13 @@ use serde_json::{Map, Value, json};
 
 use crate::agent::commands::cli::{HostArgs, InitArgs};
 use crate::api::invitation::{Authority, TOKEN_VARIABLE};
+use crate::cluster::citus::COORDINATOR;
 use crate::cluster::operations::invitations::{USUAL_SECONDS, USUAL_USES};
 use crate::cluster::{Operation, Operations};
 use crate::config::LocalConfig;
 use crate::config::backup::{ACCEPT_LOSS, BACKUP_METHOD, shell_quote};
+use crate::config::citus::new_member::make_coordinator;
+use crate::config::citus::stanza_of;
 use crate::config::generate::{allow_usual_locks, map_at, protect_consumers};
 use crate::config::new_member::{
     ARBITER_SETTINGS, ETCD_SETTINGS, PASSWORDS, add_backups, inherit, new_member, replace_dcs,
@@ -30,7 +33,7 @@ use super::files::{Access, Writer};
 use super::host::{self, Host, HostKind, MAJOR, Programs, USUAL_PORT, check_name};
 use super::places::Places;
 use super::{
-    existing, external_dcs, hand_over, introduce, leftovers, member_text, new_address, peers, read_member, say,
+    citus, existing, external_dcs, hand_over, introduce, leftovers, member_text, new_address, peers, read_member, say,
     say_ports, services, write_arbiter, write_etcd, write_identity, write_member, written,
 };
 
@@ -62,6 +65,7 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
     }
     let local = written(&places, cluster)?;
     services::run(&places, &local, &StopRequest::listen()?, async || {
+citus::wait_for_coordinator(&places, &local).await?;
         say(&format!("See: pgherdctl -c {} list", file.display()));
         if has_moved {
             new_address::wait_for_etcd(&file).await;
@@ -70,9 +74,13 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
             say(&format!("\nThe data are those of the backups, up to {end}."));
             say(&format!("Applications keep their passwords, and need the new {}", places.ca().display()));
         } else {
-            say_next_steps(&places, cluster);
+            say_next_steps(&places, &local);
         }
-        invite(&places, &local, "").await
+        let Some(own) = &local.citus else { return invite(&places, &local, "").await };
+// A host that is set up knows its group.
+invite(&places, &local, if has_moved || !own.is_coordinator() { "" } else { " --group 1" }).await?;
+say("Each new number of --group makes a worker. With the number of a group, also 0,\na host becomes a standby in it");
+Ok(())
     })
     .await
 }
@@ -112,6 +120,14 @@ fn check_repeated(args: &InitArgs, local: &LocalConfig, places: &Places) -> Resu
             args.pg_version.zip(major).is_some_and(|(new, old)| new != old),
             "see: pgherdctl upgrade --help".to_owned(),
         ),
+        (
+            "--citus",
+            args.citus.iter().any(|name| local.citus.as_ref().is_none_or(|it| !it.databases.contains(name))),
+            match local.citus {
+                Some(_) => format!("add the database to `citus.databases` in {file} on each host"),
+                None => format!("start over: {reset}"),
+            },
+        ),
         ("--locale", args.locale.is_some() && args.locale.as_deref() != locale, format!("start over: {reset}")),
         ("--restore", args.restore && document["bootstrap"]["method"] != BACKUP_METHOD, format!("start over: {reset}")),
     ];
@@ -132,16 +148,18 @@ fn accept_loss(path: &Path, cluster: &str) -> Result<(), Failure> {
 }
 
 /// The way to an application's first query.
-fn say_next_steps(places: &Places, cluster: &str) {
-    let file = places
-        .dir
-        .as_ref()
-        .map(|_| format!(" -c {}", shell_quote(&places.member(cluster).to_string_lossy())))
-        .unwrap_or_default();
+fn say_next_steps(places: &Places, local: &LocalConfig) {
+    let ctl = places.ctl(&local.scope);
+    let steps = match &local.citus {
+        Some(config) => citus::first_steps(config, &ctl),
+        None => [
+            format!("{ctl} psql -- -c 'CREATE USER app' -c '\\password app'"),
+            format!("{ctl} psql -- -c 'CREATE DATABASE app OWNER app'"),
+            format!("{ctl} dsn --uri --user app --database app"),
+        ],
+    };
     say("\nA user with a database, and when all hosts have joined, its URI:");
-    say(&format!("pgherdctl{file} psql -- -c 'CREATE USER app' -c '\\password app'"));
-    say(&format!("pgherdctl{file} psql -- -c 'CREATE DATABASE app OWNER app'"));
-    say(&format!("pgherdctl{file} dsn --uri --user app --database app"));
+    say(&steps.join("\n"));
     say(&format!("Applications verify the servers with {}", places.ca().display()));
 }
 
@@ -214,16 +232,22 @@ pub(super) async fn write(
     writer: &Writer,
     adapt: impl FnOnce(&mut Map<String, Value>),
 ) -> Result<(), Failure> {
+    citus::check_options(args)?;
     leftovers::check_without_ca(places)?;
     let dcs = match &args.dcs {
         Some(source) => Some(external_dcs::settings(source, &args.cluster).await?),
         None => etcd::check_program(None).await.map(|()| None).map_err(Failure::new)?,
     };
     let repository = args.backup.as_deref().map(|directory| repository(directory, writer)).transpose()?;
-    let backups = repository.as_deref().map(|repository| Backups::read(repository, &args.cluster, writer));
+    let has_groups = !args.citus.is_empty();
+    let stanza = if has_groups { stanza_of(&args.cluster, COORDINATOR) } else { args.cluster.clone() };
+    let backups = repository.as_deref().map(|repository| Backups::read(repository, &stanza, writer));
     let restored = backups.as_ref().filter(|_| args.restore).map(Backups::major).transpose()?;
     let FirstMember { host, programs, data_dir, server, unused } =
         FirstMember::find(args, restored.or(args.pg_version), places, writer)?;
+    if has_groups {
+        citus::check_installed(&programs, None)?;
+    }
     match &backups {
         Some(backups) if args.restore => backups.check_abandoned(writer).await?,
         Some(backups) => backups.check_owner(peers::system_id(&data_dir))?,
@@ -262,6 +286,9 @@ pub(super) async fn write(
     let level = document["bootstrap"]["dcs"]["postgresql"]["parameters"]["wal_level"].as_str();
     if is_new || level == Some("logical") {
         protect_consumers(&mut document, programs.major * MAJOR);
+    }
+    if has_groups {
+        make_coordinator(&mut document, &args.citus, &places.ca().display().to_string());
     }
     adapt(&mut document);
     write_member(writer, places, &args.cluster, &document)

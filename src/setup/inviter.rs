@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use crate::agent::commands::cli::JoinArgs;
 use crate::api::access::ADDRESS_DENIED;
 use crate::api::client::CERTIFICATE_REQUIRED;
-use crate::api::invitation::{Invitation, JoinAnswer, JoinRequest, JoinService};
+use crate::api::invitation::{Invitation, JoinAnswer, JoinRequest, JoinService, WRONG_GROUP};
 use crate::api::{ClientError, HttpResponse};
 use crate::config::address::{join_host_port, split_host_port};
 use crate::io::clock::{Clock as _, SystemClock};
@@ -180,6 +180,7 @@ impl<'a> Inviter<'a> {
                 is_dry_run,
                 is_arbiter: self.args.arbiter,
                 moves: None,
+                group: host.group.or(self.args.group),
             };
             let body = serde_json::to_value(&request).map_err(|error| Failure::new("no request").because(error))?;
             let answer = client.post(&self.api_url, "/join", Some(&body)).await;
@@ -234,6 +235,7 @@ pub(super) async fn invitation(args: &JoinArgs, places: &Places) -> Result<Invit
 fn refused(status: u16, text: &str) -> Failure {
     let next = match status {
         403 if text == ADDRESS_DENIED => "add the address of this host to restapi.allowlist of that member",
+        WRONG_GROUP => return Failure::new(text).of_kind(FailureKind::Usage),
         423 | 426 => return Failure::new(text),
         403 => "get a new line with `pgherdctl invite` on a member",
         NAME_IN_USE => "choose another one with --name",

@@ -12,7 +12,9 @@ use tokio::time::{Instant, sleep};
 use crate::agent::commands::cli::JoinArgs;
 use crate::agent::service::departure;
 use crate::api::invitation::{Invitation, JoinAnswer, TOKEN_VARIABLE};
+use crate::config::backup::BACKUP_METHOD;
 use crate::config::etcd_servers::ServerList;
+use crate::config::generate::map_at;
 use crate::config::{LocalConfig, merge};
 use crate::etcd::settings::{EtcdSettings, forget_removal};
 use crate::io::failure::{Failure, FailureKind};
@@ -25,7 +27,7 @@ use super::host::{self, Host, HostKind, Programs, USUAL_PORT};
 use super::inviter::{Inviter, Purpose, invitation};
 use super::places::Places;
 use super::{
-    backups, hand_over, introduce, new_address, peers, say, say_ports, services, write_arbiter, write_etcd,
+    backups, citus, hand_over, introduce, new_address, peers, say, say_ports, services, write_arbiter, write_etcd,
     write_identity, write_member, written,
 };
 
@@ -84,6 +86,9 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
     hand_over(&writer, &places)?;
     let report = async || {
         let file = local.as_ref().map_or_else(|| places.arbiter(), |local| places.member(&local.scope));
+        if let Some(local) = &local {
+            citus::wait_for_coordinator(&places, local).await?;
+        }
         if !has_moved || new_address::wait_for_etcd(&file).await {
             report_etcd(&places).await?;
         }
@@ -147,6 +152,7 @@ impl Joining<'_> {
     ) -> Result<Option<LocalConfig>, Failure> {
         let local = written(self.places, cluster)?;
         Host::check_repeated(&self.args.host, &local, self.places)?;
+        citus::check_repeated(self.args, &local, self.places)?;
         let note = host::data_dir(&local).join(departure::FILE);
         let has_left = departure::has_left(host::data_dir(&local), &local) || self.places.server_list().is_removed;
         let answer = match (inviter, Host::configured(&local, self.places)) {
@@ -205,6 +211,7 @@ impl Joining<'_> {
         peers::check_data_dir(&answer, &data_dir)?;
         host::check_writable(&data_dir, writer)?;
         peers::check_etcd(&answer).await?;
+        citus::check_group(args, &answer, &programs, &data_dir, writer).await?;
         if !writer.is_dry_run {
             answer = inviter.enter(&mut host, Purpose::Files, writer).await?;
         }
@@ -221,6 +228,9 @@ impl Joining<'_> {
         writer.directory(&places.config.join(Places::secrets(&answer.scope)), Access::All)?;
         let mut document = moved(&answer, places);
         merge::patch(&mut document, &host.member(&args.host, places, &data_dir, &programs).settings());
+        if args.restore {
+            map_at(&mut document, &["bootstrap"]).insert("method".to_owned(), BACKUP_METHOD.into());
+        }
         write_member(writer, places, &answer.scope, &document)?;
         Ok(answer.scope)
     }

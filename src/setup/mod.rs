@@ -3,6 +3,7 @@
 //! after a failure. `pgherd reset` sets these files aside. `pgherd up` does all that by the rules of a fleet.
 
 mod backups;
+mod citus;
 mod debian;
 mod existing_server;
 mod external_dcs;
@@ -149,7 +150,7 @@ fn write_etcd(writer: &Writer, places: &Places, host: &Host, servers: Option<&[S
 /// Writes the configuration with which `pgherdctl` reaches the cluster in its own etcd. `member`: that of any member.
 fn write_arbiter(writer: &Writer, places: &Places, member: &Map<String, Value>) -> Result<(), Failure> {
     let mut document = member.clone();
-    document.retain(|key, _| ["scope", "namespace"].contains(&key.as_str()));
+    document.retain(|key, _| ["scope", "namespace", "citus"].contains(&key.as_str()));
     let servers = ("hosts_file", places.servers().display().to_string().into());
     document.insert("etcd3".to_owned(), etcd_section(&places.tls().display().to_string(), servers));
     document.insert("ctl".to_owned(), json!({"cacert": places.ca().display().to_string()}));

@@ -100,7 +100,7 @@ async fn certify_arbiter(
     let join = JoinArgs { arbiter: true, ..join.clone() };
     let inviter = Inviter::begin(&join, places, invitation(&join, places).await?).await?;
     let (name, etcd_port) = (etcd.name.clone(), etcd.client_port);
-    let mut host = Host { name, address, port: 0, api_port: 0, etcd_port, kind: HostKind::Arbiter };
+    let mut host = Host { name, address, port: 0, api_port: 0, etcd_port, kind: HostKind::Arbiter, group: None };
     Ok(inviter.enter_as_arbiter(&mut host, true, writer).await?.1.unwrap_or_default())
 }
 

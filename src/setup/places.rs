@@ -44,6 +44,12 @@ impl Places {
         format!("pgherd reset{}", dir.unwrap_or_default())
     }
 
+    /// How a command of `pgherdctl` begins on this host.
+    pub(super) fn ctl(&self, cluster: &str) -> String {
+        let file = self.dir.as_ref().map(|_| format!(" -c {}", shell_quote(&self.member(cluster).to_string_lossy())));
+        format!("pgherdctl{}", file.unwrap_or_default())
+    }
+
     /// The configuration of the member.
     pub(super) fn member(&self, cluster: &str) -> PathBuf {
         self.config.join(format!("{cluster}.yml"))

@@ -6,6 +6,7 @@
 #[allow(unused_macros, unused_imports, reason = "the benchmarks do not use it")]
 pub mod backup_circles;
 pub mod browser;
+pub mod citus;
 pub mod consul;
 pub mod etcd;
 pub mod harness;

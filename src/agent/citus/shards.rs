@@ -154,6 +154,10 @@ impl ShardHost for ShardMover {
         }
     }
 
+    async fn release_host(&self, group: u32, name: &str) -> Result<bool, String> {
+        super::hosts::release(&self.gateway, group, name).await
+    }
+
     async fn dismiss(&self, member: &Member) -> Result<(), String> {
         let name = &member.name;
         let api_url = member.api_url().filter(|_| member.runs_pgherd());

@@ -166,6 +166,9 @@ pub struct InitArgs {
     /// With --restore: if a file of the WAL archive is missing, give up all that follows it
     #[arg(long, requires = "restore")]
     pub accept_loss: bool,
+    /// Create a Citus cluster with this host as its coordinator, and this database; repeat it for several
+    #[arg(long, value_name = "DATABASE", conflicts_with = "arbiter")]
+    pub citus: Vec<String>,
     /// Only start etcd on this host, for a cluster that runs here with another DCS and shall move to servers of its own
     #[arg(long, alias = "witness")]
     #[arg(conflicts_with_all = ["site", "port", "api_port", "data_dir", "pg_version", "locale", "dcs", "backup"])]
@@ -191,6 +194,13 @@ pub struct JoinArgs {
     /// A file with the token
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
+    /// In a Citus cluster, the group of this member: 0 is the coordinator, and a new number creates a worker
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(..=i64::from(i32::MAX)))]
+    #[arg(overrides_with = "group")]
+    pub group: Option<u32>,
+    /// Bring that group back from its backups, after the loss of all its hosts
+    #[arg(long, requires = "group", conflicts_with = "arbiter")]
+    pub restore: bool,
     /// Run only etcd on this host, and no PostgreSQL: the third host for two with data, or after `init --arbiter`
     #[arg(long, alias = "witness", conflicts_with_all = ["site", "port", "api_port", "data_dir"])]
     pub arbiter: bool,

@@ -16,6 +16,7 @@ use crate::api::invitation::{
     ArbiterProof, Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, JoinService, NoToken,
 };
 use crate::cluster::access::{Requester, digest};
+use crate::cluster::citus::COORDINATOR;
 use crate::cluster::member::parse_conn_url;
 use crate::cluster::operations::invitations::InvalidInvitation;
 use crate::cluster::{
@@ -25,7 +26,7 @@ use crate::config::etcd_servers::ServerList;
 use crate::config::new_member::ETCD_SETTINGS;
 use crate::config::secret_files::FileSetting;
 use crate::config::yaml;
-use crate::dcs::update_operations;
+use crate::dcs::{Dcs, update_operations};
 use crate::etcd::OwnEtcd;
 use crate::io::clock::{Clock as _, SystemClock};
 use crate::io::reach::reach;
@@ -37,6 +38,8 @@ use crate::io::{files, random};
 use super::rest_backend::AgentNode;
 use crate::agent::config::configuration::ConfigFiles;
 use crate::agent::cycle::task::chain;
+
+mod citus;
 
 /// How long the answer to a wrong token is delayed, so that trying many of them takes too long.
 const REFUSAL_DELAY: Duration = Duration::from_secs(1);
@@ -63,13 +66,27 @@ impl AgentNode {
             Ok(until) => until,
             Err(message) => return Err(turn_away(message).await),
         };
-        let (mut known, _) = self.ports.dcs.read_operations().await.map_err(|error| refusal(503, chain(&error)))?;
+        let (mut known, _) =
+            self.dcs_of_hosts().await?.read_operations().await.map_err(|error| refusal(503, chain(&error)))?;
         if let Err(invalid) = known.use_invitation(until, &host_of(&request), request.nonce.as_deref()) {
             return Err(turn_away(invalid.to_string()).await);
         }
         let answer = self.answer_host(&request).await;
         let recorded = self.record_use(until, &request, client, answer.as_ref().err()).await;
         answer.and_then(|answer| recorded.map(|()| answer))
+    }
+
+    /// The keys of the first group, which records the invitations and sees the members of all.
+    async fn dcs_of_hosts(&self) -> Result<Arc<dyn Dcs>, JoinRefusal> {
+        if self.citus.is_none() {
+            return Ok(self.ports.dcs.clone());
+        }
+        self.gateway.dcs_of_group(COORDINATOR).await.map_err(|error| refusal(503, chain(&error)))
+    }
+
+    async fn load_all(&self) -> Result<Arc<ClusterView>, JoinRefusal> {
+        let view = if self.citus.is_none() { self.load().await } else { self.dcs_of_hosts().await?.load().await };
+        view.map_err(|error| refusal(503, chain(&error)))
     }
 
     /// Answers an arbiter that has moved. It gets no secret, and no address that a member has.
@@ -88,9 +105,11 @@ impl AgentNode {
         let Some(certificate) = blocking(sign).await.map_err(|why| self.cannot_invite(&why))? else {
             return Err(turn_away("that is no certificate of this cluster, or not its key".to_owned()).await);
         };
-        let view = self.shared.snapshot().unwrap_or_default();
+        // The DCS may depend on this arbiter.
+        let all = if self.citus.is_some() { self.load_all().await.ok() } else { None };
+        let view = all.or_else(|| self.shared.snapshot()).unwrap_or_default();
         let is_there = |member: &&Member| member.address().is_some_and(|(host, _)| host.parse() == Ok(address));
-        if let Some(member) = view.members.iter().find(is_there) {
+        if let Some(member) = members(&view).find(is_there) {
             return Err(refusal(403, format!("{address} is the address of {}", member.name)));
         }
         let (requester, at_ms) =
@@ -124,8 +143,9 @@ impl AgentNode {
             let next = format!("let it end, or repeat `pgherdctl rotate authority {}`", self.scope);
             return Err(refusal(423, format!("a rotation of the authority is not complete; {next}, and invite again")));
         }
-        let view = self.load().await.map_err(|error| refusal(503, chain(&error)))?;
-        self.check_name(&view, request).await?;
+        let view = self.load_all().await?;
+        let group = view.workers.values().find(|group| group.member(&request.name).is_some());
+        self.check_name(group.unwrap_or(&view), request).await?;
         let server_version = self.live(true).await.map(|live| live.server_version);
         let files = Arc::clone(&self.files);
         let (parts, list) = blocking(move || collect(&files)).await.map_err(|why| self.cannot_invite(&why))?;
@@ -137,7 +157,7 @@ impl AgentNode {
         let etcd = self.gateway.own_etcd().await.ok().flatten().filter(|_| request.is_dry_run);
         let etcd_version = OptionFuture::from(etcd.as_ref().map(OwnEtcd::oldest_version)).await.flatten();
         let certificate = self.certify_arbiter(request).await?;
-        Ok(JoinAnswer {
+        let answer = JoinAnswer {
             name: me.to_string(),
             scope: self.scope.clone(),
             server_version,
@@ -148,8 +168,9 @@ impl AgentNode {
             locales: locales.unwrap_or_default(),
             etcd_version,
             certificate,
-            ..only_needed(parts, request)
-        })
+            ..parts
+        };
+        Ok(only_needed(self.for_group(answer, &view, request).await?, request))
     }
 
     /// Records a request with a valid token. It counts as a use unless it is a dry run or `refused`.
@@ -178,7 +199,10 @@ impl AgentNode {
             operations.put(entry.clone());
             Ok::<_, InvalidInvitation>(entry)
         };
-        match update_operations(&*self.ports.dcs, count).await.map_err(|error| refusal(503, chain(&error)))? {
+        match update_operations(&*self.dcs_of_hosts().await?, count)
+            .await
+            .map_err(|error| refusal(503, chain(&error)))?
+        {
             Ok(entry) => {
                 let end = message.map(|why| format!(": failed: {why}")).unwrap_or_default();
                 self.audit(&format!("{} {host} by {}{end}", entry.command, entry.by().unwrap_or_default()), false);
@@ -214,6 +238,11 @@ impl AgentNode {
     }
 }
 
+/// The members of all groups.
+fn members(view: &ClusterView) -> impl Iterator<Item = &Member> {
+    std::iter::once(view).chain(view.workers.values()).flat_map(|group| &group.members)
+}
+
 /// Delays the refusal of a token. The server records it.
 async fn turn_away(message: String) -> JoinRefusal {
     tokio::time::sleep(REFUSAL_DELAY).await;
@@ -230,7 +259,7 @@ fn only_needed(mut answer: JoinAnswer, request: &JoinRequest) -> JoinAnswer {
     }
     answer.files.iter_mut().filter(|file| !Path::new(&file.path).ends_with(CA)).for_each(|file| file.text.clear());
     // Any other setting may contain a command with a password.
-    answer.document.retain(|key, _| ["scope", "namespace", "backup"].contains(&key.as_str()));
+    answer.document.retain(|key, _| ["scope", "namespace", "backup", "citus"].contains(&key.as_str()));
     if let Some(backup) = answer.document.get_mut("backup").and_then(Value::as_object_mut) {
         backup.retain(|key, value| ["repository", "stanza"].contains(&key.as_str()) && value.is_string());
     }
@@ -256,8 +285,7 @@ async fn check_host_name(list: &ServerList, request: &JoinRequest) -> Result<(),
 /// Names that differ only in case or punctuation would share a replication slot and a vote among the standbys.
 fn check_distinct(view: &ClusterView, list: &ServerList, name: &str) -> Result<(), JoinRefusal> {
     let slot = |name: &str| MemberName::from(name).slot_name();
-    let mut others =
-        view.members.iter().map(|member| member.name.as_str()).chain(list.hosts.keys().map(String::as_str));
+    let mut others = members(view).map(|member| member.name.as_str()).chain(list.hosts.keys().map(String::as_str));
     match others.find(|other| *other != name && slot(other) == slot(name)) {
         Some(other) => Err(refusal(409, format!("PostgreSQL cannot tell the name {name} from that of {other}"))),
         None => Ok(()),
@@ -306,7 +334,7 @@ fn host_of(request: &JoinRequest) -> String {
 /// The programs of the cluster to which a new member connects.
 fn services(view: &ClusterView, etcd_servers: &[String]) -> Vec<JoinService> {
     let service = |name: String, (host, port): (String, u16)| JoinService { name, host, port };
-    let members = view.members.iter().flat_map(|member| {
+    let members = members(view).flat_map(|member| {
         let api = member.api_url().and_then(parse_conn_url).map(|(host, port, _)| (host, port));
         let server =
             member.address().map(|address| service(format!("the PostgreSQL server of {}", member.name), address));

@@ -183,7 +183,16 @@ impl DcsGateway for Gateway {
             DcsWrite::Operations(new) => {
                 let accept = |present: &[u8], proposed: &[u8]| {
                     let mut all = Operations::read(present);
-                    all.accept(&Operations::read(proposed), requester, *role).map(|said| (all.to_bytes(), said))
+                    let proposed = Operations::read(proposed);
+                    let is_worker = self.files.local().citus.as_ref().is_some_and(|citus| !citus.is_coordinator());
+                    if is_worker
+                        && proposed
+                            .iter()
+                            .any(|new| new.command.starts_with("invite") && all.iter().all(|it| it.id != new.id))
+                    {
+                        return Err("group 0 has the invitations; use a login of that group, or a member".to_owned());
+                    }
+                    all.accept(&proposed, requester, *role).map(|said| (all.to_bytes(), said))
                 };
                 self.write_record(RecordKey::Operations, new, client, accept).await
             }

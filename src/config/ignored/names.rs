@@ -98,7 +98,7 @@ fn of_file(keys: &[&str]) -> Option<&'static str> {
         ["ctl"] => "authentication auth insecure cacert authority certfile keyfile keyfile_password passfile members",
         ["restapi" | "ctl", "authentication"] => "username password",
         ["watchdog"] => "mode device safety_margin driver guard",
-        ["citus"] => "group database databases",
+        ["citus"] => "group database databases trust_certificates",
         ["backup"] => {
             "engine stanza repository encryption_key_file process_max program options server commands environment \
              time_limit"

@@ -118,7 +118,14 @@ pub(super) const TOP: &[SchemaEntry] = &[
     May("bootstrap", Section(BOOTSTRAP)),
     May("backup", Section(BACKUP)),
     AnyOf(DCS),
-    May("citus", Section(&[AnyOf(&[("database", Text), ("databases", List(&Text))]), Must("group", strictly_from(0))])),
+    May(
+        "citus",
+        Section(&[
+            AnyOf(&[("database", Text), ("databases", List(&Text))]),
+            Must("group", strictly_from(0)),
+            May("trust_certificates", Flag),
+        ]),
+    ),
     Must("postgresql", Section(POSTGRESQL)),
     May("watchdog", Section(WATCHDOG)),
     May("tags", Section(TAGS)),

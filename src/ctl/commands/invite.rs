@@ -27,6 +27,7 @@ an invitation gives access to all data.
 Examples:
   pgherdctl invite demo
   pgherdctl invite demo --for 10min --uses 1
+  pgherdctl invite demo --group 2
   pgherdctl invite demo --list
   pgherdctl invite demo --revoke")]
 pub struct InviteArgs {
@@ -55,7 +56,7 @@ enum Issuer {
 /// Runs `invite`.
 pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.given())?;
-    let session = ClusterSession::new(context, name, context.default_group())?;
+    let session = ClusterSession::new(context, name, context.all_groups())?;
     let view = session.load_known().await?;
     if args.list {
         return list(context, &session).await;
@@ -71,7 +72,11 @@ pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit
             CtlError::new("this host cannot invite others").because(error).next(next)
         })?),
     };
-    let members = view.leader_member().into_iter().chain(&view.members);
+    let members = view
+        .leader_member()
+        .into_iter()
+        .chain(&view.members)
+        .chain(view.workers.values().flat_map(|group| &group.members));
     let address = members.filter_map(|member| member.api_url()?.strip_prefix("https://")?.split('/').next()).next();
     let address = address.ok_or_else(|| {
         CtlError::new(format!("no member of {name} has a REST API with TLS, which a new host needs"))
@@ -89,7 +94,12 @@ pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit
         }
     };
     let address = address.strip_suffix(API_PORT).unwrap_or(address).to_owned();
-    let command = format!("{TOKEN_VARIABLE}={token} pgherd join {}", crate::config::backup::shell_quote(&address));
+    let group = context.group.map(|group| format!(" --group {group}")).unwrap_or_default();
+    if group.is_empty() && (context.settings.citus.is_some() || !view.workers.is_empty()) {
+        context.ui.warn("a new member needs its group: add --group NUMBER to this line, or to `invite`")?;
+    }
+    let command =
+        format!("{TOKEN_VARIABLE}={token} pgherd join {}{group}", crate::config::backup::shell_quote(&address));
     let text = match context.extended.format {
         None | Some(Format::Pretty) => pgherdctl::field(&command),
         Some(format) => {

@@ -8,6 +8,7 @@ use super::error::CtlError;
 
 mod backup;
 mod check;
+pub(super) mod citus;
 mod dcs;
 pub(super) mod demote_cluster;
 mod doctor;

@@ -74,7 +74,9 @@ pub(super) async fn run(context: &Context<'_>, args: &WaitArgs) -> Result<Exit, 
 
 /// The conditions that are not met yet, as text, and the cluster. The text is empty if all are met.
 async fn missing(context: &Context<'_>, name: &str, args: &WaitArgs) -> Result<(String, MembersView), CtlError> {
-    let read = async { Ok(vec![gather::from_dcs_or_members(context, name, context.default_group()).await?]) };
+    let is_of_all = args.conditions == [Condition::Healthy] && args.member.is_none();
+    let groups = if is_of_all { context.groups() } else { context.default_group() };
+    let read = async { Ok(vec![gather::from_dcs_or_members(context, name, groups).await?]) };
     let needs_etcd = args.conditions.contains(&Condition::Healthy);
     let mut view = if needs_etcd { own_etcd::beside(context, read).await? } else { read.await? }.swap_remove(0);
     let mut more = MoreFacts { open_operations: open_operations(context, name, args).await?, ..MoreFacts::default() };

@@ -166,6 +166,11 @@ fn targets(context: &Context<'_>, cache: &MemberCache, groups: Groups) -> Vec<Fa
     let own = context.settings.document.get("name").and_then(Value::as_str);
     let is_new = |host: &FallbackTarget| targets.iter().all(|it| it.api_url != host.api_url && it.name != host.name);
     hosts.retain(|host| targets.is_empty() || (host.name.as_deref() == own && is_new(host)));
+    if let Some(group) = context.settings.citus.as_ref().map(|citus| i64::from(citus.group)) {
+        // The groups of the other hosts are not known.
+        hosts.retain(|host| host.name.as_deref() == own && (groups == Groups::All || group == default_group));
+        hosts.iter_mut().for_each(|host| host.group = group);
+    }
     targets.extend(hosts);
     for url in context.gateways().iter().chain(&context.extended.member_urls) {
         let api_url = complete_url(url);

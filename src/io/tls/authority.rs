@@ -11,13 +11,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use jiff::{Timestamp, ToSpan as _, Zoned, tz::TimeZone};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SubjectPublicKeyInfo, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, CustomExtension, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SubjectPublicKeyInfo,
+    date_time_ymd,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use sha2::{Digest as _, Sha256};
-use x509_parser::extensions::GeneralName;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
 
 use super::servers::ServerTrust;
 use crate::io::failure::Failure;
@@ -28,6 +29,10 @@ const YEARS: i64 = 20;
 
 /// How many earlier authorities verify a host. Each adds a certificate to every handshake.
 const EARLIER_AUTHORITIES: usize = 3;
+
+/// The extension `nsCertType` with only the bit for servers. OpenSSL, and so PostgreSQL, refuses a client with it. etcd
+/// ignores it, and needs the extended key usage of a client.
+const NO_DATABASE_CLIENT: ([u64; 7], [u8; 4]) = ([2, 16, 840, 1, 113_730, 1, 1], [0x03, 0x02, 0x06, 0x40]);
 
 /// A certificate and its key, as PEM.
 #[derive(Default)]
@@ -51,6 +56,8 @@ pub(crate) struct Subject {
     name: String,
     addresses: BTreeSet<IpAddr>,
     host_names: BTreeSet<String>,
+    /// It must not open a server that trusts the certificates of the members.
+    is_arbiter: bool,
 }
 
 fn failed(error: rcgen::Error) -> Failure {
@@ -125,12 +132,12 @@ impl Subject {
         let full_name = nix::unistd::gethostname().unwrap_or_default();
         let host_names = [name, full_name.to_str().filter(|it| !it.is_empty()).unwrap_or(name), "localhost"];
         let addresses = interfaces::addresses().into_iter().chain([address, Ipv4Addr::LOCALHOST.into()]).collect();
-        Self { name: name.to_owned(), addresses, host_names: host_names.map(str::to_owned).into() }
+        Self { name: name.to_owned(), addresses, host_names: host_names.map(str::to_owned).into(), is_arbiter: false }
     }
 
     /// A host that has only an etcd server, which the others reach by its address.
     pub(crate) fn arbiter(name: &str, address: IpAddr) -> Self {
-        Self { name: name.to_owned(), addresses: [address].into(), host_names: BTreeSet::new() }
+        Self { name: name.to_owned(), addresses: [address].into(), host_names: BTreeSet::new(), is_arbiter: true }
     }
 
     /// That of the first certificate in this text.
@@ -139,7 +146,12 @@ impl Subject {
         let own = certificates(chain).into_iter().next().ok_or_else(unusable)?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&own).map_err(|_| unusable())?;
         let names = parsed.subject_alternative_name().ok().flatten().map(|it| it.value.general_names.clone());
-        let mut subject = Self { name: super::subject_name(&own), addresses: [].into(), host_names: [].into() };
+        let is_arbiter = parsed
+            .extensions()
+            .iter()
+            .any(|it| matches!(it.parsed_extension(), ParsedExtension::NSCertType(kind) if !kind.ssl_client()));
+        let mut subject =
+            Self { name: super::subject_name(&own), addresses: [].into(), host_names: [].into(), is_arbiter };
         for name in names.unwrap_or_default() {
             if let GeneralName::DNSName(host) = name {
                 subject.host_names.insert(host.to_owned());
@@ -229,6 +241,10 @@ impl SigningAuthority {
         parameters.use_authority_key_identifier_extension = true;
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        if subject.is_arbiter {
+            let (id, content) = NO_DATABASE_CLIENT;
+            parameters.custom_extensions.push(CustomExtension::from_oid_content(&id, content.into()));
+        }
         let certificate = parameters.signed_by(key, &self.issuer()?).map_err(failed)?;
         Ok(certificate.pem() + &self.cross + self.certificate.trim_start())
     }

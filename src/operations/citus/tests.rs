@@ -25,6 +25,8 @@ struct World {
     members: Vec<&'static str>,
     /// The synchronous standby, which has no key.
     absent: Option<&'static str>,
+    /// The hosts that have left etcd.
+    released: Vec<String>,
     job: Option<MoveJob>,
     /// The state in which a job ends after its first move.
     job_ends_as: Option<&'static str>,
@@ -108,9 +110,16 @@ impl ShardHost for FakeCoordinator {
         self.call(|world| world.is_marked = true)
     }
 
+    async fn release_host(&self, _: u32, name: &str) -> Result<bool, String> {
+        if name == "needed" {
+            return Err("etcd needs it".to_owned());
+        }
+        self.call(|world| world.released.push(name.to_owned())).map(|()| true)
+    }
+
     async fn dismiss(&self, member: &Member) -> Result<(), String> {
         let mut world = self.0.lock();
-        assert!(world.is_unregistered);
+        assert!(world.is_unregistered && world.released.contains(&member.name.to_string()));
         if member.name == "patroni" {
             return Err("it cannot leave".to_owned());
         }
@@ -154,6 +163,8 @@ async fn a_run_is_done_only_if_its_state_is_seen() {
         (Some(2), World { job: running(), ..usual() }, RunResult::Done, "its members have left"),
         (Some(2), World { job_ends_as: Some("finished"), ..usual() }, RunResult::Failed, "still has shards: 2"),
         (Some(2), World { absent: Some("c"), ..usual() }, RunResult::Done, "must stay off: c"),
+        (Some(2), World { members: vec!["needed"], ..usual() }, RunResult::Partly, "still has members: needed"),
+        (Some(2), World { absent: Some("needed"), ..usual() }, RunResult::Partly, "is not removed"),
         (Some(2), World { members: vec!["patroni"], ..usual() }, RunResult::Partly, "still has members: patroni"),
         (Some(2), World { shards: 0, is_marked: true, is_unregistered: true, ..usual() }, RunResult::Done, "have left"),
     ];

@@ -449,7 +449,8 @@ pub async fn server_health(client: &Client) -> Result<Value, Error> {
 pub async fn trusting_rules(client: &Client) -> Result<Vec<String>, Error> {
     const QUERY: &str = "SELECT DISTINCT pg_catalog.concat_ws(' ', r.type, pg_catalog.array_to_string(r.database, ','), \
          pg_catalog.array_to_string(r.user_name, ','), r.address, r.netmask, r.auth_method) \
-         FROM pg_catalog.pg_hba_file_rules r WHERE r.auth_method = 'trust' ORDER BY 1 LIMIT 20";
+         FROM pg_catalog.pg_hba_file_rules r WHERE r.auth_method = 'trust' \
+         AND NOT coalesce(r.options && '{clientcert=verify-ca,clientcert=verify-full}', false) ORDER BY 1 LIMIT 20";
     client.query_typed(QUERY, &[]).await?.iter().map(|row| row.try_get(0)).collect()
 }
 

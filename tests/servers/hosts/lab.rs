@@ -62,6 +62,8 @@ pub struct Lab {
     dir: tempfile::TempDir,
     /// The directory with `pgherd` and `pgherdctl`.
     pub programs: PathBuf,
+    /// PostgreSQL's programs, unless they are the usual ones.
+    pub postgres: Option<PathBuf>,
     /// Other programs that run on the hosts.
     others: Vec<Child>,
     /// The commands that run members, by host.
@@ -112,7 +114,15 @@ impl Lab {
             network::shell(&format!("mount --bind {program} {}", here.display()));
         }
         nix::unistd::chown(dir.path(), Some(user.uid), Some(user.gid)).unwrap();
-        Self { dir, programs, others: Vec::new(), commands: BTreeMap::new(), steps: Vec::new(), began: Instant::now() }
+        Self {
+            dir,
+            programs,
+            postgres: None,
+            others: Vec::new(),
+            commands: BTreeMap::new(),
+            steps: Vec::new(),
+            began: Instant::now(),
+        }
     }
 
     pub fn dir(&self, host: usize) -> PathBuf {
@@ -126,6 +136,9 @@ impl Lab {
         command.arg(format!("--net={}", namespace(host))).args(["unshare", "--uts", "sh", "-c", set_name, &name(host)]);
         command.args(["setpriv", "--reuid", USER, "--regid", USER, "--init-groups", "--pdeathsig", "KILL"]);
         command.arg(self.programs.join(program)).env("HOME", self.dir.path()).env("TMPDIR", self.dir.path());
+        if let Some(first) = &self.postgres {
+            command.env("PATH", format!("{}:{}", first.display(), std::env::var("PATH").unwrap()));
+        }
         command.stdin(Stdio::null());
         command
     }

@@ -11,12 +11,12 @@ fn change_address(host: usize, verb: &str, address: &str) {
 }
 
 /// An address in the network of the hosts that none has.
-fn other_address(host: usize) -> String {
+pub fn other_address(host: usize) -> String {
     format!("{}.{}", address(host).rsplit_once('.').unwrap().0, 101 + host)
 }
 
 /// Lets a host that is off get another address.
-fn renumber(host: usize) {
+pub fn renumber(host: usize) {
     change_address(host, "del", &address(host));
     change_address(host, "add", &other_address(host));
 }

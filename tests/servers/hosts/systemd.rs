@@ -3,8 +3,8 @@
 mod emergencies;
 mod fleet;
 mod kinds;
-mod machines;
-mod reader;
+pub mod machines;
+pub mod reader;
 
 use std::collections::HashSet;
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::cluster::Operation;
+use crate::cluster::citus::{COORDINATOR, is_removed};
 use crate::cluster::printable;
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Asks, Completion, Features};
@@ -12,7 +13,7 @@ use crate::ctl::change::member_request::does_leader_pass;
 use crate::ctl::change::waiter::{Look, Waiter};
 use crate::ctl::log::CommandEvent;
 use crate::ctl::log::record;
-use crate::ctl::view::ClusterTiming;
+use crate::ctl::view::{ClusterTiming, Groups, advice_in_group};
 use crate::ctl::{Context, CtlError, Exit};
 use crate::etcd::OwnEtcd;
 
@@ -152,11 +153,11 @@ pub(super) async fn recover(context: &Context<'_>, args: &RecoverStoreArgs) -> R
     confirm_lost(context, args, &lost, &listed).await?;
     begin_generation(context, &etcd).await?;
     context.report(&format!("etcd answers again, with one server on {own}"))?;
-    let session = ClusterSession::new(context, cluster, context.default_group())?;
+    let session = ClusterSession::new(context, cluster, context.all_groups())?;
     // `forget` finds the lost hosts there, of which the new etcd may know nothing else.
     let members = lost.iter().map(|name| (*name).into()).collect();
     record::begin(context, session.dcs(), Operation { members, ..Operation::default() }).await?;
-    let end = wait_for_leader(&session).await?;
+    let end = wait_for_leaders(&session).await?;
     for name in &lost {
         session.message(&format!("If {name} does not return: pgherdctl forget {cluster} {name}"))?;
     }
@@ -209,6 +210,24 @@ async fn begin_generation(context: &Context<'_>, etcd: &OwnEtcd) -> Result<(), C
     })
 }
 
+/// One etcd serves all groups.
+async fn wait_for_leaders(session: &ClusterSession<'_>) -> Result<Exit, CtlError> {
+    if session.groups() == Groups::Plain {
+        return wait_for_leader(session).await;
+    }
+    let of_group = async |group: u32| {
+        wait_for_leader(&ClusterSession::new(session.context(), session.cluster, Groups::One(group.into()))?).await
+    };
+    let mut end = of_group(COORDINATOR).await?;
+    let all = session.load_after_request("etcd is recovered, but the other groups are unknown").await?;
+    for (group, _) in all.workers.iter().filter(|(_, keys)| !is_removed(keys)) {
+        if of_group(*group).await? != Exit::Done {
+            end = Exit::Partly;
+        }
+    }
+    Ok(end)
+}
+
 /// Reports who leads. A replica does not take over by itself if it may lack commits: that is the operator's decision.
 async fn wait_for_leader(session: &ClusterSession<'_>) -> Result<Exit, CtlError> {
     let (cluster, unknown) = (session.cluster, "etcd is recovered, but the state of the cluster is unknown");
@@ -222,11 +241,15 @@ async fn wait_for_leader(session: &ClusterSession<'_>) -> Result<Exit, CtlError>
             loaded => Look::NotYet(loaded.map(|_| None)),
         })
     };
+    let place = if let Groups::One(group) = session.groups() { format!(" in group {group}") } else { String::new() };
     if let Some(name) = session.waiter().until(ttl + ELECTION_MARGIN, look).await? {
-        session.result(&format!("{name} leads cluster {cluster}"))?;
+        session.result(&format!("{name} leads cluster {cluster}{place}"))?;
         return Ok(Exit::Done);
     }
     let next = format!("choose the member with the most WAL in `list`: pgherdctl failover {cluster} --candidate NAME");
-    session.problem("no member has taken over by itself", Some(&next))?;
+    session.problem(
+        &format!("no member has taken over by itself{place}"),
+        Some(&advice_in_group(&next, cluster, session.groups())),
+    )?;
     Ok(Exit::Partly)
 }

@@ -106,6 +106,11 @@ async fn running_cluster(
              add -c and the member's file",
         ));
     };
+    if settings.citus.is_some() {
+        let error =
+            CtlError::new(format!("{scope} cannot become a fleet")).because("the machines of a fleet have no groups");
+        return Err(error.next(format!("add each host with the line of: pgherdctl invite {scope} --group NUMBER")));
+    }
     let view = context.load_known(scope, context.default_group()).await?;
     let system_id = view.initialize.clone().filter(|id| !id.is_empty());
     match (system_id, store.has_backup().await.map_err(unreadable)?) {

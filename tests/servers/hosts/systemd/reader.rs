@@ -20,7 +20,7 @@ fn places(block: &str) -> Vec<usize> {
 }
 
 /// A line that runs a block in a terminal, and answers its questions with yes.
-fn typed(block: &str, options: &str) -> String {
+pub fn typed(block: &str, options: &str) -> String {
     let answers = "printf 'y\\ny\\n'";
     format!(
         "cat >/run/block <<'END'\n{SESSION}\n{block}END\n{answers} | script -qec 'bash {options} /run/block' /dev/null"

@@ -1,0 +1,28 @@
+//! The way of the coordinator's connections to itself, which Citus opens for its copy of the reference tables.
+
+use super::{BEGIN, CitusSession, STATEMENT_LIMIT};
+use crate::cluster::citus::COORDINATOR;
+use crate::config::citus::logins::loopback;
+use crate::postgres::PgError;
+use crate::postgres::installation::Installation;
+
+/// With `citus.trust_certificates`, leads them through the loopback address: only there does the coordinator accept a
+/// certificate instead of a password. `false`: it has no row of its own yet.
+pub async fn use_loopback(installation: &Installation) -> Result<bool, PgError> {
+    let config = installation.config();
+    let citus = config.citus.as_ref().filter(|citus| citus.trusts_certificates && citus.is_coordinator());
+    let Some((citus, address)) = citus.zip(loopback(&config.listen_addresses)) else { return Ok(true) };
+    let own = format!("pg_dist_node WHERE groupid = {COORDINATOR} AND noderole = 'primary'");
+    // An entry of the operator stays.
+    let statements = format!(
+        "{BEGIN}; INSERT INTO pg_dist_poolinfo AS old SELECT nodeid, 'host={address}' FROM {own} ON CONFLICT (nodeid) \
+         DO UPDATE SET poolinfo = excluded.poolinfo WHERE old.poolinfo IN ('host=127.0.0.1', 'host=::1'); \
+         SELECT 1 FROM pg_dist_poolinfo NATURAL JOIN {own}; COMMIT"
+    );
+    for name in &citus.databases {
+        if CitusSession::open(installation, name).await?.value(STATEMENT_LIMIT, &statements).await?.is_none() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
