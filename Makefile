@@ -15,7 +15,7 @@ FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help book build install package image demo quick test build-for-glibc setup-demo setup-book setup-package setup-test setup-container test-container test-series test-seeds test-witnesses test-hosts test-fleet test-citus test-systemd test-install test-large test-upgrade test-consumers test-postgresql-19 setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help book build install package image demo quick test build-for-glibc setup-demo setup-book setup-package setup-test setup-container test-container test-series test-seeds test-witnesses test-hosts test-fleet setup-citus test-citus test-systemd test-install test-large test-upgrade test-consumers test-postgresql-19 setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-citus bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
@@ -34,7 +34,7 @@ help:
 	@echo 'make test-witnesses    faults of a leader with `fast_failover`, with times (needs root; takes hours, or give ROUNDS=5)'
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
 	@echo 'make test-fleet        machines that a script starts and ends, with times; ROUNDS=4 for fewer simultaneous starts (needs root)'
-	@echo 'make test-citus        Citus clusters with the real extension; PGHERD_TEST_CITUS names the programs of its PostgreSQL'
+	@echo 'make test-citus        Citus clusters with the real extension; PGHERD_TEST_CITUS names the programs of its PostgreSQL (needs root)'
 	@echo 'make test-systemd      the package on three hosts with systemd: their life, and emergencies with their repairs (needs root)'
 	@echo 'make test-upgrade      major upgrades between all versions, some under load with times, and agents killed at each step'
 	@echo 'make test-consumers    a subscriber through 20 failovers under load'
@@ -47,6 +47,7 @@ help:
 	@echo 'make bench             write outages of pgherd and Patroni; with DCS=consul (zookeeper, kubernetes, etcd, etcd3) on that DCS,'
 	@echo '                       with BACKUP=1 those of pgherd with and without a running backup; COMMITS=1: the cost of quorum mode;'
 	@echo '                       BUSY=1: those of a server under load, with their parts (takes hours, needs 50 GB in /tmp)'
+	@echo 'make bench-citus       what clients of a Citus cluster see with pgherd and Patroni; needs the same as test-citus; ROUNDS=3'
 	@echo 'make bench-pooler      transactions of pgbench that fail during 20 switchovers with --pooler'
 	@echo 'make bench-at-rest     memory, processor time, DCS and REST requests of pgherd and Patroni'
 	@echo 'make bench-ctl         time, memory and DCS reads of pgherdctl and patronictl'
@@ -141,23 +142,25 @@ test-seeds: setup-demo
 
 test-hosts: export PGHERD_TEST_NO_SKIP := 1
 test-hosts: setup-test
-	$(CARGO) test --test servers -- --ignored --nocapture --test-threads 1 hosts:: --skip fast_failover --skip systemd:: --skip fleet::
+	$(CARGO) test --test servers -- --ignored --nocapture --test-threads 1 hosts:: --skip fast_failover --skip systemd:: --skip fleet:: --skip citus
 
 test-fleet: export PGHERD_TEST_NO_SKIP := 1
 test-fleet: setup-test
 	$(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS)) $(CARGO) test --test servers -- --include-ignored --nocapture --test-threads 1 fleet
 
-test-citus: export PGHERD_TEST_NO_SKIP := 1
-test-citus:
+setup-citus:
 	@[ -x "$$PGHERD_TEST_CITUS/pg_config" ] && [ -e "$$("$$PGHERD_TEST_CITUS/pg_config" --pkglibdir)/citus.so" ] || { \
 	  echo 'This needs a PostgreSQL with Citus, which the user postgres can read. Name the directory of its programs:'; \
-	  echo '  make test-citus PGHERD_TEST_CITUS=/usr/lib/postgresql/17/bin'; exit 1; }
+	  echo '  make $(MAKECMDGOALS) PGHERD_TEST_CITUS=/usr/lib/postgresql/17/bin'; exit 1; }
 	@.ci/setup test
-	$(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS)) $(CARGO) test --test servers -- --include-ignored --nocapture --test-threads 1 e2e::citus::
+
+test-citus: export PGHERD_TEST_NO_SKIP := 1
+test-citus: setup-citus
+	$(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS)) $(CARGO) test --test servers -- --include-ignored --nocapture --test-threads 1 citus --skip citus::benchmark::
 
 test-systemd: export PGHERD_TEST_NO_SKIP := 1
 test-systemd: setup-test
-	$(CARGO) test --test servers -- --include-ignored --nocapture --test-threads 1 hosts::systemd:: --skip fleet::
+	$(CARGO) test --test servers -- --include-ignored --nocapture --test-threads 1 hosts::systemd:: --skip fleet:: --skip citus
 
 test-witnesses: export PGHERD_TEST_NO_SKIP := 1
 test-witnesses: setup-test
@@ -196,6 +199,11 @@ generated:
 bench: setup-test
 	$(if $(DCS),PGHERD_BENCH_DCS=$(DCS)) $(if $(BACKUP),PGHERD_BENCH_BACKUP=1) $(if $(COMMITS),PGHERD_BENCH_COMMITS=1) \
 	  $(if $(BUSY),PGHERD_BENCH_BUSY=1) $(CARGO) bench --bench write_outage
+
+bench-citus: export PGHERD_TEST_NO_SKIP := 1
+bench-citus: export PGHERD_TEST_PROGRAMS := $(abspath $(or $(PROGRAMS),target/release))
+bench-citus: setup-citus $(if $(PROGRAMS),,build)
+	$(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS)) $(CARGO) test --test servers -- --ignored --nocapture citus::benchmark::
 
 bench-pooler: setup-test
 	PGHERD_TEST_NO_SKIP=1 PGHERD_POOLER_SWITCHOVERS=20 $(CARGO) test --test servers through_haproxy_and_pgbouncer -- --nocapture

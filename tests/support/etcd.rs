@@ -66,6 +66,17 @@ impl Server {
         server
     }
 
+    /// A single etcd member that other hosts reach at this address.
+    pub fn etcd_at(address: &str, port: u16) -> Self {
+        let (program, peer) = (find_etcd().expect("the test was skipped without it"), free_port());
+        let (url, peers) = (format!("http://{address}:{port}"), format!("m=http://127.0.0.1:{peer}"));
+        let both = format!("{url},http://127.0.0.1:{port}");
+        let extra = ["--listen-client-urls", &both, "--advertise-client-urls", &url];
+        let mut server = Self::etcd_unready(program, "m", port, peer, &peers, &extra);
+        server.wait();
+        server
+    }
+
     /// An etcd cluster of three members.
     pub fn etcd_cluster() -> [Self; 3] {
         Self::etcd_cluster_with(&[])

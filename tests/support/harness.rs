@@ -14,8 +14,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::etcd::Server;
-use super::violations;
+use super::{network, violations};
 
+mod hosts;
 mod requests;
 mod safety;
 
@@ -45,6 +46,8 @@ pub struct TestMember {
     pub kind: AgentKind,
     pub api_port: u16,
     pub pg_port: u16,
+    /// See [`Cluster::move_to_hosts`].
+    host: Option<usize>,
     agent: Option<Child>,
 }
 
@@ -116,7 +119,7 @@ impl Cluster {
         set_owner(dir.path());
         let store = match store {
             Store::Etcd => Some(Server::etcd(&[])),
-            Store::Embedded => Some(Server::embedded(program_path("pgherd"))),
+            Store::Embedded => Some(Server::embedded(&program_path("pgherd"))),
             Store::External => None,
         };
         let mut cluster = Self {
@@ -272,7 +275,14 @@ impl Cluster {
 
     /// Adds a member and writes its configuration file. Its agent does not run yet.
     pub fn configure(&mut self, name: &str, kind: AgentKind) {
-        let member = TestMember { name: name.into(), kind, api_port: free_port(), pg_port: free_port(), agent: None };
+        let member = TestMember {
+            name: name.into(),
+            kind,
+            api_port: free_port(),
+            pg_port: free_port(),
+            host: None,
+            agent: None,
+        };
         let data_dir = self.path(&format!("data-{name}"));
         let text = json!({
             "scope": self.scope,
@@ -332,7 +342,7 @@ impl Cluster {
             AgentKind::Patroni => venv("patroni"),
         };
         let log = fs::File::options().create(true).append(true).open(self.path(&format!("{name}.log"))).unwrap();
-        let mut command = as_user(&program);
+        let mut command = self.members[i].on_host(as_user(&program));
         command.arg(self.path(&format!("{name}.yml"))).current_dir(self.dir.path()).env("HOME", self.dir.path());
         command.env_remove("RUST_LOG").stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         command.envs(self.environment.iter().cloned()).envs(environment.iter().copied());
@@ -482,7 +492,7 @@ impl Cluster {
     // ---- SQL ----
 
     pub fn dsn(&self, i: usize) -> String {
-        let host = if self.through_socket { self.dir.path().to_str().unwrap() } else { "127.0.0.1" };
+        let host = if self.through_socket { self.dir.path().display().to_string() } else { self.members[i].address() };
         format!(
             "host={host} port={} user=postgres password={PASSWORD} dbname=postgres connect_timeout=2",
             self.members[i].pg_port
@@ -575,11 +585,13 @@ fn other_version(member: &str) -> Option<PathBuf> {
     std::env::var_os("PGHERD_TEST_OTHER_VERSION").filter(|_| member == "n1").map(PathBuf::from)
 }
 
-fn program_path(program: &str) -> &'static str {
-    match program {
+/// `PGHERD_TEST_PROGRAMS` names a directory with another build of the programs.
+fn program_path(program: &str) -> String {
+    let own = match program {
         "pgherd" => env!("CARGO_BIN_EXE_pgherd"),
         _ => env!("CARGO_BIN_EXE_pgherdctl"),
-    }
+    };
+    std::env::var("PGHERD_TEST_PROGRAMS").map_or_else(|_| own.to_owned(), |directory| format!("{directory}/{program}"))
 }
 
 /// Sends a signal (`TERM`, `KILL`, `STOP`, …) to a process, which may have ended already.
@@ -627,9 +639,19 @@ pub async fn http_within(
     path: &str,
     body: Option<String>,
 ) -> Option<(u16, String)> {
+    http_to(("127.0.0.1", port), limit, method, path, body).await
+}
+
+async fn http_to(
+    address: (&str, u16),
+    limit: Duration,
+    method: &str,
+    path: &str,
+    body: Option<String>,
+) -> Option<(u16, String)> {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let work = async {
-        let mut socket = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.ok()?;
+        let mut socket = tokio::net::TcpStream::connect(address).await.ok()?;
         let body = body.unwrap_or_default();
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",

@@ -4,6 +4,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use super::prerequisites::found_or_skip;
+use super::processes::test_name;
+use super::violations;
+
 /// The first three bytes of every address. The network exists only in this program's network namespace.
 const SUBNET: &str = "10.213.9";
 const BRIDGE: &str = "pgherd";
@@ -40,6 +44,11 @@ pub fn address(i: usize) -> String {
     format!("{SUBNET}.{}", i + 1)
 }
 
+/// The address of the test itself.
+pub fn client_address() -> String {
+    format!("{SUBNET}.254")
+}
+
 /// The network of all hosts.
 pub fn network() -> String {
     format!("{SUBNET}.0/24")
@@ -64,6 +73,25 @@ pub fn in_own_namespaces(program: &Path) -> Command {
     // The shell is process 1 of the namespace: it adopts orphaned processes, and exits with the program.
     command.args(["bash", "-c", "\"$0\" \"$@\"; exit $?"]).arg(program);
     command
+}
+
+/// Set for the process that runs in its own namespaces.
+const INSIDE: &str = "PGHERD_TEST_HOSTS";
+
+/// Runs the body of the calling test in namespaces of its own.
+pub fn run_test(test: impl FnOnce()) {
+    if std::env::var_os(INSIDE).is_some() {
+        return test();
+    }
+    violations::assert_first_attempt_was_safe();
+    let is_root = nix::unistd::geteuid().is_root();
+    if found_or_skip(is_root.then_some(()), "the right to create network namespaces: run as root", "sudo").is_none() {
+        return;
+    }
+    let mut command = in_own_namespaces(&std::env::current_exe().unwrap());
+    let name = test_name();
+    command.args([&name, "--exact", "--include-ignored", "--nocapture"]).env(INSIDE, "1").stdin(Stdio::null());
+    assert!(command.status().unwrap().success(), "{name} failed");
 }
 
 /// Creates the bridge, with an address for the clients, and the hosts.

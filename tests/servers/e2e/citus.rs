@@ -8,8 +8,10 @@ use serde_json::json;
 
 use crate::support::harness::AgentKind::{Patroni, Pgherd};
 
+mod benchmark;
 mod clients;
 mod fixture;
+mod lost_host;
 mod shards;
 
 use clients::{Clients, Work};

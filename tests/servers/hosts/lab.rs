@@ -13,8 +13,7 @@ use pgherd::config::etcd_servers::ServerList;
 use serde_json::Value;
 
 use crate::support::network::{self, address, namespace};
-use crate::support::prerequisites::found_or_skip;
-use crate::support::processes::{kill_processes_of, processes_of, test_name};
+use crate::support::processes::{kill_processes_of, processes_of};
 use crate::support::violations;
 
 /// The name of the cluster.
@@ -32,23 +31,9 @@ const RUNS: &str = "Ctrl-C stops this member";
 /// No step may take longer, also on a busy machine.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Set for the process that runs in its own namespaces.
-const INSIDE: &str = "PGHERD_TEST_HOSTS";
-
 /// Runs the body of the calling test in namespaces of its own.
 pub fn run(test: impl FnOnce(&mut Lab)) {
-    if std::env::var_os(INSIDE).is_some() {
-        return test(&mut Lab::new());
-    }
-    violations::assert_first_attempt_was_safe();
-    let is_root = nix::unistd::geteuid().is_root();
-    if found_or_skip(is_root.then_some(()), "the right to create network namespaces: run as root", "sudo").is_none() {
-        return;
-    }
-    let mut command = network::in_own_namespaces(&std::env::current_exe().unwrap());
-    let name = test_name();
-    command.args([&name, "--exact", "--include-ignored", "--nocapture"]).env(INSIDE, "1").stdin(Stdio::null());
-    assert!(command.status().unwrap().success(), "{name} failed");
+    network::run_test(|| test(&mut Lab::new()));
 }
 
 /// A step with its duration.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use pgherd::ha::{decide, replay};
 use serde_json::Value;
 
-use super::{AgentKind, Cluster, http_within, is_running, stderr, stdout};
+use super::{AgentKind, Cluster, http_to, is_running, stderr, stdout};
 
 /// How long a member may take to answer. Its machine may be busy.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
@@ -30,7 +30,8 @@ impl Cluster {
         assert!(matches!(answer, Some((200, _))), "{change}: {answer:?}\n{}", self.dump());
     }
 
-    async fn send(
+    /// Sends a request with a time limit of its own.
+    pub async fn send(
         &self,
         limit: Duration,
         method: &str,
@@ -38,9 +39,9 @@ impl Cluster {
         path: &str,
         body: Option<String>,
     ) -> Option<(u16, String)> {
-        let port = self.members[i].api_port;
-        let Some(client) = &self.over_tls else { return http_within(limit, method, port, path, body).await };
-        let request = client.request(method.parse().unwrap(), format!("https://127.0.0.1:{port}{path}"));
+        let (host, port) = (self.members[i].address(), self.members[i].api_port);
+        let Some(client) = &self.over_tls else { return http_to((&host, port), limit, method, path, body).await };
+        let request = client.request(method.parse().unwrap(), format!("https://{host}:{port}{path}"));
         let response = request.timeout(limit).body(body.unwrap_or_default()).send().await.ok()?;
         Some((response.status().as_u16(), response.text().await.ok()?))
     }

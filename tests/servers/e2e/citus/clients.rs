@@ -43,6 +43,10 @@ pub struct Experience {
     pub failures: Vec<(Work, String)>,
     /// The longest time between two successful writes.
     pub write_gap: Duration,
+    /// The same for transfers.
+    pub transfer_gap: Duration,
+    /// The longest time that a client has waited for a result or an error.
+    pub longest_statement: Duration,
     successes: Vec<Work>,
 }
 
@@ -81,17 +85,24 @@ async fn send(client: &mut Option<Client>, dsn: &str, statement: &str) -> Result
 async fn work(kind: Work, dsn: String, ledger: Arc<Mutex<Ledger>>) {
     let (mut client, mut last) = (None, Instant::now());
     for number in 1.. {
+        let sent = Instant::now();
         let result = send(&mut client, &dsn, &kind.statement(number)).await;
         {
             let Ledger { experience, acknowledged } = &mut *ledger.lock();
+            experience.longest_statement = experience.longest_statement.max(sent.elapsed());
             match result {
-                Ok(()) if kind == Work::Write => {
-                    experience.write_gap =
-                        experience.write_gap.max(std::mem::replace(&mut last, Instant::now()).elapsed());
+                Ok(()) => {
+                    let gap = std::mem::replace(&mut last, Instant::now()).elapsed();
                     experience.successes.push(kind);
-                    acknowledged.insert(number);
+                    match kind {
+                        Work::Write => {
+                            experience.write_gap = experience.write_gap.max(gap);
+                            acknowledged.insert(number);
+                        }
+                        Work::Transfer => experience.transfer_gap = experience.transfer_gap.max(gap),
+                        Work::Read => {}
+                    }
                 }
-                Ok(()) => experience.successes.push(kind),
                 Err(error) => {
                     experience.failures.push((kind, error.as_db_error().map_or(error.to_string(), ToString::to_string)))
                 }
@@ -123,11 +134,20 @@ impl Clients {
         clients
     }
 
+    pub fn forget_successes(&self) {
+        self.ledger.lock().experience.successes.clear();
+    }
+
+    /// Whether each client has had ten successes since [`Self::forget_successes`].
+    pub fn do_work(&self) -> bool {
+        let works = |kind: &Work| self.ledger.lock().experience.successes.iter().filter(|it| *it == kind).count() >= 10;
+        self.tasks.iter().all(|(kind, _)| works(kind))
+    }
+
     /// Waits until each client has had ten more successes.
     pub async fn take(&self, groups: &Groups) -> Experience {
-        self.ledger.lock().experience.successes.clear();
-        let works = |kind: &Work| self.ledger.lock().experience.successes.iter().filter(|it| *it == kind).count() >= 10;
-        groups.cluster.until("all clients work", LIMIT, async || self.tasks.iter().all(|(kind, _)| works(kind))).await;
+        self.forget_successes();
+        groups.cluster.until("all clients work", LIMIT, async || self.do_work()).await;
         std::mem::take(&mut self.ledger.lock().experience)
     }
 
@@ -142,5 +162,39 @@ impl Clients {
             let holds = async || groups.run("SELECT sum(amount) FROM accounts").await == ["0"];
             groups.cluster.until("the sum of all transfers is 0", Duration::from_secs(25), holds).await;
         }
+    }
+}
+
+/// Sessions that begin after a fault, and write to one group. Only with Citus.
+pub struct Newcomers {
+    dsn: String,
+    insert: String,
+}
+
+impl Newcomers {
+    /// Creates their table.
+    pub async fn new(groups: &Groups, group: u32) -> Self {
+        let table = "CREATE TABLE probes (id int); SELECT create_distributed_table('probes', 'id', shard_count := 4)";
+        groups.run(table).await;
+        let of_group = format!(
+            "SELECT min(id) FROM generate_series(1, 100) id, pg_dist_placement \
+             WHERE groupid = {group} AND shardid = get_shard_id_for_distribution_column('probes', id)"
+        );
+        let insert = format!("INSERT INTO probes VALUES ({})", groups.run(&of_group).await[0]);
+        Self { dsn: groups.coordinator_dsn() + " options=-cstatement_timeout=900", insert }
+    }
+
+    /// Ten sessions take turns, so that a write is tried every 100 ms while others wait. Ends with the first success.
+    pub async fn first_write(&self) {
+        let (began, period) = (tokio::time::Instant::now(), Duration::from_secs(1));
+        let session = |number: u32| async move {
+            let (mut client, mut turns) = (None, tokio::time::interval_at(began + period / 10 * number, period));
+            turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+            turns.tick().await;
+            while send(&mut client, &self.dsn, &self.insert).await.is_err() {
+                turns.tick().await;
+            }
+        };
+        futures::future::select_all((0..10).map(|number| Box::pin(session(number)))).await;
     }
 }

@@ -63,8 +63,8 @@ impl Groups {
     /// For clients of the coordinator.
     pub fn coordinator_dsn(&self) -> String {
         let members = self.cluster.members.iter().zip(&self.of).filter(|(_, group)| **group == 0);
-        let ports = Vec::from_iter(members.map(|(member, _)| member.pg_port.to_string()));
-        let (hosts, ports) = (vec!["127.0.0.1"; ports.len()].join(","), ports.join(","));
+        let (hosts, ports): (Vec<_>, Vec<_>) = members.map(|(it, _)| (it.address(), it.pg_port.to_string())).unzip();
+        let (hosts, ports) = (hosts.join(","), ports.join(","));
         format!(
             "host={hosts} port={ports} user=postgres password={PASSWORD} dbname={DATABASE} target_session_attrs=read-write"
         )
@@ -95,7 +95,7 @@ impl Groups {
     }
 
     pub async fn leader(&self, group: u32) -> Option<usize> {
-        for i in self.members(group) {
+        for i in self.members(group).filter(|i| self.cluster.runs(*i)) {
             if self.cluster.get(i, "/primary").await.is_some_and(|(status, _)| status == 200) {
                 return Some(i);
             }
@@ -188,8 +188,7 @@ impl Groups {
     pub async fn switch_over(&self, group: u32) {
         let (leader, candidate) = (self.leader(group).await.unwrap(), self.replica(group).await);
         let body = json!({"leader": self.name(leader), "candidate": self.name(candidate)}).to_string();
-        let port = self.cluster.members[leader].api_port;
-        let answer = crate::support::harness::http_within(LIMIT, "POST", port, "/switchover", Some(body)).await;
+        let answer = self.cluster.send(LIMIT, "POST", leader, "/switchover", Some(body)).await;
         assert!(answer.as_ref().is_some_and(|(status, _)| *status == 200), "{answer:?}\n{}", self.cluster.dump());
         self.settle().await;
     }
@@ -204,4 +203,9 @@ impl Groups {
     pub fn group_list(&self) -> Value {
         serde_json::from_str(&self.cluster.run_ctl(&["group", "list", "-f", "json"])).unwrap()
     }
+}
+
+/// How often an event is repeated.
+pub fn rounds(usual: i64) -> i64 {
+    std::env::var("PGHERD_ROUNDS").map_or(usual, |rounds| rounds.parse().unwrap())
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::assert_undisturbed;
 use super::clients::Clients;
-use super::fixture::{DATABASE, Groups, LIMIT, real_citus};
+use super::fixture::{DATABASE, Groups, LIMIT, real_citus, rounds};
 use crate::support::harness::AgentKind::{self, Patroni, Pgherd};
 use crate::support::harness::signal;
 
@@ -14,10 +14,6 @@ use crate::support::harness::signal;
 fn configured(kind: AgentKind, members: &[u32]) -> Groups {
     assert!(real_citus().is_some(), "PGHERD_TEST_CITUS must name the programs of a PostgreSQL with Citus");
     Groups::new(&Vec::from_iter(members.iter().map(|group| (*group, kind))), &[DATABASE])
-}
-
-fn rounds(usual: i64) -> i64 {
-    std::env::var("PGHERD_ROUNDS").map_or(usual, |rounds| rounds.parse().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,144 @@
+//! The loss of a worker's host: its packets vanish. Times are figures, and fail no test.
+
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use super::clients::{Clients, Experience, Newcomers};
+use super::fixture::{DATABASE, Groups, LIMIT, real_citus, rounds};
+use crate::support::harness::AgentKind;
+use crate::support::network;
+
+/// The group that loses its leader.
+const GROUP: u32 = 1;
+
+/// Runs the body of the calling test in a network of its own, with this number of hosts.
+pub fn with_hosts(count: usize, test: impl Future<Output = ()>) {
+    assert!(real_citus().is_some(), "PGHERD_TEST_CITUS must name the programs of a PostgreSQL with Citus");
+    network::run_test(|| {
+        network::build(count);
+        // PostgreSQL leaves files there when it is killed.
+        network::shell("mount -t tmpfs -o mode=1777 none /dev/shm");
+        tokio::runtime::Runtime::new().unwrap().block_on(test);
+    });
+}
+
+/// What has followed a loss, while the host stayed away.
+pub struct Loss {
+    /// From the loss to the first new write to the group. `None`: there was none within the time limit.
+    pub outage: Option<Duration>,
+    /// Within the time limit, all clients have worked again, and no prepared transaction was left.
+    pub is_over: bool,
+    /// The highest age that a prepared transaction was seen with.
+    pub oldest_prepared: Duration,
+    pub seen: Experience,
+}
+
+/// A running cluster with a host for each member, and its clients.
+pub struct Hosted {
+    pub groups: Groups,
+    pub clients: Clients,
+    newcomers: Newcomers,
+}
+
+impl Hosted {
+    /// With the time limits of the guide's example. `members`: their groups. `recovery_ms`: how often Citus recovers
+    /// prepared transactions by itself, or -1.
+    pub async fn start(kind: AgentKind, members: &[u32], recovery_ms: i32) -> Self {
+        let mut groups = Groups::new(&Vec::from_iter(members.iter().map(|group| (*group, kind))), &[DATABASE]);
+        groups.cluster.move_to_hosts();
+        for i in 0..members.len() {
+            groups.cluster.reconfigure(i, |document| {
+                // Small files of WAL keep the rewinds short.
+                document["bootstrap"]["initdb"].as_array_mut().unwrap().push(json!({"wal-segsize": "1"}));
+                let dynamic = &mut document["bootstrap"]["dcs"];
+                dynamic["fast_failover"] = json!("auto");
+                dynamic["postgresql"]["keep_failed_copies"] = json!(1);
+                let parameters = &mut dynamic["postgresql"]["parameters"];
+                parameters["citus.node_conninfo"] =
+                    json!("sslmode=prefer tcp_user_timeout=10000 keepalives_idle=5 keepalives_interval=2");
+                parameters["citus.node_connection_timeout"] = json!(3000);
+                parameters["citus.recover_2pc_interval"] = json!(recovery_ms);
+            });
+        }
+        groups.start(0..members.len()).await;
+        Self { newcomers: Newcomers::new(&groups, GROUP).await, clients: Clients::start(&groups).await, groups }
+    }
+
+    /// The leader of the worker, when it has its witnesses.
+    pub async fn victim(&self) -> usize {
+        let leader = self.groups.leader(GROUP).await.unwrap();
+        if self.groups.cluster.members[leader].kind == AgentKind::Pgherd {
+            self.groups.cluster.wait_fast_failover(leader, "on", LIMIT).await;
+        }
+        leader
+    }
+
+    /// The age of the oldest prepared transaction on the workers. `None`: one of them does not answer.
+    async fn prepared_age(&self) -> Option<Duration> {
+        let query = "SELECT greatest(extract(epoch FROM now() - min(prepared)), 0) FROM pg_prepared_xacts";
+        let (groups, mut oldest) = (&self.groups, Duration::ZERO);
+        for i in (0..groups.of.len()).filter(|i| groups.of[*i] != 0 && groups.cluster.runs(*i)) {
+            let seconds = groups.sql(i, "postgres", query).await.ok()?[0].parse().unwrap();
+            oldest = oldest.max(Duration::from_secs_f64(seconds));
+        }
+        Some(oldest)
+    }
+
+    /// Loses a member's host. It returns only when the loss is over, or after `limit`, because it would reset the
+    /// connections on which statements wait.
+    pub async fn lose(&mut self, member: usize, limit: Duration) -> Loss {
+        let began = Instant::now();
+        self.groups.cluster.lose_host(member);
+        let outage = tokio::time::timeout(limit, self.newcomers.first_write()).await.ok().map(|()| began.elapsed());
+        let (mut is_over, mut oldest_prepared) = (false, Duration::ZERO);
+        self.clients.forget_successes();
+        let has_ended = async || {
+            let (do_work, age) = (self.clients.do_work(), self.prepared_age().await);
+            oldest_prepared = oldest_prepared.max(age.unwrap_or_default());
+            is_over = do_work && age.is_some_and(|age| age < Duration::from_secs(1));
+            is_over || began.elapsed() >= limit
+        };
+        self.groups.cluster.until("the end of the loss", limit + LIMIT, has_ended).await;
+        network::reconnect(member);
+        self.groups.start([member]).await;
+        Loss { outage, is_over, oldest_prepared, seen: self.clients.take(&self.groups).await }
+    }
+}
+
+#[test]
+#[ignore = "needs Citus"]
+fn nothing_is_lost_and_nothing_stays_after_losses_of_a_host() {
+    let members = [0, 1, 1, 2];
+    with_hosts(members.len(), async {
+        let mut hosted = Hosted::start(AgentKind::Pgherd, &members, -1).await;
+        let mut figures = [("first new write", 4), ("longest statement", 25), ("oldest prepared transaction", 25)]
+            .map(|(what, aim)| (what, Duration::from_secs(aim), Vec::new()));
+        for round in 0..rounds(20) {
+            let victim = hosted.victim().await;
+            // The clients leave one only by chance.
+            let prepare = "BEGIN; SELECT txid_current(); PREPARE TRANSACTION 'citus_0_1_999999999_0'";
+            hosted.groups.sql(victim, DATABASE, prepare).await.unwrap();
+            let Loss { outage, is_over, oldest_prepared, seen } = hosted.lose(victim, LIMIT).await;
+            let outage = outage.filter(|_| is_over).unwrap_or_else(|| {
+                let found = format!("first new write {outage:?}, prepared for {oldest_prepared:?}, {seen:?}");
+                panic!("loss {round} is not over after {LIMIT:?}: {found}\n{}", hosted.groups.cluster.dump())
+            });
+            print!("loss {round}: {} failures", seen.failures.len());
+            for ((what, _, times), time) in figures.iter_mut().zip([outage, seen.longest_statement, oldest_prepared]) {
+                print!(", {what} {time:.1?}");
+                times.push(time);
+            }
+            println!();
+        }
+        hosted.groups.wait_whole().await;
+        hosted.clients.finish(&hosted.groups).await;
+        println!("safety: ok: no row is lost, the sum holds, no statement and no prepared transaction has stayed");
+        for (what, aim, mut times) in figures {
+            times.sort();
+            let (count, met) = (times.len(), times.partition_point(|time| *time <= aim));
+            let (median, worst) = (times[count / 2], times[count - 1]);
+            println!("speed: {what}: median {median:.1?}, worst {worst:.1?}; {met} of {count} within {aim:?}");
+        }
+    });
+}
