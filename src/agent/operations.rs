@@ -290,10 +290,11 @@ impl OperationHost for AgentHost {
         if let Order::Upgrade(order) = order {
             return Ok(json!(self.upgrades.check(order).await?));
         }
-        if let Order::RotateAuthority(order) = order
-            && order.hosts.is_empty()
-        {
-            order.hosts = self.rotation.look().await?.into_iter().map(|host| host.name).collect();
+        if let Order::RotateAuthority(order) = order {
+            self.rotation.check_reach()?;
+            if order.hosts.is_empty() {
+                order.hosts = self.rotation.look().await?.into_iter().map(|host| host.name).collect();
+            }
         }
         match order.facts().work {
             Some(work) => Ok(self.backups.check(order, work).await.map(|_| Value::Null)?),

@@ -328,7 +328,7 @@ impl RestBackend for FakeNode {
     }
 
     async fn check_login(&self, user: DatabaseUser) -> Result<LoginResult, String> {
-        Ok(LoginResult { login: user.word().to_owned(), problem: None, host: None })
+        Ok(LoginResult { login: user.word().to_owned(), problem: None, host: None, group: None })
     }
 
     async fn fleet_problem(&self) -> Option<String> {

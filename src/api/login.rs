@@ -40,4 +40,7 @@ pub struct LoginResult {
     /// The host or the directory of the socket that was tried. Earlier agents do not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
+    /// The member's group, if the cluster has groups. They share the password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<u32>,
 }

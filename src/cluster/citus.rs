@@ -59,10 +59,6 @@ pub fn refusal(command: &str) -> Option<(&'static str, &'static str)> {
             "pg_upgrade alone loses the metadata of Citus",
             "see `Major upgrades` in the chapter `Citus` of the manual",
         ),
-        "rotate superuser" | "rotate authority" => (
-            "the groups log in to each other as the superuser, and only one of them would get the new secret",
-            "see `Passwords` in the chapter `Citus` of the manual",
-        ),
         _ => return None,
     })
 }

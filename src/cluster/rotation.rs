@@ -5,8 +5,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::citus::{self, COORDINATOR};
+use super::member::Member;
+use super::view::ClusterView;
+
 /// How long a rotation waits for a host unless its order names another time, in seconds.
 pub const USUAL_WAIT: u64 = 150;
+
+/// The groups that share the secrets, the coordinator first. Without workers, it has no number.
+pub fn sharing_groups(view: &ClusterView) -> impl Iterator<Item = (Option<u32>, &ClusterView)> {
+    let workers = view.workers.iter().filter(|(_, keys)| !citus::has_left(keys));
+    let own = (!view.workers.is_empty()).then_some(COORDINATOR);
+    std::iter::once((own, view)).chain(workers.map(|(group, keys)| (Some(*group), keys)))
+}
+
+/// Their leaders. The error says who has none.
+pub fn sharing_leaders(view: &ClusterView) -> Result<Vec<&Member>, String> {
+    let lack = |group: Option<u32>| match group {
+        Some(group) => format!("group {group} has no leader"),
+        None => "the cluster has no leader".to_owned(),
+    };
+    sharing_groups(view).map(|(group, keys)| keys.leader_member().ok_or_else(|| lack(group))).collect()
+}
 
 /// The order of `rotate authority`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,16 +13,16 @@ use crate::cluster::citus::{self, COORDINATOR};
 /// `cluster`: its name on the command line.
 pub(super) async fn run(context: &Context<'_>, command: &Command, cluster: Option<&str>) -> Result<Exit, CtlError> {
     let (groups, is_for_all, kind) = (context.groups(), context.group == Some(ALL_GROUPS), command.in_groups());
-    let name = if let InGroups::As(name) = kind { name } else { context.command.as_str() };
+    let name = context.command.as_str();
     if let Some((why, next)) = citus::refusal(name).filter(|_| groups != Groups::Plain) {
         return Err(CtlError::new(format!("`{name}` is not possible in a Citus cluster")).because(why).next(next));
     }
     let is_repeated = match kind {
-        InGroups::One | InGroups::As(_) if is_for_all => {
+        InGroups::One if is_for_all => {
             let error = CtlError::usage(format!("with these arguments, `{name}` cannot work on all groups"));
             return Err(error.next("give --group a number"));
         }
-        InGroups::One | InGroups::As(_) | InGroups::Together => false,
+        InGroups::One | InGroups::Together => false,
         InGroups::Each => is_for_all,
         InGroups::EachByDefault => groups == Groups::All,
     };

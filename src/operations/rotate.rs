@@ -4,7 +4,7 @@
 //! Each phase brings the hosts to the next [`Stage`], and is chosen from what they report. So any member can go on
 //! after a crash, and a later order completes what an earlier one has begun. If a host that got the new secrets has
 //! left since, a second round follows. In a fleet, the leader's `pgherd up` then replaces the key of the record, which
-//! the run waits for.
+//! the run waits for. With groups, the coordinator's leader does all that for the hosts of every group.
 //!
 //! Elsewhere: `agent/rotation` has a member's part and the requests to the hosts,
 //! and `etcd/run/rotation.rs` that of an arbiter.
@@ -38,6 +38,8 @@ pub struct RotatingHost {
     pub server_trusts: Option<String>,
     /// Its member has the leader key.
     pub leads: bool,
+    /// The group of its member, if there are several. Each has a leader.
+    pub group: Option<u32>,
     /// Other clusters with a member on it.
     pub other_clusters: Vec<String>,
 }
@@ -162,7 +164,9 @@ impl<'a> AuthorityRotation<'a> {
         }
         if let Some(why) = listed(hosts, |host| host.report.clone().err()) {
             let absent = hosts.iter().filter(|host| host.report.is_err() && !host.leads && *self.own.0 != *host.name);
-            let forget: String = absent.map(|host| format!("pgherdctl forget {cluster} {}; ", host.name)).collect();
+            let group = |host: &RotatingHost| host.group.map(|it| format!(" --group {it}")).unwrap_or_default();
+            let forget: String =
+                absent.map(|host| format!("pgherdctl forget {cluster} {}{}; ", host.name, group(host))).collect();
             let next = format!("start these hosts and repeat it; or without them: {forget}{}", self.command());
             return Some(if forget.is_empty() { stop(why) } else { stop(why).next(next) }.after(within));
         }

@@ -17,6 +17,7 @@ use super::installation::Installation;
 use crate::cluster::Upstream;
 use crate::cluster::citus::{COORDINATOR, CitusMetadata, DistNode, NodeAddress, NodeAnswer};
 
+pub mod authinfo;
 pub mod logins;
 mod shards;
 

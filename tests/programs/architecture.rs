@@ -79,6 +79,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "etcd::OwnEtcd",
             "agent::commands::cli",
             "agent::commands::inspection",
+            "postgres::citus::authinfo",
             "postgres::client::auth_methods",
             "postgres::installation::find_program",
             "postgres::client::libpq",

@@ -1,7 +1,7 @@
 //! Reaches the hosts for the agent that carries `rotate authority` out: members by their REST API, over verified TLS,
 //! and the services for etcd by its keys, which get no secret.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,8 +19,10 @@ use crate::api::Client;
 use crate::api::host_report::{PATH, report_of};
 use crate::api::rotation::{NewPassword, NewSecrets, RotationMember as _, RotationRequest};
 use crate::cluster::member::parse_conn_url;
-use crate::cluster::rotation::{ArbiterOrder, HostReport, ServiceReport, Stage, StagedAuthority};
-use crate::cluster::{ClusterView, Member, MemberName};
+use crate::cluster::rotation::{
+    ArbiterOrder, HostReport, ServiceReport, Stage, StagedAuthority, sharing_groups, sharing_leaders,
+};
+use crate::cluster::{ClusterView, MemberName};
 use crate::config::{CtlConfig, Secret};
 use crate::dcs::{update_logins, update_operations};
 use crate::etcd::{OwnEtcd, ServiceReports};
@@ -57,7 +59,14 @@ pub(crate) struct RotationDriver {
 }
 
 fn host(name: &str, report: Result<HostReport, String>) -> RotatingHost {
-    RotatingHost { name: name.to_owned(), report, server_trusts: None, leads: false, other_clusters: Vec::new() }
+    RotatingHost {
+        name: name.to_owned(),
+        report,
+        server_trusts: None,
+        leads: false,
+        group: None,
+        other_clusters: Vec::new(),
+    }
 }
 
 /// Adds what the services for etcd report to the members.
@@ -97,15 +106,29 @@ impl RotationDriver {
         Self { files: Arc::clone(files), gateway: Arc::clone(gateway), own: Arc::clone(own), seen: Mutex::default() }
     }
 
+    /// Refuses an order that would reach only one group of several.
+    pub(crate) fn check_reach(&self) -> Result<(), String> {
+        match self.files.local().citus.as_ref().is_none_or(|citus| citus.is_coordinator()) {
+            true => Ok(()),
+            false => Err("all groups share their secrets; send the order to the coordinator's leader".to_owned()),
+        }
+    }
+
     /// A client with the present files. It verifies every member, also with `ctl.insecure`.
     async fn client(&self) -> Result<Client, String> {
         let config = CtlConfig { insecure: false, ..self.files.local().ctl.clone() };
         blocking(move || Client::new(&config, ANSWER_LIMIT).map_err(|error| chain(&error))).await
     }
 
-    async fn ask(client: &Client, view: &ClusterView, member: &Member) -> (RotatingHost, Way) {
-        let (report, api_url) = (report_of(client, member).await, member.api_url().unwrap_or_default());
-        (RotatingHost { leads: view.has_lock(&member.name), ..host(&member.name, report) }, Way::Member(api_url.into()))
+    /// The members of one group, also absent ones.
+    async fn ask(client: &Client, group: Option<u32>, view: &ClusterView) -> Vec<(RotatingHost, Way)> {
+        let reports = join_all(view.members.iter().map(|member| report_of(client, member))).await;
+        let present = view.members.iter().zip(reports).map(|(member, report)| {
+            let (leads, api_url) = (view.has_lock(&member.name), member.api_url().unwrap_or_default());
+            (RotatingHost { leads, group, ..host(&member.name, report) }, Way::Member(api_url.into()))
+        });
+        let absent = |name: String| (RotatingHost { group, ..host(&name, Err(NO_AGENT.to_owned())) }, Way::Absent);
+        present.chain(view.expected_names().into_iter().map(absent)).collect()
     }
 
     /// Lets the services report, and gives them the time for that.
@@ -178,15 +201,12 @@ impl RotationHost for RotationDriver {
     async fn look(&self) -> Result<Vec<RotatingHost>, String> {
         let view = async { self.gateway.dcs().await?.load().await }.await.map_err(|error| chain(&error))?;
         let client = self.client().await?;
-        let mut hosts = join_all(view.members.iter().map(|member| Self::ask(&client, &view, member))).await;
-        let expected = view.expected_names().into_iter().map(|name| host(&name, Err(NO_AGENT.to_owned())));
-        hosts.extend(expected.map(|host| (host, Way::Absent)));
+        let asked = Vec::from_iter(sharing_groups(&view).map(|(group, keys)| Self::ask(&client, group, keys)));
+        let mut hosts = join_all(asked).await.concat();
         if let Some(etcd) = self.gateway.own_etcd().await? {
             add_services(&mut hosts, &self.files.local().scope, Self::services(&etcd).await?);
         }
-        if view.leader_member().is_none() {
-            return Err("the cluster has no leader".to_owned());
-        }
+        sharing_leaders(&view)?;
         hosts.sort_by(|(one, _), (other, _)| one.name.cmp(&other.name));
         self.seen.lock().clone_from(&hosts);
         Ok(hosts.into_iter().map(|(host, _)| host).collect())
@@ -217,6 +237,7 @@ impl RotationHost for RotationDriver {
         let (seen, id) = (self.seen.lock().clone(), authority.to_owned());
         let client = self.client().await?.for_operation(Arc::new(record.state().run.id.into()));
         let (mut members, mut arbiters, mut addresses) = (Vec::new(), Vec::new(), Vec::new());
+        let mut leaders = Vec::new();
         for (host, way) in &seen {
             let Ok(report) = &host.report else { continue };
             addresses.extend(report.addresses.iter().cloned());
@@ -224,17 +245,22 @@ impl RotationHost for RotationDriver {
                 Way::Member(api_url) => {
                     addresses.extend(parse_conn_url(api_url).map(|(host, ..)| host));
                     if to == Stage::Switched && host.leads {
-                        let set = RotationRequest::SetPasswords(id.clone());
-                        if !Self::send(&client, &host.name, api_url, &set).await? {
-                            sleep(SERVICE_LIMIT).await;
-                            return Ok(());
-                        }
+                        leaders.push((&host.name, api_url));
                     } else if report.stage(authority) < to {
                         members.push((&host.name, api_url));
                     }
                 }
                 Way::Arbiter(address) if report.stage(authority) < to => arbiters.push((host, address)),
                 Way::Arbiter(_) | Way::Absent => {}
+            }
+        }
+        if to == Stage::Switched {
+            // All at once: groups with different passwords cannot log in to each other.
+            let set = RotationRequest::SetPasswords(id.clone());
+            let sent = join_all(leaders.iter().map(|(name, api_url)| Self::send(&client, name, api_url, &set))).await;
+            if sent.iter().filter(|it| **it == Ok(true)).count() < seen.iter().filter(|(it, _)| it.leads).count() {
+                sleep(SERVICE_LIMIT).await;
+                return Ok(());
             }
         }
         let request = match to {
@@ -253,14 +279,20 @@ impl RotationHost for RotationDriver {
     }
 
     async fn revoke(&self, keep: &[String]) -> Result<Vec<String>, String> {
-        let revoke = async {
-            let dcs = self.gateway.dcs().await?;
-            update_operations(&*dcs, |operations| operations.revoke_invitations(0)).await?;
-            update_logins(&*dcs, |logins| logins.revoke(|name| !keep.iter().any(|kept| kept == name))).await
-        };
-        let revoked = revoke.await.map_err(|error| chain(&error))?;
+        let (client, seen, mut revoked) = (self.client().await?, self.seen.lock().clone(), Vec::new());
+        let groups = BTreeSet::from_iter(seen.iter().filter(|(host, _)| host.leads).map(|(host, _)| host.group));
+        for group in groups {
+            let revoke = async {
+                let dcs = match group {
+                    Some(group) => self.gateway.dcs_of_group(group).await?,
+                    None => self.gateway.dcs().await?,
+                };
+                update_operations(&*dcs, |operations| operations.revoke_invitations(0)).await?;
+                update_logins(&*dcs, |logins| logins.revoke(|name| !keep.iter().any(|kept| kept == name))).await
+            };
+            revoked.extend(revoke.await.map_err(|error| chain(&error))?);
+        }
         // Each member reads the logins anew for this request.
-        let (client, seen) = (self.client().await?, self.seen.lock().clone());
         for (host, way) in seen.iter().filter(|_| !revoked.is_empty()) {
             let Way::Member(api_url) = way else { continue };
             if !client.get_guarded(api_url, "/logins").await.is_ok_and(|answer| answer.is_success()) {

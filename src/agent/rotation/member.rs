@@ -32,8 +32,10 @@ use crate::io::tls::host_files::{CA_KEY, CROSS, HostFiles};
 use crate::io::tls::{authority, presented};
 use crate::io::{interfaces, spawn};
 use crate::postgres::Server;
+use crate::postgres::citus::authinfo;
 use crate::postgres::client::connection::{CONNECT_LIMIT, PgSession};
 use crate::postgres::client::passwords::{self, Verifier};
+use crate::postgres::client::pgpass::ConnParams;
 use crate::postgres::client::replication::Replication;
 use crate::postgres::client::wire::ConnectionTarget;
 
@@ -145,8 +147,8 @@ impl MemberRotation {
         changed
     }
 
-    /// Logs in to the own server with the configured password, or else with a staged one.
-    async fn connect(&self, staged: Option<&Staged>) -> Result<PgSession, String> {
+    /// Logs in to the own server with the configured password, or else with a staged one. Also returns which.
+    async fn connect(&self, staged: Option<&Staged>) -> Result<(PgSession, ConnParams), String> {
         let installation = self.server.installation();
         let mut params = installation.superuser_params();
         let mut session = installation.connect(&params).await;
@@ -155,11 +157,21 @@ impl MemberRotation {
                 session = installation.connect(&params).await.or(session);
             }
         }
-        session.map_err(|error| format!("its PostgreSQL does not answer: {error}"))
+        Ok((session.map_err(|error| format!("its PostgreSQL does not answer: {error}"))?, params))
+    }
+
+    /// The roles are last: they show that the step is complete.
+    async fn set_passwords(&self, staged: &Staged) -> Result<(), String> {
+        let ((session, login), installation) = (self.connect(Some(staged)).await?, self.server.installation());
+        if let Some(new) = staged.new.passwords.get("superuser").filter(|_| installation.config().citus.is_some()) {
+            let stored = authinfo::store_password(installation, &login, &session, &new.password).await;
+            stored.map_err(|error| error.to_string())?;
+        }
+        passwords::set(&session, &verifiers(staged)).await.map_err(|error| error.to_string())
     }
 
     async fn server_has_passwords(&self, staged: &Staged) -> Result<bool, String> {
-        let session = self.connect(Some(staged)).await?;
+        let (session, _) = self.connect(Some(staged)).await?;
         passwords::are_set(&session, &verifiers(staged)).await.map_err(|error| error.to_string())
     }
 
@@ -246,17 +258,15 @@ impl MemberRotation {
     }
 
     async fn finish(&self, own: Arc<OwnFiles>, staged: Staged, addresses: &[String]) -> Result<(), String> {
-        let session = self.connect(Some(&staged)).await?;
+        let (session, _) = self.connect(Some(&staged)).await?;
         let verifiers = verifiers(&staged);
         if !passwords::are_set(&session, &verifiers).await.map_err(|error| error.to_string())? {
             return Err("its server lacks the new passwords".to_owned());
         }
         let roles: Vec<&str> = verifiers.iter().map(|(role, _)| *role).collect();
-        let ended = passwords::end_other_sessions(&session, &roles, addresses).await;
+        let ended = passwords::end_other_sessions(&session, &roles, own.admits_hosts, addresses).await;
         for address in ended.map_err(|error| error.to_string())? {
-            warn!(
-                "a session of one of the agents' database users was ended, because no member has its address {address}"
-            );
+            warn!("a session with a login of the members was ended, because no member has its address {address}");
         }
         self.change(move || own.install(&staged, &ALL).and_then(|()| Staged::remove(&own.tls))).await?;
         let mut rotating = self.files.rotating.lock();
@@ -310,8 +320,7 @@ impl RotationMember for MemberRotation {
             }
             RotationRequest::SetPasswords(id) => {
                 let staged = staged_for(&id)?;
-                let session = self.connect(Some(&staged)).await?;
-                passwords::set(&session, &verifiers(&staged)).await.map_err(|error| error.to_string())?;
+                self.set_passwords(&staged).await?;
                 self.change(move || own.install(&staged, &ALL)).await
             }
             RotationRequest::Switch(id) => {

@@ -64,6 +64,8 @@ pub(super) struct OwnFiles {
     pub(super) users: BTreeMap<String, (String, PathBuf)>,
     /// PostgreSQL presents the host's certificate.
     pub(super) serves_postgres: bool,
+    /// PostgreSQL lets clients in by the certificate of a host.
+    pub(super) admits_hosts: bool,
     /// See [`HostReport::kept`](crate::cluster::rotation::HostReport::kept).
     pub(super) kept: Vec<String>,
 }
@@ -98,6 +100,9 @@ impl OwnFiles {
         let other = named.iter().filter(is_shared).map(|file| file.setting.as_str()).find(|setting| !follows(setting));
         let parameter = |name: &str| server.parameters.get(name).cloned();
         let of_postgres = parameter("ssl_ca_file").map(|path| Path::new(&server.data_dir).join(path));
+        // Groups know each other by their certificates. The server reads this file again when it is replaced.
+        let admits_hosts = local.citus.is_some() && of_postgres == Some(tls.path(CA));
+        let of_postgres = of_postgres.filter(|_| !admits_hosts);
         let of_clients =
             [("restapi.cafile", local.restapi.cafile.as_ref().map(PathBuf::from)), ("ssl_ca_file", of_postgres)];
         let id = tls.trusts()?;
@@ -118,7 +123,7 @@ impl OwnFiles {
         let asks_clients = local.restapi.verify_client != VerifyClient::None;
         let kept = [(!has_own_etcd, "the access to the DCS"), (asks_clients, "client certificates for the REST API")];
         let kept = kept.into_iter().filter(|(applies, _)| *applies).map(|(_, what)| what.to_owned()).collect();
-        let own = Self { users: users(config, server, &named)?, serves_postgres, kept, tls };
+        let own = Self { users: users(config, server, &named)?, serves_postgres, admits_hosts, kept, tls };
         let passwords = own.users.values().map(|(_, path)| files::directory_of(path));
         check_writable(&Vec::from_iter(BTreeSet::from_iter(passwords.chain([own.tls.directory()]))))?;
         Ok(own)

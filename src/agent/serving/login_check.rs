@@ -46,7 +46,8 @@ impl LoginCheck {
             Ok::<(), PgError>(())
         };
         let problem = login.await.err().map(|error| error.to_string());
-        Ok(LoginResult { login: params.user(), problem, host: params.host.clone() })
+        let group = installation.config().citus.as_ref().map(|citus| citus.group);
+        Ok(LoginResult { login: params.user(), problem, host: params.host.clone(), group })
     }
 }
 

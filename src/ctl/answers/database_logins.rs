@@ -52,7 +52,8 @@ mod tests {
             (Replication, Some("Connection refused"), None),
             (Replication, None, None),
         ] {
-            let result = LoginResult { login: "r".into(), problem: problem.map(str::to_owned), host: None };
+            let result =
+                LoginResult { login: "r".into(), problem: problem.map(str::to_owned), host: None, group: None };
             let finding = refused("demo", &[("b".into(), user, result)]).map(|it| serde_json::to_string(&it).unwrap());
             assert_eq!(finding.is_some(), advice.is_some(), "{user:?}, {problem:?}");
             assert!(finding.zip(advice).is_none_or(|(it, advice)| it.contains(advice) && it.contains("from b")));

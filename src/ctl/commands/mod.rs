@@ -234,10 +234,7 @@ impl Command {
     /// How the command treats the groups of a Citus cluster.
     pub(super) fn in_groups(&self) -> InGroups {
         let kinds = [
-            (
-                matches!(self, Self::Rotate(args) if args.password == rotate::SharedPassword::Superuser),
-                InGroups::As("rotate superuser"),
-            ),
+            (matches!(self, Self::Rotate(_)), InGroups::Together),
             (
                 matches!(self, Self::Roll(args) if args.members.is_empty() && args.candidate.is_none()),
                 InGroups::EachByDefault,
@@ -268,8 +265,6 @@ impl Command {
 pub(super) enum InGroups {
     /// It is refused.
     One,
-    /// The same; and whether the command may work on a group at all is decided under this name.
-    As(&'static str),
     /// The command works on all groups at once.
     Together,
     /// It is run for one group after the other.

@@ -2,14 +2,14 @@
 //!
 //! The passwords of the members are in files that only their hosts can change. So this command changes what PostgreSQL
 //! accepts, and checks from outside what the members use. It sends a new database password to no member, and only its
-//! SCRAM verifier to PostgreSQL.
+//! SCRAM verifier to PostgreSQL, unless groups store the password to log in to each other.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::api::Client;
 use crate::api::login::{DatabaseUser, LoginResult};
-use crate::cluster::rotation::USUAL_WAIT;
+use crate::cluster::rotation::{USUAL_WAIT, sharing_groups};
 use crate::cluster::{ClusterView, MemberName, Operation};
 use crate::config::CtlConfig;
 use crate::ctl::args::cluster::ClusterArgs;
@@ -19,14 +19,17 @@ use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::waiter::{Look, Waiter};
 use crate::ctl::log::{CommandEvent, record};
 use crate::ctl::plan::{Prompt, PromptAnswer};
+use crate::ctl::view::{Groups, parts};
 use crate::ctl::{Context, CtlError, Exit};
 
 mod authority;
+mod citus;
+mod connection;
 mod new_password;
 mod role;
 
 use new_password::NewPassword;
-use role::RoleOnLeader;
+use role::SharedRole;
 
 /// Time limit for one answer of a member, which may log in to PostgreSQL for it.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
@@ -36,6 +39,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A guarded request with a short answer: no event has such a number.
 const GUARDED_PATH: &str = "/events?from=18446744073709551615";
+
+/// The advice if a login fails before the change.
+const CORRECT_FIRST: &str =
+    "nothing was changed; correct this first, or use --force to complete or undo an earlier change";
 
 /// The passwords that this command can change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -57,7 +64,7 @@ pub enum SharedPassword {
 #[command(add = Features { wait: true, ..Features::CHANGE.pgherdctl_only() }.asking(Asks::Questions), after_help = "\
 With `authority`, the agents of a cluster that `pgherd init` has created replace their files themselves, and go on \
 after Ctrl-C. Otherwise the command changes no file on other hosts. While it waits, replace the secret there, for example with Ansible or in \
-Kubernetes. It needs a superuser as `query` does: PGUSER, with PGPASSWORD or ~/.pgpass.
+Kubernetes. It needs a superuser as `query` does: PGUSER, with PGPASSWORD or ~/.pgpass. In a Citus cluster, it always works on all groups.
 Examples:
   pgherdctl rotate authority demo
   pgherdctl rotate replication demo --generate new.txt --dry-run
@@ -110,6 +117,7 @@ struct Rotation<'a> {
 
 /// Runs `rotate`.
 pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit, CtlError> {
+    citus::check_reach(context)?;
     let user = match args.password {
         SharedPassword::Authority => return Box::pin(authority::run(context, args)).await,
         SharedPassword::Superuser => Some(DatabaseUser::Superuser),
@@ -126,7 +134,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
     }
     let cluster = context.cluster_name(args.cluster.given())?;
     let new = NewPassword::find(context, args)?;
-    let session = ClusterSession::new(context, cluster, context.default_group())?;
+    let session = ClusterSession::new(context, cluster, context.groups())?;
     let view = session.load_known().await?;
     let rotation = Rotation {
         context,
@@ -148,7 +156,11 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
 /// The members, all of which must be able to say whether they have the new password.
 fn members(view: &ClusterView) -> Result<Vec<(MemberName, String)>, CtlError> {
     let mut found = Vec::new();
-    for member in &view.members {
+    if let Some(group) = sharing_groups(view).find_map(|(group, keys)| group.filter(|_| keys.members.is_empty())) {
+        let error = CtlError::new(format!("no member of group {group} runs, so it would keep the old password"));
+        return Err(error.next("start its members, or see: pgherdctl runbook group-lost"));
+    }
+    for member in parts(view).flat_map(|group| &group.members) {
         let api_url = member.api_url().filter(|_| member.runs_pgherd()).ok_or_else(|| {
             let error =
                 CtlError::new(format!("{} does not run pgherd, so its password cannot be checked", member.name));
@@ -214,8 +226,10 @@ impl Rotation<'_> {
         let client = self.context.api(ANSWER_LIMIT)?;
         let role = self.common_role(&client, user).await?;
         let setting = format!("postgresql.authentication.{}.password_file", user.word());
+        let (has_groups, is_superuser) = (self.session.groups() != Groups::Plain, user == DatabaseUser::Superuser);
         if self.context.extended.dry_run {
-            self.session.result(&format!("Would set the new password of role {role} on the leader"))?;
+            let whose = if has_groups { " of every group" } else { "" };
+            self.session.result(&format!("Would set the new password of role {role} on the leader{whose}"))?;
             self.session.result(&format!("Would wait for a change of the files in {setting} of every member"))?;
             return Ok(Exit::Done);
         }
@@ -225,7 +239,10 @@ impl Rotation<'_> {
         {
             return Err(CtlError::new("not confirmed: nothing was changed"));
         }
-        let mut on_leader = RoleOnLeader::find(self.context, &self.view, &role).await?;
+        let mut on_leader = SharedRole::find(self.context, &self.view, &role, &self.new.secret).await?;
+        if is_superuser && !self.is_forced {
+            on_leader.check_workers().await.map_err(|error| error.next(CORRECT_FIRST))?;
+        }
         let dcs = self.context.dcs(self.session.cluster, self.session.groups())?;
         let change = Operation { leader: self.view.leader_name().cloned(), ..Operation::default() };
         record::begin(self.context, &dcs, change).await?;
@@ -247,11 +264,16 @@ impl Rotation<'_> {
         ))?;
         let missing = self.wait_for_members(async |api_url| check_login(&client, api_url, user).await).await?;
         if missing.is_empty() {
+            if is_superuser {
+                let next = format!("the password is changed; see: pgherdctl doctor {}", self.session.cluster);
+                on_leader.check_workers().await.map_err(|error| error.with_exit(Exit::Partly).next(next))?;
+            }
             self.session.result(&format!("All members can log in as {role} with the new password"))?;
             return Ok(Exit::Done);
         }
         let has_old = |member: &MissingMember| matches!(member.failure, CheckFailure::NoLogin(_));
-        if missing.len() < self.members.len() || !missing.iter().all(has_old) {
+        // After an interrupted change, the groups may have had different passwords.
+        if (has_groups && self.is_forced) || missing.len() < self.members.len() || !missing.iter().all(has_old) {
             return Err(self.incomplete(&missing, &setting));
         }
         on_leader.restore_password().await?;
@@ -269,11 +291,9 @@ impl Rotation<'_> {
         for (name, api_url) in &self.members {
             let failed = |why: String| {
                 let text = format!("{name} cannot log in as its {} user even before the change", user.word());
-                let next =
-                    "nothing was changed; correct this first, or use --force to complete or undo an earlier change";
-                CtlError::new(text).because(why).next(next)
+                CtlError::new(text).because(why).next(CORRECT_FIRST)
             };
-            let LoginResult { login, problem, .. } = match log_in(client, api_url, user).await {
+            let LoginResult { login, problem, group, .. } = match log_in(client, api_url, user).await {
                 Ok(result) => result,
                 // The other members know the role, too.
                 Err(why) if self.is_forced => {
@@ -282,6 +302,9 @@ impl Rotation<'_> {
                 }
                 Err(why) => return Err(failed(why)),
             };
+            if group.is_some() && self.session.groups() == Groups::Plain {
+                return Err(citus::out_of_reach());
+            }
             if let Some(problem) = problem.filter(|_| !self.is_forced) {
                 return Err(failed(problem));
             }

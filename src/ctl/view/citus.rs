@@ -17,8 +17,8 @@ pub fn advice_in_group(text: &str, cluster: &str, groups: Groups) -> String {
     const PROGRAM: &str = "pgherdctl ";
     let Groups::One(group) = groups else { return text.to_owned() };
     let with_group = |command: &str| {
-        let is_for_all =
-            ["group ", "runbook "].iter().any(|word| command.starts_with(word)) || command.contains("--group");
+        let is_for_all = ["group ", "rotate ", "runbook "].iter().any(|word| command.starts_with(word))
+            || command.contains("--group");
         let mut start = 0;
         // The name follows at most two words of the command, and an ID.
         for word in command.split(' ').take(4).filter(|_| !is_for_all) {

@@ -26,6 +26,8 @@ pub async fn silence(client: &Client) -> Result<(), PgError> {
     }
     for setting in [
         "pg_stat_statements.track_utility TO 'off'",
+        "pg_stat_statements.track TO 'none'",
+        "auto_explain.log_min_duration TO -1",
         "pgaudit.log TO 'none'",
         "log_transaction_sample_rate TO 0",
         "log_min_duration_sample TO -1",
@@ -59,12 +61,18 @@ pub async fn are_set(client: &Client, verifiers: &[Verifier<'_>]) -> Result<bool
 }
 
 /// Ends the sessions of these roles that come neither from this host nor from one of the `addresses`. Returns where
-/// they came from.
-pub async fn end_other_sessions(client: &Client, roles: &[&str], addresses: &[String]) -> Result<Vec<String>, PgError> {
+/// they came from. `certified`: also those of all other roles that have shown a certificate.
+pub async fn end_other_sessions(
+    client: &Client,
+    roles: &[&str],
+    certified: bool,
+    addresses: &[String],
+) -> Result<Vec<String>, PgError> {
     let query = "SELECT pg_catalog.host(client_addr), pg_catalog.pg_terminate_backend(pid) \
-                 FROM pg_catalog.pg_stat_activity WHERE usename::text = ANY ($1) \
+                 FROM pg_catalog.pg_stat_activity WHERE (usename::text = ANY ($1) OR $3 AND pid IN \
+                 (SELECT pid FROM pg_catalog.pg_stat_ssl WHERE client_serial IS NOT NULL)) \
                  AND NOT client_addr << ANY ('{127.0.0.0/8, ::ffff:127.0.0.0/104, ::/127}'::inet[]) \
                  AND pg_catalog.replace(pg_catalog.host(client_addr), '::ffff:', '') <> ALL ($2)";
-    let rows = in_time(WHAT, client.query(query, &[&roles, &addresses])).await?;
+    let rows = in_time(WHAT, client.query(query, &[&roles, &addresses, &certified])).await?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
 }

@@ -12,6 +12,7 @@ mod benchmark;
 mod clients;
 mod fixture;
 mod lost_host;
+mod passwords;
 mod shards;
 
 use clients::{Clients, Work};
@@ -87,8 +88,8 @@ async fn assert_refusals(groups: &Groups) {
         ("recover e2e --table rows --to-end --yes", 1, "is not possible in a Citus cluster"),
         ("clone e2e copy --to-end", 1, "would change their data"),
         ("upgrade e2e --to 99 --group 1 --yes", 1, "loses the metadata"),
-        ("rotate superuser --yes", 1, "log in to each other"),
-        ("rotate authority --yes", 1, "log in to each other"),
+        ("rotate restapi --group 1 --yes", 2, "for group 1 alone"),
+        ("rotate authority --group 0 --yes", 2, "for group 0 alone"),
         ("group drain --yes", 2, "name the group"),
         ("group drain --group 0 --yes", 1, "is the coordinator"),
         ("group drain --group 7 --yes", 1, "there is no group 7"),

@@ -105,7 +105,14 @@ impl RotationHost for ModelHost {
             }
             let name = self.host_name(index);
             let report = if self.answers(index) { Ok(report) } else { Err("silent".to_owned()) };
-            RotatingHost { leads: name == leader, name, report, server_trusts: None, other_clusters: Vec::new() }
+            RotatingHost {
+                leads: name == leader,
+                group: None,
+                name,
+                report,
+                server_trusts: None,
+                other_clusters: Vec::new(),
+            }
         };
         Ok(present.into_iter().map(host).collect())
     }

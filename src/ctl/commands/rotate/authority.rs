@@ -6,11 +6,11 @@ use std::ops::ControlFlow;
 
 use futures::future::join_all;
 
-use super::RotateArgs;
+use super::{RotateArgs, citus};
 use crate::api::host_report::report_of;
 use crate::cluster::access::{AccessRole, NamedLogin};
 use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::rotation::{RotationOrder, not_replaced};
+use crate::cluster::rotation::{RotationOrder, not_replaced, sharing_groups, sharing_leaders};
 use crate::cluster::upgrade::UPGRADE;
 use crate::cluster::{ClusterView, MemberName};
 use crate::config::backup::shell_quote;
@@ -20,6 +20,7 @@ use crate::ctl::change::operation;
 use crate::ctl::gather::{logins, own_etcd};
 use crate::ctl::log::CommandEvent;
 use crate::ctl::plan::{Prompt, PromptAnswer};
+use crate::ctl::view::{advice_in_group, parts};
 use crate::ctl::{Context, CtlError, Exit};
 use crate::io::tls::host_files::HostFiles;
 
@@ -28,29 +29,39 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
         let error = CtlError::usage("the members make the new passwords of `rotate authority`, and keep them");
         return Err(error.next("leave out the option with the file"));
     }
-    let session = ClusterSession::new(context, context.cluster_name(args.cluster.given())?, context.default_group())?;
-    let (cluster, view) = (session.cluster, session.load_known().await?);
+    let session =
+        ClusterSession::new(context, context.cluster_name(args.cluster.given())?, citus::acting_group(context))?;
+    replace(&session, args).await.map_err(|mut error| {
+        error.hint = error.hint.take().map(|hint| advice_in_group(&hint, session.cluster, session.groups()));
+        error
+    })
+}
+
+async fn replace(session: &ClusterSession<'_>, args: &RotateArgs) -> Result<Exit, CtlError> {
+    let (context, cluster) = (session.context(), session.cluster);
+    let view = ClusterSession::new(context, cluster, context.groups())?.load_known().await?;
     let no_leader = || CtlError::new(format!("cluster {cluster} has no leader")).next("pgherdctl explain");
     let leader = view.leader_name().ok_or_else(no_leader)?;
-    let (_, known) = logins::read(&context.api(logins::ANSWER_LIMIT)?, &view).await?;
-    if let Some(unknown) = args.keep_login.iter().find(|name| known.logins.iter().all(|login| login.name != **name)) {
+    sharing_leaders(&view).map_err(|text| CtlError::new(text).next("pgherdctl list"))?;
+    let (role, known) = read_logins(context, &view).await?;
+    if let Some(unknown) = args.keep_login.iter().find(|name| known.iter().all(|(_, login)| login.name != **name)) {
         let error = CtlError::new(format!("cluster {cluster} has no login {unknown}")).with_exit(Exit::NotFound);
         return Err(error.next(format!("pgherdctl login list {cluster}")));
     }
     // This command needs its own login to the end.
     let own = context.settings.ctl.authentication.as_ref().map(|(user, _)| user);
-    let is_kept = |login: &NamedLogin| args.keep_login.contains(&login.name) || own == Some(&login.name);
-    let (kept, revoked): (Vec<_>, Vec<_>) = known.logins.into_iter().partition(is_kept);
+    let is_kept = |(_, login): &GroupLogin| args.keep_login.contains(&login.name) || own == Some(&login.name);
+    let (kept, revoked): (Vec<_>, Vec<_>) = known.into_iter().partition(is_kept);
     let order =
         RotationOrder { hosts: hosts(context, &view).await, keep_logins: names(&kept), within: Some(args.within) };
     // A member refuses and records the order of a lower role, which therefore needs no question.
     let mut is_fleet = false;
-    if known.role == AccessRole::Administer {
-        is_fleet = check_members(&session, &view).await?;
-        confirm(&session, &view, &order, &revoked, args.force).await?;
+    if role == AccessRole::Administer {
+        is_fleet = check_members(session, &view).await?;
+        confirm(session, &view, &order, &revoked, args.force).await?;
     }
     let terms = OrderTerms { force: args.force, ..OrderTerms::default() };
-    let followed = match operation::submit(&session, &view, leader, &Order::RotateAuthority(order), terms).await? {
+    let followed = match operation::submit(session, &view, leader, &Order::RotateAuthority(order), terms).await? {
         ControlFlow::Break(end) => return Ok(end),
         ControlFlow::Continue(followed) if args.no_wait => return followed.detach(),
         ControlFlow::Continue(followed) => followed,
@@ -74,8 +85,9 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
              user data; on a member: pgherdctl generate cloud-init {file}"
         ))?;
     }
-    for NamedLogin { name, role, .. } in &revoked {
-        let command = format!("pgherdctl login create {name} {cluster} --role {role} --output {name}-{id}.yml");
+    for (group, NamedLogin { name, role, .. }) in &revoked {
+        let group = group.map(|group| format!(" --group {group}")).unwrap_or_default();
+        let command = format!("pgherdctl login create {name} {cluster}{group} --role {role} --output {name}-{id}.yml");
         session.result(&format!("To issue {name} again: {command}"))?;
     }
     if !kept.is_empty() {
@@ -86,21 +98,36 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
         return Ok(Exit::Done);
     }
     let renewed = context.with_present_files()?;
-    ClusterSession::new(&renewed, cluster, session.groups())?.wait_until_healthy(&view).await
+    ClusterSession::new(&renewed, cluster, context.groups())?.wait_until_healthy(&view).await
 }
 
-fn names(logins: &[NamedLogin]) -> Vec<String> {
-    logins.iter().map(|login| login.name.clone()).collect()
+/// With the group that has issued it.
+type GroupLogin = (Option<u32>, NamedLogin);
+
+/// The role of this command, and all named logins.
+async fn read_logins(context: &Context<'_>, view: &ClusterView) -> Result<(AccessRole, Vec<GroupLogin>), CtlError> {
+    let (client, mut role, mut all) = (context.api(logins::ANSWER_LIMIT)?, AccessRole::Administer, Vec::new());
+    for (group, keys) in sharing_groups(view) {
+        let (_, known) = logins::read(&client, keys).await?;
+        role = role.min(known.role);
+        all.extend(known.logins.into_iter().map(|login| (group, login)));
+    }
+    Ok((role, all))
 }
 
-fn listed(logins: &[NamedLogin]) -> String {
+fn names(logins: &[GroupLogin]) -> Vec<String> {
+    logins.iter().map(|(_, login)| login.name.clone()).collect()
+}
+
+fn listed(logins: &[GroupLogin]) -> String {
     names(logins).join(", ")
 }
 
 /// The members, also absent ones, and the hosts of the cluster's own etcd.
 async fn hosts(context: &Context<'_>, view: &ClusterView) -> Vec<String> {
     let of_etcd = own_etcd::read(context).await.into_iter().flat_map(|etcd| etcd.hosts).map(|host| host.name);
-    let all = view.members.iter().map(|member| member.name.to_string()).chain(of_etcd).chain(view.expected_names());
+    let members = parts(view).flat_map(|group| &group.members).map(|member| member.name.to_string());
+    let all = members.chain(of_etcd).chain(sharing_groups(view).flat_map(|(_, group)| group.expected_names()));
     let mut slots = BTreeSet::new();
     let mut hosts: Vec<String> = all.filter(|name| slots.insert(MemberName::from(name.as_str()).slot_name())).collect();
     hosts.sort();
@@ -111,8 +138,9 @@ async fn hosts(context: &Context<'_>, view: &ClusterView) -> Vec<String> {
 /// that is a fleet.
 async fn check_members(session: &ClusterSession<'_>, view: &ClusterView) -> Result<bool, CtlError> {
     let client = session.context().api(logins::ANSWER_LIMIT)?;
-    let reports = join_all(view.members.iter().map(|member| report_of(&client, member))).await;
-    let reports = || view.members.iter().zip(&reports).filter_map(|(member, it)| Some((member, it.as_ref().ok()?)));
+    let members = || parts(view).flat_map(|group| &group.members);
+    let reports = join_all(members().map(|member| report_of(&client, member))).await;
+    let reports = || members().zip(&reports).filter_map(|(member, it)| Some((member, it.as_ref().ok()?)));
     let obstacles = reports().filter_map(|(member, it)| Some(format!("{}: {}", member.name, it.obstacle.as_ref()?)));
     let obstacles: Vec<String> = obstacles.collect();
     if !obstacles.is_empty() {
@@ -136,7 +164,7 @@ async fn confirm(
     session: &ClusterSession<'_>,
     view: &ClusterView,
     order: &RotationOrder,
-    revoked: &[NamedLogin],
+    revoked: &[GroupLogin],
     is_forced: bool,
 ) -> Result<(), CtlError> {
     session.message(&format!("Only these hosts get new certificates and passwords: {}", order.hosts.join(", ")))?;
