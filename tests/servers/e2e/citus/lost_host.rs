@@ -29,8 +29,8 @@ pub struct Loss {
     pub outage: Option<Duration>,
     /// Within the time limit, all clients have worked again, and no prepared transaction was left.
     pub is_over: bool,
-    /// The highest age that a prepared transaction was seen with.
-    pub oldest_prepared: Duration,
+    /// From the loss to the look since which no prepared transaction is left. The looks begin after the outage.
+    pub recovery: Option<Duration>,
     pub seen: Experience,
 }
 
@@ -74,15 +74,13 @@ impl Hosted {
         leader
     }
 
-    /// The age of the oldest prepared transaction on the workers. `None`: one of them does not answer.
-    async fn prepared_age(&self) -> Option<Duration> {
-        let query = "SELECT greatest(extract(epoch FROM now() - min(prepared)), 0) FROM pg_prepared_xacts";
-        let (groups, mut oldest) = (&self.groups, Duration::ZERO);
-        for i in (0..groups.of.len()).filter(|i| groups.of[*i] != 0 && groups.cluster.runs(*i)) {
-            let seconds = groups.sql(i, "postgres", query).await.ok()?[0].parse().unwrap();
-            oldest = oldest.max(Duration::from_secs_f64(seconds));
-        }
-        Some(oldest)
+    /// Whether all workers answer, and none has a transaction that was prepared more than a second ago.
+    async fn is_recovered(&self) -> bool {
+        let (groups, query) =
+            (&self.groups, "SELECT gid FROM pg_prepared_xacts WHERE prepared < now() - interval '1 s'");
+        let workers = (0..groups.of.len()).filter(|i| groups.of[*i] != 0 && groups.cluster.runs(*i));
+        let answers = futures::future::join_all(workers.map(|i| groups.sql(i, "postgres", query))).await;
+        answers.iter().all(|answer| answer.as_ref().is_ok_and(Vec::is_empty))
     }
 
     /// Loses a member's host. It returns only when the loss is over, or after `limit`, because it would reset the
@@ -91,18 +89,18 @@ impl Hosted {
         let began = Instant::now();
         self.groups.cluster.lose_host(member);
         let outage = tokio::time::timeout(limit, self.newcomers.first_write()).await.ok().map(|()| began.elapsed());
-        let (mut is_over, mut oldest_prepared) = (false, Duration::ZERO);
+        let (mut is_over, mut recovery) = (false, None);
         self.clients.forget_successes();
         let has_ended = async || {
-            let (do_work, age) = (self.clients.do_work(), self.prepared_age().await);
-            oldest_prepared = oldest_prepared.max(age.unwrap_or_default());
-            is_over = do_work && age.is_some_and(|age| age < Duration::from_secs(1));
+            let do_work = self.clients.do_work();
+            recovery = self.is_recovered().await.then(|| recovery.unwrap_or_else(|| began.elapsed()));
+            is_over = do_work && recovery.is_some();
             is_over || began.elapsed() >= limit
         };
         self.groups.cluster.until("the end of the loss", limit + LIMIT, has_ended).await;
         network::reconnect(member);
         self.groups.start([member]).await;
-        Loss { outage, is_over, oldest_prepared, seen: self.clients.take(&self.groups).await }
+        Loss { outage, is_over, recovery, seen: self.clients.take(&self.groups).await }
     }
 }
 
@@ -112,20 +110,20 @@ fn nothing_is_lost_and_nothing_stays_after_losses_of_a_host() {
     let members = [0, 1, 1, 2];
     with_hosts(members.len(), async {
         let mut hosted = Hosted::start(AgentKind::Pgherd, &members, -1).await;
-        let mut figures = [("first new write", 4), ("longest statement", 25), ("oldest prepared transaction", 25)]
+        let mut figures = [("first new write", 4), ("longest statement", 25), ("end of prepared transactions", 25)]
             .map(|(what, aim)| (what, Duration::from_secs(aim), Vec::new()));
         for round in 0..rounds(20) {
             let victim = hosted.victim().await;
             // The clients leave one only by chance.
             let prepare = "BEGIN; SELECT txid_current(); PREPARE TRANSACTION 'citus_0_1_999999999_0'";
             hosted.groups.sql(victim, DATABASE, prepare).await.unwrap();
-            let Loss { outage, is_over, oldest_prepared, seen } = hosted.lose(victim, LIMIT).await;
-            let outage = outage.filter(|_| is_over).unwrap_or_else(|| {
-                let found = format!("first new write {outage:?}, prepared for {oldest_prepared:?}, {seen:?}");
+            let Loss { outage, is_over, recovery, seen } = hosted.lose(victim, LIMIT).await;
+            let (outage, recovery) = outage.zip(recovery).filter(|_| is_over).unwrap_or_else(|| {
+                let found = format!("first new write {outage:?}, recovery {recovery:?}, {seen:?}");
                 panic!("loss {round} is not over after {LIMIT:?}: {found}\n{}", hosted.groups.cluster.dump())
             });
             print!("loss {round}: {} failures", seen.failures.len());
-            for ((what, _, times), time) in figures.iter_mut().zip([outage, seen.longest_statement, oldest_prepared]) {
+            for ((what, _, times), time) in figures.iter_mut().zip([outage, seen.longest_statement, recovery]) {
                 print!(", {what} {time:.1?}");
                 times.push(time);
             }
