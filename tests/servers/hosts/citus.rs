@@ -2,6 +2,7 @@
 
 mod chapter;
 mod life;
+mod rotation;
 
 use std::fs;
 use std::process::Output;

@@ -162,7 +162,7 @@ fn the_files_of_a_removed_host_open_nothing() {
 }
 
 /// Kills the agent of a host, which its command starts again.
-fn kill_agent(lab: &mut Lab, host: usize) {
+pub(super) fn kill_agent(lab: &mut Lab, host: usize) {
     let is_agent = |line: &str| line.split(' ').nth(1).is_some_and(|file| file.ends_with(&format!("{CLUSTER}.yml")));
     lab.wait("agent", |lab| {
         let agent = processes_of(&lab.dir(host)).into_iter().find(|(_, line)| is_agent(line));
@@ -171,7 +171,7 @@ fn kill_agent(lab: &mut Lab, host: usize) {
 }
 
 /// What the log of the leader's agent says at the beginning of each phase.
-const PHASES: [&str; 6] = [
+pub(super) const PHASES: [&str; 6] = [
     "making a new authority",
     "sending them",
     "replacing the certificates",
