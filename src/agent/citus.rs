@@ -1,11 +1,14 @@
 //! The work of a member of a Citus cluster. It runs beside the loop, which never waits for it.
 //!
 //! Every leader creates the databases. A [`worker`]'s leader tells the coordinator when it stops and starts. The
-//! [`coordinator`]'s leader keeps a [`route`] to each group, does the [`upkeep`], and moves [`shards`].
+//! [`coordinator`]'s leader keeps a [`route`] to each group, does the [`upkeep`], and moves [`shards`]. It
+//! creates [`points`] for a [`restore`], which ends with the [`attachment`] of the groups.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tracing::warn;
 
@@ -13,11 +16,15 @@ use super::config::configuration::ConfigFiles;
 use super::cycle::peers::RestPeers;
 use super::serving::gateway::Gateway;
 use super::shared_state::SharedState;
+use crate::dcs::Dcs;
 use crate::postgres::{Server, citus};
 
+mod attachment;
 mod coordinator;
 mod database;
 mod hosts;
+mod points;
+mod restore;
 mod route;
 mod shards;
 mod upkeep;
@@ -34,6 +41,11 @@ const CREATION_PERIOD: Duration = Duration::from_secs(5);
 pub(crate) struct CitusMember {
     server: Arc<Server>,
     shared: Arc<SharedState>,
+    peers: Arc<RestPeers>,
+    gateway: Arc<Gateway>,
+    group: u32,
+    /// The connections with which a restore has followed other groups. One that fails is dropped.
+    group_keys: Mutex<BTreeMap<u32, Arc<dyn Dcs>>>,
     /// `None`: this is a worker.
     pub(super) coordinator: Option<Coordinator>,
     /// `None`: this is the coordinator.
@@ -60,6 +72,10 @@ impl CitusMember {
             shards: ShardMover::new(server, shared, peers, gateway),
             server: Arc::clone(server),
             shared: Arc::clone(shared),
+            peers: Arc::clone(peers),
+            gateway: Arc::clone(gateway),
+            group: config.group,
+            group_keys: Mutex::default(),
             worker,
         }))
     }
@@ -80,7 +96,9 @@ impl CitusMember {
         let (installation, mut roles) = (self.server.installation(), self.shared.role_changes());
         let (mut created, mut logged) = (None, String::new());
         loop {
-            let wanted = installation.config().citus.clone();
+            // Restored data have another timeline, and may lack a database.
+            let timeline = self.shared.read(|state| state.instance.monitor.as_ref().and_then(|it| it.timeline));
+            let wanted = installation.config().citus.clone().map(|citus| (citus, timeline));
             if created != wanted && self.shared.leads_as_primary() && !self.shared.read(|state| state.settings.pause) {
                 let complete = async {
                     citus::create_databases(installation).await?;

@@ -27,6 +27,7 @@ use crate::cluster::{ClusterView, citus};
 use crate::dcs::Dcs;
 use crate::io::spawn;
 use crate::operations::citus::ShardHost;
+use crate::operations::citus::restore::GroupsHost;
 use crate::operations::host::{BackupHost, OperationHost, OwnMember, UpgradeHost};
 use crate::operations::queue::OperationQueue;
 use crate::operations::record::RecordStore;
@@ -166,6 +167,10 @@ impl AgentOperations {
                 false => Err("no such operation waits for the request to continue".to_owned()),
             },
             OperationCommand::Cancel(selector) => self.cancel(&selector).map(|()| "cancelled".to_owned()),
+            OperationCommand::Plan(ref order @ Order::RestoreGroups(ref from)) => match self.queue.check_room(order) {
+                Ok(()) => self.host.plan_groups(from, false).await.map(|plan| plan.to_string()),
+                Err(why) => Err(why),
+            },
             OperationCommand::Plan(order) => {
                 match self.host.check_group(order.facts().command).and_then(|()| self.queue.check_room(&order)) {
                     Ok(()) => return backups.plan_only(order).await,
@@ -175,14 +180,17 @@ impl AgentOperations {
             // The point would be lost with the present data, so it is refused when a restore would be.
             OperationCommand::RestorePoint(name) => {
                 match self.queue.check_room(&Order::Restore(RestoreOrder::to_end(None))) {
-                    Ok(()) => return backups.order_point(&name).await,
+                    Ok(()) => match self.host.citus.as_ref().filter(|_| backups.check_ready().is_ok()) {
+                        Some(groups) => groups.order_point(&name).await,
+                        None => return backups.order_point(&name).await,
+                    },
                     Err(why) => Err(why),
                 }
             }
-            OperationCommand::PlanClone(order) => match self.host.check_group("clone") {
-                Ok(()) => return backups.plan_clone(order).await,
-                Err(why) => Err(why),
-            },
+            OperationCommand::PlanClone(order) => return backups.plan_clone(order).await,
+            OperationCommand::PlanGroupsClone(order) => {
+                self.host.plan_groups(&order, true).await.map(|it| it.to_string())
+            }
             OperationCommand::FindOldData => return upgrades.find_old_data().await,
             OperationCommand::DeleteOldData => return upgrades.delete_old_data().await,
         };
@@ -222,6 +230,11 @@ impl AgentHost {
     fn check_group(&self, command: &str) -> Result<(), String> {
         let refusal = citus::refusal(command).filter(|_| self.citus.is_some());
         refusal.map_or(Ok(()), |(why, next)| Err(format!("{why}; {next}")))
+    }
+
+    async fn plan_groups(&self, order: &RestoreOrder, is_clone: bool) -> Result<Value, String> {
+        self.backups.check_ready()?;
+        Ok(json!(self.citus.as_ref().ok_or("this cluster has no groups")?.plan(order, is_clone).await?))
     }
 
     async fn discard_earlier_copy(&self) {
@@ -282,6 +295,14 @@ impl OperationHost for AgentHost {
 
     async fn check(&self, order: &mut Order) -> Result<Value, String> {
         self.check_group(order.facts().command)?;
+        if matches!(order, Order::Restore(_)) && self.citus.is_some() {
+            return Err(
+                "one group cannot be restored alone; give the coordinator the order `restore_groups`".to_owned()
+            );
+        }
+        if let Order::RestoreGroups(order) = order {
+            return self.plan_groups(order, false).await;
+        }
         if let Order::MoveShards(order) = order
             && self.leads()
         {
@@ -332,6 +353,10 @@ impl OperationHost for AgentHost {
 
     fn rotation(&self) -> &dyn RotationHost {
         &self.rotation
+    }
+
+    fn groups(&self) -> Option<&dyn GroupsHost> {
+        self.citus.as_deref().map(|citus| citus as _)
     }
 
     fn shards(&self) -> Option<&dyn ShardHost> {

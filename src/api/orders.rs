@@ -111,6 +111,7 @@ pub(super) async fn answer(node: &dyn RestBackend, request: &ApiRequest, usual: 
         OperationCommand::Continue(RunSelector::Backups | RunSelector::Upgrade)
         | OperationCommand::Plan(_)
         | OperationCommand::PlanClone(_)
+        | OperationCommand::PlanGroupsClone(_)
         | OperationCommand::RestorePoint(_)
         | OperationCommand::FindOldData
         | OperationCommand::DeleteOldData => {}
@@ -151,7 +152,7 @@ fn parse_backup(body: &Map<String, Value>) -> Parsed {
     let submit = |order| OperationCommand::Submit(order, OrderTerms { hold: is_set("hold"), ..OrderTerms::default() });
     let what = text("do")?;
     // Earlier versions of `pgherdctl` name no target for a restore to the end.
-    if matches!(what.as_deref(), Some("restore" | "recover" | "clone")) {
+    if matches!(what.as_deref(), Some("restore" | "recover" | "clone" | "plan_restore" | "plan_clone")) {
         RestoreTarget::read_strictly(body, &[&TERMS[..], &BESIDE_TARGET].concat()).map_err(wrong)?;
     }
     Ok(match what.as_deref().unwrap_or("create") {
@@ -165,6 +166,8 @@ fn parse_backup(body: &Map<String, Value>) -> Parsed {
         "restore" | "recover" | "verify" | "expire" => submit(parse_order(body)?),
         "drill" => submit(Order::Drill { backup: text("backup")? }),
         "clone" => OperationCommand::PlanClone(parse(body)?),
+        "plan_restore" => OperationCommand::Plan(Order::RestoreGroups(parse(body)?)),
+        "plan_clone" => OperationCommand::PlanGroupsClone(parse(body)?),
         "go" => OperationCommand::Continue(RunSelector::Backups),
         "point" => match text("name")?.filter(|name| RestorePoint::is_name(name)) {
             Some(name) => OperationCommand::RestorePoint(name),
@@ -200,6 +203,7 @@ mod tests {
             json!({"do": "verify", "id": "night-1", "reason": "weekly"}),
             json!({"do": "restore", "to_end": true}),
             json!({"do": "drill", "backup": "b"}),
+            json!({"do": "restore_groups", "to_name": "a"}),
             json!({"do": "restore", "to": "2026-01-31 12:00:00.25+01", "timeline": 3, "hold": true}),
             json!({"do": "restore", "to_lsn": "0/3000060", "backup": "b"}),
             json!({"do": "recover", "to_xid": 700, "tables": ["t"], "into": "old"}),
@@ -212,7 +216,7 @@ mod tests {
 
     #[test]
     fn an_empty_or_misspelt_target_is_not_the_end_of_the_wal() {
-        for what in ["restore", "recover", "clone"] {
+        for what in ["restore", "recover", "clone", "plan_restore", "plan_clone"] {
             for (fields, is_accepted) in [
                 (json!({}), true),
                 (json!({"backup": "b", "timeline": 2, "hold": true, "immediate": false}), true),

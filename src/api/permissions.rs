@@ -186,6 +186,8 @@ pub fn role_for_order(order: &Order) -> AccessRole {
         Order::Recover(_)
         | Order::MoveShards(_)
         | Order::Restore(_)
+        | Order::RestoreGroups(_)
+        | Order::RestoreGroup(_)
         | Order::Upgrade(_)
         | Order::Leave { .. }
         | Order::Forget { .. }
@@ -207,7 +209,10 @@ pub(super) fn role_for_command(node: &dyn RestBackend, command: &OperationComman
         OperationCommand::Submit(order, _) | OperationCommand::Plan(order) => role_for_order(order),
         OperationCommand::Continue(selector) | OperationCommand::Cancel(selector) => of_run(selector),
         OperationCommand::RestorePoint(_) => Operate,
-        OperationCommand::PlanClone(_) | OperationCommand::FindOldData | OperationCommand::DeleteOldData => Administer,
+        OperationCommand::PlanClone(_)
+        | OperationCommand::PlanGroupsClone(_)
+        | OperationCommand::FindOldData
+        | OperationCommand::DeleteOldData => Administer,
     }
 }
 

@@ -202,7 +202,10 @@ fn name_of(command: &OperationCommand) -> Option<&'static str> {
         OperationCommand::Cancel(_) => Some("op cancel"),
         OperationCommand::RestorePoint(_) => Some("restore-point"),
         OperationCommand::DeleteOldData => Some("upgrade --finish"),
-        OperationCommand::Plan(_) | OperationCommand::PlanClone(_) | OperationCommand::FindOldData => None,
+        OperationCommand::Plan(_)
+        | OperationCommand::PlanClone(_)
+        | OperationCommand::PlanGroupsClone(_)
+        | OperationCommand::FindOldData => None,
     }
 }
 

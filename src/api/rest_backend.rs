@@ -315,6 +315,8 @@ pub enum OperationCommand {
     Plan(Order),
     /// Return the plan for a new cluster that starts from this cluster's backup.
     PlanClone(RestoreOrder),
+    /// The same for all groups.
+    PlanGroupsClone(RestoreOrder),
     /// Create a restore point with this name.
     RestorePoint(String),
     /// Return the data from before an upgrade that this member has.

@@ -1,7 +1,7 @@
 //! A Citus cluster: several groups, each with its own leader. Group 0, the coordinator, finds the others in its table
 //! `pg_dist_node`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -13,6 +13,8 @@ use super::tags::is_truthy;
 use super::view::ClusterView;
 
 pub mod joining;
+pub mod origin;
+pub mod points;
 pub mod shards;
 
 /// The group that clients connect to.
@@ -43,17 +45,9 @@ pub fn moves_a_shard(slot: &SlotState) -> bool {
 /// Why a command of `pgherdctl` must not work on a group, and what to do instead; `None`: it may.
 pub fn refusal(command: &str) -> Option<(&'static str, &'static str)> {
     Some(match command {
-        "restore" => (
-            "one group cannot be restored alone: its distributed transactions would no longer match the other groups",
-            "for a group that has lost all members: pgherdctl runbook group-lost",
-        ),
-        "clone" => (
-            "a copy of a group has the addresses of this cluster's groups, and would change their data",
-            "copy the data with pg_dump from the coordinator",
-        ),
         "recover" => (
-            "the shards of a table are in several groups, whose backups have no common point",
-            "restore the table from a dump",
+            "the shards of a table are in several groups",
+            "begin a copy of the cluster with `pgherdctl clone`, and take the table from there with pg_dump",
         ),
         "upgrade" | "upgrade --rehearse" => (
             "pg_upgrade alone loses the metadata of Citus",
@@ -125,6 +119,11 @@ impl CitusMetadata {
     /// The row to which the statements for a group go.
     pub fn primary(&self, group: u32) -> Option<&DistNode> {
         self.nodes.iter().find(|node| node.group == group && node.is_primary)
+    }
+
+    /// The registered groups.
+    pub fn groups(&self) -> BTreeSet<u32> {
+        self.nodes.iter().filter(|node| node.is_primary).map(|node| node.group).collect()
     }
 
     /// Whether this version is known to follow a plain `UPDATE` of `pg_dist_node`, which Citus does not document.
@@ -200,6 +199,9 @@ pub struct GroupsReport {
     pub untested_version: Option<String>,
     /// See [`CitusMetadata::has_time_limit`].
     pub lacks_time_limit: bool,
+    /// Why the last minutes have no consistent point.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub point_failure: Option<String>,
     /// The registered groups.
     pub routes: Vec<GroupRoute>,
     /// What is wrong.
@@ -226,6 +228,13 @@ pub struct GroupProblem {
     pub is_outage: bool,
     /// A sentence without a full stop.
     pub text: String,
+}
+
+impl GroupProblem {
+    /// Whether it makes the statements for this group fail.
+    pub fn is_outage_of(&self, group: u32) -> bool {
+        self.is_outage && self.group.is_none_or(|own| own == group)
+    }
 }
 
 impl GroupsReport {

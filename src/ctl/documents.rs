@@ -24,7 +24,7 @@ pub use answers::{
     ChanceWord, Check, Diagnosis, Excluded, Explanation, FaultCost, FaultWord, Forecast, HealthFinding, MemberChance,
     RequirementCheck, RequirementVerdict, RequirementWord, RunbookEntry, RunbookList, Severity,
 };
-pub use backups::{BackupDetails, BackupEntry, BackupList, RestorePointEntry};
+pub use backups::{BackupDetails, BackupEntry, BackupList, ConsistentPointEntry, RestorePointEntry};
 pub use citus::{GroupEntry, GroupList, GroupStateWord};
 pub use events::{EventRecord, Incident, IncidentStep, PastExplanation, Topology, utc};
 pub use members::{

@@ -178,7 +178,7 @@ impl Dcs for ThroughMembers {
         let Versioned::<Value> { value, version } = match key {
             RecordKey::Operations => self.read(DcsRead::Operations).await?,
             RecordKey::Runs => self.read(DcsRead::Runs).await?,
-            RecordKey::Logins => return needs_dcs(),
+            RecordKey::Logins | RecordKey::Points => return needs_dcs(),
         };
         Ok((value.to_string().into_bytes(), version))
     }

@@ -76,7 +76,7 @@ pub use connect::{
 };
 pub use error::DcsError;
 pub use health::{HealthCheck, RequiredPermission, StoreHealth, StoreServer};
-pub use operations::{RecordKey, update_logins, update_operations, update_runs};
+pub use operations::{RecordKey, update_logins, update_operations, update_points, update_runs};
 pub use renewals::LastRenewal;
 
 /// Selects the configured server that a member uses first: the index is this number modulo the number of servers.

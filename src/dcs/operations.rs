@@ -1,8 +1,9 @@
-//! Changes the keys `operations`, `runs` and `logins`, which several programs write.
+//! Changes the keys `operations`, `runs`, `logins` and `points`, which several programs write.
 
 use super::{Dcs, DcsError};
 use crate::cluster::Operations;
 use crate::cluster::access::Logins;
+use crate::cluster::citus::points::Points;
 use crate::cluster::operations::running::Runs;
 
 /// How often a change is applied again to what another writer has written in the meantime.
@@ -17,6 +18,8 @@ pub enum RecordKey {
     Runs,
     /// See [`Logins`].
     Logins,
+    /// See [`Points`].
+    Points,
 }
 
 impl RecordKey {
@@ -26,6 +29,7 @@ impl RecordKey {
             Self::Operations => "operations",
             Self::Runs => "runs",
             Self::Logins => "logins",
+            Self::Points => "points",
         }
     }
 }
@@ -57,6 +61,14 @@ pub async fn update_logins<D: Dcs + ?Sized, T: Send>(
     change: impl Fn(&mut Logins) -> T + Send + Sync,
 ) -> Result<T, DcsError> {
     update(dcs, RecordKey::Logins, Logins::read, Logins::to_bytes, change).await
+}
+
+/// Like [`update_operations`], for the key `points`.
+pub async fn update_points<D: Dcs + ?Sized, T: Send>(
+    dcs: &D,
+    change: impl Fn(&mut Points) -> T + Send + Sync,
+) -> Result<T, DcsError> {
+    update(dcs, RecordKey::Points, Points::read, Points::to_bytes, change).await
 }
 
 async fn update<D: Dcs + ?Sized, V: Clone + PartialEq, T>(

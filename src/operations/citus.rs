@@ -14,6 +14,7 @@ use crate::cluster::citus::is_removed;
 use crate::cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
 use crate::cluster::{ClusterView, Member};
 
+pub mod restore;
 #[cfg(test)]
 mod tests;
 

@@ -7,10 +7,12 @@ use async_trait::async_trait;
 use serde_json::Value;
 
 use super::citus::ShardHost;
+use super::citus::restore::GroupsHost;
 use super::procedure::{Next, Shortfall};
 use super::record::RunRecord;
 use super::rotate::RotationHost;
 use crate::cluster::backup::{BackupState, BackupWork};
+use crate::cluster::citus::origin::RestorePart;
 use crate::cluster::lost_tables::{RecoveredTables, TableSelection};
 use crate::cluster::operations::order::{Order, RecoverOrder};
 use crate::cluster::operations::running::RunState;
@@ -62,6 +64,9 @@ pub trait OperationHost: Send + Sync {
 
     /// The shards of all groups; `None`: the cluster has none.
     fn shards(&self) -> Option<&dyn ShardHost>;
+
+    /// The data of all groups; `None`: the cluster has none.
+    fn groups(&self) -> Option<&dyn GroupsHost>;
 }
 
 /// The backup repository, and the copies that are restored from it.
@@ -89,7 +94,12 @@ pub trait BackupHost: Send + Sync {
     async fn has_tables(&self, selection: &TableSelection) -> Result<bool, String>;
 
     /// Restores a backup beside the data, so that it can replace them. Returns the last line of its history.
-    async fn stage(&self, from: &RestoreOrder, record: &RunRecord) -> Result<HistoryLine, String>;
+    async fn stage(
+        &self,
+        from: &RestoreOrder,
+        part: Option<&RestorePart>,
+        record: &RunRecord,
+    ) -> Result<HistoryLine, String>;
 
     /// Creates a restore point. Returns the options of `pgherdctl restore` that lead to it.
     async fn mark_way_back(&self, record: &RunRecord) -> Result<String, String>;

@@ -43,13 +43,26 @@ async fn carry_out(order: &Order, host: &dyn OperationHost, record: &RunRecord) 
     }
     let leads = || order.is_local() || order.is_portable() || host.leads();
     let in_repository = |work| run(backup::RepositoryWork { host, work }, record, leads);
+    let no_groups = || RunOutcome::new(RunResult::Failed, "this cluster has no groups");
     match order {
         Order::Backup { kind } => in_repository(BackupWork::Create(*kind)).await,
         Order::Verify => in_repository(BackupWork::Verify).await,
         Order::Expire => in_repository(BackupWork::Expire).await,
         Order::Drill { backup } => run(drill::BackupDrill { host, backup: backup.as_deref() }, record, leads).await,
         Order::Recover(order) => run(recover::TableRecovery { host, order }, record, leads).await,
-        Order::Restore(order) => run(restore::ClusterRestore { host, order }, record, leads).await,
+        Order::Restore(order) => run(restore::ClusterRestore { host, order, part: None }, record, leads).await,
+        Order::RestoreGroups(_) => {
+            let groups = host.groups().ok_or_else(no_groups);
+            match groups.and_then(|groups| citus::restore::GroupsRestore::new(groups, host.member().scope, record)) {
+                Ok(procedure) => run(procedure, record, leads).await,
+                Err(outcome) => outcome,
+            }
+        }
+        Order::RestoreGroup(part) => {
+            let Some(groups) = host.groups() else { return no_groups() };
+            let procedure = restore::ClusterRestore { host, order: &part.from, part: Some((groups, part)) };
+            citus::restore::while_wanted(groups, part, record, run(procedure, record, leads)).await
+        }
         Order::Upgrade(order) if order.rehearse || order.try_start => {
             run(rehearsal::UpgradeRehearsal { host, order }, record, leads).await
         }
@@ -63,7 +76,7 @@ async fn carry_out(order: &Order, host: &dyn OperationHost, record: &RunRecord) 
             Some(shards) => {
                 run(citus::ShardMove { host: shards, order, cluster: host.member().scope }, record, leads).await
             }
-            None => RunOutcome::new(RunResult::Failed, "this cluster has no groups"),
+            None => no_groups(),
         },
         Order::Roll | Order::Leave { .. } | Order::Forget { .. } => {
             RunOutcome::new(RunResult::Failed, "only pgherdctl carries this out")

@@ -10,9 +10,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::citus::restore::{GroupsHost, await_turn};
 use super::host::{LEADER_LIMIT, OperationHost, OwnMember, PUBLISH_LIMIT, discard_copy};
 use super::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
+use crate::cluster::citus::origin::RestorePart;
 use crate::cluster::operations::running::RunResult;
 use crate::cluster::restore::{RestoreOrder, RestoreReport};
 use crate::cluster::{ClusterView, History, Lsn, Timeline};
@@ -20,6 +22,8 @@ use crate::cluster::{ClusterView, History, Lsn, Timeline};
 pub(super) struct ClusterRestore<'a> {
     pub host: &'a dyn OperationHost,
     pub order: &'a RestoreOrder,
+    /// This is one of several groups. Their coordinator creates the way back, and says when the data are replaced.
+    pub part: Option<(&'a dyn GroupsHost, &'a RestorePart)>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -27,6 +31,7 @@ pub(super) struct ClusterRestore<'a> {
 pub(super) enum ReplacementPhase {
     Stage,
     MarkWayBack,
+    AwaitGroups,
     Replace,
 }
 
@@ -63,8 +68,11 @@ impl Procedure for ClusterRestore<'_> {
     fn next(&self, at: &Position<Self>, (own, _): &Self::Seen) -> Next<ReplacementPhase> {
         let phase = match (at.last, at.notes.copied_on) {
             (None, _) => ReplacementPhase::Stage,
+            (Some((ReplacementPhase::Stage, _)), Some(_)) if self.part.is_some() => ReplacementPhase::AwaitGroups,
             (Some((ReplacementPhase::Stage, _)), Some(_)) => ReplacementPhase::MarkWayBack,
-            (Some((ReplacementPhase::MarkWayBack, _)), Some(_)) => ReplacementPhase::Replace,
+            (Some((ReplacementPhase::MarkWayBack | ReplacementPhase::AwaitGroups, _)), Some(_)) => {
+                ReplacementPhase::Replace
+            }
             (Some(_), _) => return Next::Conclude,
         };
         if own.timeline.is_some() || own.is_deposed {
@@ -80,6 +88,7 @@ impl Procedure for ClusterRestore<'_> {
             ReplacementPhase::MarkWayBack => {
                 PhaseFacts { awaits_go: true, ..PhaseFacts::of("creating the restore point that leads back") }
             }
+            ReplacementPhase::AwaitGroups => PhaseFacts::of("waiting for the other groups"),
             ReplacementPhase::Replace => PhaseFacts { is_irreversible: true, ..PhaseFacts::of("replacing the data") },
         }
     }
@@ -95,7 +104,7 @@ impl Procedure for ClusterRestore<'_> {
             ReplacementPhase::Stage => {
                 notes.copied_on = Some(self.host.member().timeline.ok_or(NO_ANSWER)?);
                 backups.open(record).await?;
-                let line = backups.stage(self.order, record).await?;
+                let line = backups.stage(self.order, self.part.map(|(_, part)| part), record).await?;
                 notes.mark = Some((line.timeline, line.switch));
             }
             // The old data directory is kept in any case.
@@ -103,6 +112,10 @@ impl Procedure for ClusterRestore<'_> {
                 Ok(options) => notes.way_back = Some(options),
                 Err(why) => record.step(format!("no restore point could be created before the restore: {why}")),
             },
+            ReplacementPhase::AwaitGroups => {
+                let (groups, part) = self.part.ok_or("the order names no other groups")?;
+                await_turn(groups, part, record).await?;
+            }
             ReplacementPhase::Replace => {
                 // The copy has taken the next numbers, so two different timelines would have the same one.
                 if self.host.member().timeline.is_some_and(|now| Some(now) != notes.copied_on) {
@@ -110,7 +123,7 @@ impl Procedure for ClusterRestore<'_> {
                 }
                 let RestoreReport { way_back, kept } = backups.replace_data(record).await?;
                 notes.is_way_back_whole = way_back.is_some();
-                notes.way_back = way_back.or(notes.way_back.take());
+                notes.way_back = way_back.or(notes.way_back.take()).filter(|_| self.part.is_none());
                 if !notes.is_way_back_whole {
                     record.step("keep the old data: only they are known to have the last commits before the stop");
                 }

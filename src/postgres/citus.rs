@@ -19,6 +19,7 @@ use crate::cluster::citus::{COORDINATOR, CitusMetadata, DistNode, NodeAddress, N
 
 pub mod authinfo;
 pub mod logins;
+pub(super) mod restore;
 mod shards;
 
 const APPLICATION: &str = "pgherd citus";
@@ -179,16 +180,24 @@ impl CitusSession {
 
     /// Asks the primary of a group, or another of its servers. For the coordinator, this server answers.
     pub async fn ask(&self, group: u32, address: &NodeAddress) -> Result<NodeAnswer, PgError> {
+        parse(&self.run_on(group, address, &question()).await?)
+    }
+
+    /// Runs one statement there. Returns its only value.
+    async fn run_on(&self, group: u32, address: &NodeAddress, statement: &str) -> Result<String, PgError> {
         if group == COORDINATOR {
-            return self.json(STATEMENT_LIMIT, &question()).await;
+            return Ok(self.value(STATEMENT_LIMIT, statement).await?.unwrap_or_default());
         }
-        let (host, port, question) = (escape_literal(&address.host), address.port, escape_literal(&question()));
+        if address.is_detached() {
+            return Err(PgError::Refused("it is detached".to_owned()));
+        }
+        let (host, port, statement) = (escape_literal(&address.host), address.port, escape_literal(statement));
         let query = format!(
             "SELECT json_build_array(success, result) FROM master_run_on_worker(ARRAY[{host}], ARRAY[{port}], \
-             ARRAY[{question}], true)"
+             ARRAY[{statement}], true)"
         );
         match self.json::<(bool, String)>(STATEMENT_LIMIT, &query).await? {
-            (true, answer) => parse(&answer),
+            (true, answer) => Ok(answer),
             (false, why) => Err(PgError::Refused(why.trim().to_owned())),
         }
     }
@@ -198,6 +207,24 @@ impl CitusSession {
     /// With `by_update`, that needs no lock on a shard. `citus_update_node` waits for all sessions that write to the
     /// group, and those that wait for a lost host do not end when they are terminated.
     pub async fn route(&self, moves: &[(i32, NodeAddress)], by_update: bool) -> Result<(), PgError> {
+        self.lock_rows().await?;
+        self.execute(&restore::unless_detached()).await?;
+        self.attach(moves, by_update).await
+    }
+
+    /// Begins a transaction during which the database is not detached.
+    pub async fn lock_rows(&self) -> Result<(), PgError> {
+        let cancel = format!(
+            "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE application_name = '{REGISTERING}' \
+             AND datname = current_database()"
+        );
+        self.value(STATEMENT_LIMIT, &format!("{BEGIN}; {cancel}; LOCK pg_dist_node IN ROW EXCLUSIVE MODE"))
+            .await
+            .map(drop)
+    }
+
+    /// Like [`Self::route`], in that transaction, and also for detached rows.
+    pub async fn attach(&self, moves: &[(i32, NodeAddress)], by_update: bool) -> Result<(), PgError> {
         let statement = |(id, address): &(i32, NodeAddress)| match by_update {
             true => {
                 format!("UPDATE pg_dist_node SET (nodename, nodeport) = ({}) WHERE nodeid = {id};", arguments(address))
@@ -205,12 +232,8 @@ impl CitusSession {
             false => format!("SELECT citus_update_node({id}, {}, true, 1000);", arguments(address)),
         };
         let statements: String = moves.iter().map(statement).collect();
-        let cancel = format!(
-            "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE application_name = '{REGISTERING}' \
-             AND datname = current_database()"
-        );
         let limit = if by_update { STATEMENT_LIMIT } else { WORKERS_LIMIT };
-        self.value(limit, &format!("{BEGIN}; {cancel}; {statements} COMMIT")).await.map(drop)
+        self.value(limit, &format!("{statements} COMMIT")).await.map(drop)
     }
 
     /// Makes Citus send `pg_dist_node` to the workers. It does so only after a change of a row by its own function.
@@ -262,6 +285,7 @@ impl CitusSession {
     /// Opens a transaction in which writes to the shards of a primary row wait. Running ones get `cooldown`; then their
     /// sessions are ended. If the agent hangs, the server ends the pause after `limit`.
     pub async fn pause(&self, row: i32, cooldown: Duration, limit: Duration) -> Result<(), PgError> {
+        self.execute(&restore::unless_detached()).await?;
         let end = Instant::now() + cooldown;
         let begin = format!("{BEGIN}; SET LOCAL idle_in_transaction_session_timeout = {}", limit.as_millis().max(1));
         for ms in LOCK_TRIES_MS.into_iter().take_while(|ms| Instant::now() + Duration::from_millis(*ms) < end) {
@@ -287,7 +311,7 @@ impl CitusSession {
         held
     }
 
-    /// Ends a pause.
+    /// Ends a pause, or [`Self::hold_commits`].
     pub async fn resume(&self) -> Result<(), PgError> {
         self.execute("COMMIT").await
     }

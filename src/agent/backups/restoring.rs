@@ -8,6 +8,7 @@ use tracing::warn;
 
 use crate::api::CommandReply;
 use crate::cluster::backup::{Backup, BackupWork};
+use crate::cluster::citus::origin::RestorePart;
 use crate::cluster::operations::order::Order;
 use crate::cluster::restore::{Branch, RestoreOrder, RestorePlan, RestorePoint, RestoreTarget};
 use crate::cluster::{HistoryLine, Timeline};
@@ -72,7 +73,7 @@ impl Backups {
     ) -> Result<Option<(RestoreOrder, RestorePlan)>, PgError> {
         self.check_ready().map_err(refused)?;
         let installation = self.server.installation();
-        if let Order::Restore(from) = order {
+        if let Order::Restore(from) | Order::RestoreGroup(RestorePart { from, .. }) = order {
             return Ok(Some((from.clone(), self.plan(from).await?)));
         }
         let from = if let Order::Recover(order) = order {
@@ -270,7 +271,7 @@ impl Backups {
         let target = if order.target == RestoreTarget::End { RestoreTarget::Name(name) } else { order.target.clone() };
         let RestorePlan { backup, size_bytes, timeline, .. } = plan;
         let (backup_time, timeline) = (plan.started..=plan.ended, Some(timeline));
-        Ok(RestoreRequest { backup, backup_time, size_bytes, target, timeline, replaces_data_dir })
+        Ok(RestoreRequest { backup, backup_time, size_bytes, target, timeline, replaces_data_dir, part: None })
     }
 
     /// Creates a restore point and records it with the newest backup. If the repository is in use, which can take

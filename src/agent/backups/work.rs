@@ -13,6 +13,7 @@ use tracing::warn;
 use super::restoring::{point_name, refused};
 use super::{Backups, now};
 use crate::cluster::backup::{BackupState, BackupWork, RestorePhase};
+use crate::cluster::citus::origin::RestorePart;
 use crate::cluster::lost_tables::{RecoveredTables, TableSelection};
 use crate::cluster::operations::order::RecoverOrder;
 use crate::cluster::restore::{Drill, RestoreOrder, RestoreReport};
@@ -119,11 +120,16 @@ impl BackupHost for Backups {
         Ok(recovered_tables::are_copied(self.server.installation(), selection).await?)
     }
 
-    async fn stage(&self, from: &RestoreOrder, record: &RunRecord) -> Result<HistoryLine, String> {
+    async fn stage(
+        &self,
+        from: &RestoreOrder,
+        part: Option<&RestorePart>,
+        record: &RunRecord,
+    ) -> Result<HistoryLine, String> {
         let installation = self.server.installation();
         let cancel = record.cancellation().child_token();
         let restored = async {
-            let wanted = self.wanted(from, true, &cancel).await?;
+            let wanted = staged_copy::RestoreRequest { part: part.cloned(), ..self.wanted(from, true, &cancel).await? };
             staged_copy::restore(installation, &wanted, |phase| self.set_phase(phase, record), &cancel).await
         };
         self.until_stalled(restored.boxed(), &cancel).await?;

@@ -10,7 +10,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::attachment;
 use super::database::{KeptDatabase, WantedGroups};
+use super::points::PointMaker;
 use super::route::{GroupRouter, GroupSignal, PauseOrder};
 use super::upkeep::DatabaseUpkeep;
 use crate::agent::serving::gateway::Gateway;
@@ -37,6 +39,7 @@ pub(in crate::agent) struct Coordinator {
     server: Arc<Server>,
     shared: Arc<SharedState>,
     gateway: Arc<Gateway>,
+    pub(super) points: PointMaker,
     /// `None`: this member does not lead.
     tasks: Mutex<Option<CoordinatorTasks>>,
 }
@@ -67,6 +70,14 @@ impl CoordinatorTasks {
         self.wanted.send_if_modified(|known| std::mem::replace(known, wanted) != *known);
     }
 
+    /// Why a database is detached; `None`: none is.
+    fn detachment(&self) -> Option<String> {
+        let mut states = self.databases.iter().map(|database| database.state.borrow());
+        let state = states.find(|state| state.is_detached())?;
+        let why = state.why_detached.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        Some(format!("the coordinator is detached from the groups, so statements for shards fail{why}"))
+    }
+
     fn report(&self) -> GroupsReport {
         let mut report = GroupsReport::default();
         for database in &self.databases {
@@ -91,6 +102,9 @@ impl CoordinatorTasks {
                 }
             }
         }
+        if let Some(text) = self.detachment() {
+            return GroupsReport { problems: vec![GroupProblem { group: None, is_outage: true, text }], ..report };
+        }
         let paused = self.databases.iter().flat_map(|database| database.state.borrow().paused.clone()).collect();
         let wanted = self.wanted.borrow();
         // Without groups, there has been no view yet.
@@ -104,11 +118,20 @@ impl CoordinatorTasks {
 impl Coordinator {
     pub(super) fn new(server: &Arc<Server>, shared: &Arc<SharedState>, gateway: &Arc<Gateway>) -> Self {
         let (server, shared, gateway) = (Arc::clone(server), Arc::clone(shared), Arc::clone(gateway));
-        Self { server, shared, gateway, tasks: Mutex::default() }
+        Self { points: PointMaker::new(&server, &shared, &gateway), server, shared, gateway, tasks: Mutex::default() }
     }
 
     /// Runs until the task is dropped.
     pub(super) async fn run(&self) {
+        tokio::join!(self.lead(), self.points.run());
+    }
+
+    /// Lets the tasks read the rows at once.
+    pub(super) fn look_again(&self) {
+        self.tasks.lock().iter().flat_map(|tasks| &tasks.databases).for_each(|it| it.upkeep_due.notify_one());
+    }
+
+    async fn lead(&self) {
         let mut roles = self.shared.role_changes();
         loop {
             let report = self.refresh();
@@ -134,13 +157,13 @@ impl Coordinator {
             *tasks = Some(self.start(names));
         }
         let tasks = tasks.as_mut()?;
-        let is_resting = self.shared.read(|state| state.settings.pause);
+        let is_resting = self.shared.read(|state| state.settings.pause) || tasks.detachment().is_some();
         let view = self.shared.snapshot().unwrap_or_else(|| Arc::clone(&tasks.view));
         if !Arc::ptr_eq(&view, &tasks.view) || tasks.wanted.borrow().is_resting != is_resting {
             let groups = wanted_groups(&view, &config.name);
             tasks.follow(view, WantedGroups { groups, is_resting });
         }
-        Some(tasks.report())
+        Some(GroupsReport { point_failure: self.points.failure(), ..tasks.report() })
     }
 
     fn start(&self, names: &[String]) -> CoordinatorTasks {
@@ -152,7 +175,10 @@ impl Coordinator {
             let upkeep = DatabaseUpkeep::new(Arc::clone(database), Arc::clone(&self.gateway));
             AbortOnDropHandle::new(spawn::task(upkeep.run()))
         };
-        let handles = databases.iter().map(upkeep).collect();
+        let attach = |database: &Arc<KeptDatabase>| {
+            AbortOnDropHandle::new(spawn::task(attachment::run(Arc::clone(database), Arc::clone(&self.shared))))
+        };
+        let handles = databases.iter().map(upkeep).chain(databases.iter().map(attach)).collect();
         CoordinatorTasks { wanted, view: Arc::default(), databases, routers: BTreeMap::new(), handles }
     }
 
@@ -167,6 +193,10 @@ impl Coordinator {
         let (leader, routers) = {
             let tasks = self.tasks.lock();
             let tasks = tasks.as_ref().ok_or("this member does not lead the coordinator")?;
+            // No statement reaches the worker.
+            if tasks.detachment().is_some() {
+                return Ok(());
+            }
             if tasks.wanted.borrow().is_resting {
                 return Err("the coordinator is in maintenance mode".to_owned());
             }

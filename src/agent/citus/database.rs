@@ -14,7 +14,7 @@ use crate::postgres::{PgError, Server};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct WantedGroups {
     pub(super) groups: BTreeMap<u32, WantedGroup>,
-    /// In maintenance mode, the coordinator only looks.
+    /// In maintenance mode, and while a database is detached, the coordinator only looks.
     pub(super) is_resting: bool,
 }
 
@@ -29,6 +29,14 @@ pub(super) struct DatabaseState {
     pub(super) route_failures: BTreeMap<u32, String>,
     /// `None`: the groups were not asked yet.
     pub(super) problems: Option<Vec<GroupProblem>>,
+    /// Why the last attempt to attach it has failed.
+    pub(super) why_detached: Option<String>,
+}
+
+impl DatabaseState {
+    pub(super) fn is_detached(&self) -> bool {
+        self.metadata.as_ref().is_some_and(CitusMetadata::is_detached)
+    }
 }
 
 pub(super) struct KeptDatabase {

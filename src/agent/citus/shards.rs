@@ -39,7 +39,7 @@ impl ShardMover {
         Self { server, shared, peers: Arc::clone(peers), gateway: Arc::clone(gateway) }
     }
 
-    async fn connect(&self, database: &str) -> Result<CitusSession, String> {
+    pub(super) async fn connect(&self, database: &str) -> Result<CitusSession, String> {
         let installation = self.server.installation();
         if !installation.config().citus.as_ref().is_some_and(CitusConfig::is_coordinator) {
             return Err("this member belongs to a worker; send the request to the leader of group 0".to_owned());
@@ -61,14 +61,23 @@ impl ShardMover {
             let session = self.connect(&name).await?;
             all.push(if with_plan { session.shards_with_plan().await? } else { session.shards(true).await? });
         }
-        let Some(first) = all.first_mut() else { return Ok(all) };
-        let (names, configured) = (self.connect(&first.name).await?.database_names().await?, self.databases());
-        for name in names.into_iter().filter(|name| !configured.contains(name)) {
-            if self.connect(&name).await?.has_workers().await? {
-                first.unmanaged.push(name);
-            }
+        if let Some(first) = all.first_mut() {
+            first.unmanaged = self.unmanaged().await?;
         }
         Ok(all)
+    }
+
+    /// The databases that have workers, and are not configured.
+    pub(super) async fn unmanaged(&self) -> Result<Vec<String>, String> {
+        let (configured, mut found) = (self.databases(), Vec::new());
+        let names =
+            self.connect(configured.first().ok_or("no database is configured")?).await?.database_names().await?;
+        for name in names.into_iter().filter(|name| !configured.contains(name)) {
+            if self.connect(&name).await?.has_workers().await? {
+                found.push(name);
+            }
+        }
+        Ok(found)
     }
 
     /// Checks an order before it is accepted.

@@ -131,8 +131,18 @@ pub(super) const LOGIN: Fields = &[
 pub(super) const ORDER: Fields = &[
     ApiField::required(
         "do",
-        OneOf(&["create", "verify", "expire", "drill", "restore", "recover", "upgrade", "rotate_authority"]),
-        "The order.",
+        OneOf(&[
+            "create",
+            "verify",
+            "expire",
+            "drill",
+            "restore",
+            "recover",
+            "upgrade",
+            "rotate_authority",
+            "restore_groups",
+        ]),
+        "The order. In a Citus cluster, `restore_groups` at the coordinator takes the place of `restore`.",
     ),
     field(
         "id",
@@ -155,8 +165,20 @@ pub(super) const ORDER: Fields = &[
 pub(super) const BACKUP_ORDER: Fields = &[
     field(
         "do",
-        OneOf(&["create", "verify", "expire", "drill", "restore", "recover", "clone", "point", "go"]),
-        "What to do. By default `create`.",
+        OneOf(&[
+            "create",
+            "verify",
+            "expire",
+            "drill",
+            "restore",
+            "recover",
+            "clone",
+            "point",
+            "go",
+            "plan_restore",
+            "plan_clone",
+        ]),
+        "What to do. By default `create`. The last two ask a Citus coordinator for the plan of all groups.",
     ),
     field("name", Text, "For `point`: its name, of up to 63 letters, digits and `-_.:`."),
     field("dry_run", Flag, "For `restore` and `recover`: only return the plan."),

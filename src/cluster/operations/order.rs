@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::access::Requester;
 use crate::cluster::backup::{BackupKind, BackupWork};
+use crate::cluster::citus::origin::RestorePart;
 use crate::cluster::citus::shards::MoveOrder;
 use crate::cluster::lost_tables::TableSelection;
 use crate::cluster::names::MemberName;
@@ -35,6 +36,10 @@ pub enum Order {
     Recover(RecoverOrder),
     /// Return the cluster to an earlier time.
     Restore(RestoreOrder),
+    /// Return all groups to a consistent point.
+    RestoreGroups(RestoreOrder),
+    /// The part of one group in that. Only the coordinator gives this order.
+    RestoreGroup(RestorePart),
     /// Change the major version, or rehearse that.
     Upgrade(UpgradeOrder),
     /// Replace the certificate authority, the certificates and the passwords.
@@ -122,7 +127,10 @@ impl Order {
             Self::Expire => agent("backup expire", &[Repository], Some(BackupWork::Expire)),
             Self::Drill { .. } => agent("backup drill", &[Repository, StagedData], Some(BackupWork::Drill)),
             Self::Recover(_) => agent("recover", &[Repository, StagedData, Members], Some(BackupWork::Drill)),
-            Self::Restore(_) => agent("restore", &[Repository, StagedData, Members], Some(BackupWork::Restore)),
+            Self::RestoreGroups(_) => agent("restore --group all", &[Claim::Shards], None),
+            Self::Restore(_) | Self::RestoreGroup(_) => {
+                agent("restore", &[Repository, StagedData, Members], Some(BackupWork::Restore))
+            }
             Self::Upgrade(order) if order.rehearse => agent("upgrade --rehearse", &[StagedData, Members], None),
             Self::Upgrade(_) => agent("upgrade", &[StagedData, Members], None),
             Self::RotateAuthority(_) => agent("rotate authority", &[Members], None),
@@ -141,7 +149,7 @@ impl Order {
 
     /// Whether any leader can go on with it, any number of times: its phases need nothing that only one host has.
     pub fn is_portable(&self) -> bool {
-        matches!(self, Self::RotateAuthority(_) | Self::MoveShards(_))
+        matches!(self, Self::RotateAuthority(_) | Self::MoveShards(_) | Self::RestoreGroups(_))
     }
 
     /// What becomes of this order beside an open one of the same agent, which still has the claims `held`.
@@ -154,7 +162,7 @@ impl Order {
             return Precedence::Never;
         }
         // Other work in the repository belongs to data that a restore replaces.
-        match [self, open].map(|order| matches!(order, Self::Restore(_))) {
+        match [self, open].map(|order| matches!(order, Self::Restore(_) | Self::RestoreGroup(_))) {
             [true, true] => Precedence::Never,
             [true, false] => Precedence::Instead,
             [false, _] => Precedence::After,

@@ -16,7 +16,7 @@ pub fn list(cluster: &str, view: &ClusterView, databases: Option<&[DatabaseShard
     let entry = |group: u32| {
         let keys = if group == COORDINATOR { Some(view) } else { view.workers.get(&group) };
         let own = Vec::from_iter(known.iter().filter_map(|database| Some((&database.name, database.group(group)?))));
-        let is_lost = |report: &GroupsReport| report.problems.iter().any(|it| it.is_outage && it.group == Some(group));
+        let is_lost = |report: &GroupsReport| report.problems.iter().any(|it| it.is_outage_of(group));
         let state = match own.as_slice() {
             _ if group == COORDINATOR => GroupStateWord::Coordinator,
             [] if keys.is_some_and(is_removed) => GroupStateWord::Removed,
@@ -116,7 +116,7 @@ pub fn name_groups(view: &MembersView, findings: &mut [HealthFinding]) {
     }
 }
 
-/// What would make the loss of a worker's host worse than necessary.
+/// What would make the loss of a worker's host, or a restore, worse than necessary.
 pub fn settings(view: &MembersView) -> Vec<HealthFinding> {
     let Some(report) = view.groups_report() else { return Vec::new() };
     let untested = report.untested_version.as_ref().map(|version| {
@@ -136,7 +136,13 @@ pub fn settings(view: &MembersView) -> Vec<HealthFinding> {
         );
         HealthFinding::new("citus", Severity::Warning, text).next(next)
     });
-    untested.into_iter().chain(unlimited).collect()
+    let pointless = report.point_failure.as_ref().map(|why| {
+        let text = format!("the cluster cannot be restored to the last minutes, which have no consistent point: {why}");
+        HealthFinding::new("citus", Severity::Warning, text).next(
+            "a point needs all groups, and a moment without DDL, moving shards or open writes to reference tables",
+        )
+    });
+    untested.into_iter().chain(unlimited).chain(pointless).collect()
 }
 
 /// Adds what the coordinator reports of a worker to the explanation of its leader; for the coordinator, whose problems
@@ -149,7 +155,7 @@ pub fn add_to(explanation: &mut Explanation, report: Option<&GroupsReport>, grou
         explanation.next.extend(lost.iter().map(|group| format!("pgherdctl explain {cluster} --group {group}")));
         return;
     }
-    let own = Vec::from_iter(problems.iter().filter(|problem| problem.group == Some(group)));
+    let own = Vec::from_iter(problems.iter().filter(|it| it.group == Some(group) || it.is_outage_of(group)));
     explanation.reasons.extend(own.iter().map(|problem| problem.text.clone()));
     if is_unlocked || own.iter().any(|problem| problem.is_outage) {
         explanation.reasons.extend(report.and_then(|report| report.impact(group)));

@@ -1,5 +1,6 @@
 //! The short requests about backups, which the leader answers with their result.
 
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use crate::api::Client;
@@ -30,6 +31,20 @@ pub(crate) async fn plan(
     client: &Client,
     body: &Map<String, Value>,
 ) -> Result<RestorePlan, CtlError> {
+    let plan: RestorePlan = ask_for_plan(session, view, client, body).await?;
+    if let Some(why) = &plan.unknown_wal {
+        session.warn(&format!("it is not known whether the archive has all WAL for this restore: {why}"))?;
+    }
+    Ok(plan)
+}
+
+/// The same for any kind of plan.
+pub(crate) async fn ask_for_plan<Plan: DeserializeOwned>(
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+    client: &Client,
+    body: &Map<String, Value>,
+) -> Result<Plan, CtlError> {
     let leader = leader(view)?;
     let api_url = find(view, leader).and_then(|member| member.api_url());
     let api_url = api_url.ok_or_else(|| CtlError::new(format!("{leader} publishes no address of its REST API")))?;
@@ -46,13 +61,8 @@ pub(crate) async fn plan(
             return Err(cannot(why).with_exit(Exit::Unreachable));
         }
     };
-    match serde_json::from_str::<RestorePlan>(&answer.text) {
-        Ok(plan) if answer.is_success() => {
-            if let Some(why) = &plan.unknown_wal {
-                session.warn(&format!("it is not known whether the archive has all WAL for this restore: {why}"))?;
-            }
-            Ok(plan)
-        }
+    match serde_json::from_str(&answer.text) {
+        Ok(plan) if answer.is_success() => Ok(plan),
         _ if Exit::of_status(answer.status) == Exit::Denied => {
             let next = next_step(answer.status, &answer.text).unwrap_or_default();
             Err(cannot(answer.text).with_exit(Exit::Denied).next(next))

@@ -71,7 +71,7 @@ pub(crate) async fn submit<'a>(
     let action = order.facts().command;
     let request = MemberRequest::Submit(order.clone().into(), terms.clone());
     let mut answer = session.ask_member(&client, view, leader, action, &request).await?;
-    let is_earlier = answer.status == 501 && !matches!(order, Order::RotateAuthority(_) | Order::MoveShards(_));
+    let is_earlier = answer.status == 501 && !order.is_portable();
     if is_earlier {
         answer = session.ask_member(&client, view, leader, action, &earlier_agent::request(order, terms.hold)).await?;
     }

@@ -25,6 +25,7 @@ use crate::ctl::view::{bytes, span};
 use crate::ctl::{Context, CtlError, Exit};
 
 mod details;
+mod points;
 
 pub(super) use details::{InfoArgs, ShowConfigArgs};
 
@@ -216,7 +217,10 @@ async fn list(
     let (member, state) = known_state(session, view, client).await?;
     let format = context.extended.format.unwrap_or_default();
     let system_id = view.system_id();
-    let document = document(session.cluster, member, &state, system_id.as_ref());
+    let mut document = document(session.cluster, member, &state, system_id.as_ref());
+    if session.groups() != crate::ctl::view::Groups::Plain {
+        document.consistent_points = Some(points::read(session, document.restorable_since_epoch_seconds).await?);
+    }
     pager::styled(context, &shown(&document, format, context.ui.stdout_style()))?;
     Ok(if state.problem.is_some() { Exit::Failed } else { Exit::Done })
 }
@@ -292,6 +296,7 @@ fn document(cluster: &str, member: &str, state: &BackupState, system_id: Option<
         backups: state.backups.as_ref().map(|backups| backups.iter().map(entry).collect()),
         restorable_since_epoch_seconds: since.min().filter(|_| state.archive_fault.is_none()),
         restore_points: all().flat_map(|backup| &backup.points).map(point).collect(),
+        consistent_points: None,
         running: running.map(str::to_owned),
         problem: [&state.problem, &state.archive_fault, &failure, &state.damage]
             .into_iter()
@@ -366,7 +371,10 @@ fn pretty(list: &BackupList, style: TermStyle) -> String {
         (Some(_), false) => lines.push(pgherdctl::table(&COLUMNS, &rows, style)),
     }
     let since = list.restorable_since_epoch_seconds.map(timestamp);
-    lines.extend(since.map(|since| format!("The cluster can be restored to any moment since {since}.")));
+    match &list.consistent_points {
+        Some(all) => lines.extend(points::lines(all)),
+        None => lines.extend(since.map(|since| format!("The cluster can be restored to any moment since {since}."))),
+    }
     let point = |point: &RestorePointEntry| {
         let (name, at, timeline) = (pgherdctl::field(&point.name), timestamp(point.at_epoch_seconds), point.timeline);
         format!("Restore point {name}: {at}, timeline {timeline}.")

@@ -15,7 +15,7 @@ use crate::ctl::gather::latency::measure;
 use crate::ctl::log::CommandEvent;
 use crate::ctl::view::Groups;
 use crate::ctl::{Context, CtlError, Exit};
-use crate::dcs::{Dcs, DcsError, StoreHealth, update_logins, update_operations};
+use crate::dcs::{Dcs, DcsError, StoreHealth, update_logins, update_operations, update_points};
 use crate::io::secret_file;
 
 mod own_etcd;
@@ -228,6 +228,10 @@ async fn copy_group(
         let (known, _) = old.read_operations().await?;
         let add = |all: &mut Operations| known.iter().for_each(|operation| all.put(operation.clone()));
         update_operations(new, add).await?;
+        if groups != Groups::Plain {
+            let points = update_points(&*old, |all| all.clone()).await?;
+            update_points(new, |all| all.clone_from(&points)).await?;
+        }
         let logins = old.read_logins().await?;
         update_logins(new, |all| all.clone_from(&logins)).await
     };

@@ -245,6 +245,7 @@ impl Command {
                 InGroups::Each,
             ),
             (matches!(self, Self::List(_) | Self::Topology(_) | Self::Check(_) | Self::Reload(_)), InGroups::Together),
+            (matches!(self, Self::Restore(_) | Self::RestorePoint(_) | Self::Clone(_)), InGroups::Together),
             (matches!(self, Self::Restart(_) | Self::Dcs(dcs::DcsCommand::Migrate(_))), InGroups::Together),
         ];
         kinds.into_iter().find(|(is_it, _)| *is_it).map_or(InGroups::One, |(_, kind)| kind)

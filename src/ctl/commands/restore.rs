@@ -19,8 +19,10 @@ use crate::ctl::change::operation::{self, EndedRun};
 use crate::ctl::change::pooler::{HOLD_LIMIT, PoolerArgs, Poolers};
 use crate::ctl::plan::commits::Intent;
 use crate::ctl::render::yaml;
-use crate::ctl::view::bytes;
+use crate::ctl::view::{Groups, bytes};
 use crate::ctl::{Context, CtlError, Exit};
+
+mod groups;
 
 /// Arguments of `restore`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -28,7 +30,7 @@ use crate::ctl::{Context, CtlError, Exit};
 The leader restores the backup and replays WAL in a separate directory while the cluster continues to run. If that \
 fails, nothing has changed. Then the leader restarts PostgreSQL with the restored data, and the replicas are cloned \
 again. Later commits are lost, but the old data directory is kept, and the output shows the command that undoes the \
-restore. A running backup is cancelled.
+restore. A running backup is cancelled. In a Citus cluster, all groups return to their last common point.
 
 To read earlier data without changing the running cluster, use `clone`.
 Examples:
@@ -58,7 +60,10 @@ pub struct RestoreArgs {
 pub(super) async fn run(context: &Context<'_>, args: &RestoreArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.given())?;
     let confirmed = context.typed_name(args.cluster.given(), args.confirm.as_deref())?;
-    let session = ClusterSession::new(context, cluster, context.default_group())?;
+    let session = ClusterSession::new(context, cluster, groups::whole(context)?)?;
+    if session.groups() == Groups::All {
+        return Box::pin(groups::restore(&session, args, confirmed)).await;
+    }
     let view = session.load_known().await?;
     let from = args.target.order(&session)?;
     let target = from.target.description();
@@ -146,7 +151,10 @@ pub(super) async fn clone(context: &Context<'_>, args: &CloneArgs) -> Result<Exi
     if args.scope == cluster {
         return Err(CtlError::usage("the new cluster needs another name; `restore` changes the running one"));
     }
-    let session = ClusterSession::new(context, cluster, context.default_group())?;
+    let session = ClusterSession::new(context, cluster, groups::whole(context)?)?;
+    if session.groups() == Groups::All {
+        return groups::clone(&session, args).await;
+    }
     let view = session.load_known().await?;
     let (target, words) = args.target.body(&session)?;
     let mut body = target.clone();
@@ -194,7 +202,7 @@ pub(super) async fn restore_point(context: &Context<'_>, args: &RestorePointArgs
         return Err(CtlError::usage(format!("'{name}' is not a valid name: use up to 63 letters, digits and -_.:")));
     }
     let cluster = context.cluster_name(cluster.given())?;
-    let session = ClusterSession::new(context, cluster, context.default_group())?;
+    let session = ClusterSession::new(context, cluster, groups::whole(context)?)?;
     let view = session.load_known().await?;
     let leader = backups::leader(&view)?;
     let request = backups::restore_point(name);

@@ -19,6 +19,10 @@ pub struct BackupList {
     pub restorable_since_epoch_seconds: Option<i64>,
     /// The restore points that `restore-point` and `restore` have created.
     pub restore_points: Vec<RestorePointEntry>,
+    /// Only in a Citus cluster, which can be restored to no other times: the points at which all groups agree, oldest
+    /// first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub consistent_points: Option<Vec<ConsistentPointEntry>>,
     /// The running work: `full`, `differential` or `incremental` for a backup, else `verify`, `expire`, `restore` or
     /// `drill`; null if there is none.
     pub running: Option<String>,
@@ -28,6 +32,18 @@ pub struct BackupList {
 
 impl Document for BackupList {
     const KIND: &'static str = "BackupList";
+}
+
+/// A point at which all groups agree, or those of several minutes in a row.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ConsistentPointEntry {
+    /// For `--to-name`; null for those that are created each minute.
+    pub name: Option<String>,
+    /// The time of the first one, in seconds since the epoch.
+    pub first_epoch_seconds: i64,
+    /// That of the last one.
+    pub last_epoch_seconds: i64,
 }
 
 /// One backup.

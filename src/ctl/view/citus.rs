@@ -15,13 +15,18 @@ pub fn groups_report(coordinator: &ClusterView) -> Option<GroupsReport> {
 /// operator's configuration.
 pub fn advice_in_group(text: &str, cluster: &str, groups: Groups) -> String {
     const PROGRAM: &str = "pgherdctl ";
-    let Groups::One(group) = groups else { return text.to_owned() };
+    let (group, only) = match groups {
+        Groups::Plain => return text.to_owned(),
+        Groups::One(group) => (group, ""),
+        // The operations of the whole cluster are the coordinator's.
+        Groups::All => (COORDINATOR.into(), "op "),
+    };
     let with_group = |command: &str| {
-        let is_for_all = ["group ", "rotate ", "runbook "].iter().any(|word| command.starts_with(word))
+        let is_for_all = ["group ", "restore ", "rotate ", "runbook "].iter().any(|word| command.starts_with(word))
             || command.contains("--group");
         let mut start = 0;
         // The name follows at most two words of the command, and an ID.
-        for word in command.split(' ').take(4).filter(|_| !is_for_all) {
+        for word in command.split(' ').take(4).filter(|_| !is_for_all && command.starts_with(only)) {
             if start > 0 && word.trim_end_matches([';', ',', ')', '`', '\n']) == cluster {
                 let (before, after) = command.split_at(start + cluster.len());
                 return format!("{before} --group {group}{after}");
@@ -51,7 +56,10 @@ impl MembersView {
     pub fn group_problems(&self) -> Vec<Problem> {
         let Some(report) = self.groups_report() else { return Vec::new() };
         let is_reported = |problem: &GroupProblem| {
-            report.problems.iter().any(|it| it.group == problem.group && it.is_outage >= problem.is_outage)
+            report.problems.iter().any(|it| match it.group {
+                Some(_) => it.group == problem.group && it.is_outage >= problem.is_outage,
+                None => it.is_outage,
+            })
         };
         let seen = self.parts.iter().filter_map(|part| from_keys(report, part)).filter(|it| !is_reported(it));
         let problem = |found: GroupProblem| {

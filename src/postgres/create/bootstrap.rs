@@ -11,14 +11,15 @@ use serde_json::{Map, Value};
 use tokio_postgres::Client;
 use tokio_util::sync::CancellationToken;
 
+use crate::cluster::PostgresState;
 use crate::cluster::tags::is_truthy;
-use crate::cluster::{PostgresState, citus};
 use crate::config::backup::BACKUP_METHOD;
 use crate::config::{BootstrapConfig, Credentials, PostgresConfig, Secret};
 
 use super::clone::{python_text, restore_configuration};
 use super::{new_access, unnamed_user};
 use crate::postgres::backup::backup_engine;
+use crate::postgres::citus::restore::{bootstrap_point, renew_login};
 use crate::postgres::client::connection::in_time;
 use crate::postgres::client::passwords;
 use crate::postgres::conf::access_files;
@@ -207,9 +208,13 @@ async fn from_backup(
     let source = bootstrap.section.get("backup").and_then(|section| section.get("stanza")?.as_str());
     let config = installation.config();
     let is_copy = source.is_some_and(|source| config.backup.as_ref().is_some_and(|own| own.stanza != source));
-    let restored = match citus::refusal("clone").filter(|_| is_copy && config.citus.is_some()) {
-        Some((why, next)) => Err(PgError::Refused(format!("bootstrap.backup.stanza: {why}; {next}"))),
-        None => backup_engine::restore_cluster(installation, bootstrap, cancel).await,
+    let restored = match is_copy && config.citus.is_some() && bootstrap_point(bootstrap).is_none() {
+        true => Err(PgError::Refused(
+            "bootstrap.backup: the copies of several groups agree only at a common restore point; set `to_name` as \
+             `pgherdctl clone` prints it"
+                .to_owned(),
+        )),
+        false => backup_engine::restore_cluster(installation, bootstrap, cancel).await,
     };
     if let Err(error) = restored.and_then(|()| inherited::check_stanza(&config, source)) {
         installation.set_state(PostgresState::CustomBootstrapFailed);
@@ -270,6 +275,7 @@ pub async fn post_bootstrap(
 ) -> Result<(), PgError> {
     let config = installation.config();
     passwords::silence(client).await?;
+    renew_login(installation, &installation.superuser_params(), client).await?;
     if let Some(command) = &bootstrap.post_bootstrap {
         run_script(installation, command, cancel).await?;
     }

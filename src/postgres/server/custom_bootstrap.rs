@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::{Recovery, Role};
 use crate::config::PostgresConfig;
 use crate::config::parameters::units;
+use crate::postgres::citus::restore::detach_new;
 use crate::postgres::conf::write::BOOTSTRAP_MARKER;
 use crate::postgres::conf::{access_files, recovery, write};
 use crate::postgres::create::bootstrap::RestoreRecovery;
@@ -113,6 +114,7 @@ pub(super) async fn end(inner: &Arc<ServerInner>, cancel: &CancellationToken) ->
     let session = inner.installation.connect(&inner.installation.superuser_params()).await?;
     subscriptions::disable(&session, SlotOwner::Original).await?;
     drop(session);
+    detach_new(&inner.installation, &inner.bootstrap.clone().unwrap_or_default()).await?;
     let config = inner.installation.config();
     if config.pg_hba.is_none() || access_files::is_operators(&config, "hba_file") {
         let _rewriting = inner.rewriting.lock().await;

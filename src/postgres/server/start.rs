@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{PendingValue, PostgresState};
 use crate::io::spawn;
+use crate::postgres::citus::restore::without_library;
 use crate::postgres::conf::{parameters, recovery};
 use crate::postgres::create::bootstrap::subscriptions::NO_SUBSCRIPTIONS;
 use crate::postgres::data::{data_dir, data_dir_removal, mounts, promotion, unfinished};
@@ -241,6 +242,7 @@ async fn prepare(inner: &Arc<ServerInner>, plan: &StartPlan) -> Result<Postmaste
     }
     let mut args = parameters::command_line(&config, &config_file, &wanted);
     args.extend(custom_bootstrap.map(|_| NO_SUBSCRIPTIONS.to_owned()));
+    args.extend(custom_bootstrap.and(config.citus.as_ref()).map(|_| without_library(&config.parameters)));
     if let Recovery::Standby(Some(upstream)) = &plan.recovery {
         super::follow::warn_if_awaited(inner, upstream);
     }

@@ -19,6 +19,7 @@ use super::isolated_server::{IsolatedServer, remove_runtime_files};
 use super::shared_tablespaces;
 use crate::postgres::backup::backup_engine;
 use crate::postgres::backup::backup_job::{NICENESS, RestoreJob, RestorePlace, RestorePurpose};
+use crate::postgres::citus::restore::{IDLE_LIBRARY, detach_part, renew_login};
 use crate::postgres::client::connection::{self, PgSession};
 use crate::postgres::client::replication::parse_history;
 use crate::postgres::create::bootstrap::renew_passwords;
@@ -121,6 +122,9 @@ async fn restore_all(
     }
     let adapt = async |session: PgSession| {
         subscriptions::disable(&session, SlotOwner::ThisCluster).await?;
+        if let Some(part) = &wanted.part {
+            detach_part(&server.params(None), part).await?;
+        }
         renew_passwords(&installation.config(), &session).await
     };
     server.run(&[], adapt, cancel).await?;
@@ -128,7 +132,9 @@ async fn restore_all(
     // shows where the first one began. Members that have WAL after that point recognise it; see
     // `History::is_discarded`.
     reset_recovery(&server.data_dir).await?;
-    server.run(&["restore_command=false"], async |_| Ok(()), cancel).await?;
+    let settings = [&["restore_command=false"][..], if wanted.part.is_some() { &IDLE_LIBRARY } else { &[] }].concat();
+    let renew = async |session: PgSession| renew_login(installation, &server.params(None), &session).await;
+    server.run(&settings, renew, cancel).await?;
     remove_recovery_settings(&server.data_dir).await?;
     let copy = server.data_dir;
     blocking(move || shared_tablespaces::allow_new(&copy)).await

@@ -13,6 +13,7 @@ mod clients;
 mod fixture;
 mod lost_host;
 mod passwords;
+mod restore;
 mod shards;
 
 use clients::{Clients, Work};
@@ -84,9 +85,10 @@ async fn the_coordinator_follows_its_workers() {
 async fn assert_refusals(groups: &Groups) {
     let refusals = [
         ("leave e2e n1 --group 1 --force", 1, "the last member of group 1, which has 16 shards"),
-        ("restore e2e --to-end --yes", 1, "one group cannot be restored alone"),
+        ("restore e2e --group 1 --to-end --yes", 1, "only on all groups together"),
+        ("restore-point a --group 0", 1, "only on all groups together"),
         ("recover e2e --table rows --to-end --yes", 1, "is not possible in a Citus cluster"),
-        ("clone e2e copy --to-end", 1, "would change their data"),
+        ("clone e2e copy --group 0 --to-end", 1, "only on all groups together"),
         ("upgrade e2e --to 99 --group 1 --yes", 1, "loses the metadata"),
         ("rotate restapi --group 1 --yes", 2, "for group 1 alone"),
         ("rotate authority --group 0 --yes", 2, "for group 0 alone"),

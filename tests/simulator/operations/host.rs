@@ -150,6 +150,10 @@ impl OperationHost for ModelHost {
         self
     }
 
+    fn groups(&self) -> Option<&dyn pgherd::operations::citus::restore::GroupsHost> {
+        None
+    }
+
     fn shards(&self) -> Option<&dyn pgherd::operations::citus::ShardHost> {
         None
     }
@@ -204,7 +208,12 @@ impl BackupHost for ModelHost {
         Ok(commit.is_some_and(|commit| self.server(|server| server.wal.contains(&commit))))
     }
 
-    async fn stage(&self, _: &RestoreOrder, record: &RunRecord) -> Result<HistoryLine, String> {
+    async fn stage(
+        &self,
+        _: &RestoreOrder,
+        _: Option<&pgherd::cluster::citus::origin::RestorePart>,
+        record: &RunRecord,
+    ) -> Result<HistoryLine, String> {
         let restore = |world: &mut World| world.removed = Some(self.servers.prepare_restored_copy(self.index, 100)[0]);
         self.slowly("stage", record, restore).await?;
         Ok(self.server(|server| server.restored_copy.as_ref()?.history_lines().pop()).ok_or("the copy is gone")?)

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use crate::cluster::Timeline;
+use crate::cluster::citus::origin::RestorePart;
 use crate::cluster::restore::RestoreTarget;
 use crate::postgres::data::data_dir_removal::{link_target, with_suffix};
 
@@ -25,6 +26,8 @@ pub struct RestoreRequest {
     pub timeline: Option<Timeline>,
     /// `true`: the copy will replace the data directory. `false`: it is only tested.
     pub replaces_data_dir: bool,
+    /// The copy is that of one group within the restore of all.
+    pub part: Option<RestorePart>,
 }
 
 /// The directory of the copy.

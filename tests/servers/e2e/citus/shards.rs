@@ -151,7 +151,7 @@ async fn a_lost_group_returns_from_its_backup() {
     let (method, source) = (json!("backup"), json!({"stanza": "e2e-2"}));
     groups.cluster.reconfigure(1, |it| (it["bootstrap"]["method"], it["bootstrap"]["backup"]) = (method, source));
     groups.cluster.start(1);
-    groups.cluster.wait_log(1, "would change their data", LIMIT).await;
+    groups.cluster.wait_log(1, "only at a common restore point", LIMIT).await;
     groups.cluster.wait_agent_ended(1, LIMIT).await;
     groups.cluster.reconfigure(1, |it| _ = it["bootstrap"].as_object_mut().unwrap().remove("backup"));
     groups.start([1]).await;
