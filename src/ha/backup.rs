@@ -237,7 +237,7 @@ pub fn restore_base<'a>(
         Some(name) => format!("backup {name} does not exist, or is not before that point"),
         None => {
             let since = jiff::Timestamp::from_second(oldest + 1).map(|at| at.to_string()).unwrap_or_default();
-            format!("no backup was complete before that; the cluster can be restored to any moment since {since}")
+            format!("no backup was complete before that; the backups reach back to {since}")
         }
     })
 }
@@ -506,7 +506,7 @@ mod tests {
         assert_eq!(begins(&backups, &order(RestoreTarget::End)), Ok(3_000));
         assert_eq!(begins(&backups, &order(RestoreTarget::Lsn(Lsn(120)))), Ok(1_000));
         let why = begins(&backups, &order(time(1_000))).unwrap_err();
-        assert!(why.contains("any moment since 1970-01-01T00:16:41Z"), "{why}");
+        assert!(why.contains("reach back to 1970-01-01T00:16:41Z"), "{why}");
         assert!(begins(&backups, &order(time(5_001))).unwrap_err().contains("in the future"));
         assert!(begins(&[], &order(RestoreTarget::End)).unwrap_err().contains("no backup"));
         // A restore point is known from the backup before it. One that the agent did not create needs the backup's

@@ -9,6 +9,7 @@ use tracing::info;
 use super::database::KeptDatabase;
 use crate::agent::shared_state::SharedState;
 use crate::cluster::citus::origin::{Origins, obstacle};
+use crate::postgres::citus::logins::use_loopback;
 
 /// The time between two attempts.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -48,5 +49,7 @@ async fn attach(database: &KeptDatabase) -> Result<(), String> {
     database.update(|state| state.problems = None);
     database.read_metadata(&session).await?;
     database.upkeep_due.notify_one();
+    // The detachment has removed that entry.
+    use_loopback(database.server.installation()).await?;
     Ok(())
 }

@@ -41,7 +41,7 @@ impl DatabaseState {
 
 pub(super) struct KeptDatabase {
     pub(super) name: String,
-    server: Arc<Server>,
+    pub(super) server: Arc<Server>,
     pub(super) wanted: watch::Receiver<WantedGroups>,
     pub(super) state: watch::Sender<DatabaseState>,
     /// Begins the next round of the upkeep at once.

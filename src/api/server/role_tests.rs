@@ -53,7 +53,8 @@ fn documented_requests() -> BTreeMap<String, Needs> {
 /// A valid body for each order, with its role.
 fn documented_orders() -> Vec<(Value, Needs)> {
     let body = |name: &str| match name {
-        "restore" => json!({"do": name, "to_end": true}),
+        "restore_group" => json!({"do": name, "from": {"to_name": "a"}, "of": "1", "origin": "a", "groups": [0]}),
+        "restore" | "restore_groups" => json!({"do": name, "to_end": true}),
         "recover" => json!({"do": name, "to_end": true, "tables": ["t"], "into": "old"}),
         "upgrade" => json!({"do": name, "to": 18}),
         "leave" | "forget" => json!({"do": name, "member": "pg2"}),

@@ -133,6 +133,8 @@ mod tests {
             assert_eq!(advice_in_group(text, "demo", Groups::One(1)), expected.replace('@', "--group 1"));
             assert_eq!(advice_in_group(text, "demo", Groups::Plain), text);
         }
+        let whole = advice_in_group("pgherdctl list demo; pgherdctl op show 1 demo", "demo", Groups::All);
+        assert_eq!(whole, "pgherdctl list demo; pgherdctl op show 1 demo --group 0");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::{BEGIN, CitusSession, STATEMENT_LIMIT};
 use crate::cluster::citus::COORDINATOR;
+use crate::cluster::citus::origin::DETACHED;
 use crate::config::citus::logins::loopback;
 use crate::postgres::PgError;
 use crate::postgres::installation::Installation;
@@ -12,7 +13,10 @@ pub async fn use_loopback(installation: &Installation) -> Result<bool, PgError> 
     let config = installation.config();
     let citus = config.citus.as_ref().filter(|citus| citus.trusts_certificates && citus.is_coordinator());
     let Some((citus, address)) = citus.zip(loopback(&config.listen_addresses)) else { return Ok(true) };
-    let own = format!("pg_dist_node WHERE groupid = {COORDINATOR} AND noderole = 'primary'");
+    // A detached row may have the port of another cluster on this host.
+    let own = format!(
+        "pg_dist_node WHERE groupid = {COORDINATOR} AND noderole = 'primary' AND nodename NOT LIKE '%{DETACHED}'"
+    );
     // An entry of the operator stays.
     let statements = format!(
         "{BEGIN}; INSERT INTO pg_dist_poolinfo AS old SELECT nodeid, 'host={address}' FROM {own} ON CONFLICT (nodeid) \

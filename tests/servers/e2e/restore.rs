@@ -223,7 +223,7 @@ async fn a_cluster_is_restored_to_an_earlier_time_on_every_member() {
     cluster.sql(0, "DROP TABLE t").await.unwrap();
     let server = cluster.postmaster(0);
     let refused = cluster.ctl(&["restore", "e2e", "--to", "2020-01-01 00:00Z", "--confirm", "e2e"]);
-    assert!(stderr(&refused).contains("can be restored to any moment since"), "{}", stderr(&refused));
+    assert!(stderr(&refused).contains("the backups reach back to"), "{}", stderr(&refused));
     let planned = ctl(&cluster, &["restore", "e2e", "--to-name", "before", "--dry-run"]);
     assert!(planned.contains("as it was at restore point before"), "{planned}");
     assert_eq!(cluster.postmaster(0), server, "nothing was stopped");

@@ -281,14 +281,14 @@ fn archiving(row: &Row, now: i64) -> Option<String> {
     Some(text + ".")
 }
 
-/// State of the cluster's backups.
-fn backup(backup: &BackupSummary, now: i64) -> String {
+/// State of the cluster's backups. Those of one group do not show to which times all can be restored.
+fn backup(backup: &BackupSummary, groups: Groups, now: i64) -> String {
     let mut text = match (backup.last, backup.kind) {
         (Some(last), Some(kind)) => format!("Backup: {}, {} ago", kind.as_str(), span(now - last)),
         _ if backup.is_unread => "Backup: not known yet".to_owned(),
         _ => "Backup: none yet".to_owned(),
     };
-    if let Some(oldest) = backup.oldest.filter(|_| backup.alarm.is_none()) {
+    if let Some(oldest) = backup.oldest.filter(|_| backup.alarm.is_none() && groups == Groups::Plain) {
         text += &format!("; the cluster can be restored to any moment of the last {}", span(now - oldest));
     }
     if let Some(alarm) = &backup.alarm {
@@ -416,7 +416,7 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
     let copying = |row: &Row| Some(format!("Copy on {}: {}.", row.name, copied(row.report.copying.as_ref()?)));
     remarks.extend(part.rows.iter().filter_map(copying));
     remarks.extend(part.rows.iter().filter_map(|row| archiving(row, now)));
-    remarks.extend(part.newest_backup().map(|one| backup(one, now)));
+    remarks.extend(part.newest_backup().map(|one| backup(one, view.groups, now)));
     remarks.extend(maintenance_mode(part, now));
     if let Some(switchover) = &part.switchover {
         let from = switchover.from.as_ref().map(|from| format!(" from {from}")).unwrap_or_default();
