@@ -433,7 +433,7 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__init)
-            opts="-y -h --pg-version --locale --dcs --backup --restore --accept-loss --arbiter --yes --address --name --site --port --api-port --etcd-port --data-dir --dir --dry-run --help"
+            opts="-y -h --pg-version --locale --dcs --backup --restore --accept-loss --citus --arbiter --yes --address --name --site --port --api-port --etcd-port --data-dir --dir --dry-run --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -452,6 +452,10 @@ _pgherd() {
                     return 0
                     ;;
                 --backup)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --citus)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
@@ -495,7 +499,7 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__join)
-            opts="-h --token --token-file --arbiter --address --name --site --port --api-port --etcd-port --data-dir --dir --dry-run --help"
+            opts="-h --token --token-file --group --restore --arbiter --address --name --site --port --api-port --etcd-port --data-dir --dir --dry-run --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -506,6 +510,10 @@ _pgherd() {
                     return 0
                     ;;
                 --token-file)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --group)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;

@@ -64,6 +64,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l pg-version -d 'Ma
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l locale -d 'Locale of the databases; C.UTF-8 by default, which sorts in the same way on every host' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dcs -d 'Use this DCS instead of etcd servers on the members\' hosts: a URL such as etcd3://10.0.0.5:2379, or a YAML file with its section' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l backup -d 'Make backups with pgBackRest in this directory, which all hosts must share' -r -F
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l citus -d 'Create a Citus cluster with this host as its coordinator, and this database; repeat it for several' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l address -d 'Address of this host that the others reach; by default that of the way to other hosts. A host that is set up moves to it' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l name -d 'Name of the member; by default the host name without its domain' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l site -d 'Where this member runs, such as a data centre. A failover prefers the site of the last leader' -r
@@ -80,6 +81,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dry-run -d 'Check
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -s h -l help -d 'Print help (see more with \'--help\')'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l token -d 'The token of the invitation; other users can see an argument, so prefer the variable. Without one, a terminal asks for it' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l token-file -d 'A file with the token' -r -F
+complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l group -d 'In a Citus cluster, the group of this member: 0 is the coordinator, and a new number creates a worker' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l address -d 'Address of this host that the others reach; by default that of the way to other hosts. A host that is set up moves to it' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l name -d 'Name of the member; by default the host name without its domain' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l site -d 'Where this member runs, such as a data centre. A failover prefers the site of the last leader' -r
@@ -88,6 +90,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l api-port -d 'Port
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l etcd-port -d 'Port of etcd for clients; 2379 by default. Its servers use the next one for each other' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l data-dir -d 'PostgreSQL\'s data directory; by default /var/lib/postgresql/VERSION/CLUSTER. `init` takes over a server that has its data there' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l dir -d 'Write all files below this directory, set up no services, and run the member until Ctrl-C. Ports that are taken are replaced by free ones' -r -F
+complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l restore -d 'Bring that group back from its backups, after the loss of all its hosts'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l arbiter -d 'Run only etcd on this host, and no PostgreSQL: the third host for two with data, or after `init --arbiter`'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -l dry-run -d 'Check everything and print what would be written'
 complete -c pgherd -n "__fish_pgherd_using_subcommand join" -s h -l help -d 'Print help (see more with \'--help\')'

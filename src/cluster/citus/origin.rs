@@ -1,8 +1,8 @@
 //! Keeps data of different times and clusters apart.
 //!
 //! Restored data have the addresses and logins of the running groups, and Citus would use them by itself to roll back
-//! transactions there. So they are *detached* before Citus is loaded: their rows name hosts that cannot exist. They also
-//! note their *origin*, the restore that has made them. The coordinator enters real addresses again only when all
+//! transactions there. So they are *detached* before Citus is loaded: their rows name hosts that cannot exist. They
+//! also note their *origin*, the restore that has made them. The coordinator enters real addresses again only when all
 //! groups have its origin. Both facts are in the data, so no crash and no loss of the DCS can outdate them.
 
 use std::collections::{BTreeMap, BTreeSet};
