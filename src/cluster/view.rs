@@ -101,6 +101,11 @@ impl ClusterView {
         self.member(self.leader_name()?)
     }
 
+    /// The members, and then those of the workers.
+    pub fn members_of_all_groups(&self) -> impl Iterator<Item = &Member> {
+        std::iter::once(self).chain(self.workers.values()).flat_map(|group| &group.members)
+    }
+
     /// The members that the keys `leader` and `sync` name, and that have no key of their own.
     pub fn absent_members(&self) -> Vec<&MemberName> {
         let mut absent: Vec<&MemberName> = Vec::new();

@@ -34,7 +34,7 @@ pub(super) async fn run(context: &Context<'_>, command: &Command, cluster: Optio
             context.ui.warn(&format!("this concerns only group {group}; for the whole cluster, add: --group all"))?;
         }
         let mut own = context.clone();
-        own.group = commands::citus::group_of(context, command, cluster).await?;
+        own.group = super::citus::group_of(context, command.group_subject(), cluster).await?;
         return run_once(&own, command, cluster).await;
     }
     if !context.gateways().is_empty() {

@@ -24,6 +24,7 @@ mod answer_tests;
 pub mod answers;
 mod args;
 mod change;
+mod citus;
 mod commands;
 pub mod complete;
 mod context;

@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::agent::commands::cli::{InitArgs, JoinArgs};
 use crate::api::invitation::JoinAnswer;
-use crate::cluster::citus::COORDINATOR;
-use crate::cluster::citus::joining::{FirstData, GroupState, lack_of_route};
+use crate::cluster::citus::joining::{FirstData, GroupState, keys_of, lack_of_route};
+use crate::cluster::citus::{COORDINATOR, is_removed};
 use crate::cluster::printable;
 use crate::config::backup::{BACKUP_METHOD, shell_quote};
 use crate::config::citus::stanza_of;
@@ -165,6 +165,20 @@ pub(super) async fn wait_for_coordinator(places: &Places, local: &LocalConfig) -
         say(&format!("It has no shards yet. To move some there: {ctl} group rebalance"));
     }
     Ok(())
+}
+
+/// The other members of all groups, if the cluster still counts on this one. Empty if the DCS does not answer.
+pub(super) async fn dependents(places: &Places, local: &LocalConfig) -> Vec<String> {
+    let read = async {
+        let group = local.citus.as_ref()?.group;
+        let all = external_dcs::open(&places.member(&local.scope), &local.scope).ok()?.load().await.ok()?;
+        // A group without members may have its only data here.
+        keys_of(&all, group)
+            .filter(|keys| !is_removed(keys) && (keys.members.is_empty() || keys.member(&local.name).is_some()))?;
+        let names = all.members_of_all_groups().map(|member| &member.name).filter(|name| **name != local.name);
+        Some(names.map(ToString::to_string).collect())
+    };
+    read.await.unwrap_or_default()
 }
 
 /// The commands that create a user, and print its URI. Only in a database with Citus does a role reach the workers.

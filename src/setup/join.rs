@@ -27,8 +27,8 @@ use super::host::{self, Host, HostKind, Programs, USUAL_PORT};
 use super::inviter::{Inviter, Purpose, invitation};
 use super::places::Places;
 use super::{
-    backups, citus, hand_over, introduce, new_address, peers, say, say_ports, services, write_arbiter, write_etcd,
-    write_identity, write_member, written,
+    backups, citus, external_dcs, hand_over, introduce, new_address, peers, say, say_ports, services, write_arbiter,
+    write_etcd, write_identity, write_member, written,
 };
 
 /// How long three etcd servers may take to work together.
@@ -90,7 +90,7 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
             citus::wait_for_coordinator(&places, local).await?;
         }
         if !has_moved || new_address::wait_for_etcd(&file).await {
-            report_etcd(&places).await?;
+            report_etcd(&places, &file).await?;
         }
         say(&format!("See: pgherdctl -c {} list", file.display()));
         Ok(())
@@ -329,8 +329,8 @@ fn moved(answer: &JoinAnswer, places: &Places) -> Map<String, Value> {
 }
 
 /// Says which loss the cluster survives: that depends on the number of etcd servers. Three servers need some seconds to
-/// work together.
-async fn report_etcd(places: &Places) -> Result<(), Failure> {
+/// work together. `file`: the configuration of `pgherdctl`.
+async fn report_etcd(places: &Places, file: &Path) -> Result<(), Failure> {
     if !places.etcd().exists() {
         return Ok(());
     }
@@ -343,7 +343,9 @@ async fn report_etcd(places: &Places) -> Result<(), Failure> {
     let list = places.server_list();
     match list.servers.as_slice() {
         servers @ [_, _, _, ..] => {
-            say(&format!("etcd has {} servers: the cluster survives the loss of any one host", servers.len()));
+            let has_groups = external_dcs::read(&file.to_string_lossy()).is_ok_and(|config| config.citus.is_some());
+            let who = if has_groups { "each group with a standby" } else { "the cluster" };
+            say(&format!("etcd has {} servers: {who} survives the loss of any one host", servers.len()));
         }
         // Under `--dir`, a failure would stop the member.
         servers if list.hosts.len() >= 3 => {

@@ -18,7 +18,7 @@ use crate::postgres::version;
 use super::files::Writer;
 use super::host::{self, MAJOR, Programs};
 use super::places::Places;
-use super::{client, confirm, external_dcs, mounts, output, say, services, written};
+use super::{citus, client, confirm, external_dcs, mounts, output, say, services, written};
 
 /// How long the member of this host may take to name the others.
 const MEMBER_LIMIT: Duration = Duration::from_secs(5);
@@ -149,6 +149,7 @@ async fn check_others(places: &Places, members: &[LocalConfig]) -> Result<(), Fa
         others.extend(answering.filter(|name| Some(name) != list.own_host.as_ref()));
     }
     for local in members {
+        others.extend(citus::dependents(places, local).await);
         let Ok(client) = client(&places.ca()) else { break };
         let url = format!("https://{}", local.restapi.connect_address);
         let cluster = client.with_timeout(MEMBER_LIMIT).get(&url, Some("/cluster")).await.ok().and_then(|it| it.json());

@@ -75,7 +75,8 @@ pub(super) async fn run(
             Role::Primary => "leads",
             Role::Replica => "follows the leader of",
         };
-        say(&format!("{} {does} cluster {cluster} ({} s)", local.name, began.elapsed().as_secs()));
+        let group = local.citus.as_ref().map(|citus| format!("group {} of ", citus.group)).unwrap_or_default();
+        say(&format!("{} {does} {group}cluster {cluster} ({} s)", local.name, began.elapsed().as_secs()));
         report().await
     };
     run_services(places, Some(cluster), stop, start).await

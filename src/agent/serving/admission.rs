@@ -109,7 +109,7 @@ impl AgentNode {
         let all = if self.citus.is_some() { self.load_all().await.ok() } else { None };
         let view = all.or_else(|| self.shared.snapshot()).unwrap_or_default();
         let is_there = |member: &&Member| member.address().is_some_and(|(host, _)| host.parse() == Ok(address));
-        if let Some(member) = members(&view).find(is_there) {
+        if let Some(member) = view.members_of_all_groups().find(is_there) {
             return Err(refusal(403, format!("{address} is the address of {}", member.name)));
         }
         let (requester, at_ms) =
@@ -238,11 +238,6 @@ impl AgentNode {
     }
 }
 
-/// The members of all groups.
-fn members(view: &ClusterView) -> impl Iterator<Item = &Member> {
-    std::iter::once(view).chain(view.workers.values()).flat_map(|group| &group.members)
-}
-
 /// Delays the refusal of a token. The server records it.
 async fn turn_away(message: String) -> JoinRefusal {
     tokio::time::sleep(REFUSAL_DELAY).await;
@@ -285,7 +280,8 @@ async fn check_host_name(list: &ServerList, request: &JoinRequest) -> Result<(),
 /// Names that differ only in case or punctuation would share a replication slot and a vote among the standbys.
 fn check_distinct(view: &ClusterView, list: &ServerList, name: &str) -> Result<(), JoinRefusal> {
     let slot = |name: &str| MemberName::from(name).slot_name();
-    let mut others = members(view).map(|member| member.name.as_str()).chain(list.hosts.keys().map(String::as_str));
+    let mut others =
+        view.members_of_all_groups().map(|member| member.name.as_str()).chain(list.hosts.keys().map(String::as_str));
     match others.find(|other| *other != name && slot(other) == slot(name)) {
         Some(other) => Err(refusal(409, format!("PostgreSQL cannot tell the name {name} from that of {other}"))),
         None => Ok(()),
@@ -334,7 +330,7 @@ fn host_of(request: &JoinRequest) -> String {
 /// The programs of the cluster to which a new member connects.
 fn services(view: &ClusterView, etcd_servers: &[String]) -> Vec<JoinService> {
     let service = |name: String, (host, port): (String, u16)| JoinService { name, host, port };
-    let members = members(view).flat_map(|member| {
+    let members = view.members_of_all_groups().flat_map(|member| {
         let api = member.api_url().and_then(parse_conn_url).map(|(host, port, _)| (host, port));
         let server =
             member.address().map(|address| service(format!("the PostgreSQL server of {}", member.name), address));

@@ -72,11 +72,7 @@ pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit
             CtlError::new("this host cannot invite others").because(error).next(next)
         })?),
     };
-    let members = view
-        .leader_member()
-        .into_iter()
-        .chain(&view.members)
-        .chain(view.workers.values().flat_map(|group| &group.members));
+    let members = view.leader_member().into_iter().chain(view.members_of_all_groups());
     let address = members.filter_map(|member| member.api_url()?.strip_prefix("https://")?.split('/').next()).next();
     let address = address.ok_or_else(|| {
         CtlError::new(format!("no member of {name} has a REST API with TLS, which a new host needs"))

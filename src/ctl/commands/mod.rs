@@ -5,10 +5,10 @@ use super::Exit;
 use super::args::omitted_cluster::TargetWords;
 use super::context::Context;
 use super::error::CtlError;
+use crate::ctl::citus::GroupSubject;
 
 mod backup;
 mod check;
-pub(super) mod citus;
 mod dcs;
 pub(super) mod demote_cluster;
 mod doctor;
@@ -249,6 +249,18 @@ impl Command {
             (matches!(self, Self::Restart(_) | Self::Dcs(dcs::DcsCommand::Migrate(_))), InGroups::Together),
         ];
         kinds.into_iter().find(|(is_it, _)| *is_it).map_or(InGroups::One, |(_, kind)| kind)
+    }
+
+    /// What decides the group of this command, beside `--group`.
+    pub(super) fn group_subject(&self) -> GroupSubject<'_> {
+        use generate::GenerateCommand::{Haproxy, Pgbouncer};
+        if let Self::Leave(leave::LeaveArgs { member, .. }) | Self::Forget(leave::ForgetArgs { member, .. }) = self {
+            return GroupSubject::Host(member);
+        }
+        let is_for_clients = matches!(self, Self::Dsn(args) if args.member.is_none())
+            || matches!(self, Self::Psql(args) if args.member.is_none())
+            || matches!(self, Self::Generate(Haproxy(_) | Pgbouncer(_)));
+        if is_for_clients { GroupSubject::Clients } else { GroupSubject::Other }
     }
 
     /// Checks arguments that the parser cannot check.

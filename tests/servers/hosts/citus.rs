@@ -114,7 +114,7 @@ fn hosts_join_their_groups_and_leave_with_them() {
         assert!(ctl(lab, 1, "group drain --group 2 --yes").contains("etcd does without host4"));
         lab.wait_end(3);
         ctl(lab, 1, "wait --for healthy");
-        assert_eq!(lab.etcd_servers(0), 3);
+        lab.wait("third server", |lab| lab.etcd_servers(0) == 3);
         assert_refused(lab, 3, &join, 1, "was drained");
     });
 }

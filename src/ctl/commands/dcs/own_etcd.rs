@@ -246,6 +246,10 @@ async fn wait_for_leader(session: &ClusterSession<'_>) -> Result<Exit, CtlError>
         session.result(&format!("{name} leads cluster {cluster}{place}"))?;
         return Ok(Exit::Done);
     }
+    if !place.is_empty() && session.load_after_request(unknown).await?.members.is_empty() {
+        session.problem(&format!("no member runs{place}"), Some("pgherdctl runbook group-lost"))?;
+        return Ok(Exit::Partly);
+    }
     let next = format!("choose the member with the most WAL in `list`: pgherdctl failover {cluster} --candidate NAME");
     session.problem(
         &format!("no member has taken over by itself{place}"),

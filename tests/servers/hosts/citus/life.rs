@@ -82,6 +82,14 @@ fn hosts_move_leave_and_are_drained() {
         lab.join(2, 1, &["--group", "2"]);
         ctl(lab, 1, "group rebalance --yes");
         assert_works(lab, 2);
+
+        // The work above needs the way through the loopback address.
+        lab.succeeds(1, &["psql", "-d", "app", "--", "-c", "DELETE FROM pg_dist_poolinfo"]);
+        for statement in &WORK[1..3] {
+            let said =
+                text(&psql(lab, 1, &format!("host={} dbname=app user=ann password=secret", address(3)), statement));
+            assert!(said.contains("no password supplied"), "{statement}: {said}");
+        }
     });
 }
 
@@ -100,8 +108,9 @@ fn a_lost_group_returns_from_its_backups() {
         lab.wait("loss of the majority", |lab| text(&lab.ctl(0, &["list"])).contains("etcd has no majority"));
         let recovered = lab.ctl(0, &words("dcs recover --lost host2,host3"));
         println!("{}", text(&recovered));
-        assert!(!recovered.status.success() && text(&recovered).contains("by itself in group 1"), "{recovered:?}");
-        lab.start(2, &["join", "unused"]);
+        assert!(!recovered.status.success() && text(&recovered).contains("no member runs in group 1"), "{recovered:?}");
+        lab.begin(2, &["join", "unused"]);
+        lab.wait_for(2, "Group 2 is registered");
 
         let join = lab.invitation(2, &["--group", "1"]).join(" ");
         assert_refused(lab, 3, &join, 1, "pgherdctl remove demo --group 1");
@@ -116,5 +125,28 @@ fn a_lost_group_returns_from_its_backups() {
         follow(lab, "Proof");
         assert_works(lab, 3);
         ctl(lab, 0, "backup create --group 1");
+    });
+}
+
+#[test]
+#[ignore = "needs Citus"]
+fn groups_share_an_external_dcs_and_only_logins_of_the_coordinator_invite() {
+    run(|lab| {
+        let (url, mut etcd) = (format!("http://{}:2379", address(6)), lab.on(6, "/usr/bin/env"));
+        etcd.args(["etcd", "--listen-client-urls", &url, "--advertise-client-urls", &url, "--data-dir"])
+            .arg(lab.dir(6));
+        lab.keep(etcd);
+        let dcs = url.replace("http", "etcd3");
+        create(lab, &["--dcs", &dcs]);
+        assert_refused(lab, 3, &format!("init demo --dcs {dcs}"), 1, "has a cluster demo already");
+        assert_refused(lab, 1, "reset --yes", 1, "runs on host1, host3, too");
+        for (host, expected) in [(0, "pgherd join"), (1, "group 0 has the invitations")] {
+            let said =
+                |line| text(&lab.on(host, "pgherdctl").current_dir(lab.dir(host)).args(words(line)).output().unwrap());
+            let said = said("-c demo.yml login create ann --role administer") + &said("-c ann.yml invite --group 3");
+            assert!(said.contains(expected), "{said}");
+        }
+        lab.start(3, &["init", CLUSTER, "--address", &address(3)]);
+        assert_refused(lab, 4, &format!("{} --group 1", lab.invitation(3, &[]).join(" ")), 2, "is no Citus cluster");
     });
 }
