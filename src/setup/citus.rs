@@ -15,6 +15,7 @@ use crate::config::citus::stanza_of;
 use crate::config::{CitusConfig, LocalConfig};
 use crate::ctl::view::groups_report;
 use crate::io::failure::{Failure, FailureKind, chain};
+use crate::postgres::create::last_commit;
 use crate::postgres::version;
 
 use super::backups::{Backups, repository};
@@ -131,6 +132,24 @@ pub(super) fn check_repeated(args: &JoinArgs, local: &LocalConfig, places: &Plac
     let Some((option, _)) = options.into_iter().find(|(_, differs)| *differs) else { return Ok(()) };
     let reset = places.reset_command();
     Err(usage(format!("this host is set up without this {option}; leave the option out, or start over: {reset}")))
+}
+
+/// Says that a group which has returned from its backups may be behind the others, and how all can agree again.
+pub(super) fn warn_of_loss(places: &Places, local: &LocalConfig) {
+    let data_dir =
+        local.document.get("postgresql").and_then(|section| section["data_dir"].as_str()).unwrap_or_default();
+    let end = std::fs::read_to_string(Path::new(data_dir).join(last_commit::FILE)).unwrap_or_default();
+    let time = end.split_once(" UTC").map(|(time, _)| printable::line(time));
+    let until = time.as_ref().map_or_else(|| "the end of its archive".to_owned(), |time| format!("{time} UTC"));
+    say(&format!(
+        "Warning: this group has only the commits up to {until}.\nLater transactions over several groups are there in \
+         part, and reference tables may differ.\nTo make all groups agree, at the price of their later commits:"
+    ));
+    let (ctl, cluster) = (places.ctl(&local.scope), &local.scope);
+    say(&time.map_or_else(
+        || format!("{ctl} runbook group-lost"),
+        |time| format!("{ctl} restore {cluster} --to '{time}+00'"),
+    ));
 }
 
 /// Waits until the coordinator uses the group of this member.

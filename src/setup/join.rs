@@ -87,6 +87,9 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
     let report = async || {
         let file = local.as_ref().map_or_else(|| places.arbiter(), |local| places.member(&local.scope));
         if let Some(local) = &local {
+            if args.restore {
+                citus::warn_of_loss(&places, local);
+            }
             citus::wait_for_coordinator(&places, local).await?;
         }
         if !has_moved || new_address::wait_for_etcd(&file).await {

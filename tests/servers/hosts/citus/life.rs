@@ -102,6 +102,8 @@ fn a_lost_group_returns_from_its_backups() {
         create(lab, &["--backup", backups.to_str().unwrap()]);
         ctl(lab, 0, "backup create --group all");
         assert!((0..3).all(|group| backups.join(format!("backup/demo-{group}/latest")).exists()));
+        // The second one archives a commit after the first.
+        ["restore-point a", "restore-point b"].into_iter().for_each(|line| drop(ctl(lab, 0, line)));
 
         // etcd loses its majority, too. Only the host of group 2 returns.
         [1, 2].into_iter().for_each(|host| lab.power_off(host));
@@ -125,6 +127,12 @@ fn a_lost_group_returns_from_its_backups() {
         follow(lab, "Proof");
         assert_works(lab, 3);
         ctl(lab, 0, "backup create --group 1");
+
+        let warning = lab.output(3);
+        let time =
+            warning.split_once("restore demo --to '").and_then(|(_, rest)| rest.split_once('\'')).expect(&warning).0;
+        lab.succeeds(3, &["restore", CLUSTER, "--to", time, "--yes"]);
+        assert_works(lab, 3);
     });
 }
 
