@@ -31,6 +31,7 @@ mod upkeep;
 mod worker;
 
 use coordinator::Coordinator;
+pub(super) use restore::PlanUse;
 use shards::ShardMover;
 use worker::WorkerEvents;
 

@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 use super::backups::Backups;
-use super::citus::CitusMember;
+use super::citus::{CitusMember, PlanUse};
 use super::cycle::peers::RestPeers;
 use super::ports::Ports;
 use super::rotation::driver::RotationDriver;
@@ -168,7 +168,7 @@ impl AgentOperations {
             },
             OperationCommand::Cancel(selector) => self.cancel(&selector).map(|()| "cancelled".to_owned()),
             OperationCommand::Plan(ref order @ Order::RestoreGroups(ref from)) => match self.queue.check_room(order) {
-                Ok(()) => self.host.plan_groups(from, false).await.map(|plan| plan.to_string()),
+                Ok(()) => self.host.plan_groups(from, PlanUse::Preview).await.map(|plan| plan.to_string()),
                 Err(why) => Err(why),
             },
             OperationCommand::Plan(order) => {
@@ -189,7 +189,7 @@ impl AgentOperations {
             }
             OperationCommand::PlanClone(order) => return backups.plan_clone(order).await,
             OperationCommand::PlanGroupsClone(order) => {
-                self.host.plan_groups(&order, true).await.map(|it| it.to_string())
+                self.host.plan_groups(&order, PlanUse::Clone).await.map(|it| it.to_string())
             }
             OperationCommand::FindOldData => return upgrades.find_old_data().await,
             OperationCommand::DeleteOldData => return upgrades.delete_old_data().await,
@@ -232,9 +232,9 @@ impl AgentHost {
         refusal.map_or(Ok(()), |(why, next)| Err(format!("{why}; {next}")))
     }
 
-    async fn plan_groups(&self, order: &RestoreOrder, is_clone: bool) -> Result<Value, String> {
+    async fn plan_groups(&self, order: &RestoreOrder, purpose: PlanUse) -> Result<Value, String> {
         self.backups.check_ready()?;
-        Ok(json!(self.citus.as_ref().ok_or("this cluster has no groups")?.plan(order, is_clone).await?))
+        Ok(json!(self.citus.as_ref().ok_or("this cluster has no groups")?.plan(order, purpose).await?))
     }
 
     async fn discard_earlier_copy(&self) {
@@ -301,7 +301,7 @@ impl OperationHost for AgentHost {
             );
         }
         if let Order::RestoreGroups(order) = order {
-            return self.plan_groups(order, false).await;
+            return self.plan_groups(order, PlanUse::Restore).await;
         }
         if let Order::MoveShards(order) = order
             && self.leads()

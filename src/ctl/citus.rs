@@ -3,6 +3,7 @@
 use crate::cluster::citus::COORDINATOR;
 use crate::cluster::{ClusterView, MemberName};
 use crate::config::DcsConfig;
+use crate::ctl::gather::operations::RecordedOperations;
 use crate::ctl::view::{Groups, is_expected};
 use crate::ctl::{Context, CtlError};
 
@@ -13,6 +14,10 @@ pub(super) enum GroupSubject<'a> {
     Host(&'a str),
     /// The servers to which applications connect.
     Clients,
+    /// The operation with this ID. Those of the whole cluster are the coordinator's.
+    Operation(&'a str),
+    /// The state of one group, which could be taken for that of the cluster.
+    State,
     /// Nothing from which a group follows.
     Other,
 }
@@ -34,6 +39,14 @@ pub(super) async fn group_of(
         let all = context.load(context.cluster_name(cluster)?, Groups::All).await?;
         let found = group_with(&all, &name.into(), context.group);
         return Ok(found.or(context.group).or(Some(COORDINATOR.into())));
+    }
+    if let (GroupSubject::Operation(id), None) = (subject, context.group) {
+        let (name, coordinator) = (context.cluster_name(cluster)?, COORDINATOR.into());
+        let recorded = RecordedOperations::read(context, name, Groups::One(coordinator)).await;
+        return Ok(recorded.is_ok_and(|all| all.get(name, id).is_ok()).then_some(coordinator));
+    }
+    if let (GroupSubject::State, None, Groups::One(own)) = (subject, context.group, context.default_group()) {
+        context.ui.message(&format!("This is about group {own}; for another one, add: --group N"))?;
     }
     let is_for_clients = matches!(subject, GroupSubject::Clients);
     Ok(context.group.or(is_for_clients.then_some(COORDINATOR.into())))

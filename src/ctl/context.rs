@@ -391,6 +391,10 @@ impl<'a> Context<'a> {
 
     /// The error for a cluster without keys. `more` continues its first sentence.
     pub(super) fn unknown_cluster(&self, name: &str, more: &str) -> CtlError {
+        if let Groups::One(group) = self.groups() {
+            let error = CtlError::new(format!("nothing is known of group {group} of cluster {name}{more}"));
+            return error.with_exit(Exit::NotFound).next(format!("pgherdctl group list {name}"));
+        }
         let prefix = format!("/{}/{name}/", self.settings.namespace.trim_matches('/'));
         let error = CtlError::new(format!("nothing is known of cluster {name} below {prefix}{more}"))
             .with_exit(Exit::NotFound)

@@ -75,7 +75,9 @@ impl CoordinatorTasks {
         let mut states = self.databases.iter().map(|database| database.state.borrow());
         let state = states.find(|state| state.is_detached())?;
         let why = state.why_detached.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-        Some(format!("the coordinator is detached from the groups, so statements for shards fail{why}"))
+        Some(format!(
+            "the coordinator is detached from the groups until a restore is complete, so statements for shards fail{why}"
+        ))
     }
 
     fn report(&self) -> GroupsReport {

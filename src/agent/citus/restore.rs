@@ -26,6 +26,15 @@ use crate::postgres::citus::CitusSession;
 /// Time limit for the answer of a group's leader, which may wait two minutes for its archiver.
 const ANSWER_LIMIT: Duration = Duration::from_secs(130);
 
+/// What a plan is made for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::agent) enum PlanUse {
+    /// To show what a restore would do. No point is created.
+    Preview,
+    Restore,
+    Clone,
+}
+
 fn listed(groups: &BTreeSet<u32>) -> String {
     Vec::from_iter(groups.iter().map(ToString::to_string)).join(", ")
 }
@@ -100,7 +109,8 @@ impl CitusMember {
     }
 
     /// Chooses the point and the backups. For the end of the WAL, it creates a point.
-    pub(in crate::agent) async fn plan(&self, order: &RestoreOrder, is_clone: bool) -> Result<GroupsPlan, String> {
+    pub(in crate::agent) async fn plan(&self, order: &RestoreOrder, purpose: PlanUse) -> Result<GroupsPlan, String> {
+        let is_clone = purpose == PlanUse::Clone;
         let points = &self.as_coordinator()?.points;
         let chosen = points.update(|points| points.choose(order, now())).await??;
         let metadata = self.first_database().await?.metadata().await?;
@@ -109,6 +119,9 @@ impl CitusMember {
         let point = match chosen {
             Some(point) if point.groups.is_empty() => ConsistentPoint { groups: present.clone(), ..point },
             Some(point) => point,
+            None if purpose == PlanUse::Preview => {
+                ConsistentPoint { second: now(), groups: present.clone(), ..ConsistentPoint::default() }
+            }
             None => points.make(None).await?,
         };
         let is_subset = point.groups.is_subset(&present);

@@ -70,7 +70,8 @@ impl ConsistentPoint {
 
     /// `as it was at …`.
     pub fn description(&self) -> String {
-        format!("as it was at {} (restore point {})", utc(self.second), self.name())
+        let when = if self.is_regular() { format!("up to {LEAD} s before") } else { "at".to_owned() };
+        format!("as it was {when} {} (restore point {})", utc(self.second), self.name())
     }
 
     /// The order whose plan has a backup of this group from before the point.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::cluster::ClusterView;
 use crate::cluster::citus::shards::{DatabaseShards, MoveOrder};
-use crate::cluster::citus::{COORDINATOR, GroupsReport, is_removed};
+use crate::cluster::citus::{COORDINATOR, GroupProblem, GroupsReport, is_removed};
 use crate::ctl::documents::{Explanation, GroupEntry, GroupList, GroupStateWord, HealthFinding, Severity};
 use crate::ctl::view::{Groups, MembersView, Part, Runbook, Topic, advice_in_group, bytes, counted, members};
 
@@ -100,6 +100,18 @@ pub fn groups(view: &MembersView) -> Option<HealthFinding> {
     Some(finding.value(workers as f64).next(format!("pgherdctl group list {}", view.cluster)))
 }
 
+/// The same for a worker, whose own findings say nothing of the coordinator.
+pub fn groups_or_doubt(view: &MembersView) -> HealthFinding {
+    groups(view).unwrap_or_else(|| {
+        let (severity, text) = match view.parts.first().is_some_and(|coordinator| coordinator.leader.is_some()) {
+            true => (Severity::Unknown, "the coordinator does not report which groups it reaches"),
+            false => (Severity::Critical, "the coordinator has no leader"),
+        };
+        HealthFinding::new("groups", severity, text)
+            .next(format!("pgherdctl explain {} --group {COORDINATOR}", view.cluster))
+    })
+}
+
 /// Lets the advice of each finding name its group: the only one, or that of the member or group that it is about.
 pub fn name_groups(view: &MembersView, findings: &mut [HealthFinding]) {
     for HealthFinding { text, next, .. } in findings {
@@ -145,15 +157,26 @@ pub fn settings(view: &MembersView) -> Vec<HealthFinding> {
     untested.into_iter().chain(unlimited).chain(pointless).collect()
 }
 
-/// Adds what the coordinator reports of a worker to the explanation of its leader; for the coordinator, whose problems
-/// are there already, the way to the groups that it cannot use.
+/// Adds what the coordinator reports to the explanation of a group's leader, and the way to the groups that it cannot
+/// use. The coordinator's own explanation has the problems already.
 pub fn add_to(explanation: &mut Explanation, report: Option<&GroupsReport>, group: u32, is_unlocked: bool) {
     let problems = report.map(|report| report.problems.as_slice()).unwrap_or_default();
+    explanation.answer = format!("in group {group}, {}", explanation.answer);
+    if problems.iter().any(|problem| problem.is_outage_of(group)) {
+        explanation.runbook = Some(Runbook::GroupLost);
+    }
+    let others = || problems.iter().filter(|it| it.is_outage && !it.is_outage_of(group));
+    let (lost, cluster) = (BTreeSet::from_iter(others().filter_map(|it| it.group)), &explanation.cluster);
+    explanation.next.extend(lost.iter().map(|group| format!("pgherdctl explain {cluster} --group {group}")));
     if group == COORDINATOR {
-        let lost: BTreeSet<u32> = problems.iter().filter(|it| it.is_outage).filter_map(|it| it.group).collect();
-        let cluster = &explanation.cluster;
-        explanation.next.extend(lost.iter().map(|group| format!("pgherdctl explain {cluster} --group {group}")));
         return;
+    }
+    let with_impact = |it: &GroupProblem| Some(format!("{}; {}", it.text, report?.impact(it.group?)?));
+    explanation.reasons.extend(others().filter_map(with_impact));
+    if report.is_none() {
+        let why = "it is not known whether clients reach this group: the coordinator has no leader that reports that";
+        explanation.reasons.push(why.to_owned());
+        explanation.next.push(format!("pgherdctl explain {} --group {COORDINATOR}", explanation.cluster));
     }
     let own = Vec::from_iter(problems.iter().filter(|it| it.group == Some(group) || it.is_outage_of(group)));
     explanation.reasons.extend(own.iter().map(|problem| problem.text.clone()));

@@ -70,6 +70,11 @@ async fn from_dcs(
     let (reads, writes) = measure(context, name, groups, SAMPLES).await?;
     let latency = latency(&reads, &writes);
     let mut found: Vec<_> = views.iter().flat_map(|view| findings(&survey, view, latency, now)).collect();
+    // Only the keys of the coordinator show which groups it can use.
+    if matches!(groups, Groups::One(1..)) && context.gateways().is_empty() {
+        let all = crate::ctl::view::members(name, Groups::All, &context.load(name, Groups::All).await?, false);
+        found.push(crate::ctl::answers::citus::groups_or_doubt(&all));
+    }
     found.extend(store(context, &survey, groups, now).await);
     let (reports, logins) = tokio::try_join!(
         server_health::ask(context, &survey.view),

@@ -257,9 +257,22 @@ impl Command {
         if let Self::Leave(leave::LeaveArgs { member, .. }) | Self::Forget(leave::ForgetArgs { member, .. }) = self {
             return GroupSubject::Host(member);
         }
+        if let Self::Op(command) = self {
+            return command.id().map_or(GroupSubject::State, GroupSubject::Operation);
+        }
+        if let Self::Wait(args) = self
+            && let [crate::ctl::answers::condition::Condition::Operation(id)] = args.conditions.as_slice()
+        {
+            return GroupSubject::Operation(id);
+        }
+        if matches!(self, Self::Doctor(_) | Self::Explain(_) | Self::Forecast(_) | Self::Incident(_))
+            || matches!(self, Self::Backup(command) if !matches!(command, backup::BackupCommand::Create(_)))
+        {
+            return GroupSubject::State;
+        }
         let is_for_clients = matches!(self, Self::Dsn(args) if args.member.is_none())
             || matches!(self, Self::Psql(args) if args.member.is_none())
-            || matches!(self, Self::Generate(Haproxy(_) | Pgbouncer(_)));
+            || matches!(self, Self::Generate(Haproxy(_) | Pgbouncer(_)) | Self::Top(_) | Self::Web(_));
         if is_for_clients { GroupSubject::Clients } else { GroupSubject::Other }
     }
 

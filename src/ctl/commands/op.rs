@@ -38,6 +38,18 @@ pub enum OpCommand {
     Show(ShowArgs),
 }
 
+impl OpCommand {
+    /// The operation that it is about.
+    pub(super) fn id(&self) -> Option<&str> {
+        match self {
+            Self::Attach(AttachArgs { operation, .. })
+            | Self::Cancel(CancelArgs { operation, .. })
+            | Self::Show(ShowArgs { operation, .. }) => Some(operation),
+            Self::List(_) => None,
+        }
+    }
+}
+
 /// Arguments of `op list`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(add = Features::SHOW.pgherdctl_only(), after_help = "\

@@ -19,9 +19,8 @@ pub struct BackupList {
     pub restorable_since_epoch_seconds: Option<i64>,
     /// The restore points that `restore-point` and `restore` have created.
     pub restore_points: Vec<RestorePointEntry>,
-    /// Only in a Citus cluster, which can be restored to no other times: the points at which all groups agree, oldest
-    /// first.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// The points at which all groups of a Citus cluster agree, oldest first; it can be restored to no other times.
+    /// Null for other clusters.
     pub consistent_points: Option<Vec<ConsistentPointEntry>>,
     /// The running work: `full`, `differential` or `incremental` for a backup, else `verify`, `expire`, `restore` or
     /// `drill`; null if there is none.

@@ -22,13 +22,16 @@ pub fn advice_in_group(text: &str, cluster: &str, groups: Groups) -> String {
         Groups::All => (COORDINATOR.into(), "op "),
     };
     let with_group = |command: &str| {
-        let is_for_all = ["group ", "restore ", "rotate ", "runbook "].iter().any(|word| command.starts_with(word))
-            || command.contains("--group");
+        let is_for_all =
+            ["clone ", "group ", "restore ", "rotate ", "runbook "].iter().any(|word| command.starts_with(word))
+                || command.contains("--group");
         let mut start = 0;
         // The name follows at most two words of the command, and an ID.
         for word in command.split(' ').take(4).filter(|_| !is_for_all && command.starts_with(only)) {
             if start > 0 && word.trim_end_matches([';', ',', ')', '`', '\n']) == cluster {
-                let (before, after) = command.split_at(start + cluster.len());
+                // These commands take no option between their two names.
+                let has_two_names = ["forget ", "leave "].iter().any(|word| command.starts_with(word));
+                let (before, after) = command.split_at(if has_two_names { start - 1 } else { start + cluster.len() });
                 return format!("{before} --group {group}{after}");
             }
             start += word.len() + 1;
@@ -120,6 +123,10 @@ mod tests {
             (
                 "pgherdctl explain demo; or: pgherdctl op show 12 demo",
                 "pgherdctl explain demo @; or: pgherdctl op show 12 demo @",
+            ),
+            (
+                "pgherdctl forget demo a2; pgherdctl leave demo a1",
+                "pgherdctl forget @ demo a2; pgherdctl leave @ demo a1",
             ),
             ("see `pgherdctl backup list demo`", "see `pgherdctl backup list demo @`"),
             (

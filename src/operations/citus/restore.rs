@@ -295,6 +295,9 @@ impl Procedure for GroupsRestore<'_> {
             GroupsPhase::Detach => {
                 notes.way_back = self.detach(record).await?;
                 record.step("the groups are detached from each other; statements for shards fail until the end");
+                if let Some(name) = &notes.way_back {
+                    record.step(format!("the way back: {}", self.command(name)));
+                }
             }
             GroupsPhase::ReplaceCoordinator | GroupsPhase::ReplaceWorkers => {
                 let groups = self.groups().filter(|group| GroupsPhase::turn_of(*group) == *phase);

@@ -84,7 +84,7 @@ async fn the_coordinator_follows_its_workers() {
 /// Group 1 has one member, and all 16 shards.
 async fn assert_refusals(groups: &Groups) {
     let refusals = [
-        ("leave e2e n1 --group 1 --force", 1, "the last member of group 1, which has 16 shards"),
+        ("leave --group 1 e2e n1 --force", 1, "the last member of group 1, which has 16 shards"),
         ("restore e2e --group 1 --to-end --yes", 1, "only on all groups together"),
         ("restore-point a --group 0", 1, "only on all groups together"),
         ("recover e2e --table rows --to-end --yes", 1, "is not possible in a Citus cluster"),
@@ -92,6 +92,7 @@ async fn assert_refusals(groups: &Groups) {
         ("upgrade e2e --to 99 --group 1 --yes", 1, "loses the metadata"),
         ("rotate restapi --group 1 --yes", 2, "for group 1 alone"),
         ("rotate authority --group 0 --yes", 2, "for group 0 alone"),
+        ("backup create --group 9", 3, "nothing is known of group 9"),
         ("group drain --yes", 2, "name the group"),
         ("group drain --group 0 --yes", 1, "is the coordinator"),
         ("group drain --group 7 --yes", 1, "there is no group 7"),
@@ -120,11 +121,20 @@ async fn assert_loss_is_reported(groups: &mut Groups) {
         .cluster
         .until("the loss is reported", LIMIT, async || groups.ctl("list").await.1.contains("cannot use group 1"))
         .await;
-    for line in ["list --check", "check", "doctor", "explain", "explain --group 1", "forecast --group 1", "group list"]
-    {
+    for line in [
+        "list --check",
+        "check",
+        "doctor",
+        "doctor --group 2",
+        "explain",
+        "explain --group 2",
+        "explain --group 1",
+        "forecast --group 1",
+        "group list",
+    ] {
         let (code, text) = groups.ctl(line).await;
         println!("$ pgherdctl {line}\n{text}");
-        let must_fail = matches!(line, "list --check" | "check" | "doctor");
+        let must_fail = matches!(line, "list --check" | "check" | "doctor" | "doctor --group 2");
         let flat = Vec::from_iter(text.split_whitespace()).join(" ");
         assert!(flat.contains(impact) && (code != 0 || !must_fail), "{line}: {code}\n{text}");
     }

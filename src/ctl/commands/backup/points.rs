@@ -43,7 +43,7 @@ pub(super) fn lines(points: &[ConsistentPointEntry]) -> Vec<String> {
     };
     let head = match points {
         [] => "No point is known after these backups at which all groups agree.",
-        _ => "All groups agree at these points; a restore needs an earlier backup of each group:",
+        _ => "All groups agree at these points; a restore needs the same groups, with earlier backups:",
     };
     std::iter::once(head.to_owned()).chain(points.iter().map(line)).collect()
 }

@@ -65,7 +65,7 @@ pub(super) async fn restore(
         "Cluster {cluster} will be {}, in {}. Each leader restores a backup beside its data. When all are ready, \
          they restart PostgreSQL with the restored data. Later commits and the replication slots are lost, and the \
          replicas are cloned again.",
-        plan.point.description(),
+        if from.target == RestoreTarget::End { "as it is now".to_owned() } else { plan.point.description() },
         counted(plan.groups.len(), "group"),
     ))?;
     for (group, it) in &plan.groups {

@@ -346,12 +346,14 @@ fn missing_member_text(missing: &MissingMember, now: i64) -> String {
 /// What the cluster's own etcd and fast failover mean for the loss of a host. `witnesses`: as the leader reports them.
 fn takeover_remarks(view: &MembersView, part: &Part, witnesses: Option<&str>) -> Vec<String> {
     let mut remarks = Vec::new();
-    for problem in view.etcd_problems() {
+    // All groups share the etcd.
+    let is_first = view.parts.first().is_none_or(|first| first.group == part.group);
+    for problem in view.etcd_problems().into_iter().filter(|_| is_first) {
         remarks.push(format!("Warning: {}.", problem.text));
         remarks.extend(problem.next.iter().map(|step| format!("  -> {step}")));
     }
     let etcd = view.etcd.as_ref();
-    let dependence = etcd.filter(|etcd| etcd.has_majority).and_then(|etcd| etcd.dependence());
+    let dependence = etcd.filter(|etcd| etcd.has_majority && is_first).and_then(|etcd| etcd.dependence());
     remarks.extend(dependence.map(|text| format!("Note: {text}.")));
     let needs_leader = etcd.zip(part.leader.as_ref()).is_some_and(|(etcd, leader)| etcd.need_of(leader).is_some());
     let witnesses = witnesses.filter(|_| !needs_leader && view.etcd_outage().is_none());

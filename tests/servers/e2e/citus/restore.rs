@@ -66,7 +66,9 @@ async fn a_restore_of_all_groups_outlasts_the_crash_of_both_leaders() {
     mark(&groups, "early").await;
     groups.expect("restore-point early", 0, "in the groups 0, 1").await;
     groups.expect("restore-point early", 1, "already").await;
-    groups.expect("backup list --group 1", 0, "UTC: early").await;
+    groups.expect("restore e2e --to-end --dry-run", 0, "as it is now").await;
+    let list = groups.expect("backup list", 0, "UTC: early").await;
+    assert!(list.contains("about group 0") && !list.contains("pgherd-2"), "{list}");
     mark(&groups, "late").await;
 
     let order = json!({"do": "restore_groups", "to_name": "early", "id": "back", "hold": true});
@@ -85,6 +87,12 @@ async fn a_restore_of_all_groups_outlasts_the_crash_of_both_leaders() {
     groups.cluster.start(1);
     groups.cluster.until("the worker leads with its old data", LIMIT, async || groups.leader(1).await.is_some()).await;
     assert_detached(&groups, 1).await;
+    // As on the worker's host.
+    let usual = std::fs::read_to_string(groups.cluster.path("ctl.yml")).unwrap();
+    groups.cluster.write("ctl.yml", &usual.replace("group: 0", "group: 1"));
+    groups.expect("op show back", 0, "the way back: pgherdctl restore").await;
+    let is_told = async || groups.ctl("explain").await.1.contains("pgherdctl explain e2e --group 0");
+    groups.cluster.until("the lost coordinator is named", LIMIT, is_told).await;
     groups.cluster.start(0);
     let output = groups.expect("op attach back", 0, "has not restored group 1").await;
     assert_marks(&groups, "early").await;
