@@ -39,6 +39,10 @@ fn usage(text: impl Into<String>) -> Failure {
 /// Refuses the options of `init` that cannot work with Citus.
 pub(super) fn check_options(args: &InitArgs) -> Result<(), Failure> {
     if args.citus.is_empty() {
+        let has = |stanza: &str| args.backup.as_ref().is_some_and(|it| it.join("backup").join(stanza).exists());
+        if args.restore && !has(&args.cluster) && has(&stanza_of(&args.cluster, COORDINATOR)) {
+            return Err(usage(format!("{} was a Citus cluster; add --citus with each of its databases", args.cluster)));
+        }
         return Ok(());
     }
     args.citus.iter().try_for_each(|name| check_name("name of a database", name))?;
@@ -46,12 +50,6 @@ pub(super) fn check_options(args: &InitArgs) -> Result<(), Failure> {
         return Err(usage(format!(
             "{name} cannot have Citus, because other databases are copied from it; name another"
         )));
-    }
-    if args.restore {
-        return Err(usage(
-            "--restore cannot bring a Citus cluster back, because the archives of its groups end at different points. \
-             For one group, see `pgherdctl runbook group-lost`; for all, `Backups` in the chapter `Citus` of the manual",
-        ));
     }
     match args.host.data_dir.as_deref().filter(|dir| version::of_data_dir(dir).is_some()) {
         Some(dir) => Err(usage(format!(
@@ -143,7 +141,7 @@ pub(super) fn warn_of_loss(places: &Places, local: &LocalConfig) {
     let until = time.as_ref().map_or_else(|| "the end of its archive".to_owned(), |time| format!("{time} UTC"));
     say(&format!(
         "Warning: this group has only the commits up to {until}.\nLater transactions over several groups are there in \
-         part, and reference tables may differ.\nTo make all groups agree, at the price of their later commits:"
+         part, and reference tables may differ.\nWhen all groups run, this makes them agree, at the price of their later commits.\nOf several such lines, take the earliest:"
     ));
     let (ctl, cluster) = (places.ctl(&local.scope), &local.scope);
     say(&time.map_or_else(

@@ -73,6 +73,10 @@ citus::wait_for_coordinator(&places, &local).await?;
             let end = if args.accept_loss { "the first gap in their archive" } else { "the end of their archive" };
             say(&format!("\nThe data are those of the backups, up to {end}."));
             say(&format!("Applications keep their passwords, and need the new {}", places.ca().display()));
+            if local.citus.is_some() {
+                citus::warn_of_loss(&places, &local);
+                say("Bring each worker back with the line below, its number, and --restore");
+            }
         } else {
             say_next_steps(&places, &local);
         }

@@ -124,17 +124,17 @@ impl CitusMember {
             }
             None => points.make(None).await?,
         };
-        let is_subset = point.groups.is_subset(&present);
-        if point.groups != present && !(is_clone && is_subset) {
-            let instead = if is_subset { ", or begin a new cluster with this one (pgherdctl clone)" } else { "" };
+        if point.groups != present && !is_clone {
             return Err(format!(
-                "at {}, the cluster had the groups {}, and now it has {}; choose a later point{instead}",
+                "at {}, the cluster had the groups {}, and now it has {}; choose a later point, or begin a new \
+                 cluster with this one (pgherdctl clone)",
                 point.name(),
                 listed(&point.groups),
                 listed(&present)
             ));
         }
-        let groups = self.group_plans(&point, is_new, is_clone).await?;
+        let remaining = ConsistentPoint { groups: &point.groups & &present, ..point.clone() };
+        let groups = self.group_plans(&remaining, is_new, is_clone).await?;
         Ok(GroupsPlan { point, groups, is_mixed: metadata.is_detached() })
     }
 

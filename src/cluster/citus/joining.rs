@@ -98,7 +98,10 @@ pub fn lack_of_route(all: &ClusterView, group: u32) -> Option<String> {
     let route = report.route(group).and_then(|route| route.primary.clone());
     let is_routed = leader.is_some_and(|leader| route == Some(leader.to_string()));
     // The trouble of another group counts only if it may be the cause.
-    let problems = report.problems.iter().filter(|problem| !is_routed || problem.group == Some(group));
+    // While one is lost, no worker gets the new rows.
+    let is_whole = report.problems.iter().all(|problem| !problem.is_outage);
+    let problems =
+        report.problems.iter().filter(|it| !is_routed || (it.group == Some(group) && (it.is_outage || is_whole)));
     let texts = Vec::from_iter(problems.map(|problem| problem.text.as_str()));
     match texts.is_empty() {
         true => (!is_routed).then(|| "it has no row for the group's leader".to_owned()),

@@ -35,6 +35,15 @@ fn second_of(name: &str) -> Option<i64> {
     (point_name(second) == name).then_some(second)
 }
 
+/// The second before which a backup must have ended to lead to this target, if that names a point of all groups.
+pub fn backup_limit(target: &RestoreTarget) -> Option<i64> {
+    if let RestoreTarget::Name(name) = target { second_of(name).map(earliest) } else { None }
+}
+
+fn earliest(second: i64) -> i64 {
+    if second % MINUTE == 0 { second - LEAD } else { second }
+}
+
 /// For messages.
 pub fn utc(second: i64) -> String {
     Timestamp::from_second(second).unwrap_or_default().strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
@@ -76,7 +85,7 @@ impl ConsistentPoint {
 
     /// The order whose plan has a backup of this group from before the point.
     pub fn order_for_backup(&self, group: u32) -> RestoreOrder {
-        let begun = Timestamp::from_second(self.second - if self.is_regular() { LEAD } else { 0 });
+        let begun = Timestamp::from_second(earliest(self.second));
         RestoreOrder { target: RestoreTarget::Time(begun.unwrap_or_default()), ..self.order(group, None) }
     }
 
@@ -220,7 +229,7 @@ impl Points {
 pub struct GroupsPlan {
     /// With the groups that it has, or is taken to have.
     pub point: ConsistentPoint,
-    /// As the leader of each group has made it.
+    /// As the leader of each group has made it. A clone may have groups that were drained since, without a plan.
     pub groups: BTreeMap<u32, RestorePlan>,
     /// An earlier restore is not complete, so the present data are no state to return to.
     pub is_mixed: bool,
@@ -281,6 +290,13 @@ mod tests {
                 Err(words) => assert!(chosen.as_ref().is_err_and(|why| why.contains(words)), "{target}: {chosen:?}"),
             }
         }
+    }
+
+    #[test]
+    fn a_backup_ends_before_its_point_is_begun() {
+        let limits =
+            [point_name(120), point_name(130), "a".to_owned()].map(|name| backup_limit(&RestoreTarget::Name(name)));
+        assert_eq!(limits, [Some(117), Some(130), None]);
     }
 
     #[test]

@@ -201,7 +201,8 @@ async fn begin<'a>(
         true => format!("Group {group} will be removed"),
         false => format!("Group {group} will be removed, and its members will stop: {names}"),
     });
-    let lines = Vec::from_iter(moves.into_iter().chain(removal));
+    let past = order.drain.map(|_| "Afterwards, earlier times can be cloned, but not restored in place".to_owned());
+    let lines = Vec::from_iter(moves.into_iter().chain(removal).chain(past));
     if context.extended.dry_run {
         return lines.iter().try_for_each(|line| session.result(line)).map(|()| ControlFlow::Break(Exit::Done));
     }

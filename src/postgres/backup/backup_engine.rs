@@ -7,6 +7,7 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::backup::{Backup, BackupKind, BackupStandby, BackupWork};
+use crate::cluster::citus::points::backup_limit;
 use crate::cluster::restore::{Branch, Drill, RestorePoint, RestoreTarget};
 use crate::cluster::tags::as_boolish;
 use crate::cluster::{HistoryLine, Lsn, SystemId, Timeline, Upstream};
@@ -387,6 +388,7 @@ pub async fn restore_cluster(
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let is_to_end =
         target == RestoreTarget::End && matches!(engine(&installation.config())?, BackupEngine::PgBackRest(_));
+    let limit = backup_limit(&target);
     let mut job = RestoreJob {
         stanza: section.get("stanza").and_then(Value::as_str).map(str::to_owned),
         backup: section.get("backup").map(text),
@@ -396,6 +398,8 @@ pub async fn restore_cluster(
         place: RestorePlace::DataDir,
     };
     let known = backups_of(installation, job.stanza.as_deref(), cancel).await?;
+    let before = known.iter().rfind(|backup| backup.is_intact() && limit.is_some_and(|limit| backup.ended < limit));
+    job.backup = job.backup.or_else(|| before.map(|backup| backup.name.clone()));
     if is_to_end && job.timeline.is_none() {
         let accepts_loss = section.get(ACCEPT_LOSS).and_then(as_boolish) == Some(true);
         let invalid = |_| PgError::Refused(format!("bootstrap.backup.{VIA_TIMELINE} must be the number of a timeline"));

@@ -11,8 +11,8 @@ use crate::cluster::Timeline;
 use crate::cluster::citus::NodeAddress;
 use crate::cluster::citus::origin::{DETACHED, RestorePart};
 use crate::cluster::restore::RestoreTarget;
-use crate::config::BootstrapConfig;
 use crate::config::backup::BACKUP_METHOD;
+use crate::config::{BootstrapConfig, PostgresConfig};
 use crate::postgres::PgError;
 use crate::postgres::client::connection::{self, CONNECT_LIMIT};
 use crate::postgres::client::pgpass::ConnParams;
@@ -49,6 +49,20 @@ pub(in crate::postgres) fn without_library(parameters: &BTreeMap<String, String>
     format!("--shared_preload_libraries={}", others.unwrap_or_default().1)
 }
 
+/// Refuses data with these `settings` of a group for a member without one. Their tables would seem empty.
+pub(in crate::postgres) fn check_section(
+    config: &PostgresConfig,
+    settings: &BTreeMap<String, String>,
+) -> Result<(), PgError> {
+    const OF_EVERY_GROUP: &str = "citus.local_hostname";
+    if !settings.contains_key(OF_EVERY_GROUP) || config.parameters.contains_key(OF_EVERY_GROUP) {
+        return Ok(());
+    }
+    let why = "this backup is of one group of a Citus cluster, and the member has no section `citus`; see: pgherdctl \
+               runbook all-hosts-lost";
+    Err(PgError::Refused(why.to_owned()))
+}
+
 /// Detaches the data of a new group, unless they are this group's last state.
 pub(in crate::postgres) async fn detach_new(
     installation: &Installation,
@@ -58,7 +72,7 @@ pub(in crate::postgres) async fn detach_new(
     if installation.config().citus.is_none() || (bootstrap.method == BACKUP_METHOD && point.is_none()) {
         return Ok(());
     }
-    detach_copy(&installation.superuser_params(), point.as_deref()).await.map(drop)
+    detach_copy(&installation.superuser_params(), point.as_deref(), true).await.map(drop)
 }
 
 /// The restore point at which a new group begins.
@@ -69,7 +83,7 @@ pub(in crate::postgres) fn bootstrap_point(bootstrap: &BootstrapConfig) -> Optio
 
 /// Detaches the copy of one group within the restore of all.
 pub(in crate::postgres) async fn detach_part(server: &ConnParams, part: &RestorePart) -> Result<(), PgError> {
-    let groups = detach_copy(server, Some(&part.origin)).await?;
+    let groups = detach_copy(server, Some(&part.origin), false).await?;
     // A worker without metadata has no rows.
     if groups == part.groups || groups.is_empty() {
         return Ok(());
@@ -77,16 +91,19 @@ pub(in crate::postgres) async fn detach_part(server: &ConnParams, part: &Restore
     Err(PgError::Refused(format!("at that point, the cluster had other groups than now: {groups:?}")))
 }
 
-/// Detaches all databases of a server that has not loaded Citus. Returns the groups in their rows.
-async fn detach_copy(server: &ConnParams, origin: Option<&str>) -> Result<BTreeSet<u32>, PgError> {
+/// Detaches all databases of a server that has not loaded Citus. Returns the groups in their rows. Without
+/// `is_elsewhere`, a database without workers stays as it is.
+async fn detach_copy(server: &ConnParams, origin: Option<&str>, is_elsewhere: bool) -> Result<BTreeSet<u32>, PgError> {
     let mut groups = BTreeSet::new();
     CitusSession::open_with(server).await?.set_origin(origin, BEGIN).await?;
     for session in sessions_with_citus(server).await? {
-        // The triggers would load the library.
-        let statements = format!("{BEGIN}; SET LOCAL session_replication_role = replica; {} COMMIT", detachment());
-        session.value(WORKERS_LIMIT, &statements).await?;
         let query = "SELECT coalesce(json_agg(groupid), '[]') FROM pg_dist_node";
         groups.extend(session.json::<Vec<u32>>(STATEMENT_LIMIT, query).await?);
+        if is_elsewhere || session.has_workers().await? {
+            // The triggers would load the library.
+            let statements = format!("{BEGIN}; SET LOCAL session_replication_role = replica; {} COMMIT", detachment());
+            session.value(WORKERS_LIMIT, &statements).await?;
+        }
     }
     Ok(groups)
 }

@@ -83,7 +83,6 @@ fn check_logins(lab: &Lab) {
 fn hosts_join_their_groups_and_leave_with_them() {
     run(|lab| {
         lab.postgres = Some(real_citus().unwrap_or_else(|| install_stub(&lab.programs.with_file_name("stub"))));
-        assert_refused(lab, 0, "init demo --citus app --backup /none --restore", 2, "group-lost");
         lab.start(0, &["init", CLUSTER, "--citus", "app", "--citus", "shop", "--address", &address(0)]);
         let said = lab.output(0).replace(" --dir DIR", "");
         let printed = join_arguments(said.lines().find(|line| line.starts_with("PGHERD_TOKEN=")).unwrap()).join(" ");

@@ -9,6 +9,7 @@ use crate::cluster::ClusterView;
 use crate::cluster::citus::points::{GroupsPlan, MINUTE};
 use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::restore::{RestoreOrder, RestoreTarget};
+use crate::config::citus::stanza_of;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::confirm::confirm_by_name;
 use crate::ctl::change::pooler::{HOLD_LIMIT, Poolers};
@@ -115,14 +116,19 @@ pub(super) async fn clone(session: &ClusterSession<'_>, args: &CloneArgs) -> Res
         args.scope,
         plan.point.description(),
     ))?;
-    for (group, it) in plan.groups {
-        let mut from =
-            Map::from(RestoreOrder { timeline: Some(it.timeline), ..plan.point.order(group, Some(it.backup)) });
-        from.insert("stanza".to_owned(), it.stanza.into());
+    for group in plan.point.groups.iter().copied() {
+        let own = plan.groups.get(&group);
+        if own.is_none() {
+            session
+                .warn(&format!("group {group} was drained since, so it is not known whether its backups are left"))?;
+        }
+        let order = plan.point.order(group, own.map(|it| it.backup.clone()));
+        let mut from = Map::from(RestoreOrder { timeline: own.map(|it| it.timeline).or(order.timeline), ..order });
+        from.insert("stanza".to_owned(), own.map_or_else(|| stanza_of(cluster, group), |it| it.stanza.clone()).into());
         let bootstrap = json!({"method": "backup", "backup": from});
         let document = json!({"scope": args.scope, "citus": {"group": group}, "bootstrap": bootstrap});
         session.context().ui.data(&format!("---\n{}", yaml::document(&document).trim_end()))?;
-        if !it.tablespaces.is_empty() {
+        if let Some(it) = own.filter(|it| !it.tablespaces.is_empty()) {
             let places = it.tablespaces.join(", ");
             session.message(&format!("Group {group} needs another host, because of its tablespaces in {places}"))?;
         }

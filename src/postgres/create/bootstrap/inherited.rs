@@ -9,6 +9,7 @@ use crate::config::PostgresConfig;
 use crate::config::parameters::units;
 use crate::config::places::base_file_name;
 use crate::postgres::PgError;
+use crate::postgres::citus::restore::check_section;
 use crate::postgres::conf::{postgresql, write};
 
 /// Settings that write to an archive.
@@ -90,12 +91,14 @@ fn included(file: &Path, name: &str, value: &str) -> Vec<PathBuf> {
 /// `source`: the stanza of the backup, if the configuration names one. Blocks.
 pub(super) fn check_stanza(config: &PostgresConfig, source: Option<&str>) -> Result<(), PgError> {
     let own = config.backup.as_ref().map(|backup| backup.stanza.as_str());
-    let Some(stanza) = own.filter(|own| source.is_none_or(|source| source == *own)) else { return Ok(()) };
     let data_dir = Path::new(&config.data_dir);
     let main = data_dir.join(format!("{}.conf", config.config_base_name));
     let text = fs::read_to_string(&main).or_else(|_| fs::read_to_string(write::copy_of(&main, data_dir)));
+    let mut settings = postgresql::main_section(&text.unwrap_or_default());
+    check_section(config, &settings)?;
+    let Some(stanza) = own.filter(|own| source.is_none_or(|source| source == *own)) else { return Ok(()) };
     let usual = config.citus.as_ref().map_or_else(|| config.scope.clone(), |citus| citus.stanza(&config.scope));
-    match postgresql::main_section(&text.unwrap_or_default()).remove("cluster_name") {
+    match settings.remove("cluster_name") {
         // A stanza with this cluster's name is its own, whatever the cluster was called before.
         Some(original) if original != config.scope && stanza != usual => Err(PgError::Refused(format!(
             "this cluster would archive to the stanza {stanza} of the cluster {original}; remove backup.stanza, and set \
@@ -155,6 +158,17 @@ mod tests {
             let after = fs::read(&path).unwrap();
             let last = String::from_utf8_lossy(after.strip_prefix(&before[..]).unwrap()).trim_end().to_owned();
             assert!(last.ends_with(line) && (last == line) == stays, "{file}: {last}");
+        }
+    }
+
+    #[test]
+    fn the_data_of_a_group_begin_no_cluster_without_groups() {
+        for (parameters, is_refused) in [(&[][..], true), (&[("citus.local_hostname", "b")], false)] {
+            let root = tempfile::tempdir().unwrap();
+            let config = restored(root.path(), parameters);
+            fs::write(root.path().join(MAIN), format!("{}citus.local_hostname = 'a'\n", crate::config::places::HEADER))
+                .unwrap();
+            assert_eq!(check_stanza(&config, Some("demo-0")).is_err(), is_refused, "{parameters:?}");
         }
     }
 

@@ -152,16 +152,18 @@ async fn a_clone_opens_no_connection_to_the_original() {
     let clients = Clients::start(&original).await;
     original.wait_whole().await;
     mark(&original, "early").await;
-    let settings = original.cluster.run_ctl(&["clone", "e2e", "copy", "--to-end"]);
+    original.expect("restore-point early", 0, "").await;
     mark(&original, "late").await;
     clients.finish(&original).await;
-    let doors = [0, 1, 2].map(|i| {
-        original.cluster.terminate_agent(i, LIMIT);
-        TcpListener::bind(("127.0.0.1", original.cluster.members[i].pg_port)).unwrap()
-    });
-    // The workers of the original have still looked for their coordinator.
+    // The last backup of group 2 is after the point, and no leader of it can say so.
+    original.expect("backup create --group 2", 0, "").await;
+    original.expect("group drain --group 2 --yes", 0, "earlier times can be cloned").await;
+    original.cluster.wait_agent_ended(2, LIMIT).await;
+    original.expect("restore e2e --to-name early --yes", 1, "had the groups 0, 1, 2, and now it has 0, 1").await;
+    let settings = original.cluster.run_ctl(&["clone", "e2e", "copy", "--to-name", "early"]);
+    (0..2).for_each(|i| original.cluster.terminate_agent(i, LIMIT));
+    let doors = [0, 1, 2].map(|i| TcpListener::bind(("127.0.0.1", original.cluster.members[i].pg_port)).unwrap());
     doors.iter().for_each(|door| door.set_nonblocking(true).unwrap());
-    doors.iter().for_each(|door| while door.accept().is_ok() {});
 
     let mut copy = Groups::new(&[(0, Pgherd), (1, Pgherd), (2, Pgherd)], &DATABASES);
     for (i, printed) in settings.split("---\n").skip(1).enumerate() {

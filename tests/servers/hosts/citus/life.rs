@@ -138,6 +138,33 @@ fn a_lost_group_returns_from_its_backups() {
 
 #[test]
 #[ignore = "needs Citus"]
+fn all_groups_return_on_new_hosts() {
+    run(|lab| {
+        let backups = lab.programs.with_file_name("backups").display().to_string();
+        network::shell(&format!("install -d -o postgres {backups}"));
+        create(lab, &["--backup", &backups]);
+        ctl(lab, 0, "backup create --group all");
+        let said = ctl(lab, 0, "restore-point last");
+        let point = said.split_whitespace().find(|word| word.starts_with("pgherd-")).unwrap();
+        // Only one group archives this.
+        as_user(lab, 1, "DELETE FROM events");
+        ctl(lab, 0, "backup create --group 1");
+        (0..3).for_each(|host| lab.power_off(host));
+
+        let init = format!("init demo --address {} --backup {backups} --restore", address(3));
+        assert_refused(lab, 3, &init, 2, "add --citus");
+        lab.start(3, &words(&format!("{init} --citus app")));
+        for (host, group) in [(4, "1"), (5, "2")] {
+            lab.join(host, 3, &["--group", group, "--restore"]);
+            assert!(lab.output(host).contains("is registered"), "{}", lab.output(host));
+        }
+        ctl(lab, 4, &format!("restore demo --to-name {point} --yes"));
+        assert_works(lab, 5);
+    });
+}
+
+#[test]
+#[ignore = "needs Citus"]
 fn groups_share_an_external_dcs_and_only_logins_of_the_coordinator_invite() {
     run(|lab| {
         let (url, mut etcd) = (format!("http://{}:2379", address(6)), lab.on(6, "/usr/bin/env"));
