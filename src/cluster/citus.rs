@@ -155,6 +155,8 @@ pub struct NodeAnswer {
     pub digest: String,
     /// It knows distributed tables. A server that was created anew under the number of a group does not.
     pub has_tables: bool,
+    /// The shards of its group, by its own metadata.
+    pub shards: Option<u64>,
     /// The end of a primary's WAL, or how far a standby has replayed it, in bytes.
     pub position: u64,
     /// Its prepared transactions in this database.

@@ -130,7 +130,7 @@ pub enum GroupTrouble {
     Misrouted,
     /// The registered primary lacks the data.
     Empty,
-    /// The registered primary does not answer, or accepts no writes.
+    /// The registered primary does not answer, accepts no writes, or has other shards.
     Unusable,
     /// It has a leader, and no row.
     Unregistered,
@@ -229,6 +229,7 @@ impl RoutingFacts<'_> {
             return Some((GroupTrouble::Unregistered, format!("group {group} is not registered yet{why}")));
         };
         let leader = self.wanted.get(&group).and_then(|it| it.leader.as_ref());
+        let expected = self.shards.get(&group).copied().unwrap_or(0);
         Some(match (leader.filter(|leader| *leader != address), answer) {
             (Some(leader), _) => (
                 GroupTrouble::Misrouted,
@@ -241,6 +242,12 @@ impl RoutingFacts<'_> {
             (None, Ok(answer)) if !answer.has_tables && row.has_metadata && self.shards.contains_key(&group) => (
                 GroupTrouble::Empty,
                 format!("the primary of group {group} has none of its shards, as if it had been created anew"),
+            ),
+            (None, Ok(NodeAnswer { shards: Some(own), .. })) if *own != expected && row.has_metadata => (
+                GroupTrouble::Unusable,
+                format!(
+                    "group {group} has {own} shards, and the coordinator expects {expected}: their data are of different times"
+                ),
             ),
             (None, Ok(answer)) if answer.overdue > 0 => (
                 GroupTrouble::Prepared,

@@ -55,12 +55,13 @@ const DIGEST: &str = "(SELECT md5(coalesce(string_agg(concat_ws(' ', nodeid, gro
     ',' ORDER BY nodeid), '')) FROM pg_catalog.pg_dist_node)";
 
 /// The query for a [`NodeAnswer`]. Citus names a transaction after the group that has begun it.
-fn question() -> String {
+fn question(group: u32) -> String {
+    let shards = format!("SELECT count(*) FROM {} WHERE groupid = {group}", shards::PLACEMENTS);
     let prepared = "SELECT count(*) FROM pg_catalog.pg_prepared_xacts WHERE database = current_database()";
     format!(
         "SELECT json_build_object('accepts_writes', NOT pg_is_in_recovery(), 'started', \
          extract(epoch FROM pg_postmaster_start_time())::text, 'digest', {DIGEST}, \
-         'has_tables', EXISTS (SELECT FROM pg_catalog.pg_dist_partition), 'position', \
+         'has_tables', EXISTS (SELECT FROM pg_catalog.pg_dist_partition), 'shards', ({shards}), 'position', \
          coalesce(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END, '0/0') \
          - '0/0', 'prepared', ({prepared}), 'overdue', \
          ({prepared} AND starts_with(gid, 'citus_{COORDINATOR}_') AND prepared < now() - interval '1 s'))"
@@ -180,7 +181,7 @@ impl CitusSession {
 
     /// Asks the primary of a group, or another of its servers. For the coordinator, this server answers.
     pub async fn ask(&self, group: u32, address: &NodeAddress) -> Result<NodeAnswer, PgError> {
-        parse(&self.run_on(group, address, &question()).await?)
+        parse(&self.run_on(group, address, &question(group)).await?)
     }
 
     /// Runs one statement there. Returns its only value.

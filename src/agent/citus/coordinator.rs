@@ -55,6 +55,11 @@ struct CoordinatorTasks {
     handles: Vec<AbortOnDropHandle<()>>,
 }
 
+fn not_asked() -> Vec<GroupProblem> {
+    let text = "the coordinator has not asked the groups yet".to_owned();
+    vec![GroupProblem { group: None, is_outage: false, text }]
+}
+
 impl CoordinatorTasks {
     fn follow(&mut self, view: Arc<ClusterView>, wanted: WantedGroups) {
         for group in wanted.groups.keys() {
@@ -85,9 +90,7 @@ impl CoordinatorTasks {
         for database in &self.databases {
             let state = database.state.borrow();
             state.metadata.iter().for_each(|metadata| report.add_database(metadata, &state.shards));
-            let text = "the coordinator has not asked the groups yet".to_owned();
-            let problems =
-                state.problems.clone().unwrap_or_else(|| vec![GroupProblem { group: None, is_outage: false, text }]);
+            let problems = state.problems.clone().unwrap_or_else(not_asked);
             for problem in problems {
                 let is_everywhere = |other: &Arc<KeptDatabase>| {
                     Arc::ptr_eq(other, database)
@@ -138,6 +141,10 @@ impl Coordinator {
         loop {
             let report = self.refresh();
             let leads = report.is_some();
+            // A key without a report would show no problem in the first moments of a leader.
+            let may_lead = self.shared.read(|state| !state.settings.is_standby_cluster());
+            let report =
+                report.or_else(|| may_lead.then(|| GroupsReport { problems: not_asked(), ..GroupsReport::default() }));
             if self.shared.read(|state| state.groups != report) {
                 self.shared.update(|state| state.groups = report);
                 self.shared.wake_loop();

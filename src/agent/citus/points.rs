@@ -140,7 +140,7 @@ impl PointMaker {
         let groups: BTreeSet<u32> = before.groups();
         for session in &sessions {
             if session.metadata().await?.groups() != groups || groups.is_empty() {
-                return Err("a group is being added or removed".to_owned());
+                return Err("not all databases have the same groups registered; see `pgherdctl group list`".to_owned());
             }
         }
         for row in before.nodes.iter().filter(|row| row.is_primary) {

@@ -90,6 +90,23 @@ impl CitusMember {
         Ok(groups)
     }
 
+    /// Fails unless each database reaches each group: otherwise a detachment would stop half-way.
+    async fn reached_primaries(&self, groups: &BTreeSet<u32>) -> Result<BTreeMap<u32, NodeAddress>, String> {
+        let mut primaries = BTreeMap::new();
+        for group in groups {
+            primaries.insert(*group, self.primary(*group).await.map_err(|why| format!("group {group}: {why}"))?);
+        }
+        for name in self.shards.databases() {
+            let session = self.shards.connect(&name).await?;
+            for (group, primary) in &primaries {
+                session.origin(*group, primary).await.map_err(|why| {
+                    format!("database {name} does not reach group {group}: {why}; see: pgherdctl runbook group-lost")
+                })?;
+            }
+        }
+        Ok(primaries)
+    }
+
     /// Asks the leaders. For a clone, they first archive their WAL. `is_new`: every backup is before the point.
     async fn group_plans(
         &self,
@@ -115,6 +132,9 @@ impl CitusMember {
         let chosen = points.update(|points| points.choose(order, now())).await??;
         let metadata = self.first_database().await?.metadata().await?;
         let present = if is_clone { metadata.groups() } else { self.present_groups().await? };
+        if !is_clone {
+            self.reached_primaries(&present).await?;
+        }
         let is_new = chosen.is_none();
         let point = match chosen {
             Some(point) if point.groups.is_empty() => ConsistentPoint { groups: present.clone(), ..point },
@@ -207,16 +227,8 @@ impl GroupsHost for CitusMember {
         if present != plan.point.groups {
             return Err(format!("the cluster has other groups by now: {}", listed(&present)));
         }
-        let (first, mut primaries) = (self.first_database().await?, BTreeMap::new());
-        for group in present {
-            // Clients are not disturbed while a group does not answer.
-            let answers = async {
-                let primary = self.primary(group).await?;
-                first.origin(group, &primary).await.map(|_| primary).map_err(String::from)
-            };
-            primaries.insert(group, answers.await.map_err(|why| format!("group {group}: {why}"))?);
-        }
-        first.change_origin(Some(SUPERSEDED)).await?;
+        let primaries = self.reached_primaries(&present).await?;
+        self.first_database().await?.change_origin(Some(SUPERSEDED)).await?;
         for name in self.shards.databases() {
             let session = self.shards.connect(&name).await?;
             // The coordinator is the first: it would send its rows to the others again.

@@ -87,8 +87,22 @@ impl ShardMover {
             self.gateway.dcs().await.map_err(|error| chain(&error))?.load().await.map_err(|error| chain(&error))?;
         match order.obstacle_in(&view, &databases) {
             Some((why, next)) => Err(format!("{why}; {next}")),
-            None => Ok(Value::Null),
+            None => self.check_known_shards(order.drain, &databases).await.map(|()| Value::Null),
         }
+    }
+
+    /// A coordinator that has returned from its backups may not know of shards that were moved to the `drained` group.
+    async fn check_known_shards(&self, drained: Option<u32>, databases: &[DatabaseShards]) -> Result<(), String> {
+        for database in databases.iter().filter(|database| database.job.is_none()) {
+            let Some(known) = drained.and_then(|group| database.group(group)) else { continue };
+            let (session, metadata) = self.rows(&database.name).await?;
+            let Some(row) = metadata.primary(known.group) else { continue };
+            if session.ask(row.group, &row.address).await.is_ok_and(|answer| answer.shards > Some(known.shards)) {
+                let next = "see: pgherdctl runbook group-lost";
+                return Err(format!("group {} has shards that the coordinator does not know; {next}", row.group));
+            }
+        }
+        Ok(())
     }
 
     async fn rows(&self, database: &str) -> Result<(CitusSession, CitusMetadata), String> {

@@ -131,7 +131,10 @@ async fn every_order_needs_its_role_by_every_path() {
             judge(request, "", needs, Some(&run)).await;
         }
         if order.facts().work.is_some() {
-            judge("POST /backup", &body.to_string(), needs, None).await;
+            // The older route does not know this order.
+            if !matches!(order, Order::RestoreGroup(_)) {
+                judge("POST /backup", &body.to_string(), needs, None).await;
+            }
             judge("POST /backup", r#"{"do": "go"}"#, needs, Some(&run)).await;
             judge("DELETE /backup", "", needs, Some(&run)).await;
         }
@@ -146,6 +149,8 @@ async fn some_bodies_need_more_than_their_route() {
         ("PATCH /config", json!({"pause": true, "ttl": 20}), Administer),
         ("PATCH /config", json!({"postgresql": {"parameters": {"archive_command": "true"}}}), Administer),
         ("POST /backup", json!({"do": "point", "name": "a"}), Operate),
+        ("POST /backup", json!({"do": "plan_restore", "to_end": true}), Administer),
+        ("POST /backup", json!({"do": "plan_clone", "to_end": true}), Administer),
         ("POST /backup", json!({"do": "clone", "to_end": true}), Administer),
         ("POST /backup", json!({"do": "restore", "to_end": true, "dry_run": true}), Administer),
     ] {

@@ -6,9 +6,9 @@ use super::members::{MembersView, Part};
 use crate::cluster::citus::{COORDINATOR, GroupProblem, GroupsReport, NodeAddress};
 use crate::cluster::{ClusterView, MemberReport};
 
-/// What the leader in these keys of group 0 reports; `None`: there is none, or it runs Patroni.
+/// What the leader in these keys of group 0 reports; `None`: there is none, it runs Patroni, or has read no rows.
 pub fn groups_report(coordinator: &ClusterView) -> Option<GroupsReport> {
-    MemberReport::of(&coordinator.leader_member()?.data).groups
+    MemberReport::of(&coordinator.leader_member()?.data).groups.filter(|report| !report.routes.is_empty())
 }
 
 /// Adds `--group` to the commands for `cluster` in this text. Pasted without it, they would work on the group of the
@@ -64,7 +64,12 @@ impl MembersView {
                 None => it.is_outage,
             })
         };
-        let seen = self.parts.iter().filter_map(|part| from_keys(report, part)).filter(|it| !is_reported(it));
+        let seen = self
+            .parts
+            .iter()
+            .filter(|_| !report.routes.is_empty())
+            .filter_map(|part| from_keys(report, part))
+            .filter(|it| !is_reported(it));
         let problem = |found: GroupProblem| {
             let impact = found.group.filter(|_| found.is_outage).and_then(|group| report.impact(group));
             let text = impact.map_or_else(|| found.text.clone(), |impact| format!("{}; {impact}", found.text));

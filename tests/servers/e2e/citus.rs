@@ -141,6 +141,23 @@ async fn assert_loss_is_reported(groups: &mut Groups) {
     groups.expect("group drain --group 1 --yes", 1, "no shard is moved").await;
 }
 
+/// Group 2 has a shard that the coordinator knows nothing of, as after its return from an older backup.
+async fn assert_unknown_shards_are_kept(groups: &Groups) {
+    let shards = "INSERT INTO pg_dist_partition VALUES ('rows', 1, 's'); INSERT INTO pg_dist_shard VALUES ('rows', 1);";
+    let shards = if real_citus().is_some() { "" } else { shards };
+    let (more, values) =
+        if real_citus().is_some() { (", shardstate, shardlength, placementid", ", 1, 0, -1") } else { ("", "") };
+    let place = format!(
+        "INSERT INTO pg_dist_placement (shardid, groupid{more}) SELECT min(shardid), 2{values} FROM pg_dist_shard"
+    );
+    groups.sql(2, DATABASE, &format!("{shards} {place}")).await.unwrap();
+    groups.expect("group drain --group 2 --yes", 1, "shards that the coordinator does not know").await;
+    let is_reported = async || groups.ctl("list --check").await.1.contains("and the coordinator expects 0");
+    groups.cluster.until("the shard is reported", LIMIT, is_reported).await;
+    groups.sql(2, DATABASE, "DELETE FROM pg_dist_placement WHERE groupid = 2").await.unwrap();
+    groups.wait_whole().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_is_added_lost_and_drained() {
     let mut groups = Groups::new(&[(0, Pgherd), (1, Pgherd), (2, Pgherd)], &[DATABASE]);
@@ -162,6 +179,7 @@ async fn a_group_is_added_lost_and_drained() {
     groups.wait_whole().await;
     groups.expect("group list", 0, "group 2 has no shards. -> pgherdctl group rebalance e2e").await;
     assert_refusals(&groups).await;
+    assert_unknown_shards_are_kept(&groups).await;
     assert_loss_is_reported(&mut groups).await;
     groups.start([1]).await;
     clients.take(&groups).await;

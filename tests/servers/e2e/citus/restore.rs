@@ -69,6 +69,10 @@ async fn a_restore_of_all_groups_outlasts_the_crash_of_both_leaders() {
     groups.expect("restore e2e --to-end --dry-run", 0, "as it is now").await;
     let list = groups.expect("backup list", 0, "UTC: early").await;
     assert!(list.contains("about group 0") && !list.contains("pgherd-2"), "{list}");
+    let login = |change: &str| format!("UPDATE pg_dist_authinfo SET authinfo = {change}");
+    groups.sql(0, "shop", &login("authinfo || 'x'")).await.unwrap();
+    groups.expect("restore e2e --to-name early --yes", 1, "database shop does not reach group 1").await;
+    groups.sql(0, "shop", &login("left(authinfo, -1)")).await.unwrap();
     mark(&groups, "late").await;
 
     let order = json!({"do": "restore_groups", "to_name": "early", "id": "back", "hold": true});
