@@ -151,6 +151,8 @@ impl GroupRouter {
         if !moves.is_empty() {
             session.route(&moves, metadata.is_tested()).await?;
             info!("Citus: statements for group {} in database {} go to {target}", self.group, self.database.name);
+            // The workers have other rows now, so the last round no longer shows that all is well.
+            self.database.update(|state| drop(state.problems.take_if(|problems| problems.is_empty())));
             self.database.read_metadata(session).await?;
             self.database.upkeep_due.notify_one();
         }

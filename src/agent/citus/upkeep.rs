@@ -140,9 +140,7 @@ impl DatabaseUpkeep {
         let mut problems = Vec::new();
         for (kind, problem) in found {
             let since = self.troubles.entry((problem.group, kind)).or_insert_with(Instant::now);
-            if since.elapsed() >= PATIENCE
-                || matches!(kind, GroupTrouble::Misrouted | GroupTrouble::Empty | GroupTrouble::Unregistered)
-            {
+            if since.elapsed() >= PATIENCE || !matches!(kind, GroupTrouble::Unusable | GroupTrouble::Prepared) {
                 problems.push(problem);
             }
         }
