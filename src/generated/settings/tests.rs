@@ -55,6 +55,8 @@ fn member_file(path: &str) -> Value {
             "archive_push": "d {path}", "archive_get": "e {name} {path}",
         });
         file["backup"] = json!({"engine": "command", "commands": commands});
+    } else if section == "citus" {
+        file["citus"] = json!({"group": 0, "database": "app"});
     } else if section == "backup" {
         file["backup"] = json!({"engine": "pgbackrest", "repository": "/backups"});
     }
