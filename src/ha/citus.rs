@@ -1,7 +1,7 @@
 //! The rules by which the coordinator's leader keeps `pg_dist_node` equal to the DCS, for one database.
 //!
 //! Each group is *routed* by itself: its primary row follows its leader ([`moves_to`]). The rest is [`Upkeep`], which
-//! concerns all groups. The rules remember nothing, so a new leader or agent repairs whatever it finds.
+//! concerns all groups. The rules are stateless, so a new leader or agent corrects the rows that it reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,7 +10,7 @@ use crate::config::generate::map_at;
 /// A statement for a lost host ends after 10 s. A shorter limit would also end one for a worker that only stalls.
 const TIME_LIMITS: &str = "tcp_user_timeout=10000 keepalives_idle=5 keepalives_interval=2";
 
-/// The dynamic settings that describe the state or the clients of one group. Nobody would consume a copied slot.
+/// A new group does not inherit these dynamic settings. A copied slot would have no consumer, and would retain WAL.
 const OF_ONE_GROUP: [&str; 8] = [
     "pause",
     "pause_until",
