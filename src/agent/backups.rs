@@ -196,6 +196,11 @@ impl Backups {
         let mut state = held.published.clone();
         drop(held);
         state.backups.iter_mut().for_each(|backups| self.retain_own(backups));
+        // The repository lacks the WAL that the other site wrote, so a full backup is due.
+        if let Some(foreign) = settings.sites.as_ref().and_then(|record| record.agreed.last_foreign_timeline()) {
+            let is_later = |timeline: Option<_>| timeline.is_none_or(|timeline| foreign < timeline);
+            state.backups.iter_mut().for_each(|backups| backups.retain(|backup| is_later(backup.timeline())));
+        }
         let policy = &settings.backup;
         let is_paused = settings.pause;
         match next_backup(&BackupInput {

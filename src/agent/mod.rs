@@ -16,6 +16,7 @@ mod rotation;
 pub mod service;
 mod serving;
 mod shared_state;
+mod sites;
 mod upgrades;
 
 pub use cycle::executor::ExitReason;
@@ -27,3 +28,4 @@ pub use fencing::promise::LastLeader;
 pub use fencing::witnesses::{WitnessHost, Witnesses};
 pub use ports::{ConfigSource, EffectiveConfig, Peers, Ports, ReloadScope};
 pub use shared_state::SharedState;
+pub use sites::SiteLink;

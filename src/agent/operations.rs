@@ -32,6 +32,7 @@ use crate::operations::host::{BackupHost, OperationHost, OwnMember, UpgradeHost}
 use crate::operations::queue::OperationQueue;
 use crate::operations::record::RecordStore;
 use crate::operations::rotate::RotationHost;
+use crate::operations::sites::{self, NO_SITES, SiteHost};
 use crate::postgres::Server;
 use crate::postgres::staging::staged_copy;
 
@@ -300,6 +301,10 @@ impl OperationHost for AgentHost {
                 "one group cannot be restored alone; give the coordinator the order `restore_groups`".to_owned()
             );
         }
+        if let Some((site, kind)) = order.writer_change() {
+            let state = self.sites().state().ok_or(NO_SITES)?;
+            return sites::refusal(&state, site, kind, &self.member().scope).map_or(Ok(Value::Null), Err);
+        }
         if let Order::RestoreGroups(order) = order {
             return self.plan_groups(order, PlanUse::Restore).await;
         }
@@ -353,6 +358,10 @@ impl OperationHost for AgentHost {
 
     fn rotation(&self) -> &dyn RotationHost {
         &self.rotation
+    }
+
+    fn sites(&self) -> &dyn SiteHost {
+        &*self.shared.sites
     }
 
     fn groups(&self) -> Option<&dyn GroupsHost> {

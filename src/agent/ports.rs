@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use tokio::runtime::Handle;
 
 use crate::api::FailsafeRequest;
+use crate::cluster::sites::contact::SiteMessage;
 use crate::cluster::{Lsn, MemberName, PeerAnswer, SystemId};
 use crate::config::{Dynamic, PostgresConfig};
 use crate::dcs::Leadership;
@@ -39,6 +40,9 @@ pub trait Peers: Send + Sync {
         request: &FailsafeRequest,
         limit: Duration,
     ) -> BTreeMap<MemberName, Result<Option<Lsn>, String>>;
+
+    /// Sends `POST /site` to one member. The answer or failure arrives within two seconds.
+    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, String>;
 }
 
 /// The settings that result from the local files and the dynamic configuration.

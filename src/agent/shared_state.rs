@@ -28,6 +28,7 @@ use super::fencing::promise::LastLeader;
 use super::logs::event_log::EventLog;
 use super::logs::journal::Journal;
 use super::ports::ReloadScope;
+use super::sites::SiteLink;
 
 /// Minimum time between two log lines about refused failsafe requests. Anyone who reaches the REST API can send them.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,6 +50,8 @@ pub struct SharedState {
     /// What has happened, also before the last start of the agent.
     pub(super) events: Arc<EventLog>,
     role: watch::Sender<RoleState>,
+    /// What is known of the other site.
+    pub sites: Arc<SiteLink>,
 }
 
 /// The agent's state after its last cycle.
@@ -197,10 +200,12 @@ impl SharedState {
             are_names_overridden: false,
             namesakes: Vec::new(),
         };
+        let wake = Arc::new(Notify::new());
         let shared = Self {
+            sites: Arc::new(SiteLink::new(Arc::clone(&lease), Arc::clone(&wake))),
             state: Mutex::new(state),
             lease,
-            wake: Arc::new(Notify::new()),
+            wake,
             requests,
             journal: Mutex::default(),
             events: Arc::default(),

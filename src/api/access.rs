@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::cluster::ClusterView;
+use crate::cluster::sites::SiteRecord;
 use crate::config::address::split_host_port;
 use crate::config::{RestApiConfig, Secret, VerifyClient, ciphers};
 use crate::io::spawn;
@@ -325,7 +326,8 @@ impl ResolvedMembers {
 /// Returns the hosts of the addresses that members publish.
 fn member_hosts(view: &ClusterView) -> HashSet<String> {
     let members = view.members.iter().chain(view.workers.values().flat_map(|worker| &worker.members));
-    members.filter_map(|member| api_host(member.api_url()?)).collect()
+    let far = SiteRecord::of(view).into_iter().flat_map(|record| record.other.members.into_values());
+    members.filter_map(|member| api_host(member.api_url()?)).chain(far.filter_map(|it| api_host(&it.api_url))).collect()
 }
 
 /// Resolves names concurrently. Those that cannot be resolved are left out.

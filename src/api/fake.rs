@@ -14,6 +14,7 @@ use crate::cluster::access::{AccessRole, Logins, NamedLogin, Requester, digest};
 use crate::cluster::backup::BackupState;
 use crate::cluster::operations::running::{Run, RunState};
 use crate::cluster::rotation::HostReport;
+use crate::cluster::sites::contact::{SiteMessage, SiteState};
 use crate::cluster::upgrade::UpgradeState;
 use crate::cluster::{
     ClusterView, ConfigKey, FailoverKey, Lsn, Member, MemberName, MemberReport, Operations, PeerAnswer, PostgresState,
@@ -349,6 +350,14 @@ impl RestBackend for FakeNode {
 
     async fn shards(&self, _: bool) -> Result<Vec<crate::cluster::citus::shards::DatabaseShards>, String> {
         Err("this is no coordinator".to_owned())
+    }
+
+    fn site_state(&self) -> Option<SiteState> {
+        None
+    }
+
+    fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, String> {
+        Ok(message)
     }
 
     fn hot_pages(&self) -> Option<Arc<crate::cluster::hot_pages::HotPages>> {

@@ -34,6 +34,7 @@ pub mod rotation;
 mod routes;
 mod server;
 pub mod server_health;
+mod sites;
 mod snapshot;
 mod status;
 mod switchover;

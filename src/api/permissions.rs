@@ -58,6 +58,8 @@ pub(super) enum Endpoint {
     Sigterm,
     Mpp,
     Shards,
+    SiteState,
+    SiteExchange,
     ReadDcs,
     WriteConfig,
     WriteFailover,
@@ -123,6 +125,7 @@ pub(super) const ROUTES: &[Route] = &[
     guarded("GET", "/server_health", Endpoint::ServerHealth, Look),
     guarded("GET", "/hot_pages", Endpoint::HotPages, Look),
     guarded("GET", "/groups", Endpoint::Shards, Look),
+    guarded("GET", "/site", Endpoint::SiteState, Look),
     guarded("GET", "/login", Endpoint::Login, Look),
     guarded("GET", "/logins", Endpoint::Logins, Look),
     guarded("GET", "/backup_config", Endpoint::BackupConfig, Look),
@@ -161,6 +164,7 @@ pub(super) const ROUTES: &[Route] = &[
     guarded("GET", "/authority", Endpoint::RotationState, Administer),
     guarded("POST", "/authority", Endpoint::RotationStep, Administer),
     guarded("POST", "/failsafe", Endpoint::FailsafeRequest, Administer),
+    guarded("POST", "/site", Endpoint::SiteExchange, Administer),
     guarded("POST", "/sigterm", Endpoint::Sigterm, Administer),
     guarded("POST", "/citus", Endpoint::Mpp, Administer),
     guarded("POST", "/mpp", Endpoint::Mpp, Administer),
@@ -182,9 +186,15 @@ pub(super) fn route(method: &Method, path: &str) -> Option<Route> {
 /// The role that may give, continue and cancel an order.
 pub fn role_for_order(order: &Order) -> AccessRole {
     match order {
-        Order::Backup { .. } | Order::Verify | Order::Expire | Order::Drill { .. } | Order::Roll => Operate,
+        Order::Backup { .. }
+        | Order::Verify
+        | Order::Expire
+        | Order::Drill { .. }
+        | Order::Roll
+        | Order::SwitchSite { .. } => Operate,
         Order::Recover(_)
         | Order::MoveShards(_)
+        | Order::TakeOver { .. }
         | Order::Restore(_)
         | Order::RestoreGroups(_)
         | Order::RestoreGroup(_)

@@ -252,6 +252,8 @@ fn command(endpoint: Endpoint) -> Option<(&'static str, Target)> {
         | Endpoint::Sigterm
         | Endpoint::Mpp
         | Endpoint::Shards
+        | Endpoint::SiteState
+        | Endpoint::SiteExchange
         | Endpoint::RunState
         | Endpoint::Health
         | Endpoint::Watch

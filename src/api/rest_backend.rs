@@ -17,6 +17,7 @@ use crate::cluster::hot_pages::HotPages;
 use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::operations::running::{Run, RunState};
 use crate::cluster::restore::RestoreOrder;
+use crate::cluster::sites::contact::{SiteMessage, SiteState};
 use crate::cluster::upgrade::UpgradeState;
 use crate::cluster::{
     ClusterView, FailoverKey, Lsn, MemberName, MemberReport, Operations, PeerAnswer, PendingValue, PostgresState,
@@ -119,6 +120,12 @@ pub trait RestBackend: Send + Sync + 'static {
 
     /// Returns the last list of this primary's hot pages.
     fn hot_pages(&self) -> Option<Arc<HotPages>>;
+
+    /// `None`: the cluster is not one of two sites.
+    fn site_state(&self) -> Option<SiteState>;
+
+    /// Answers a message of either site, or says why its sender is a stranger.
+    fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, String>;
 
     /// Returns the state of the cluster's backups; `None` if none are configured on this member.
     fn backups(&self) -> Option<BackupState>;

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use crate::cluster::access::AccessRole;
 use crate::cluster::operations::order::OrderTerms;
+use crate::cluster::sites::SITES;
 use crate::cluster::tags::is_truthy;
 use crate::cluster::{ClusterView, MemberName, PostgresState, Role};
 use crate::config::{PAUSE_UNTIL, merge};
@@ -26,6 +27,7 @@ use super::permissions::{Endpoint, role_for_command, role_for_handover, role_for
 use super::request::{ApiRequest, RequestBody};
 use super::requests::{HandoverKind, RestartOrder, parse_reinitialize, parse_restart, parse_schedule};
 use super::rest_backend::{CommandReply, FailsafeRefusal, FailsafeRequest, NodeCommand, NodeFacts, RestBackend};
+use super::sites;
 use super::snapshot::{settings, with_status_snapshot};
 use super::status::cluster_document;
 use super::switchover;
@@ -123,6 +125,8 @@ async fn try_answer(
             Err(why) => Err(ApiResponse::text(StatusCode::CONFLICT, why)),
         },
         Endpoint::Sigterm => Ok(ApiResponse::text(StatusCode::ACCEPTED, "shutdown scheduled")),
+        Endpoint::SiteState => Ok(ApiResponse::json(StatusCode::OK, &node.site_state())),
+        Endpoint::SiteExchange => sites::exchange(node, request),
         Endpoint::Mpp => citus::event(node, request).await,
         Endpoint::Shards => citus::shards(node, request).await,
     }
@@ -308,6 +312,7 @@ async fn patch_config(node: &dyn RestBackend, request: &ApiRequest) -> Result<Ap
     };
     let mut document = present.clone();
     if merge::patch(&mut document, &patch) {
+        sites::check_edit(present, &document)?;
         match node.write_config(&document, Some(config.version)).await {
             Ok(true) => {}
             Ok(false) | Err(_) => return Err(ApiResponse::error_page(StatusCode::CONFLICT)),
@@ -322,7 +327,10 @@ async fn put_config(node: &dyn RestBackend, body: &RequestBody) -> Result<ApiRes
     let view = load(node).await?;
     let is_same = |present: &Map<String, Value>| merge::equal(&present.clone().into(), &document.clone().into());
     if !view.config_document().is_some_and(is_same) {
-        match node.write_config(&document, None).await {
+        view.config_document().map_or(Ok(()), |present| sites::check_edit(present, &document))?;
+        // An unconditional write could bring an earlier term back.
+        let expected = view.config.as_ref().filter(|_| document.contains_key(SITES)).map(|config| config.version);
+        match node.write_config(&document, expected).await {
             Ok(true) => {}
             Ok(false) | Err(_) => return Err(ApiResponse::error_page(StatusCode::BAD_GATEWAY)),
         }

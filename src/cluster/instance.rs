@@ -379,6 +379,9 @@ pub struct InstanceState {
     /// The server runs but accepts no new connections, because its disk is full or fails.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_disk_failing: bool,
+    /// Less than a tenth of the WAL's file system is free.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_wal_disk_low: bool,
     /// New connections fail because the server lacks memory, processes or file descriptors, or does not answer, while
     /// it serves the existing ones. Not set if it refuses them with an answer, such as `too many clients`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

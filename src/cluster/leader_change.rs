@@ -84,12 +84,15 @@ impl Cause {
 }
 
 /// Commits of a member that its successor lacks, and that a rewind has removed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostCommits {
     /// The timeline of these commits.
     pub timeline: Timeline,
     /// Their number.
     pub commits: u64,
+    /// The copy of the data that has them, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub place: Option<String>,
 }
 
 /// How the last leadership of a member ended, as the member itself knows it.

@@ -35,6 +35,7 @@ pub mod restore;
 mod role;
 pub mod rotation;
 pub mod server;
+pub mod sites;
 pub mod slots;
 pub mod standby_names;
 mod status;

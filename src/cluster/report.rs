@@ -15,6 +15,7 @@ use super::faulty_setting::FaultySetting;
 use super::instance::InstanceState;
 use super::names::MemberName;
 use super::role::Role;
+use super::sites::contact::SiteReport;
 use super::timeline::{Timeline, TimelineCreator};
 use super::view::ClusterView;
 
@@ -90,6 +91,10 @@ pub struct MemberReport {
     pub timeline_creator: Option<TimelineCreator>,
     /// Only in the key of the coordinator's leader.
     pub groups: Option<GroupsReport>,
+    /// Only in the key of the leader of one of two sites.
+    pub sites: Option<Box<SiteReport>>,
+    /// Only in the key of a member of one of two sites: its agent obeys their rules.
+    pub knows_sites: bool,
 }
 
 impl MemberReport {

@@ -30,6 +30,9 @@ pub struct Upstream {
     pub recovery_min_apply_delay: Option<String>,
     /// `create_replica_methods` of a standby cluster; empty: the default list.
     pub create_replica_methods: Vec<String>,
+    /// It has taken over from this member's site: a rewind needs a copy of the local data, and not only of their WAL.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_taken_over: bool,
 }
 
 /// The slot that a follower uses on its upstream.

@@ -5,6 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+pub(super) use crate::cluster::sites::SLOT_KEYS;
+use crate::cluster::sites::{SITES, SiteRecord};
 use crate::cluster::tags::{as_boolish, is_truthy};
 use crate::cluster::upgrade::{UPGRADE, UpgradeRecord};
 
@@ -92,6 +94,9 @@ pub struct Dynamic {
     /// The last upgrade to another major version.
     #[serde(default)]
     pub upgrade: Option<UpgradeRecord>,
+    /// The record of a cluster that is one of two sites. It decides over `standby_cluster`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sites: Option<Box<SiteRecord>>,
     /// The original document.
     pub document: Map<String, Value>,
 }
@@ -100,9 +105,6 @@ pub struct Dynamic {
 pub fn lease_margin(ttl: Duration) -> Duration {
     (ttl / 6).max(Duration::from_secs(1))
 }
-
-/// The keys for permanent slots. The first one that is not empty counts.
-pub(super) const SLOT_KEYS: [&str; 3] = ["permanent_replication_slots", "permanent_slots", "slots"];
 
 /// Old names of settings. They apply when the new name is missing.
 const OLD_NAMES: [(&str, &str); 2] =
@@ -155,6 +157,7 @@ impl Default for Dynamic {
             use_slots: true,
             backup: BackupPolicy::default(),
             upgrade: None,
+            sites: None,
             document: Map::new(),
         }
     }
@@ -174,8 +177,14 @@ impl Dynamic {
     /// other are adjusted here, but not in the document. `limits` stays as it is.
     pub fn after(&self, document: &Map<String, Value>) -> (Self, Vec<Finding>) {
         let findings = Findings::default();
-        let top = Section::top(document, &findings);
-        let mut settings = Self::read(&top);
+        let mut sites = SiteRecord::read(document).map(Box::new);
+        if sites.is_none() && document.get(SITES).is_some_and(is_truthy) {
+            findings.add(Finding::warning(SITES, "the record `sites` is damaged; the last good one stays in force"));
+            sites.clone_from(&self.sites);
+        }
+        let completed = sites.as_ref().map(|record| record.applied_to(document));
+        let top = Section::top(completed.as_ref().unwrap_or(document), &findings);
+        let mut settings = Self { sites, ..Self::read(&top) };
         settings.document = document.clone();
         settings.limits = self.limits;
         match check_postgresql(document).and_then(|()| timing(document, self.limits, &findings)) {

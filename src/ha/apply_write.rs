@@ -34,6 +34,7 @@ impl Observation {
             | Step::TakeLeader
             | Step::CancelInitialize
             | Step::EndPause { .. }
+            | Step::WriteSites { .. }
             | Step::KeepFailoverCandidate { .. }
             | Step::RecordLeaderChange(_)
             | Step::Publish(_)

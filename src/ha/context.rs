@@ -13,6 +13,7 @@ use super::decision::{Level, Note, Step, Task, Verdict};
 use super::memory::{Memory, RewindState};
 use super::observation::{LockOutcome, Observation, StepOutcomes};
 use super::reason::Reason;
+use super::sites::{self, Sites};
 
 /// The result of a rule or of a part of one. `Break` decides the cycle, `Continue` leaves the decision to the next
 /// rule. So `?` after a call returns if that call has decided.
@@ -297,7 +298,7 @@ impl<'a> Context<'a> {
         if matches!(task, Task::Start { .. } | Task::Restart { .. }) && !self.has_stayed_standby() {
             self.memory.sync.before_election = None;
         }
-        self.step(Step::Begin(task));
+        self.step(Step::Begin(sites::restrict(self.seen, task)));
     }
 
     pub(super) fn callback(&mut self, event: Callback, role: Role) {
@@ -363,6 +364,9 @@ impl<'a> Context<'a> {
         if self.in_standby_cluster() && (self.has_lock() || (view.is_unlocked() && !self.is_paused())) {
             return self.remote_upstream();
         }
+        if let Some(source) = self.source_of_last_wal(view) {
+            return Some(source);
+        }
         if let Some(source) = self.memory.recency.source.as_ref().and_then(|name| view.member(name)) {
             // A standby keeps no slot for this member.
             return self.member_upstream(source).map(|upstream| Upstream { slot: UpstreamSlot::None, ..upstream });
@@ -375,6 +379,17 @@ impl<'a> Context<'a> {
             return None;
         }
         self.member_upstream(target)
+    }
+
+    /// Where a leader gets the WAL that the other site wrote before it handed over. No slot is kept for that.
+    fn source_of_last_wal(&self, view: &ClusterView) -> Option<Upstream> {
+        let is_standby = self.has_lock() && self.instance().is_primary() == Some(false);
+        let sites = Sites::of(self.seen).filter(|sites| is_standby && sites.lacks_end(self.monitor()))?;
+        let end = sites.record.agreed.end?;
+        let has_all = |it: &&Member| it.name != *self.me() && end.is_within(it.timeline(), it.xlog_location());
+        let near = view.members.iter().filter(has_all).find_map(|member| self.member_upstream(member));
+        let (host, port) = sites.other().address().unzip();
+        Some(Upstream { slot: UpstreamSlot::None, ..near.unwrap_or(Upstream { host, port, ..Upstream::default() }) })
     }
 
     /// Whether the leader, which is no primary yet, may promote to the number of the local timeline, or from another
@@ -418,10 +433,13 @@ impl<'a> Context<'a> {
     /// The remote primary of a standby cluster.
     pub(super) fn remote_upstream(&self) -> Option<Upstream> {
         let standby = self.settings().standby_cluster.as_ref()?;
+        // A site without a leader does not store the address of the other site's new one.
+        let (host, port) = Sites::of(self.seen).and_then(|sites| sites.other().address()).unzip();
         Some(Upstream {
             member: None,
-            host: standby.host.clone(),
-            port: standby.port,
+            host: host.or_else(|| standby.host.clone()),
+            port: port.or(standby.port),
+            has_taken_over: false,
             database: None,
             slot: standby.primary_slot_name.clone().map_or(UpstreamSlot::None, UpstreamSlot::Named),
             restore_command: standby.restore_command.clone(),

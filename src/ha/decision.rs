@@ -98,6 +98,13 @@ pub enum Step {
         /// The version that was read; the write fails if it has changed.
         expected: Version,
     },
+    /// Write `config` with the record of two sites; outcome in `done.sites`.
+    WriteSites {
+        /// The new document.
+        document: Map<String, Value>,
+        /// The version that was read; the write fails if it has changed.
+        expected: Version,
+    },
     /// Blank `failover`; with a version only if the key still has it.
     BlankFailover(Option<Version>),
     /// Remove the old leader from the failover request and keep the candidate (in maintenance mode).
@@ -257,6 +264,7 @@ impl Step {
             | Self::CancelInitialize
             | Self::WriteConfig(_)
             | Self::EndPause { .. }
+            | Self::WriteSites { .. }
             | Self::BlankFailover(_)
             | Self::KeepFailoverCandidate { .. }
             | Self::WriteHistory(_)

@@ -68,6 +68,7 @@ impl Step {
             | Self::CancelInitialize
             | Self::WriteConfig(_)
             | Self::EndPause { .. }
+            | Self::WriteSites { .. }
             | Self::BlankFailover(_)
             | Self::KeepFailoverCandidate { .. }
             | Self::WriteHistory(_)

@@ -197,6 +197,7 @@ impl ForecastInput<'_> {
             leads_until_ms: None,
             last_renewal: None,
             fenced: None,
+            other_site: None,
             served_ago_ms: None,
             handover: Handover::default(),
             task: None,

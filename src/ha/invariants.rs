@@ -5,7 +5,7 @@ use crate::cluster::UnfinishedJob;
 
 use super::decision::{Decision, Step, Task};
 use super::observation::{LockOutcome, Observation};
-use super::rules;
+use super::{rules, sites};
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +30,8 @@ pub fn check(seen: &Observation, decision: &Decision) -> Vec<InvariantViolation>
         must(seen.settings.standby_cluster.is_none(), "a standby cluster never promotes");
         must(seen.instance.is_primary() != Some(true), "a primary is not promoted again");
     }
+    let is_forbidden = has(&|step| matches!(step, Step::Begin(task) if sites::forbids(seen, task)));
+    must(!is_forbidden, "no primary begins in a site that is closed");
     let acquires = has(&|step| matches!(step, Step::AcquireLeader));
     if acquires {
         must(seen.view().is_some_and(|view| view.is_unlocked()), "nobody races for a held lock");

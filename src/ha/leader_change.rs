@@ -30,7 +30,7 @@ pub(super) fn demoted(cx: &mut Context<'_>, mode: DemoteMode) {
     }
     let cause = match mode {
         DemoteMode::Graceful | DemoteMode::Immediate if cx.seen.is_leaving => Cause::Shutdown,
-        DemoteMode::Graceful | DemoteMode::Cluster | DemoteMode::ClusterArchiving => Cause::Operator,
+        DemoteMode::Graceful | DemoteMode::Cluster | DemoteMode::ClusterArchiving | DemoteMode::Site => Cause::Operator,
         DemoteMode::Immediate if was_stopped_by_hand(cx) => Cause::Operator,
         DemoteMode::Immediate if !cx.is_alive() && has_missed_deadline(cx) => Cause::Agent,
         DemoteMode::ImmediateNolock if cx.memory.start.is_recovering && has_missed_deadline(cx) => Cause::Agent,
@@ -129,7 +129,7 @@ pub(super) fn update(cx: &mut Context<'_>) {
     let writable_ms = cx.instance().writable_ms.unwrap_or(0);
     let running = cx.seen.task.as_ref().and_then(|running| running.progress);
     let progress = running.or_else(|| cx.seen.ended.as_ref()?.progress);
-    let (lost_commits, served_ago_ms) = (cx.instance().lost_commits, cx.seen.served_ago_ms);
+    let (lost_commits, served_ago_ms) = (cx.instance().lost_commits.as_ref(), cx.seen.served_ago_ms);
     if cx.other_leader().is_some() {
         (cx.memory.leader_change.may_lack_record, cx.memory.leader_change.from_another) = (false, None);
     }

@@ -166,6 +166,12 @@ pub struct SwitchoverMemory {
     pub refusal: Option<String>,
     /// This member was stopped for a switchover: it may start again as a standby, even in maintenance mode.
     pub has_stepped_down: bool,
+    /// The last switchover to the other site that was begun: the ID of its order, and the primary's timeline.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub to_site: Option<(String, Timeline)>,
+    /// The ID of the last one that was taken back, and why.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub site_refusal: Option<(String, String)>,
 }
 
 /// Promotions of the server.
@@ -425,7 +431,7 @@ impl RewindState {
     }
 }
 
-/// The ways to demote a primary. The names are Patroni's (`patroni/ha.py`, `demote`), except for the last two.
+/// The ways to demote a primary. The names are Patroni's (`patroni/ha.py`, `demote`), except for the last three.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DemoteMode {
@@ -441,12 +447,19 @@ pub enum DemoteMode {
     Cluster,
     /// The same with WAL archiving: the key is kept until the last segment is archived.
     ClusterArchiving,
+    /// Switchover to the other site: checkpoint and fast shutdown. The key is kept.
+    Site,
 }
 
 impl DemoteMode {
     /// Whether this mode releases the leader key.
     pub fn releases(self) -> bool {
         matches!(self, Self::Graceful | Self::Immediate | Self::Cluster)
+    }
+
+    /// Whether clients wait for a successor that needs the last WAL.
+    pub(super) fn is_switchover(self) -> bool {
+        matches!(self, Self::Graceful | Self::Site)
     }
 
     /// The mode's name in the log.
@@ -457,6 +470,7 @@ impl DemoteMode {
             Self::Immediate => "immediate",
             Self::ImmediateNolock => "immediate-nolock",
             Self::Cluster | Self::ClusterArchiving => "demote-cluster",
+            Self::Site => "site",
         }
     }
 }

@@ -49,6 +49,7 @@ mod publish;
 mod recency;
 mod requests;
 mod returning;
+mod sites;
 mod slots;
 mod timeline_owner;
 mod update_memory;
@@ -70,6 +71,7 @@ pub use observation::{
 };
 pub use reason::{Ahead, Doubt, Line, Reason, WalEnd};
 pub use returning::wal_on_disk;
+pub use sites::Sites;
 pub use slots::positions as slot_positions;
 pub use sync::{CommitWatch, Look, are_names_overridden};
 

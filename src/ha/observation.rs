@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::cluster::backup::{BackupServer, BackupSummary};
+use crate::cluster::sites::contact::SiteContact;
 use crate::cluster::{
     Cause, ClusterView, Divergence, FollowChange, HistoryLine, InstanceState, Lsn, MemberName, PeerAnswer,
     ReinitRequest, RestartRequest, RewindOutcome, ScheduledRestart, StartOutcome, StopProgress, Tags, Version, as_ms,
@@ -49,6 +50,9 @@ pub struct Observation {
     /// What the witnesses know about a leader that hands over by itself.
     #[serde(default, skip_serializing_if = "Handover::is_empty")]
     pub handover: Handover,
+    /// What this member has heard, if its cluster is one of two sites.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_site: Option<Box<SiteContact>>,
     /// The long task, if one runs.
     pub task: Option<RunningTask>,
     /// The task that has ended since the last decision.
@@ -322,6 +326,9 @@ pub struct StepOutcomes {
     pub history: Option<(Vec<HistoryLine>, Option<String>)>,
     /// A conditional write of `sync` failed because another member had changed the key.
     pub sync_conflict: bool,
+    /// Whether the DCS has confirmed the write of the sites' record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sites: Option<bool>,
     /// The error of a write that must succeed, if it has failed.
     pub lost_write: Option<String>,
 }

@@ -80,6 +80,7 @@ fn report(seen: &Observation, memory: &Memory) -> MemberReport {
     let is_sync_standby = seen.settings.is_synchronous() && seen.instance.is_primary() != Some(true);
     let slots = seen.instance.monitor.iter().filter(|monitor| monitor.in_recovery).flat_map(|monitor| &monitor.slots);
     MemberReport {
+        knows_sites: seen.settings.sites.is_some(),
         is_api_open: seen.node.is_api_open,
         connecting_since: memory.stream.connecting_since.filter(|_| awaits_upstream),
         namesakes: memory.sync.namesakes.keys().cloned().collect(),

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::sites::contact::Closed;
 pub use doubt::{Ahead, Doubt, WalEnd};
 
 mod doubt;
@@ -119,6 +120,24 @@ pub enum Reason {
     NotRacingUnknownCluster {
         /// Name of the cluster.
         scope: String,
+    },
+    /// The record of the two sites was written.
+    SiteTerm {
+        /// The site that may have a primary.
+        writer: String,
+        /// Its term.
+        term: u64,
+    },
+    /// This leader is not promoted because of the other site.
+    SiteClosed {
+        /// The condition that is not met.
+        why: Closed,
+        /// Name of the cluster.
+        scope: String,
+        /// Name of this site.
+        here: String,
+        /// Name of the other one.
+        other: String,
     },
     /// The decision needs the outcome of a step.
     Asking {
@@ -244,6 +263,12 @@ lines! {
     WaitingToBecomePrimary => "waiting to become primary after promote...",
     LeadingUnknownCluster => "promoted self to leader of a cluster that the DCS does not know, because a manual failover asked for it",
     WaitingForRegistration => "waiting for the leader to make the cluster known to the DCS",
+    StoppedForOtherSite => "stopped PostgreSQL because the other site is the writer",
+    HandingOverToOtherSite => "handing the writes over to the other site",
+    TakingOverFromOtherSite => "taking the writes over from the other site",
+    SiteSwitchoverTakenBack => "taking the switchover to the other site back",
+    AskingOtherSite => "asking the other site whether this one may write",
+    PromotionAwaitsRecord => "postponing the promotion until the DCS has confirmed the record of the two sites",
     StoppingWithoutData => "stopping PostgreSQL because its data directory is gone",
 }
 
@@ -288,6 +313,12 @@ impl fmt::Display for Reason {
                 write!(f, "no action. I am ({me}), a secondary, and following a {kind} ({leader})")
             }
             Self::Alone { me } => write!(f, "no action. I am ({me})"),
+            Self::SiteTerm { writer, term } => {
+                write!(f, "stored the record of term {term}, in which site {writer} writes")
+            }
+            Self::SiteClosed { why, scope, here, other } => {
+                write!(f, "{}. If {other} is lost: {}", why.text(here, other), why.command(scope, here))
+            }
             Self::Plain(line) => f.write_str(line.as_str()),
             Self::InProgress { action } => write!(f, "{action} in progress"),
             Self::LockKeptDuring { action } => write!(f, "updated leader lock during {action}"),

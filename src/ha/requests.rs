@@ -299,11 +299,15 @@ fn lead_restored(cx: &mut Context<'_>, id: u64, upgrade_to: Option<u32>) -> Rule
     if let Some(action) = running_action(cx) {
         return refuse(cx, id, format!("{action} already in progress"));
     }
+    let timeout_ms = Some(as_ms(cx.settings().primary_start_timeout));
+    let task = Task::LeadRestored { timeout_ms, upgrade_to };
+    if super::sites::forbids(cx.seen, &task) {
+        return refuse(cx, id, "the other site may become the writer");
+    }
     sync::bar_other_members(cx, view)?;
     sync::before_promotion(cx, view)?;
     cx.memory.restart.reply = Some(id);
-    let timeout_ms = Some(as_ms(cx.settings().primary_start_timeout));
-    cx.begin(Task::LeadRestored { timeout_ms, upgrade_to });
+    cx.begin(task);
     restart_initiated()
 }
 

@@ -21,7 +21,7 @@ fn returns(seen: &Observation, memory: &Memory) -> bool {
     let hands_over = memory.demotion.as_ref().is_some_and(|demotion| match demotion.mode {
         DemoteMode::Graceful | DemoteMode::Immediate | DemoteMode::Cluster | DemoteMode::ClusterArchiving => true,
         // It has lost the leader key, perhaps with rows that no other member has.
-        DemoteMode::ImmediateNolock | DemoteMode::Offline => false,
+        DemoteMode::ImmediateNolock | DemoteMode::Offline | DemoteMode::Site => false,
     });
     let has_diverged = matches!(memory.rewind, RewindState::Need | RewindState::Failed);
     !(seen.is_leaving || cannot_start || has_yielded || hands_over || has_diverged)

@@ -3,7 +3,8 @@
 //!
 //! Reasons for the order:
 //!
-//! * 100 comes first: after it, every rule has a DCS snapshot.
+//! * 95 comes first: it needs no DCS, and nothing may delay it.
+//! * After 100, every rule has a DCS snapshot.
 //! * 110 comes before everything that may take long: an operator gets a response at once, even if it is a refusal
 //!   because a task runs.
 //! * 115 and 120 come before 130: while the stop of a demotion runs, the lease must be renewed and then released.
@@ -43,6 +44,7 @@ mod starting;
 mod streaming;
 mod switchover;
 mod task_running;
+mod two_sites;
 pub(super) mod unfinished;
 pub(super) mod unhealthy_leader;
 mod upgraded;
@@ -76,10 +78,22 @@ use Effect::{Copy, CreateCluster, Discard, Exit, Promote, ReleaseKey, Rewind, St
 /// The rules from top to bottom; the first one that applies decides.
 pub const TABLE: &[Rule] = &[
     Rule {
+        number: 95,
+        sentence: "the other site writes, and the server is a primary",
+        may: &[Stop],
+        decide: Always(two_sites::deposed),
+    },
+    Rule {
         number: DCS_LOST,
         sentence: "the DCS cannot be reached",
         may: &[Stop, Start, ReleaseKey, Discard, Exit],
         decide: Always(dcs_lost::dcs_lost),
+    },
+    Rule {
+        number: 105,
+        sentence: "the record of the two sites is outdated",
+        may: &[Stop],
+        decide: WithView(two_sites::news),
     },
     Rule {
         number: 110,
@@ -205,7 +219,7 @@ pub const TABLE: &[Rule] = &[
     Rule {
         number: 410,
         sentence: "the server is down",
-        may: &[Start, Rewind, Copy, Discard, Stop],
+        may: &[Start, Rewind, Copy, Discard, Stop, ReleaseKey],
         decide: Always(crashed::down),
     },
     Rule {
@@ -262,7 +276,7 @@ mod tests {
     #[test]
     fn the_diagram_connects_the_rules_in_their_order() {
         let text = diagram();
-        assert!(text.starts_with("flowchart TD\n  r100{\"100: the DCS cannot be reached?\"}\n"), "{text}");
+        assert!(text.starts_with("flowchart TD\n  r95{\"95: the other site writes"), "{text}");
         for pair in TABLE.windows(2) {
             let arrow = format!("  r{} -- no --> r{}\n", pair[0].number, pair[1].number);
             assert!(text.contains(&arrow), "{arrow}");

@@ -71,6 +71,7 @@ pub(super) fn scenario(me: &str, view: ClusterView) -> Scenario {
         leads_until_ms: None,
         last_renewal: None,
         fenced: None,
+        other_site: None,
         served_ago_ms: None,
         handover: Handover::default(),
         task: None,

@@ -11,6 +11,7 @@ use super::citus::restore::GroupsHost;
 use super::procedure::{Next, Shortfall};
 use super::record::RunRecord;
 use super::rotate::RotationHost;
+use super::sites::SiteHost;
 use crate::cluster::backup::{BackupState, BackupWork};
 use crate::cluster::citus::origin::RestorePart;
 use crate::cluster::lost_tables::{RecoveredTables, TableSelection};
@@ -61,6 +62,9 @@ pub trait OperationHost: Send + Sync {
 
     /// The certificates and passwords of all hosts.
     fn rotation(&self) -> &dyn RotationHost;
+
+    /// The site with the other DCS.
+    fn sites(&self) -> &dyn SiteHost;
 
     /// The shards of all groups; `None`: the cluster has none.
     fn shards(&self) -> Option<&dyn ShardHost>;

@@ -12,6 +12,7 @@
 use crate::cluster::backup::BackupWork;
 use crate::cluster::operations::order::Order;
 use crate::cluster::operations::running::{RunOutcome, RunResult};
+use crate::cluster::sites::contact::SiteOrderKind;
 
 pub mod claims;
 pub mod host;
@@ -30,6 +31,7 @@ mod rehearsal;
 mod restore;
 pub mod roll;
 pub mod rotate;
+pub mod sites;
 mod upgrade;
 
 use host::OperationHost;
@@ -43,6 +45,8 @@ async fn carry_out(order: &Order, host: &dyn OperationHost, record: &RunRecord) 
     }
     let leads = || order.is_local() || order.is_portable() || host.leads();
     let in_repository = |work| run(backup::RepositoryWork { host, work }, record, leads);
+    let change_writer =
+        |site, kind| run(sites::WriterChange::new(host.sites(), site, kind, host.member().scope), record, leads);
     let no_groups = || RunOutcome::new(RunResult::Failed, "this cluster has no groups");
     match order {
         Order::Backup { kind } => in_repository(BackupWork::Create(*kind)).await,
@@ -78,6 +82,8 @@ async fn carry_out(order: &Order, host: &dyn OperationHost, record: &RunRecord) 
             }
             None => no_groups(),
         },
+        Order::SwitchSite { site } => change_writer(site, SiteOrderKind::HandOver).await,
+        Order::TakeOver { site, at_once } => change_writer(site, SiteOrderKind::TakeOver { at_once: *at_once }).await,
         Order::Roll | Order::Leave { .. } | Order::Forget { .. } => {
             RunOutcome::new(RunResult::Failed, "only pgherdctl carries this out")
         }

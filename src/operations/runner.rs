@@ -137,7 +137,9 @@ impl<P: Procedure> ProcedureRunner<'_, P> {
             RunOrigin::Resumed => {
                 let is_under_way = match &self.at.last {
                     Some((_, end)) => *end != PhaseEnd::Failed,
-                    None => !self.record.with_run(|run| run.holds(&[Claim::Members])),
+                    None => !self.record.with_run(|run| {
+                        run.holds(&[Claim::Members]) || run.order().is_some_and(|order| order.writer_change().is_some())
+                    }),
                 };
                 is_under_way && self.record.with_run(|run| run.resumptions <= MAX_RESUMPTIONS && !run.cancel)
             }

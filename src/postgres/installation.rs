@@ -196,7 +196,7 @@ impl Installation {
 
     /// The commits that the last rewind has removed; `None`: there was none, or they could not be counted.
     pub fn lost_commits(&self) -> Option<LostCommits> {
-        *self.lost_commits.lock()
+        self.lost_commits.lock().clone()
     }
 
     /// Makes [`Self::copy_progress`] and [`Self::copy_idle`] describe a new copy, until the meter is dropped.

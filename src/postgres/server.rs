@@ -190,6 +190,8 @@ struct ServerFacts {
     faulty_setting: Option<FaultySetting>,
     /// Which of the server's file systems has no space left.
     full_disk: Option<String>,
+    /// See [`InstanceState::is_wal_disk_low`].
+    is_wal_disk_low: bool,
 }
 
 impl ServerFacts {

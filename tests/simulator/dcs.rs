@@ -217,6 +217,13 @@ impl Dcs for SimDcs {
 
     async fn write_config(&self, document: &Map<String, Value>, expected: Option<Version>) -> Result<bool, DcsError> {
         let (handle, document) = (self.handle(), document.clone());
+        if let Some(delay) = self.servers.far.get().and_then(|far| far.delay_of_write(&document)) {
+            tokio::spawn(async move {
+                sleep(delay).await;
+                let _ = handle.write_config(&document, expected).await;
+            });
+            return std::future::pending().await;
+        }
         self.send(async move { handle.write_config(&document, expected).await }).await
     }
 

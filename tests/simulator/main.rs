@@ -33,6 +33,7 @@ mod server;
 mod servers;
 mod shorten;
 mod simulation;
+mod two_sites;
 mod wiped;
 mod witnesses;
 

@@ -12,6 +12,7 @@ use pgherd::agent::{
     ReloadScope, Rules, Runner, SharedState,
 };
 use pgherd::api::FailsafeRequest;
+use pgherd::cluster::sites::contact::SiteMessage;
 use pgherd::cluster::{Lsn, MemberName, PeerAnswer, PostgresState, Role, SystemId};
 use pgherd::config::{Dynamic, FastFailover};
 use pgherd::ha::{Decision, DemoteMode, Importance, Memory, NodeConfig, Observation, Step};
@@ -64,6 +65,12 @@ struct SimPeers {
 
 #[async_trait]
 impl Peers for SimPeers {
+    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, String> {
+        let process = Arc::clone(&self.processes.lock()[self.index]);
+        let sent = self.servers.far.get().unwrap().send(&self.servers, self.index, api_url, message);
+        process.run(timeout(Duration::from_secs(2), sent)).await.unwrap_or_else(|_| Err("timed out".into()))
+    }
+
     async fn request_failsafe(
         &self,
         members: &BTreeMap<MemberName, String>,
@@ -255,7 +262,7 @@ struct Guard {
 pub(crate) struct Member {
     servers: Arc<Servers>,
     index: usize,
-    processes: Arc<Mutex<Vec<Arc<AgentProcess>>>>,
+    pub(crate) processes: Arc<Mutex<Vec<Arc<AgentProcess>>>>,
     agent: Option<Agent>,
     guard: Guard,
     off_by_ms: Arc<Mutex<i64>>,
@@ -374,7 +381,7 @@ impl Member {
         self.agent = Some(Agent { task, shutdown, lease, shared, fired: None });
     }
 
-    fn process(&self) -> Arc<AgentProcess> {
+    pub(crate) fn process(&self) -> Arc<AgentProcess> {
         Arc::clone(&self.processes.lock()[self.index])
     }
 
@@ -581,12 +588,15 @@ fn rules(servers: &Arc<Servers>, index: usize, sabotage: Option<Sabotage>, proce
             process.end();
             return Decision { again: false, steps: Vec::new(), ..pgherd::ha::decide(seen, memory) };
         }
-        let mut decision = match sabotage {
-            Some(sabotage) => sabotage.decide(seen, memory),
-            None => pgherd::ha::decide(seen, memory),
+        let site_fault = servers.far.get().and_then(|far| far.fault);
+        let mut decision = match (sabotage, site_fault) {
+            (Some(sabotage), _) => sabotage.decide(seen, memory),
+            (None, Some(fault)) => fault.decide(seen, memory),
+            (None, None) => pgherd::ha::decide(seen, memory),
         };
         let mut state = servers.state();
         if sabotage.is_none()
+            && site_fault.is_none()
             && let Some(finding) = pgherd::ha::check(seen, &decision).first()
         {
             state.report_violation(format!("{}: {}", servers.names[index], finding.0));
@@ -650,6 +660,10 @@ fn describe_effects(decision: &Decision) -> String {
             Step::ReleaseLeader(status) => text += &format!(" | release {:?}", status.as_ref().map(|s| s.optime)),
             Step::WriteSync { state, .. } => {
                 text += &format!(" | /sync {:?} {} {:?}", state.leader, state.quorum, state.voters);
+            }
+            Step::WriteSites { document, .. } => {
+                let record = &document["sites"];
+                text += &format!(" | term {} {} {}", record["term"], record["handing_over"], record["taking_over"]);
             }
             Step::DeleteSync(_) => text += " | no /sync",
             Step::SetSyncNames(names) => text += &format!(" | names {names:?}"),

@@ -90,8 +90,12 @@ async fn is_reached(order: &Order, stage: &Stage) -> bool {
             view.member(member).is_none() && !is_expected(&view, member) && board.is_host_removed
         }
         Order::RotateAuthority(_) => world.files.is_rotated(&servers[leader].wal),
-        Order::MoveShards(_) | Order::RestoreGroups(_) | Order::RestoreGroup(_) => {
-            unreachable!("the simulated cluster has no groups")
+        Order::MoveShards(_)
+        | Order::RestoreGroups(_)
+        | Order::RestoreGroup(_)
+        | Order::SwitchSite { .. }
+        | Order::TakeOver { .. } => {
+            unreachable!("the simulated cluster has no groups and no second site")
         }
         Order::Verify | Order::Expire | Order::Drill { .. } => {
             order.facts().work.is_some_and(|work| world.effects.contains(&work.as_str()))

@@ -92,7 +92,7 @@ impl SimPostgres {
     fn read_source<T>(&self, upstream: &Upstream, read: impl FnOnce(&Server) -> T) -> Option<T> {
         let index = match &upstream.member {
             Some(member) => self.servers.index(member)?,
-            None => self.servers.remote(),
+            None => self.servers.remote_at(upstream.host.as_deref()),
         };
         let state = self.servers.state();
         let server = state.servers.get(index)?;
@@ -515,6 +515,12 @@ impl Postgres for SimPostgres {
                 return RewindOutcome::Failed("the last pg_rewind was interrupted, and had another source".into());
             }
             self.with_server(|server| server.rewind_source = Some(source));
+        }
+        if let Some(far) = self.servers.far.get().filter(|_| !was_incomplete) {
+            let Some(source) = &begins else { return RewindOutcome::SourceLost("not reachable".into()) };
+            if !self.with_server(|own| far.keep(self.index, own, source, leader.has_taken_over)) {
+                return RewindOutcome::Postponed("there is no room for a copy".into());
+            }
         }
         self.servers.start_child(self.index, UnfinishedJob::Rewind, begins);
         let slept = self.work_for(self.random_duration(300, 1_500), cancel).await;

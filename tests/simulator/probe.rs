@@ -129,6 +129,7 @@ impl SimPostgres {
         InstanceState {
             data_dir: if server.has_data { DataDir::Present } else { DataDir::Empty },
             unfinished: server.unfinished,
+            lost_commits: self.servers.far.get().and_then(|far| far.lost_commits(self.index)),
             state: Some(server.operation.unwrap_or(by_phase)),
             is_postmaster_alive: !is_down,
             accepts_connections: server.is_up() && !server.is_frozen,

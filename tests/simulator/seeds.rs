@@ -33,13 +33,7 @@ impl ClusterKind {
 
     pub(crate) fn seeds(self) -> Range<u64> {
         let (one, many, all) = self.variables();
-        let number = |text: &str| text.trim().parse::<u64>().expect("a seed is a number");
-        if let Ok(seed) = std::env::var(one) {
-            return number(&seed)..number(&seed) + 1;
-        }
-        let Ok(range) = std::env::var(many) else { return all };
-        let (from, to) = range.split_once("..").unwrap_or_else(|| panic!("{many} is FROM..TO"));
-        number(from)..number(to)
+        chosen(one, many, all)
     }
 
     /// Runs one seed in its own runtime and returns the log.
@@ -77,6 +71,17 @@ impl ClusterKind {
             panic!("{failure:?}\n\nall failures:\n{all}");
         }
     }
+}
+
+/// The seeds that the variable `one` or `many` names, or else `all`.
+pub(crate) fn chosen(one: &str, many: &str, all: Range<u64>) -> Range<u64> {
+    let number = |text: &str| text.trim().parse::<u64>().expect("a seed is a number");
+    if let Ok(seed) = std::env::var(one) {
+        return number(&seed)..number(&seed) + 1;
+    }
+    let Ok(range) = std::env::var(many) else { return all };
+    let (from, to) = range.split_once("..").unwrap_or_else(|| panic!("{many} is FROM..TO"));
+    number(from)..number(to)
 }
 
 /// Lowers the priority of this process: simulated time does not depend on the processor, but end-to-end tests that run

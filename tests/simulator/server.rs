@@ -71,6 +71,8 @@ pub(crate) struct SyncNames {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Server {
     pub(crate) has_data: bool,
+    /// It mirrors a server of the other site, which has an archive of its own.
+    pub(crate) is_in_other_site: bool,
     /// Contents of the note beside the data directory: the change to the data that is not complete.
     pub(crate) unfinished: Option<UnfinishedJob>,
     /// The member from which `pg_rewind` last copied, and its timeline.
@@ -102,6 +104,8 @@ pub(crate) struct Server {
     pub(crate) upstream: Option<MemberName>,
     /// The upstream is the remote primary, which is not a member.
     pub(crate) follows_remote: bool,
+    /// Its host, which may be a member of another site.
+    pub(crate) remote_host: Option<String>,
     /// The standby has received the history file of a later timeline from its upstream.
     pub(crate) has_next_history: bool,
     pub(crate) receiver: Option<Receiver>,
@@ -223,12 +227,14 @@ impl Server {
     pub(crate) fn set_upstream(&mut self, upstream: Option<&Upstream>) {
         self.upstream = upstream.and_then(|upstream| upstream.member.clone());
         self.follows_remote = is_remote(upstream);
+        self.remote_host = upstream.filter(|_| self.follows_remote).and_then(|upstream| upstream.host.clone());
     }
 
     /// Whether `primary_conninfo` already names this upstream.
     pub(crate) fn has_upstream(&self, upstream: Option<&Upstream>) -> bool {
         self.upstream == upstream.and_then(|upstream| upstream.member.clone())
             && self.follows_remote == is_remote(upstream)
+            && (!self.follows_remote || upstream.is_some_and(|upstream| upstream.host == self.remote_host))
     }
 
     /// Contents of the history file of the current timeline.

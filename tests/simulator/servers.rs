@@ -1,6 +1,7 @@
 //! The servers of a simulation, the network between them, and the invariants that must hold after every tick.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -19,6 +20,7 @@ use crate::dcs::DcsServer;
 use crate::rng::SeededRng;
 use crate::server::{HalfOpen, Phase, Server};
 use crate::simulation::ClusterSetup;
+use crate::two_sites::FarSite;
 use crate::witnesses::WitnessFault;
 
 mod replication;
@@ -198,7 +200,8 @@ pub(crate) struct SimState {
     pub(crate) witness_fault: Option<WitnessFault>,
     /// See [`ClusterSetup::may_forget`].
     may_forget: bool,
-    record_count: u64,
+    /// Two sites share it.
+    pub(crate) record_count: Arc<AtomicU64>,
     next_pid: i32,
 }
 
@@ -208,6 +211,7 @@ pub(crate) struct Servers {
     pub(crate) store: MemoryStore,
     pub(crate) notify: Vec<Arc<Notify>>,
     pub(crate) began: Instant,
+    pub(crate) far: OnceLock<FarSite>,
     state: Mutex<SimState>,
 }
 
@@ -222,6 +226,7 @@ impl Servers {
             store,
             notify: (0..n).map(|_| Arc::new(Notify::new())).collect(),
             began: Instant::now(),
+            far: OnceLock::new(),
             state: Mutex::new(SimState {
                 servers: vec![Server::default(); n],
                 cut: vec![vec![false; n + 2]; n + 2],
@@ -269,7 +274,7 @@ impl Servers {
                 inboxes: vec![None; n],
                 witness_fault: None,
                 may_forget: setup.may_forget,
-                record_count: 0,
+                record_count: Arc::default(),
                 next_pid: 100,
             }),
         });
@@ -290,6 +295,11 @@ impl Servers {
     /// Index of the remote primary that a standby cluster follows, if there is one.
     pub(crate) fn remote(&self) -> usize {
         self.names.len() + 1
+    }
+
+    /// Index of the server outside of this cluster that has this host.
+    pub(crate) fn remote_at(&self, host: Option<&str>) -> usize {
+        self.remote() + self.far.get().zip(host).and_then(|(far, host)| far.index(host)).unwrap_or(0)
     }
 
     pub(crate) fn leader(&self) -> Option<usize> {
@@ -442,8 +452,7 @@ impl SimState {
     }
 
     pub(crate) fn next_record(&mut self) -> u64 {
-        self.record_count += 1;
-        self.record_count
+        self.record_count.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Makes the connection of a standby half-open: the other end is gone, and no packet reports it, because its server
@@ -542,7 +551,13 @@ impl SimState {
 
     fn complete_promotion(&mut self, member: usize, began: Instant, name: &MemberName, leader: Option<usize>) {
         let number = self.next_record();
-        let archived = self.servers.iter().map(Server::timeline).max().filter(|_| self.has_archive);
+        let archived = self
+            .servers
+            .iter()
+            .filter(|server| !server.is_in_other_site)
+            .map(Server::timeline)
+            .max()
+            .filter(|_| self.has_archive);
         let server = &mut self.servers[member];
         server.promotes_at = None;
         let (next, lsn) =

@@ -31,7 +31,7 @@ pub(crate) const FAILOVER: &str = "/service/sim/failover";
 pub(crate) const SYNC: &str = "/service/sim/sync";
 
 /// The simulation advances in steps of this length.
-const TICK: Duration = Duration::from_millis(20);
+pub(crate) const TICK: Duration = Duration::from_millis(20);
 
 /// How long a DCS server that was cut off returns outdated data after it is connected again.
 const DCS_LAG: Duration = Duration::from_millis(500);
@@ -125,7 +125,10 @@ pub(crate) struct Simulation {
 impl Simulation {
     /// Starts all agents but the one that joins late. The cluster is not bootstrapped yet.
     pub(crate) fn new(setup: ClusterSetup) -> Self {
-        let names = &["a", "b", "c", "d", "e"][..setup.members.len()];
+        Self::with_names(&["a", "b", "c", "d", "e"][..setup.members.len()], setup)
+    }
+
+    pub(crate) fn with_names(names: &[&str], setup: ClusterSetup) -> Self {
         let store = MemoryStore::new();
         if setup.may_forget {
             store.allow_early_ends();
@@ -333,6 +336,11 @@ impl Simulation {
 
     async fn tick(&mut self) -> SimResult {
         sleep(TICK).await;
+        self.advance()
+    }
+
+    /// Does what happens within one tick, and checks the invariants.
+    pub(crate) fn advance(&mut self) -> SimResult {
         self.servers.tick();
         for member in &mut self.members {
             member.tick(&self.config);

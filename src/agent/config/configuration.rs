@@ -18,6 +18,7 @@ use tracing::{debug, error, info, warn};
 
 use crate::api::FileStatus;
 use crate::cluster::MemberName;
+use crate::cluster::sites::SiteRecord;
 use crate::cluster::upgrade::UPGRADE;
 use crate::config::backup::BACKUP_METHOD;
 use crate::config::dynamic::{CACHE_FILE, PAUSE_UNTIL};
@@ -180,6 +181,9 @@ impl ConfigFiles {
         let source = bootstrap.section.get("backup").and_then(|section| section.get("stanza")?.as_str());
         let own = local.backup.as_ref().map_or(&local.scope, |backup| &backup.stanza);
         let mut copy = cached_dynamic(&local).filter(|_| source.is_none_or(|source| source == own))?;
+        if let Some(record) = SiteRecord::read(&copy) {
+            copy = record.removed_from(&copy);
+        }
         copy.retain(|key, _| ![STAMP, "pause", PAUSE_UNTIL, UPGRADE, "standby_cluster"].contains(&key.as_str()));
         Some(copy)
     }
@@ -530,7 +534,7 @@ fn node(local: &LocalConfig, postgres: Option<&PostgresConfig>, dynamic: &Map<St
     NodeConfig {
         name: local.name.clone(),
         scope: local.scope.clone(),
-        site: local.site.clone(),
+        site: local.site.clone().or_else(|| SiteRecord::read(dynamic).map(|record| record.here)),
         tags: local.tags.clone(),
         conn_url: postgres.map(PostgresConfig::conn_url).unwrap_or_default(),
         api_url: local.restapi.api_url(),

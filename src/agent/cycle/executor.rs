@@ -157,7 +157,10 @@ impl Executor {
                 dcs.write_config(document, None).await.map(|_| seen.apply_write(step, None))?
             }
             Step::CancelInitialize => drop(self.attempt(dcs.cancel_initialize()).await),
-            Step::EndPause { document, expected } => self.end_pause(document, *expected).await,
+            Step::EndPause { document, expected } => drop(self.replace_config(document, *expected).await),
+            Step::WriteSites { document, expected } => {
+                seen.done.sites = Some(self.replace_config(document, *expected).await)
+            }
             Step::WriteStatus(status) => self.write(seen, step, dcs.write_status(status)).await,
             Step::BlankFailover(expected) => self.blank_failover(seen, step, *expected).await,
             Step::KeepFailoverCandidate { candidate, scheduled_at, expected } => {
@@ -212,12 +215,16 @@ impl Executor {
         Ok(())
     }
 
-    async fn end_pause(&mut self, document: &Map<String, Value>, expected: Version) {
+    /// Returns whether the DCS has confirmed the write.
+    async fn replace_config(&mut self, document: &Map<String, Value>, expected: Version) -> bool {
         let dcs = Arc::clone(&self.ports.dcs);
         // The next cycle uses the new configuration. If another writer was faster, its change wakes the loop.
-        if self.attempt_unless_unresponsive(dcs.write_config(document, Some(expected))).await == Some(true) {
+        let is_written =
+            self.attempt_unless_unresponsive(dcs.write_config(document, Some(expected))).await == Some(true);
+        if is_written {
             self.shared.wake_loop();
         }
+        is_written
     }
 
     /// Starts the exclusive task beside the loop.

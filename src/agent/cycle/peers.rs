@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use crate::api::{Client, ClientError, FailsafeRequest};
+use crate::cluster::sites::contact::{SITE_PATH, SiteMessage};
 use crate::cluster::{Lsn, MemberName, PeerAnswer, SystemId};
 use crate::config::{CtlConfig, LocalConfig};
 use crate::io::tls;
@@ -104,6 +105,16 @@ impl Peers for RestPeers {
         own: Option<&SystemId>,
     ) -> BTreeMap<MemberName, PeerAnswer> {
         self.client().for_data(own.cloned()).ask_all(members).await
+    }
+
+    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, String> {
+        let answer = self.client().post(api_url, SITE_PATH, Some(&serde_json::json!(message))).await;
+        let answer = answer.map_err(|error| error.to_string())?;
+        match answer.status {
+            200 => serde_json::from_str(&answer.text).map_err(|error| format!("its answer cannot be read: {error}")),
+            501 => Err("it runs Patroni or an earlier pgherd".to_owned()),
+            status => Err(format!("{} (code {status})", answer.text)),
+        }
     }
 
     async fn request_failsafe(

@@ -28,6 +28,7 @@ use crate::agent::fencing::witnesses::{WitnessHost, Witnesses};
 use crate::agent::logs::decision_log::DecisionLog;
 use crate::agent::ports::Ports;
 use crate::agent::shared_state::SharedState;
+use crate::agent::sites::exchange;
 
 mod commit_watch;
 
@@ -147,7 +148,13 @@ impl Runner {
     }
 
     /// Runs until `shutdown` is cancelled and the server is stopped, or until a rule ends the agent.
-    pub async fn run(mut self, shutdown: CancellationToken) -> ExitReason {
+    pub async fn run(self, shutdown: CancellationToken) -> ExitReason {
+        let exchange = exchange::run(Arc::clone(&self.executor.shared.sites), self.executor.ports.clone());
+        let _exchange = AbortOnDropHandle::new(spawn::task_on(&self.executor.ports.helpers, exchange));
+        self.run_cycles(shutdown).await
+    }
+
+    async fn run_cycles(mut self, shutdown: CancellationToken) -> ExitReason {
         self.executor.shutdown = shutdown.clone();
         let mut changes = self.executor.ports.dcs.changes();
         let postgres_events = self.executor.ports.postgres.events();
@@ -239,6 +246,7 @@ impl Runner {
             leads_until_ms: None,
             last_renewal: None,
             fenced: fence.as_ref().map(|epoch| epoch.leader.clone()),
+            other_site: None,
             served_ago_ms: executor.witnesses.as_ref().and_then(|witnesses| witnesses.served_ago_ms()),
             handover: Handover::default(),
             task: None,
@@ -252,6 +260,7 @@ impl Runner {
             done: StepOutcomes::default(),
         };
         executor.witnesses.iter().for_each(|witnesses| witnesses.observe(&seen));
+        executor.shared.sites.observe(&seen, &self.memory, began);
         let voters = |seen: &Observation| seen.view().map(|view| view.sync.voters.clone());
         let voters_before = voters(&seen);
         let decision = self.decide_and_execute(&mut seen).await;
@@ -298,6 +307,7 @@ impl Runner {
             ttl_ms: request.ttl.map(|seconds| seconds.saturating_mul(1000)),
             at_ms: self.to_ms(at),
         });
+        seen.other_site = shared.sites.contact();
         seen.leads_until_ms = self.executor.lease.leads_until().map(|until| self.to_ms(until));
         seen.handover = self.executor.witnesses.as_ref().map(|witnesses| witnesses.handover()).unwrap_or_default();
         seen.last_renewal = self
@@ -325,6 +335,7 @@ impl Runner {
             }
         }
         self.memory = std::mem::take(&mut decision.memory);
+        shared.sites.note_decision(&decision.reason, &self.memory);
         // Publish this now: an operator who gets the reply may read the status at once.
         shared.update(|state| {
             state.scheduled_restart.clone_from(&self.memory.restart.scheduled);

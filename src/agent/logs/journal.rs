@@ -98,6 +98,7 @@ pub(crate) mod tests {
             leads_until_ms: None,
             last_renewal: None,
             fenced: None,
+            other_site: None,
             served_ago_ms: None,
             handover: Default::default(),
             task: None,

@@ -22,6 +22,7 @@ use crate::cluster::citus::GroupEvent;
 use crate::cluster::citus::shards::DatabaseShards;
 use crate::cluster::hot_pages::HotPages;
 use crate::cluster::operations::running::RunState;
+use crate::cluster::sites::contact::{SiteMessage, SiteState};
 use crate::cluster::upgrade::UpgradeState;
 use crate::cluster::{
     ClusterView, FailoverKey, InstanceState, Lsn, MemberName, MemberReport, Operations, PeerAnswer, Version,
@@ -31,6 +32,7 @@ use crate::dcs::{DcsError, update_operations};
 use crate::ha::{Reply, RequestKind};
 use crate::io::clock::since_boot;
 use crate::io::spawn;
+use crate::operations::sites::SiteHost as _;
 
 use super::fleet::FleetChecks;
 use super::gateway::{Gateway, audit};
@@ -262,6 +264,14 @@ impl api::RestBackend for AgentNode {
 
     async fn shards(&self, with_plan: bool) -> Result<Vec<DatabaseShards>, String> {
         self.citus.as_ref().ok_or("this cluster has no groups")?.shards.describe(with_plan).await
+    }
+
+    fn site_state(&self) -> Option<SiteState> {
+        self.shared.sites.state()
+    }
+
+    fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, String> {
+        self.shared.sites.answer(message)
     }
 
     fn hot_pages(&self) -> Option<Arc<HotPages>> {

@@ -141,6 +141,8 @@ pub(super) const ORDER: Fields = &[
             "upgrade",
             "rotate_authority",
             "restore_groups",
+            "switch_site",
+            "take_over",
         ]),
         "The order. In a Citus cluster, `restore_groups` at the coordinator takes the place of `restore`.",
     ),
@@ -204,6 +206,11 @@ pub(super) const BACKUP_WORK: Fields = &[
 ];
 
 /// The fields that only `POST /upgrade` has in this form.
+pub(super) const SITE: Fields = &[
+    field("site", Text, "For `switch_site` and `take_over`: the site that shall write."),
+    field("at_once", Flag, "For `take_over`: as `failover --site --force`."),
+];
+
 pub(super) const UPGRADE_STEP: Fields = &[
     field("to", Integer, "The new major version, such as 18."),
     field("go", Flag, "Begin nothing, but let the prepared upgrade continue."),

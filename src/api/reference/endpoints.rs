@@ -220,7 +220,7 @@ pub(super) fn describe(endpoint: Endpoint) -> RouteText {
                  `rotate_authority` replaces the certificates and passwords. `restore` and `recover` need exactly one \
                  target.",
             )
-            .body(&[bodies::ORDER, bodies::BACKUP_WORK, bodies::UPGRADE, bodies::ROTATION])
+            .body(&[bodies::ORDER, bodies::BACKUP_WORK, bodies::UPGRADE, bodies::ROTATION, bodies::SITE])
             .json(&[])
             .statuses(&[(202, "Accepted. The body is the record, with its `id`."), INVALID_FIELD, REFUSED])
             .see("Long operations", "long_operations.md"),
@@ -322,6 +322,8 @@ pub(super) fn describe(endpoint: Endpoint) -> RouteText {
             "The leader of a Citus worker tells the coordinator that it stops or starts. The answer to `before_demote` \
              comes when the writes are paused; it is 503 if they are not.",
         ),
+        Endpoint::SiteState => internal("What this member knows of two sites; `null` if there is only one."),
+        Endpoint::SiteExchange => internal("The agents of two sites tell each other which one writes."),
         Endpoint::Shards => {
             internal("The shards of a Citus cluster, for `pgherdctl group`. `/groups/plan` adds the moves.")
         }

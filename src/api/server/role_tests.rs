@@ -56,6 +56,7 @@ fn documented_orders() -> Vec<(Value, Needs)> {
         "restore_group" => json!({"do": name, "from": {"to_name": "a"}, "of": "1", "origin": "a", "groups": [0]}),
         "restore" | "restore_groups" => json!({"do": name, "to_end": true}),
         "recover" => json!({"do": name, "to_end": true, "tables": ["t"], "into": "old"}),
+        "switch_site" | "take_over" => json!({"do": name, "site": "west"}),
         "upgrade" => json!({"do": name, "to": 18}),
         "leave" | "forget" => json!({"do": name, "member": "pg2"}),
         _ => json!({"do": name}),
@@ -185,6 +186,7 @@ const NOT_RECORDED_HERE: [&str; 7] = [
     "POST /failsafe",
     "POST /sigterm",
     "POST /citus",
+    "POST /site",
     "POST /mpp",
 ];
 

@@ -10,6 +10,7 @@ use crate::cluster::lost_tables::TableSelection;
 use crate::cluster::names::MemberName;
 use crate::cluster::restore::RestoreOrder;
 use crate::cluster::rotation::RotationOrder;
+use crate::cluster::sites::contact::SiteOrderKind;
 use crate::cluster::upgrade::UpgradeOrder;
 
 /// A long operation: the body of `POST /operations`. Each has its procedure in `crate::operations`.
@@ -46,6 +47,19 @@ pub enum Order {
     RotateAuthority(RotationOrder),
     /// Spread the shards over the groups, or empty a group and remove it.
     MoveShards(MoveOrder),
+    /// Hand the writes over to the site with the other DCS.
+    SwitchSite {
+        /// Its name.
+        site: String,
+    },
+    /// Let this site write although the other one is silent.
+    TakeOver {
+        /// The name of this site.
+        site: String,
+        /// Wait neither for three `ttl` of silence, nor for the WAL of the last switchover.
+        #[serde(default)]
+        at_once: bool,
+    },
     /// Restart the members one after the other.
     Roll,
     /// Stop a member and remove it.
@@ -135,11 +149,21 @@ impl Order {
             Self::Upgrade(_) => agent("upgrade", &[StagedData, Members], None),
             Self::RotateAuthority(_) => agent("rotate authority", &[Members], None),
             Self::MoveShards(order) => agent(order.command(), &[Claim::Shards], None),
+            Self::SwitchSite { .. } => agent("switchover --site", &[Members], None),
+            Self::TakeOver { .. } => agent("failover --site", &[], None),
             Self::Roll => client("roll", &[Members]),
             Self::Leave { .. } => client("leave", &[Members]),
             // Another operation may be waiting for the lost member.
             Self::Forget { .. } => client("forget", &[]),
         }
+    }
+
+    /// The site that it makes the writer, and how.
+    pub fn writer_change(&self) -> Option<(&str, SiteOrderKind)> {
+        if let Self::TakeOver { site, at_once } = self {
+            return Some((site, SiteOrderKind::TakeOver { at_once: *at_once }));
+        }
+        if let Self::SwitchSite { site } = self { Some((site, SiteOrderKind::HandOver)) } else { None }
     }
 
     /// Whether it concerns only the host of the member that gets it. That need not lead, and records nothing.

@@ -31,7 +31,7 @@ pub const DYNAMIC_SETTINGS: &str = "backup check_timeline failsafe_mode fast_fai
     maximum_lag_on_failover maximum_lag_on_syncnode member_slots_ttl pause pause_until permanent_replication_slots \
     permanent_slots poolers postgresql prewarm primary_race_backoff primary_start_timeout primary_stop_timeout \
     retry_timeout slots standby_cluster stop_timeout synchronous_mode synchronous_mode_strict synchronous_node_count \
-    ttl upgrade";
+    sites ttl upgrade";
 
 const FILE: &str = "scope name namespace site thread_pool_size thread_stack_size postgresql tags watchdog restapi ctl \
     log backup bootstrap citus";

@@ -45,6 +45,7 @@ pub(in crate::ha) fn down(cx: &mut Context<'_>) -> RuleResult {
         // The other members must not wait until this server has recovered.
         return super::holding_lock::release_outdated_key(cx, view);
     }
+    super::two_sites::unless_stuck(cx)?;
     let relays = super::relaying::must_start(cx);
     if !relays && cx.awaits(cx.memory.start.hold_until_ms) {
         return Flow::end(Line::FailedToStart);

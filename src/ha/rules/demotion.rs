@@ -12,6 +12,7 @@ use crate::ha::reason::Reason;
 use crate::ha::{leader_change, sync};
 
 use super::switchover::{self, ASK_AGAIN_MS, ReleaseDecision, after_the_stop};
+use super::two_sites;
 
 /// How long this member leaves a released key to the others before it starts again.
 const YIELD_MS: u64 = 2_000;
@@ -86,9 +87,11 @@ fn in_progress(demotion: &Demotion) -> RuleResult {
 fn order_stop(cx: &mut Context<'_>) {
     let Some(demotion) = cx.memory.demotion.clone() else { return };
     let mode = match demotion.mode {
-        DemoteMode::Offline | DemoteMode::Graceful | DemoteMode::Cluster | DemoteMode::ClusterArchiving => {
-            StopMode::Fast
-        }
+        DemoteMode::Offline
+        | DemoteMode::Graceful
+        | DemoteMode::Cluster
+        | DemoteMode::ClusterArchiving
+        | DemoteMode::Site => StopMode::Fast,
         DemoteMode::Immediate | DemoteMode::ImmediateNolock => StopMode::Immediate,
     };
     if cx.seen.task.is_some() {
@@ -100,7 +103,7 @@ fn order_stop(cx: &mut Context<'_>) {
     cx.begin(Task::Stop {
         action: demotion.action,
         mode,
-        checkpoint: demotion.mode == DemoteMode::Graceful,
+        checkpoint: demotion.mode.is_switchover(),
         timeout_ms: stop_timeout(cx),
     });
     if let Some(demotion) = &mut cx.memory.demotion {
@@ -152,6 +155,9 @@ fn stopping(cx: &mut Context<'_>, demotion: &Demotion) -> RuleResult {
             return in_progress(demotion);
         }
     }
+    if demotion.mode == DemoteMode::Site && is_checkpoint_written(cx) && !two_sites::decide_switchover(cx) {
+        give_up_sending(cx, demotion);
+    }
     let progress = cx.seen.task.as_ref().and_then(|task| task.progress);
     if let (true, Some(StopProgress::ShutDown { checkpoint, previous })) = (demotion.mode.releases(), progress) {
         match switchover::lacking(cx, checkpoint) {
@@ -188,7 +194,7 @@ fn give_up_sending(cx: &mut Context<'_>, demotion: &Demotion) {
         demotion.lacking_since_ms = Some(since);
     }
     let limit_ms = as_ms(cx.settings().stop_limit());
-    if demotion.mode == DemoteMode::Graceful && !cx.seen.is_leaving && now.saturating_sub(since) >= limit_ms {
+    if demotion.mode.is_switchover() && !cx.seen.is_leaving && now.saturating_sub(since) >= limit_ms {
         cx.step(Step::QuitNow);
     }
 }
@@ -213,6 +219,7 @@ fn stopped(cx: &mut Context<'_>, demotion: &Demotion) -> RuleResult {
             });
             in_progress(demotion)
         }
+        DemoteMode::Site => two_sites::after_the_stop(cx, demotion),
         DemoteMode::ImmediateNolock => {
             cx.memory.demotion = None;
             PASS

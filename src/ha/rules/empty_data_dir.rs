@@ -57,7 +57,9 @@ pub(in crate::ha) fn empty_data_dir(cx: &mut Context<'_>, view: &ClusterView) ->
 fn fill(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     let node = &cx.seen.node;
     let is_uninitialized = view.initialize.is_none() || cx.done().initialize.is_some();
-    let may_bootstrap = node.may_bootstrap && !node.tags.nofailover();
+    // The other site has the data of this cluster.
+    let is_writer = cx.settings().sites.as_ref().is_some_and(|record| record.writes());
+    let may_bootstrap = node.may_bootstrap && !node.tags.nofailover() && !is_writer;
     if view.is_unlocked() && is_uninitialized && may_bootstrap && !has_other_member_data(cx) {
         return match cx.done().initialize {
             None => {

@@ -75,6 +75,7 @@ fn kept(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
         cx.step(Step::WriteConfig(cx.seen.node.initial_config.clone()));
     }
     super::manual::on_the_leader(cx, view)?;
+    super::two_sites::on_the_leader(cx)?;
     checkpoint_after_promotion(cx);
     switch_wal_after_promotion(cx, view);
     let me = cx.me().to_string();
@@ -188,7 +189,9 @@ pub(in crate::ha) fn enforce_primary(
         cx.release(None);
         return Flow::end(Line::FollowingNotHealthiest);
     }
+    super::two_sites::unless_closed(cx, view)?;
     sync::before_promotion(cx, view)?;
+    super::two_sites::before_promotion(cx)?;
     leader_change::promoted_again(cx, view);
     slots::warn_unready(cx);
     let limit_ms = as_ms(cx.settings().loop_wait);
@@ -235,14 +238,11 @@ fn reserved_timelines(cx: &Context<'_>) -> Vec<Timeline> {
     let Some(view) = cx.view() else { return Vec::new() };
     let published = view.members.iter().chain(cx.memory.cluster.members.values()).filter_map(Member::timeline);
     let highest = published.chain(view.timeline()).max();
-    let own = cx.timeline();
-    match (own, highest) {
-        // A larger difference is not plausible: the published value is wrong.
-        (Some(own), Some(highest)) if highest.0.saturating_sub(own.0) <= MAX_RESERVED_TIMELINES => {
-            (own.0 + 1..=highest.0).map(Timeline).collect()
-        }
-        _ => Vec::new(),
-    }
+    let Some(own) = cx.timeline() else { return Vec::new() };
+    // A larger difference is not plausible: the published value is wrong.
+    let is_plausible = |highest: &Timeline| highest.0.saturating_sub(own.0) <= MAX_RESERVED_TIMELINES;
+    let highest = [highest, super::two_sites::highest_timeline(cx)].into_iter().flatten().filter(is_plausible).max();
+    (own.0 + 1..=highest.unwrap_or(own).0).map(Timeline).collect()
 }
 
 /// Other members can rewind from this one when the control file contains the new timeline; a checkpoint writes it.

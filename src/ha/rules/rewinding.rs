@@ -75,8 +75,15 @@ fn rewind(cx: &mut Context<'_>, upstream: Upstream) -> RuleResult {
         cx.begin(Task::CrashRecovery);
         return Flow::end(Line::CrashRecovery);
     }
-    cx.begin(Task::Rewind { leader: upstream });
+    cx.begin(Task::Rewind { leader: Upstream { has_taken_over: is_keeper(cx), ..upstream } });
     Flow::end(Reason::Rewinding { leader })
+}
+
+/// Whether this member led the site from which the other one has taken over, and still has its data from then.
+fn is_keeper(cx: &Context<'_>) -> bool {
+    let timeline = cx.timeline().or_else(|| cx.instance().control.as_ref()?.checkpoint_timeline);
+    let sites = cx.settings().sites.as_ref();
+    sites.is_some_and(|record| record.keeper.as_ref() == Some(cx.me()) && timeline <= record.agreed.skipped)
 }
 
 /// Only a new clone helps. If no setting allows to remove the data, the server stays down.

@@ -12,6 +12,9 @@ use crate::ha::departure;
 /// From this version on a leader publishes the positions of all slots, older ones only their own WAL position.
 const PUBLISHES_SLOTS: [u32; 3] = [4, 0, 0];
 
+/// With less WAL, the slot for the other site is not what fills a disk.
+const SPARED_BYTES: u64 = 64 << 20;
+
 /// All slots that should exist.
 pub(super) fn wanted(cx: &mut Context<'_>, view: &ClusterView) -> Vec<WantedSlot> {
     let mut slots = BTreeMap::new();
@@ -19,9 +22,29 @@ pub(super) fn wanted(cx: &mut Context<'_>, view: &ClusterView) -> Vec<WantedSlot
         member_slots(cx, view, &mut slots);
         retained(cx, view, &mut slots);
         permanent(cx, view, &mut slots);
+        spare_disk(cx, &mut slots);
     }
     ignored(cx, &mut slots);
     slots.into_values().collect()
+}
+
+/// Gives up the WAL for the other site before it fills the primary's disk. The standbys move their slots with this one.
+fn spare_disk(cx: &mut Context<'_>, slots: &mut BTreeMap<String, WantedSlot>) {
+    let is_short = cx.instance().is_wal_disk_low && cx.is_primary();
+    let Some((record, monitor)) = cx.settings().sites.as_ref().zip(cx.monitor()).filter(|_| is_short) else { return };
+    let (other, end) = (&record.other, monitor.position());
+    let kept =
+        monitor.slots.iter().find(|slot| slot.name == other.slot && !slot.is_active).and_then(|it| it.restart_lsn);
+    if let Some(slot) =
+        slots.get_mut(&other.slot).filter(|_| kept.is_some_and(|from| end.bytes_since(from) > SPARED_BYTES))
+    {
+        (slot.advance_to, slot.expected_active) = (Some(end), Some(false));
+        cx.warn(format!(
+            "The WAL for site {} is given up, because less than a tenth of its disk is free. When that site returns, its \
+             members need `pgherdctl reinit`, its leader first",
+            other.name
+        ));
+    }
 }
 
 fn is_upstream_role(cx: &Context<'_>) -> bool {

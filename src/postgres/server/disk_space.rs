@@ -20,6 +20,9 @@ pub(super) async fn watch(inner: Arc<ServerInner>) {
     loop {
         tokio::time::sleep(PERIOD).await;
         let (data_dir, wal_dir) = (inner.installation.data_dir(), inner.installation.wal_dir());
+        let place = wal_dir.clone();
+        let space = blocking(move || Ok(nix::sys::statvfs::statvfs(&place).ok())).await.ok().flatten();
+        inner.known.lock().is_wal_disk_low = space.is_some_and(|space| space.blocks_available() < space.blocks() / 10);
         let places = move || [wal_dir, data_dir.clone()].into_iter().chain(tablespace_links(&data_dir)).collect();
         let full = shortage(places, LEAST_BYTES).await;
         let before = std::mem::replace(&mut inner.known.lock().full_disk, full.clone());

@@ -151,6 +151,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     found.lost_commits = inner.installation.lost_commits();
     found.obstacle = inner.obstacle(files.data_dir == DataDir::Present).or_else(|| files.missing_part.clone());
     let known = inner.known.lock();
+    found.is_wal_disk_low = known.is_wal_disk_low;
     if files.postmaster.is_some() {
         found.postmaster_start_time.clone_from(&known.start_time);
         found.server_version = known.version.or(files.major);

@@ -61,10 +61,15 @@ pub(super) async fn pre_promote(inner: &ServerInner, cancel: &CancellationToken)
 /// Makes PostgreSQL skip these timeline numbers: it takes the next number without a history file. A history file
 /// without entries is no branch of any timeline, so a running standby does not follow it.
 pub(super) fn reserve_timelines(wal_dir: &Path, taken: &[Timeline]) -> Result<(), PgError> {
+    if let (Some(first), Some(last)) = (taken.first(), taken.last()) {
+        tracing::info!(
+            "other members may have started the timelines {first} to {last}: these numbers are skipped here"
+        );
+    }
     for timeline in taken {
         let path = wal_dir.join(timeline.history_file());
         match files::create_private(&path, b"# begun on another member\n") {
-            Ok(()) => tracing::info!("another member has started timeline {timeline}: its number is skipped here"),
+            Ok(()) => {}
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
             Err(source) => return Err(PgError::Io { path: path.display().to_string(), source }),
         }

@@ -150,6 +150,10 @@ impl OperationHost for ModelHost {
         self
     }
 
+    fn sites(&self) -> &dyn pgherd::operations::sites::SiteHost {
+        &*self.shared.sites
+    }
+
     fn groups(&self) -> Option<&dyn pgherd::operations::citus::restore::GroupsHost> {
         None
     }

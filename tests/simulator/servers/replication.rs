@@ -17,7 +17,7 @@ impl SimState {
             return;
         }
         let followed = me.upstream.as_ref().and_then(|name| servers.index(name)).filter(|up| *up != member);
-        let upstream = if me.follows_remote { Some(servers.remote()) } else { followed };
+        let upstream = if me.follows_remote { Some(servers.remote_at(me.remote_host.as_deref())) } else { followed };
         let now = Instant::now();
         let Some(up) = upstream else {
             self.servers[member].receiver = None;

@@ -283,9 +283,16 @@ impl Executor {
         let is_guard_missing = self.lease.guard().get() == guard::GuardState::Missing;
         let fast_failover = self.witnesses.as_ref().and_then(|witnesses| witnesses.report());
         let (hot_pages, is_warming) = self.shared.read(|it| (it.hot_pages.as_ref().map(|(at, _)| *at), it.is_warming));
-        let groups = self.shared.read(|state| state.groups.clone());
-        let report =
-            MemberReport { is_guard_missing, fast_failover, hot_pages, is_warming, groups, ..MemberReport::default() };
+        let (groups, sites) = (self.shared.read(|state| state.groups.clone()), self.shared.sites.report());
+        let report = MemberReport {
+            is_guard_missing,
+            fast_failover,
+            hot_pages,
+            is_warming,
+            groups,
+            sites,
+            ..MemberReport::default()
+        };
         value.extend(report.fields());
         let dcs = Arc::clone(&self.ports.dcs);
         if self.attempt_unless_unresponsive(dcs.touch_member(&value)).await.is_some() {

@@ -2,6 +2,7 @@
 //!
 //! Two things are kept: the WAL with these commits, which is small, and the whole data if there is room. One of them is
 //! enough for a rewind, so that a large server becomes a standby again. Without either, only an operator can go on.
+//! The former leader of a site that was taken over needs the data: it may have written alone for hours.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -43,7 +44,7 @@ pub(super) async fn before_rewind(
         return Err(RewindOutcome::Failed(format!("{why}, but pg_rewind cannot see that: reinitialize this member")));
     }
     if own.is_empty() {
-        publish(installation, &own);
+        publish(installation, &own, None);
         return Ok(());
     }
     let wal = keep_wal(installation, &own, cancel).await;
@@ -53,8 +54,8 @@ pub(super) async fn before_rewind(
     }
     let (config, text) = (installation.config(), describe(&own, leader, &data, &wal));
     let is_ordered = own.is_discarded || config.failed_copies.count == 0;
-    if is_ordered || data.is_ok() || (wal.is_ok() && own.is_complete) {
-        publish(installation, &own);
+    if is_ordered || data.is_ok() || (wal.is_ok() && own.is_complete && !leader.has_taken_over) {
+        publish(installation, &own, data.as_ref().ok());
         tracing::warn!("{text}");
         return Ok(());
     }
@@ -98,7 +99,7 @@ pub(in crate::postgres) async fn before_clone(
 async fn before_deletion(installation: &Installation, source: &Upstream, may_move: bool, cancel: &CancellationToken) {
     let found = own_wal::find(installation, source, None, cancel).await;
     if let Ok(own) = &found {
-        publish(installation, own);
+        publish(installation, own, None);
     }
     if cancel.is_cancelled() || found.as_ref().is_ok_and(OwnWal::is_empty) {
         return;
@@ -118,6 +119,7 @@ async fn before_deletion(installation: &Installation, source: &Upstream, may_mov
     } else {
         keep_data(installation, &own, &wal, cancel).await
     };
+    publish(installation, &own, data.as_ref().ok());
     tracing::warn!("{}", describe(&own, source, &data, &wal));
 }
 
@@ -135,7 +137,7 @@ async fn examine_copy(
     if kept_copy(installation, &own).await.is_some() {
         return Ok(());
     }
-    publish(installation, &own);
+    publish(installation, &own, Some(&copy));
     if !own.is_empty() {
         let (wal, data) = (keep_wal(installation, &own, cancel).await, Ok(copy));
         mark(&data, &own, &wal).await;
@@ -144,8 +146,10 @@ async fn examine_copy(
     Ok(())
 }
 
-fn publish(installation: &Installation, own: &OwnWal) {
-    let lost = own.count.as_ref().ok().map(|count| LostCommits { timeline: own.timeline, commits: count.commits });
+fn publish(installation: &Installation, own: &OwnWal, copy: Option<&PathBuf>) {
+    let place = copy.map(|copy| copy.display().to_string());
+    let lost =
+        own.count.as_ref().ok().map(|count| LostCommits { timeline: own.timeline, commits: count.commits, place });
     installation.set_lost_commits(lost);
 }
 

@@ -1,0 +1,345 @@
+//! What an agent knows of the other site. The loop, the REST API and the exchange share it.
+//!
+//! A reason to write comes only from the answer to an own question, and counts from before the question: a message may
+//! have waited for any time, and only an answer shows that the other leader has heard this one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::fencing::lease::LeaderLease;
+use crate::cluster::sites::contact::{
+    Closed, SiteContact, SiteMember, SiteMessage, SiteOrder, SiteOrderKind, SiteReport, SiteServer, SiteState,
+};
+use crate::cluster::sites::{SiteAddresses, SiteRecord, SiteTerm};
+use crate::cluster::{InstanceState, Lsn, Member, MemberName, as_ms};
+use crate::ha::{DemoteMode, Memory, Observation, Reason, Sites};
+use crate::operations::sites::SiteHost;
+use lag::LagMeter;
+
+pub(super) mod exchange;
+mod lag;
+
+/// The knowledge of one agent.
+pub struct SiteLink {
+    /// `None`: the cluster is not one of two sites.
+    known: Mutex<Option<Box<Known>>>,
+    lease: Arc<LeaderLease>,
+    wake_loop: Arc<Notify>,
+    /// The other site has to be told something at once.
+    has_news: Notify,
+}
+
+#[derive(Default)]
+struct Known {
+    record: SiteRecord,
+    /// The next message, without its durations. `leads`: by the last snapshot.
+    own: SiteMessage,
+    /// The leader of this site and its REST API, if that is another member.
+    own_leader: Option<(MemberName, String)>,
+    elected_at: Option<Instant>,
+    server_at: Option<Instant>,
+    primary_at: Option<Instant>,
+    /// The other leader's last message.
+    heard: Option<(SiteMessage, Instant)>,
+    /// The same time, or that of the first look, in seconds since the epoch; as of the last cycle before a silence.
+    heard_wall: Option<(Option<Instant>, i64)>,
+    /// The term that it has confirmed, and when it was asked.
+    confirmed: Option<(u64, Instant)>,
+    failure: Option<String>,
+    order: Option<(SiteOrder, Instant)>,
+    refusal: Option<(String, String)>,
+    closed: Option<Closed>,
+    /// The oldest WAL that the other site's unused slot keeps.
+    retained_from: Option<Lsn>,
+    /// When the primary stopped for a switchover.
+    stopped_at: Option<Instant>,
+    pause_ms: Option<u64>,
+    lag: LagMeter,
+}
+
+fn ago_ms(at: Instant) -> u64 {
+    as_ms(at.elapsed())
+}
+
+fn describe(member: &Member) -> Option<SiteMember> {
+    let state = ["replication_state", "state"].into_iter().find_map(|key| member.data.get(key)?.as_str());
+    let (name, state) = (member.name.clone(), state.unwrap_or("unknown").to_owned());
+    Some(SiteMember { name, addresses: SiteAddresses::of(member)?, state })
+}
+
+/// The part of a message whose change cannot wait for the next second or cycle.
+fn gist(message: &SiteMessage) -> (MemberName, SiteTerm, Vec<SiteMember>, [bool; 4]) {
+    let roles = [message.leads, message.is_changing, message.is_primary(), message.is_streaming()];
+    (message.member.clone(), message.agreed.clone(), message.members.clone(), roles)
+}
+
+impl SiteLink {
+    pub(super) fn new(lease: Arc<LeaderLease>, wake_loop: Arc<Notify>) -> Self {
+        Self { known: Mutex::default(), lease, wake_loop, has_news: Notify::new() }
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut Known) -> T) -> Option<T> {
+        self.known.lock().as_deref_mut().map(work)
+    }
+
+    /// Takes over what a cycle has read since `began`. Answers show it before the rules act on it.
+    pub(super) fn observe(&self, seen: &Observation, memory: &Memory, began: Instant) {
+        let mut known = self.known.lock();
+        known.take_if(|known| seen.settings.sites.as_ref().is_none_or(|record| record.id != known.record.id));
+        let Some(record) = seen.settings.sites.as_deref() else { return };
+        let known = known.get_or_insert_default();
+        let before = gist(&known.own);
+        known.note_cluster(seen, record);
+        known.note_server(&seen.instance, began);
+        known.elected_at = (known.own.leads && self.lease.leads()).then(|| known.elected_at.unwrap_or(Instant::now()));
+        let slots = seen.instance.monitor.iter().flat_map(|monitor| &monitor.slots);
+        let mut unused = slots.filter(|slot| slot.name == record.other.slot && !slot.is_active);
+        known.retained_from = unused.find_map(|slot| slot.restart_lsn);
+        if memory.demotion.as_ref().is_some_and(|demotion| demotion.mode == DemoteMode::Site) {
+            let stopped_at = |ms| Instant::now().checked_sub(Duration::from_millis(ms));
+            known.stopped_at = known.stopped_at.or(seen.instance.down_ms.and_then(stopped_at));
+        }
+        let heard_at = known.heard.as_ref().map(|(_, at)| *at);
+        if known.heard_wall.is_none_or(|(noted, _)| noted != heard_at) {
+            known.heard_wall =
+                Some((heard_at, seen.wall_ms.saturating_sub_unsigned(heard_at.map_or(0, ago_ms)) / 1000));
+        }
+        if gist(&known.own) != before {
+            self.has_news.notify_one();
+        }
+    }
+
+    /// Takes over what the rules have decided.
+    pub(super) fn note_decision(&self, reason: &Reason, memory: &Memory) {
+        self.with(|known| {
+            known.refusal.clone_from(&memory.switchover.site_refusal);
+            if !matches!(reason, Reason::Asking { .. }) {
+                known.closed = if let Reason::SiteClosed { why, .. } = reason { Some(*why) } else { None };
+            }
+        });
+    }
+
+    /// The input of the rules.
+    pub(super) fn contact(&self) -> Option<Box<SiteContact>> {
+        self.with(|known| Box::new(known.contact()))
+    }
+
+    /// What this member publishes while it leads.
+    pub(super) fn report(&self) -> Option<Box<SiteReport>> {
+        self.with(|known| self.lease.leads().then(|| Box::new(known.report())))?
+    }
+
+    /// Answers a message of either site.
+    ///
+    /// # Errors
+    ///
+    /// The sender does not belong to these two sites.
+    pub fn answer(&self, message: SiteMessage) -> Result<SiteMessage, String> {
+        let answer = self.with(|known| self.hear(known, message).map(|()| known.message(&self.lease)));
+        answer.unwrap_or_else(|| Err("its cluster has no second site".to_owned()))
+    }
+
+    fn hear(&self, known: &mut Known, message: SiteMessage) -> Result<(), String> {
+        let is_known = |site: &String| [&known.record.here, &known.record.other.name].contains(&site);
+        if message.id != known.record.id || !is_known(&message.site) || !is_known(&message.agreed.writer) {
+            return Err("its cluster has another second site".to_owned());
+        }
+        if message.agreed.is_after(&known.own.agreed) {
+            known.own.agreed = message.agreed.clone();
+            self.wake_loop.notify_one();
+            self.has_news.notify_one();
+        }
+        if !message.leads || message.site == known.record.here {
+            return Ok(());
+        }
+        let before = known.heard.as_ref().map(|(message, _)| message);
+        if before.map(gist) != Some(gist(&message)) || known.failure.is_some() {
+            self.wake_loop.notify_one();
+        }
+        if known.own.leads
+            && known.record.handing_over.is_some()
+            && before.is_some_and(|it| it.server != message.server)
+        {
+            self.wake_loop.notify_one();
+        }
+        if message.is_changing && before.is_none_or(|before| !before.is_changing) {
+            self.has_news.notify_one();
+        }
+        known.note_leader(message);
+        Ok(())
+    }
+
+    /// Takes the answer of `member` to a question that was sent after `asked_at`, by a leader if `has_led`.
+    fn note_answer(&self, member: &MemberName, has_led: bool, asked_at: Instant, answer: Result<SiteMessage, String>) {
+        self.with(|known| {
+            let answer = answer.and_then(|answer| self.hear(known, answer.clone()).map(|()| answer));
+            match answer {
+                Ok(answer) if answer.site == known.record.here => {
+                    let at = answer.primary_ago_ms.and_then(|ms| asked_at.checked_sub(Duration::from_millis(ms)));
+                    known.primary_at = known.primary_at.max(at);
+                }
+                Ok(answer) if answer.leads => {
+                    known.failure = None;
+                    if has_led && !answer.is_changing {
+                        known.confirmed = known.confirmed.max(Some((answer.agreed.term, asked_at)));
+                    }
+                    if known.record.writes() && !known.own.is_primary() {
+                        self.wake_loop.notify_one();
+                    }
+                }
+                Ok(_) if known.last_leader() == member => known.failure = Some(format!("{member} does not lead")),
+                Err(why) if known.last_leader() == member => known.failure = Some(format!("{member}: {why:.200}")),
+                Ok(_) | Err(_) => {}
+            }
+        });
+    }
+}
+
+impl SiteHost for SiteLink {
+    fn state(&self) -> Option<SiteState> {
+        self.with(|known| SiteState {
+            record: known.record.clone(),
+            own: known.message(&self.lease),
+            contact: known.contact(),
+            report: known.report(),
+            refusal: known.refusal.clone(),
+            pause_ms: known.pause_ms,
+        })
+    }
+
+    fn order(&self, order: SiteOrder) {
+        self.with(|known| {
+            (known.order, known.stopped_at, known.pause_ms) = (Some((order, Instant::now())), None, None)
+        });
+        self.wake_loop.notify_one();
+    }
+
+    fn withdraw(&self, id: &str) {
+        self.with(|known| known.order.take_if(|(order, _)| order.id == id));
+    }
+}
+
+impl Known {
+    fn note_cluster(&mut self, seen: &Observation, record: &SiteRecord) {
+        if self.record.agreed.term != record.agreed.term {
+            self.lag = LagMeter::default();
+        }
+        self.record.clone_from(record);
+        let own = &mut self.own;
+        (own.id, own.site, own.member) = (record.id.clone(), record.here.clone(), seen.node.name.clone());
+        if !own.agreed.is_after(&record.agreed) {
+            own.agreed = record.agreed.clone();
+        }
+        own.is_changing = record.handing_over.is_some() || record.taking_over.is_some();
+        (own.is_paused, own.ttl) = (seen.settings.pause, seen.settings.ttl.as_secs());
+        let Some(view) = seen.view() else { return };
+        own.leads = view.has_lock(&own.member);
+        (own.members, own.absent) = (view.members.iter().filter_map(describe).collect(), view.expected_names());
+        // Without a leader key, the last leader may still have a primary: in failsafe or maintenance mode.
+        if let Some(leader) = view.leader_member() {
+            self.own_leader = leader.api_url().filter(|_| !own.leads).map(|url| (leader.name.clone(), url.to_owned()));
+        }
+    }
+
+    /// `at`: before the probe.
+    fn note_server(&mut self, instance: &InstanceState, at: Instant) {
+        if self.server_at > Some(at) {
+            return;
+        }
+        self.server_at = Some(at);
+        self.own.server = instance.monitor.as_ref().map(|monitor| SiteServer {
+            is_primary: !monitor.in_recovery,
+            is_streaming: monitor.is_streaming(),
+            timeline: monitor.timeline,
+            position: monitor.position(),
+            replayed: monitor.replay_lsn,
+            last_commit: monitor.replayed_timestamp.clone(),
+        });
+        self.own.server.iter().for_each(|server| self.lag.note(self.record.writes(), server.position, at));
+        // A primary that is too busy for the probe is one all the same.
+        if instance.is_primary().unwrap_or(instance.accepts_connections && !instance.is_recovery_configured) {
+            self.primary_at = self.primary_at.max(Some(at));
+        }
+    }
+
+    fn note_leader(&mut self, message: SiteMessage) {
+        let now = Instant::now();
+        let at = now.checked_sub(Duration::from_millis(message.server_ago_ms)).unwrap_or(now);
+        if let Some(server) = message.server.as_ref().filter(|_| message.agreed.term == self.record.agreed.term) {
+            self.lag.note(!self.record.writes(), server.position, at);
+        }
+        if message.is_primary() {
+            self.pause_ms = self.pause_ms.or(self.stopped_at.map(ago_ms));
+        }
+        self.heard = Some((message, now));
+    }
+
+    fn last_leader(&self) -> &MemberName {
+        self.heard.as_ref().map_or(&self.record.other.leader, |(message, _)| &message.member)
+    }
+
+    fn message(&self, lease: &LeaderLease) -> SiteMessage {
+        let takes_over = self.order.as_ref().is_some_and(|(order, _)| order.kind != SiteOrderKind::HandOver);
+        SiteMessage {
+            leads: self.own.leads && lease.leads(),
+            // A snapshot may be older than the write that has begun a takeover.
+            is_changing: self.own.is_changing || (takes_over && !self.record.writes()),
+            primary_ago_ms: self.primary_at.map(ago_ms),
+            server_ago_ms: self.server_at.map_or(0, ago_ms),
+            ..self.own.clone()
+        }
+    }
+
+    fn contact(&self) -> SiteContact {
+        let heard_at = self.heard.as_ref().map(|(_, at)| *at);
+        let order = self.order.as_ref().filter(|(_, at)| at.elapsed().as_secs() < self.own.ttl);
+        SiteContact {
+            latest: self.own.agreed.clone(),
+            leader: self.heard.as_ref().map(|(message, at)| (message.clone(), ago_ms(*at))),
+            silent_ms: self.elected_at.map_or(0, |elected| ago_ms(heard_at.map_or(elected, |at| at.max(elected)))),
+            confirmed_ago_ms: self
+                .confirmed
+                .filter(|(term, _)| *term == self.record.agreed.term)
+                .map(|it| ago_ms(it.1)),
+            primary_ago_ms: self.primary_at.map(ago_ms),
+            order: order.map(|(order, _)| order.clone()),
+        }
+    }
+
+    fn report(&self) -> SiteReport {
+        let (record, contact) = (&self.record, &self.contact());
+        let (present, heard) = (contact.present_leader(), self.heard.as_ref().map(|(message, _)| message));
+        let (writer, standby) = if record.writes() { (Some(&self.own), heard) } else { (heard, Some(&self.own)) };
+        let state_of = |name: &MemberName| match present.map(|it| it.members.iter().find(|it| it.name == *name)) {
+            Some(Some(member)) => member.state.clone(),
+            Some(None) => "missing".to_owned(),
+            None => "unknown".to_owned(),
+        };
+        let other = Sites { record, contact, ttl: self.own.ttl }.other();
+        let (lag_bytes, lag_ms) = self.lag.lag(present.is_none()).unzip();
+        SiteReport {
+            here: record.here.clone(),
+            other: other.name,
+            writer: record.agreed.writer.clone(),
+            has_primary: writer.is_some_and(SiteMessage::is_primary),
+            is_streaming: standby.is_some_and(SiteMessage::is_streaming),
+            closed: self.closed,
+            silent_since: self.heard_wall.filter(|_| present.is_none()).map(|(_, seconds)| seconds),
+            failure: self.failure.clone(),
+            lag_bytes,
+            lag_ms: lag_ms.unwrap_or(0),
+            retained_bytes: self
+                .own
+                .server
+                .as_ref()
+                .zip(self.retained_from)
+                .map(|(it, from)| it.position.bytes_since(from)),
+            leader: other.leader,
+            members: other.members.keys().map(|name| (name.clone(), state_of(name))).collect(),
+        }
+    }
+}

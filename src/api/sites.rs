@@ -1,0 +1,20 @@
+//! The routes of a cluster that is one of two sites.
+
+use hyper::StatusCode;
+use serde_json::{Map, Value};
+
+use super::request::ApiRequest;
+use super::rest_backend::RestBackend;
+use super::wire::ApiResponse;
+use crate::cluster::sites::refusal_of_edit;
+
+/// `POST /site`.
+pub(super) fn exchange(node: &dyn RestBackend, request: &ApiRequest) -> Result<ApiResponse, ApiResponse> {
+    let answer = node.answer_site(request.body.parse()?).map_err(|why| ApiResponse::text(StatusCode::CONFLICT, why))?;
+    Ok(ApiResponse::json(StatusCode::OK, &answer))
+}
+
+/// Refuses a new dynamic configuration that could give both sites a primary.
+pub(super) fn check_edit(old: &Map<String, Value>, new: &Map<String, Value>) -> Result<(), ApiResponse> {
+    refusal_of_edit(old, new).map_or(Ok(()), |why| Err(ApiResponse::text(StatusCode::CONFLICT, why)))
+}
