@@ -68,7 +68,7 @@ pub(super) fn reserve_timelines(wal_dir: &Path, taken: &[Timeline]) -> Result<()
     }
     for timeline in taken {
         let path = wal_dir.join(timeline.history_file());
-        match files::create_private(&path, b"# begun on another member\n") {
+        match files::create_private(&path, format!("{}\n", wal_fetch::SKIPPED_TIMELINE).as_bytes()) {
             Ok(()) => {}
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
             Err(source) => return Err(PgError::Io { path: path.display().to_string(), source }),

@@ -50,6 +50,9 @@ const HANGING_INTERVAL: Duration = Duration::from_secs(5);
 /// The file that a check requests. No archive has it, because no cluster reaches this timeline.
 const NO_FILE: &str = "FFFFFFFF.history";
 
+/// The only line of the history file of a timeline number that a promotion has skipped.
+pub(crate) const SKIPPED_TIMELINE: &str = "# begun on another member";
+
 /// Writes the script if it has changed. Blocks.
 pub(crate) fn write(data_dir: &str, backup: &BackupConfig) -> Result<(), PgError> {
     let path = BackupConfig::fetch_script(data_dir);
@@ -69,6 +72,10 @@ fn text(data_dir: &str, backup: &BackupConfig) -> String {
     let last_chance = LAST_CHANCE.as_secs_f32();
     format!(
         "# Fetches one file of WAL for PostgreSQL: archive-get NAME PATH. Written by pgherd; a change here is lost.\n\
+         # PostgreSQL takes the history of a skipped timeline from pg_wal. There may be hundreds.\n\
+         case \"$1\" in *.history)\n\
+         if read -r line 2>/dev/null <\"pg_wal/$1\" && [ \"$line\" = '{SKIPPED_TIMELINE}' ]; then exit 1; fi\n\
+         esac\n\
          fetch() {{\n\
          # In the foreground: what ends PostgreSQL's own processes ends this, too.\n\
          timeout --foreground -s KILL \"$1\" {command} archive-get \"$2\" \"$3\"\n\
@@ -235,6 +242,21 @@ mod tests {
         let time = silent.metadata().unwrap().modified().unwrap() + Duration::from_secs(3600);
         silent.set_modified(time).unwrap();
         assert_eq!(fetch(root.path(), &exits_with(0)).0, Some(0));
+    }
+
+    #[test]
+    fn the_repository_is_not_asked_for_a_skipped_timeline() {
+        let root = tempfile::tempdir().unwrap();
+        let PostgresConfig { data_dir, backup, .. } = settings(root.path(), "exit 7");
+        write(&data_dir, &backup.unwrap()).unwrap();
+        fs::create_dir(format!("{data_dir}/pg_wal")).unwrap();
+        for (line, code) in [(None, 7), (Some("1\t0/3000000\tno target"), 7), (Some(SKIPPED_TIMELINE), 1)] {
+            line.iter()
+                .for_each(|line| fs::write(format!("{data_dir}/pg_wal/2.history"), format!("{line}\n")).unwrap());
+            let args = [&BackupConfig::fetch_script(&data_dir), "2.history", "pg_wal/x"];
+            let ended = Command::new("sh").args(args).current_dir(&data_dir).output().unwrap();
+            assert_eq!((ended.status.code(), ended.stderr.len()), (Some(code), 0), "{line:?}");
+        }
     }
 
     /// The repository hangs when the promotion begins, or has recovered since the last check.
