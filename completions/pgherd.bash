@@ -433,7 +433,7 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__init)
-            opts="-y -h --pg-version --locale --dcs --backup --restore --accept-loss --citus --arbiter --yes --address --name --site --port --api-port --etcd-port --data-dir --dir --dry-run --help"
+            opts="-y -h --pg-version --locale --dcs --backup --restore --accept-loss --citus --arbiter --standby-of --token --token-file --yes --address --name --site --port --api-port --etcd-port --data-dir --dir --dry-run --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -456,6 +456,18 @@ _pgherd() {
                     return 0
                     ;;
                 --citus)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --standby-of)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --token)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --token-file)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;

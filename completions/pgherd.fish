@@ -65,6 +65,9 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l locale -d 'Locale
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dcs -d 'Use this DCS instead of etcd servers on the members\' hosts: a URL such as etcd3://10.0.0.5:2379, or a YAML file with its section' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l backup -d 'Make backups with pgBackRest in this directory, which all hosts must share' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l citus -d 'Create a Citus cluster with this host as its coordinator, and this database; repeat it for several' -r
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l standby-of -d 'Create the second site of the cluster that has a member there; `pgherdctl invite --site` prints the line' -r
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l token -d 'With --standby-of: the token of the invitation; other users can see an argument, so prefer the variable' -r
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l token-file -d 'A file with that token' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l address -d 'Address of this host that the others reach; by default that of the way to other hosts. A host that is set up moves to it' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l name -d 'Name of the member; by default the host name without its domain' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l site -d 'Where this member runs, such as a data centre. A failover prefers the site of the last leader' -r

@@ -11,10 +11,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::cluster::CopyProgress;
 use crate::cluster::backup::{BackupKind, BackupState, BackupWork, RestorePhase};
 use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::restore::RestorePoint;
+use crate::cluster::sites::SiteRecord;
+use crate::cluster::{CopyProgress, Timeline};
 use crate::config::BackupConfig;
 use crate::ha::backup::{BackupInput, BackupPlan, next_backup};
 use crate::io::clock::{Clock, SystemClock};
@@ -85,6 +86,21 @@ impl RepositoryState {
             self.checks = RepositoryChecks::default();
             self.config = config;
             self.published.archive_fault = None;
+        }
+    }
+
+    /// A change of the writer aborts a backup, which says nothing about the next one. What the other site wrote stays
+    /// missing when that site is removed.
+    fn note_sites(&mut self, record: Option<&SiteRecord>) {
+        const ALL: Timeline = Timeline(u32::MAX);
+        let before = self.published.last_foreign_timeline;
+        let foreign = match record {
+            Some(record) if record.writes() => record.agreed.last_foreign_timeline(),
+            Some(_) => Some(ALL),
+            None => before.filter(|before| *before != ALL),
+        };
+        if foreign != before {
+            (self.published.last_foreign_timeline, self.published.failed, self.read_at) = (foreign, None, None);
         }
     }
 }
@@ -164,6 +180,10 @@ impl Backups {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
             let is_idle = self.state.lock().published.running.is_none();
+            if is_idle {
+                let settings = self.shared.read(|state| Arc::clone(&state.settings));
+                self.state.lock().note_sites(settings.sites.as_deref());
+            }
             if self.is_configured() && is_idle && self.refresh(stop).await {
                 self.order_due_work(queue).await;
             }
@@ -183,6 +203,14 @@ impl Backups {
         }
     }
 
+    /// Removes the backups from which the archive does not lead to the present.
+    fn retain_continued(&self, state: &mut BackupState) {
+        let Some(mut backups) = state.backups.take() else { return };
+        self.retain_own(&mut backups);
+        backups.retain(|backup| state.is_continued(backup));
+        state.backups = Some(backups);
+    }
+
     /// What the schedule calls for now, and why.
     fn due_work(&self) -> Option<(Order, String)> {
         let (scope, settings) = self.shared.read(|state| (state.node.scope.clone(), Arc::clone(&state.settings)));
@@ -195,12 +223,7 @@ impl Backups {
         let is_wal_lost = held.checks.is_wal_lost == Some(true);
         let mut state = held.published.clone();
         drop(held);
-        state.backups.iter_mut().for_each(|backups| self.retain_own(backups));
-        // The repository lacks the WAL that the other site wrote, so a full backup is due.
-        if let Some(foreign) = settings.sites.as_ref().and_then(|record| record.agreed.last_foreign_timeline()) {
-            let is_later = |timeline: Option<_>| timeline.is_none_or(|timeline| foreign < timeline);
-            state.backups.iter_mut().for_each(|backups| backups.retain(|backup| is_later(backup.timeline())));
-        }
+        self.retain_continued(&mut state);
         let policy = &settings.backup;
         let is_paused = settings.pause;
         match next_backup(&BackupInput {
@@ -295,7 +318,7 @@ impl Backups {
     /// Updates the summary in the shared state. The loop publishes it in the DCS.
     fn publish(&self) {
         let summary = self.state().map(|mut state| {
-            state.backups.iter_mut().for_each(|backups| self.retain_own(backups));
+            self.retain_continued(&mut state);
             let policy = self.shared.read(|state| state.settings.backup.clone());
             let seconds = |limit: Duration| i64::try_from(limit.as_secs()).unwrap_or(i64::MAX);
             let has_tests = !policy.tests.is_empty() && !policy.untested_after.is_zero();

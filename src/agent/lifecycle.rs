@@ -291,7 +291,7 @@ fn start_node(
     let prewarm = AbortOnDropHandle::new(spawn::task_on(&ports.helpers, prewarm.run()));
     let gateway = Arc::new(Gateway::new(files, &shared));
     let rotation = Arc::new(MemberRotation::new(files, server, &shared));
-    let driver = RotationDriver::new(files, &gateway, &rotation);
+    let driver = RotationDriver::new(files, &gateway, &rotation, &shared);
     let citus = CitusMember::new(files, server, &shared, &peers, &gateway);
     let among_groups = citus.clone().map(|citus| AbortOnDropHandle::new(spawn::task_on(&ports.helpers, citus.run())));
     let (operations, work) = AgentOperations::start(server, &shared, &ports, peers, (driver, citus.clone()), stop);

@@ -100,6 +100,10 @@ impl AgentOperations {
         }
     }
 
+    pub(super) fn rotation(&self) -> &RotationDriver {
+        &self.host.rotation
+    }
+
     pub(super) fn backups(&self) -> &Backups {
         &self.host.backups
     }

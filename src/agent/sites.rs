@@ -4,6 +4,7 @@
 //! have waited for any time, and only an answer shows that the other leader has heard this one.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -11,22 +12,28 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::fencing::lease::LeaderLease;
+use crate::cluster::sites::conditions::Sites;
 use crate::cluster::sites::contact::{
     Closed, SiteContact, SiteMember, SiteMessage, SiteOrder, SiteOrderKind, SiteReport, SiteServer, SiteState,
 };
 use crate::cluster::sites::{SiteAddresses, SiteRecord, SiteTerm};
 use crate::cluster::{InstanceState, Lsn, Member, MemberName, as_ms};
-use crate::ha::{DemoteMode, Memory, Observation, Reason, Sites};
+use crate::ha::{DemoteMode, Memory, Observation, Reason};
 use crate::operations::sites::SiteHost;
 use lag::LagMeter;
 
 pub(super) mod exchange;
 mod lag;
 
+/// The answer to a site of which this one has no record. Other agents know this text.
+const DISOWNED: &str = "its cluster has no such second site";
+
 /// The knowledge of one agent.
 pub struct SiteLink {
     /// `None`: the cluster is not one of two sites.
     known: Mutex<Option<Box<Known>>>,
+    /// A cycle has read the dynamic configuration.
+    has_settings: AtomicBool,
     lease: Arc<LeaderLease>,
     wake_loop: Arc<Notify>,
     /// The other site has to be told something at once.
@@ -50,6 +57,8 @@ struct Known {
     /// The term that it has confirmed, and when it was asked.
     confirmed: Option<(u64, Instant)>,
     failure: Option<String>,
+    /// A member has answered [`DISOWNED`] since the other leader was last heard.
+    is_disowned: bool,
     order: Option<(SiteOrder, Instant)>,
     refusal: Option<(String, String)>,
     closed: Option<Closed>,
@@ -79,7 +88,13 @@ fn gist(message: &SiteMessage) -> (MemberName, SiteTerm, Vec<SiteMember>, [bool;
 
 impl SiteLink {
     pub(super) fn new(lease: Arc<LeaderLease>, wake_loop: Arc<Notify>) -> Self {
-        Self { known: Mutex::default(), lease, wake_loop, has_news: Notify::new() }
+        Self {
+            known: Mutex::default(),
+            has_settings: AtomicBool::new(false),
+            lease,
+            wake_loop,
+            has_news: Notify::new(),
+        }
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Known) -> T) -> Option<T> {
@@ -89,6 +104,7 @@ impl SiteLink {
     /// Takes over what a cycle has read since `began`. Answers show it before the rules act on it.
     pub(super) fn observe(&self, seen: &Observation, memory: &Memory, began: Instant) {
         let mut known = self.known.lock();
+        self.has_settings.fetch_or(seen.view().is_some_and(|view| view.config_document().is_some()), Ordering::SeqCst);
         known.take_if(|known| seen.settings.sites.as_ref().is_none_or(|record| record.id != known.record.id));
         let Some(record) = seen.settings.sites.as_deref() else { return };
         let known = known.get_or_insert_default();
@@ -139,14 +155,15 @@ impl SiteLink {
     ///
     /// The sender does not belong to these two sites.
     pub fn answer(&self, message: SiteMessage) -> Result<SiteMessage, String> {
+        let why = if self.has_settings.load(Ordering::SeqCst) { DISOWNED } else { "it has not read its DCS yet" };
         let answer = self.with(|known| self.hear(known, message).map(|()| known.message(&self.lease)));
-        answer.unwrap_or_else(|| Err("its cluster has no second site".to_owned()))
+        answer.unwrap_or_else(|| Err(why.to_owned()))
     }
 
     fn hear(&self, known: &mut Known, message: SiteMessage) -> Result<(), String> {
         let is_known = |site: &String| [&known.record.here, &known.record.other.name].contains(&site);
         if message.id != known.record.id || !is_known(&message.site) || !is_known(&message.agreed.writer) {
-            return Err("its cluster has another second site".to_owned());
+            return Err(DISOWNED.to_owned());
         }
         if message.agreed.is_after(&known.own.agreed) {
             known.own.agreed = message.agreed.clone();
@@ -177,6 +194,7 @@ impl SiteLink {
     fn note_answer(&self, member: &MemberName, has_led: bool, asked_at: Instant, answer: Result<SiteMessage, String>) {
         self.with(|known| {
             let answer = answer.and_then(|answer| self.hear(known, answer.clone()).map(|()| answer));
+            known.is_disowned |= has_led && answer.as_ref().is_err_and(|why| why.starts_with(DISOWNED));
             match answer {
                 Ok(answer) if answer.site == known.record.here => {
                     let at = answer.primary_ago_ms.and_then(|ms| asked_at.checked_sub(Duration::from_millis(ms)));
@@ -275,7 +293,7 @@ impl Known {
         if message.is_primary() {
             self.pause_ms = self.pause_ms.or(self.stopped_at.map(ago_ms));
         }
-        self.heard = Some((message, now));
+        (self.heard, self.is_disowned) = (Some((message, now)), false);
     }
 
     fn last_leader(&self) -> &MemberName {
@@ -330,6 +348,7 @@ impl Known {
             closed: self.closed,
             silent_since: self.heard_wall.filter(|_| present.is_none()).map(|(_, seconds)| seconds),
             failure: self.failure.clone(),
+            is_disowned: self.is_disowned && present.is_none(),
             lag_bytes,
             lag_ms: lag_ms.unwrap_or(0),
             retained_bytes: self

@@ -141,6 +141,11 @@ impl Upgrades {
         if !self.shared.leads() && !order.try_start {
             return refused("this member is not the leader; send the request to the leader".to_owned());
         }
+        if self.shared.read(|state| state.settings.sites.is_some()) && !order.rehearse && !order.try_start {
+            return refused(
+                "the cluster has two sites: remove the one that follows, and create it again afterwards".into(),
+            );
+        }
         if self.shared.read(|state| state.settings.is_standby_cluster()) {
             return refused(
                 "this is a standby cluster: upgrade the cluster that it follows, and create this one again".into(),

@@ -352,6 +352,10 @@ impl RestBackend for FakeNode {
         Err("this is no coordinator".to_owned())
     }
 
+    async fn rotate_for_site(&self, _: super::rotation::SiteRotation) -> Result<Value, String> {
+        Ok(Value::Null)
+    }
+
     fn site_state(&self) -> Option<SiteState> {
         None
     }

@@ -28,7 +28,7 @@ const HALF: usize = 16;
 /// The variable from which `pgherd join` takes its token. Unlike an argument, other users of the host cannot read it.
 pub const TOKEN_VARIABLE: &str = "PGHERD_TOKEN";
 
-/// The status code for a group that is missing or does not fit. The text names the next step.
+/// The status code for a group or site that is missing or does not fit. The text names the next step.
 pub const WRONG_GROUP: u16 = 412;
 
 /// A token that a new host presents. It is a secret, so it has no `Debug`.
@@ -187,6 +187,9 @@ pub struct JoinRequest {
     /// The group of the new member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<u32>,
+    /// The host is the first one of this site, which gets a DCS of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_site: Option<String>,
 }
 
 /// Shows that a request comes from a host of the cluster. It needs no DCS, which may depend on that host.
@@ -241,9 +244,15 @@ pub struct JoinAnswer {
     /// The locales of the C library that the databases use.
     #[serde(default)]
     pub locales: Vec<String>,
+    /// The cluster follows another one, and makes no backups meanwhile.
+    #[serde(default)]
+    pub is_standby_cluster: bool,
     /// The answer to [`JoinRequest::group`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<JoinGroup>,
+    /// The dynamic configuration of [`JoinRequest::new_site`]; empty in a dry run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site_settings: Option<Map<String, Value>>,
 }
 
 /// The group that a host wants to join.

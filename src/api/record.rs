@@ -253,6 +253,7 @@ fn command(endpoint: Endpoint) -> Option<(&'static str, Target)> {
         | Endpoint::Mpp
         | Endpoint::Shards
         | Endpoint::SiteState
+        | Endpoint::SiteRotation
         | Endpoint::SiteExchange
         | Endpoint::RunState
         | Endpoint::Health

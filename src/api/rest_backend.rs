@@ -29,7 +29,7 @@ use crate::dcs::DcsError;
 use super::gateway::DcsGateway;
 use super::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
 use super::login::{DatabaseUser, LoginResult};
-use super::rotation::RotationMember;
+use super::rotation::{RotationMember, SiteRotation};
 use super::server_health::ServerHealth;
 
 /// What the REST server needs from the agent: facts and the execution of commands. The rules of the REST API are not
@@ -123,6 +123,9 @@ pub trait RestBackend: Send + Sync + 'static {
 
     /// `None`: the cluster is not one of two sites.
     fn site_state(&self) -> Option<SiteState>;
+
+    /// Does what the other site's `rotate authority` needs of this site's DCS.
+    async fn rotate_for_site(&self, request: SiteRotation) -> Result<Value, String>;
 
     /// Answers a message of either site, or says why its sender is a stranger.
     fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, String>;

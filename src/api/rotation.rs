@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::rotation::HostReport;
+use crate::cluster::rotation::{HostReport, Stage};
 use crate::config::Secret;
 
 /// The key of the REST API's password in [`NewSecrets::passwords`]. The others are those of database users.
@@ -60,6 +60,25 @@ pub enum RotationRequest {
         /// Sessions of the agents' database users from other addresses are ended.
         addresses: Vec<String>,
     },
+}
+
+/// The route of [`SiteRotation`].
+pub const SITE_ROTATION_PATH: &str = "/site/authority";
+
+/// What the site that writes asks of the other one's leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", tag = "step", content = "with")]
+pub enum SiteRotation {
+    /// The names of its hosts.
+    Names,
+    /// Its hosts with their reports.
+    Look,
+    /// Bring these arbiters to a stage.
+    Arbiters(Stage, Vec<String>),
+    /// Revoke the invitations, and all named logins but these.
+    Revoke(Vec<String>),
+    /// Let the hosts stop reporting.
+    End,
 }
 
 /// What the REST server needs for these routes.

@@ -127,6 +127,7 @@ async fn try_answer(
         Endpoint::Sigterm => Ok(ApiResponse::text(StatusCode::ACCEPTED, "shutdown scheduled")),
         Endpoint::SiteState => Ok(ApiResponse::json(StatusCode::OK, &node.site_state())),
         Endpoint::SiteExchange => sites::exchange(node, request),
+        Endpoint::SiteRotation => sites::rotation(node, request).await,
         Endpoint::Mpp => citus::event(node, request).await,
         Endpoint::Shards => citus::shards(node, request).await,
     }

@@ -58,7 +58,10 @@ fn run(cli: Cli) -> Result<ExitCode, Box<dyn Error>> {
         return Ok(supervisor::run(args.agent, program, rest)?.into());
     }
     if let Some(Command::Join(args)) = &cli.command {
-        setup::hide_token(args);
+        setup::hide_token(args.token.as_deref());
+    }
+    if let Some(Command::Init(args)) = &cli.command {
+        setup::hide_token(args.token.as_deref());
     }
     if cli.validate_config {
         return Ok(report(&validate::validate_for(&cli), cli.print));

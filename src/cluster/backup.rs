@@ -300,9 +300,17 @@ pub struct BackupState {
     pub failed: Option<FailedBackups>,
     /// When a backup last failed, also if another one has succeeded since. `None`: not since this agent was started.
     pub last_failure: Option<i64>,
+    /// With two sites: the archive lacks the WAL that the other one wrote on timelines up to this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_foreign_timeline: Option<Timeline>,
 }
 
 impl BackupState {
+    /// Whether the other site has not written since this backup.
+    pub fn is_continued(&self, backup: &Backup) -> bool {
+        backup.timeline().is_none_or(|timeline| self.last_foreign_timeline < Some(timeline))
+    }
+
     /// Records a result. Keeps this number of earlier ones.
     pub fn add_result(&mut self, ended: EndedWork, keep: usize) {
         self.earlier.extend(self.ended.replace(ended).filter(|before| before.request.is_some()));

@@ -91,9 +91,9 @@ pub struct MemberReport {
     pub timeline_creator: Option<TimelineCreator>,
     /// Only in the key of the coordinator's leader.
     pub groups: Option<GroupsReport>,
-    /// Only in the key of the leader of one of two sites.
+    /// Only of the leader of one of two sites.
     pub sites: Option<Box<SiteReport>>,
-    /// Only in the key of a member of one of two sites: its agent obeys their rules.
+    /// Only of a member of one of two sites: its agent obeys their rules.
     pub knows_sites: bool,
 }
 

@@ -14,6 +14,7 @@ use super::names::MemberName;
 use super::timeline::Timeline;
 use super::view::ClusterView;
 
+pub mod conditions;
 pub mod contact;
 
 /// The name of the record in the dynamic configuration.
@@ -211,9 +212,10 @@ impl OtherSite {
     }
 
     /// Its members as their keys would name them, without any state.
-    pub fn as_members(&self) -> impl Iterator<Item = Member> {
+    fn as_members(&self) -> impl Iterator<Item = Member> {
         self.members.iter().map(|(name, SiteAddresses { api_url, conn_url })| {
-            let fields = [("api_url", &**api_url), ("conn_url", conn_url), ("site", &self.name), (PGHERD_VERSION, "")];
+            let fields =
+                [("api_url", &**api_url), ("conn_url", conn_url), ("site", &self.name), (PGHERD_VERSION, "unknown")];
             let data = fields.into_iter().map(|(key, text)| (key.to_owned(), text.into())).collect();
             Member { data, ..Member::unknown(name.clone()) }
         })
@@ -293,6 +295,15 @@ impl SiteRecord {
             }
         }
         document
+    }
+}
+
+impl ClusterView {
+    /// These keys, and the members of the other site as if they had keys here.
+    pub fn with_other_site(&self) -> Self {
+        let mut both = self.clone();
+        SiteRecord::of(self).iter().for_each(|record| both.members.extend(record.other.as_members()));
+        both
     }
 }
 

@@ -32,6 +32,7 @@ pub mod postgresql;
 mod reader;
 pub mod recommended;
 pub mod schema;
+pub mod second_site;
 mod secret;
 pub mod secret_files;
 pub mod secret_settings;

@@ -19,6 +19,7 @@ mod members;
 mod migration;
 mod operations;
 mod outcomes;
+mod two_sites;
 
 pub use answers::{
     ChanceWord, Check, Diagnosis, Excluded, Explanation, FaultCost, FaultWord, Forecast, HealthFinding, MemberChance,
@@ -34,6 +35,7 @@ pub use members::{
 pub use migration::{CheckedFile, MigrationCheck};
 pub use operations::{OperationEntry, OperationList, RecordedLeaderChange};
 pub use outcomes::{CommandFailure, CommandOutcome, MemberOutcome};
+pub use two_sites::{SiteChangeEntry, TwoSites};
 
 /// A complete document, not a part of another one.
 pub trait Document: Serialize {
@@ -65,6 +67,8 @@ pub struct History {
     pub cluster: String,
     /// The oldest first.
     pub history: Vec<HistoryEntry>,
+    /// With two sites: the last five changes of the one that writes, the oldest first.
+    pub site_changes: Vec<SiteChangeEntry>,
 }
 
 impl Document for History {

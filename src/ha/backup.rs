@@ -72,7 +72,8 @@ pub fn next_backup(input: &BackupInput<'_>) -> BackupPlan {
     }
     let backups: Vec<&Backup> = backups.iter().filter(|backup| !backup.is_from_future(input.now)).collect();
     if !backups.iter().any(|backup| backup.kind == BackupKind::Full) && !input.policy.schedule.is_empty() {
-        return Create(BackupKind::Full, "there is no full backup of this cluster".to_owned());
+        let since = if state.last_foreign_timeline.is_some() { " since the other site wrote" } else { "" };
+        return Create(BackupKind::Full, format!("there is no full backup of this cluster{since}"));
     }
     if input.is_wal_lost {
         return Create(BackupKind::Incremental, "WAL since the last backup is lost".to_owned());

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+use crate::cluster::sites::conditions::Sites;
 use crate::cluster::{
     Callback, ClusterView, InstanceState, Lsn, Member, MemberName, MemberReport, Monitor, PeerAnswer, Role, Status,
     SyncState, Timeline, UnfinishedJob, Upstream, UpstreamSlot,
@@ -13,7 +14,7 @@ use super::decision::{Level, Note, Step, Task, Verdict};
 use super::memory::{Memory, RewindState};
 use super::observation::{LockOutcome, Observation, StepOutcomes};
 use super::reason::Reason;
-use super::sites::{self, Sites};
+use super::sites;
 
 /// The result of a rule or of a part of one. `Break` decides the cycle, `Continue` leaves the decision to the next
 /// rule. So `?` after a call returns if that call has decided.

@@ -71,7 +71,6 @@ pub use observation::{
 };
 pub use reason::{Ahead, Doubt, Line, Reason, WalEnd};
 pub use returning::wal_on_disk;
-pub use sites::Sites;
 pub use slots::positions as slot_positions;
 pub use sync::{CommitWatch, Look, are_names_overridden};
 

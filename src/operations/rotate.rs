@@ -28,7 +28,7 @@ const MAX_TRIES: u32 = 8;
 const SETTLE_LIMIT: Duration = Duration::from_secs(120);
 
 /// A host of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotatingHost {
     /// That of its member, if it has one.
     pub name: String,

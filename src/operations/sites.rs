@@ -9,8 +9,8 @@ use tokio::time::sleep;
 
 use super::procedure::{Next, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
+use crate::cluster::sites::conditions::Sites;
 use crate::cluster::sites::contact::{Closed, SILENT_AFTER_MS, SiteOrder, SiteOrderKind, SiteState};
-use crate::ha::Sites;
 
 /// How long a switchover waits for the standby site, while clients are served.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(10);
@@ -57,6 +57,9 @@ pub fn refusal(state: &SiteState, site: &str, kind: SiteOrderKind, cluster: &str
         }
         SiteOrderKind::TakeOver { .. } if record.writes() && leader.is_some_and(|leader| leader.is_changing) => {
             format!("site {other} is taking over")
+        }
+        SiteOrderKind::TakeOver { at_once: false } if report.is_disowned => {
+            format!("site {other} has removed site {here}, and may accept writes. Only if it does not, add --force")
         }
         SiteOrderKind::TakeOver { at_once: false } if report.closed == Some(Closed::LacksWal) => format!(
             "{} lacks commits that site {other} made before the last switchover; it fetches them when a member that has \

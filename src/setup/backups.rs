@@ -124,7 +124,7 @@ pub(super) async fn warn_unless_shared(answer: &JoinAnswer, writer: &Writer) {
         repository(directory, writer)
             .map_err(|error| format!("{error}: {}", error.source().map(ToString::to_string).unwrap_or_default()))?;
         for _ in 0..STANZA_SECONDS {
-            if output(writer.command(Path::new("test")).arg("-r").arg(&file), "").is_ok() {
+            if answer.is_standby_cluster || output(writer.command(Path::new("test")).arg("-r").arg(&file), "").is_ok() {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_secs(1)).await;

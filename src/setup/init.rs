@@ -8,6 +8,7 @@ use crate::agent::commands::cli::{HostArgs, InitArgs};
 use crate::api::invitation::{Authority, TOKEN_VARIABLE};
 use crate::cluster::citus::COORDINATOR;
 use crate::cluster::operations::invitations::{USUAL_SECONDS, USUAL_USES};
+use crate::cluster::sites::SITES;
 use crate::cluster::{Operation, Operations};
 use crate::config::LocalConfig;
 use crate::config::backup::{ACCEPT_LOSS, BACKUP_METHOD, shell_quote};
@@ -34,7 +35,7 @@ use super::host::{self, Host, HostKind, MAJOR, Programs, USUAL_PORT, check_name}
 use super::places::Places;
 use super::{
     citus, existing, external_dcs, hand_over, introduce, leftovers, member_text, new_address, peers, read_member, say,
-    say_ports, services, write_arbiter, write_etcd, write_identity, write_member, written,
+    say_ports, second_site, services, write_arbiter, write_etcd, write_identity, write_member, written,
 };
 
 /// Creates a cluster, or starts the member that an earlier call has created.
@@ -54,6 +55,7 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
     }
     match existing(&places, cluster)? {
         Some(local) => check_repeated(args, &local, &places)?,
+        None if let Some(member) = &args.standby_of => second_site::write(args, member, &places, &writer).await?,
         None => write(args, &places, &writer, |_| {}).await?,
     }
     if writer.is_dry_run {
@@ -65,7 +67,7 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
     }
     let local = written(&places, cluster)?;
     services::run(&places, &local, &StopRequest::listen()?, async || {
-citus::wait_for_coordinator(&places, &local).await?;
+        citus::wait_for_coordinator(&places, &local).await?;
         say(&format!("See: pgherdctl -c {} list", file.display()));
         if has_moved {
             new_address::wait_for_etcd(&file).await;
@@ -77,14 +79,17 @@ citus::wait_for_coordinator(&places, &local).await?;
                 citus::warn_of_loss(&places, &local);
                 say("Bring each worker back with the line below, its number, and --restore");
             }
+        } else if args.standby_of.is_some() {
+            say("Applications need the addresses of both sites. When all hosts have joined:");
+            say(&format!("{} dsn --uri", places.ctl(cluster)));
         } else {
             say_next_steps(&places, &local);
         }
         let Some(own) = &local.citus else { return invite(&places, &local, "").await };
-// A host that is set up knows its group.
-invite(&places, &local, if has_moved || !own.is_coordinator() { "" } else { " --group 1" }).await?;
-say("Each new number of --group makes a worker. With the number of a group, also 0,\na host becomes a standby in it");
-Ok(())
+        // A host that is set up knows its group.
+        invite(&places, &local, if has_moved || !own.is_coordinator() { "" } else { " --group 1" }).await?;
+        say("Each new number of --group makes a worker. With the number of a group, also 0,\na host becomes a standby in it");
+        Ok(())
     })
     .await
 }
@@ -131,6 +136,11 @@ fn check_repeated(args: &InitArgs, local: &LocalConfig, places: &Places) -> Resu
                 Some(_) => format!("add the database to `citus.databases` in {file} on each host"),
                 None => format!("start over: {reset}"),
             },
+        ),
+        (
+            "--standby-of",
+            args.standby_of.is_some() && document["bootstrap"]["dcs"][SITES].is_null(),
+            format!("start over: {reset}"),
         ),
         ("--locale", args.locale.is_some() && args.locale.as_deref() != locale, format!("start over: {reset}")),
         ("--restore", args.restore && document["bootstrap"]["method"] != BACKUP_METHOD, format!("start over: {reset}")),

@@ -180,6 +180,7 @@ impl<'a> Inviter<'a> {
                 is_dry_run,
                 is_arbiter: self.args.arbiter,
                 moves: None,
+                new_site: self.args.host.site.clone().filter(|_| self.args.creates_site),
                 group: host.group.or(self.args.group),
             };
             let body = serde_json::to_value(&request).map_err(|error| Failure::new("no request").because(error))?;

@@ -39,9 +39,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// If the token is among the arguments, where every user of the host can read it, runs this program again with the
 /// token in its environment instead. Otherwise, and after a failure, this returns.
-pub fn hide_token(args: &JoinArgs) {
+pub fn hide_token(token: Option<&str>) {
     let given: Vec<OsString> = std::env::args_os().collect();
-    let (Some(token), Ok(program)) = (&args.token, std::env::current_exe()) else { return };
+    let (Some(token), Ok(program)) = (token, std::env::current_exe()) else { return };
     let others = without_token(&given);
     if let Some((name, rest)) = others.split_first().filter(|_| others.len() < given.len()) {
         let error = std::process::Command::new(program).arg0(name).args(rest).env(TOKEN_VARIABLE, token).exec();
@@ -282,7 +282,7 @@ impl Joining<'_> {
 }
 
 /// Writes the wanted files of the answer.
-fn write_files(
+pub(super) fn write_files(
     answer: &JoinAnswer,
     is_wanted: impl Fn(&Path) -> bool,
     writer: &Writer,
@@ -310,7 +310,7 @@ fn below(directory: &Path, path: &str) -> Result<PathBuf, Failure> {
 }
 
 /// The configuration of the other member, with the paths of this host.
-fn moved(answer: &JoinAnswer, places: &Places) -> Map<String, Value> {
+pub(super) fn moved(answer: &JoinAnswer, places: &Places) -> Map<String, Value> {
     fn walk(value: &mut Value, from: &str, to: &str) {
         match value {
             Value::String(text) => {

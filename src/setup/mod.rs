@@ -18,6 +18,7 @@ mod new_address;
 mod peers;
 mod places;
 mod reset;
+mod second_site;
 mod services;
 mod up;
 

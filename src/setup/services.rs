@@ -17,7 +17,7 @@ use tokio::net::UnixDatagram;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::{Client, NodeStatus};
-use crate::cluster::{CopyProgress, printable};
+use crate::cluster::{CopyProgress, MemberReport, printable};
 use crate::config::LocalConfig;
 use crate::ctl::view::copied;
 use crate::io::child::{Child, describe_exit};
@@ -73,6 +73,7 @@ pub(super) async fn run(
         }
         let does = match ready? {
             Role::Primary => "leads",
+            Role::StandbyLeader => "leads the standby site of",
             Role::Replica => "follows the leader of",
         };
         let group = local.citus.as_ref().map(|citus| format!("group {} of ", citus.group)).unwrap_or_default();
@@ -159,6 +160,7 @@ pub(super) fn interrupted() -> Failure {
 /// What the new member does.
 enum Role {
     Primary,
+    StandbyLeader,
     Replica,
 }
 
@@ -226,6 +228,12 @@ impl Services {
                 changed = Instant::now();
             }
             self.check_children()?;
+            // A failure would stop the children, and a site may have to wait for the other one for days.
+            let may_wait = matches!(self, Self::Children(_)) && MemberReport::of(&status.data).knows_sites;
+            if changed.elapsed() > PATIENCE && may_wait && seen.iter().any(|state| state.starts_with("running")) {
+                spinner.suspend(|| say("This member neither writes nor streams yet; `pgherdctl explain` says why"));
+                changed = Instant::now();
+            }
             if changed.elapsed() > PATIENCE {
                 let advice = status.data.get("failure").or_else(|| status.data.get("advice")).and_then(Value::as_str);
                 let advice = advice.map(|advice| format!(" ({advice})")).unwrap_or_default();
@@ -379,6 +387,7 @@ fn ready_role(status: &NodeStatus) -> Option<Role> {
     let streams = status.data.get("replication_state").is_some_and(|state| state == "streaming");
     match status.role.as_deref().filter(|_| status.state == "running")? {
         "primary" if !status.data.contains_key("cluster_unlocked") => Some(Role::Primary),
+        "standby_leader" if streams => Some(Role::StandbyLeader),
         "replica" if streams => Some(Role::Replica),
         _ => None,
     }

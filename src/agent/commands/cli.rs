@@ -173,6 +173,16 @@ pub struct InitArgs {
     #[arg(long, alias = "witness")]
     #[arg(conflicts_with_all = ["site", "port", "api_port", "data_dir", "pg_version", "locale", "dcs", "backup"])]
     pub arbiter: bool,
+    /// Create the second site of the cluster that has a member there; `pgherdctl invite --site` prints the line
+    #[arg(long, value_name = "ADDRESS[:PORT]", requires = "site")]
+    #[arg(conflicts_with_all = ["pg_version", "locale", "restore", "citus", "arbiter"])]
+    pub standby_of: Option<String>,
+    /// With --standby-of: the token of the invitation; other users can see an argument, so prefer the variable
+    #[arg(long, value_name = "TOKEN", env = "PGHERD_TOKEN", hide_env_values = true, allow_hyphen_values = true)]
+    pub token: Option<String>,
+    /// A file with that token
+    #[arg(long, value_name = "FILE", conflicts_with = "token", requires = "standby_of")]
+    pub token_file: Option<PathBuf>,
     /// Restart an existing server without a question
     #[arg(long, short)]
     pub yes: bool,
@@ -204,6 +214,9 @@ pub struct JoinArgs {
     /// Run only etcd on this host, and no PostgreSQL: the third host for two with data, or after `init --arbiter`
     #[arg(long, alias = "witness", conflicts_with_all = ["site", "port", "api_port", "data_dir"])]
     pub arbiter: bool,
+    /// These are the options of `init --standby-of`.
+    #[arg(skip)]
+    pub creates_site: bool,
     /// This host
     #[command(flatten)]
     pub host: HostArgs,

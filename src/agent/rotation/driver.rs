@@ -9,15 +9,17 @@ use async_trait::async_trait;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use postgres_protocol::password::scram_sha_256;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::member::{MemberRotation, blocking};
 use crate::agent::config::configuration::ConfigFiles;
 use crate::agent::serving::gateway::Gateway;
+use crate::agent::shared_state::SharedState;
 use crate::api::Client;
 use crate::api::host_report::{PATH, report_of};
-use crate::api::rotation::{NewPassword, NewSecrets, RotationMember as _, RotationRequest};
+use crate::api::rotation::{NewPassword, NewSecrets, RotationMember as _, RotationRequest, SiteRotation};
 use crate::cluster::member::parse_conn_url;
 use crate::cluster::rotation::{
     ArbiterOrder, HostReport, ServiceReport, Stage, StagedAuthority, sharing_groups, sharing_leaders,
@@ -32,6 +34,8 @@ use crate::io::tls::authority::{self, Subject};
 use crate::operations::record::RunRecord;
 use crate::operations::rotate::{RotatingHost, RotationHost};
 
+mod other_site;
+
 /// Time limit for the answer of a member, which asks its PostgreSQL for it.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
@@ -40,12 +44,14 @@ const SERVICE_LIMIT: Duration = Duration::from_secs(4);
 const SERVICE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How a host is reached.
-#[derive(Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 enum Way {
     /// By the REST API at this URL.
     Member(String),
     /// By etcd; the host has this address.
     Arbiter(String),
+    /// An arbiter of the other site.
+    OtherLeader,
     Absent,
 }
 
@@ -54,6 +60,7 @@ pub(crate) struct RotationDriver {
     files: Arc<ConfigFiles>,
     gateway: Arc<Gateway>,
     own: Arc<MemberRotation>,
+    shared: Arc<SharedState>,
     /// The result of the last look.
     seen: Mutex<Vec<(RotatingHost, Way)>>,
 }
@@ -102,8 +109,19 @@ fn add_services(hosts: &mut Vec<(RotatingHost, Way)>, scope: &str, services: Ser
 const NO_AGENT: &str = "its agent does not run";
 
 impl RotationDriver {
-    pub(crate) fn new(files: &Arc<ConfigFiles>, gateway: &Arc<Gateway>, own: &Arc<MemberRotation>) -> Self {
-        Self { files: Arc::clone(files), gateway: Arc::clone(gateway), own: Arc::clone(own), seen: Mutex::default() }
+    pub(crate) fn new(
+        files: &Arc<ConfigFiles>,
+        gateway: &Arc<Gateway>,
+        own: &Arc<MemberRotation>,
+        shared: &Arc<SharedState>,
+    ) -> Self {
+        Self {
+            files: Arc::clone(files),
+            gateway: Arc::clone(gateway),
+            own: Arc::clone(own),
+            shared: Arc::clone(shared),
+            seen: Mutex::default(),
+        }
     }
 
     /// Refuses an order that would reach only one group of several.
@@ -156,6 +174,51 @@ impl RotationDriver {
         }
     }
 
+    /// The hosts that share this DCS.
+    async fn look_here(&self) -> Result<Vec<(RotatingHost, Way)>, String> {
+        let view = async { self.gateway.dcs().await?.load().await }.await.map_err(|error| chain(&error))?;
+        let client = self.client().await?;
+        let asked = Vec::from_iter(sharing_groups(&view).map(|(group, keys)| Self::ask(&client, group, keys)));
+        let mut hosts = join_all(asked).await.concat();
+        if let Some(etcd) = self.gateway.own_etcd().await? {
+            add_services(&mut hosts, &self.files.local().scope, Self::services(&etcd).await?);
+        }
+        sharing_leaders(&view)?;
+        Ok(hosts)
+    }
+
+    async fn revoke_here(&self, seen: &[(RotatingHost, Way)], keep: &[String]) -> Result<Vec<String>, String> {
+        let (client, mut revoked) = (self.client().await?, Vec::new());
+        let groups = BTreeSet::from_iter(seen.iter().filter(|(host, _)| host.leads).map(|(host, _)| host.group));
+        for group in groups {
+            let revoke = async {
+                let dcs = match group {
+                    Some(group) => self.gateway.dcs_of_group(group).await?,
+                    None => self.gateway.dcs().await?,
+                };
+                update_operations(&*dcs, |operations| operations.revoke_invitations(0)).await?;
+                update_logins(&*dcs, |logins| logins.revoke(|name| !keep.iter().any(|kept| kept == name))).await
+            };
+            revoked.extend(revoke.await.map_err(|error| chain(&error))?);
+        }
+        // Each member reads the logins anew for this request.
+        for (host, way) in seen.iter().filter(|_| !revoked.is_empty()) {
+            let Way::Member(api_url) = way else { continue };
+            if !client.get_guarded(api_url, "/logins").await.is_ok_and(|answer| answer.is_success()) {
+                tracing::warn!("{} accepts the revoked logins for reading until it reaches the DCS", host.name);
+            }
+        }
+        Ok(revoked.into_iter().map(|login| login.name).collect())
+    }
+
+    async fn end_here(&self) {
+        if let Ok(Some(etcd)) = self.gateway.own_etcd().await
+            && let Err(why) = etcd.end_rotation().await
+        {
+            tracing::debug!("the order for the services of etcd stays until it expires: {why}");
+        }
+    }
+
     /// Returns whether the member has answered.
     async fn send(client: &Client, name: &str, api_url: &str, request: &RotationRequest) -> Result<bool, String> {
         match client.post(api_url, PATH, Some(&json!(request))).await {
@@ -199,14 +262,8 @@ impl RotationDriver {
 #[async_trait]
 impl RotationHost for RotationDriver {
     async fn look(&self) -> Result<Vec<RotatingHost>, String> {
-        let view = async { self.gateway.dcs().await?.load().await }.await.map_err(|error| chain(&error))?;
-        let client = self.client().await?;
-        let asked = Vec::from_iter(sharing_groups(&view).map(|(group, keys)| Self::ask(&client, group, keys)));
-        let mut hosts = join_all(asked).await.concat();
-        if let Some(etcd) = self.gateway.own_etcd().await? {
-            add_services(&mut hosts, &self.files.local().scope, Self::services(&etcd).await?);
-        }
-        sharing_leaders(&view)?;
+        let (here, there) = tokio::try_join!(self.look_here(), self.look_there())?;
+        let mut hosts = [here, there].concat();
         hosts.sort_by(|(one, _), (other, _)| one.name.cmp(&other.name));
         self.seen.lock().clone_from(&hosts);
         Ok(hosts.into_iter().map(|(host, _)| host).collect())
@@ -237,7 +294,7 @@ impl RotationHost for RotationDriver {
         let (seen, id) = (self.seen.lock().clone(), authority.to_owned());
         let client = self.client().await?.for_operation(Arc::new(record.state().run.id.into()));
         let (mut members, mut arbiters, mut addresses) = (Vec::new(), Vec::new(), Vec::new());
-        let mut leaders = Vec::new();
+        let (mut leaders, mut far) = (Vec::new(), Vec::new());
         for (host, way) in &seen {
             let Ok(report) = &host.report else { continue };
             addresses.extend(report.addresses.iter().cloned());
@@ -251,7 +308,8 @@ impl RotationHost for RotationDriver {
                     }
                 }
                 Way::Arbiter(address) if report.stage(authority) < to => arbiters.push((host, address)),
-                Way::Arbiter(_) | Way::Absent => {}
+                Way::OtherLeader if report.stage(authority) < to => far.push(host.name.clone()),
+                Way::OtherLeader | Way::Arbiter(_) | Way::Absent => {}
             }
         }
         if to == Stage::Switched {
@@ -275,38 +333,25 @@ impl RotationHost for RotationDriver {
         };
         self.advance_arbiters(to, &arbiters).await?;
         let sent = join_all(members.iter().map(|(name, api_url)| Self::send(&client, name, api_url, &request))).await;
-        sent.into_iter().try_for_each(|answer| answer.map(drop))
+        sent.into_iter().try_for_each(|answer| answer.map(drop))?;
+        // The other leader signs with the secrets that it has just got. After a failure, the phase is repeated.
+        if !far.is_empty()
+            && let Err(why) = self.ask_site::<()>(&SiteRotation::Arbiters(to, far)).await
+        {
+            tracing::warn!("{why}");
+        }
+        Ok(())
     }
 
     async fn revoke(&self, keep: &[String]) -> Result<Vec<String>, String> {
-        let (client, seen, mut revoked) = (self.client().await?, self.seen.lock().clone(), Vec::new());
-        let groups = BTreeSet::from_iter(seen.iter().filter(|(host, _)| host.leads).map(|(host, _)| host.group));
-        for group in groups {
-            let revoke = async {
-                let dcs = match group {
-                    Some(group) => self.gateway.dcs_of_group(group).await?,
-                    None => self.gateway.dcs().await?,
-                };
-                update_operations(&*dcs, |operations| operations.revoke_invitations(0)).await?;
-                update_logins(&*dcs, |logins| logins.revoke(|name| !keep.iter().any(|kept| kept == name))).await
-            };
-            revoked.extend(revoke.await.map_err(|error| chain(&error))?);
-        }
-        // Each member reads the logins anew for this request.
-        for (host, way) in seen.iter().filter(|_| !revoked.is_empty()) {
-            let Way::Member(api_url) = way else { continue };
-            if !client.get_guarded(api_url, "/logins").await.is_ok_and(|answer| answer.is_success()) {
-                tracing::warn!("{} accepts the revoked logins for reading until it reaches the DCS", host.name);
-            }
-        }
-        Ok(revoked.into_iter().map(|login| login.name).collect())
+        let there = self.ask_site(&SiteRotation::Revoke(keep.to_vec())).await?.unwrap_or_default();
+        let seen = self.seen.lock().clone();
+        Ok([self.revoke_here(&seen, keep).await?, there].concat())
     }
 
     async fn end(&self) {
-        if let Ok(Some(etcd)) = self.gateway.own_etcd().await
-            && let Err(why) = etcd.end_rotation().await
-        {
-            tracing::debug!("the order for the services of etcd stays until it expires: {why}");
-        }
+        self.end_here().await;
+        // Otherwise the order there expires.
+        let _ = self.ask_site::<()>(&SiteRotation::End).await;
     }
 }

@@ -38,8 +38,10 @@ use crate::io::{files, random};
 use super::rest_backend::AgentNode;
 use crate::agent::config::configuration::ConfigFiles;
 use crate::agent::cycle::task::chain;
+use second_site::InvitedSite;
 
 mod citus;
+mod second_site;
 
 /// How long the answer to a wrong token is delayed, so that trying many of them takes too long.
 const REFUSAL_DELAY: Duration = Duration::from_secs(1);
@@ -71,9 +73,20 @@ impl AgentNode {
         if let Err(invalid) = known.use_invitation(until, &host_of(&request), request.nonce.as_deref()) {
             return Err(turn_away(invalid.to_string()).await);
         }
-        let answer = self.answer_host(&request).await;
+        let site = InvitedSite::of(&known, until, &request)?;
+        let answer = async {
+            OptionFuture::from(site.as_ref().map(|site| self.pair(site, &request, false))).await.transpose()?;
+            self.answer_host(&request).await
+        }
+        .await;
         let recorded = self.record_use(until, &request, client, answer.as_ref().err()).await;
-        answer.and_then(|answer| recorded.map(|()| answer))
+        let answer = answer.and_then(|answer| recorded.map(|()| answer))?;
+        let site_settings = match &site {
+            Some(site) if !request.is_dry_run => Some(self.pair(site, &request, true).await?),
+            checked => checked.as_ref().map(|_| serde_json::Map::new()),
+        };
+        let is_standby_cluster = self.shared.read(|state| state.settings.is_standby_cluster());
+        Ok(JoinAnswer { site_settings, is_standby_cluster, ..answer })
     }
 
     /// The keys of the first group, which records the invitations and sees the members of all.
@@ -148,11 +161,14 @@ impl AgentNode {
         self.check_name(group.unwrap_or(&view), request).await?;
         let server_version = self.live(true).await.map(|live| live.server_version);
         let files = Arc::clone(&self.files);
-        let (parts, list) = blocking(move || collect(&files)).await.map_err(|why| self.cannot_invite(&why))?;
+        let (mut parts, list) = blocking(move || collect(&files)).await.map_err(|why| self.cannot_invite(&why))?;
+        parts.etcd_servers.take_if(|_| request.new_site.is_some());
+        second_site::check_name(&view, request)?;
         check_ports(&me, request, if parts.etcd_servers.is_some() { MAX_PORTS } else { MEMBER_PORTS }).await?;
         check_host_name(&list, request).await?;
         check_distinct(&view, &list, &request.name)?;
-        let services = reached(services(&view, parts.etcd_servers.as_deref().unwrap_or_default())).await;
+        let services =
+            reached(services(&view.with_other_site(), parts.etcd_servers.as_deref().unwrap_or_default())).await;
         let (data_bytes, locales) = self.server_health.databases().await.unzip();
         let etcd = self.gateway.own_etcd().await.ok().flatten().filter(|_| request.is_dry_run);
         let etcd_version = OptionFuture::from(etcd.as_ref().map(OwnEtcd::oldest_version)).await.flatten();

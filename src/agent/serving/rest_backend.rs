@@ -13,7 +13,7 @@ use crate::api;
 use crate::api::gateway::DcsGateway;
 use crate::api::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
 use crate::api::login::{DatabaseUser, LoginResult};
-use crate::api::rotation::RotationMember;
+use crate::api::rotation::{RotationMember, SiteRotation};
 use crate::api::server_health::ServerHealth;
 use crate::api::{FailoverForecast, FailsafeRefusal, FailsafeRequest, LiveStatus, NodeCommand, NodeFacts, RoleState};
 use crate::cluster::access::Requester;
@@ -126,6 +126,8 @@ impl api::RestBackend for AgentNode {
                 namesakes: state.namesakes.clone(),
                 copying: self.operations.backups().copy_progress(),
                 backup: state.backup.clone().filter(|_| holds_lock),
+                sites: self.shared.sites.report(),
+                knows_sites: state.settings.sites.is_some(),
                 ..MemberReport::of_server(&state.instance)
             },
             is_unable: state.unable_from.is_some_and(|at| at <= Instant::now()),
@@ -264,6 +266,10 @@ impl api::RestBackend for AgentNode {
 
     async fn shards(&self, with_plan: bool) -> Result<Vec<DatabaseShards>, String> {
         self.citus.as_ref().ok_or("this cluster has no groups")?.shards.describe(with_plan).await
+    }
+
+    async fn rotate_for_site(&self, request: SiteRotation) -> Result<Value, String> {
+        self.operations.rotation().serve_site(request).await
     }
 
     fn site_state(&self) -> Option<SiteState> {

@@ -322,6 +322,7 @@ pub(super) fn describe(endpoint: Endpoint) -> RouteText {
             "The leader of a Citus worker tells the coordinator that it stops or starts. The answer to `before_demote` \
              comes when the writes are paused; it is 503 if they are not.",
         ),
+        Endpoint::SiteRotation => internal("The part of the standby site in `rotate authority`."),
         Endpoint::SiteState => internal("What this member knows of two sites; `null` if there is only one."),
         Endpoint::SiteExchange => internal("The agents of two sites tell each other which one writes."),
         Endpoint::Shards => {

@@ -179,7 +179,7 @@ async fn changes_and_refusals_are_recorded_with_what_was_verified() {
 }
 
 /// These change nothing, or are recorded by the agent, which knows more.
-const NOT_RECORDED_HERE: [&str; 7] = [
+const NOT_RECORDED_HERE: [&str; 9] = [
     "POST /join",
     "PUT /dcs/operations",
     "PUT /dcs/runs",
@@ -187,6 +187,7 @@ const NOT_RECORDED_HERE: [&str; 7] = [
     "POST /sigterm",
     "POST /citus",
     "POST /site",
+    "POST /site/authority",
     "POST /mpp",
 ];
 

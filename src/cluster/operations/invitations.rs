@@ -34,6 +34,9 @@ pub struct InvitationRecord {
     /// An operator has ended it.
     #[serde(default)]
     pub is_revoked: bool,
+    /// If it is for the first host of a second site: the name of the cluster's own site, and that of the new one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sites: Option<[String; 2]>,
 }
 
 /// Why a member does not accept a token.
@@ -78,7 +81,7 @@ impl Operations {
         let until = (wanted..u32::MAX).find(is_free).unwrap_or(u32::MAX);
         self.put(Operation {
             outcome: Some(OperationOutcome { at_ms: operation.at_ms, result: OperationResult::Done, message: None }),
-            invitation: Some(InvitationRecord { until, uses, ..InvitationRecord::default() }),
+            invitation: Some(InvitationRecord { until, uses, ..operation.invitation.clone().unwrap_or_default() }),
             ..operation.clone()
         });
         until

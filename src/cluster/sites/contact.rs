@@ -185,6 +185,8 @@ pub struct SiteReport {
     pub silent_since: Option<i64>,
     /// Why the last request to that leader has failed.
     pub failure: Option<String>,
+    /// The other site answers that it has no record of this one.
+    pub is_disowned: bool,
     /// The WAL that the standby site is known to lack; `None`: nothing is known.
     pub lag_bytes: Option<u64>,
     /// For how long it has lacked the oldest of it.
@@ -195,6 +197,13 @@ pub struct SiteReport {
     pub leader: MemberName,
     /// The members there, each with its state.
     pub members: Vec<(MemberName, String)>,
+}
+
+impl SiteReport {
+    /// The site that follows.
+    pub fn standby(&self) -> &String {
+        if self.writer == self.here { &self.other } else { &self.here }
+    }
 }
 
 /// Why no primary may begin in the site that its record names as the writer.

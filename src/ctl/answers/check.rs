@@ -35,6 +35,7 @@ pub fn findings(view: &MembersView, limits: &CheckLimits, now: i64) -> Vec<Healt
     findings.extend(archive(view, now));
     findings.extend(backup(view, now));
     findings.extend(super::citus::groups(view));
+    findings.extend(super::two_sites::finding(view, now));
     // Without a majority of etcd, the other problems are its consequences.
     findings.insert(if view.etcd_outage().is_some() { 0 } else { findings.len() }, dcs(view));
     super::citus::name_groups(view, &mut findings);

@@ -89,13 +89,19 @@ impl Condition {
         match self {
             Self::Leader => match selected.iter().find(|row| row.role.is_leader()) {
                 None => Some(member.map_or_else(|| "nobody leads".to_owned(), |name| format!("{name} does not lead"))),
+                Some(row) if view.site_report().is_some_and(|report| report.closed.is_some()) => {
+                    Some(format!("{} leads, and its site is closed", row.name))
+                }
                 Some(row) => {
                     is_idle(row).then(|| format!("{} leads, and {}", row.name, in_state("its server", &row.state)))
                 }
             },
             Self::Healthy => {
                 let of_etcd = view.etcd_problems().into_iter().map(|problem| problem.text).collect();
-                let problems = [view.problem_texts(), view.missing_texts(), of_etcd].concat();
+                // A stream counts as running until its time limit, also if the link is cut.
+                let cut_off = view.site_report().filter(|it| it.writer != it.here && it.silent_since.is_some());
+                let of_link = Vec::from_iter(cut_off.map(|report| format!("site {} is silent", report.other)));
+                let problems = [view.problem_texts(), view.missing_texts(), of_etcd, of_link].concat();
                 Some(problems.join("; ")).filter(|problems| !problems.is_empty()).or_else(|| awaited_witnesses(view))
             }
             Self::Streaming | Self::Replayed(_) if replicas().next().is_none() => {

@@ -56,6 +56,12 @@ impl<'a> Consumers<'a> {
         (!slots.is_empty()).then_some(Self { slots, reports, leader })
     }
 
+    /// The names of all slots, and whether a consumer is connected to one.
+    pub fn all_slots(&self) -> (String, bool) {
+        let names = Vec::from_iter(self.slots.iter().map(|slot| slot.name.as_str()));
+        (names.join(", "), self.slots.iter().any(|slot| slot.is_active))
+    }
+
     /// The slots that would not work on this member, each with the reason. `None`: that is not known.
     fn unusable(&self, member: &str) -> Option<Vec<(&'a LogicalSlot, String)>> {
         let copies = slots_of(self.reports, member)?;

@@ -112,6 +112,9 @@ pub fn explain(survey: &Survey, question: &Question, decisions: &BTreeMap<String
         Question::Switchover => facts.switchover(&mut explanation),
         Question::Member(name) => facts.member(name, &mut explanation),
     }
+    if *question == Question::Leader {
+        super::two_sites::add_to(&mut explanation, &facts.members, now);
+    }
     if matches!(question, Question::Leader | Question::Failover) {
         facts.own_etcd(&mut explanation);
     }

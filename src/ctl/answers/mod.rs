@@ -24,6 +24,7 @@ mod requirements;
 mod roles;
 pub mod servers;
 mod sites;
+pub mod two_sites;
 
 /// The worst severity of the findings; [`Severity::Ok`] if there are none.
 pub fn worst(findings: &[HealthFinding]) -> Severity {

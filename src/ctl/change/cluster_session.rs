@@ -206,6 +206,12 @@ impl<'a> ClusterSession<'a> {
         self.context.call_dcs(what, self.dcs.read_runs()).await
     }
 
+    /// Records this command as one about a site with another DCS: the keys here do not show its outcome.
+    pub(crate) async fn record_for_site(&self) -> Result<(), CtlError> {
+        let change = Operation { command: format!("{} --site", self.context.command), ..Operation::default() };
+        if self.context.extended.dry_run { Ok(()) } else { record::begin(self.context, &self.dcs, change).await }
+    }
+
     /// Records this command, and returns the terms that make a run a part of it. `members`: those that it changes.
     pub(crate) async fn terms(&self, view: &ClusterView, members: Vec<MemberName>) -> Result<OrderTerms, CtlError> {
         let change = Operation { leader: view.leader_name().cloned(), members, ..Operation::default() };

@@ -14,4 +14,5 @@ pub(super) mod own_run;
 pub(super) mod pooler;
 pub(super) mod recovered_tables;
 pub(super) mod replay;
+pub(super) mod two_sites;
 pub(super) mod waiter;

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::member_request::does_leader_pass;
 use crate::api::Client;
+use crate::cluster::sites::SiteRecord;
 use crate::cluster::{ClusterView, Member};
 use crate::config::pooler::{InvalidPooler, Pooler, configured_poolers};
 use crate::postgres::client::libpq::PgEnvironment;
@@ -60,7 +61,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time limit for one check.
 const PROBE_LIMIT: Duration = Duration::from_secs(1);
 
-/// How many checks in a row must reach a primary: for a moment, a load balancer may lead to the old leader, too.
+/// How many checks must reach a primary: for a moment, a load balancer may lead to the old leader, too.
 const PROBES: u32 = 3;
 
 impl Pooler {
@@ -573,16 +574,12 @@ impl PausedPoolers<'_> {
 impl Poolers<'_> {
     /// Returns when the leader accepts writes where PgBouncer connects to.
     async fn wait_for_leader(&self, session: &ClusterSession<'_>, client: &Client) {
-        let is_reached = async || {
-            for _ in 0..PROBES {
-                if !are_writable(&self.routes, self.environment).await
-                    || (self.has_hidden_route && !is_leader_writable(session, client).await)
-                {
-                    return false;
-                }
-            }
-            true
+        let probe = async || {
+            are_writable(&self.routes, self.environment).await
+                && (!self.has_hidden_route || is_leader_writable(session, client).await)
         };
+        // At once, because a login at another site takes several round trips.
+        let is_reached = async || join_all((0..PROBES).map(|_| probe())).await.into_iter().all(|has_passed| has_passed);
         Waiter::every(POLL_INTERVAL).until_true(Duration::MAX, is_reached).await;
         if self.has_hidden_route {
             sleep(SETTLE_TIME).await;
@@ -590,10 +587,14 @@ impl Poolers<'_> {
     }
 }
 
-/// Whether the leader's agent reports a server that accepts writes.
+/// Whether the agent of the leader, or of the writing site's, reports a server that accepts writes.
 async fn is_leader_writable(session: &ClusterSession<'_>, client: &Client) -> bool {
     let Ok(view) = session.load().await else { return false };
-    does_leader_pass(client, &view, "/primary").await
+    let Some(SiteRecord { other, .. }) = SiteRecord::of(&view).filter(|record| !record.writes()) else {
+        return does_leader_pass(client, &view, "/primary").await;
+    };
+    let api_url = other.members.get(&other.leader).map_or("", |addresses| &addresses.api_url);
+    client.get(api_url, Some("/primary")).await.is_ok_and(|answer| answer.status == 200)
 }
 
 #[cfg(test)]

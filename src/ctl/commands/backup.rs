@@ -284,7 +284,8 @@ fn point(point: &RestorePoint) -> RestorePointEntry {
 fn document(cluster: &str, member: &str, state: &BackupState, system_id: Option<&SystemId>) -> BackupList {
     let running = state.running.map(|running| running.work.as_str());
     let all = || state.backups.iter().flatten();
-    let since = all().filter(|it| it.is_intact() && it.is_of(system_id)).map(|backup| backup.ended + 1);
+    let usable = all().filter(|it| it.is_intact() && it.is_of(system_id) && state.is_continued(it));
+    let since = usable.map(|backup| backup.ended + 1);
     let failed = state.failed.as_ref().map(|failed| &failed.why);
     // If there is a later backup, another member has led since.
     let is_recent = |ended: &&EndedWork| state.last().is_none_or(|last| last.ended <= ended.at);

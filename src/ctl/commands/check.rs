@@ -42,7 +42,7 @@ pub struct CheckArgs {
 }
 
 /// Values of `--only`.
-const TOPICS: [&str; 14] = [
+const TOPICS: [&str; 15] = [
     "leader",
     "members",
     "replication",
@@ -54,6 +54,7 @@ const TOPICS: [&str; 14] = [
     "archive",
     "backup",
     "dcs",
+    "other_site",
     OF_SERVERS[0],
     OF_SERVERS[1],
     OF_SERVERS[2],

@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value};
 
+use crate::cluster::sites::SiteRecord;
 use crate::cluster::{ClusterView, MemberName, Role};
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Asks, Features};
@@ -124,6 +125,16 @@ pub(in crate::ctl) const PROMOTE: Direction = Direction {
 
 /// The leader, which gets the request. Returns a refusal if there is none, or if the cluster already has the role.
 pub(in crate::ctl) fn find_leader(view: &ClusterView, direction: &Direction) -> Result<MemberName, Refusal> {
+    if let Some(record) = SiteRecord::of(view) {
+        let site = if direction.role == Role::Primary { &record.here } else { &record.other.name };
+        let refusal = Refusal::new(format!(
+            "this cluster is one of two sites, which a {} would not both know of",
+            direction.noun
+        ));
+        return Err(refusal.advise(format!(
+            "pgherdctl switchover --site {site}; if the writer is lost: pgherdctl runbook data-centre-lost"
+        )));
+    }
     let Some(leader) = view.leader_name() else {
         let refusal = Refusal::new(format!("Cluster has no leader, {} is not possible", direction.noun));
         return Err(refusal.advise("look at `list`, and at the logs of its members"));

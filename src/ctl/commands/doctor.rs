@@ -82,6 +82,17 @@ async fn from_dcs(
     )?;
     found.extend(servers::findings(&survey, &reports));
     found.extend(database_logins::refused(name, &logins));
+    // A site that cannot be read has its finding already.
+    if let Some(record) = &survey.settings.sites
+        && let Ok(far) = gather::other_site::FarCluster::of(context, record).await
+        && let Some(theirs) = far.view.config_document()
+    {
+        found.extend(crate::ctl::answers::two_sites::settings(
+            name,
+            &record.other.name,
+            [&survey.settings.document, theirs],
+        ));
+    }
     let poolers = survey.view.config_document().map(configured_poolers).unwrap_or_default();
     found.extend(join_all(poolers.iter().map(|it| pooler::finding(context.environment, &survey.view, it))).await);
     Ok(found)

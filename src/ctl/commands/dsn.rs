@@ -51,7 +51,7 @@ pub(super) async fn run(context: &Context<'_>, args: &DsnArgs) -> Result<Exit, C
         return Err(CtlError::new(text).next("correct postgresql.connect_address of this member"));
     }
     let dsn = match args.uri {
-        true => uri(&view, args).ok_or_else(|| targets::no_address(&found.name))?,
+        true => uri(&view.with_other_site(), args).ok_or_else(|| targets::no_address(&found.name))?,
         false => format!("host={host} port={port}"),
     };
     let text = match context.extended.format {

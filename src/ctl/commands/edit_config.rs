@@ -2,10 +2,12 @@
 
 use serde_json::{Map, Value};
 
+use crate::cluster::sites::{SiteRecord, refusal_of_edit};
 use crate::cluster::{ClusterView, ConfigKey, Member, Operation, config_change};
 use crate::config::by_role::split_parameter;
 use crate::config::yaml::{self as yaml_text, YamlError};
 use crate::config::{TimingLimits, merge};
+use crate::ctl::answers::two_sites;
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Asks, Completion, Features, PgherdctlOnly};
 use crate::ctl::change::cluster_session::ClusterSession;
@@ -216,7 +218,7 @@ impl Editing<'_> {
 
     /// Refuses what cannot be stored, not even with `--force`.
     fn check(&self, before: &Value, after: &Value) -> Result<(), CtlError> {
-        document(after)?;
+        check_sites(before.as_object(), document(after)?)?;
         let rejected = rejected_by_patroni(before, after);
         if self.limits == TimingLimits::Pgherd || rejected.is_empty() {
             return Ok(());
@@ -400,6 +402,11 @@ fn document(after: &Value) -> Result<&Map<String, Value>, CtlError> {
         .ok_or_else(|| CtlError::new("the new configuration is not a YAML mapping").next("write lines like `ttl: 30`"))
 }
 
+fn check_sites(before: Option<&Map<String, Value>>, after: &Map<String, Value>) -> Result<(), CtlError> {
+    let refusal = before.and_then(|before| refusal_of_edit(before, after));
+    refusal.map_or(Ok(()), |why| Err(CtlError::new(why).next("leave these settings as `show-config` shows them")))
+}
+
 pub(in crate::ctl) async fn store(
     context: &Context<'_>,
     name: &str,
@@ -410,12 +417,18 @@ pub(in crate::ctl) async fn store(
     let dcs = context.dcs(name, groups)?;
     let what = format!("could not write the configuration of cluster {name}");
     let after = document(&change.after)?;
+    check_sites(key.document.as_ref(), after)?;
     let changes = config_change::changes(&key.document.clone().unwrap_or_default(), after);
     record::begin(context, &dcs, Operation { config: Some(changes), ..Operation::default() }).await?;
     context.log.add(CommandEvent::Requested(format!("change of the configuration of cluster {name}")));
     let written = context.write_dcs(what, dcs.write_config(after, Some(key.version))).await;
     if written.map_err(|error| change.keep_edited(error))? {
         context.report("Configuration changed")?;
+        if let Some((before, record)) = key.document.as_ref().zip(SiteRecord::read(after))
+            && two_sites::settings(name, &record.other.name, [before, after]).is_some()
+        {
+            context.ui.warn(&format!("site {} has its own settings, and needs the same change", record.other.name))?;
+        }
         return Ok(Exit::Done);
     }
     let error = CtlError::new("Config modification aborted due to concurrent changes")

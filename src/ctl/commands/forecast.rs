@@ -32,6 +32,7 @@ pub(super) async fn run(context: &Context<'_>, args: &ForecastArgs) -> Result<Ex
     if let (Some(consumers), Some(next)) = (Consumers::of(&survey.view, &reports), forecast.successors.first()) {
         forecast.consumers = consumers.losses(next);
     }
+    forecast.sites.extend(crate::ctl::answers::two_sites::loss(&survey.members()));
     let group = gather::citus::own_group(context, name).await;
     forecast.shards = group.map(|(group, report)| impact_of_failover(report.as_ref(), group));
     let format = context.extended.format.unwrap_or_default();

@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::cluster::ClusterView;
+use crate::cluster::sites::SiteRecord;
 use crate::cluster::tags::as_integer;
 use crate::config::LocalConfig;
 use crate::config::address::split_host_port;
@@ -169,11 +170,13 @@ pub(super) async fn run(context: &Context<'_>, command: &GenerateCommand) -> Res
     let ctl = &context.settings.ctl;
     let (program, cluster, text) = match command {
         GenerateCommand::Haproxy(args) => {
-            let cluster = Cluster::load(context, args.cluster.given()).await?;
+            let mut cluster = Cluster::load(context, args.cluster.given()).await?;
+            (cluster.members, _) = endpoints(&cluster.view.with_other_site());
             let (address, primary, replicas) = (args.listen.clone(), args.port, args.replica_port);
             let listen = haproxy::Listen { address, primary, replicas };
             args.dns.iter().try_for_each(|_| cluster.check_alike())?;
-            let text = haproxy::configuration(&cluster.name, &cluster.members, args.dns.as_deref(), &listen, ctl);
+            let (dns, has_other_site) = (args.dns.as_deref(), SiteRecord::of(&cluster.view).is_some());
+            let text = haproxy::configuration(&cluster.name, &cluster.members, dns, &listen, ctl, has_other_site);
             ("haproxy", Some(cluster.name), text)
         }
         GenerateCommand::Pgbouncer(args) => {

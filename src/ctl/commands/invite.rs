@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use crate::api::invitation::{Authority, TOKEN_VARIABLE};
 use crate::cluster::operations::invitations::{InvitationRecord, MAX_USES, USUAL_SECONDS, USUAL_USES};
-use crate::cluster::{Operation, OperationOutcome, OperationResult, Operations};
+use crate::cluster::{ClusterView, Operation, OperationOutcome, OperationResult, Operations};
+use crate::config::backup::shell_quote;
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::Features;
 use crate::ctl::args::time_span::duration;
 use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::two_sites::pairing;
 use crate::ctl::documents::{Invitation, InvitationList, OpenInvitation};
 use crate::ctl::log::record;
 use crate::ctl::render::{Format, operations as render, pgherdctl};
@@ -28,6 +30,7 @@ Examples:
   pgherdctl invite demo
   pgherdctl invite demo --for 10min --uses 1
   pgherdctl invite demo --group 2
+  pgherdctl invite demo --site west --here east
   pgherdctl invite demo --list
   pgherdctl invite demo --revoke")]
 pub struct InviteArgs {
@@ -39,6 +42,15 @@ pub struct InviteArgs {
     /// How many hosts may use the invitation; 4 by default
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_USES)))]
     pub uses: Option<u8>,
+    /// Invite the first host of a second site, which gets this name and a DCS of its own
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["uses", "list", "revoke"])]
+    pub site: Option<String>,
+    /// With --site: the name of the present site; by default the `site` of its members
+    #[arg(long, value_name = "NAME", requires = "site")]
+    pub here: Option<String>,
+    /// With --site: make the standby cluster that has a member with this REST API the second site, with its data
+    #[arg(long, value_name = "URL", requires = "site", conflicts_with = "duration")]
+    pub standby: Option<String>,
     /// Show the invitations that a host could still use, without their tokens
     #[arg(long, conflicts_with_all = ["duration", "uses", "revoke"])]
     pub list: bool,
@@ -64,6 +76,23 @@ pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit
     if args.revoke {
         return revoke(context, &session).await;
     }
+    let Some(new) = &args.site else { return invite(&session, &view, args, None).await };
+    let here = pairing::check(&session, &view, args.here.as_deref(), new).await?;
+    match args.standby.clone() {
+        Some(url) if url.contains("://") => Box::pin(pairing::adopt(&session, &view, [&here, new], url)).await,
+        Some(_) => Err(CtlError::usage("--standby needs a URL, such as https://10.1.0.1:8008")),
+        None => invite(&session, &view, args, Some([here, new.clone()])).await,
+    }
+}
+
+/// `sites`: as in [`InvitationRecord::sites`].
+async fn invite(
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+    args: &InviteArgs,
+    sites: Option<[String; 2]>,
+) -> Result<Exit, CtlError> {
+    let (context, name) = (session.context(), session.cluster);
     let issuer = match context.through_members(name)? {
         Some(members) => Issuer::Member(members),
         None => Issuer::ThisHost(Authority::read(context.settings.ctl.cacert.as_deref()).map_err(|error| {
@@ -79,7 +108,9 @@ pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit
             .next("set restapi.certfile and restapi.keyfile on each member")
     })?;
     let seconds = args.duration.map_or(USUAL_SECONDS.into(), |time| time.as_secs());
-    let (operation, uses) = (record::operation(context), args.uses.unwrap_or(USUAL_USES));
+    let uses = args.uses.unwrap_or(if sites.is_some() { 1 } else { USUAL_USES });
+    let invitation = Some(InvitationRecord { sites, ..InvitationRecord::default() });
+    let operation = Operation { invitation, ..record::operation(context) };
     let invite = |operations: &mut Operations| operations.invite(&operation, seconds, uses);
     let until = session.change_operations("the invitation could not be recorded", invite).await?;
     let token = match issuer {
@@ -94,8 +125,13 @@ pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit
     if group.is_empty() && (context.settings.citus.is_some() || !view.workers.is_empty()) {
         context.ui.warn("a new member needs its group: add --group NUMBER to this line, or to `invite`")?;
     }
-    let command =
-        format!("{TOKEN_VARIABLE}={token} pgherd join {}{group}", crate::config::backup::shell_quote(&address));
+    let member = shell_quote(&address);
+    let command = match &args.site {
+        Some(site) => {
+            format!("{TOKEN_VARIABLE}={token} pgherd init {} --standby-of {member} --site {site}", shell_quote(name))
+        }
+        None => format!("{TOKEN_VARIABLE}={token} pgherd join {member}{group}"),
+    };
     let text = match context.extended.format {
         None | Some(Format::Pretty) => pgherdctl::field(&command),
         Some(format) => {

@@ -13,6 +13,7 @@ use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::handover::{ConsumerArgs, hand_over};
 use crate::ctl::change::member_request::MemberRequest;
 use crate::ctl::change::pooler::PoolerArgs;
+use crate::ctl::change::two_sites::pairing;
 use crate::ctl::change::{citus, claims};
 use crate::ctl::gather::last_contact::last_contact;
 use crate::ctl::gather::member_cache::{CachedMember, MemberCache};
@@ -42,13 +43,17 @@ first hands over. If the command is interrupted, repeat it.
 If commits would wait without the member, it needs --force.
 
 Examples:
-  pgherdctl leave demo node3")]
+  pgherdctl leave demo node3
+  pgherdctl leave demo --site west")]
 pub struct LeaveArgs {
     #[command(flatten)]
     pub cluster: ClusterArgs,
     /// The member to remove
-    #[arg(value_name = "MEMBER_NAME", required = true, add = Completion::Member)]
-    pub member: String,
+    #[arg(value_name = "MEMBER_NAME", required_unless_present = "site", add = Completion::Member)]
+    pub member: Option<String>,
+    /// Instead of a member, remove the standby site of two
+    #[arg(long, value_name = "NAME", add = Completion::Sites)]
+    pub site: Option<String>,
     /// Do not ask for confirmation
     #[arg(long)]
     pub force: bool,
@@ -67,13 +72,17 @@ If the member starts again, it joins again, unless the cluster has its own etcd.
 For a member that runs, use `leave`.
 
 Examples:
-  pgherdctl forget demo node2")]
+  pgherdctl forget demo node2
+  pgherdctl forget demo --site west")]
 pub struct ForgetArgs {
     #[command(flatten)]
     pub cluster: ClusterArgs,
     /// The member to remove
-    #[arg(value_name = "MEMBER_NAME", required = true, add = Completion::Missing)]
-    pub member: String,
+    #[arg(value_name = "MEMBER_NAME", required_unless_present = "site", add = Completion::Missing)]
+    pub member: Option<String>,
+    /// Instead of a member, remove the standby site of two
+    #[arg(long, value_name = "NAME", add = Completion::Sites)]
+    pub site: Option<String>,
 }
 
 /// The member to remove, and its cluster.
@@ -86,9 +95,30 @@ struct Removal<'a> {
     is_forced: bool,
 }
 
+/// With `--site`, the only word names the cluster, although the parser takes it for a member.
+fn of_site<'a>(
+    context: &'a Context<'a>,
+    cluster: &'a ClusterArgs,
+    word: Option<&'a str>,
+) -> Result<ClusterSession<'a>, CtlError> {
+    if cluster.given().is_some() && word.is_some() {
+        return Err(CtlError::usage("name either a member or --site"));
+    }
+    ClusterSession::new(context, context.cluster_name(cluster.given().or(word))?, context.default_group())
+}
+
 /// Runs `leave`.
 pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit, CtlError> {
-    let removal = Removal::new(context, args.cluster.given(), &args.member)?;
+    if let Some(site) = &args.site {
+        return Box::pin(pairing::separate(
+            &of_site(context, &args.cluster, args.member.as_deref())?,
+            site,
+            false,
+            args.force,
+        ))
+        .await;
+    }
+    let removal = Removal::new(context, args.cluster.given(), args.member.as_deref().unwrap_or_default())?;
     let view = removal.session.load_known().await?;
     let removal = Removal { is_forced: args.force, ..removal.with_name_of_host(&view).await };
     citus::check_last_member(&removal.session, &view, &removal.name).await?;
@@ -109,7 +139,16 @@ pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit,
 
 /// Runs `forget`.
 pub(super) async fn forget(context: &Context<'_>, args: &ForgetArgs) -> Result<Exit, CtlError> {
-    let removal = Removal::new(context, args.cluster.given(), &args.member)?;
+    if let Some(site) = &args.site {
+        return Box::pin(pairing::separate(
+            &of_site(context, &args.cluster, args.member.as_deref())?,
+            site,
+            true,
+            false,
+        ))
+        .await;
+    }
+    let removal = Removal::new(context, args.cluster.given(), args.member.as_deref().unwrap_or_default())?;
     let view = removal.session.load_known().await?;
     let removal = removal.with_name_of_host(&view).await;
     let (name, cluster) = (&removal.name, removal.session.cluster);

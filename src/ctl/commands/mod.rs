@@ -254,7 +254,9 @@ impl Command {
     /// What decides the group of this command, beside `--group`.
     pub(super) fn group_subject(&self) -> GroupSubject<'_> {
         use generate::GenerateCommand::{Haproxy, Pgbouncer};
-        if let Self::Leave(leave::LeaveArgs { member, .. }) | Self::Forget(leave::ForgetArgs { member, .. }) = self {
+        if let Self::Leave(leave::LeaveArgs { member: Some(member), site: None, .. })
+        | Self::Forget(leave::ForgetArgs { member: Some(member), site: None, .. }) = self
+        {
             return GroupSubject::Host(member);
         }
         if let Self::Op(command) = self {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::api::Client;
 use crate::api::login::{DatabaseUser, LoginResult};
 use crate::cluster::rotation::{USUAL_WAIT, sharing_groups};
+use crate::cluster::sites::SiteRecord;
 use crate::cluster::{ClusterView, MemberName, Operation};
 use crate::config::CtlConfig;
 use crate::ctl::args::cluster::ClusterArgs;
@@ -136,9 +137,10 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
     let new = NewPassword::find(context, args)?;
     let session = ClusterSession::new(context, cluster, context.groups())?;
     let view = session.load_known().await?;
+    check_writer(&view)?;
     let rotation = Rotation {
         context,
-        members: members(&view)?,
+        members: members(&view.with_other_site())?,
         new,
         limit: Duration::from_secs(args.within),
         is_forced: args.force,
@@ -151,6 +153,13 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
     };
     let waits = end == Exit::Done && rotation.session.has_wait_option() && !context.extended.dry_run;
     if waits { rotation.session.wait_until_healthy(&rotation.view).await } else { Ok(end) }
+}
+
+/// Two sites share their secrets, and only the writer can set passwords.
+fn check_writer(view: &ClusterView) -> Result<(), CtlError> {
+    let Some(record) = SiteRecord::of(view).filter(|record| !record.writes()) else { return Ok(()) };
+    let next = format!("run it in site {}, for both sites", record.other.name);
+    Err(CtlError::new(format!("site {} only follows", record.here)).next(next))
 }
 
 /// The members, all of which must be able to say whether they have the new password.

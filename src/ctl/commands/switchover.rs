@@ -5,6 +5,7 @@ use crate::ctl::args::features::{Asks, Completion, Features};
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::handover::{ConsumerArgs, hand_over};
 use crate::ctl::change::pooler::PoolerArgs;
+use crate::ctl::change::two_sites::WriterCommand;
 use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions};
 use crate::ctl::{Context, CtlError, Exit};
 
@@ -34,15 +35,20 @@ pub struct SwitchoverArgs {
 /// Arguments of `failover`.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(add = Features { wait: true, ..Features::CHANGE }.asking(Asks::Questions), after_help = "\
+With two sites, --site lets this one accept writes without the other, whose
+later commits are lost. That waits until the other has been silent for three
+`ttl`, unless --force is given.
+
 Examples:
-  pgherdctl failover demo --candidate node2")]
+  pgherdctl failover demo --candidate node2
+  pgherdctl failover demo --site west")]
 pub struct FailoverArgs {
     #[command(flatten)]
     pub cluster: ClusterArgs,
     /// The new leader
     #[arg(long, value_name = "NAME", add = Completion::Candidates)]
     pub candidate: Option<String>,
-    /// Offer only the members of this site when asking for the new leader
+    /// The site that shall write; if it shares the DCS, only its members are offered as the new leader
     #[arg(long, value_name = "NAME", add = Completion::Sites)]
     pub site: Option<String>,
     /// Do not ask for confirmation at any point
@@ -61,6 +67,9 @@ impl FailoverArgs {
 pub(super) async fn run(context: &Context<'_>, args: &SwitchoverArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.given())?;
     let session = ClusterSession::new(context, cluster, context.groups())?;
+    if let Some(command) = WriterCommand::find(&session, HandoverKind::Switchover, &args.options, args.force).await? {
+        return Box::pin(command.switch_over(&args.poolers, &args.consumers)).await;
+    }
     hand_over(session, HandoverKind::Switchover, &args.options, args.force, &args.poolers, &args.consumers).await
 }
 
@@ -69,6 +78,9 @@ pub(super) async fn failover(context: &Context<'_>, args: &FailoverArgs) -> Resu
     let options = args.options();
     let cluster = context.cluster_name(args.cluster.given())?;
     let session = ClusterSession::new(context, cluster, context.groups())?;
+    if let Some(command) = WriterCommand::find(&session, HandoverKind::Failover, &options, args.force).await? {
+        return Box::pin(command.take_over()).await;
+    }
     hand_over(session, HandoverKind::Failover, &options, args.force, &PoolerArgs::none(), &ConsumerArgs::default())
         .await
 }

@@ -273,6 +273,9 @@ mod tests {
         "database",
         "lost",
         "dns",
+        "site",
+        "here",
+        "standby",
         "user",
         "options",
     ];

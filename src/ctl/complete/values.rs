@@ -147,7 +147,7 @@ impl ValueLookup {
                 let candidates = parts(&view).flat_map(switchover::candidates);
                 candidates.map(|name| (name.to_owned(), describe(&view, name))).collect()
             }
-            Completion::Sites => plain(view.sites().into_iter().map(str::to_owned).collect()),
+            Completion::Sites => plain(view.with_other_site().sites().into_iter().map(str::to_owned).collect()),
             Completion::Settings => plain(paths(view.config_document())),
             Completion::Parameters => {
                 const PREFIX: &str = "postgresql.parameters.";

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use crate::cluster::etcd_state::EtcdState;
 use crate::ctl::view::{MissingMember, ShownRole, Sync, WaitingCommits};
 
-use super::Document;
+use super::{Document, TwoSites};
 
 /// Clusters with their members: `list` and `topology`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -53,6 +53,8 @@ pub struct Cluster {
     pub commit_wait: Option<WaitingCommits>,
     /// Whether this is a standby cluster, which replicates from another cluster.
     pub standby_cluster: bool,
+    /// Null unless the cluster is one of two sites, and has a leader.
+    pub two_sites: Option<TwoSites>,
     /// The scheduled switchover; null if there is none.
     pub scheduled_switchover: Option<ScheduledSwitchover>,
     /// Sorted by name; in `topology`, each member follows its upstream.

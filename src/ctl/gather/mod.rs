@@ -17,6 +17,7 @@ pub(super) mod member_cache;
 mod member_responses;
 pub(super) mod members_fallback;
 pub(super) mod operations;
+pub(super) mod other_site;
 pub(super) mod own_etcd;
 pub(super) mod pause_origins;
 pub(super) mod senders;

@@ -34,6 +34,7 @@ pub(in crate::ctl) async fn begin(
         return Ok(());
     }
     let Operation { id, at_ms, command, actor, reason, .. } = operation(context);
+    let command = if change.command.is_empty() { command } else { change.command };
     let operation = Operation { id, at_ms, command, actor, reason, ..change };
     write(context, dcs, &operation).await?;
     context.log.add(CommandEvent::Recorded(Box::new(operation), Arc::clone(dcs)));

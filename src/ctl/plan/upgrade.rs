@@ -2,6 +2,7 @@
 
 use jiff::{Timestamp, Zoned};
 
+use crate::cluster::sites::SiteRecord;
 use crate::cluster::upgrade::{UpgradeOrder, UpgradeOutcome, UpgradeRecord, UpgradeState};
 use crate::cluster::{ClusterView, Member, MemberName, MemberReport};
 use crate::config::backup::shell_quote;
@@ -52,6 +53,13 @@ pub(crate) fn refusals(input: &UpgradeInput<'_>) -> Vec<UpgradeRefusal> {
     let mut add = |why: String, next: String| found.push(UpgradeRefusal { why, next });
     if mode.is_paused {
         add("the cluster is in maintenance mode".to_owned(), format!("pgherdctl resume {cluster}"));
+    }
+    if let Some(record) = SiteRecord::of(view).filter(|record| record.writes() && !order.rehearse) {
+        let (other, next) = (record.other.name, "remove it, and create it again after the upgrade");
+        add(
+            format!("site {other} cannot follow an upgrade"),
+            format!("{next}: pgherdctl leave {cluster} --site {other}"),
+        );
     }
     if mode.is_standby_cluster {
         let next = "upgrade the cluster that it follows, and create this one again".to_owned();

@@ -8,8 +8,8 @@ use super::grid::Column;
 use super::pgherdctl::{self, StyledCell};
 use super::{Format, TermStyle};
 use crate::cluster::{LeaderChange, Lsn, Operation, Operations, PROMOTED};
-use crate::ctl::documents::{History, HistoryEntry};
-use crate::ctl::view::{HistoryView, bytes, cause, cell_text, counted, pause};
+use crate::ctl::documents::{History, HistoryEntry, SiteChangeEntry};
+use crate::ctl::view::{HistoryView, bytes, cause, cell_text, counted, pause, site_change};
 
 /// How long the cluster was on each timeline: from the end of the previous timeline to its own end.
 fn durations(view: &HistoryView) -> Vec<Option<SignedDuration>> {
@@ -41,7 +41,7 @@ impl Line<'_> {
 
     /// Time, the new timeline as `list` shows it, leader, cause and cost. Without a record of the new leader, the cause
     /// is PostgreSQL's reason. For a promotion, that one only says that there was no recovery target.
-    fn row(&self, zone: &TimeZone) -> Vec<StyledCell> {
+    fn row(&self, next: Option<u64>, zone: &TimeZone) -> Vec<StyledCell> {
         let [ended, _, reason, time, leader] = self.fields.each_ref().map(|value| cell_text(&Some(value.clone())));
         let time = match time.parse::<Timestamp>() {
             Ok(time) => time.to_zoned(zone.clone()).strftime("%Y-%m-%d %H:%M").to_string(),
@@ -49,7 +49,7 @@ impl Line<'_> {
         };
         let timeline = match (self.change(), self.fields[0].as_u64()) {
             (Some(change), _) => change.timeline.to_string(),
-            (None, Some(ended)) => ended.saturating_add(1).to_string(),
+            (None, Some(ended)) => next.unwrap_or(ended.saturating_add(1)).to_string(),
             (None, None) => ended,
         };
         let from = self.change().and_then(|change| change.from.as_ref()).map(|from| from.as_str()).or(self.old_leader);
@@ -122,8 +122,19 @@ pub fn as_pgherdctl(
     let leaders = std::iter::once(None).chain(view.lines.iter().map(|line| line[4].as_str()));
     let line = |(((fields, lasted), operation), old_leader)| Line { fields, lasted, operation, old_leader };
     let lines: Vec<Line<'_>> = found.zip(leaders).map(line).collect();
+    let of_sites = view.site_changes.iter().map(|(from, change)| {
+        let at = Timestamp::from_millisecond(change.at_ms).unwrap_or_default().to_zoned(zone.clone());
+        pgherdctl::field(&format!(
+            "{}  site {from} -> {}: {}",
+            at.strftime("%Y-%m-%d %H:%M"),
+            change.to,
+            site_change(change, from)
+        ))
+    });
     match format {
-        Format::Pretty if lines.is_empty() => format!("Cluster {} has never changed its timeline.", view.cluster),
+        Format::Pretty if lines.is_empty() && view.site_changes.is_empty() => {
+            format!("Cluster {} has never changed its timeline.", view.cluster)
+        }
         Format::Pretty => {
             let columns = [
                 Column::left("Time"),
@@ -133,7 +144,11 @@ pub fn as_pgherdctl(
                 Column::right("Outage"),
                 Column::right("Lost WAL"),
             ];
-            pgherdctl::table(&columns, &lines.iter().map(|line| line.row(zone)).collect::<Vec<_>>(), style)
+            let next = view.lines.iter().skip(1).map(|line| line[0].as_u64());
+            let next = next.chain([view.present.map(|timeline| timeline.0.into())]);
+            let rows = Vec::from_iter(lines.iter().zip(next).map(|(line, next)| line.row(next, zone)));
+            let table = (!rows.is_empty()).then(|| pgherdctl::table(&columns, &rows, style));
+            Vec::from_iter(table.into_iter().chain(of_sites)).join("\n")
         }
         Format::Tsv => {
             std::iter::once(HEAD.to_owned()).chain(lines.iter().map(Line::tsv)).collect::<Vec<_>>().join("\n")
@@ -141,7 +156,14 @@ pub fn as_pgherdctl(
         Format::Name => pgherdctl::field(&view.cluster),
         format => {
             let history = lines.iter().map(Line::entry).collect();
-            pgherdctl::document(&History { cluster: view.cluster.clone(), history }, format)
+            pgherdctl::document(
+                &History {
+                    cluster: view.cluster.clone(),
+                    history,
+                    site_changes: view.site_changes.iter().map(SiteChangeEntry::of).collect(),
+                },
+                format,
+            )
         }
     }
 }

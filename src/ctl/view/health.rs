@@ -296,6 +296,11 @@ fn member_problem(row: &Row, leader: Option<&Row>, lag_limit: u64) -> Option<Pro
         let text = format!("{name} is a primary, too, without the leader key: what clients write there will be lost");
         return Some(Topic::Leader.problem(text).see(Runbook::TwoPrimaries));
     }
+    if let Some(report) = &row.report.sites
+        && let Some(closed) = report.closed
+    {
+        return Some(Topic::Leader.problem(closed.text(&report.here, &report.other)).see(Runbook::DataCentreReturns));
+    }
     // It may still replay WAL from the archive.
     if row.report.connecting_since.is_some() && matches!(row.state.as_str(), "running" | "in archive recovery") {
         return Some(Topic::Replication.problem(format!("{name} cannot connect to its upstream{}", why(row))));

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster::{ClusterView, Operation, Operations};
+use crate::cluster::sites::{SiteChange, SiteRecord};
+use crate::cluster::{ClusterView, Operation, Operations, Timeline};
 
 /// The timeline history of a cluster.
 #[derive(Clone, Debug, PartialEq)]
@@ -12,6 +13,10 @@ pub struct HistoryView {
     /// One entry per ended timeline: its number, the LSN at its end, the reason, the time and the new leader. A missing
     /// value is an empty string.
     pub lines: Vec<[Value; 5]>,
+    /// The timeline after the last line, if its leader has published it. A promotion may skip numbers.
+    pub present: Option<Timeline>,
+    /// The last changes of the site that writes, each with the site that wrote before.
+    pub site_changes: Vec<(String, SiteChange)>,
 }
 
 /// Builds the history from the key `history`. Pure.
@@ -21,7 +26,14 @@ pub fn history(name: &str, cluster: &ClusterView) -> HistoryView {
         let fields = line.as_array().map(Vec::as_slice).unwrap_or_default();
         std::array::from_fn(|i| fields.get(i).cloned().unwrap_or_else(|| json!("")))
     };
-    HistoryView { cluster: name.to_owned(), lines: raw.unwrap_or_default().iter().map(line).collect() }
+    let SiteRecord { here, other, agreed, .. } = SiteRecord::of(cluster).unwrap_or_default();
+    let with_origin = |change: SiteChange| (if change.to == here { &other.name } else { &here }.clone(), change);
+    HistoryView {
+        cluster: name.to_owned(),
+        present: cluster.reported_timeline(),
+        site_changes: agreed.changes.into_iter().map(with_origin).collect(),
+        lines: raw.unwrap_or_default().iter().map(line).collect(),
+    }
 }
 
 impl HistoryView {
@@ -57,7 +69,7 @@ pub fn cause(operation: &Operation) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{Cause, History, LeaderChange, Timeline};
+    use crate::cluster::{Cause, History, LeaderChange};
 
     #[test]
     fn a_line_is_explained_by_the_change_to_the_next_timeline() {

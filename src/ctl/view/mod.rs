@@ -20,6 +20,7 @@ mod runbook;
 mod source;
 mod survey;
 mod text;
+mod two_sites;
 mod upgrade;
 
 pub use citus::{advice_in_group, groups_report};
@@ -46,4 +47,5 @@ pub use runbook::Runbook;
 pub use source::{NO_ANSWER, ViewSource};
 pub use survey::{ServerReport, ServerReports, Survey};
 pub use text::{Cell, bytes, cell_text, copied, counted, fast_failover, in_state, pause, server_version, span};
+pub use two_sites::{site_change, site_members, site_summary};
 pub use upgrade::{stranded_upgrade, upgrade_record};

@@ -17,6 +17,8 @@ pub enum Runbook {
     DcsDown,
     AllHostsLost,
     DataCentreLost,
+    DataCentreReturns,
+    LinkDown,
     GroupLost,
     BackupsFail,
     DataDamaged,
@@ -26,7 +28,7 @@ pub enum Runbook {
 }
 
 /// The topics of `check` and `doctor`, separated by spaces. A finding that knows its cause may name another runbook.
-const TOPICS: [(Runbook, &str); 13] = [
+const TOPICS: [(Runbook, &str); 14] = [
     (Runbook::NoLeader, "leader"),
     (Runbook::CommitsHang, "sync"),
     (Runbook::DiskFull, "disk wal"),
@@ -34,6 +36,7 @@ const TOPICS: [(Runbook, &str); 13] = [
     (Runbook::ReplicaBehind, "replication lag addresses"),
     (Runbook::NoFailover, "takeover candidates pause host_loss sites guard watchdog"),
     (Runbook::DcsDown, "dcs quorum"),
+    (Runbook::LinkDown, "other_site"),
     (Runbook::GroupLost, "groups citus"),
     (Runbook::BackupsFail, "archive backup"),
     (Runbook::DataDamaged, "checksums collation indexes wraparound"),
@@ -90,6 +93,8 @@ impl Runbook {
             Self::DcsDown => named!("dcs-down"),
             Self::AllHostsLost => named!("all-hosts-lost"),
             Self::DataCentreLost => named!("data-centre-lost"),
+            Self::DataCentreReturns => named!("data-centre-returns"),
+            Self::LinkDown => named!("link-down"),
             Self::GroupLost => named!("group-lost"),
             Self::BackupsFail => named!("backups-fail"),
             Self::DataDamaged => named!("data-damaged"),

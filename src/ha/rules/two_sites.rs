@@ -1,9 +1,10 @@
-//! The rules of a cluster that is one of two sites. `ha::sites` has their conditions.
+//! The rules of a cluster that is one of two sites. [`Sites`] has their conditions.
 //!
 //! A change of the writer takes two conditional writes of the record. The first names the leader that begins it, and
 //! the second decides. Whoever goes on without the change first removes the name, so that a decision which is still on
 //! its way to the DCS fails.
 
+use crate::cluster::sites::conditions::Sites;
 use crate::cluster::sites::contact::{Closed, SiteOrderKind};
 use crate::cluster::sites::{KeptCommits, LastCheckpoint, SiteRecord};
 use crate::cluster::{ClusterView, MemberName, StopProgress, Timeline, as_ms};
@@ -12,7 +13,6 @@ use crate::ha::decision::{Step, Task};
 use crate::ha::memory::{DemoteMode, Demotion, RewindState};
 use crate::ha::observation::LockOutcome;
 use crate::ha::reason::{Line, Reason};
-use crate::ha::sites::Sites;
 
 /// How soon a write of the record is repeated.
 const RETRY_MS: u64 = 200;

@@ -8,15 +8,18 @@ use futures::future::join_all;
 
 use super::{RotateArgs, citus};
 use crate::api::host_report::report_of;
+use crate::api::rotation::{SITE_ROTATION_PATH, SiteRotation};
 use crate::cluster::access::{AccessRole, NamedLogin};
 use crate::cluster::operations::order::{Order, OrderTerms};
 use crate::cluster::rotation::{RotationOrder, not_replaced, sharing_groups, sharing_leaders};
+use crate::cluster::sites::SiteRecord;
 use crate::cluster::upgrade::UPGRADE;
 use crate::cluster::{ClusterView, MemberName};
 use crate::config::backup::shell_quote;
 use crate::config::fleet::FLEET_FILE;
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::operation;
+use crate::ctl::gather::other_site::FarCluster;
 use crate::ctl::gather::{logins, own_etcd};
 use crate::ctl::log::CommandEvent;
 use crate::ctl::plan::{Prompt, PromptAnswer};
@@ -43,7 +46,12 @@ async fn replace(session: &ClusterSession<'_>, args: &RotateArgs) -> Result<Exit
     let no_leader = || CtlError::new(format!("cluster {cluster} has no leader")).next("pgherdctl explain");
     let leader = view.leader_name().ok_or_else(no_leader)?;
     sharing_leaders(&view).map_err(|text| CtlError::new(text).next("pgherdctl list"))?;
-    let (role, known) = read_logins(context, &view).await?;
+    super::check_writer(&view)?;
+    let (role, mut known) = read_logins(context, &view).await?;
+    let mut hosts = hosts(context, &view).await;
+    if let Some(record) = SiteRecord::of(&view).filter(|_| role == AccessRole::Administer) {
+        add_other_site(session, &record, &mut hosts, &mut known).await?;
+    }
     if let Some(unknown) = args.keep_login.iter().find(|name| known.iter().all(|(_, login)| login.name != **name)) {
         let error = CtlError::new(format!("cluster {cluster} has no login {unknown}")).with_exit(Exit::NotFound);
         return Err(error.next(format!("pgherdctl login list {cluster}")));
@@ -52,12 +60,11 @@ async fn replace(session: &ClusterSession<'_>, args: &RotateArgs) -> Result<Exit
     let own = context.settings.ctl.authentication.as_ref().map(|(user, _)| user);
     let is_kept = |(_, login): &GroupLogin| args.keep_login.contains(&login.name) || own == Some(&login.name);
     let (kept, revoked): (Vec<_>, Vec<_>) = known.into_iter().partition(is_kept);
-    let order =
-        RotationOrder { hosts: hosts(context, &view).await, keep_logins: names(&kept), within: Some(args.within) };
+    let order = RotationOrder { hosts, keep_logins: names(&kept), within: Some(args.within) };
     // A member refuses and records the order of a lower role, which therefore needs no question.
     let mut is_fleet = false;
     if role == AccessRole::Administer {
-        is_fleet = check_members(session, &view).await?;
+        is_fleet = check_members(session, &view.with_other_site()).await?;
         confirm(session, &view, &order, &revoked, args.force).await?;
     }
     let terms = OrderTerms { force: args.force, ..OrderTerms::default() };
@@ -99,6 +106,32 @@ async fn replace(session: &ClusterSession<'_>, args: &RotateArgs) -> Result<Exit
     }
     let renewed = context.with_present_files()?;
     ClusterSession::new(&renewed, cluster, context.groups())?.wait_until_healthy(&view).await
+}
+
+async fn add_other_site(
+    session: &ClusterSession<'_>,
+    record: &SiteRecord,
+    hosts: &mut Vec<String>,
+    logins: &mut Vec<GroupLogin>,
+) -> Result<(), CtlError> {
+    let (context, site) = (session.context(), &record.other.name);
+    let next = || {
+        format!("run it on a member as root; if that site is lost: pgherdctl forget {} --site {site}", session.cluster)
+    };
+    let far = FarCluster::of(context, record).await.map_err(|error| error.next(next()))?;
+    logins.extend(read_logins(context, &far.view).await?.1);
+    let api_url = far.view.leader_member().and_then(|leader| leader.api_url()).unwrap_or_default();
+    let answer =
+        session.client()?.post(api_url, SITE_ROTATION_PATH, Some(&serde_json::json!(SiteRotation::Names))).await;
+    let names = answer
+        .map_err(|error| error.to_string())
+        .and_then(|it| serde_json::from_str::<Vec<String>>(&it.text).map_err(|_| it.text));
+    hosts.extend(
+        names.map_err(|why| {
+            CtlError::new(format!("the hosts of site {site} are not known")).because(why).next(next())
+        })?,
+    );
+    Ok(())
 }
 
 /// With the group that has issued it.

@@ -9,7 +9,7 @@ use crate::cluster::backup::BackupSummary;
 use crate::cluster::{Lag, printable};
 use crate::ctl::documents::{
     Archiving, BackupHealth, Cluster, ClusterList, Copying, Member, PendingReason, ScheduledRestart,
-    ScheduledSwitchover, SourceWord, Synchronous,
+    ScheduledSwitchover, SourceWord, Synchronous, TwoSites,
 };
 use crate::ctl::render::answers::{alarm, waiting_commits};
 use crate::ctl::render::pgherdctl::{self, Shade};
@@ -17,7 +17,7 @@ use crate::ctl::render::tree::tree;
 use crate::ctl::render::{Format, TermStyle};
 use crate::ctl::view::{
     Groups, KnownFrom, MembersView, MissingMember, Part, Position, Row, ShownRole, bytes, cell_text, copied,
-    fast_failover, in_state, span,
+    fast_failover, in_state, site_members, site_summary, span,
 };
 
 /// Renders one table per cluster, or one document for all clusters, without the final newline.
@@ -72,6 +72,7 @@ fn cluster_document(view: &MembersView, part: &Part, is_tree: bool) -> Cluster {
         sync: part.sync.clone(),
         commit_wait: view.waiting_commits(part),
         standby_cluster: part.mode.is_standby_cluster,
+        two_sites: view.site_report().map(TwoSites::of),
         scheduled_switchover: part.switchover.clone().map(|s| ScheduledSwitchover {
             at: s.at,
             from: s.from,
@@ -230,7 +231,23 @@ fn pretty(view: &MembersView, is_tree: bool, style: TermStyle) -> String {
         lines.extend(remarks(view, part, is_tree, style.now).into_iter().map(in_group).map(remark));
     }
     lines.extend(crate::ctl::render::citus::remarks(view, style));
+    lines.extend(other_site(view, style));
     lines.join("\n")
+}
+
+/// The members of the site with another DCS, which site writes, and what is wrong between them.
+fn other_site(view: &MembersView, style: TermStyle) -> Vec<String> {
+    let Some(report) = view.site_report() else { return Vec::new() };
+    let sentence = |text: String| {
+        let mut letters = text.chars();
+        let first = letters.next().map(|first| first.to_ascii_uppercase());
+        table::sentence(&String::from_iter(first.into_iter().chain(letters).chain(['.'])), Shade::Plain, style)
+    };
+    let mut lines = vec![sentence(site_members(report)), sentence(site_summary(report))];
+    if let Some(trouble) = view.site_trouble(style.now) {
+        lines.extend([sentence(trouble.text), format!("  -> {}", printable::line(&trouble.next))]);
+    }
+    lines
 }
 
 fn heading(view: &MembersView) -> String {
@@ -304,7 +321,8 @@ fn backup(backup: &BackupSummary, groups: Groups, now: i64) -> String {
 /// The message during a point-in-time restore: in asynchronous mode, the key `sync` then contains a leader and no
 /// standbys, so that only this member can lead.
 fn restore_message(view: &MembersView, part: &Part) -> Option<String> {
-    let sync = part.sync.as_ref().filter(|sync| !part.mode.is_synchronous && sync.standbys.is_empty())?;
+    let is_asynchronous = !part.mode.is_synchronous && !part.mode.is_standby_cluster;
+    let sync = part.sync.as_ref().filter(|sync| is_asynchronous && sync.standbys.is_empty())?;
     let (leader, cluster) = (sync.leader.as_ref()?, &view.cluster);
     Some(format!(
         "Only {leader} may lead: it is restoring the cluster to an earlier point in time, and the other members have \
@@ -418,7 +436,12 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
     let copying = |row: &Row| Some(format!("Copy on {}: {}.", row.name, copied(row.report.copying.as_ref()?)));
     remarks.extend(part.rows.iter().filter_map(copying));
     remarks.extend(part.rows.iter().filter_map(|row| archiving(row, now)));
-    remarks.extend(part.newest_backup().map(|one| backup(one, view.groups, now)));
+    let is_standby_site = part.mode.is_standby_cluster && view.site_report().is_some();
+    remarks.extend(
+        part.newest_backup()
+            .filter(|one| !is_standby_site || one.alarm.is_some())
+            .map(|one| backup(one, view.groups, now)),
+    );
     remarks.extend(maintenance_mode(part, now));
     if let Some(switchover) = &part.switchover {
         let from = switchover.from.as_ref().map(|from| format!(" from {from}")).unwrap_or_default();

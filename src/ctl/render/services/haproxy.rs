@@ -40,6 +40,7 @@ pub fn configuration(
     dns: Option<&str>,
     listen: &Listen,
     ctl: &CtlConfig,
+    has_other_site: bool,
 ) -> String {
     let cluster = identifier(cluster);
     let members = if dns.is_some() { &members[..members.len().min(1)] } else { members };
@@ -55,7 +56,11 @@ pub fn configuration(
     });
     let has_tls = members.iter().any(|member| member.is_https);
     // The limit also applies to the TLS handshake of a health check, which takes longer on a busy host.
-    let connect_ms = if has_tls { 250 } else { 150 };
+    let connect_ms = match (has_other_site, has_tls) {
+        (true, _) => 1000,
+        (false, true) => 250,
+        (false, false) => 150,
+    };
     let key_note = if has_tls { key_note(ctl) } else { String::new() };
     let mut text = format!(
         r#"# HAProxy for the PostgreSQL cluster {cluster}, written by `pgherdctl generate haproxy`.

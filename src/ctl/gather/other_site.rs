@@ -1,0 +1,58 @@
+//! Reads what concerns a site with another DCS. Only the REST APIs of its members lead there.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::select_ok;
+
+use crate::cluster::sites::SiteRecord;
+use crate::cluster::sites::contact::{SITE_PATH, SiteState};
+use crate::cluster::{ClusterView, Member};
+use crate::ctl::through_members::ThroughMembers;
+use crate::ctl::{Context, CtlError, Exit};
+use crate::dcs::Dcs as _;
+
+const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+
+/// The keys of another cluster, and the way to them.
+pub(in crate::ctl) struct FarCluster {
+    pub dcs: ThroughMembers,
+    pub view: Arc<ClusterView>,
+}
+
+impl FarCluster {
+    /// Asks all of these REST APIs, and takes the first answer.
+    pub(in crate::ctl) async fn at(context: &Context<'_>, site: &str, urls: Vec<String>) -> Result<Self, CtlError> {
+        let (client, failed) = (context.api(ANSWER_LIMIT)?, format!("site {site} cannot be read"));
+        if urls.is_empty() {
+            return Err(CtlError::new(failed).because("none of its members is known"));
+        }
+        let reads = urls.into_iter().map(|url| {
+            let dcs = ThroughMembers::new(client.clone(), "", vec![url], Arc::default());
+            Box::pin(async move { dcs.load().await.map(|view| Self { dcs, view }) })
+        });
+        let next = "check that its members run, and that this host reaches their REST API with the members' login";
+        select_ok(reads).await.map(|(far, _)| far).map_err(|error| CtlError::dcs(failed, error).next(next))
+    }
+
+    /// The other site of this record.
+    pub(in crate::ctl) async fn of(context: &Context<'_>, record: &SiteRecord) -> Result<Self, CtlError> {
+        let urls = record.other.members.values().map(|addresses| addresses.api_url.clone());
+        Self::at(context, &record.other.name, urls.collect()).await
+    }
+}
+
+/// What a member knows of the two sites; `None`: its cluster has only one.
+pub(in crate::ctl) async fn state_of(context: &Context<'_>, member: &Member) -> Result<Option<SiteState>, CtlError> {
+    let failed = || CtlError::new(format!("{} cannot be asked about the sites", member.name));
+    let answer = context.api(ANSWER_LIMIT)?.get_guarded(member.api_url().unwrap_or_default(), SITE_PATH).await;
+    let answer =
+        answer.map_err(|error| failed().because(error).with_exit(Exit::Unreachable).next("pgherdctl explain"))?;
+    if matches!(answer.status, 401 | 403) {
+        return Err(failed().because(answer.text).with_exit(Exit::Denied));
+    }
+    // Other agents take an unknown path for a health check.
+    serde_json::from_str(&answer.text).map_err(|_| {
+        failed().because("it runs Patroni or an earlier pgherd").next("install this version of pgherd on all members")
+    })
+}
