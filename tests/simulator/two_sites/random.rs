@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::{Pair, PairResult, TTL};
 use crate::rng::SeededRng;
@@ -31,7 +32,15 @@ impl Pair {
             self.far(site).disks.lock().lack_room = false;
             self.power_on(site);
         }
-        self.run_until("two healthy sites", 9 * TTL, Self::is_healthy).await.map(drop)
+        let began = Instant::now();
+        self.run_until("the repair", 10 * TTL, |pair| pair.is_healthy() || began.elapsed() >= 9 * TTL).await?;
+        // Members that wait for a rewind elect no leader, so nobody confirms the writer's term: an operator opens it.
+        let (writer, standby) = (self.writer(), &self.sites[1 - self.writer()]);
+        let is_closed = !self.writes(writer) && standby.leader().is_none();
+        if is_closed {
+            self.take_over(writer, false);
+        }
+        self.run_until("two healthy sites", 9 * TTL * u32::from(is_closed), Self::is_healthy).await.map(drop)
     }
 
     fn random_fault(&mut self, rng: &mut SeededRng) {
