@@ -15,7 +15,7 @@ FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help book build install package image demo quick test build-for-glibc setup-demo setup-book setup-package setup-test setup-container test-container test-series test-seeds test-witnesses test-hosts test-fleet setup-citus test-citus test-systemd test-install test-large test-upgrade test-consumers test-postgresql-19 setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-citus bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help book build install package image demo quick test build-for-glibc setup-demo setup-book setup-package setup-test setup-container test-container test-series test-seeds test-witnesses test-hosts test-fleet test-sites setup-citus test-citus test-systemd test-install test-large test-upgrade test-consumers test-postgresql-19 setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-citus bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
@@ -30,10 +30,11 @@ help:
 	@echo 'make image             a container image with podman, docker or buildah; IMAGE=name, PG_MAJORS="15 17"'
 	@echo
 	@echo 'make test-series       the further cases of each series of scenarios: kinds of DCS, versions, repositories, upgrades (needs root)'
-	@echo 'make test-seeds        20,000 seeds of the simulator in an optimized build; others with SEEDS=a..b'
+	@echo 'make test-seeds        20,000 seeds of the simulator in an optimized build; others with SEEDS=a..b, for two sites PAIRS=a..b'
 	@echo 'make test-witnesses    faults of a leader with `fast_failover`, with times (needs root; takes hours, or give ROUNDS=5)'
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
 	@echo 'make test-fleet        machines that a script starts and ends, with times; ROUNDS=4 for fewer simultaneous starts (needs root)'
+	@echo 'make test-sites        two sites of three hosts, 30 ms apart, with times; ROUNDS=4 for fewer switchovers (needs root)'
 	@echo 'make test-citus        Citus clusters with the real extension; PGHERD_TEST_CITUS names the programs of its PostgreSQL (needs root)'
 	@echo 'make test-systemd      the package on three hosts with systemd: their life, and emergencies with their repairs (needs root)'
 	@echo 'make test-upgrade      major upgrades between all versions, some under load with times, and agents killed at each step'
@@ -137,16 +138,22 @@ test-container: setup-container $(if $(PROGRAMS),,build)
 	$(CARGO) test --test servers -- --ignored --nocapture container::members_run_in_containers
 
 test-seeds: export SEEDS ?= 0..20000
+test-seeds: export PAIRS ?= 0..20000
 test-seeds: setup-demo
-	$(CARGO) test --profile bench --test simulator seeds::
+	$(CARGO) test --profile bench --test simulator -- seeds:: two_sites::random::
 
 test-hosts: export PGHERD_TEST_NO_SKIP := 1
 test-hosts: setup-test
-	$(CARGO) test --test servers -- --ignored --nocapture --test-threads 1 hosts:: --skip fast_failover --skip systemd:: --skip fleet:: --skip citus
+	$(CARGO) test --test servers -- --ignored --nocapture --test-threads 1 hosts:: --skip fast_failover --skip systemd:: --skip fleet:: --skip citus --skip two_sites
 
 test-fleet: export PGHERD_TEST_NO_SKIP := 1
 test-fleet: setup-test
 	$(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS)) $(CARGO) test --test servers -- --include-ignored --nocapture --test-threads 1 fleet
+
+test-sites: export PGHERD_TEST_NO_SKIP := 1
+test-sites: setup-test
+	$(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS)) $(CARGO) test --test servers -- --include-ignored --nocapture --test-threads 1 two_sites
+	$(CARGO) test --test simulator two_sites
 
 setup-citus:
 	@[ -x "$$PGHERD_TEST_CITUS/pg_config" ] && [ -e "$$("$$PGHERD_TEST_CITUS/pg_config" --pkglibdir)/citus.so" ] || { \

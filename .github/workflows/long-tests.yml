@@ -19,6 +19,7 @@ jobs:
           - test-seeds
           - test-hosts
           - test-fleet
+          - test-sites
           - test-systemd
           - test-witnesses ROUNDS=5
           - test-upgrade

@@ -12,6 +12,7 @@ pub mod etcd;
 pub mod harness;
 pub mod helm;
 pub mod kubernetes;
+pub mod long_line;
 pub mod network;
 pub mod pages;
 pub mod postgres;

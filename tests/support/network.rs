@@ -10,7 +10,7 @@ use super::violations;
 
 /// The first three bytes of every address. The network exists only in this program's network namespace.
 const SUBNET: &str = "10.213.9";
-const BRIDGE: &str = "pgherd";
+pub(super) const BRIDGE: &str = "pgherd";
 
 const ETCD: &str = "2379, 2380";
 const POSTGRES: &str = "5432";

@@ -347,3 +347,26 @@ async fn a_standby_cluster_is_a_stranger_to_its_primary_and_can_be_cloned_again(
     insert(&here, 0, 10).await;
     wait_rows(&[&there, &here], 30).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_cluster_becomes_one_of_two_sites_without_a_new_copy() {
+    let here = settings(json!({"slots": {"there": {"type": "physical"}}}));
+    let here = Cluster::healthy(Store::Etcd, &[AgentKind::Pgherd], here).await;
+    here.sql(0, "CREATE TABLE t ()").await.unwrap();
+    let remote = json!({"host": "127.0.0.1", "port": here.members[0].pg_port, "primary_slot_name": "there"});
+    let mut there = Cluster::new(Store::Etcd, &[AgentKind::Pgherd; 2], settings(json!({"standby_cluster": remote})));
+    // The first member has the name of the other cluster's.
+    there.start(1);
+    let both = [&there, &here];
+    wait_standby_leader(&both).await;
+    there.run_ctl(&["wait", "--for", "healthy"]);
+    let started = there.sql(1, "SELECT pg_postmaster_start_time()").await.unwrap();
+    let url = format!("http://127.0.0.1:{}", there.members[1].api_port);
+    here.run_ctl(&["invite", "--site", "west", "--here", "east", "--standby", &url]);
+    assert_eq!(slots(&here, 0).await, ["there"]);
+    insert(&here, 0, 10).await;
+    here.run_ctl(&["switchover", "--site", "west", "--yes"]);
+    insert(&there, 1, 5).await;
+    until(&both, "all rows in the old writer", || async { rows(&here, 0).await == Some(15) }).await;
+    assert_eq!(there.sql(1, "SELECT pg_postmaster_start_time()").await.unwrap(), started);
+}

@@ -221,7 +221,7 @@ impl Lab {
         self.ctl_command(host, args).output().unwrap()
     }
 
-    fn ctl_command(&self, host: usize, args: &[&str]) -> Command {
+    pub fn ctl_command(&self, host: usize, args: &[&str]) -> Command {
         let (file, mut command) = (self.dir(host).join(format!("{CLUSTER}.yml")), self.on(host, "pgherdctl"));
         command.arg("-c").arg(file).args(args);
         command

@@ -13,6 +13,7 @@ mod logins;
 mod rotation;
 mod services;
 mod systemd;
+mod two_sites;
 mod writer;
 
 use std::collections::HashSet;

@@ -1,0 +1,50 @@
+//! Two sites with a round trip of 30 ms, and a client that writes to every host. `make test-sites` runs all cases with
+//! three hosts in each site, and prints their times.
+
+mod fixture;
+mod losses;
+mod switchovers;
+mod upkeep;
+
+use std::time::Instant;
+
+use fixture::{EAST, WEST, with_sites};
+
+#[test]
+fn the_runbooks_lead_through_a_cut_link_a_lost_site_and_its_return() {
+    with_sites(1, false, |sites| {
+        upkeep::refusals_change_nothing(sites);
+        sites.line.cut(true);
+        sites.wait_for_text(EAST, &["list"], "Site west has been silent");
+        sites.follow(EAST, "link-down", "Check", "runbook link-down");
+        sites.line.cut(false);
+        sites.follow(WEST, "link-down", "Repair the link", "");
+        // The old stream may still reach its time limit, and then the keys say so for a cycle.
+        sites.wait_for_replication(EAST);
+        sites.wait_for_text(EAST, &["list"], "site west is up to date");
+        sites.settle();
+        sites.follow(EAST, "link-down", "Proof", "OK");
+
+        sites.lose_east_with_rows();
+        let lost_at = Instant::now();
+        sites.wait_for_text(WEST, &["list"], "Site east has been silent");
+        sites.follow(WEST, "data-centre-lost", "Check", "runbook data-centre-lost");
+        sites.follow(WEST, "data-centre-lost", "Take over", "Site west accepts writes");
+        sites.follow(WEST, "data-centre-lost", "Proof", "CREATE TABLE");
+        sites.wait_for_text(WEST, &["history"], " 102 ");
+
+        sites.power_on(sites.hosts(EAST));
+        sites.wait_for_text(EAST, &["list"], "Site east is closed");
+        sites.follow(EAST, "data-centre-returns", "Check", "pgherdctl failover demo --site east");
+        assert!(!sites.lab.ctl(0, &["wait", "--for", "leader", "--timeout", "1"]).status.success());
+        sites.line.cut(false);
+        sites.settle();
+        sites.assert_no_writes(EAST, lost_at);
+        sites.assert_kept();
+        sites.follow(EAST, "data-centre-returns", "The other site has taken over", "No row was lost");
+        sites.follow(EAST, "data-centre-returns", "Proof", "CREATE TABLE");
+        let operations = sites.succeeds(EAST, &["op", "list"]);
+        assert!(operations.contains("switchover --site"), "{operations}");
+        sites.assert_all_rows();
+    });
+}

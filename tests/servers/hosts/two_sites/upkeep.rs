@@ -1,0 +1,139 @@
+//! The other commands in a cluster with two sites.
+
+use std::time::{Duration, Instant};
+
+use super::fixture::{EAST, Sites, WEST, with_sites};
+use crate::hosts::lab::text;
+use crate::hosts::writer::Writer;
+use crate::support::network::{address, shell};
+
+const PAUSE: Duration = Duration::from_millis(300);
+
+/// No command but those for sites changes the writer, and these only in their own situation.
+pub fn refusals_change_nothing(sites: &Sites<'_>) {
+    let settings = || [EAST, WEST].map(|site| sites.succeeds(site, &["show-config"]));
+    let before = settings();
+    for (site, command, code, wanted) in [
+        (WEST, "promote-cluster --yes", 1, "switchover --site west"),
+        (EAST, "demote-cluster --host x --yes", 1, "switchover --site west"),
+        (WEST, "edit-config -s standby_cluster=null --force", 1, "belong to the sites"),
+        (EAST, "edit-config -s sites=null --force", 1, "belong to the sites"),
+        (WEST, "failover --site west --force", 1, "site east answers and accepts writes"),
+        (EAST, "failover --site west --yes", 2, "only site west itself"),
+        (EAST, "failover --site east --yes", 0, "accepts writes already"),
+        (WEST, "switchover --site east --yes", 0, "accepts writes already"),
+        (EAST, "switchover --site west --dry-run", 0, "DCS of its own"),
+        (EAST, "switchover --site west --candidate host4 --yes", 2, "leave out --candidate"),
+        (EAST, "forget --site west --yes", 1, "pgherdctl leave demo --site west"),
+        (WEST, "forget demo --site east --yes", 1, "is the writer"),
+        (WEST, "leave --site west --yes", 2, "run it in site east"),
+        (EAST, "invite --site north", 1, "a third one is not possible"),
+        (WEST, "rotate authority --yes", 1, "run it in site east"),
+        (EAST, "dsn --uri", 0, &address(3)),
+        (WEST, "generate haproxy", 0, "server host1"),
+    ] {
+        let output = sites.lab.ctl(sites.host(site), &Vec::from_iter(command.split(' ')));
+        assert!(output.status.code() == Some(code) && text(&output).contains(wanted), "{command}: {output:?}");
+    }
+    assert_eq!(settings(), before);
+}
+
+#[test]
+#[ignore = "make test-sites"]
+fn a_rotation_covers_both_sites_and_a_standby_cluster_becomes_a_site_again() {
+    with_sites(2, false, |sites| {
+        sites.lab.join(6, 3, &["--arbiter"]);
+        sites.wait_for_text(WEST, &["edit-config", "-p", "work_mem=5MB", "--yes"], "site east has its own settings");
+        sites.wait_for_text(EAST, &["switchover", "--site", "west", "--dry-run"], "work_mem");
+        sites.wait_for_text(EAST, &["doctor"], "postgresql.parameters.work_mem");
+        let authority = |sites: &Sites<'_>, host| std::fs::read(sites.lab.dir(host).join("tls/ca.pem")).unwrap();
+        let old = (authority(sites, 0), sites.lab.password(0));
+        sites.assert_all_rows();
+        sites.writer.stop();
+        sites.query(0, "DROP TABLE written");
+        sites.succeeds(EAST, &["rotate", "authority", "--yes"]);
+        assert!([0, 1, 3, 4, 6].iter().all(|host| authority(sites, *host) != old.0) && sites.lab.password(4) != old.1);
+        sites.writer = Writer::start(5, sites.lab.password(0).trim());
+        sites.settle();
+
+        sites.succeeds(EAST, &["leave", "demo", "--site", "west", "--yes"]);
+        let has_no_slot =
+            |host| sites.query(host, "SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ 'site'") == "0\n";
+        sites.until("end of the slot", PAUSE, || has_no_slot(0) && has_no_slot(1));
+        sites.wait_for_replication(EAST);
+        sites.succeeds(
+            EAST,
+            &["invite", "--site", "west", "--here", "east", "--standby", &format!("https://{}:8008", address(4))],
+        );
+        sites.succeeds(EAST, &["switchover", "--site", "west", "--yes"]);
+        sites.assert_all_rows();
+    });
+}
+
+#[test]
+#[ignore = "make test-sites"]
+fn the_wal_for_a_silent_site_does_not_fill_the_disk() {
+    with_sites(1, false, |sites| {
+        let wal = sites.data_dir(0).join("pg_wal").display().to_string();
+        sites.power_off([0]);
+        shell(&format!(
+            "mv {wal} {wal}.old; mkdir {wal}; mount -t tmpfs -o size=1g none {wal}; cp -aT {wal}.old {wal}; rm -r {wal}.old"
+        ));
+        sites.power_on([0]);
+        sites.settle();
+        sites.line.cut(true);
+        let write_segments = || (0..12).for_each(|_| drop(sites.query(0, "CHECKPOINT; SELECT pg_switch_wal()")));
+        write_segments();
+        shell(&format!("fallocate -l $(( $(df -B1 --output=avail {wal} | tail -1) - 90000000 )) {wal}/other"));
+        sites.wait_for_text(EAST, &["events"], "is given up");
+        shell(&format!("rm {wal}/other"));
+        write_segments();
+        sites.line.cut(false);
+        sites.wait_for_text(EAST, &["list"], "Site west receives no WAL");
+        sites.follow(WEST, "link-down", "The WAL is gone", "");
+        sites.assert_all_rows();
+        shell(&format!("umount --lazy {wal}"));
+    });
+}
+
+#[test]
+#[ignore = "make test-sites"]
+fn only_the_backups_since_the_last_change_of_the_writer_count() {
+    with_sites(1, true, |sites| {
+        const PROMISE: &str = "can be restored to any moment";
+        let since = |site| {
+            let list = sites.succeeds(site, &["backup", "list", "-f", "json"]);
+            serde_json::from_str::<serde_json::Value>(&list).unwrap()["restorable_since_epoch_seconds"].as_i64()
+        };
+        sites.until("first backup", PAUSE, || since(EAST).is_some());
+        let first = since(EAST);
+        // Each switchover aborts the backup that the one before has caused.
+        for site in ["west", "east", "west", "east"] {
+            sites.succeeds(EAST, &["switchover", "--site", site, "--yes"]);
+        }
+        sites.until("new backup", PAUSE, || since(EAST) > first);
+        sites.wait_for_text(EAST, &["list"], PROMISE);
+        sites.succeeds(WEST, &["wait", "--for", "healthy"]);
+        assert!(since(WEST).is_none() && !sites.succeeds(WEST, &["list"]).contains(PROMISE));
+    });
+}
+
+#[test]
+#[ignore = "make test-sites"]
+fn no_takeover_follows_an_interrupt_or_the_removal_of_the_site() {
+    with_sites(1, false, |sites| {
+        let (take_over, began) = (["failover", "--site", "west", "--yes"], Instant::now());
+        sites.line.cut(true);
+        sites.wait_for_text(WEST, &["wait", "--for", "healthy", "--timeout", "1"], "site east is silent");
+        let west = sites.host(WEST);
+        assert!(!sites.lab.succeeds_within(west, &take_over, Duration::from_secs(5)));
+        let is_due = || !text(&sites.lab.ctl(west, &[&take_over[..], &["--dry-run"]].concat())).contains("waits");
+        sites.until("end of the silence that a takeover needs", PAUSE, is_due);
+        sites.succeeds(EAST, &["forget", "--site", "west", "--yes"]);
+        sites.line.cut(false);
+        for command in [&["list"][..], &["check"], &["explain"], &take_over] {
+            sites.wait_for_text(WEST, command, "has removed site west");
+        }
+        sites.assert_no_writes(WEST, began);
+    });
+}
