@@ -550,7 +550,13 @@ impl Postgres for SimPostgres {
         self.servers.end_orphans(self.index);
         let mut state = self.servers.state();
         let number = state.next_record();
-        if state.servers.iter().any(|other| state.servers[self.index].is_continued_by(other)) {
+        let own = &state.servers[self.index];
+        // The other site has no primary on this timeline. Its last record is of a crash recovery before a rewind.
+        let is_recovered_standby = |other: &Server| {
+            let has_one_more = other.timeline() == own.timeline() && other.wal.len() == own.wal.len() + 1;
+            other.is_in_other_site && !other.was_in_recovery && has_one_more
+        };
+        if state.servers.iter().any(|other| own.is_continued_by(other) && !is_recovered_standby(other)) {
             // No timeline history shows that, and `pg_rewind` finds nothing to do.
             state.report_violation("crash recovery writes into WAL that the cluster has continued");
         }

@@ -77,6 +77,11 @@ impl Known {
         // A primary without the leader key must learn of a later term, too.
         let asks_other_site = self.own.leads || self.own.is_primary();
         members.retain(|name, _| asks_other_site && (!self.is_hurried() || name == self.last_leader()));
+        // A leader whose agent was restarted has forgotten that its site has just had a primary.
+        if self.record.writes() && self.own.leads && !self.own.is_primary() && !self.own.is_changing {
+            let others = self.own.members.iter().filter(|member| member.name != self.own.member);
+            members.extend(others.map(|member| (member.name.clone(), member.addresses.clone())));
+        }
         let own = self.own_leader.clone().filter(|_| self.record.writes());
         members.into_iter().map(|(name, addresses)| (name, addresses.api_url)).chain(own).collect()
     }

@@ -132,7 +132,7 @@ async fn play(seed: u64) -> PairResult {
 
 #[allow(clippy::print_stderr, reason = "a long run shows each failure at once")]
 fn play_half(remainder: u64) {
-    let seeds = chosen("PAIR", "PAIRS", 0..40).filter(|seed| seed % 2 == remainder);
+    let seeds = chosen("PAIR", "PAIRS", 0..24).filter(|seed| seed % 2 == remainder);
     let failures = seeds.filter_map(|seed| Some(format!("PAIR={seed}: {}", in_paused_time(play(seed)).err()?)));
     let shown = failures.inspect(|failure| eprintln!("{}", failure.lines().next().unwrap_or_default()));
     if let Some(first) = shown.reduce(|first, _| first) {

@@ -191,6 +191,21 @@ fn a_site_that_returns_is_closed_until_it_has_asked() {
 }
 
 #[test]
+fn a_leader_that_restarts_learns_from_its_replicas_that_it_may_write() {
+    for down in [SECOND / 10, TTL / 2, TTL] {
+        let story = async |pair: &mut Pair| {
+            pair.cut(true);
+            pair.run_for(2 * TTL).await?;
+            pair.lose_leader(0);
+            pair.run_for(down).await?;
+            pair.power_on(0);
+            pair.run_until("a primary without the other site", 2 * TTL, |pair| pair.writes(0)).await.map(drop)
+        };
+        play(story, &[]);
+    }
+}
+
+#[test]
 fn an_operator_opens_a_closed_site_without_a_new_term() {
     let story = async |pair: &mut Pair| {
         (0..2).for_each(|site| pair.power_off(site));
