@@ -67,10 +67,7 @@ async fn try_answer(
         Endpoint::Watch => Ok(watch::answer(node, &request.path, &request.query).await),
         Endpoint::Liveness => Ok(ApiResponse::status_only(health::liveness(&node.facts(), Instant::now()))),
         Endpoint::Readiness => Ok(readiness(node, request).await),
-        Endpoint::Status => {
-            Ok(with_status_snapshot(node, true, |snapshot| ApiResponse::json(StatusCode::OK, &snapshot.document()))
-                .await)
-        }
+        Endpoint::Status => Ok(status_page(node).await),
         Endpoint::Metrics => Ok(metrics_page(node).await),
         Endpoint::Journal => Ok(journal(node)),
         Endpoint::Events => Ok(events(node, &request.query)),
@@ -131,6 +128,10 @@ async fn try_answer(
         Endpoint::Mpp => citus::event(node, request).await,
         Endpoint::Shards => citus::shards(node, request).await,
     }
+}
+
+async fn status_page(node: &dyn RestBackend) -> ApiResponse {
+    with_status_snapshot(node, true, |snapshot| ApiResponse::json(StatusCode::OK, &snapshot.document())).await
 }
 
 async fn metrics_page(node: &dyn RestBackend) -> ApiResponse {

@@ -57,12 +57,7 @@ fn run(cli: Cli) -> Result<ExitCode, Box<dyn Error>> {
     {
         return Ok(supervisor::run(args.agent, program, rest)?.into());
     }
-    if let Some(Command::Join(args)) = &cli.command {
-        setup::hide_token(args.token.as_deref());
-    }
-    if let Some(Command::Init(args)) = &cli.command {
-        setup::hide_token(args.token.as_deref());
-    }
+    setup::hide_token(token(&cli));
     if cli.validate_config {
         return Ok(report(&validate::validate_for(&cli), cli.print));
     }
@@ -121,6 +116,14 @@ fn run(cli: Cli) -> Result<ExitCode, Box<dyn Error>> {
         Some(Command::Guard(args)) => runtime()?.block_on(write_for_guard(&args)),
         Some(Command::Supervise(_)) | None => agent(cli.config.as_deref()),
     }
+}
+
+/// The token of an invitation.
+fn token(cli: &Cli) -> Option<&str> {
+    if let Some(Command::Join(args)) = &cli.command {
+        return args.token.as_deref();
+    }
+    if let Some(Command::Init(args)) = &cli.command { args.token.as_deref() } else { None }
 }
 
 /// The guard has no client for the DCS. It runs the program again to renumber or to release the leader key.

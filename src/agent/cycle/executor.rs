@@ -153,9 +153,7 @@ impl Executor {
             Step::Resign(cause) => self.resign(*cause),
             Step::RaceInitialize(text) => self.race_initialize(seen, step, text).await?,
             Step::SetInitialize(text) => dcs.set_initialize(text).await.map(|()| seen.apply_write(step, None))?,
-            Step::WriteConfig(document) => {
-                dcs.write_config(document, None).await.map(|_| seen.apply_write(step, None))?
-            }
+            Step::WriteConfig(new) => dcs.write_config(new, None).await.map(|_| seen.apply_write(step, None))?,
             Step::CancelInitialize => drop(self.attempt(dcs.cancel_initialize()).await),
             Step::EndPause { document, expected } => drop(self.replace_config(document, *expected).await),
             Step::WriteSites { document, expected } => {

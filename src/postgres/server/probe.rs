@@ -165,8 +165,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
         && found.is_primary() != Some(true);
     drop(known);
     (found.failure, found.faulty_setting) = present_failure(inner, &found);
-    found.data_dir = files.data_dir;
-    found.unfinished = files.unfinished;
+    (found.data_dir, found.unfinished) = (files.data_dir, files.unfinished);
     found.is_recovery_configured = files.is_recovery_configured;
     found.is_restored = files.is_restored;
     (found.has_backup_label, found.system_id) = (files.has_backup_label, files.system_id);

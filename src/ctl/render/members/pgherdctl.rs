@@ -437,11 +437,8 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
     remarks.extend(part.rows.iter().filter_map(copying));
     remarks.extend(part.rows.iter().filter_map(|row| archiving(row, now)));
     let is_standby_site = part.mode.is_standby_cluster && view.site_report().is_some();
-    remarks.extend(
-        part.newest_backup()
-            .filter(|one| !is_standby_site || one.alarm.is_some())
-            .map(|one| backup(one, view.groups, now)),
-    );
+    let newest = part.newest_backup().filter(|one| !is_standby_site || one.alarm.is_some());
+    remarks.extend(newest.map(|one| backup(one, view.groups, now)));
     remarks.extend(maintenance_mode(part, now));
     if let Some(switchover) = &part.switchover {
         let from = switchover.from.as_ref().map(|from| format!(" from {from}")).unwrap_or_default();
