@@ -551,10 +551,9 @@ impl Postgres for SimPostgres {
         let mut state = self.servers.state();
         let number = state.next_record();
         let own = &state.servers[self.index];
-        // The other site has no primary on this timeline. Its last record is of a crash recovery before a rewind.
+        // The only further record is the one that a standby has written itself, to prepare its rewind.
         let is_recovered_standby = |other: &Server| {
-            let has_one_more = other.timeline() == own.timeline() && other.wal.len() == own.wal.len() + 1;
-            other.is_in_other_site && !other.was_in_recovery && has_one_more
+            !other.is_alive() && other.wal[own.wal.len()..] == *other.standby_recovery_record.as_slice()
         };
         if state.servers.iter().any(|other| own.is_continued_by(other) && !is_recovered_standby(other)) {
             // No timeline history shows that, and `pg_rewind` finds nothing to do.
@@ -564,6 +563,7 @@ impl Postgres for SimPostgres {
         if server.is_alive() {
             return Err(refused("a server uses the data directory"));
         }
+        server.standby_recovery_record = server.was_in_recovery.then_some(number);
         server.wal.push(number);
         (server.is_clean, server.was_in_recovery, server.has_standby_signal) = (true, false, false);
         Ok(())

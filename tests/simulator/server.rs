@@ -73,6 +73,8 @@ pub(crate) struct Server {
     pub(crate) has_data: bool,
     /// It mirrors a server of the other site, which has an archive of its own.
     pub(crate) is_in_other_site: bool,
+    /// The record of its last crash recovery in single-user mode, if it was a standby then.
+    pub(crate) standby_recovery_record: Option<u64>,
     /// Contents of the note beside the data directory: the change to the data that is not complete.
     pub(crate) unfinished: Option<UnfinishedJob>,
     /// The member from which `pg_rewind` last copied, and its timeline.

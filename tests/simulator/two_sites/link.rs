@@ -66,6 +66,7 @@ pub(super) fn mirror(from: &Simulation, to: &Simulation) {
         }
         mirror.wal.extend_from_slice(&source.wal[mirror.wal.len()..]);
         mirror.history.clone_from(&source.history);
+        mirror.standby_recovery_record = source.standby_recovery_record;
         (mirror.phase, mirror.in_recovery, mirror.is_frozen) = (source.phase, source.in_recovery, source.is_frozen);
         // A shutdown waits for the standby in the other site, too.
         mirror.receiver = source.receiver.and_then(|it| Some(Receiver { from: it.from.checked_sub(remote)?, ..it }));
