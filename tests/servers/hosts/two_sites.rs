@@ -10,6 +10,15 @@ use std::time::Instant;
 
 use fixture::{EAST, WEST, with_sites};
 
+/// The repairs of runbooks that these tests follow.
+pub const REPAIRS: [(&str, &str); 5] = [
+    ("data-centre-lost", "Take over"),
+    ("data-centre-returns", "The other site has taken over"),
+    ("data-centre-returns", "It is closed, and the other site is down"),
+    ("link-down", "Repair the link"),
+    ("link-down", "The WAL is gone"),
+];
+
 #[test]
 fn the_runbooks_lead_through_a_cut_link_a_lost_site_and_its_return() {
     with_sites(1, false, |sites| {

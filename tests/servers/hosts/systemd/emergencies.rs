@@ -347,7 +347,9 @@ fn every_repair_of_a_runbook_has_its_emergency() {
     }
     let page =
         |act: &Act| if let Page(runbook, _, heading, _) = act { Some((*runbook, (*heading).to_owned())) } else { None };
-    assert_eq!(BTreeSet::from_iter(EMERGENCIES.iter().flat_map(|(_, acts)| acts.iter().filter_map(page))), written);
+    let mut followed = BTreeSet::from_iter(EMERGENCIES.iter().flat_map(|(_, acts)| acts.iter().filter_map(page)));
+    followed.extend(crate::hosts::two_sites::REPAIRS.map(|(runbook, heading)| (runbook, heading.to_owned())));
+    assert_eq!(followed, written);
 }
 
 #[test]
