@@ -244,7 +244,7 @@ pub struct JoinAnswer {
     /// The locales of the C library that the databases use.
     #[serde(default)]
     pub locales: Vec<String>,
-    /// The cluster follows another one, and makes no backups meanwhile.
+    /// The cluster is a standby cluster, so its repository may have no stanza yet.
     #[serde(default)]
     pub is_standby_cluster: bool,
     /// The answer to [`JoinRequest::group`].

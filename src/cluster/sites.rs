@@ -48,7 +48,7 @@ pub struct SiteRecord {
     /// The leader that has begun a switchover. Its decision may still be on the way to the DCS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handing_over: Option<MemberName>,
-    /// The same for a takeover. Meanwhile, this site confirms no term.
+    /// The leader that has begun a takeover. While this field is set, the site confirms no term.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taking_over: Option<MemberName>,
     /// The member that led when this site learned of a takeover. It is not rewound without a copy of its data.

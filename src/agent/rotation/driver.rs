@@ -351,7 +351,7 @@ impl RotationHost for RotationDriver {
 
     async fn end(&self) {
         self.end_here().await;
-        // Otherwise the order there expires.
+        // This request only ends the reports of the hosts. If it fails, their order expires in the other site's etcd.
         let _ = self.ask_site::<()>(&SiteRotation::End).await;
     }
 }

@@ -1,8 +1,8 @@
 //! The rules of a cluster that is one of two sites. [`Sites`] has their conditions.
 //!
 //! A change of the writer takes two conditional writes of the record. The first names the leader that begins it, and
-//! the second decides. Whoever goes on without the change first removes the name, so that a decision which is still on
-//! its way to the DCS fails.
+//! the second decides. A leader that abandons the change first removes the name. That changes the version of the key,
+//! so the DCS rejects a delayed second write.
 
 use crate::cluster::sites::conditions::Sites;
 use crate::cluster::sites::contact::{Closed, SiteOrderKind};

@@ -34,7 +34,7 @@ impl Pair {
         }
         let began = Instant::now();
         self.run_until("the repair", 10 * TTL, |pair| pair.is_healthy() || began.elapsed() >= 9 * TTL).await?;
-        // Members that wait for a rewind elect no leader, so nobody confirms the writer's term: an operator opens it.
+        // Only a leader confirms a term, and members that need pg_rewind elect none. The operator opens the writer.
         let (writer, standby) = (self.writer(), &self.sites[1 - self.writer()]);
         let is_closed = !self.writes(writer) && standby.leader().is_none();
         if is_closed {
