@@ -7,11 +7,12 @@ use serde_json::{Map, Value};
 
 use super::unknown_site;
 use crate::cluster::sites::{OtherSite, SiteRecord};
-use crate::cluster::{ClusterView, MemberName, Version};
+use crate::cluster::{ClusterView, Member, MemberName, Version};
 use crate::config::{Dynamic, second_site};
 use crate::ctl::change::cluster_session::ClusterSession;
 use crate::ctl::change::waiter::{Look, Waiter};
 use crate::ctl::gather::other_site::{FarCluster, state_of};
+use crate::ctl::gather::server_health;
 use crate::ctl::view::ClusterTiming;
 use crate::ctl::{CtlError, Exit};
 use crate::dcs::Dcs as _;
@@ -161,6 +162,34 @@ fn record_without(view: &ClusterView, cluster: &str, site: &str, command: &str) 
     }
 }
 
+/// Waits until the leader has neither the record nor the slot of a site.
+async fn await_removal(
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+    leader: &Member,
+    site: &OtherSite,
+) -> Result<(), CtlError> {
+    let (context, cluster, OtherSite { name, slot, .. }) = (session.context(), session.cluster, site);
+    let look = async || {
+        let error = match (state_of(context, leader).await, server_health::ask_leader(context, view).await?) {
+            (Ok(None), Some(report)) if report.health.slots.iter().all(|it| it.name != *slot) => {
+                return Ok(Look::Done(()));
+            }
+            (Ok(None), Some(_)) => {
+                let drop = format!("pgherdctl query {cluster} -c \"SELECT pg_drop_replication_slot('{slot}')\"");
+                let error = CtlError::new(format!("site {name} is removed, but slot {slot} still keeps WAL for it"));
+                error.with_exit(Exit::Partly).next(format!("when no server uses it any more: {drop}"))
+            }
+            (Ok(_) | Err(_), _) => {
+                let error = CtlError::new(format!("{} has not confirmed the removal of site {name}", leader.name));
+                error.with_exit(Exit::Unknown).next(format!("pgherdctl list {cluster}"))
+            }
+        };
+        Ok(Look::NotYet(Err(error)))
+    };
+    Waiter::default().until(NOTICE_LIMIT, look).await
+}
+
 /// `leave --site`, or `forget --site` for a site that `is_lost`.
 pub(in crate::ctl) async fn separate(
     session: &ClusterSession<'_>,
@@ -220,11 +249,7 @@ pub(in crate::ctl) async fn separate(
         async || state_of(context, leader).await.is_ok_and(|it| it.is_none_or(|it| it.report.retained_bytes.is_some()));
     Waiter::default().until_true(NOTICE_LIMIT, is_unused).await;
     change(session, None, &view, |document| record.removed_from(document)).await?;
-    let is_gone = async || matches!(state_of(context, leader).await, Ok(None));
-    if !Waiter::default().until_true(NOTICE_LIMIT, is_gone).await {
-        let error = CtlError::new(format!("{} has not confirmed the removal of site {site}", leader.name));
-        return Err(error.with_exit(Exit::Unknown).next(format!("pgherdctl list {cluster}")));
-    }
+    await_removal(session, &view, leader, &record.other).await?;
     session.result(&format!(
         "Site {site} is removed. Its hosts still have the cluster's passwords and keys; to replace them: pgherdctl \
          rotate authority {cluster}"

@@ -59,6 +59,7 @@ fn a_rotation_covers_both_sites_and_a_standby_cluster_becomes_a_site_again() {
         sites.succeeds(EAST, &["leave", "demo", "--site", "west", "--yes"]);
         let has_no_slot =
             |host| sites.query(host, "SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ 'site'") == "0\n";
+        assert!(has_no_slot(sites.lab.leader(0).unwrap()));
         sites.until("end of the slot", PAUSE, || has_no_slot(0) && has_no_slot(1));
         sites.wait_for_replication(EAST);
         sites.succeeds(
