@@ -15,7 +15,7 @@ FMT := --config-path .ci/rustfmt.toml
 NEXTEST := --config-file .ci/nextest.toml
 CARGO_DENY := target/venv/bin/cargo-deny
 
-.PHONY: help book build install package image demo quick test build-for-glibc setup-demo setup-book setup-package setup-test setup-container test-container test-series test-seeds test-witnesses test-hosts test-fleet test-sites setup-citus test-citus test-systemd test-install test-large test-upgrade test-consumers test-postgresql-19 setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-citus bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+.PHONY: help book build install package image demo quick test build-for-glibc setup-demo setup-book setup-package setup-test setup-container test-container test-series test-seeds test-witnesses test-hosts test-fleet test-sites test-links setup-citus test-citus test-systemd test-install test-large test-upgrade test-consumers test-postgresql-19 setup-statefulset test-statefulset fmt lint doc run-tests generated bench bench-citus bench-pooler bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo              a cluster with three members on this machine, with a live view; without a terminal, a self-test'
@@ -35,6 +35,7 @@ help:
 	@echo 'make test-hosts        init, join, leave and forget on seven hosts in network namespaces, with times (needs root)'
 	@echo 'make test-fleet        machines that a script starts and ends, with times; ROUNDS=4 for fewer simultaneous starts (needs root)'
 	@echo 'make test-sites        two sites of three hosts, 30 ms apart, with times; ROUNDS=4 for fewer switchovers (needs root)'
+	@echo 'make test-links        databases that move in, or have two writers, with times; ROUNDS=1 for fewer lost leaders (needs root)'
 	@echo 'make test-citus        Citus clusters with the real extension; PGHERD_TEST_CITUS names the programs of its PostgreSQL (needs root)'
 	@echo 'make test-systemd      the package on three hosts with systemd: their life, and emergencies with their repairs (needs root)'
 	@echo 'make test-upgrade      major upgrades between all versions, some under load with times, and agents killed at each step'
@@ -154,6 +155,11 @@ test-sites: export PGHERD_TEST_NO_SKIP := 1
 test-sites: setup-test
 	$(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS)) $(CARGO) test --test servers -- --include-ignored --nocapture --test-threads 1 two_sites
 	$(CARGO) test --test simulator two_sites
+
+test-links: export PGHERD_TEST_NO_SKIP := 1
+test-links: setup-test
+	$(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS)) $(CARGO) test --test servers -- --include-ignored --nocapture --test-threads 1 e2e::links::
+	$(CARGO) test --test simulator links::
 
 setup-citus:
 	@[ -x "$$PGHERD_TEST_CITUS/pg_config" ] && [ -e "$$("$$PGHERD_TEST_CITUS/pg_config" --pkglibdir)/citus.so" ] || { \

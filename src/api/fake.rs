@@ -62,6 +62,7 @@ pub(super) fn leader_facts() -> NodeFacts {
         pending_restart: BTreeMap::new(),
         watchdog_failed: false,
         report: MemberReport::default(),
+        stopped_subscriptions: 0,
         is_unable: false,
         log_queue: (0, 0),
         last_decision: (600, "no action. I am (pg1), the leader with the lock".to_owned()),

@@ -226,6 +226,8 @@ fn pgherd_metrics(page: &mut Page, snapshot: &StatusSnapshot<'_>) {
     page.series("gauge", "pgherd_guard_missing", help, u8::from(snapshot.facts.report.is_guard_missing));
     let help = "The running server does not accept its agent's new connections, and so probably no others.";
     page.series("gauge", "pgherd_refuses_connections", help, u8::from(snapshot.facts.report.turns_away.is_some()));
+    let help = "Subscriptions of this primary that receive no changes: enabled ones, and those of links.";
+    page.series("gauge", "pgherd_stopped_subscriptions", help, snapshot.facts.stopped_subscriptions);
     commits(page, &snapshot.facts.report);
     files(page, &snapshot.facts.files);
     if let Some(archiving) = &snapshot.facts.report.archiving {

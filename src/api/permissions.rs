@@ -203,6 +203,10 @@ pub fn role_for_order(order: &Order) -> AccessRole {
         | Order::Upgrade(_)
         | Order::Leave { .. }
         | Order::Forget { .. }
+        | Order::CreateLink { .. }
+        | Order::RefreshLink { .. }
+        | Order::CutOver { .. }
+        | Order::RepairLink { .. }
         | Order::RotateAuthority(_) => Administer,
     }
 }

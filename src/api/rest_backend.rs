@@ -204,6 +204,8 @@ pub struct NodeFacts {
     pub watchdog_failed: bool,
     /// What it reports beyond Patroni's fields.
     pub report: MemberReport,
+    /// How many subscriptions received no changes in the last cycle.
+    pub stopped_subscriptions: u32,
     /// The leader's server does not accept writes, and is not expected to within `primary_start_timeout`.
     pub is_unable: bool,
     /// Number of queued log lines, and of lines lost since the last report of lost lines.

@@ -37,6 +37,9 @@ pub struct ServerHealth {
     /// The enabled subscriptions whose commits wait for no standby.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub local_subscriptions: Vec<Subscription>,
+    /// The subscriptions of a primary that have no working process: enabled ones, and those of links.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stopped_subscriptions: Vec<Subscription>,
     /// Space that is available to the server on the file system of `pg_wal`; `None`: unknown.
     #[serde(default)]
     pub free_bytes: Option<u64>,

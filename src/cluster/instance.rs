@@ -218,6 +218,9 @@ pub struct Monitor {
     /// A role, a database or a subscription has a `synchronous_commit` that waits for no standby.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_local_commits: bool,
+    /// The number of a primary's subscriptions that receive no changes; `None`: 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stopped_subscriptions: Option<u32>,
     /// The server's `synchronous_standby_names`.
     pub synchronous_standby_names: String,
     /// The checkpointer is busy with a checkpoint or restartpoint and may not have reloaded the settings. Commits begin

@@ -21,6 +21,7 @@ pub mod fleet;
 pub mod hot_pages;
 mod instance;
 pub mod leader_change;
+pub mod link;
 pub mod lost_tables;
 mod lsn;
 pub mod member;

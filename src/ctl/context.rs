@@ -180,6 +180,14 @@ impl<'a> Context<'a> {
         Ok(Self { settings: OperatorConfig { scope: self.settings.scope.clone(), ..present }, ..self.clone() })
     }
 
+    /// The same with the settings of another context in the configuration file.
+    pub(super) fn of_context(&self, name: &str) -> Result<Self, CtlError> {
+        let extended = ExtendedArgs { context: Some(name.to_owned()), gateways: Vec::new(), ..self.extended.clone() };
+        let global = GlobalArgs { dcs_url: None, extended: extended.clone(), ..self.global.clone() };
+        let (settings, _) = settings::read(&global, self.environment, self.personality())?;
+        Ok(Self { settings, global, extended, preferred_member: Arc::default(), ..self.clone() })
+    }
+
     /// The REST APIs through which the command reaches the DCS; empty if it uses access of its own.
     pub(super) fn gateways(&self) -> Vec<String> {
         let CtlConfig { members, cacert, authority, .. } = &self.settings.ctl;

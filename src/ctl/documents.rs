@@ -15,6 +15,7 @@ mod answers;
 mod backups;
 mod citus;
 mod events;
+mod links;
 mod members;
 mod migration;
 mod operations;
@@ -28,6 +29,9 @@ pub use answers::{
 pub use backups::{BackupDetails, BackupEntry, BackupList, ConsistentPointEntry, RestorePointEntry};
 pub use citus::{GroupEntry, GroupList, GroupStateWord};
 pub use events::{EventRecord, Incident, IncidentStep, PastExplanation, Topology, utc};
+pub use links::{
+    LinkComparison, LinkEntry, LinkList, LinkRemark, LinkSideEntry, LinkStateWord, RowDifference, TableDifference,
+};
 pub use members::{
     Archiving, BackupHealth, Cluster, ClusterList, Copying, Member, PendingReason, ScheduledRestart,
     ScheduledSwitchover, SourceWord, Synchronous,
@@ -392,6 +396,8 @@ mod tests {
             schema::<InvitationList>(),
             schema::<LoginList>(),
             schema::<GroupList>(),
+            schema::<LinkList>(),
+            schema::<LinkComparison>(),
             schema::<RunbookList>(),
             schema::<GeneratedFile>(),
             schema::<Version>(),

@@ -43,7 +43,7 @@ impl Exit {
         (Self::NotFound, "no such cluster or member"),
         (Self::Denied, "access denied"),
         (Self::NoCandidate, "no member could take over from the leader (forecast)"),
-        (Self::Warning, "warnings, and nothing worse (doctor, migrate check)"),
+        (Self::Warning, "warnings, and nothing worse (doctor, migrate check, link)"),
         (Self::Unreachable, "DCS or member unreachable; nothing was done"),
         (Self::Unknown, "requested, outcome unknown"),
         (Self::Partly, "partly done: some members did it, some did not"),

@@ -36,6 +36,7 @@ mod error;
 mod events;
 mod exit;
 mod gather;
+mod link;
 mod live;
 mod log;
 mod output;

@@ -4,7 +4,7 @@
 //! The [`runner`] does the rest for all of them: it records each phase, cancels, goes on after a crash, and alone
 //! decides that an operation is done. It stores no plan and undoes nothing, because a failover can outdate any plan.
 //! The leader's agent runs the procedures that need its data from its [`queue`], beside the loop, which never waits for
-//! one. `pgherdctl` runs [`roll`] and [`leave`], and `pgherd up` runs [`generation`].
+//! one. `pgherdctl` runs [`roll`], [`leave`] and [`link`], and `pgherd up` runs [`generation`].
 //!
 //! To add an operation of the agent, write its file, give it a variant and a row in `cluster/operations/order.rs`, and
 //! a line in [`carry_out`]. `POST /operations` and `pgherdctl op` know it then.
@@ -26,6 +26,7 @@ pub mod citus;
 mod drill;
 pub mod generation;
 pub mod leave;
+pub mod link;
 mod recover;
 mod rehearsal;
 mod restore;
@@ -84,8 +85,12 @@ async fn carry_out(order: &Order, host: &dyn OperationHost, record: &RunRecord) 
         },
         Order::SwitchSite { site } => change_writer(site, SiteOrderKind::HandOver).await,
         Order::TakeOver { site, at_once } => change_writer(site, SiteOrderKind::TakeOver { at_once: *at_once }).await,
-        Order::Roll | Order::Leave { .. } | Order::Forget { .. } => {
-            RunOutcome::new(RunResult::Failed, "only pgherdctl carries this out")
-        }
+        Order::Roll
+        | Order::Leave { .. }
+        | Order::Forget { .. }
+        | Order::CreateLink { .. }
+        | Order::RefreshLink { .. }
+        | Order::CutOver { .. }
+        | Order::RepairLink { .. } => RunOutcome::new(RunResult::Failed, "only pgherdctl carries this out"),
     }
 }

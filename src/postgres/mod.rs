@@ -13,12 +13,13 @@ pub mod create;
 pub mod data;
 pub mod installation;
 pub mod processes;
+pub mod queries;
 pub mod server;
 pub mod server_log;
 pub mod slots;
 pub mod staging;
 pub mod version;
-mod version_paths;
+pub mod version_paths;
 pub mod wal;
 
 pub use server::Server;

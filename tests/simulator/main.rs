@@ -13,6 +13,7 @@ mod fleet;
 mod forecasts;
 mod generator;
 mod images;
+mod links;
 mod member;
 mod model;
 mod operations;

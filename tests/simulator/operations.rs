@@ -94,8 +94,12 @@ async fn is_reached(order: &Order, stage: &Stage) -> bool {
         | Order::RestoreGroups(_)
         | Order::RestoreGroup(_)
         | Order::SwitchSite { .. }
-        | Order::TakeOver { .. } => {
-            unreachable!("the simulated cluster has no groups and no second site")
+        | Order::TakeOver { .. }
+        | Order::CreateLink { .. }
+        | Order::RefreshLink { .. }
+        | Order::CutOver { .. }
+        | Order::RepairLink { .. } => {
+            unreachable!("the simulated cluster has no groups, second site or link")
         }
         Order::Verify | Order::Expire | Order::Drill { .. } => {
             order.facts().work.is_some_and(|work| world.effects.contains(&work.as_str()))

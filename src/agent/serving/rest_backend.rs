@@ -130,6 +130,7 @@ impl api::RestBackend for AgentNode {
                 knows_sites: state.settings.sites.is_some(),
                 ..MemberReport::of_server(&state.instance)
             },
+            stopped_subscriptions: state.instance.monitor.as_ref().and_then(|it| it.stopped_subscriptions).unwrap_or(0),
             is_unable: state.unable_from.is_some_and(|at| at <= Instant::now()),
             log_queue,
             last_decision: state.last_decision.clone(),

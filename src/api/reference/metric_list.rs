@@ -95,6 +95,7 @@ fn plain_facts() -> NodeFacts {
         pending_restart: BTreeMap::new(),
         watchdog_failed: false,
         report: MemberReport::default(),
+        stopped_subscriptions: 0,
         is_unable: false,
         log_queue: (0, 0),
         last_decision: (0, String::new()),

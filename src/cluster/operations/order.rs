@@ -72,6 +72,26 @@ pub enum Order {
         /// It has no key in the DCS.
         member: MemberName,
     },
+    /// Copy a database from another server.
+    CreateLink {
+        /// Its database.
+        link: String,
+    },
+    /// Add the new tables to a link.
+    RefreshLink {
+        /// Its database.
+        link: String,
+    },
+    /// Make the other side of a link its writer.
+    CutOver {
+        /// Its database.
+        link: String,
+    },
+    /// Make the rows of a link's sides equal.
+    RepairLink {
+        /// Its database.
+        link: String,
+    },
 }
 
 /// Which tables to copy, as of when.
@@ -155,6 +175,11 @@ impl Order {
             Self::Leave { .. } => client("leave", &[Members]),
             // Another operation may be waiting for the lost member.
             Self::Forget { .. } => client("forget", &[]),
+            // A lock in the database keeps these apart. A claim would delay the repetition of a killed cut-over.
+            Self::CreateLink { .. } => client("link create", &[]),
+            Self::RefreshLink { .. } => client("link refresh", &[]),
+            Self::CutOver { .. } => client("link cutover", &[]),
+            Self::RepairLink { .. } => client("link repair", &[]),
         }
     }
 

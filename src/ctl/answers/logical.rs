@@ -2,7 +2,7 @@
 //! lacks and must find its slot there, whichever standby that is. A subscription must confirm no change that it lacks.
 
 use crate::api::server_health::{LogicalSlot, ServerHealth};
-use crate::cluster::Member;
+use crate::cluster::{ClusterView, Member, link};
 use crate::config::backup::shell_quote;
 use crate::config::by_role::SettingsRole;
 use crate::ctl::documents::{HealthFinding, Severity};
@@ -12,6 +12,19 @@ use super::consumers::{Consumers, is_of_consumer};
 use super::{all_of, roles};
 
 const TOPIC: &str = "logical";
+
+/// Reports the leader's subscriptions that apply no changes. Their publishers keep all WAL for them.
+pub fn stopped(cluster: &str, view: &ClusterView, reports: &ServerReports) -> Option<HealthFinding> {
+    let leader = view.leader_name()?;
+    let stopped = &reports.get(leader)?.as_ref().ok()?.health.stopped_subscriptions;
+    let next = match stopped.first()?.name.starts_with(link::PREFIX) {
+        true => format!("pgherdctl link list {cluster}"),
+        false => format!("see the log of PostgreSQL on {leader}"),
+    };
+    let names = Vec::from_iter(stopped.iter().map(|it| format!("{} in database {}", it.name, it.database)));
+    let text = format!("subscriptions receive no changes: {}", all_of(&names));
+    Some(HealthFinding::new(TOPIC, Severity::Warning, text).next(next))
+}
 
 /// Checks whether logical replication survives a failover. It warns only if the user has asked for this protection.
 pub(super) fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFinding> {

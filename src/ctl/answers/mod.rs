@@ -16,7 +16,7 @@ pub mod explain;
 pub(crate) mod failsafe;
 pub mod forecast;
 pub mod incident;
-mod logical;
+pub mod logical;
 pub mod migration;
 pub mod own_etcd;
 pub mod past;

@@ -53,6 +53,7 @@ pub fn findings(survey: &Survey, reports: &ServerReports) -> Vec<HealthFinding> 
     findings.extend([clocks(&known), settings(&known), wal(&known, cluster), transactions(&known), checksums(&known)]);
     findings.extend(Consumers::of(&survey.view, reports).map(|consumers| consumers.finding(&survey.view)));
     findings.extend(logical::findings(survey, reports));
+    findings.extend(logical::stopped(&survey.cluster, &survey.view, reports));
     findings.extend(permanent_slots(survey, &known));
     findings.extend(hints(&known, cluster));
     findings.extend(open_hosts(&known));

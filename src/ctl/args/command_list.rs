@@ -28,7 +28,7 @@ pub(crate) const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
     ("Repair; may lose data", &["failover", "reinit", "forget", "dcs", "remove"]),
     ("Configure and connect", &["show-config", "edit-config", "login", "rotate", "generate", "dsn", "psql", "query"]),
     ("Back up and restore", &["backup", "restore-point", "recover", "restore", "clone"]),
-    ("Move", &["migrate", "demote-cluster", "promote-cluster"]),
+    ("Move", &["link", "migrate", "demote-cluster", "promote-cluster"]),
 ];
 
 /// The beginning of the help.

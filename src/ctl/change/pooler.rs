@@ -24,6 +24,7 @@ use crate::ctl::args::features::PgherdctlOnly;
 use crate::ctl::database::libpq::{self, LoginArgs};
 use crate::ctl::database::sql::{QueryConnection, SqlError, SqlOutput};
 use crate::ctl::documents::{HealthFinding, Severity};
+use crate::ctl::link::record::Reopening;
 use crate::ctl::render::psycopg::Value;
 use crate::ctl::{Context, CtlError, Exit};
 
@@ -279,7 +280,8 @@ pub(crate) async fn during_pause<T>(
     hold: Duration,
     restart: impl Future<Output = Result<T, CtlError>>,
 ) -> Result<T, CtlError> {
-    let paused = Poolers::find_for(session.context(), session, view, addresses, hold).await?.pause(session).await?;
+    let paused =
+        Poolers::find_for(session.context(), session, Some(view), addresses, hold).await?.pause(session).await?;
     let restarted = restart.await;
     let outcome = match &restarted {
         Ok(_) => RequestOutcome::Unknown(String::new()),
@@ -362,6 +364,8 @@ pub(crate) struct Poolers<'a> {
     has_hidden_route: bool,
     /// The longest pause.
     hold: Duration,
+    /// What the second process undoes before it resumes them.
+    reopening: Option<Reopening>,
 }
 
 impl<'a> Poolers<'a> {
@@ -377,13 +381,24 @@ impl<'a> Poolers<'a> {
         view: &ClusterView,
         addresses: &[String],
     ) -> Result<Self, CtlError> {
-        Self::find_for(context, session, view, addresses, HOLD_LIMIT).await
+        Self::find_for(context, session, Some(view), addresses, HOLD_LIMIT).await
     }
 
+    /// Like [`Self::find`], for PgBouncers that the operator points at another server during the pause.
+    pub(crate) async fn find_anywhere(session: &ClusterSession<'a>, addresses: &[String]) -> Result<Self, CtlError> {
+        Self::find_for(session.context(), session, None, addresses, HOLD_LIMIT).await
+    }
+
+    /// Adds a cut-over that must be undone if this process ends during the pause.
+    pub(crate) fn reopening(self, reopening: Reopening) -> Self {
+        Self { reopening: Some(reopening), ..self }
+    }
+
+    /// `view`: the cluster whose leader they must follow.
     async fn find_for(
         context: &Context<'a>,
         session: &ClusterSession<'_>,
-        view: &ClusterView,
+        view: Option<&ClusterView>,
         addresses: &[String],
         hold: Duration,
     ) -> Result<Self, CtlError> {
@@ -401,15 +416,17 @@ impl<'a> Poolers<'a> {
                 error.with_exit(Exit::Unreachable).next(format!("{next}. With --no-pooler, its clients get errors"))
             })?;
             pooler.check_config(&pooler.read_config(environment).await, hold)?;
-            let found_routes = check(&pooler, &found, view)?;
+            let found_routes = check(&pooler, &found, view.unwrap_or(&ClusterView::default()))?;
             if pooler.databases.is_empty() {
                 pooler.databases = found.into_iter().map(|database| database.name).collect();
             }
             if context.extended.dry_run {
                 session.result(&format!("Would pause {pooler}: {}", pooler.databases.join(", ")))?;
             }
-            has_hidden_route |= found_routes.is_empty();
-            routes.extend(found_routes);
+            if view.is_some() {
+                has_hidden_route |= found_routes.is_empty();
+                routes.extend(found_routes);
+            }
             poolers.push(pooler);
         }
         let writable = join_all(routes.iter().map(|route| route.is_writable(environment))).await;
@@ -423,7 +440,7 @@ impl<'a> Poolers<'a> {
                  the new leader accepts writes"
             ))?;
         }
-        Ok(Self { environment, poolers, routes, has_hidden_route, hold })
+        Ok(Self { environment, poolers, routes, has_hidden_route, hold, reopening: None })
     }
 
     /// Pauses all of them, or none.
@@ -432,14 +449,14 @@ impl<'a> Poolers<'a> {
     ///
     /// Some transactions do not end in time, or a PgBouncer refuses the command. Then all are resumed.
     pub(crate) async fn pause(self, session: &ClusterSession<'_>) -> Result<PausedPoolers<'a>, CtlError> {
-        if self.poolers.is_empty() {
+        if self.poolers.is_empty() && self.reopening.is_none() {
             return Ok(PausedPoolers { poolers: self, consoles: Vec::new(), resumer: None, since: Instant::now() });
         }
         let failed = |error: String| {
             let error = CtlError::new("cannot start the process that resumes PgBouncer").because(error);
             error.next("nothing was changed; try again, or without --pooler")
         };
-        let resumer = Resumer::start(&self.poolers, self.hold).await.map_err(failed)?;
+        let resumer = Resumer::start(&self.poolers, self.reopening.clone(), self.hold).await.map_err(failed)?;
         let since = Instant::now();
         let paused = join_all(self.poolers.iter().map(|pooler| pooler.pause(self.environment))).await;
         let (mut consoles, mut failure) = (Vec::new(), None);
@@ -451,7 +468,9 @@ impl<'a> Poolers<'a> {
         }
         let Some((pooler, why)) = failure else {
             let paused = PausedPoolers { resumer: Some(resumer), since, poolers: self, consoles };
-            session.message("PgBouncer is paused: its clients wait")?;
+            if !paused.consoles.is_empty() {
+                session.message("PgBouncer is paused: its clients wait")?;
+            }
             return Ok(paused);
         };
         let _ = resume_all(&mut consoles).await;
@@ -528,6 +547,15 @@ pub(crate) struct PausedPoolers<'a> {
 }
 
 impl PausedPoolers<'_> {
+    /// Returns how long the pause has lasted, and why a PgBouncer may still be paused.
+    pub(crate) async fn resume_now(mut self) -> (Duration, Result<(), String>) {
+        // After a lost connection, the second process resumes it.
+        let _ = resume_all(&mut self.consoles).await;
+        let (waited, Some(resumer)) = (self.since.elapsed(), self.resumer) else { return (Duration::ZERO, Ok(())) };
+        let resumed = resumer.finish().await;
+        (waited, resumed.map_err(|why| format!("PgBouncer is still paused: {why}; {}", self.poolers.advice())))
+    }
+
     /// Waits until the request is executed or refused, and until PgBouncer can reach the leader: the new one, or the
     /// old one after a switchover that has failed. Then resumes. Returns whether all PgBouncers have confirmed that.
     /// `is_open`: whether the members may still execute the request.

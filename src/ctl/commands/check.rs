@@ -3,7 +3,7 @@
 use crate::config::parameters::units;
 use crate::ctl::answers::check::{CheckLimits, findings, member_findings};
 use crate::ctl::answers::consumers::{self, Consumers};
-use crate::ctl::answers::{own_etcd, servers, worst};
+use crate::ctl::answers::{logical, own_etcd, servers, worst};
 use crate::ctl::args::cluster::ClusterArgs;
 use crate::ctl::args::features::{Completion, Features};
 use crate::ctl::documents::{Check, HealthFinding, Severity};
@@ -142,7 +142,13 @@ async fn of_servers(
     let reports = gather::server_health::ask(context, &view).await?;
     let consumers = Consumers::of(&view, &reports).map(|consumers| consumers.finding(&view));
     let settings = servers::rejected_settings(cluster, &reports).or_else(|| servers::different_settings(&reports));
-    Ok(settings.into_iter().chain(consumers).chain(servers::unreached(cluster, view.leader_name(), &reports)).collect())
+    let stopped = logical::stopped(cluster, &view, &reports);
+    Ok(settings
+        .into_iter()
+        .chain(consumers)
+        .chain(stopped)
+        .chain(servers::unreached(cluster, view.leader_name(), &reports))
+        .collect())
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ pub(super) mod history;
 mod incident;
 mod invite;
 mod leave;
+mod link;
 pub(super) mod list;
 mod login;
 mod migrate;
@@ -100,6 +101,9 @@ pub enum Command {
     Invite(invite::InviteArgs),
     /// Stop a member and remove it from its cluster
     Leave(leave::LeaveArgs),
+    /// Move a database in from another server, or write to it in two clusters
+    #[command(subcommand)]
+    Link(link::LinkCommand),
     /// Show the members of a cluster
     #[command(visible_alias = "status")]
     List(list::ListArgs),
@@ -190,6 +194,7 @@ impl Command {
             | Self::Incident(_)
             | Self::Invite(_)
             | Self::Leave(_)
+            | Self::Link(_)
             | Self::List(_)
             | Self::Login(_)
             | Self::Migrate(_)
@@ -340,6 +345,7 @@ pub(super) async fn run(context: &Context<'_>, command: &Command) -> Result<Exit
         Command::Incident(args) => incident::run(context, args).await,
         Command::Invite(args) => invite::run(context, args).await,
         Command::Leave(args) => leave::run(context, args).await,
+        Command::Link(args) => Box::pin(link::run(context, args)).await,
         Command::List(args) => list::run(context, args).await,
         Command::Login(args) => login::run(context, args).await,
         Command::Migrate(args) => migrate::run(context, args),

@@ -214,6 +214,10 @@ mod tests {
     /// The arguments whose values are free text.
     const FREE: &[&str] = &[
         "within",
+        "from",
+        "exclude",
+        "then",
+        "keep",
         "uses",
         "pooler",
         "at",

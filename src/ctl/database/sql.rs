@@ -16,6 +16,20 @@ use crate::ctl::render::psycopg::Value;
 /// Time limit for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Settings for a superuser. They keep secrets out of the server's log, of `pg_stat_statements`, and of
+/// `pg_stat_activity`, which shows the last statement as long as the connection is open. Older servers do not have all
+/// settings for samples.
+pub(crate) const QUIET_SESSION: [&str; 7] = [
+    "SET track_activities = off",
+    "SET log_statement = 'none'",
+    "SET log_min_duration_statement = -1",
+    "SET log_min_error_statement = 'panic'",
+    "SET pg_stat_statements.track = 'none'",
+    "SET auto_explain.log_min_duration = -1",
+    "SELECT pg_catalog.set_config(name, CASE name WHEN 'log_min_duration_sample' THEN '-1' ELSE '0' END, false) \
+     FROM pg_catalog.pg_settings WHERE name IN ('log_min_duration_sample', 'log_transaction_sample_rate')",
+];
+
 /// The result of one statement.
 #[derive(Clone, Debug, PartialEq)]
 pub enum SqlOutput {
@@ -82,7 +96,13 @@ impl QueryConnection {
             match timeout(CONNECT_TIMEOUT, WireConnection::connect(&login.target, *transport, &parameters)).await {
                 Ok(Ok(wire)) => return Ok(Self { wire: wire.without_message_limit() }),
                 Ok(Err(error)) => {
-                    last = connection_error(&address, &error);
+                    // That `pg_hba.conf` has no rule for the second transport says less than the answer to the first.
+                    let has_no_rule = matches!(&error, WireError::Server(refusal) if refusal.code == "28000");
+                    if !(has_no_rule
+                        && matches!(&last, SqlError::Connection { code: Some(code), .. } if code != "28000"))
+                    {
+                        last = connection_error(&address, &error);
+                    }
                     if !error.allows_other_transport() {
                         break;
                     }

@@ -12,11 +12,17 @@ use crate::ctl::plan::targets::listed;
 pub(in crate::ctl) fn error(log: &CommandLog) -> CtlError {
     let (mut cluster, mut running, mut done) = (None, None, Vec::<String>::new());
     let (mut rest, mut repeat, mut follow) = (String::new(), "", String::new());
+    let mut list = "list";
     for event in log.events() {
         match event {
             CommandEvent::Begins(name) => cluster = Some(name),
             CommandEvent::Repeatable => repeat = "; repeat the command to complete it",
-            CommandEvent::Recorded(operation, _) => follow = format!(", and `op attach {}` follows it", operation.id),
+            CommandEvent::Recorded(operation, _) => {
+                follow = format!(", and `op attach {}` follows it", operation.id);
+                if operation.command.starts_with("link ") {
+                    list = "link list";
+                }
+            }
             CommandEvent::Requested(what) => running = Some(what),
             // A failure has been reported already.
             CommandEvent::Ended { is_success } => done.extend(running.take().filter(|_| is_success)),
@@ -47,7 +53,7 @@ pub(in crate::ctl) fn error(log: &CommandLog) -> CtlError {
         None if done.is_empty() => CtlError::interrupted().for_pgherdctl("interrupted: nothing was changed"),
         None => {
             let error = CtlError::new(format!("interrupted{done}{rest}")).with_exit(Exit::Partly);
-            error.next(format!("`list {cluster}` shows how it is now{repeat}"))
+            error.next(format!("`{list} {cluster}` shows how it is now{repeat}"))
         }
     }
 }

@@ -11,6 +11,7 @@ pub mod fleet;
 pub mod grid;
 pub mod history;
 pub mod incident;
+pub mod links;
 pub mod logins;
 pub mod members;
 pub mod migration;

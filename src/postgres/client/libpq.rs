@@ -69,6 +69,11 @@ pub fn is_variable(name: &str) -> bool {
     OTHER_VARIABLES.contains(&name) || VARIABLES.iter().any(|(variable, _)| *variable == name)
 }
 
+/// The environment variable for a keyword that [`complete`] knows.
+pub fn variable_of(keyword: &str) -> Option<&'static str> {
+    VARIABLES.iter().find(|(_, name)| *name == keyword).map(|(variable, _)| *variable)
+}
+
 /// Keywords with a fixed set of values. An empty value is invalid.
 const CHOICES: [(&str, &[&str]); 3] = [
     ("sslmode", &["disable", "allow", "prefer", "require", "verify-ca", "verify-full"]),

@@ -85,6 +85,11 @@ const LOCAL_COMMITS: &str = "EXISTS (SELECT FROM (SELECT pg_catalog.split_part(i
        UNION ALL SELECT u.subsynccommit FROM pg_catalog.pg_subscription u WHERE u.subenabled) levels (level) \
      WHERE pg_catalog.lower(level) IN ('local', 'off', 'false', 'no', '0'))";
 
+/// Whether the subscription `u` has no working process, although it is enabled or belongs to a link.
+const IS_STOPPED: &str = "(u.subenabled OR u.subname ~ '^pgherd_') AND NOT pg_catalog.pg_is_in_recovery() \
+     AND NOT EXISTS (SELECT FROM pg_catalog.pg_stat_get_subscription(NULL) t \
+       WHERE t.subid = u.oid AND (t.received_lsn IS NOT NULL OR t.relid IS NOT NULL))";
+
 /// A standby's `recovery_min_apply_delay` in milliseconds, and whether replay waits for it now. `NULL` without a delay.
 const DELAY: &str = "CASE WHEN r.in_recovery AND pg_catalog.current_setting('recovery_min_apply_delay') <> '0' THEN \
      pg_catalog.json_build_object('ms', \
@@ -101,6 +106,10 @@ fn monitor_text(include: MonitorScope) -> String {
     };
     // Only a cycle needs this, and reads both.
     let local_commits = if include.senders && include.slots { LOCAL_COMMITS } else { "false" };
+    let stopped = match include.slots {
+        true => &format!("SELECT pg_catalog.count(*) FROM pg_catalog.pg_subscription u WHERE {IS_STOPPED}"),
+        false => "0",
+    };
     format!(
         "SELECT r.in_recovery, \
          CASE WHEN r.in_recovery THEN NULL \
@@ -122,7 +131,7 @@ fn monitor_text(include: MonitorScope) -> String {
            AND (pg_catalog.current_setting('archive_command') NOT IN ('', '(disabled)') \
              OR COALESCE(pg_catalog.current_setting('archive_library', true), '') <> ''), \
          {RECEIVER}, \
-         {checkpointer}, {waiting}, {DELAY}, c.redo_lsn::text, {local_commits}, {overdue} \
+         {checkpointer}, {waiting}, {DELAY}, c.redo_lsn::text, {local_commits}, {overdue}, ({stopped})::oid \
          FROM (SELECT pg_catalog.pg_is_in_recovery() AS in_recovery) r, pg_catalog.pg_control_checkpoint() c"
     )
 }
@@ -168,6 +177,7 @@ pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorRe
             senders: each(senders, sender_of),
             synchronous_commit: row.try_get(11)?,
             has_local_commits: row.try_get(22)?,
+            stopped_subscriptions: Some(row.try_get(24)?).filter(|count| *count > 0),
             synchronous_standby_names: row.try_get(12)?,
             is_checkpointer_busy: row.try_get(18)?,
             waiting_commits: row.try_get(19)?,
@@ -433,6 +443,9 @@ pub async fn server_health(client: &Client) -> Result<Value, Error> {
            'database', e.datname) ORDER BY u.subname), '[]'::json) \
            FROM pg_catalog.pg_subscription u JOIN pg_catalog.pg_database e ON e.oid = u.subdbid \
            WHERE u.subenabled AND pg_catalog.lower(u.subsynccommit) IN ('local', 'off', 'false', 'no', '0')), \
+         'stopped_subscriptions', ARRAY(SELECT pg_catalog.json_build_object('name', u.subname, 'database', e.datname) \
+           FROM pg_catalog.pg_subscription u JOIN pg_catalog.pg_database e ON e.oid = u.subdbid \
+           WHERE {is_stopped} ORDER BY u.subname), \
          'settings', (SELECT COALESCE(pg_catalog.json_object_agg(c.name, c.setting), '{}'::json) \
            FROM pg_catalog.pg_settings c WHERE c.source IN ('command line', 'configuration file') \
            AND c.name !~ '[.]|command$|conninfo|_file$|_directory$|_directories$|_dir$|^recovery_|_names$' \
@@ -441,7 +454,7 @@ pub async fn server_health(client: &Client) -> Result<Value, Error> {
          FROM (SELECT r.in_recovery, CASE WHEN r.in_recovery THEN pg_catalog.pg_last_wal_replay_lsn() \
            ELSE pg_catalog.pg_current_wal_lsn() END AS lsn \
            FROM (SELECT pg_catalog.pg_is_in_recovery() AS in_recovery) r) w";
-    client.query_typed_one(QUERY, &[]).await?.try_get(0)
+    client.query_typed_one(&QUERY.replace("{is_stopped}", IS_STOPPED), &[]).await?.try_get(0)
 }
 
 /// Returns the access rules in force that let users in without a password, as lines of `pg_hba.conf`. Only a superuser

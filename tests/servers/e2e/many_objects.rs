@@ -60,8 +60,13 @@ pub async fn value_in(cluster: &Cluster, member: usize, database: &str, query: &
 
 /// The lines of a dump, with owners, permissions and rows.
 pub fn dump(cluster: &Cluster, member: usize, programs: &Path, database: &str) -> Vec<String> {
+    dump_of(programs, &format!("{} dbname='{database}'", cluster.dsn(member)))
+}
+
+/// The same for a connection string.
+pub fn dump_of(programs: &Path, dsn: &str) -> Vec<String> {
     let mut command = Command::new(programs.join("pg_dump"));
-    command.args(["--no-unlogged-table-data", &format!("--dbname={} dbname='{database}'", cluster.dsn(member))]);
+    command.args(["--no-unlogged-table-data", "--dbname", dsn]);
     let output = command.output().unwrap();
     assert!(output.status.success(), "{}", stderr(&output));
     // From PostgreSQL 16 on, the columns of a view on one table are written without it.

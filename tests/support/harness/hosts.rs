@@ -24,13 +24,13 @@ impl TestMember {
 }
 
 impl Cluster {
-    /// Before their start, gives each member the host of [`network::build`] with its number. etcd stays with the test.
-    pub fn move_to_hosts(&mut self) {
+    /// Before their start, gives the members the hosts of [`network::build`] from `first` on. etcd stays with the test.
+    pub fn move_to_hosts(&mut self, first: usize) {
         drop(self.store.take());
         self.store = Some(Server::etcd_at(&network::client_address(), self.store_port));
         let rules = ["all all", "replication replicator"].map(|who| format!("host {who} samenet scram-sha-256"));
         for i in 0..self.members.len() {
-            self.members[i].host = Some(i);
+            self.members[i].host = Some(first + i);
             let member = &self.members[i];
             self.reconfigure(i, |document| {
                 for (section, port) in [("restapi", member.api_port), ("postgresql", member.pg_port)] {
@@ -45,8 +45,9 @@ impl Cluster {
 
     /// Disconnects a member's host, and then kills its processes, so that no other host is told of their end.
     pub fn lose_host(&mut self, i: usize) {
-        network::cut(i, network::Cut::Cable);
-        let host = fs::metadata(network::namespace(i)).unwrap().ino();
+        let number = self.members[i].host.unwrap();
+        network::cut(number, network::Cut::Cable);
+        let host = fs::metadata(network::namespace(number)).unwrap().ino();
         let is_there = |pid: &i32| fs::metadata(format!("/proc/{pid}/ns/net")).is_ok_and(|file| file.ino() == host);
         self.kill_agent(i);
         loop {

@@ -1,8 +1,8 @@
-//! The process that resumes PgBouncer.
+//! The process that resumes PgBouncer, and opens the database that an undecided cut-over has closed.
 //!
 //! `pgherdctl` starts it before the pause, with a pipe as its standard input. The pipe ends when `pgherdctl` closes it,
 //! and also when `pgherdctl` is interrupted, crashes or is killed. If `pgherdctl` is frozen, a time limit applies. Any
-//! user can run this process, but it only sends `RESUME`, with the rights of that user.
+//! user can run this process, but it has only the logins of that user.
 //!
 //! Not covered: this host or its network fails during the pause, or this process is killed, too.
 
@@ -21,6 +21,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::as_ms;
+use crate::ctl::link::record::Reopening;
 
 use super::Pooler;
 
@@ -43,11 +44,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// After this time, the process gives up.
 const RETRY_LIMIT: Duration = Duration::from_secs(600);
 
-/// What to resume, and when at the latest. The process gets it as one line of JSON. It contains no password: like
-/// `pgherdctl`, the process finds that in its environment or in a password file.
-#[derive(Debug, Serialize, Deserialize)]
+/// What to resume, and when at the latest. The process gets it as one line of JSON. Like `pgherdctl`, it finds the
+/// password of a PgBouncer in its environment or in a password file.
+#[derive(Serialize, Deserialize)]
 struct ResumeOrder {
     poolers: Vec<Pooler>,
+    reopening: Option<Reopening>,
     limit_ms: u64,
 }
 
@@ -61,7 +63,11 @@ pub(super) struct Resumer {
 
 impl Resumer {
     /// Starts the process, and waits until it is ready.
-    pub(super) async fn start(poolers: &[Pooler], limit: Duration) -> Result<Self, String> {
+    pub(super) async fn start(
+        poolers: &[Pooler],
+        reopening: Option<Reopening>,
+        limit: Duration,
+    ) -> Result<Self, String> {
         let failed = |error: std::io::Error| error.to_string();
         let running = Path::new("/proc/self/exe");
         let program = if running.exists() { running.to_owned() } else { std::env::current_exe().map_err(failed)? };
@@ -72,7 +78,7 @@ impl Resumer {
             return Err("it has no standard input or output".to_owned());
         };
         let limit_ms = as_ms(limit);
-        let order = ResumeOrder { poolers: poolers.to_vec(), limit_ms };
+        let order = ResumeOrder { poolers: poolers.to_vec(), reopening, limit_ms };
         let order = serde_json::to_string(&order).map_err(|error| error.to_string())? + "\n";
         input.write_all(order.as_bytes()).await.map_err(failed)?;
         input.flush().await.map_err(failed)?;
@@ -118,18 +124,34 @@ pub(crate) fn main(environment: &BTreeMap<String, String>) -> ExitCode {
     if std::io::stdin().lock().read_line(&mut line).is_err() {
         return ExitCode::FAILURE;
     }
-    let Ok(ResumeOrder { poolers, limit_ms }) = serde_json::from_str(&line) else { return ExitCode::FAILURE };
+    let Ok(ResumeOrder { poolers, reopening, limit_ms }) = serde_json::from_str(&line) else {
+        return ExitCode::FAILURE;
+    };
     write(READY);
     wait_for_end(Duration::from_millis(limit_ms));
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return ExitCode::FAILURE;
     };
-    let resumed = runtime.block_on(join_all(poolers.iter().map(|pooler| resume(pooler, environment))));
-    if resumed.contains(&false) {
-        return ExitCode::FAILURE;
+    runtime.block_on(async {
+        // Clients had better wait for a closed database, but not for long.
+        let mut reopened = std::pin::pin!(reopen(reopening));
+        let is_over = timeout(ATTEMPT_LIMIT, &mut reopened).await.is_ok();
+        let resumed = async {
+            if join_all(poolers.iter().map(|pooler| resume(pooler, environment))).await.contains(&false) {
+                return ExitCode::FAILURE;
+            }
+            write(RESUMED);
+            ExitCode::SUCCESS
+        };
+        if is_over { resumed.await } else { tokio::join!(resumed, reopened).0 }
+    })
+}
+
+async fn reopen(reopening: Option<Reopening>) {
+    let (Some(reopening), deadline) = (reopening, Instant::now() + RETRY_LIMIT) else { return };
+    while !reopening.attempt().await && Instant::now() < deadline {
+        sleep(RETRY_INTERVAL).await;
     }
-    write(RESUMED);
-    ExitCode::SUCCESS
 }
 
 /// Writes to standard output. The reader may have ended.

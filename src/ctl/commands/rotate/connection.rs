@@ -6,32 +6,18 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use crate::ctl::database::libpq::DatabaseLogin;
-use crate::ctl::database::sql::{QueryConnection, SqlError, SqlOutput};
+use crate::ctl::database::sql::{QUIET_SESSION, QueryConnection, SqlError, SqlOutput};
 use crate::ctl::render::psycopg::Value;
 
 /// Time limit for one statement. A commit may wait for a synchronous standby.
 const LIMIT: Duration = Duration::from_secs(30);
-
-/// Settings of the session. They keep secrets out of the server's log, of `pg_stat_statements`, and of
-/// `pg_stat_activity`, which shows the last statement as long as the connection is open. Older servers do not have all
-/// settings for samples.
-const SESSION: [&str; 7] = [
-    "SET track_activities = off",
-    "SET log_statement = 'none'",
-    "SET log_min_duration_statement = -1",
-    "SET log_min_error_statement = 'panic'",
-    "SET pg_stat_statements.track = 'none'",
-    "SET auto_explain.log_min_duration = -1",
-    "SELECT pg_catalog.set_config(name, CASE name WHEN 'log_min_duration_sample' THEN '-1' ELSE '0' END, false) \
-     FROM pg_catalog.pg_settings WHERE name IN ('log_min_duration_sample', 'log_transaction_sample_rate')",
-];
 
 pub(super) struct QuietConnection(QueryConnection);
 
 impl QuietConnection {
     pub(super) async fn open(login: &DatabaseLogin) -> Result<Self, SqlError> {
         let mut connection = Self(QueryConnection::open(login).await?);
-        for setting in SESSION {
+        for setting in QUIET_SESSION {
             connection.run(setting).await?;
         }
         Ok(connection)

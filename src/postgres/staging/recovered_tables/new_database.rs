@@ -6,6 +6,7 @@
 use crate::cluster::lost_tables::{RecoveredDatabase, RecoveredTables};
 use crate::postgres::PgError;
 use crate::postgres::client::connection::PgSession;
+use crate::postgres::queries::CREATE_DATABASE;
 
 use super::gone_roles::{self, GoneRole, STAND_IN};
 use super::separation::{Separated, separate};
@@ -15,18 +16,6 @@ const INCOMPLETE: &str = "incomplete: pgherdctl recover fills this database";
 
 /// A row if the database exists, with its comment.
 const COMMENT: &str = "SELECT shobj_description(oid, 'pg_database') FROM pg_database WHERE datname = $1";
-
-/// The statement that creates the database `$1` with the locale of the present one. The names of the columns differ
-/// between the versions.
-const CREATE: &str = "
-    SELECT format('CREATE DATABASE %I TEMPLATE template0 ENCODING %L LC_COLLATE %L LC_CTYPE %L',
-                  $1::text, pg_encoding_to_char(encoding), datcollate, datctype)
-        || CASE d->>'datlocprovider'
-           WHEN 'i' THEN format(' LOCALE_PROVIDER icu ICU_LOCALE %L', coalesce(d->>'datlocale', d->>'daticulocale'))
-           WHEN 'b' THEN format(' LOCALE_PROVIDER builtin BUILTIN_LOCALE %L', d->>'datlocale')
-           WHEN 'c' THEN ' LOCALE_PROVIDER libc' ELSE '' END
-        || coalesce(' ICU_RULES ' || quote_literal(d->>'daticurules'), '')
-      FROM pg_database, to_jsonb(pg_database) d WHERE datname = current_database()";
 
 /// Both names as in a statement, the owner, the number of tables, and the size.
 const DESCRIPTION: &str = "SELECT quote_ident(datname), quote_ident($1), pg_get_userbyid(datdba)::text, \
@@ -109,7 +98,7 @@ async fn fill(
         true => (Some(describe(transfer, name, exists, gone).await?), None),
         false => (None, Some(keep_only_tables(transfer, exists).await?)),
     };
-    let create: String = copy.query_one(CREATE, &[&name]).await.map_err(failed)?.get(0);
+    let create: String = copy.query_one(CREATE_DATABASE, &[&name]).await.map_err(failed)?.get(0);
     let run = async |statement: String| cluster.batch_execute(&statement).await.map_err(failed);
     let reset = async || {
         remove_incomplete(cluster, name).await?;

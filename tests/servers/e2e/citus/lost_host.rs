@@ -46,7 +46,7 @@ impl Hosted {
     /// prepared transactions by itself, or -1.
     pub async fn start(kind: AgentKind, members: &[u32], recovery_ms: i32) -> Self {
         let mut groups = Groups::new(&Vec::from_iter(members.iter().map(|group| (*group, kind))), &[DATABASE]);
-        groups.cluster.move_to_hosts();
+        groups.cluster.move_to_hosts(0);
         for i in 0..members.len() {
             groups.cluster.reconfigure(i, |document| {
                 // Small files of WAL keep the rewinds short.

@@ -1,0 +1,206 @@
+//! `link`: moves a database in from another server, or keeps it writable in two clusters. `ctl::link` does the work.
+
+use std::path::PathBuf;
+
+use crate::ctl::args::cluster::ClusterArgs;
+use crate::ctl::args::features::{Asks, Completion, Features};
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::link::copy::{self, CopyArgs};
+use crate::ctl::link::cutover::{self, CutoverOptions};
+use crate::ctl::link::ends::SourceArgs;
+use crate::ctl::link::{TargetCluster, compare, removal, repair, status};
+use crate::ctl::render::links as render;
+use crate::ctl::{Context, CtlError, Exit};
+
+/// Subcommands of `link`.
+#[derive(Clone, Debug, clap::Subcommand)]
+#[command(after_help = "\
+The commands need a superuser of the cluster, as `query` finds it. After an interruption, repeat the command.
+Examples:
+  pgherdctl link create demo shop --from postgresql://admin@old.example/shop
+  pgherdctl link compare demo shop
+  pgherdctl link cutover demo shop")]
+pub enum LinkCommand {
+    /// Copy a database from another server, and keep following it
+    Create(CreateLinkArgs),
+    /// Show the links with their lag, and why one has stopped
+    List(ListLinksArgs),
+    /// Add new tables, and update the addresses of the servers
+    Refresh(RefreshLinkArgs),
+    /// Find the rows that differ, while applications write
+    Compare(CompareLinkArgs),
+    /// Close the side that writes, and open the other
+    Cutover(CutoverArgs),
+    /// Overwrite the rows that differ, and restart a link that a row has stopped
+    Repair(RepairLinkArgs),
+    /// End a link; both sides keep their rows
+    Drop(DropLinkArgs),
+}
+
+/// The link that a command works on.
+#[derive(Clone, Debug, clap::Args)]
+#[command(allow_missing_positional = true)]
+pub struct LinkName {
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
+    /// The database in the cluster, which gives the link its name
+    #[arg(value_name = "DATABASE")]
+    pub database: String,
+}
+
+/// Arguments of `link create`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(add = Features::CHANGE.pgherdctl_only().asking(Asks::OnlyQuestions), after_help = "\
+The command first names all obstacles, and all that the link will not carry. The copy is closed to applications until \
+`link cutover`.
+Examples:
+  pgherdctl link create demo shop --from postgresql://admin@old.example/shop --dry-run
+  pgherdctl link create demo shop --from-context west --both-ways")]
+pub struct CreateLinkArgs {
+    #[command(flatten)]
+    pub name: LinkName,
+    #[command(flatten)]
+    pub copy: CopyArgs,
+    /// Let both clusters accept writes; applications must change each row on one side only
+    #[arg(long, requires = "from_context", conflicts_with = "from")]
+    pub both_ways: bool,
+}
+
+/// Arguments of `link list`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(add = Features::SHOW.pgherdctl_only(), after_help = "\
+The exit code is 1 if a link has a problem.
+Examples:
+  pgherdctl link list demo")]
+pub struct ListLinksArgs {
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
+}
+
+/// Arguments of `link refresh`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(add = Features::CHANGE.pgherdctl_only().asking(Asks::OnlyQuestions), after_help = "\
+Create a new table on both sides first. --from gives the source a new address or password.
+Examples:
+  pgherdctl link refresh demo shop")]
+pub struct RefreshLinkArgs {
+    #[command(flatten)]
+    pub name: LinkName,
+    #[command(flatten)]
+    pub copy: CopyArgs,
+    /// Apply changes without waiting for standbys; a failover may then lose rows
+    #[arg(long)]
+    pub fast: bool,
+    /// Undo --fast
+    #[arg(long, conflicts_with = "fast")]
+    pub safe: bool,
+}
+
+/// Arguments of `link compare`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(add = Features::SHOW.pgherdctl_only(), after_help = "\
+The exit code is 1 if rows differ, and 6 if none does but some changed too often to be compared.
+Examples:
+  pgherdctl link compare demo shop")]
+pub struct CompareLinkArgs {
+    #[command(flatten)]
+    pub name: LinkName,
+}
+
+/// Arguments of `link cutover`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(add = Features::CHANGE.pgherdctl_only().asking(Asks::Questions), after_help = "\
+It needs a `link compare` since the last change of a leader on either side.
+Examples:
+  pgherdctl link cutover demo shop --dry-run
+  pgherdctl link cutover demo shop --pooler pooler.example --then ./point-pgbouncer-at-demo
+  pgherdctl link cutover demo shop --back")]
+pub struct CutoverArgs {
+    #[command(flatten)]
+    pub name: LinkName,
+    #[command(flatten)]
+    pub options: CutoverOptions,
+}
+
+/// Arguments of `link repair`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(add = Features::CHANGE.pgherdctl_only().asking(Asks::OnlyQuestions), after_help = "\
+Examples:
+  pgherdctl link repair demo shop --keep west")]
+pub struct RepairLinkArgs {
+    #[command(flatten)]
+    pub name: LinkName,
+    /// The side whose rows are right, as `link list` names it
+    #[arg(long, value_name = "SIDE")]
+    pub keep: String,
+    /// Write the removed rows to this new file [default: one in the working directory]
+    #[arg(long, value_name = "FILE", add = Completion::Files)]
+    pub save: Option<PathBuf>,
+}
+
+/// Arguments of `link drop`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(add = Features::CHANGE.pgherdctl_only().asking(Asks::Questions), after_help = "\
+A closed side stays closed.
+Examples:
+  pgherdctl link drop demo shop")]
+pub struct DropLinkArgs {
+    #[command(flatten)]
+    pub name: LinkName,
+    /// Also if the source does not answer, or a cut-over is not complete
+    #[arg(long)]
+    pub force: bool,
+}
+
+/// Runs `link`.
+pub(super) async fn run(context: &Context<'_>, command: &LinkCommand) -> Result<Exit, CtlError> {
+    let (cluster, dbname) = match command {
+        LinkCommand::List(args) => (&args.cluster, ""),
+        LinkCommand::Create(CreateLinkArgs { name, .. })
+        | LinkCommand::Refresh(RefreshLinkArgs { name, .. })
+        | LinkCommand::Compare(CompareLinkArgs { name })
+        | LinkCommand::Cutover(CutoverArgs { name, .. })
+        | LinkCommand::Repair(RepairLinkArgs { name, .. })
+        | LinkCommand::Drop(DropLinkArgs { name, .. }) => (&name.cluster, name.database.as_str()),
+    };
+    let mut context = context.clone();
+    context.extended.yes |= matches!(command, LinkCommand::Drop(args) if args.force)
+        || matches!(command, LinkCommand::Cutover(args) if args.options.force);
+    let context = &context;
+    let session = ClusterSession::new(context, context.cluster_name(cluster.given())?, context.groups())?;
+    let target = match (Box::pin(TargetCluster::open(&session)).await, command) {
+        (Err(error), LinkCommand::Cutover(CutoverArgs { options, .. }))
+            if options.back && matches!(error.exit(), Exit::Unreachable | Exit::NotFound | Exit::Unknown) =>
+        {
+            return match options.force {
+                true => Box::pin(cutover::force_back(&session, dbname, options)).await,
+                false => Err(error.next("if the cluster is lost, add --force, and name the source with --from")),
+            };
+        }
+        (target, _) => target?,
+    };
+    let only_reads = matches!(command, LinkCommand::List(_) | LinkCommand::Compare(_));
+    let _lock = if only_reads { None } else { Some(target.lock(dbname).await?) };
+    let (format, stored) = (context.extended.format.unwrap_or_default(), SourceArgs::default());
+    let link = |source| Box::pin(target.link(dbname, source));
+    match command {
+        LinkCommand::Create(args) => Box::pin(copy::create(&target, dbname, &args.copy, args.both_ways)).await,
+        LinkCommand::List(_) => {
+            let (list, exit) = Box::pin(status::list(&target)).await?;
+            context.ui.data_styled(&render::list(&list, format, context.ui.stdout_style())).map(|()| exit)
+        }
+        LinkCommand::Refresh(args) => {
+            let is_fast = (args.fast || args.safe).then_some(args.fast);
+            Box::pin(copy::refresh(&link(&args.copy.source).await?, &args.copy, is_fast)).await
+        }
+        LinkCommand::Compare(_) => {
+            let (found, exit) = Box::pin(compare::run(&link(&stored).await?)).await?;
+            context.ui.data(&render::comparison(&found, format)).map(|()| exit)
+        }
+        LinkCommand::Cutover(args) => Box::pin(cutover::run(&link(&args.options.source).await?, &args.options)).await,
+        LinkCommand::Repair(args) => {
+            Box::pin(repair::run(&link(&stored).await?, &args.keep, args.save.as_deref())).await
+        }
+        LinkCommand::Drop(args) => Box::pin(removal::run(&link(&stored).await?, args.force)).await,
+    }
+}

@@ -1,0 +1,285 @@
+//! Links: the statements behind `pgherdctl link`. `operations::link` decides on their order.
+//!
+//! The owners of a database may be hostile. So no statement of a superuser reads or writes their tables directly (see
+//! [`rows`]), and their functions are out of action while a superuser creates the schema (see [`schema`]).
+
+use std::cell::RefCell;
+
+use postgres_protocol::escape::escape_literal;
+
+use crate::cluster::link::{LinkPhase, LinkSide, LinkTurn, object_name};
+use crate::cluster::operations::order::Order;
+use crate::config::backup::shell_quote;
+use crate::ctl::change::cluster_session::ClusterSession;
+use crate::ctl::change::own_run::{OwnRun, PhaseError};
+use crate::ctl::change::waiter::{Look, Waiter};
+use crate::ctl::log::CommandEvent;
+use crate::ctl::{CtlError, Exit};
+use crate::operations::link::turns::TurnStore as _;
+use crate::operations::record::RunRecord;
+
+mod blockers;
+pub(super) mod compare;
+pub(super) mod copy;
+pub(super) mod cutover;
+mod database;
+pub(super) mod ends;
+mod obstacles;
+mod pgoutput;
+pub(super) mod record;
+pub(super) mod removal;
+pub(super) mod repair;
+mod roles;
+mod rows;
+mod schema;
+mod sequences;
+mod sessions;
+pub(super) mod status;
+mod stream;
+mod survival;
+mod tables;
+
+use database::{DatabaseAddress, LinkDatabase, described, json_literal};
+use ends::{ClusterEnd, SourceArgs};
+use record::{DatabasePair, FORCED_TURN, LinkSecrets, LinkSettings, SideRecord};
+
+/// How long a server may take to notice that the last command has ended.
+const LOCK_LIMIT: std::time::Duration = std::time::Duration::from_secs(3);
+
+/// The cluster in which links are created.
+pub(super) struct TargetCluster<'a> {
+    session: &'a ClusterSession<'a>,
+    end: ClusterEnd<'a>,
+    /// The agents' database.
+    server: LinkDatabase,
+}
+
+impl<'a> TargetCluster<'a> {
+    pub(super) async fn open(session: &'a ClusterSession<'a>) -> Result<Self, CtlError> {
+        let end = ClusterEnd::load(session.context().clone(), session.cluster).await?;
+        Ok(Self { session, server: end.log_in().await?, end })
+    }
+
+    /// Keeps other commands from changing a link until the result is dropped, or the leader changes.
+    pub(super) async fn lock(&self, dbname: &str) -> Result<impl Sized + use<>, CtlError> {
+        let holder = self.server.second();
+        let lock = format!("pg_try_advisory_lock(hashtextextended({}, 0))", escape_literal(&object_name(dbname)));
+        let busy = || {
+            let next = self.end.command(&format!("op list {}", self.end.name));
+            CtlError::new(format!("another command is changing link {dbname}")).next(next)
+        };
+        let look = async || Ok(if holder.value(&lock).await? { Look::Done(()) } else { Look::NotYet(Err(busy())) });
+        Waiter::default().until(LOCK_LIMIT, look).await?;
+        Ok(holder)
+    }
+
+    async fn has_database(&self, dbname: &str) -> Result<bool, CtlError> {
+        self.server.has(&format!("SELECT FROM pg_database WHERE datname::text = {}", escape_literal(dbname))).await
+    }
+
+    /// Reads a link from the target. `given`: another address of its source.
+    async fn find(&'a self, dbname: &str, given: &SourceArgs) -> Result<Option<Link<'a>>, CtlError> {
+        let target = self.server.beside(dbname);
+        let side = if self.has_database(dbname).await? { SideRecord::read(&target).await? } else { None };
+        let Some(side) = side else { return Ok(None) };
+        if !side.is_target {
+            let error = CtlError::new(format!("database {dbname} is the source of a link to {}", side.cluster));
+            return Err(error.next(format!("give the commands for it to cluster {}", side.cluster)));
+        }
+        let mut settings: LinkSettings = target.value("SELECT settings FROM pgherd_link.state").await?;
+        let mut secrets = LinkSecrets::read(&target).await?;
+        if given.is_given() {
+            settings.context.clone_from(&given.from_context);
+            secrets.source = given.keywords(self.session.context(), dbname).await?;
+        }
+        let mut link = self.assemble(side.id, target, settings, secrets).await;
+        // A clone must not take the slot of the original, nor close its source.
+        if side.cluster != self.end.name {
+            link.pair.sides[LinkSide::Source].address.servers.clear();
+            link.unusable = Some(format!("this is a copy of a link of cluster {}", side.cluster));
+            (link.source, link.is_copy) = (None, true);
+        }
+        Ok(Some(link))
+    }
+
+    /// Like [`Self::find`], for a link that must exist.
+    pub(super) async fn link(&'a self, dbname: &str, given: &SourceArgs) -> Result<Link<'a>, CtlError> {
+        self.find(dbname, given).await?.ok_or_else(|| {
+            let error = CtlError::new(format!("cluster {} has no link {dbname}", self.end.name));
+            error.with_exit(Exit::NotFound).next(self.end.command(&format!("link list {}", self.end.name)))
+        })
+    }
+
+    async fn assemble(
+        &'a self,
+        id: String,
+        target: LinkDatabase,
+        settings: LinkSettings,
+        secrets: LinkSecrets,
+    ) -> Link<'a> {
+        let (dbname, named) = (target.address.dbname.clone(), (settings.context.as_deref(), &secrets.source));
+        let (address, source, unusable) = match ends::source(&self.end.context, named, &self.end.name, &dbname).await {
+            Ok((address, cluster)) => (address, cluster, None),
+            Err(error) => {
+                let label = settings.context.clone().unwrap_or_default();
+                (
+                    DatabaseAddress { label, servers: Vec::new(), ..target.address.clone() },
+                    None,
+                    Some(described(&error)),
+                )
+            }
+        };
+        let pair = DatabasePair { id, sides: [LinkDatabase::new(address), target] };
+        let (session, object, settings) = (self.session, object_name(&dbname), RefCell::new(settings));
+        Link { session, target: self, source, unusable, is_copy: false, dbname, object, pair, settings, secrets }
+    }
+}
+
+/// A link, as one command sees it.
+pub(super) struct Link<'a> {
+    session: &'a ClusterSession<'a>,
+    target: &'a TargetCluster<'a>,
+    /// `None`: the source is no cluster of a context.
+    source: Option<ClusterEnd<'a>>,
+    /// Why the source has no address.
+    unusable: Option<String>,
+    /// The cluster is a clone of the one that has the link.
+    is_copy: bool,
+    /// The database on the target, and the name of the link.
+    dbname: String,
+    /// See [`object_name`]. It needs no quotes.
+    object: String,
+    pair: DatabasePair,
+    settings: RefCell<LinkSettings>,
+    secrets: LinkSecrets,
+}
+
+impl<'a> Link<'a> {
+    fn on(&self, side: LinkSide) -> &LinkDatabase {
+        &self.pair.sides[side]
+    }
+
+    fn label(&self, side: LinkSide) -> &str {
+        self.on(side).label()
+    }
+
+    fn cluster(&self, side: LinkSide) -> Option<&ClusterEnd<'a>> {
+        [self.source.as_ref(), Some(&self.target.end)][side]
+    }
+
+    /// A command for this link, as advice.
+    fn command(&self, verb: &str) -> String {
+        let end = &self.target.end;
+        end.command(&format!("link {verb} {} {}", shell_quote(&end.name), shell_quote(&self.dbname)))
+    }
+
+    /// The cut-over to this side.
+    fn cutover_command(&self, to: LinkSide) -> String {
+        self.command("cutover") + [" --back", ""][to]
+    }
+
+    fn settings(&self) -> LinkSettings {
+        self.settings.borrow().clone()
+    }
+
+    /// Stores only the settings that `change` changes.
+    async fn save(&self, change: impl FnOnce(&mut LinkSettings)) -> Result<(), CtlError> {
+        let before = serde_json::json!(self.settings());
+        change(&mut self.settings.borrow_mut());
+        let mut after = serde_json::json!(self.settings()).as_object().cloned().unwrap_or_default();
+        after.retain(|name, value| before[name] != *value);
+        self.patch(&after).await
+    }
+
+    async fn patch(&self, settings: &impl serde::Serialize) -> Result<(), CtlError> {
+        let update = format!("UPDATE pgherd_link.state SET settings = settings || {}", json_literal(settings));
+        self.on(LinkSide::Target).run(&update).await
+    }
+
+    /// The sides whose changes the link carries.
+    fn publishers(&self, turn: &LinkTurn) -> Vec<LinkSide> {
+        let settings = self.settings.borrow();
+        match turn.phase {
+            LinkPhase::Creating => Vec::new(),
+            LinkPhase::Streaming if settings.is_both_ways => LinkSide::BOTH.into(),
+            LinkPhase::Streaming | LinkPhase::CutOver if settings.has_no_way_back => Vec::new(),
+            LinkPhase::Copying
+            | LinkPhase::Streaming
+            | LinkPhase::Closing
+            | LinkPhase::Reopening
+            | LinkPhase::CutOver => vec![turn.writer],
+        }
+    }
+
+    /// The source's record, of whichever link.
+    async fn source_record(&self) -> Result<Option<SideRecord>, CtlError> {
+        let Some(why) = &self.unusable else {
+            let next = "if its address or password has changed, add --from and --password-file to `link refresh`";
+            let is_old = self.source.is_none() && !self.settings.borrow().servers[LinkSide::Source].is_empty();
+            return SideRecord::read(self.on(LinkSide::Source))
+                .await
+                .map_err(|error| if is_old { error.next(next) } else { error });
+        };
+        let error = CtlError::new(format!("the source of link {} cannot be used", self.dbname)).because(why.clone());
+        Err(error.with_exit(Exit::Unreachable).next("correct that; `link drop --force` works without the source"))
+    }
+
+    /// Fails unless the source answers, and belongs to this link.
+    async fn check_source(&self) -> Result<SideRecord, CtlError> {
+        let (why, first) = match self.source_record().await?.filter(|side| side.id == self.pair.id && !side.is_target) {
+            Some(side) if side.turn != FORCED_TURN => return Ok(side),
+            Some(_) => (
+                "was opened by force, so the sides may have different rows",
+                "decide which side applications use; then",
+            ),
+            None => ("does not know this link", "check its address and database; if it has lost its data"),
+        };
+        let error = CtlError::new(format!("{} {why}", self.label(LinkSide::Source)));
+        Err(error.next(format!("{first}: {} --force", self.command("drop"))))
+    }
+
+    /// The error for a link whose last change is not complete.
+    fn unfinished(&self, turn: &LinkTurn) -> Option<CtlError> {
+        let (what, next) = match turn.phase {
+            LinkPhase::Streaming => return None,
+            LinkPhase::Creating | LinkPhase::Copying => ("the copy", self.command("create")),
+            LinkPhase::Closing | LinkPhase::Reopening | LinkPhase::CutOver => {
+                ("a cut-over", self.cutover_command(turn.writer))
+            }
+        };
+        Some(CtlError::new(format!("{what} of link {} is not complete", self.dbname)).next(next))
+    }
+
+    /// Fails unless the link is meant to stream. Returns its publishers.
+    async fn streaming(&self) -> Result<Vec<LinkSide>, CtlError> {
+        let turn = self.pair.read().await?;
+        self.unfinished(&turn).map_or(Ok(()), Err)?;
+        self.check_source().await?;
+        let ended = || CtlError::new("the link has ended with --no-way-back").next(self.command("drop"));
+        Some(self.publishers(&turn)).filter(|sides| !sides.is_empty()).ok_or_else(ended)
+    }
+
+    /// Asks whether to do `what`. `false`: it is a dry run.
+    async fn confirm(&self, what: &str) -> Result<bool, CtlError> {
+        let context = self.session.context();
+        if context.extended.dry_run {
+            return self.session.result(&format!("Would {what}")).map(|()| false);
+        }
+        if !context.is_confirmed(false) && !context.ui.confirm(&format!("This will {what}. Continue?")).await? {
+            return Err(CtlError::new("not confirmed: nothing was changed"));
+        }
+        context.log.add(CommandEvent::Repeatable);
+        self.session.completed("a part of the work");
+        Ok(true)
+    }
+
+    async fn begin(&self, order: &Order) -> Result<OwnRun<'a>, CtlError> {
+        OwnRun::open(self.session, order, &self.session.terms(&self.target.end.view, Vec::new()).await?).await
+    }
+}
+
+/// Does the work of a phase, unless an operator cancels it.
+async fn cancellable(record: &RunRecord, work: impl Future<Output = Result<(), CtlError>>) -> Result<(), PhaseError> {
+    let ended = record.cancellation().run_until_cancelled(Box::pin(work)).await;
+    Ok(ended.unwrap_or_else(|| Err(CtlError::new("cancelled")))?)
+}

@@ -1,0 +1,303 @@
+//! `link compare`: finds the rows that differ, while applications write.
+//!
+//! Each side sums the hashes of a table's rows in buckets, by the hash of the key, so that collations do not matter. A
+//! second scan finds the keys behind the buckets that differ. Most of them were only on their way, so they are read
+//! again after a mark has arrived.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Link;
+use super::database::LinkDatabase;
+use super::tables::{LinkTable, LinkTables};
+use crate::cluster::copying::CopyProgress;
+use crate::cluster::link::LinkSide::{self, Source, Target};
+use crate::ctl::documents::{LinkComparison, RowDifference, TableDifference};
+use crate::ctl::view::copied;
+use crate::ctl::{CtlError, Exit};
+
+/// The most buckets of a table, and the bytes of a smaller table for each.
+const MAX_BUCKETS: u64 = 16_384;
+const BUCKET_BYTES: u64 = 16_384;
+
+/// The most keys of one table that are held in memory.
+const MAX_KEYS: usize = 50_000;
+
+/// The rows that are fetched at once.
+const BATCH: usize = 5_000;
+
+/// How often a row that keeps changing is read.
+const READINGS: usize = 6;
+
+/// The keys of one table that are printed.
+const SHOWN_KEYS: usize = 20;
+
+/// Time between two lines about the progress, without a terminal.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A row's hash and the transaction that wrote it; `None`: there is no such row.
+type RowVersion = Option<(String, String)>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RowVerdict {
+    Equal,
+    Different,
+    Undecided,
+}
+
+/// Judges the readings of a row on both sides. Between two readings, marks of all `publishers` have arrived.
+fn judge(readings: &[[RowVersion; 2]], publishers: &[LinkSide]) -> RowVerdict {
+    let is_same = |one: &RowVersion, other: &RowVersion| one.as_ref().map(|it| &it.0) == other.as_ref().map(|it| &it.0);
+    // A change on one side overwrites the row on the other, unless that lacks it.
+    let stands = |side: LinkSide| readings.iter().all(|reading| reading[side] == readings[0][side]);
+    match (readings, publishers) {
+        ([.., last], _) if is_same(&last[Source], &last[Target]) => RowVerdict::Equal,
+        ([.., before, last], [from]) if is_same(&before[*from], &last[from.other()]) => RowVerdict::Equal,
+        ([.., before, last], _) if before == last => RowVerdict::Different,
+        _ if readings.len() == READINGS && (stands(Source) || stands(Target)) => RowVerdict::Different,
+        _ => RowVerdict::Undecided,
+    }
+}
+
+/// How one table differs.
+#[derive(Debug, Default)]
+pub(super) struct ComparedTable {
+    /// By key: the side that lacks the row, if one does.
+    pub(super) different: BTreeMap<String, Option<LinkSide>>,
+    pub(super) undecided: usize,
+    /// More than [`MAX_KEYS`] keys were suspected.
+    pub(super) is_incomplete: bool,
+}
+
+/// The hash of a key, the key, and the hash of the row.
+type HashedRow = (i64, String, i64);
+
+/// Fetches more rows of the cursor if none is left. A cursor that has ended is not asked again.
+async fn refill(side: &LinkDatabase, (rows, has_ended): &mut (VecDeque<HashedRow>, bool)) -> Result<(), CtlError> {
+    if rows.is_empty() && !*has_ended {
+        rows.extend(side.parsed::<HashedRow>(&side.slowly(&format!("FETCH {BATCH} FROM found")).await?)?);
+        *has_ended = rows.len() < BATCH;
+    }
+    Ok(())
+}
+
+/// Tells how far work on the tables has come.
+pub(super) struct WorkMeter {
+    began: Instant,
+    first: Option<u64>,
+    reported: Instant,
+}
+
+impl WorkMeter {
+    pub(super) fn new() -> Self {
+        Self { began: Instant::now(), first: None, reported: Instant::now() }
+    }
+
+    /// Describes the progress in bytes with the time left, and prints that now and then.
+    pub(super) fn tell(&mut self, link: &Link<'_>, what: &str, done: u64, total: u64) -> Result<String, CtlError> {
+        let progress = CopyProgress::measured(*self.first.get_or_insert(done), done, total, self.began.elapsed(), true);
+        let text = format!("{what}: {}", copied(&progress.unwrap_or_default()));
+        if self.reported.elapsed() >= REPORT_INTERVAL {
+            self.reported = Instant::now();
+            link.session.message(&text)?;
+        }
+        Ok(text)
+    }
+}
+
+impl Link<'_> {
+    /// The keys whose rows differed at one time.
+    async fn suspects(&self, pair: [&LinkTable; 2], bytes: u64) -> Result<BTreeSet<String>, CtlError> {
+        let mask = (bytes / BUCKET_BYTES).next_power_of_two().min(MAX_BUCKETS) - 1;
+        let sums = async |side: LinkSide| {
+            let (key, row, table) = (pair[side].key_hash(), pair[side].row_hash(), pair[side].aliased());
+            // The planner cannot know how few buckets there are, and would sort all rows.
+            self.on(side).run("SET enable_sort = off; SET work_mem = '32MB'").await?;
+            let query = format!(
+                "SELECT json_build_array(bucket, count(*), sum(hash)::text)::text \
+                 FROM (SELECT {key} & {mask} AS bucket, {row} AS hash FROM {table} OFFSET 0) s GROUP BY bucket"
+            );
+            let found = self.on(side).read::<(u64, u64, String)>(pair[side], &query).await?;
+            self.on(side).run("RESET enable_sort").await.map(|()| BTreeSet::from_iter(found))
+        };
+        let (one, other) = tokio::try_join!(sums(Source), sums(Target))?;
+        let buckets = BTreeSet::from_iter(one.symmetric_difference(&other).map(|sum| sum.0));
+        if buckets.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+        let bits = String::from_iter((0..=mask).map(|bucket| if buckets.contains(&bucket) { '1' } else { '0' }));
+        // An error must not leave the link's connections in a transaction.
+        let sides = self.pair.sides.each_ref().map(LinkDatabase::second);
+        let declare = async |side: LinkSide| {
+            let (hash, key, row) = (pair[side].key_hash(), pair[side].key(), pair[side].row_hash());
+            let query = format!(
+                "SELECT json_build_array({hash}, {key}, {row})::text FROM {} \
+                 WHERE get_bit(B'{bits}', ({hash} & {mask})::int) = 1 ORDER BY {hash}",
+                pair[side].aliased()
+            );
+            sides[side].declare(pair[side], &query).await
+        };
+        tokio::try_join!(declare(Source), declare(Target))?;
+        let (mut left, mut right, mut keys) = (Default::default(), Default::default(), BTreeSet::new());
+        while keys.len() <= MAX_KEYS {
+            tokio::try_join!(refill(&sides[Source], &mut left), refill(&sides[Target], &mut right))?;
+            let order = match (left.0.front(), right.0.front()) {
+                (None, None) => break,
+                (Some(one), Some(other)) => one.cmp(other),
+                (one, other) => one.is_none().cmp(&other.is_none()),
+            };
+            let taken = [order.is_le().then(|| left.0.pop_front()), order.is_ge().then(|| right.0.pop_front())];
+            keys.extend(taken.into_iter().flatten().flatten().filter(|_| order != Ordering::Equal).map(|row| row.1));
+        }
+        Ok(keys)
+    }
+
+    /// `bytes`: the size of the table.
+    pub(super) async fn compare_table(
+        &self,
+        pair: [&LinkTable; 2],
+        bytes: u64,
+        publishers: &[LinkSide],
+    ) -> Result<ComparedTable, CtlError> {
+        let suspects = Box::pin(self.suspects(pair, bytes)).await.map_err(|error| {
+            let failed =
+                CtlError::new(format!("cannot compare table {}", pair[Source].shown())).with_exit(error.exit());
+            failed.because(error).next("correct that, and repeat the command")
+        })?;
+        let mut found = ComparedTable { is_incomplete: suspects.len() > MAX_KEYS, ..ComparedTable::default() };
+        let mut open = BTreeMap::from_iter(suspects.into_iter().map(|key| (key, Vec::new())));
+        for _ in 0..READINGS {
+            if open.is_empty() {
+                break;
+            }
+            self.catch_up(publishers).await?;
+            let keys = Vec::from_iter(open.keys().cloned());
+            let read = async |side: LinkSide| {
+                let (key, hash, table) = (pair[side].key(), pair[side].row_hash(), pair[side].aliased());
+                let query = format!(
+                    "SELECT json_build_array({key}, ARRAY[sum({hash}), sum(t.xmin::text::int8)]::text[])::text \
+                     FROM {table} WHERE {} GROUP BY {key}",
+                    pair[side].is_among(&keys)
+                );
+                self.on(side).read::<(String, (String, String))>(pair[side], &query).await.map(BTreeMap::from_iter)
+            };
+            let mut versions: [_; 2] = tokio::try_join!(read(Source), read(Target))?.into();
+            open.retain(|key, readings| {
+                let reading = versions.each_mut().map(|side| side.remove(key));
+                let lacking = LinkSide::BOTH.into_iter().find(|side| reading[*side].is_none());
+                readings.push(reading);
+                let verdict = judge(readings, publishers);
+                found.different.extend((verdict == RowVerdict::Different).then(|| (key.clone(), lacking)));
+                verdict == RowVerdict::Undecided
+            });
+        }
+        Ok(ComparedTable { undecided: open.len(), ..found })
+    }
+
+    /// The tables of the link on both sides, with their sizes. Fails unless all can be compared.
+    pub(super) async fn pairs<'t>(
+        &self,
+        tables: &'t [LinkTables; 2],
+        publishers: &[LinkSide],
+    ) -> Result<Vec<([&'t LinkTable; 2], u64)>, CtlError> {
+        for from in publishers {
+            self.check_tables(tables, *from).await?;
+        }
+        let sizes = self.sizes(publishers[0]).await?;
+        let pair = |name: &String| {
+            let pair = LinkSide::BOTH.map(|side| &tables[side][name]);
+            let unlike = CtlError::new(format!("table {name} has different columns or keys on the two sides"));
+            let size = sizes.get(name).copied().unwrap_or(0);
+            if pair[Source].is_like(pair[Target]) { Ok((pair, size)) } else { Err(unlike.next("make them equal")) }
+        };
+        tables[publishers[0]].keys().map(pair).collect()
+    }
+
+    /// By side, what must stay the same for a comparison to hold: the timeline, and the columns of the link's tables.
+    /// Each side computes the values of a new or changed column for itself.
+    pub(super) async fn basis(&self) -> Result<[String; 2], CtlError> {
+        let query = format!(
+            "SELECT concat_ws(' ', left(pg_walfile_name(pg_current_wal_lsn()), 8), count(*), sum(xmin::text::int8)) \
+             FROM pg_attribute WHERE attnum > 0 AND attrelid IN ( \
+               SELECT prrelid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid WHERE pubname = '{0}' \
+               UNION SELECT srrelid FROM pg_subscription_rel JOIN pg_stat_subscription ON subid = srsubid \
+               WHERE subname = '{0}')",
+            self.object
+        );
+        tokio::try_join!(self.on(Source).value(&query), self.on(Target).value(&query)).map(Into::into)
+    }
+
+    /// Records the [`Self::basis`] at the beginning of a comparison that found no difference. `None`: rows may differ.
+    pub(super) async fn record_comparison(&self, basis: Option<[String; 2]>) -> Result<(), CtlError> {
+        self.settings.borrow_mut().compared.clone_from(&basis);
+        self.patch(&serde_json::json!({"compared": basis})).await
+    }
+}
+
+/// Runs `link compare`.
+pub(in crate::ctl) async fn run(link: &Link<'_>) -> Result<(LinkComparison, Exit), CtlError> {
+    let publishers = link.streaming().await?;
+    let (basis, tables) = (link.basis().await?, link.both_tables().await?);
+    let pairs = link.pairs(&tables, &publishers).await?;
+    link.catch_up(&publishers).await?;
+    let (mut meter, mut done, mut differences) = (WorkMeter::new(), 0, Vec::new());
+    let total = pairs.iter().map(|(_, bytes)| bytes).sum();
+    for (pair, bytes) in &pairs {
+        let _progress = link.session.progress(&meter.tell(link, "Comparing", done, total)?);
+        let found = link.compare_table(*pair, *bytes, &publishers).await?;
+        done += bytes;
+        let row = |(key, lacking): (&String, &Option<LinkSide>)| RowDifference {
+            key: pair[Source].shown_key(key),
+            missing_on: lacking.map(|side| link.label(side).to_owned()),
+        };
+        if !found.different.is_empty() || found.undecided > 0 || found.is_incomplete {
+            differences.push(TableDifference {
+                table: pair[Source].shown(),
+                different_rows: found.different.len(),
+                undecided_rows: found.undecided,
+                is_incomplete: found.is_incomplete,
+                rows: found.different.iter().take(SHOWN_KEYS).map(row).collect(),
+            });
+        }
+    }
+    let (exit, next) = if differences.iter().any(|it| it.different_rows > 0) {
+        (Exit::Failed, Some(link.repair_advice(&publishers)))
+    } else if differences.iter().any(|it| it.is_incomplete) {
+        (Exit::Unknown, Some("repeat the command when fewer rows change".to_owned()))
+    } else {
+        (if differences.is_empty() { Exit::Done } else { Exit::Warning }, None)
+    };
+    link.record_comparison(next.is_none().then_some(basis)).await?;
+    let (cluster, equal_tables) = (link.label(Target).to_owned(), pairs.len() - differences.len());
+    let excluded = link.settings().excluded.into_iter().collect();
+    Ok((LinkComparison { cluster, link: link.dbname.clone(), equal_tables, differences, excluded, next }, exit))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::RowVerdict::{Different, Equal, Undecided};
+    use super::*;
+
+    #[test]
+    fn a_row_differs_only_if_no_change_on_its_way_explains_it() {
+        // Each reading has the source's and the target's version: a value and a transaction, or `--` for no row.
+        for (readings, one_way, both_ways) in [
+            ("a1a7", Equal, Equal),
+            ("----", Equal, Equal),
+            ("a1b7", Undecided, Undecided),
+            ("a1b7 a1b7", Different, Different),
+            ("a1-- a1--", Different, Different),
+            ("a1b7 a3b9", Undecided, Undecided),
+            ("a1b7 b2a8", Equal, Undecided),
+            ("a1-- b2-- c3-- d4-- e5-- f6--", Different, Different),
+            ("a1u1 b2v2 c3w3 d4x4 e5y5 f6z6", Undecided, Undecided),
+        ] {
+            let version = |text: &str| (text != "--").then(|| (text[..1].to_owned(), text[1..].to_owned()));
+            let read = Vec::from_iter(readings.split(' ').map(|it| [version(&it[..2]), version(&it[2..])]));
+            assert_eq!([judge(&read, &[Source]), judge(&read, &LinkSide::BOTH)], [one_way, both_ways], "{readings}");
+        }
+    }
+}

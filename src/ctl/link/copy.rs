@@ -1,0 +1,435 @@
+//! `link create` and `link refresh`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::json;
+
+use super::compare::WorkMeter;
+use super::database::{described, listed};
+use super::ends::SourceArgs;
+use super::obstacles::LinkObstacle;
+use super::record::{LIMIT, LinkSecrets, LinkSettings, Risk, side_objects};
+use super::roles::{RoleItem, RolePlan};
+use super::status::some_of;
+use super::tables::{LinkTables, oids, uncarried};
+use super::{Link, TargetCluster, cancellable};
+use crate::cluster::link::LinkPhase;
+use crate::cluster::link::LinkSide::{self, Source, Target};
+use crate::cluster::operations::order::Order;
+use crate::config::backup::shell_quote;
+use crate::ctl::change::own_run::PhaseError;
+use crate::ctl::view::{bytes, counted};
+use crate::ctl::{CtlError, Exit};
+use crate::io::random;
+use crate::operations::link::LinkPorts;
+use crate::operations::link::copy::{CopyPhase, CopySeen, TableCopy};
+use crate::operations::link::turns::TurnStore as _;
+use crate::operations::record::RunRecord;
+
+/// After that many failed attempts to copy a table, the command stops waiting. A failover costs fewer.
+const MAX_FAILURES: u64 = 10;
+
+/// From this version on, PostgreSQL counts them.
+const COUNTS_FAILURES: u32 = 150_000;
+
+/// The longest name of a database, in bytes.
+const MAX_NAME: usize = 63;
+
+/// The options of `link create` and `link refresh`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct CopyArgs {
+    #[command(flatten)]
+    pub source: SourceArgs,
+    /// Do not carry the rows of this table, or of its partitions; can be repeated
+    #[arg(long, value_name = "TABLE")]
+    pub exclude: Vec<String>,
+    /// Go on despite this risk; can be repeated
+    #[arg(long, value_name = "RISK", value_enum, value_delimiter = ',')]
+    pub accept: Vec<Risk>,
+}
+
+/// By table that the link does not carry yet: the side whose rows are copied.
+type NewTables = BTreeMap<String, LinkSide>;
+
+struct LinkCopy<'a> {
+    link: &'a Link<'a>,
+    has_schema: bool,
+    is_subscribed: bool,
+    meter: WorkMeter,
+    /// By side: the sizes of its tables at the beginning.
+    sizes: [BTreeMap<String, u64>; 2],
+    /// The number of tables that were left at the last look, and their bytes on the subscriber.
+    last: (usize, u64),
+    /// PostgreSQL's count of failures when that number last changed.
+    failures: u64,
+}
+
+impl Link<'_> {
+    /// Fails if a new table cannot be copied.
+    async fn new_tables(&self, tables: &[LinkTables; 2], publishers: &[LinkSide]) -> Result<NewTables, CtlError> {
+        let (mut found, mut obstacles) = (NewTables::new(), Vec::new());
+        for name in BTreeSet::from_iter(publishers.iter().flat_map(|from| uncarried(tables, *from))) {
+            let mut refuse = |text: String, next: &str| {
+                obstacles.push(LinkObstacle::new(text, next).or(&format!("--exclude {}", shell_quote(name))));
+            };
+            if let Some(side) = LinkSide::BOTH.into_iter().find(|side| !tables[*side].contains_key(name)) {
+                refuse(format!("{} lacks table {name}", self.label(side)), "create it there, with the same owner");
+                continue;
+            }
+            let mut filled = Vec::new();
+            for side in LinkSide::BOTH {
+                filled.extend(self.on(side).has_rows(&tables[side][name]).await?.then_some(side));
+            }
+            match publishers.iter().find(|from| !filled.contains(&from.other())) {
+                _ if !tables[Source][name].is_like(&tables[Target][name]) => {
+                    refuse(format!("table {name} has different columns or keys on the two sides"), "make them equal");
+                }
+                Some(from) => drop(found.insert(name.to_owned(), *from)),
+                None => {
+                    let side = publishers[0].other();
+                    let (table, sql) = (&tables[side][name], tables[side][name].sql());
+                    // Neither the other side nor a table with a foreign key may lose rows.
+                    let first =
+                        table.is_published.then(|| format!("ALTER PUBLICATION {} DROP TABLE {sql}; ", self.object));
+                    let next = format!(
+                        "{}BEGIN; SET LOCAL session_replication_role = replica; DELETE FROM ONLY {sql}; COMMIT",
+                        first.unwrap_or_default()
+                    );
+                    refuse(
+                        format!(
+                            "table {name} has rows on {} already; save them, and remove them there",
+                            self.label(side)
+                        ),
+                        &next,
+                    );
+                }
+            }
+        }
+        for from in publishers {
+            obstacles.extend(self.table_obstacles(*from, &tables[*from]).await?);
+        }
+        if publishers.len() > 1 {
+            obstacles.extend(self.sequence_obstacles().await?);
+        }
+        self.refuse("no table is added", obstacles).map(|()| found)
+    }
+
+    /// Makes the publications and subscriptions carry the present tables. In a two-way link, a table first gets the
+    /// direction that copies nothing, so that its rows do not return.
+    async fn carry_tables(&self, publishers: &[LinkSide]) -> Result<(), CtlError> {
+        let tables = self.both_tables().await?;
+        let new = self.new_tables(&tables, publishers).await?;
+        if !new.is_empty() {
+            self.record_comparison(None).await?;
+        }
+        for copies in [false, true] {
+            for from in publishers.iter().copied() {
+                let gives = new.values().any(|giver| *giver == from);
+                if copies && !gives {
+                    continue;
+                }
+                let wanted = tables[from].iter().filter(|(name, _)| copies || new.get(*name) != Some(&from));
+                self.publish(from, &Vec::from_iter(wanted.map(|(_, table)| table))).await?;
+                if !copies {
+                    let is_unready = self.subscription(from).await?.is_some_and(|found| !found.unready.is_empty());
+                    self.subscribe(from, gives || is_unready).await?;
+                    self.enable(from, None).await?;
+                }
+                self.refresh_subscription(from, copies).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates a direction, or completes it. The slot comes last, so that a failure leaves nothing that keeps WAL.
+    async fn start_stream(&self, from: LinkSide, copies: bool) -> Result<(), CtlError> {
+        if self.subscription(from).await?.is_some_and(|found| found.is_enabled) {
+            return self.check_stream(from).await;
+        }
+        let tables = self.tables(from).await?;
+        self.refuse("nothing is published", self.table_obstacles(from, &tables).await?)?;
+        self.publish(from, &Vec::from_iter(tables.values())).await?;
+        self.subscribe(from, copies).await?;
+        self.create_slot(from).await?;
+        self.enable(from, None).await
+    }
+
+    /// Checks both servers for a new link, and tells what it will not carry. Returns what it will copy.
+    async fn plan(&self) -> Result<String, CtlError> {
+        let (source, is_both_ways) = (self.on(Source), self.settings().is_both_ways);
+        let mut obstacles = self.program_obstacles().await?;
+        let (tables, roles) = (self.tables(Source).await?, RolePlan::read(self).await?);
+        obstacles.extend(self.dump_programs().await.err().map(Into::into));
+        obstacles.extend(self.server_obstacles(Source).await?);
+        obstacles.extend(self.table_obstacles(Source, &tables).await?);
+        obstacles.extend(roles.obstacles(self));
+        obstacles.extend(self.check_obstacles(&tables).await?);
+        if is_both_ways {
+            obstacles.extend(self.server_obstacles(Target).await?);
+            obstacles.extend(self.survival_obstacles().await?);
+            obstacles.extend(self.sequence_obstacles().await?);
+            obstacles.extend(self.subscription_obstacles(Source, "writes rows that would not be carried").await?);
+        }
+        self.refuse("nothing was changed", obstacles)?;
+        self.session.result("The link will not carry:")?;
+        let always = ["later changes of the schema and of roles, and the settings of the server".to_owned()];
+        for text in
+            always.into_iter().chain(self.left_out(Source, &tables).await?).chain(roles.texts(RoleItem::LeftOut))
+        {
+            self.session.result(&format!("  {text}"))?;
+        }
+        if is_both_ways {
+            self.warn_of_constraints(&tables).await?;
+        }
+        let size = self.sizes(Source).await?.into_iter().filter(|it| tables.contains_key(&it.0)).map(|it| it.1).sum();
+        Ok(format!("copy {} with {} from {}", counted(tables.len(), "table"), bytes(size), source.label()))
+    }
+
+    /// Fails unless the source is free for a new link.
+    async fn check_free(&self) -> Result<(), CtlError> {
+        let (source, other) = (self.on(Source), self.source_record().await?);
+        if let Some(cluster) = &self.source {
+            cluster.log_in().await?;
+        }
+        let started = "pg_postmaster_start_time()";
+        if source.value::<String>(started).await? == self.target.server.value::<String>(started).await? {
+            return Err(CtlError::usage("the source is this cluster").next("name another server"));
+        }
+        let has_schema: bool = source.value("to_regnamespace('pgherd_link') IS NOT NULL").await?;
+        if !has_schema && self.slot(Source).await?.is_none() && !self.has_publication(Source).await? {
+            return Ok(());
+        }
+        let name: Option<String> =
+            source.value("SELECT min(pubname) FROM pg_publication WHERE pubname ~ '^pgherd_[a-z0-9_]*$'").await?;
+        let whose = other.map(|side| format!(" of cluster {}", side.cluster)).unwrap_or_default();
+        let error = CtlError::new(format!("the database on {} has a link{whose} already", source.label()));
+        Err(error.next(format!(
+            "end it with `link drop`. If its cluster is gone, on the source: {}",
+            self.by_hand(name.as_ref().unwrap_or(&self.object))
+        )))
+    }
+}
+
+impl LinkCopy<'_> {
+    async fn subscribe(&mut self) -> Result<(), CtlError> {
+        let (link, turn) = (self.link, self.link.pair.read().await?);
+        let publishers = link.publishers(&turn);
+        if link.subscription(Source).await?.is_none() && link.source_record().await?.is_none() {
+            link.on(Source).define(&side_objects(&link.pair.id, link.label(Target), -1, None)).await?;
+        }
+        link.check_source().await?;
+        link.on(Target).define_quietly(&link.secrets.statement()).await?;
+        let LinkSettings { context, is_fast, excluded, mut accepted, .. } = link.settings();
+        accepted.retain(|risk| risk.lasts());
+        link.patch(&json!({"context": context, "is_fast": is_fast, "excluded": excluded, "accepted": accepted}))
+            .await?;
+        let is_new = link.subscription(turn.writer).await?.is_none();
+        if turn.phase == LinkPhase::Copying {
+            link.start_stream(Source, true).await?;
+        } else if publishers.len() > 1 {
+            link.divide_sequences().await?;
+        } else {
+            link.remove_stream(turn.writer.other()).await?;
+        }
+        if !is_new {
+            link.carry_tables(&publishers).await?;
+        }
+        for from in publishers {
+            let tables = link.tables(from).await?;
+            self.sizes[from] = link.sizes(from).await?;
+            self.sizes[from].retain(|name, _| tables.contains_key(name));
+        }
+        (self.is_subscribed, self.meter) = (true, WorkMeter::new());
+        Ok(())
+    }
+
+    async fn progress(&mut self) -> Result<CopySeen, CtlError> {
+        let link = self.link;
+        for from in link.publishers(&link.pair.read().await?) {
+            let Some(found) = link.subscription(from).await?.filter(|it| !it.unready.is_empty()) else { continue };
+            let (subscriber, arrived) = (link.on(from.other()), link.sizes(from.other()).await?);
+            if link.slot(from).await?.is_none_or(|slot| slot.is_lost) {
+                return Ok(CopySeen::Failing(format!("{} has lost the slot or its WAL", link.label(from))));
+            }
+            // A copied table becomes ready with the next change.
+            link.mark(from).await?;
+            let query = format!("SELECT sync_error_count FROM pg_stat_subscription_stats WHERE subid = {}", found.oid);
+            let failures =
+                if subscriber.facts().await?.version < COUNTS_FAILURES { 0 } else { subscriber.value(&query).await? };
+            let now = (found.unready.len(), found.unready.iter().filter_map(|name| arrived.get(name)).sum());
+            let before = std::mem::replace(&mut self.last, now);
+            if before.0 != now.0 {
+                self.failures = failures;
+            } else if failures >= self.failures + MAX_FAILURES {
+                return Ok(CopySeen::Failing(format!("PostgreSQL fails to copy {}", some_of(&found.unready))));
+            }
+            let lacking = |name| Some(self.sizes[from].get(name)?.saturating_sub(*arrived.get(name)?));
+            let total: u64 = self.sizes[from].values().sum();
+            let done = total - found.unready.iter().filter_map(lacking).sum::<u64>();
+            let text = self.meter.tell(link, "Copying the rows", done, total)?;
+            return Ok(CopySeen::Copying { text, has_advanced: before != now });
+        }
+        Ok(CopySeen::Copied)
+    }
+
+    async fn finish(&self) -> Result<(), CtlError> {
+        let (link, turn) = (self.link, self.link.pair.read().await?);
+        let streaming = turn.then(LinkPhase::Streaming);
+        for from in link.publishers(&turn) {
+            link.subscribe(from, false).await?;
+            let (subscriber, tables) = (link.on(from.other()), link.tables(from.other()).await?);
+            let unknown = format!(
+                "SELECT DISTINCT coalesce(pg_partition_root(it), it)::text FROM unnest({}::regclass[]) it \
+                 WHERE pg_stat_get_last_analyze_time(it) IS NULL AND pg_stat_get_last_autoanalyze_time(it) IS NULL",
+                oids(tables.values())
+            );
+            let names = subscriber.texts(&unknown).await?;
+            if !names.is_empty() {
+                subscriber.slowly(&format!("ANALYZE {}", listed(names))).await?;
+            }
+        }
+        let publishers = link.publishers(&streaming);
+        let opens = turn.phase == LinkPhase::Copying && publishers.len() > 1;
+        if opens {
+            link.divide_sequences().await?;
+            link.refresh_views(Target).await?;
+            link.start_stream(Target, false).await?;
+        }
+        link.catch_up(&publishers).await?;
+        futures::future::try_join_all(publishers.iter().map(|from| link.await_slot_copies(*from, false))).await?;
+        if opens {
+            link.pair.set_open(Target, true, &turn).await?;
+        }
+        if turn.phase == LinkPhase::Copying { link.pair.store(&streaming).await } else { Ok(()) }
+    }
+}
+
+impl LinkPorts<CopyPhase, CopySeen> for LinkCopy<'_> {
+    type Error = PhaseError;
+
+    async fn look(&mut self) -> Result<CopySeen, PhaseError> {
+        let waiting = |text| CopySeen::Copying { text, has_advanced: false };
+        Ok(match (self.has_schema, self.is_subscribed) {
+            (false, _) => CopySeen::NoSchema,
+            (true, false) => waiting("it has not begun".to_owned()),
+            // A side may be changing its leader.
+            (true, true) => Box::pin(self.progress()).await.unwrap_or_else(|error| waiting(described(&error))),
+        })
+    }
+
+    async fn take(&mut self, phase: CopyPhase, record: &RunRecord) -> Result<(), PhaseError> {
+        match phase {
+            CopyPhase::Schema => {
+                self.link.session.message("Copying the roles and the schema")?;
+                cancellable(record, self.link.create_database()).await.map(|()| self.has_schema = true)
+            }
+            CopyPhase::Subscribe => cancellable(record, self.subscribe()).await,
+            CopyPhase::Finish => cancellable(record, self.finish()).await,
+        }
+    }
+}
+
+async fn carry_out(link: &Link<'_>, has_schema: bool, order: Order) -> Result<Exit, CtlError> {
+    let (meter, sizes) = (WorkMeter::new(), Default::default());
+    let mut ports = LinkCopy { link, has_schema, is_subscribed: false, meter, sizes, last: (0, 0), failures: 0 };
+    let advice = format!(
+        "PostgreSQL keeps trying, and the subscriber's log names errors. Repeat the command, or give up: {}",
+        link.command("drop")
+    );
+    let end = link.begin(&order).await?.carry_out(TableCopy { ports: &mut ports, advice }).await?;
+    let (entry, writer) = (link.entry().await?, link.pair.read().await?.writer);
+    let (from, to) = (link.label(writer), link.label(writer.other()));
+    link.session.result(&match link.settings().is_both_ways {
+        _ if !entry.problems.is_empty() => format!("All tables are copied, but link {} has problems.", link.dbname),
+        true => format!("{from} and {to} accept writes to {}, and follow each other.", link.dbname),
+        false => format!("{to} follows {from}, and is closed to applications. Next: {}", link.command("compare")),
+    })?;
+    for remark in entry.problems.iter().chain(&entry.remarks) {
+        link.session.warn(&remark.text)?;
+        remark.next.iter().try_for_each(|next| link.session.verbatim(&format!("  -> {next}")))?;
+    }
+    Ok(if entry.problems.is_empty() { end } else { Exit::Partly })
+}
+
+fn take_options(link: &Link<'_>, args: &CopyArgs) {
+    let mut settings = link.settings.borrow_mut();
+    settings.excluded.extend(args.exclude.iter().cloned());
+    settings.accepted.extend(&args.accept);
+}
+
+async fn new_link<'a>(target: &'a TargetCluster<'a>, dbname: &str, given: &SourceArgs) -> Result<Link<'a>, CtlError> {
+    if !given.is_given() {
+        return Err(CtlError::usage("a new link needs a source").next("name it with --from or --from-context"));
+    }
+    if dbname.is_empty() || dbname.len() > MAX_NAME {
+        return Err(CtlError::usage(format!("the name of a database has 1 to {MAX_NAME} bytes")));
+    }
+    let database = target.server.beside(dbname);
+    // A command that was killed right after `CREATE DATABASE` has left one that is closed and empty.
+    let is_used = format!(
+        "{LIMIT} <> 0 OR EXISTS (SELECT FROM pg_depend WHERE objid >= 16384 UNION ALL SELECT FROM pg_largeobject_metadata)"
+    );
+    if target.has_database(dbname).await? && database.value(&is_used).await? {
+        let error = CtlError::new(format!("cluster {} has a database {dbname} already", target.end.name));
+        return Err(error.next("a link creates its database: drop that one, or choose another name"));
+    }
+    let password = random::password().map_err(|error| CtlError::new("no random password").because(error))?;
+    let secrets =
+        LinkSecrets { source: given.keywords(target.session.context(), dbname).await?, password, kept: Vec::new() };
+    let settings = LinkSettings { context: given.from_context.clone(), ..LinkSettings::default() };
+    Ok(target.assemble(random::short_id(), database, settings, secrets).await)
+}
+
+/// Runs `link create`.
+pub(in crate::ctl) async fn create<'a>(
+    target: &'a TargetCluster<'a>,
+    dbname: &str,
+    args: &CopyArgs,
+    is_both_ways: bool,
+) -> Result<Exit, CtlError> {
+    let (phase, link) = match target.find(dbname, &args.source).await? {
+        Some(link) => (link.pair.read().await?.phase, link),
+        None => (LinkPhase::Creating, new_link(target, dbname, &args.source).await?),
+    };
+    let has_schema = phase != LinkPhase::Creating;
+    if has_schema && is_both_ways && !link.settings().is_both_ways {
+        let error = CtlError::new(format!("link {dbname} exists, and has one direction"));
+        return Err(error.next(format!("{}; then drop the copy, and create the link again", link.command("drop"))));
+    }
+    if has_schema && phase != LinkPhase::Copying {
+        return refresh(&link, args, None).await;
+    }
+    take_options(&link, args);
+    link.settings.borrow_mut().is_both_ways |= is_both_ways;
+    if !has_schema {
+        link.check_free().await?;
+    }
+    link.check_names(&[Source], &args.exclude).await?;
+    let work = if has_schema { "complete the copy".to_owned() } else { Box::pin(link.plan()).await? };
+    if !link.confirm(&work).await? {
+        return Ok(Exit::Done);
+    }
+    Box::pin(carry_out(&link, has_schema, Order::CreateLink { link: dbname.to_owned() })).await
+}
+
+/// Runs `link refresh`. `is_fast`: `None` leaves that as it is.
+pub(in crate::ctl) async fn refresh(link: &Link<'_>, args: &CopyArgs, is_fast: Option<bool>) -> Result<Exit, CtlError> {
+    let publishers = link.streaming().await?;
+    link.check_names(&publishers, &args.exclude).await?;
+    take_options(link, args);
+    is_fast.into_iter().for_each(|is_fast| link.settings.borrow_mut().is_fast = is_fast);
+    for from in &publishers {
+        // A disabled subscription is enabled. A lost one is not made again, because it would skip changes.
+        if link.subscription(*from).await?.is_none_or(|found| found.is_enabled) {
+            link.check_stream(*from).await?;
+        } else {
+            link.record_comparison(None).await?;
+        }
+    }
+    let new = Vec::from_iter(link.new_tables(&link.both_tables().await?, &publishers).await?.into_keys());
+    let copy = if new.is_empty() { String::new() } else { format!(", and copy {}", some_of(&new)) };
+    if !link.confirm(&format!("update the addresses and settings of link {}{copy}", link.dbname)).await? {
+        return Ok(Exit::Done);
+    }
+    Box::pin(carry_out(link, true, Order::RefreshLink { link: link.dbname.clone() })).await
+}

@@ -1,0 +1,300 @@
+//! What would make a link fail, lose data or harm the source. All of it is named at once, before anything is changed.
+
+use std::collections::BTreeMap;
+
+use clap::ValueEnum as _;
+use postgres_protocol::escape::escape_literal;
+use serde::Deserialize;
+
+use super::Link;
+use super::database::{LinkDatabase, described, filled, text_array};
+use super::record::Risk;
+use super::tables::{LinkTables, oids, relations};
+use crate::cluster::link::LinkSide::{self, Source, Target};
+use crate::config::backup::shell_quote;
+use crate::ctl::CtlError;
+use crate::ctl::view::{counted, server_version};
+use crate::postgres::queries::USER_CODE;
+
+/// The oldest major version of a side.
+const OLDEST: u32 = 13;
+
+/// From this version on, a subscription needs no superuser, and applies changes as the owner of each table.
+const APPLIES_AS_OWNER: u32 = 160_000;
+
+/// For each major version, the first minor one that lets replication into a closed database.
+const PASSES_LIMIT: [u32; 5] = [130_019, 140_016, 150_011, 160_007, 170_003];
+
+pub(super) const SUPERUSERS: &str = "SELECT rolname::text FROM pg_roles WHERE rolsuper";
+
+/// The limits that a publisher needs room in, each with a query for what counts against it.
+const OF_PUBLISHER: [(&str, &str); 2] =
+    [("max_replication_slots", "pg_replication_slots"), ("max_wal_senders", "pg_stat_replication")];
+
+/// The same for a subscriber.
+const OF_SUBSCRIBER: [(&str, &str); 3] = [
+    ("max_logical_replication_workers", "pg_subscription WHERE subenabled"),
+    ("max_worker_processes", "(SELECT FROM pg_subscription WHERE subenabled UNION ALL SELECT) and_launcher"),
+    ("max_replication_slots", "pg_replication_origin"),
+];
+
+/// A subscription needs one of each, and one for each of the two tables that it copies at a time.
+const ROOM: u32 = 3;
+
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct LinkObstacle {
+    text: String,
+    next: String,
+    /// The OID of the table that `text` is about.
+    relation: Option<u32>,
+    risk: Option<Risk>,
+}
+
+impl LinkObstacle {
+    pub(super) fn new(text: impl Into<String>, next: impl Into<String>) -> Self {
+        Self { text: text.into(), next: next.into(), ..Self::default() }
+    }
+
+    pub(super) fn unless_accepted(self, risk: Risk) -> Self {
+        Self { risk: Some(risk), ..self }
+    }
+
+    /// Adds another way out.
+    pub(super) fn or(self, other: &str) -> Self {
+        Self { next: format!("{}; or {other}", self.next), ..self }
+    }
+}
+
+impl From<CtlError> for LinkObstacle {
+    fn from(error: CtlError) -> Self {
+        Self::new(described(&error), error.hint.unwrap_or_default())
+    }
+}
+
+impl Link<'_> {
+    /// Prints the obstacles whose risks are not accepted, and fails if there is one. `what`: the beginning of the error.
+    pub(super) fn refuse(&self, what: &str, mut obstacles: Vec<LinkObstacle>) -> Result<(), CtlError> {
+        let accepted = self.settings().accepted;
+        obstacles.retain(|obstacle| obstacle.risk.is_none_or(|risk| !accepted.contains(&risk)));
+        for LinkObstacle { text, next, risk, .. } in &obstacles {
+            let option =
+                risk.and_then(|it| it.to_possible_value()).map(|it| format!("; or --accept {}", it.get_name()));
+            self.session.problem(text, None)?;
+            // Each way out has a line of its own, so that it can be pasted.
+            for (index, way) in (next.clone() + &option.unwrap_or_default()).split("; or ").enumerate() {
+                let end = if way.starts_with(|first: char| first.is_ascii_uppercase()) { ";" } else { "" };
+                self.session.verbatim(&format!("  {} {way}{end}", if index == 0 { "->" } else { "or" }))?;
+            }
+        }
+        let error = CtlError::new(format!("{what}, because of {}", counted(obstacles.len(), "obstacle")));
+        if obstacles.is_empty() { Ok(()) } else { Err(error.next("do what the arrows say, and repeat the command")) }
+    }
+
+    /// The connection for questions about a whole server. The target's database may not exist yet.
+    fn server(&self, side: LinkSide) -> &LinkDatabase {
+        [self.on(Source), &self.target.server][side]
+    }
+
+    fn setting_advice(&self, side: LinkSide, name: &str, value: &str) -> String {
+        let Some(end) = self.cluster(side) else {
+            return format!("set {name} = {value} in its configuration, and restart it");
+        };
+        let commands = [format!("edit-config {} -p {name}={value}", end.name), format!("roll {}", end.name)];
+        commands.map(|words| end.command(&words)).join(" && ")
+    }
+
+    /// Those of the settings of both servers, for a new subscription.
+    pub(super) async fn server_obstacles(&self, from: LinkSide) -> Result<Vec<LinkObstacle>, CtlError> {
+        let mut found = Vec::new();
+        if self.server(from).value("current_setting('wal_level') <> 'logical'").await? {
+            let next = self.setting_advice(from, "wal_level", "logical");
+            found.push(LinkObstacle::new(format!("{}: wal_level is not logical", self.label(from)), next));
+        }
+        let limits = OF_PUBLISHER.map(|it| (from, it)).into_iter().chain(OF_SUBSCRIBER.map(|it| (from.other(), it)));
+        for (side, (name, users)) in limits {
+            let query = format!("SELECT ARRAY[current_setting('{name}')::int, count(*)] FROM {users}");
+            let [limit, used]: [u32; 2] = self.server(side).value(&query).await?;
+            if used + ROOM > limit {
+                let text = format!("{}: {name} is {limit}, with {used} in use; a link needs {ROOM}", self.label(side));
+                found.push(LinkObstacle::new(text, self.setting_advice(side, name, &(used + 2 * ROOM).to_string())));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Those of the versions and the extensions.
+    pub(super) async fn program_obstacles(&self) -> Result<Vec<LinkObstacle>, CtlError> {
+        let (source, target) = (self.on(Source), &self.target.server);
+        let [old, new] = [source.facts().await?, target.facts().await?].map(|facts| facts.version / 10_000);
+        if old < OLDEST || new < old {
+            let text = format!("{} has PostgreSQL {old}, and {} has {new}", source.label(), target.label());
+            let next = format!("the source needs {OLDEST} or later, and the cluster at least the source's version");
+            return Err(CtlError::new(text).next(next));
+        }
+        let available = text_array(target.texts("SELECT name::text FROM pg_available_extensions").await?);
+        let missing = format!("SELECT extname::text FROM pg_extension WHERE extname <> ALL ({available})");
+        let obstacle = |name: &String| {
+            let next = "install it on all members; or drop it on the source";
+            LinkObstacle::new(format!("{}: extension {name} is not installed", target.label()), next)
+                .unless_accepted(Risk::Schema)
+        };
+        Ok(source.texts(&missing).await?.iter().map(obstacle).collect())
+    }
+
+    /// Those of a publisher's tables and of the rights there.
+    pub(super) async fn table_obstacles(
+        &self,
+        from: LinkSide,
+        tables: &LinkTables,
+    ) -> Result<Vec<LinkObstacle>, CtlError> {
+        let (publisher, subscriber) = (self.on(from), self.server(from.other()));
+        let exempt = text_array(subscriber.texts(&format!("{SUPERUSERS} OR rolbypassrls")).await?);
+        let values = [&relations(), &oids(tables.values()), &escape_literal(&self.object), &exempt];
+        let query = filled(include_str!("obstacles.sql"), &values.map(String::as_str));
+        let mut found: Vec<LinkObstacle> = publisher.rows(&query).await?;
+        found.extend(self.code_obstacles(from, tables).await?);
+        let names = BTreeMap::from_iter(tables.iter().map(|(name, table)| (table.oid, name)));
+        let is_cutover = self.session.context().command.ends_with("cutover");
+        let refresh = if is_cutover { self.command("refresh") + " " } else { String::new() };
+        for obstacle in &mut found {
+            if let Some(name) = obstacle.relation.and_then(|oid| names.get(&oid)) {
+                obstacle.text = format!("table {name} {}", obstacle.text);
+                obstacle.next += &format!("; or {refresh}--exclude {}", shell_quote(name));
+            }
+            obstacle.text = format!("{}: {}", publisher.label(), obstacle.text);
+        }
+        Ok(found)
+    }
+
+    async fn code_obstacles(&self, from: LinkSide, tables: &LinkTables) -> Result<Vec<LinkObstacle>, CtlError> {
+        #[derive(Deserialize)]
+        struct Exposed {
+            relation: u32,
+            name: String,
+        }
+        let (publisher, subscriber) = (self.on(from), self.server(from.other()));
+        let (own, theirs) = (publisher.texts(SUPERUSERS).await?, subscriber.texts(SUPERUSERS).await?);
+        let is_old = subscriber.facts().await?.version < APPLIES_AS_OWNER;
+        let trusted = text_array(own.iter().chain(&theirs));
+        let values = [&trusted, "'{}'", &oids(tables.values()), &text_array(&theirs), &is_old.to_string()];
+        let query = filled(&[USER_CODE, include_str!("foreign_code.sql")].concat(), &values);
+        let text =
+            format!("can run the code of another role, with the rights of a superuser of {}", subscriber.label());
+        let obstacle = |Exposed { relation, name }| {
+            let is_table = tables.values().any(|table| table.oid == relation);
+            let text = if is_table { text.clone() } else { format!("materialized view {name} {text}") };
+            let next = match is_old && is_table {
+                true => format!("upgrade {} to PostgreSQL 16 or later", subscriber.label()),
+                false => "give it an owner who is no superuser".to_owned(),
+            };
+            LinkObstacle { text, next, relation: Some(relation), risk: Some(Risk::Code) }
+        };
+        Ok(publisher.rows(&query).await?.into_iter().map(obstacle).collect())
+    }
+
+    /// The rights that the source's role lacks for a cut-over, and for the way back if that `is_wanted`.
+    pub(super) async fn right_obstacles(&self, is_wanted: bool) -> Result<Vec<LinkObstacle>, CtlError> {
+        let (source, facts) = (self.on(Source), self.on(Source).facts().await?);
+        if facts.is_superuser {
+            return Ok(Vec::new());
+        }
+        let lacking = async |condition: &str, purpose: &str, statement: &str| {
+            let query = format!(
+                "SELECT format('%s: role %I may not {purpose}', {}, current_user) AS text, \
+                 format('{statement}', current_user, datdba::regrole, datname) AS next FROM pg_database \
+                 JOIN pg_roles r ON r.oid = datdba WHERE datname = current_database() AND NOT ({condition})",
+                escape_literal(source.label())
+            );
+            source.rows::<LinkObstacle>(&query).await
+        };
+        let (owns, close) = ("pg_has_role(datdba, 'USAGE')", "close the database");
+        let mut found = lacking(&format!("{owns} OR rolsuper"), close, "GRANT %2$s TO %1$I").await?;
+        found.extend(lacking(&format!("{owns} OR NOT rolsuper"), close, "ALTER DATABASE %3$I OWNER TO %1$I").await?);
+        let signals = "pg_has_role('pg_signal_backend', 'USAGE')";
+        found.extend(lacking(signals, "end sessions", "GRANT pg_signal_backend TO %I").await?);
+        if let Some(needed) = PASSES_LIMIT.into_iter().find(|it| (it / 100 * 100..*it).contains(&facts.version)) {
+            let text = format!("{}: only a superuser could enter the closed database", source.label());
+            found.push(LinkObstacle::new(text, format!("update it to PostgreSQL {}", server_version(needed))));
+        }
+        if !is_wanted {
+            return Ok(found);
+        }
+        let function = "pg_replication_origin_advance(text, pg_lsn)";
+        let advances = format!("has_function_privilege('{function}', 'EXECUTE')");
+        let back = if facts.version < APPLIES_AS_OWNER {
+            // The administrators of cloud services have this right, and may subscribe.
+            lacking(&advances, "subscribe before PostgreSQL 16", "ALTER ROLE %I SUPERUSER").await?
+        } else {
+            let subscribes = "pg_has_role('pg_create_subscription', 'USAGE')";
+            let mut back = lacking(subscribes, "subscribe", "GRANT pg_create_subscription TO %I").await?;
+            let grant = format!("GRANT EXECUTE ON FUNCTION {function} TO %I");
+            back.extend(lacking(&advances, "set where the way back begins", &grant).await?);
+            back
+        };
+        Ok(found.into_iter().chain(back.into_iter().map(|it| it.or("--no-way-back"))).collect())
+    }
+
+    /// The other subscriptions in the database of a side. `effect`: what is wrong with them.
+    pub(super) async fn subscription_obstacles(
+        &self,
+        side: LinkSide,
+        effect: &str,
+    ) -> Result<Vec<LinkObstacle>, CtlError> {
+        let query = format!(
+            "SELECT quote_ident(subname) FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
+             WHERE datname = current_database() AND subenabled AND subname <> '{}'",
+            self.object
+        );
+        let obstacle = |name: &String| {
+            let text = format!("{}: subscription {name} {effect}", self.label(side));
+            LinkObstacle::new(text, format!("ALTER SUBSCRIPTION {name} DISABLE"))
+        };
+        Ok(self.on(side).texts(&query).await?.iter().map(obstacle).collect())
+    }
+
+    /// The checks of the source that are `NOT VALID`, and would refuse the copy of an old row.
+    pub(super) async fn check_obstacles(&self, tables: &LinkTables) -> Result<Vec<LinkObstacle>, CtlError> {
+        let checks = "ARRAY(SELECT json_build_array(conrelid::int8, conname, pg_get_expr(conbin, conrelid)) \
+                      FROM pg_constraint WHERE contype = 'c' AND NOT convalidated AND conrelid <> 0)";
+        let (source, mut found) = (self.on(Source), Vec::new());
+        for (oid, name, check) in source.value::<Vec<(u32, String, String)>>(checks).await? {
+            let Some(table) = tables.values().find(|table| table.oid == oid) else { continue };
+            let query = format!("SELECT 'true'::text FROM ONLY {} WHERE NOT ({check}) LIMIT 1", table.sql());
+            // A missing right is an obstacle of its own.
+            if source.read::<bool>(table, &query).await.is_ok_and(|rows| !rows.is_empty()) {
+                let text = format!("{}: rows of table {} violate its check {name}", source.label(), table.shown());
+                found.push(LinkObstacle::new(text, "correct them").or("drop the check until they are copied"));
+            }
+        }
+        Ok(found)
+    }
+
+    /// What a side has, and the other will not get.
+    pub(super) async fn left_out(&self, side: LinkSide, tables: &LinkTables) -> Result<Vec<String>, CtlError> {
+        self.on(side).texts(&filled(include_str!("left_out.sql"), &[&relations(), &oids(tables.values())])).await
+    }
+
+    /// Before a cut-over, names the rows and roles that stay behind. Some may be newer than the link.
+    pub(super) async fn warn_of_leftovers(&self, writer: LinkSide) -> Result<(), CtlError> {
+        let mut found = self.left_out(writer, &self.tables(writer).await?).await?;
+        found.retain(|text| text.contains(" rows ") && !text.starts_with("the rows of materialized"));
+        let known = text_array(self.on(writer.other()).texts("SELECT rolname::text FROM pg_roles").await?);
+        // The cluster has roles for its other databases, too.
+        let roles = format!(
+            "SELECT format('role %I', rolname) FROM pg_roles WHERE rolcanlogin AND rolname !~ '^pgherd_' AND rolname <> ALL ({known})"
+        );
+        found.extend(self.on(Source).texts(&roles).await?);
+        found.iter().try_for_each(|text| self.session.warn(&format!("{} will lack {text}", self.label(writer.other()))))
+    }
+
+    /// Warns of the constraints that each side of a two-way link can only check for itself.
+    pub(super) async fn warn_of_constraints(&self, tables: &LinkTables) -> Result<(), CtlError> {
+        let query = "SELECT format('the unique index %s', indexrelid::regclass) FROM pg_index \
+            WHERE indrelid = ANY ($1) AND (indisunique OR indisexclusion) AND NOT indisprimary \
+            UNION SELECT format('the foreign key %I of %s', conname, conrelid::regclass) FROM pg_constraint \
+            WHERE conrelid = ANY ($1) AND contype = 'f' ORDER BY 1";
+        let sides = format!("{} and {}", self.label(Source), self.label(Target));
+        let found = self.on(Source).texts(&filled(query, &[&oids(tables.values())])).await?;
+        found.iter().try_for_each(|it| self.session.warn(&format!("simultaneous changes on {sides} can violate {it}")))
+    }
+}

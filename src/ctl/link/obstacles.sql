@@ -1,0 +1,66 @@
+-- What keeps a database from being published. $1: relations.sql. $2: the OIDs of the tables. $3: the name of the slot.
+-- $4: the roles that pass row security on the subscriber.
+WITH RECURSIVE relations AS ($1), tables AS (SELECT * FROM relations WHERE oid = ANY ($2)),
+keys AS (
+    SELECT t.oid, (indkey::int2[])[0:indnkeyatts - 1] AS key FROM tables t JOIN pg_index ON indrelid = t.oid
+    WHERE indisvalid AND indimmediate AND CASE relreplident WHEN 'i' THEN indisreplident WHEN 'n' THEN false ELSE indisprimary END
+), compared (relation, attname, type) AS (
+    -- Without a key, the subscriber compares all columns, and so all their parts.
+    SELECT t.oid, attname, atttypid FROM tables t JOIN pg_attribute ON attrelid = t.oid
+    WHERE relreplident = 'f' AND attnum > 0 AND NOT attisdropped AND t.oid NOT IN (SELECT oid FROM keys)
+    UNION SELECT relation, attname, part FROM compared JOIN pg_type y ON y.oid = type, LATERAL (
+        SELECT typbasetype UNION ALL SELECT typelem WHERE typlen = -1
+        UNION ALL SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0) parts (part) WHERE part <> 0
+), of_tables (relation, text, next) AS (
+    SELECT oid, 'has no key, so publishing it would make its updates fail',
+           format('add a primary key that is not deferrable; or ALTER TABLE %s REPLICA IDENTITY FULL', oid::regclass)
+        FROM tables WHERE relreplident <> 'f' AND oid NOT IN (SELECT oid FROM keys)
+    UNION ALL SELECT relation, format('has no key, and values of the type %s in its column %I cannot be compared', type::regtype, attname),
+           'add a primary key'
+        FROM compared JOIN pg_type y ON y.oid = type WHERE typtype = 'b' AND NOT (typelem <> 0 AND typlen = -1) AND NOT EXISTS (
+            SELECT FROM pg_opclass JOIN pg_am m ON m.oid = opcmethod WHERE opcdefault AND amname IN ('btree', 'hash')
+            AND (opcintype = type OR opcintype IN (SELECT casttarget FROM pg_cast WHERE (castsource, castmethod, castcontext) = (type, 'b', 'i'))))
+    UNION ALL SELECT t.oid, format('has the generated column %I in its replica identity, and that is not published', attname),
+           'make a key of other columns its replica identity'
+        FROM tables t JOIN pg_attribute ON attrelid = t.oid LEFT JOIN keys ON keys.oid = t.oid
+        WHERE attgenerated <> '' AND NOT attisdropped AND (relreplident = 'f' OR attnum = ANY (key))
+    UNION ALL SELECT oid, 'forces row security on its owner, who could neither read nor write all rows while the link lasts',
+           format('ALTER TABLE %s NO FORCE ROW LEVEL SECURITY', oid::regclass)
+        FROM tables WHERE relrowsecurity AND relforcerowsecurity AND (row_security_active(oid) OR pg_get_userbyid(relowner) <> ALL ($4))
+    UNION ALL SELECT t.oid, format('belongs to the superuser %I, so %I cannot publish it', rolname, current_user),
+           format('ALTER TABLE %s OWNER TO %I', t.oid::regclass, current_user)
+        FROM tables t JOIN pg_roles r ON r.oid = relowner WHERE rolsuper AND NOT pg_has_role(relowner, 'USAGE')
+)
+SELECT text, next, relation::int8, NULL AS risk FROM of_tables
+UNION ALL SELECT text, next, NULL, NULL FROM (
+    SELECT format('role %I may not replicate', rolname), coalesce(
+        (SELECT format('GRANT rds_replication TO %I', current_user) WHERE to_regrole('rds_replication') IS NOT NULL),
+        format('ALTER ROLE %I REPLICATION', rolname))
+        FROM pg_roles WHERE rolname = current_user AND NOT (rolsuper OR rolreplication)
+        AND pg_has_role(to_regrole('rds_replication'), 'MEMBER') IS NOT TRUE
+    UNION SELECT format('role %I may not create a publication', current_user),
+           format('GRANT CREATE ON DATABASE %I TO %I', current_database(), current_user)
+        WHERE NOT has_database_privilege(current_database(), 'CREATE')
+    UNION SELECT format('role %I may not publish the tables of %I', current_user, rolname), format('GRANT %I TO %I', rolname, current_user)
+        FROM tables JOIN pg_roles r ON r.oid = relowner WHERE NOT rolsuper AND NOT pg_has_role(relowner, 'USAGE')
+    UNION SELECT format('role %I may not use schema %I', current_user, nspname), format('GRANT USAGE ON SCHEMA %I TO %I', nspname, current_user)
+        FROM relations WHERE relkind IN ('r', 'p', 'S') AND NOT has_schema_privilege(relnamespace, 'USAGE')
+    UNION SELECT format('role %I may not read all %s in schema %I', current_user, lower(kind), nspname),
+           format('GRANT SELECT ON ALL %s IN SCHEMA %I TO %I', kind, nspname, current_user)
+        FROM relations, concat(CASE relkind WHEN 'S' THEN 'SEQUENCES' ELSE 'TABLES' END) kind
+        WHERE relkind IN ('r', 'p', 'S') AND NOT has_table_privilege(oid, 'SELECT')
+    UNION SELECT format('the slot %s belongs to %s', slot_name, coalesce('database ' || database, 'a standby')),
+           'give the database another name in the cluster'
+        FROM pg_replication_slots WHERE slot_name = $3 AND database IS DISTINCT FROM current_database()
+    UNION SELECT 'with array_nulls = off, the copy would turn NULL in arrays into text', format('ALTER DATABASE %I RESET array_nulls', datname)
+        FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting
+        WHERE datname = current_database() AND setrole = 0 AND setting ~* '^array_nulls=(of|f|n|0)'
+) rights (text, next)
+UNION ALL SELECT format('a link carries no large objects, and the database has %s', count(*)),
+       'store them as bytea, or copy them yourself', NULL, 'large-objects' FROM pg_largeobject_metadata HAVING count(*) > 0
+UNION ALL SELECT format('publication %I has all tables, so its subscribers would stop at those in the schema pgherd_link', pubname),
+       'let it list its tables', NULL, 'publications' FROM pg_publication WHERE puballtables
+UNION ALL SELECT format('has the trigger %I, which would also fire for each row that arrives', tgname),
+       format('ALTER TABLE %s %s TRIGGER %I', tgrelid::regclass, CASE tgenabled WHEN 'A' THEN 'ENABLE' ELSE 'DISABLE' END, tgname), tgrelid::int8, 'triggers'
+    FROM pg_trigger WHERE tgrelid = ANY ($2) AND tgenabled IN ('A', 'R')
+ORDER BY 3, 1

@@ -1,0 +1,216 @@
+//! What the two databases store about their link, in the schema `pgherd_link`.
+
+use std::collections::BTreeSet;
+
+use postgres_protocol::escape::escape_literal;
+use serde::{Deserialize, Serialize};
+
+use super::database::{DatabaseAddress, LinkDatabase, filled, json_literal};
+use crate::cluster::link::{LinkSide, LinkTurn};
+use crate::ctl::CtlError;
+use crate::operations::link::turns::{self, TurnStore};
+use crate::postgres::client::libpq::Keywords;
+
+/// The turn of a source that was opened without the target. No later order passes it.
+pub(super) const FORCED_TURN: u64 = i64::MAX.unsigned_abs();
+
+/// A risk that the operator may take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Risk {
+    /// Large objects do not arrive
+    LargeObjects,
+    /// The code of other roles runs with a superuser's rights
+    Code,
+    /// Publications of all tables also publish those of the link
+    Publications,
+    /// Triggers fire again when their changes arrive
+    Triggers,
+    /// Both sides may take the same values from some sequences
+    Sequences,
+    /// The rows may differ
+    Rows,
+    /// The schemas differ
+    Schema,
+    /// Connected roles may be unable to log in on the other side
+    Logins,
+    /// Superusers may go on writing on the closed side
+    Superusers,
+}
+
+impl Risk {
+    /// Whether the link remembers that it was accepted. Each command has to accept the others for itself.
+    pub(super) fn lasts(self) -> bool {
+        match self {
+            Self::LargeObjects | Self::Code | Self::Publications | Self::Triggers | Self::Sequences => true,
+            Self::Rows | Self::Schema | Self::Logins | Self::Superusers => false,
+        }
+    }
+}
+
+/// A row as the kept side had it before a repair removed it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct KeptRow {
+    pub(super) table: String,
+    pub(super) key: String,
+    /// By column; none if that side had no such row.
+    pub(super) values: Vec<Vec<Option<String>>>,
+}
+
+/// The column `settings` of the target's table `state`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct LinkSettings {
+    /// The context that names the source's cluster; `None`: [`LinkSecrets::source`] has its address.
+    pub(super) context: Option<String>,
+    pub(super) is_both_ways: bool,
+    /// The subscriptions wait for no standby.
+    pub(super) is_fast: bool,
+    /// The last cut-over has left no subscription.
+    pub(super) has_no_way_back: bool,
+    pub(super) excluded: BTreeSet<String>,
+    pub(super) accepted: BTreeSet<Risk>,
+    /// By side: the servers that the other side's subscription knows.
+    pub(super) servers: [Vec<(String, u16)>; 2],
+    /// The basis of the last comparison, unless rows may have come to differ since.
+    pub(super) compared: Option<[String; 2]>,
+    /// How the schemas differed right after the copy. Versions print some definitions differently.
+    pub(super) known_differences: BTreeSet<String>,
+}
+
+/// These are in a user mapping, because every role can read the link's tables.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct LinkSecrets {
+    /// libpq's keywords.
+    pub(super) source: Keywords,
+    /// That of the link's role in a cluster.
+    pub(super) password: String,
+    /// The rows that a repair still has to put back.
+    pub(super) kept: Vec<KeptRow>,
+}
+
+/// The table `side` of either database.
+#[derive(Clone, Debug, Deserialize)]
+pub(super) struct SideRecord {
+    pub(super) id: String,
+    /// The name of the target.
+    pub(super) cluster: String,
+    pub(super) turn: u64,
+    pub(super) open_limit: i32,
+    pub(super) is_open: bool,
+    pub(super) is_target: bool,
+}
+
+/// The connection limit of the database.
+pub(super) const LIMIT: &str = "(SELECT datconnlimit FROM pg_database WHERE datname = current_database())";
+
+impl SideRecord {
+    /// `None`: the database has no link. Any user could have made a schema of that name, with views that run code. So
+    /// it counts only if its owner may read all data anyway.
+    pub(super) async fn read(database: &LinkDatabase) -> Result<Option<Self>, CtlError> {
+        let schema = "SELECT FROM pg_namespace n JOIN pg_roles r ON r.oid = nspowner JOIN pg_class ON relnamespace = n.oid \
+            WHERE (nspname, relname, relkind) = ('pgherd_link', 'side', 'r') \
+            AND (rolsuper OR rolreplication OR NOT current_setting('is_superuser')::bool)";
+        if !database.has(schema).await? {
+            return Ok(None);
+        }
+        let is_target = "to_regclass('pgherd_link.state') IS NOT NULL";
+        let query = format!("SELECT *, {LIMIT} <> 0 AS is_open, {is_target} AS is_target FROM pgherd_link.side");
+        Ok(database.rows(&query).await?.pop())
+    }
+}
+
+/// The statements that create the objects of a side. `settings`: it is the target.
+pub(super) fn side_objects(id: &str, cluster: &str, open_limit: i32, settings: Option<&LinkSettings>) -> String {
+    let own = match settings {
+        // The target gets these rows with the copy.
+        None => "INSERT INTO pgherd_link.marks VALUES ('source', 0), ('target', 0)".to_owned(),
+        Some(settings) => format!(
+            "CREATE TABLE pgherd_link.state (one bool PRIMARY KEY, turn jsonb NOT NULL, settings jsonb NOT NULL); \
+             INSERT INTO pgherd_link.state VALUES (true, {}, {}); CREATE FOREIGN DATA WRAPPER pgherd_link; \
+             CREATE SERVER pgherd_link FOREIGN DATA WRAPPER pgherd_link; \
+             CREATE USER MAPPING FOR PUBLIC SERVER pgherd_link OPTIONS (secrets '')",
+            json_literal(&LinkTurn::FIRST),
+            json_literal(settings)
+        ),
+    };
+    filled(include_str!("side.sql"), &[&escape_literal(id), &escape_literal(cluster), &open_limit.to_string(), &own])
+}
+
+impl LinkSecrets {
+    pub(super) async fn read(target: &LinkDatabase) -> Result<Self, CtlError> {
+        let query = "SELECT option_value::json FROM pg_user_mappings, pg_options_to_table(umoptions) \
+                     WHERE srvname = 'pgherd_link'";
+        target.value(query).await
+    }
+
+    /// The statement that stores them.
+    pub(super) fn statement(&self) -> String {
+        format!("ALTER USER MAPPING FOR PUBLIC SERVER pgherd_link OPTIONS (SET secrets {})", json_literal(self))
+    }
+}
+
+/// A statement that fails unless the side belongs to this link and has had no order of a later turn.
+pub(super) fn fence(id: &str, turn: u64) -> String {
+    let body = format!(
+        "BEGIN UPDATE pgherd_link.side SET turn = {turn}, open_limit = coalesce(nullif({LIMIT}, 0), open_limit) \
+         WHERE turn <= {turn} AND id = {}; IF NOT FOUND THEN RAISE 'another command has changed the link'; END IF; END",
+        escape_literal(id)
+    );
+    format!("DO {}", escape_literal(&body))
+}
+
+pub(super) async fn set_open(database: &LinkDatabase, id: &str, is_open: bool, turn: u64) -> Result<(), CtlError> {
+    let limit = if is_open { "(SELECT open_limit FROM pgherd_link.side)" } else { "0" };
+    let alter = format!("format('ALTER DATABASE %I CONNECTION LIMIT %s', current_database(), {limit})");
+    database.run(&format!("{}; DO $$ BEGIN EXECUTE {alter}; END $$", fence(id, turn))).await
+}
+
+/// The databases of one link.
+pub(super) struct DatabasePair {
+    pub(super) id: String,
+    pub(super) sides: [LinkDatabase; 2],
+}
+
+impl TurnStore for DatabasePair {
+    type Error = CtlError;
+
+    async fn read(&self) -> Result<LinkTurn, CtlError> {
+        self.sides[LinkSide::Target].value("SELECT turn FROM pgherd_link.state").await
+    }
+
+    async fn store(&self, turn: &LinkTurn) -> Result<(), CtlError> {
+        let (value, number) = (json_literal(turn), turn.number);
+        let update = format!(
+            "UPDATE pgherd_link.state SET turn = {value} WHERE (turn->>'number')::int8 + 1 = {number} RETURNING ''"
+        );
+        let changed = || CtlError::new("another command has changed the link").next("repeat the command");
+        self.sides[LinkSide::Target].texts(&update).await?.pop().map(drop).ok_or_else(changed)
+    }
+
+    async fn set_open(&self, side: LinkSide, is_open: bool, turn: &LinkTurn) -> Result<(), CtlError> {
+        set_open(&self.sides[side], &self.id, is_open, turn.number).await
+    }
+}
+
+/// What a second process needs to undo a cut-over whose command has ended. It contains passwords.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Reopening {
+    id: String,
+    addresses: [DatabaseAddress; 2],
+    closing: u64,
+}
+
+impl Reopening {
+    /// For the cut-over that begins in this turn.
+    pub(super) fn after(pair: &DatabasePair, turn: &LinkTurn) -> Self {
+        let addresses = pair.sides.each_ref().map(|side| side.second().address);
+        Self { id: pair.id.clone(), addresses, closing: turn.number + 1 }
+    }
+
+    /// Returns whether nothing is left to undo.
+    pub(crate) async fn attempt(&self) -> bool {
+        let pair = DatabasePair { id: self.id.clone(), sides: self.addresses.clone().map(LinkDatabase::new) };
+        turns::reopen(&pair, self.closing).await.is_ok()
+    }
+}

@@ -1,0 +1,119 @@
+//! `link drop`: removes all objects of a link. Both databases keep their rows, and a closed one stays closed.
+
+use postgres_protocol::escape::escape_identifier;
+
+use super::Link;
+use super::database::described;
+use super::record::{FORCED_TURN, SideRecord};
+use crate::cluster::link::LinkSide::{self, Source, Target};
+use crate::cluster::link::{LinkPhase, LinkTurn};
+use crate::ctl::{CtlError, Exit};
+use crate::operations::link::turns::TurnStore as _;
+
+impl Link<'_> {
+    /// The statements that remove the link with this `name` from its source.
+    pub(super) fn by_hand(&self, name: &str) -> String {
+        let role = self.settings().context.map(|_| format!(" DROP OWNED BY {name}; DROP ROLE {name};"));
+        format!(
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{name}'; \
+             DROP PUBLICATION IF EXISTS {name}; DROP SCHEMA IF EXISTS pgherd_link CASCADE;{}",
+            role.unwrap_or_default()
+        )
+    }
+
+    /// Fails if the end of the link would lose rows, or leave a slot or two closed sides.
+    async fn check_removal(&self, turn: &LinkTurn, has_source: bool) -> Result<(), CtlError> {
+        if !matches!(turn.phase, LinkPhase::Creating | LinkPhase::Copying) {
+            self.unfinished(turn).map_or(Ok(()), Err)?;
+        }
+        // An interrupted command may have removed the subscription and the source's part.
+        if has_source && self.subscription(Source).await?.is_none() {
+            return Ok(());
+        }
+        self.check_source().await?;
+        let publishers = self.publishers(turn);
+        if !self.secrets.kept.is_empty() {
+            return Err(CtlError::new("a repair still has to put rows back").next(self.repair_advice(&publishers)));
+        }
+        // Changes on their way exist on one side only.
+        if publishers.len() > 1 { self.catch_up(&publishers).await } else { Ok(()) }
+    }
+
+    /// Drops the schema of a side. Returns how to open it, if it is closed.
+    async fn remove_side(&self, side: LinkSide) -> Result<Option<String>, CtlError> {
+        let (database, name) = (self.on(side), &self.object);
+        let closed = SideRecord::read(database).await?.filter(|found| !found.is_open);
+        if database.facts().await?.is_superuser {
+            let origin =
+                format!("SELECT pg_replication_origin_drop(roname) FROM pg_replication_origin WHERE roname = '{name}'");
+            database.run(&origin).await?;
+        }
+        let secrets = ["", "DROP FOREIGN DATA WRAPPER pgherd_link CASCADE;"][side];
+        database.define(&format!("{secrets} DROP SCHEMA pgherd_link CASCADE")).await?;
+        let (label, dbname) = (database.label(), escape_identifier(&database.address.dbname));
+        let open = |limit| format!("ALTER DATABASE {dbname} CONNECTION LIMIT {limit}");
+        Ok(closed.map(|it| format!("{label} keeps the database, closed. To open it: {}", open(it.open_limit))))
+    }
+}
+
+/// Runs `link drop`. The target's state goes last, so that the command can be repeated.
+pub(in crate::ctl) async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, CtlError> {
+    let (turn, session, source) = (link.pair.read().await?, link.session, link.label(Source));
+    let found = link.source_record().await.map(|found| found.filter(|side| side.id == link.pair.id));
+    let publishers = link.publishers(&turn);
+    let is_unused = matches!(turn.phase, LinkPhase::Creating | LinkPhase::Copying);
+    if !is_forced {
+        link.check_removal(&turn, found.is_ok()).await.map_err(|error| {
+            let next = format!("{}; or: {} --force", error.hint.clone().unwrap_or_default(), link.command("drop"));
+            error.next(next)
+        })?;
+    }
+    let back = if turn.writer == Target && !publishers.is_empty() { ", and with it the way back" } else { "" };
+    if !link.confirm(&format!("end link {}{back}", link.dbname)).await? {
+        return Ok(Exit::Done);
+    }
+    session.terms(&link.target.end.view, Vec::new()).await?;
+    let mut notes = Vec::new();
+    if let Ok(Some(side)) = &found {
+        link.remove_stream(Source).await?;
+        link.remove_stream(Target).await?;
+        notes.extend(link.remove_side(Source).await?);
+        if side.turn == FORCED_TURN {
+            notes.push(format!("{source} was opened by force. Make sure that applications use only one side."));
+        }
+    } else {
+        link.unsubscribe(Source).await?;
+        link.unpublish(Target).await?;
+    }
+    match turn.phase == LinkPhase::Creating {
+        true => link.drop_database().await?,
+        false => notes.extend(link.remove_side(Target).await?),
+    }
+    if matches!(found, Ok(Some(_))) && notes.is_empty() {
+        notes.push("Both sides are open, and exchange no changes.".to_owned());
+    }
+    if turn.writer == Source && publishers.len() == 1 {
+        let rows = if is_unused { "some rows, and " } else { "" };
+        notes.push(format!("The copy on {} lacks {rows}the present values of the sequences.", link.label(Target)));
+    }
+    if is_forced && publishers.len() > 1 {
+        notes.push("Changes that had not arrived are on one side only.".to_owned());
+    }
+    session.result(&format!("Link {} is dropped.", link.dbname))?;
+    notes.iter().try_for_each(|note| session.result(note))?;
+    let (Err(error), false) = (found, link.is_copy) else { return Ok(Exit::Done) };
+    let name = &link.object;
+    let subscription = publishers.contains(&Target).then(|| {
+        format!("ALTER SUBSCRIPTION {name} DISABLE; ALTER SUBSCRIPTION {name} SET (slot_name = NONE); DROP SUBSCRIPTION {name}; ")
+    });
+    let place = match publishers.contains(&Source) {
+        true => "there",
+        false => "open it from another database with ALTER DATABASE and CONNECTION LIMIT -1; then in it",
+    };
+    let left = CtlError::new(format!("{source} still has its part, which may keep WAL")).because(described(&error));
+    Err(left.with_exit(Exit::Partly).next(format!(
+        "{place}: {}{}",
+        subscription.unwrap_or_default(),
+        link.by_hand(name)
+    )))
+}

@@ -1,0 +1,161 @@
+//! Reads and writes the rows of a table with the rights of its owner. Even a plain query can run the owner's code,
+//! because the planner evaluates the expressions of indexes. `SET ROLE` would not do, because that code can reset it.
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use serde::de::DeserializeOwned;
+
+use super::database::{LinkDatabase, json_literal, listed, text_array};
+use super::tables::{LinkColumn, LinkTable};
+use crate::cluster::link::object_name;
+use crate::ctl::CtlError;
+
+/// The values of a row as text, in the order of [`LinkTable::columns`].
+pub(super) type RowValues = Vec<Option<String>>;
+
+fn reference(column: &LinkColumn) -> String {
+    format!("t.{}", escape_identifier(&column.name))
+}
+
+fn hash<'c>(columns: impl Iterator<Item = &'c LinkColumn>) -> String {
+    format!("hashtextextended(ROW({})::text COLLATE \"C\", 0)", listed(columns.map(reference)))
+}
+
+/// A JSON array of texts. Unlike a cast, `concat` prints what replication sends.
+fn texts<'c>(columns: impl Iterator<Item = &'c LinkColumn>) -> String {
+    let text = |it: String| format!("CASE num_nulls({it}) WHEN 0 THEN concat({it}) COLLATE \"C\" END");
+    format!("to_json(ARRAY[{}]::text[])", listed(columns.map(reference).map(text)))
+}
+
+/// The element of the JSON array `j` for a column.
+fn element((index, column): (usize, &LinkColumn)) -> String {
+    format!("(j->>{index})::{}", column.type_name)
+}
+
+/// Expressions for a row of the table, which has the alias `t`.
+impl LinkTable {
+    fn has_key(&self) -> bool {
+        self.key_columns().next().is_some()
+    }
+
+    /// For `FROM`.
+    pub(super) fn aliased(&self) -> String {
+        format!("ONLY {} t", self.sql())
+    }
+
+    pub(super) fn row_hash(&self) -> String {
+        hash(self.columns.iter())
+    }
+
+    pub(super) fn key_hash(&self) -> String {
+        if self.has_key() { hash(self.key_columns()) } else { self.row_hash() }
+    }
+
+    /// The key as JSON. Without one, equal rows share their hash as a key.
+    pub(super) fn key(&self) -> String {
+        format!("({}::text COLLATE \"C\")", if self.has_key() { texts(self.key_columns()) } else { self.row_hash() })
+    }
+
+    /// Its [`RowValues`] as JSON.
+    pub(super) fn values(&self) -> String {
+        texts(self.columns.iter()) + "::text"
+    }
+
+    /// Whether it has one of these keys.
+    pub(super) fn is_among(&self, keys: &[String]) -> String {
+        let keys = text_array(keys);
+        if !self.has_key() || !self.key_columns().all(|column| column.is_builtin) {
+            return format!("EXISTS (SELECT FROM unnest({keys}) k (k) WHERE k.k = {})", self.key());
+        }
+        let (own, given) = (self.key_columns().map(reference), self.key_columns().enumerate().map(element));
+        format!("({}) IN (SELECT {} FROM unnest({keys}::jsonb[]) j)", listed(own), listed(given))
+    }
+
+    /// A query for these rows, with the names and types of the columns.
+    pub(super) fn constant_rows(&self, rows: &[RowValues]) -> String {
+        let named = |it: (usize, &LinkColumn)| format!("{} AS {}", element(it), escape_identifier(&it.1.name));
+        let columns = listed(self.columns.iter().enumerate().map(named));
+        format!("SELECT {columns} FROM jsonb_array_elements({}) j", json_literal(&rows))
+    }
+
+    /// A key as PostgreSQL's messages show it.
+    pub(super) fn shown_key(&self, key: &str) -> String {
+        let Ok(values) = serde_json::from_str::<Vec<String>>(key) else { return format!("a row with the hash {key}") };
+        format!("({})=({})", listed(self.key_columns().map(|column| column.name.clone())), listed(values))
+    }
+}
+
+impl LinkDatabase {
+    /// Makes a query for one column of text run as the table's owner. The result must be used in a read-only
+    /// transaction that is rolled back, so that the owner's code leaves nothing behind in this session.
+    async fn as_owner(&self, table: &LinkTable, query: &str) -> Result<String, CtlError> {
+        if !self.facts().await?.is_superuser {
+            return Ok(query.to_owned());
+        }
+        let function = format!("pg_temp.{}", object_name(&table.owner));
+        if self.value(&format!("to_regproc('{function}') IS NULL")).await? {
+            let create = format!(
+                "SET LOCAL synchronous_commit = off; CREATE FUNCTION {function}(text) RETURNS SETOF text \
+                 SECURITY DEFINER LANGUAGE plpgsql AS 'BEGIN RETURN QUERY EXECUTE $1; END'; \
+                 ALTER FUNCTION {function} OWNER TO {}",
+                escape_identifier(&table.owner)
+            );
+            self.run(&create).await?;
+        }
+        Ok(format!("SELECT * FROM {function}({})", escape_literal(query)))
+    }
+
+    /// The rows of a query on a table, each of which is a text with JSON.
+    pub(super) async fn read<T: DeserializeOwned>(&self, table: &LinkTable, query: &str) -> Result<Vec<T>, CtlError> {
+        let query = self.as_owner(table, query).await?;
+        self.parsed(&self.slowly(&format!("BEGIN READ ONLY; {query}; ROLLBACK")).await?)
+    }
+
+    /// Begins a transaction with the cursor `found` for such a query.
+    pub(super) async fn declare(&self, table: &LinkTable, query: &str) -> Result<(), CtlError> {
+        let query = self.as_owner(table, query).await?;
+        self.run(&format!("BEGIN READ ONLY; DECLARE found NO SCROLL CURSOR FOR {query}")).await
+    }
+
+    pub(super) async fn has_rows(&self, table: &LinkTable) -> Result<bool, CtlError> {
+        Ok(!self
+            .read::<bool>(table, &format!("SELECT 'true'::text FROM {} LIMIT 1", table.aliased()))
+            .await?
+            .is_empty())
+    }
+
+    pub(super) async fn rows_with(&self, table: &LinkTable, keys: &[String]) -> Result<Vec<RowValues>, CtlError> {
+        self.read(table, &format!("SELECT {} FROM {} WHERE {}", table.values(), table.aliased(), table.is_among(keys)))
+            .await
+    }
+
+    /// Runs a statement that returns text as the table's owner, in the open transaction of a superuser. A refresh is a
+    /// security-restricted operation, which can leave no trigger or cursor for the commit to run. The owner cannot
+    /// name the view, because it may not use the schema.
+    async fn write(&self, table: &LinkTable, statement: &str) -> Result<Vec<String>, CtlError> {
+        let view = "MATERIALIZED VIEW pgherd_link_repair.written";
+        let statements = format!(
+            "SELECT FROM set_config('pgherd.statement', {}, true); CREATE SCHEMA pgherd_link_repair; \
+             CREATE {view} AS SELECT pgherd_link.run(current_setting('pgherd.statement')) WITH NO DATA; \
+             ALTER {view} OWNER TO {}; REFRESH {view}; TABLE pgherd_link_repair.written; \
+             DROP SCHEMA pgherd_link_repair CASCADE",
+            escape_literal(statement),
+            escape_identifier(&table.owner)
+        );
+        self.slowly(&statements).await
+    }
+
+    /// Returns the deleted rows. See [`Self::write`].
+    pub(super) async fn delete(&self, table: &LinkTable, keys: &[String]) -> Result<Vec<RowValues>, CtlError> {
+        let delete =
+            format!("DELETE FROM {} WHERE {} RETURNING {}", table.aliased(), table.is_among(keys), table.values());
+        self.parsed(&self.write(table, &delete).await?)
+    }
+
+    /// See [`Self::write`].
+    pub(super) async fn insert(&self, table: &LinkTable, rows: &[RowValues]) -> Result<(), CtlError> {
+        let names = listed(table.columns.iter().map(|column| escape_identifier(&column.name)));
+        let (name, rows) = (table.sql(), table.constant_rows(rows));
+        let insert = format!("INSERT INTO {name} ({names}) OVERRIDING SYSTEM VALUE {rows} RETURNING ''::text");
+        self.write(table, &insert).await.map(drop)
+    }
+}

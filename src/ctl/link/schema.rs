@@ -1,0 +1,219 @@
+//! Creates the target's database with the source's schema, and compares the schemas later.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use serde::Deserialize;
+use tokio::process::Command;
+
+use super::Link;
+use super::database::{LinkDatabase, OPTIONS, filled, text_array};
+use super::obstacles::LinkObstacle;
+use super::record::{LIMIT, Risk, side_objects};
+use super::roles::{RoleItem, RolePlan};
+use super::tables::relations;
+use crate::cluster::link::LinkSide::{self, Source, Target};
+use crate::cluster::link::{LinkPhase, LinkTurn};
+use crate::ctl::CtlError;
+use crate::operations::link::turns::TurnStore as _;
+use crate::postgres::client::pgpass::escape_value;
+use crate::postgres::queries::CREATE_DATABASE;
+use crate::postgres::version_paths;
+
+/// Undoes `without_code.sql`.
+const WITH_CODE: &str = "DROP EVENT TRIGGER pgherd_link; ALTER TABLE pgherd_link.functions ADD PRIMARY KEY (id); \
+    UPDATE pg_proc SET ($1) = (SELECT $1 FROM pgherd_link.functions WHERE id = oid) \
+      WHERE oid IN (SELECT id FROM pgherd_link.functions); \
+    UPDATE pg_constraint SET conbin = c.conbin FROM pgherd_link.checks c WHERE id = oid; \
+    DROP TABLE pgherd_link.functions, pgherd_link.checks; DROP DOMAIN pgherd_link.anything; \
+    DROP FUNCTION pgherd_link.take_code";
+
+/// From this version on, `pg_proc` may have a function's body as a tree.
+const HAS_SQL_BODIES: u32 = 140_000;
+
+/// By object: a hash of its definition.
+type Definitions = BTreeMap<String, i64>;
+
+/// The objects that differ: for each a text that changes with either definition, and a sentence.
+fn differences(definitions: &[Definitions; 2], labels: [&str; 2]) -> BTreeMap<String, String> {
+    let difference = |object: &String| {
+        let hashes = definitions.each_ref().map(|side| side.get(object));
+        let sentence = match LinkSide::BOTH.into_iter().find(|side| hashes[*side].is_none()) {
+            Some(side) => format!("{} lacks {object}", labels[side]),
+            None => format!("{object} has different definitions, owners or permissions"),
+        };
+        let [source, target] = hashes.map(|hash| hash.map(i64::to_string).unwrap_or_default());
+        (source != target).then(|| (format!("{object} {source} {target}"), sentence))
+    };
+    definitions.iter().flat_map(BTreeMap::keys).filter_map(difference).collect()
+}
+
+/// The failed statements in the output of `pg_restore`, each with the server's words.
+fn failures(output: &str) -> Vec<String> {
+    let failure = |text: &str| {
+        let (why, statement) = text.split_once("Command was: ").unwrap_or((text, ""));
+        let why = why.lines().next().unwrap_or_default().trim_start_matches("could not execute query: ERROR:").trim();
+        // Further lines may have the password of a user mapping.
+        let first = statement.lines().find(|line| !line.is_empty() && !line.starts_with("--")).unwrap_or_default();
+        format!("`{first}` has failed: {why}")
+    };
+    // `roles.sql` names and disables an event trigger that cannot get its owner.
+    let failures = output.split("pg_restore: error: ").skip(1);
+    failures.filter(|text| !text.contains("permission denied to change owner of event trigger")).map(failure).collect()
+}
+
+/// Runs `pg_dump` or `pg_restore` on a database. The password is in its environment.
+async fn run(program: &Path, database: &LinkDatabase, options: &str, args: &[&str]) -> Result<Output, CtlError> {
+    let (address, server) = (&database.address, database.facts().await?.server);
+    let (host, port) = &address.servers[server];
+    let mut command = Command::new(program);
+    command
+        .env_clear()
+        .envs(&address.environment)
+        .env_remove("PGHOSTADDR")
+        .env("LC_ALL", "C")
+        .env("PGOPTIONS", options);
+    command
+        .arg(format!("--dbname=host={host} port={port} connect_timeout=10 dbname={}", escape_value(&address.dbname)));
+    let output = command.arg("--no-password").args(args).stdin(Stdio::null()).kill_on_drop(true).output().await;
+    output.map_err(|error| CtlError::new(format!("cannot run {}", program.display())).because(error))
+}
+
+impl Link<'_> {
+    /// The directory with a `pg_dump` that can read the source, and whose output the target understands.
+    pub(super) async fn dump_programs(&self) -> Result<PathBuf, CtlError> {
+        let [old, new] =
+            [self.on(Source).facts().await?, self.target.server.facts().await?].map(|it| it.version / 10_000);
+        let path = self.session.context().environment.get("PATH").map_or("", String::as_str);
+        let installed = version_paths::installed("pg_dump").into_iter().map(|(_, directory)| directory);
+        let mut found = BTreeMap::new();
+        for directory in installed.chain(std::env::split_paths(path).filter(|it| it.is_absolute())) {
+            let Ok(output) = Command::new(directory.join("pg_dump")).arg("--version").output().await else { continue };
+            let text = String::from_utf8_lossy(&output.stdout).into_owned();
+            if let Some(major) = text.split(|c: char| !c.is_ascii_digit()).find_map(|digits| digits.parse::<u32>().ok())
+            {
+                found.entry(major).or_insert(directory);
+            }
+        }
+        found.range(old..=new).next_back().map(|(_, directory)| directory.clone()).ok_or_else(|| {
+            CtlError::new(format!("this host has no pg_dump of PostgreSQL {new}")).next("add its directory to PATH")
+        })
+    }
+
+    async fn definitions(&self, side: LinkSide) -> Result<Definitions, CtlError> {
+        #[derive(Deserialize)]
+        struct Defined {
+            object: String,
+            hash: i64,
+        }
+        let query = filled(include_str!("definitions.sql"), &[&relations(), &escape_literal(&self.object)]);
+        Ok(self.on(side).rows(&query).await?.into_iter().map(|Defined { object, hash }| (object, hash)).collect())
+    }
+
+    /// How the schemas have come to differ since the copy, one sentence each.
+    pub(super) async fn schema_differences(&self) -> Result<Vec<String>, CtlError> {
+        let definitions = tokio::try_join!(self.definitions(Source), self.definitions(Target))?;
+        let known = self.settings().known_differences;
+        let found = differences(&definitions.into(), LinkSide::BOTH.map(|side| self.label(side)));
+        Ok(found.into_iter().filter(|(key, _)| !known.contains(key)).map(|(_, sentence)| sentence).collect())
+    }
+
+    /// Drops the target's database. Only for one that is still being created, and so has no rows.
+    pub(super) async fn drop_database(&self) -> Result<(), CtlError> {
+        self.on(Target).disconnect();
+        let name = escape_identifier(&self.dbname);
+        self.target.server.run(&format!("DROP DATABASE IF EXISTS {name} WITH (FORCE)")).await
+    }
+
+    /// Creates the closed database with its schema. A failure leaves only the roles.
+    pub(super) async fn create_database(&self) -> Result<(), CtlError> {
+        self.drop_database().await?;
+        let create: String = self.on(Source).value(&filled(CREATE_DATABASE, &[&escape_literal(&self.dbname)])).await?;
+        self.target.server.run(&format!("{create} CONNECTION LIMIT 0")).await.map_err(|error| {
+            error.next("the database needs the source's locale: install that on all members, and restart them")
+        })?;
+        if let Err(error) = Box::pin(self.fill_database()).await {
+            // If this fails too, the next attempt drops it.
+            let _ = self.drop_database().await;
+            return Err(error);
+        }
+        self.pair.store(&LinkTurn::FIRST.then(LinkPhase::Copying)).await
+    }
+
+    async fn fill_database(&self) -> Result<(), CtlError> {
+        let (source, target) = (self.on(Source), self.on(Target));
+        let open_limit = source.value(&format!("coalesce(nullif({LIMIT}, 0), -1)")).await?;
+        let own = side_objects(&self.pair.id, self.label(Target), open_limit, Some(&self.settings()));
+        target.define_quietly(&format!("{own}; {}", self.secrets.statement())).await?;
+        let roles = RolePlan::read(self).await?;
+        target.define_quietly(&(roles.texts(RoleItem::Role).join("; ") + ";")).await?;
+        // Read before the dump, so that a later change counts as a difference.
+        let original = self.definitions(Source).await?;
+        let code = match target.facts().await?.version >= HAS_SQL_BODIES {
+            true => ["prolang, prosrc, proconfig, prosqlbody", "NULL, NULL"],
+            false => ["prolang, prosrc, proconfig", "NULL"],
+        };
+        target.run(&filled(include_str!("without_code.sql"), &code)).await?;
+        let mut missing = self.transfer_schema().await?;
+        target.run(&filled(WITH_CODE, &code)).await?;
+        target.run(&roles.texts(RoleItem::Database).join("; ")).await?;
+        let copy = self.definitions(Target).await?;
+        let absent = original.keys().filter(|object| !copy.contains_key(*object));
+        missing.extend(absent.map(|object| format!("{object} has not arrived")));
+        let obstacle = |text| LinkObstacle::new(text, "change or drop it on the source").unless_accepted(Risk::Schema);
+        self.refuse("there is no link", missing.iter().map(obstacle).collect())?;
+        missing.iter().try_for_each(|text| self.session.warn(text))?;
+        let known = BTreeSet::from_iter(differences(&[original, copy], [""; 2]).into_keys());
+        self.save(|settings| settings.known_differences = known).await
+    }
+
+    /// Returns the statements that have failed.
+    async fn transfer_schema(&self) -> Result<Vec<String>, CtlError> {
+        let programs = self.dump_programs().await?;
+        let file = tempfile::NamedTempFile::new().map_err(|why| CtlError::new("no temporary file").because(why))?;
+        let path = file.path().to_string_lossy();
+        let text = |output: &Output| String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        let failed = |name: &str, output: &Output| {
+            CtlError::new(format!("{name} has failed"))
+                .because(text(output))
+                .next("correct that, and repeat the command")
+        };
+        let args = ["-Fc", "--schema-only", "--no-publications", "--no-subscriptions", "--quote-all-identifiers"];
+        let args = [&args[..], &["--lock-wait-timeout=20s", "--file", &path]].concat();
+        let dumped = run(&programs.join("pg_dump"), self.on(Source), OPTIONS, &args).await?;
+        if !dumped.status.success() {
+            return Err(failed("pg_dump", &dumped));
+        }
+        // The commit of the next turn waits for the standbys.
+        let options =
+            format!("{OPTIONS} -c session_replication_role=replica -c synchronous_commit=off -c lc_messages=C");
+        let restored =
+            run(&programs.join("pg_restore"), self.on(Target), &options, &["--no-tablespaces", &path]).await?;
+        if !restored.status.success() && !text(&restored).contains("errors ignored on restore") {
+            return Err(failed("pg_restore", &restored));
+        }
+        Ok(failures(&text(&restored)))
+    }
+
+    /// Refreshes the materialized views of a side that have rows on the other one, each after those that it reads.
+    pub(super) async fn refresh_views(&self, side: LinkSide) -> Result<(), CtlError> {
+        let views = format!("({}) r WHERE relkind = 'm'", relations());
+        let populated = format!("SELECT (nspname, relname)::text FROM {views} AND relispopulated");
+        let names = text_array(self.on(side.other()).texts(&populated).await?);
+        let query = format!(
+            "WITH RECURSIVE reads (root, relation) AS (SELECT oid, oid FROM {views} \
+               AND (nspname, relname)::text = ANY ({names}) \
+             UNION SELECT root, refobjid FROM reads JOIN pg_rewrite w ON ev_class = relation \
+               JOIN pg_depend ON (classid, objid, refclassid) = (w.tableoid, w.oid, 'pg_class'::regclass)) \
+             SELECT root::regclass::text FROM reads GROUP BY root ORDER BY count(*), 1"
+        );
+        for name in self.on(side).texts(&query).await? {
+            let next = format!("correct materialized view {name} on both sides, and repeat the command");
+            let refresh = format!("SET LOCAL row_security = on; REFRESH MATERIALIZED VIEW {name}");
+            self.on(side).slowly(&refresh).await.map_err(|error| error.next(next))?;
+        }
+        Ok(())
+    }
+}
