@@ -75,7 +75,7 @@ impl Sides {
                     tokio::join!(switch, undo).0?;
                 }
                 CutoverPhase::Open => turns::open(self, &turn).await?,
-                CutoverPhase::Follow => self.store(&turn.then(LinkPhase::Streaming)).await?,
+                CutoverPhase::Follow => turns::complete(self, &turn).await?,
             }
             (turn, last) = (self.read().await?, Some(phase));
         }

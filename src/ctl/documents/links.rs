@@ -12,7 +12,7 @@ pub struct LinkList {
     pub cluster: String,
     /// In the order of their names.
     pub links: Vec<LinkEntry>,
-    /// A sentence for each database that is the source of another cluster's link.
+    /// A sentence for each database that is the source of another cluster's link, or cannot be read.
     pub remarks: Vec<String>,
 }
 

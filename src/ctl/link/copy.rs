@@ -181,6 +181,7 @@ impl Link<'_> {
         if is_both_ways {
             self.warn_of_constraints(&tables).await?;
         }
+        self.warn_of_restarts(Source).await?;
         let size = self.sizes(Source).await?.into_iter().filter(|it| tables.contains_key(&it.0)).map(|it| it.1).sum();
         Ok(format!("copy {} with {} from {}", counted(tables.len(), "table"), bytes(size), source.label()))
     }

@@ -102,6 +102,9 @@ impl<'a> Switching<'a> {
         found.extend(
             self.check_comparison().await.err().map(|error| LinkObstacle::from(error).unless_accepted(Risk::Rows)),
         );
+        if to == Target {
+            found.extend(link.check_members().await.err().map(LinkObstacle::from));
+        }
         let unequal =
             |text| LinkObstacle::new(text, "make the same change on both sides").unless_accepted(Risk::Schema);
         found.extend(link.schema_differences().await?.into_iter().map(unequal));
@@ -213,18 +216,23 @@ impl<'a> Switching<'a> {
             let next = format!("repeat the command; or do that by hand, and then: {}", link.cutover_command(to));
             return Err(CtlError::new(format!("the clients may not reach {}", link.label(to))).because(why).next(next));
         }
-        link.pair.store(&turn.then(LinkPhase::Streaming)).await
+        turns::complete(&link.pair, &turn).await
+    }
+
+    /// By side; `None`: it does not answer.
+    async fn open_sides(&self) -> [Option<bool>; 2] {
+        let is_open = async |side| SideRecord::read(self.link.on(side)).await.ok().flatten().map(|found| found.is_open);
+        tokio::join!(is_open(Source), is_open(Target)).into()
     }
 
     /// Adds the state of both sides to an error. Removes the way back of a cut-over that has not happened.
-    async fn explained(&mut self, error: CtlError) -> CtlError {
-        let (link, seen) = (self.link, self.look().await.ok());
-        let is_open = seen.as_ref().map(|seen| seen.is_open).unwrap_or_default();
+    async fn explained(&self, error: CtlError) -> CtlError {
+        let (link, is_open) = (self.link, self.open_sides().await);
         let state = LinkSide::BOTH.map(|side| {
             let state = is_open[side].map_or("is in an unknown state", |it| if it { "is open" } else { "is closed" });
             format!("{} {state}", link.label(side))
         });
-        let exit = match seen.map(|seen| seen.turn) {
+        let exit = match link.pair.read().await.ok() {
             Some(turn) if turn.phase == LinkPhase::Streaming && turn.writer != self.to => {
                 // If this fails, `link list` names what is left.
                 let _ = link.remove_stream(self.to).await;
@@ -243,10 +251,8 @@ impl LinkPorts<CutoverPhase, CutoverSeen> for Switching<'_> {
     type Error = PhaseError;
 
     async fn look(&mut self) -> Result<CutoverSeen, PhaseError> {
-        let link = self.link;
-        let is_open = async |side| SideRecord::read(link.on(side)).await.ok().flatten().map(|found| found.is_open);
-        let is_open = tokio::join!(is_open(Source), is_open(Target)).into();
-        self.turn = link.pair.read().await?;
+        let is_open = self.open_sides().await;
+        self.turn = self.link.pair.read().await?;
         Ok(CutoverSeen { turn: self.turn.clone(), is_open })
     }
 
@@ -315,12 +321,16 @@ pub(in crate::ctl) async fn run<'a>(link: &'a Link<'a>, options: &'a CutoverOpti
             Box::pin(ports.check()).await?;
             ports.poolers().await?;
             link.warn_of_leftovers(turn.writer).await?;
+            if !options.no_way_back {
+                link.warn_of_restarts(to).await?;
+            }
         }
         LinkPhase::Streaming | LinkPhase::Closing | LinkPhase::Reopening => drop(link.check_source().await?),
     }
+    let end = if options.no_way_back { ", with no way back" } else { "" };
     let (new, old) = (link.label(to), link.label(to.other()));
     if !link
-        .confirm(&format!("close database {} on {old}, end its sessions, and open it on {new}", link.dbname))
+        .confirm(&format!("close database {} on {old}, end its sessions, and open it on {new}{end}", link.dbname))
         .await?
     {
         return Ok(Exit::Done);

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use crate::ctl::database::libpq::{self, LoginArgs};
+use crate::ctl::database::libpq::{self, DatabaseLogin, LoginArgs};
 use crate::ctl::database::sql::{QUIET_SESSION, QueryConnection, SqlError, SqlOutput};
 use crate::ctl::{CtlError, Exit};
 use crate::postgres::client::libpq::PgEnvironment;
@@ -37,6 +37,15 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// SQLSTATE `too_many_connections`.
 const CLOSED: &str = "53300";
+
+/// SQLSTATE `invalid_parameter_value`.
+const NO_LOCALE: &str = "22023";
+
+/// Uses the collations of all columns, and names the extensions that are not installed.
+const NEEDS: &str = "SELECT pgherd_link.run(format('SELECT lower(%L COLLATE %s)', 'A', attcollation::regcollation)) \
+      FROM pg_attribute WHERE attcollation <> 0 AND NOT attisdropped GROUP BY attcollation; \
+    SELECT format('extension %I is missing', extname) FROM pg_extension \
+      WHERE extname NOT IN (SELECT name FROM pg_available_extensions)";
 
 /// Where a database is, and how to log in. It contains a password.
 #[derive(Clone, Serialize, Deserialize)]
@@ -142,16 +151,43 @@ impl LinkDatabase {
         Ok(self.facts.get().unwrap_or_default())
     }
 
+    fn login(&self, host: &str, port: u16) -> Result<DatabaseLogin, CtlError> {
+        let DatabaseAddress { dbname, environment, .. } = &self.address;
+        let given = LoginArgs { database: Some(dbname.clone()), ..LoginArgs::default() };
+        let mut login = libpq::login(host, port, &given, environment)?;
+        let parameters = [("database", dbname.as_str()), ("application_name", APPLICATION), ("options", OPTIONS)];
+        login.parameters = parameters.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        login.target.address = None;
+        Ok(login)
+    }
+
+    /// The first server that lacks a locale or an extension of the database, and what it says. WAL carries neither.
+    pub(super) async fn unfit_server(&self) -> Result<Option<String>, CtlError> {
+        for (host, port) in &self.address.servers {
+            let login = self.login(host, *port)?;
+            let asked = timeout(LIMIT, async { QueryConnection::open(&login).await?.run(NEEDS).await });
+            let lack = match Box::pin(asked).await {
+                Ok(Ok(outputs)) => first_column(outputs).pop(),
+                Ok(Err(SqlError::Server(error))) if error.code == NO_LOCALE => Some(error.message),
+                Ok(Err(SqlError::Connection { code: Some(code), .. })) if code == NO_LOCALE => {
+                    Some("the locale of the database is missing".to_owned())
+                }
+                // A server that is down, or has not replayed the database yet, shows nothing.
+                Ok(Err(_)) | Err(_) => None,
+            };
+            if let Some(lack) = lack {
+                return Ok(Some(format!("on {host}:{port}, {lack}")));
+            }
+        }
+        Ok(None)
+    }
+
     async fn connect(&self) -> Result<QueryConnection, CtlError> {
-        let DatabaseAddress { label, servers, dbname, environment } = &self.address;
+        let DatabaseAddress { label, servers, dbname, .. } = &self.address;
         let (mut causes, mut exit) = (Vec::new(), Exit::Unreachable);
         let first = self.facts.get().unwrap_or_default().server;
         for (server, (host, port)) in servers.iter().enumerate().cycle().skip(first).take(servers.len()) {
-            let given = LoginArgs { database: Some(dbname.clone()), ..LoginArgs::default() };
-            let mut login = libpq::login(host, *port, &given, environment)?;
-            let parameters = [("database", dbname.as_str()), ("application_name", APPLICATION), ("options", OPTIONS)];
-            login.parameters = parameters.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-            login.target.address = None;
+            let mut login = self.login(host, *port)?;
             let mut opened = QueryConnection::open(&login).await;
             // The limit of a closed database does not apply to replication connections, which can run SQL, too.
             if matches!(&opened, Err(SqlError::Connection { code: Some(code), .. }) if code == CLOSED) {
@@ -185,7 +221,9 @@ impl LinkDatabase {
         timeout(limit, on.run(sql)).await.unwrap_or_else(late).map(first_column).map_err(|error| match error {
             SqlError::Server(error) => {
                 let cause = Vec::from_iter([Some(error.message), error.detail].into_iter().flatten()).join(": ");
-                CtlError::new(format!("a statement has failed on {}", self.label())).because(cause)
+                CtlError::new(format!("a statement has failed on {}", self.label()))
+                    .because(cause)
+                    .next("repeat the command when that cause is gone")
             }
             SqlError::Connection { message, .. } | SqlError::Lost(message) => {
                 let error = CtlError::new(format!("the connection to {} is lost", self.label())).because(message);

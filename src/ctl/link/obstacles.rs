@@ -72,7 +72,7 @@ impl From<CtlError> for LinkObstacle {
 }
 
 impl Link<'_> {
-    /// Prints the obstacles whose risks are not accepted, and fails if there is one. `what`: the beginning of the error.
+    /// Prints the obstacles whose risks are not accepted, and fails if there is one. `what` begins the error.
     pub(super) fn refuse(&self, what: &str, mut obstacles: Vec<LinkObstacle>) -> Result<(), CtlError> {
         let accepted = self.settings().accepted;
         obstacles.retain(|obstacle| obstacle.risk.is_none_or(|risk| !accepted.contains(&risk)));
@@ -122,7 +122,7 @@ impl Link<'_> {
         Ok(found)
     }
 
-    /// Those of the versions and the extensions.
+    /// Those of the versions, the extensions and the collations.
     pub(super) async fn program_obstacles(&self) -> Result<Vec<LinkObstacle>, CtlError> {
         let (source, target) = (self.on(Source), &self.target.server);
         let [old, new] = [source.facts().await?, target.facts().await?].map(|facts| facts.version / 10_000);
@@ -138,7 +138,18 @@ impl Link<'_> {
             LinkObstacle::new(format!("{}: extension {name} is not installed", target.label()), next)
                 .unless_accepted(Risk::Schema)
         };
-        Ok(source.texts(&missing).await?.iter().map(obstacle).collect())
+        let mut found = Vec::from_iter(source.texts(&missing).await?.iter().map(obstacle));
+        let collations = format!(
+            "SELECT DISTINCT collname::text FROM pg_attribute JOIN pg_collation c ON c.oid = attcollation \
+             WHERE collnamespace = 'pg_catalog'::regnamespace AND NOT attisdropped AND collname <> ALL ({})",
+            text_array(target.texts("SELECT collname::text FROM pg_collation").await?)
+        );
+        for name in source.texts(&collations).await? {
+            let next = "install its locale on all members, restart them, and run in the database postgres: \
+                        SELECT pg_import_system_collations('pg_catalog')";
+            found.push(LinkObstacle::new(format!("{}: collation {name} is missing", target.label()), next));
+        }
+        Ok(found)
     }
 
     /// Those of a publisher's tables and of the rights there.

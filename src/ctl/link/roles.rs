@@ -26,6 +26,8 @@ pub(super) enum RoleItem {
     LeftOut,
     /// The name of an ordinary owner that has special rights in the cluster.
     Promoted,
+    /// The statement that gives a superuser's views and `SECURITY DEFINER` functions their rights in the cluster.
+    Demoted,
 }
 
 #[derive(Deserialize)]
@@ -63,6 +65,12 @@ impl RolePlan {
             let text = format!("role {name} has special rights in {}, which its code would get", link.label(Target));
             LinkObstacle::new(text, "rename the role on the source").unless_accepted(Risk::Code)
         };
-        self.texts(RoleItem::Promoted).iter().map(obstacle).collect()
+        let text = format!(
+            "{}: the views or SECURITY DEFINER functions of a superuser would lose its rights",
+            link.label(Target)
+        );
+        let demoted = self.texts(RoleItem::Demoted).into_iter();
+        let demoted = demoted.map(|next| LinkObstacle::new(text.clone(), next).unless_accepted(Risk::Schema));
+        self.texts(RoleItem::Promoted).iter().map(obstacle).chain(demoted).collect()
     }
 }

@@ -55,4 +55,9 @@ SELECT kind, text FROM (
     UNION ALL SELECT 6, 'promoted', quote_ident(rolname) FROM pg_roles r
         WHERE rolname = ANY ($2) AND rolname !~ '^pg_' AND NOT (rolsuper OR rolcreaterole) AND rolname <> current_user
         AND EXISTS (SELECT FROM pg_shdepend, db WHERE (dbid, refobjid, deptype) = (db.oid, r.oid, 'o'))
+    UNION ALL SELECT 7, 'demoted', format('%s ROLE %I SUPERUSER', CASE WHEN rolname = ANY ($1) THEN 'ALTER' ELSE 'CREATE' END, rolname)
+        FROM pg_roles r WHERE rolsuper AND rolname <> ALL ($7) AND EXISTS (
+            SELECT tableoid, oid FROM pg_class WHERE relowner = r.oid AND relkind IN ('v', 'm') AND relpersistence = 'p' AND oid >= 16384
+            UNION SELECT tableoid, oid FROM pg_proc WHERE proowner = r.oid AND prosecdef AND oid >= 16384
+            EXCEPT SELECT classid, objid FROM pg_depend WHERE deptype = 'e')
 ) steps (step, kind, text) ORDER BY step, text

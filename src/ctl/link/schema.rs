@@ -147,8 +147,14 @@ impl Link<'_> {
         let open_limit = source.value(&format!("coalesce(nullif({LIMIT}, 0), -1)")).await?;
         let own = side_objects(&self.pair.id, self.label(Target), open_limit, Some(&self.settings()));
         target.define_quietly(&format!("{own}; {}", self.secrets.statement())).await?;
+        // Two new links may need the same roles.
+        let lock = self.target.server.second();
+        lock.run("SELECT FROM pg_advisory_lock(hashtextextended('pgherd roles', 0))").await?;
         let roles = RolePlan::read(self).await?;
         target.define_quietly(&(roles.texts(RoleItem::Role).join("; ") + ";")).await?;
+        drop(lock);
+        // The template has only the locales that were installed before the cluster was created.
+        target.run("SELECT FROM pg_import_system_collations('pg_catalog')").await?;
         // Read before the dump, so that a later change counts as a difference.
         let original = self.definitions(Source).await?;
         let code = match target.facts().await?.version >= HAS_SQL_BODIES {

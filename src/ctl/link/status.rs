@@ -229,6 +229,10 @@ impl Link<'_> {
             let text = |why| format!("the link may not survive a failover of {}: {why}", self.label(side));
             entry.remarks.extend(weakness.map(|(why, next)| to_do(text(why), next)));
         }
+        if let Err(error) = self.check_members().await {
+            entry.target.survives_failover = Some(false);
+            entry.problems.push(remark(&error));
+        }
         let has_file = |(name, value): &(&String, &String)| {
             name.starts_with("ssl") && value.contains(['/', '.']) && !name.ends_with("version")
         };
@@ -274,11 +278,14 @@ impl Link<'_> {
 /// Runs `link list`.
 pub(in crate::ctl) async fn list<'a>(target: &'a TargetCluster<'a>) -> Result<(LinkList, Exit), CtlError> {
     let mut list = LinkList { cluster: target.end.name.clone(), links: Vec::new(), remarks: Vec::new() };
+    let mut unread = Vec::new();
     // The limit of a database whose drop was interrupted is -2.
     let databases =
         "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
     for name in target.server.texts(&format!("{databases} ORDER BY 1")).await? {
-        match SideRecord::read(&target.server.beside(&name)).await? {
+        let found = SideRecord::read(&target.server.beside(&name)).await;
+        unread.extend(found.as_ref().err().map(|error| format!("A link may be missing here: {}", described(error))));
+        match found.unwrap_or_default() {
             Some(side) if side.is_target => {
                 list.links.push(target.link(&name, &SourceArgs::default()).await?.entry().await?)
             }
@@ -288,6 +295,11 @@ pub(in crate::ctl) async fn list<'a>(target: &'a TargetCluster<'a>) -> Result<(L
             None => {}
         }
     }
-    let exit = if list.links.iter().all(|link| link.problems.is_empty()) { Exit::Done } else { Exit::Failed };
+    let exit = if unread.is_empty() && list.links.iter().all(|link| link.problems.is_empty()) {
+        Exit::Done
+    } else {
+        Exit::Failed
+    };
+    list.remarks.extend(unread);
     Ok((list, exit))
 }

@@ -60,12 +60,16 @@ async fn of_cluster(end: &ClusterEnd<'_>, publishes: bool) -> Result<Option<Weak
 }
 
 impl Link<'_> {
-    /// A standby that does not report a usable copy of the slot.
-    async fn standby_without_slot(&self, end: &ClusterEnd<'_>) -> Result<Option<String>, CtlError> {
+    /// A standby that `counts`, and does not report a usable copy of the slot.
+    async fn standby_without_slot(
+        &self,
+        end: &ClusterEnd<'_>,
+        counts: impl Fn(&Member) -> bool,
+    ) -> Result<Option<String>, CtlError> {
         let reports = server_health::ask(&end.context, &end.view).await?;
         let is_usable = |it: &LogicalSlot| it.name == self.object && !it.is_temporary && it.invalidation.is_none();
         let has_slot = |member: &&Member| matches!(reports.get(&member.name), Some(Ok(it)) if it.health.logical_slots.iter().flatten().any(is_usable));
-        Ok(candidates(end).find(|member| !has_slot(member)).map(|member| member.name.to_string()))
+        Ok(candidates(end).find(|member| counts(member) && !has_slot(member)).map(|member| member.name.to_string()))
     }
 
     /// `None`: the side survives a failover.
@@ -88,7 +92,29 @@ impl Link<'_> {
         if let Some(member) = end.view.members.iter().find(is_unknown) {
             return Ok(Some((format!("the subscription lacks the address of {}", member.name), refresh)));
         }
-        Ok(self.standby_without_slot(end).await?.map(|name| (format!("{name} does not have the slot yet"), refresh)))
+        Ok(self
+            .standby_without_slot(end, |_| true)
+            .await?
+            .map(|name| (format!("{name} does not have the slot yet"), refresh)))
+    }
+
+    /// Fails if a member of the target could not serve the database after a failover.
+    pub(super) async fn check_members(&self) -> Result<(), CtlError> {
+        let Some(lack) = self.on(LinkSide::Target).unfit_server().await? else { return Ok(()) };
+        let error = CtlError::new(format!("not every member of {} can serve the database", self.target.end.name));
+        Err(error.because(lack).next("install that on every member; after a new locale, restart PostgreSQL"))
+    }
+
+    /// Tells what a new slot on this side costs.
+    pub(super) async fn warn_of_restarts(&self, from: LinkSide) -> Result<(), CtlError> {
+        let has_standby = self.cluster(from).is_some_and(|end| candidates(end).next().is_some());
+        if !has_standby || self.on(from).facts().await?.version >= SYNCHRONISES_SLOTS {
+            return Ok(());
+        }
+        let label = self.label(from);
+        self.session.warn(&format!(
+            "the standbys of {label} will restart to get the slot; for some seconds, none is synchronous"
+        ))
     }
 
     /// Writes on both sides need two clusters that survive a failover.
@@ -103,27 +129,41 @@ impl Link<'_> {
         Ok(found)
     }
 
-    /// Waits until the standbys of a publisher have its slot, if they are to get it. They take it only after it has
-    /// advanced. `is_unused`: no change so far is needed, and no subscriber advances it.
+    /// Waits until the working standbys of a publisher have its slot, if they are to get it, and are synchronous as
+    /// before. `is_unused`: no change so far is needed, and no subscriber advances the slot.
     pub(super) async fn await_slot_copies(&self, from: LinkSide, is_unused: bool) -> Result<(), CtlError> {
-        let Some(end) = self.cluster(from) else { return Ok(()) };
-        // The members may have changed during a long copy.
-        let end = &ClusterEnd::load(end.context.clone(), &end.name).await?;
-        if of_cluster(end, true).await?.is_some() {
+        let Some(before) = self.cluster(from) else { return Ok(()) };
+        let load = async || ClusterEnd::load(before.context.clone(), &before.name).await;
+        // Otherwise the agents copy the slot, and restart the standbys for that.
+        let is_synchronised = self.on(from).facts().await?.version >= SYNCHRONISES_SLOTS;
+        if !before.settings().use_slots || (is_synchronised && of_cluster(&load().await?, true).await?.is_some()) {
             return Ok(());
         }
-        let _progress = self.session.progress(&format!("waiting until the standbys of {} have the slot", end.name));
+        let _progress = self.session.progress(&format!("waiting until the standbys of {} have the slot", before.name));
+        let counts =
+            |member: &Member| before.view.member(&member.name).is_some_and(|it| it.runs_pgherd() && it.is_streaming());
+        let confirms = "SELECT FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum') AND state = 'streaming'";
         let look = async || {
-            let Some(name) = self.standby_without_slot(end).await? else { return Ok(Look::Done(())) };
-            self.on(from).run("SELECT pg_log_standby_snapshot()").await?;
+            let now = load().await?;
+            let lacking = self.standby_without_slot(&now, counts).await?;
+            let voters = before.view.sync.voters.len().min(candidates(&now).count());
+            let is_synchronous =
+                now.view.sync.voters.len() >= voters && (voters == 0 || self.on(from).has(confirms).await?);
+            let why = match lacking {
+                Some(name) => format!("{name} does not have the link's slot"),
+                None if !is_synchronous => format!("the standbys of {} are not synchronous again", now.name),
+                None => return Ok(Look::Done(())),
+            };
+            // PostgreSQL synchronises a slot only after it has advanced.
+            if is_synchronised {
+                self.on(from).run("SELECT pg_log_standby_snapshot()").await?;
+            }
             if is_unused {
                 self.skip_changes(from).await?;
             }
-            let error = CtlError::new(format!("{name} has not got the link's slot within {} s", SLOT_LIMIT.as_secs()));
-            let doctor = end.command(&format!("doctor {}", end.name));
-            Ok(Look::NotYet(
-                Err(error.next(format!("end long transactions, and repeat the command; or see: {doctor}"))),
-            ))
+            let doctor = now.command(&format!("doctor {}", now.name));
+            let next = format!("end long transactions, and repeat the command; or see: {doctor}");
+            Ok(Look::NotYet(Err(CtlError::new(format!("after {} s, {why}", SLOT_LIMIT.as_secs())).next(next))))
         };
         Waiter::every(SLOT_INTERVAL).until(SLOT_LIMIT, look).await
     }

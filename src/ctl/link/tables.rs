@@ -21,7 +21,7 @@ pub(super) struct LinkColumn {
     /// As in a statement.
     pub(super) type_name: String,
     pub(super) is_key: bool,
-    /// The schema `pg_catalog` has its operator `=`.
+    /// The schema `pg_catalog` has its operator `=`, and its collation is deterministic.
     pub(super) is_builtin: bool,
 }
 

@@ -4,7 +4,8 @@ SELECT c.oid::int8, nspname AS schema, relname AS name, pg_get_userbyid(relowner
           JOIN pg_class p ON p.oid = relid JOIN pg_namespace n ON n.oid = p.relnamespace) AS ancestors,
     ARRAY(SELECT json_build_object('name', attname, 'type_name', format_type(atttypid, atttypmod),
               'is_key', coalesce(attnum = ANY (key), false),
-              'is_builtin', typtype = 'e' OR coalesce(nullif(typbasetype, 0), atttypid) < 16384)
+              'is_builtin', (typtype = 'e' OR coalesce(nullif(typbasetype, 0), atttypid) < 16384)
+                  AND attcollation NOT IN (SELECT oid FROM pg_collation WHERE NOT collisdeterministic))
           FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
           WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attname) AS columns,
     c.oid IN (SELECT prrelid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid WHERE pubname = $2) AS is_published,

@@ -41,6 +41,12 @@ pub async fn open<S: TurnStore>(store: &S, decided: &LinkTurn) -> Result<(), S::
     store.set_open(turn.writer, true, &turn).await
 }
 
+/// Ends a cut-over, whichever way it went. The turn may be that of another process, whose writer is still closed.
+pub async fn complete<S: TurnStore>(store: &S, turn: &LinkTurn) -> Result<(), S::Error> {
+    store.set_open(turn.writer, true, turn).await?;
+    store.store(&turn.then(LinkPhase::Streaming)).await
+}
+
 /// Gives up a cut-over that has not decided, and opens its writer. Leaves one alone that began after the turn `latest`.
 pub async fn reopen<S: TurnStore>(store: &S, latest: u64) -> Result<(), S::Error> {
     let found = store.read().await?;
@@ -50,8 +56,7 @@ pub async fn reopen<S: TurnStore>(store: &S, latest: u64) -> Result<(), S::Error
         LinkPhase::Closing | LinkPhase::Reopening => {
             let turn = found.then(LinkPhase::Reopening);
             store.store(&turn).await?;
-            store.set_open(turn.writer, true, &turn).await?;
-            store.store(&turn.then(LinkPhase::Streaming)).await
+            complete(store, &turn).await
         }
     }
 }

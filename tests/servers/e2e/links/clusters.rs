@@ -120,7 +120,11 @@ async fn older_clusters_get_permanent_slots() {
     link(demo, "cutover shop --yes", 1, &["has changed its leader"]);
     link(demo, "compare shop", 0, &[]);
     for (words, writer) in [("cutover shop --yes", 1), ("cutover shop --yes --back", 0)] {
-        link(demo, words, 0, &[]);
+        link(demo, words, 0, &["will restart to get the slot"]);
+        assert!(clusters[writer].has_synchronous().await);
+        let copied =
+            sides[writer].with("target_session_attrs=standby").sql("SELECT slot_name FROM pg_replication_slots");
+        assert!(copied.contains("pgherd_shop"), "{copied}");
         sides[writer].with("user=app").sql("INSERT INTO orders DEFAULT VALUES");
         link(demo, "compare shop", 0, &[]);
     }

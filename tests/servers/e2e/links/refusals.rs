@@ -4,7 +4,12 @@ use super::{LONG, Move, OLD, ORDERS, advised, shell, text};
 use crate::support::services::Service;
 
 /// Objects of the source, and what `link create` says about them.
-const OBSTACLES: [(&str, &str); 12] = [
+const OBSTACLES: [(&str, &str); 14] = [
+    ("CREATE VIEW bad.v AS SELECT; ALTER VIEW bad.v OWNER TO admin", "CREATE ROLE admin SUPERUSER;"),
+    (
+        "CREATE COLLATION pg_catalog.rare (LOCALE = 'C'); CREATE TABLE bad.r (t text COLLATE rare)",
+        "collation rare is missing",
+    ),
     ("CREATE TABLE bad.h AS SELECT 0 AS i; ALTER TABLE bad.h ADD CHECK (i > 0) NOT VALID", "bad.h violate its check"),
     (
         "CREATE TRIGGER t BEFORE UPDATE ON bad.h FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger(); \
@@ -123,6 +128,7 @@ async fn refuse_cutover(it: &Move) {
     it.link("cutover shop --yes --then ./missing", 2, &["./missing is no program"]);
     it.old.sql("CREATE INDEX late ON orders (note); GRANT SELECT ON orders TO PUBLIC; SELECT lo_create(1)");
     it.old.sql("ALTER DATABASE shop SET timezone = 'Asia/Tokyo'");
+    it.new.sql("CREATE EXTENSION tcn; UPDATE pg_extension SET extname = 'absent' WHERE extname = 'tcn'");
     it.old.sql("BEGIN; INSERT INTO orders DEFAULT VALUES; PREPARE TRANSACTION 'open'");
     it.new.sql("ALTER ROLE app PASSWORD NULL; ALTER DATABASE shop CONNECTION LIMIT 5");
     let _sessions = ["", "user=app"].map(|who| Service(it.old.with(who).psql("SELECT pg_sleep(99)").spawn().unwrap()));
@@ -133,6 +139,7 @@ async fn refuse_cutover(it: &Move) {
         "table public.orders has different",
         "no large objects",
         "with its settings, has different",
+        "extension absent is missing",
         "COMMIT PREPARED 'open'",
         "the superuser postgres",
         "role app is in use",
