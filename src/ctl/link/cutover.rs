@@ -70,7 +70,7 @@ struct Switching<'a> {
     checked: String,
     /// The words of `--then`.
     then: Vec<String>,
-    /// Why that command has failed.
+    /// Why clients may not reach the new side: that command has failed, or a PgBouncer is still paused.
     then_failure: Option<String>,
     /// How long clients have waited, and the number of sequences.
     switched: Option<(Duration, usize)>,
@@ -177,6 +177,9 @@ impl<'a> Switching<'a> {
             let _ = timeout(DRAIN_LIMIT, turns::reopen(&link.pair, turn.number + 1)).await;
         }
         let (waited, resumed) = paused.resume_now().await;
+        if let (Err(_), Err(why)) = (&changed, &resumed) {
+            link.session.warn(why)?;
+        }
         self.then_failure = self.then_failure.take().or(resumed.err());
         self.switched = Some((waited, changed?));
         Ok(())

@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::database::{DatabaseAddress, LinkDatabase};
 use crate::cluster::{ClusterView, Member};
+use crate::config::backup::shell_quote;
 use crate::config::{Dynamic, merge};
 use crate::ctl::args::features::Completion;
 use crate::ctl::database::member_login::member_login;
@@ -55,9 +56,13 @@ impl SourceArgs {
         let dbname = keywords.entry("dbname".to_owned()).or_insert_with(|| dbname.to_owned()).clone();
         let (host, port) = servers(&keywords)?.swap_remove(0);
         let password = match &self.password_file {
-            Some(path) => Some(secret_file::read(path).map(|file| file.text).map_err(|why| {
-                CtlError::usage(format!("{} {why}", path.display())).next("name a file that has only the password")
-            })?),
+            Some(path) => {
+                let next = "name a file that has only the password";
+                let file = secret_file::read(path);
+                let file = file.map_err(|why| CtlError::usage(format!("{} {why}", path.display())).next(next))?;
+                file.warning.iter().try_for_each(|why| context.ui.warn(&format!("{}: {why}", path.display())))?;
+                Some(file.text)
+            }
             None => {
                 let environment = context.postgres_environment();
                 let named = environment.get("PGPASSFILE").map(|path| ("passfile".to_owned(), path.clone()));
@@ -141,7 +146,7 @@ impl<'a> ClusterEnd<'a> {
     /// A command for this cluster.
     pub(super) fn command(&self, words: &str) -> String {
         let context = self.context.global.extended.context.as_deref();
-        let option = context.map(|name| format!("--context {} ", crate::config::backup::shell_quote(name)));
+        let option = context.map(|name| format!("--context {} ", shell_quote(name)));
         format!("pgherdctl {}{words}", option.unwrap_or_default())
     }
 

@@ -290,7 +290,7 @@ impl Link<'_> {
         let mut found = self.left_out(writer, &self.tables(writer).await?).await?;
         found.retain(|text| text.contains(" rows ") && !text.starts_with("the rows of materialized"));
         let known = text_array(self.on(writer.other()).texts("SELECT rolname::text FROM pg_roles").await?);
-        // The cluster has roles for its other databases, too.
+        // Only those of the source: the cluster also has roles for its other databases.
         let roles = format!(
             "SELECT format('role %I', rolname) FROM pg_roles WHERE rolcanlogin AND rolname !~ '^pgherd_' AND rolname <> ALL ({known})"
         );
