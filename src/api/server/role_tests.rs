@@ -57,6 +57,7 @@ fn documented_orders() -> Vec<(Value, Needs)> {
         "restore" | "restore_groups" => json!({"do": name, "to_end": true}),
         "recover" => json!({"do": name, "to_end": true, "tables": ["t"], "into": "old"}),
         "switch_site" | "take_over" => json!({"do": name, "site": "west"}),
+        "create_link" | "refresh_link" | "cut_over" | "repair_link" => json!({"do": name, "link": "shop"}),
         "upgrade" => json!({"do": name, "to": 18}),
         "leave" | "forget" => json!({"do": name, "member": "pg2"}),
         _ => json!({"do": name}),

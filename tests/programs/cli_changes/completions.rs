@@ -198,6 +198,6 @@ async fn completion_does_not_wait_for_a_dcs_that_hangs() {
         assert_eq!(sorted_lines(&output), "", "{line}");
         assert!(start.elapsed() < TIME_LIMIT, "{line}: {:?}", start.elapsed());
     }
-    let output = fixture.bash_command("pgherdctl li").env_remove("PGHERDCTL_COMPLETE_TIMEOUT").output().unwrap();
+    let output = fixture.bash_command("pgherdctl lis").env_remove("PGHERDCTL_COMPLETE_TIMEOUT").output().unwrap();
     assert!(["list", ""].contains(&sorted_lines(&output).as_str()), "only candidates that need no DCS");
 }

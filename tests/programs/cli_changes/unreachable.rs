@@ -19,7 +19,7 @@ use crate::support::prerequisites::free_port;
 
 /// For each subcommand, the arguments with which `pgherdctl` and `patronictl` read the DCS. A subcommand without a line
 /// here fails the test.
-const COMMANDS: [(&str, &str, &str); 45] = [
+const COMMANDS: [(&str, &str, &str); 46] = [
     ("backup", "list demo", ""),
     ("check", "demo", ""),
     ("clone", "demo new --to-end", ""),
@@ -40,6 +40,7 @@ const COMMANDS: [(&str, &str, &str); 45] = [
     ("incident", "demo", ""),
     ("invite", "demo", ""),
     ("leave", "demo pg2 --yes", ""),
+    ("link", "list demo", ""),
     ("list", "demo", "demo"),
     ("login", "list demo", ""),
     ("op", "list demo", ""),
