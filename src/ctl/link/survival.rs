@@ -25,7 +25,7 @@ fn candidates<'e>(end: &'e ClusterEnd<'_>) -> impl Iterator<Item = &'e Member> {
     end.view.members.iter().filter(|member| !end.view.has_lock(&member.name) && !member.tags().nofailover())
 }
 
-/// The weakness that a cluster has whatever its links are.
+/// Checks the standbys, the synchronous mode and, for a publisher, the synchronisation of slots.
 async fn of_cluster(end: &ClusterEnd<'_>, publishes: bool) -> Result<Option<Weakness>, CtlError> {
     let weakness = |why: &str, words: &str| {
         let (verb, options) = words.split_once(' ').unwrap_or((words, ""));
