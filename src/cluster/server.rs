@@ -113,6 +113,19 @@ pub enum Callback {
     OnRoleChange,
 }
 
+impl Callback {
+    /// The name of the event in the configuration, which is also the script's first argument.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::OnStart => "on_start",
+            Self::OnStop => "on_stop",
+            Self::OnRestart => "on_restart",
+            Self::OnReload => "on_reload",
+            Self::OnRoleChange => "on_role_change",
+        }
+    }
+}
+
 /// A physical or logical slot that should exist on this server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WantedSlot {

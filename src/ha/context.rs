@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use crate::cluster::sites::conditions::Sites;
 use crate::cluster::{
     Callback, ClusterView, InstanceState, Lsn, Member, MemberName, MemberReport, Monitor, PeerAnswer, Role, Status,
     SyncState, Timeline, UnfinishedJob, Upstream, UpstreamSlot,
@@ -385,7 +384,7 @@ impl<'a> Context<'a> {
     /// Where a leader gets the WAL that the other site wrote before it handed over. No slot is kept for that.
     fn source_of_last_wal(&self, view: &ClusterView) -> Option<Upstream> {
         let is_standby = self.has_lock() && self.instance().is_primary() == Some(false);
-        let sites = Sites::of(self.seen).filter(|sites| is_standby && sites.lacks_end(self.monitor()))?;
+        let sites = self.seen.sites().filter(|sites| is_standby && sites.lacks_end(self.monitor()))?;
         let end = sites.record.agreed.end?;
         let has_all = |it: &&Member| it.name != *self.me() && end.is_within(it.timeline(), it.xlog_location());
         let near = view.members.iter().filter(has_all).find_map(|member| self.member_upstream(member));
@@ -435,7 +434,7 @@ impl<'a> Context<'a> {
     pub(super) fn remote_upstream(&self) -> Option<Upstream> {
         let standby = self.settings().standby_cluster.as_ref()?;
         // A site without a leader does not store the address of the other site's new one.
-        let (host, port) = Sites::of(self.seen).and_then(|sites| sites.other().address()).unzip();
+        let (host, port) = self.seen.sites().and_then(|sites| sites.other().address()).unzip();
         Some(Upstream {
             member: None,
             host: host.or_else(|| standby.host.clone()),

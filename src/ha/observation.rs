@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::cluster::backup::{BackupServer, BackupSummary};
+use crate::cluster::sites::conditions::Sites;
 use crate::cluster::sites::contact::SiteContact;
 use crate::cluster::{
     Cause, ClusterView, Divergence, FollowChange, HistoryLine, InstanceState, Lsn, MemberName, PeerAnswer,
@@ -346,6 +347,12 @@ pub enum LockOutcome {
 }
 
 impl Observation {
+    /// What this member knows about both sites. `None`: the cluster has one site.
+    pub(super) fn sites(&self) -> Option<Sites<'_>> {
+        let (record, contact) = self.settings.sites.as_deref().zip(self.other_site.as_deref())?;
+        Some(Sites { record, contact, ttl: self.settings.ttl.as_secs() })
+    }
+
     /// The snapshot; `None`: it could not be read.
     pub fn view(&self) -> Option<&ClusterView> {
         match &self.view {

@@ -1,21 +1,13 @@
-//! Keeps every task from beginning a primary that the conditions of [`Sites`] forbid.
+//! Keeps every task from beginning a primary that the conditions of [`Observation::sites`] forbid.
 
-use crate::cluster::sites::conditions::Sites;
 use crate::cluster::{Recovery, Role};
 
 use super::decision::Task;
 use super::observation::Observation;
 
-impl<'a> Sites<'a> {
-    pub(super) fn of(seen: &'a Observation) -> Option<Self> {
-        let (record, contact) = seen.settings.sites.as_deref().zip(seen.other_site.as_deref())?;
-        Some(Self { record, contact, ttl: seen.settings.ttl.as_secs() })
-    }
-}
-
 /// Whether this task would begin a primary that the rules for two sites forbid.
 pub(super) fn forbids(seen: &Observation, task: &Task) -> bool {
-    let Some(sites) = Sites::of(seen) else { return false };
+    let Some(sites) = seen.sites() else { return false };
     if matches!(task, Task::Promote { .. }) {
         let is_current = seen.done.sites == Some(true);
         return !(sites.is_open() && is_current) || sites.lacks_end(seen.instance.monitor.as_ref());

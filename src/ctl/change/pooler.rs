@@ -65,84 +65,83 @@ const PROBE_LIMIT: Duration = Duration::from_secs(1);
 /// How many checks must reach a primary: for a moment, a load balancer may lead to the old leader, too.
 const PROBES: u32 = 3;
 
-impl Pooler {
-    /// Connects to the console.
-    async fn open(&self, environment: &PgEnvironment) -> Result<QueryConnection, String> {
-        let given = LoginArgs { user: self.user.clone(), password: None, database: Some(CONSOLE.to_owned()) };
-        let mut login = libpq::login(&self.host, self.port, &given, environment).map_err(|error| error.to_string())?;
-        // PgBouncer refuses parameters that it does not know. PGHOSTADDR is the address of another server.
-        login.parameters.retain(|(name, _)| name == "database");
-        login.target.address = None;
-        QueryConnection::open(&login).await.map_err(SqlError::into_message)
-    }
+/// Connects to the console.
+async fn open_console(pooler: &Pooler, environment: &PgEnvironment) -> Result<QueryConnection, String> {
+    let given = LoginArgs { user: pooler.user.clone(), password: None, database: Some(CONSOLE.to_owned()) };
+    let mut login = libpq::login(&pooler.host, pooler.port, &given, environment).map_err(|error| error.to_string())?;
+    // PgBouncer refuses parameters that it does not know. PGHOSTADDR is the address of another server.
+    login.parameters.retain(|(name, _)| name == "database");
+    login.target.address = None;
+    QueryConnection::open(&login).await.map_err(SqlError::into_message)
+}
 
-    /// Reads the databases of PgBouncer's configuration that this pause is about.
-    async fn read_databases(&self, environment: &PgEnvironment) -> Result<Vec<PooledDatabase>, String> {
-        let read = async { self.open(environment).await?.run("SHOW DATABASES").await.map_err(SqlError::into_message) };
-        let answers = timeout(PAUSE_LIMIT, read).await.unwrap_or_else(|_| Err("no answer".to_owned()))?;
-        let mut found = databases(&answers);
-        found.retain(|database| self.databases.is_empty() || self.databases.contains(&database.name));
-        Ok(found)
-    }
+/// Reads the databases of PgBouncer's configuration that this pause is about.
+async fn read_databases(pooler: &Pooler, environment: &PgEnvironment) -> Result<Vec<PooledDatabase>, String> {
+    let read =
+        async { open_console(pooler, environment).await?.run("SHOW DATABASES").await.map_err(SqlError::into_message) };
+    let answers = timeout(PAUSE_LIMIT, read).await.unwrap_or_else(|_| Err("no answer".to_owned()))?;
+    let mut found = databases(&answers);
+    found.retain(|database| pooler.databases.is_empty() || pooler.databases.contains(&database.name));
+    Ok(found)
+}
 
-    /// The answer to `SHOW CONFIG`. Without one, a pause fails before it changes anything.
-    async fn read_config(&self, environment: &PgEnvironment) -> Vec<SqlOutput> {
-        let read = async { self.open(environment).await?.run("SHOW CONFIG").await.map_err(SqlError::into_message) };
-        timeout(PAUSE_LIMIT, read).await.ok().and_then(Result::ok).unwrap_or_default()
-    }
+/// The answer to `SHOW CONFIG`. Without one, a pause fails before it changes anything.
+async fn read_config(pooler: &Pooler, environment: &PgEnvironment) -> Vec<SqlOutput> {
+    let read =
+        async { open_console(pooler, environment).await?.run("SHOW CONFIG").await.map_err(SqlError::into_message) };
+    timeout(PAUSE_LIMIT, read).await.ok().and_then(Result::ok).unwrap_or_default()
+}
 
-    /// Fails if several processes share the port. Each connection reaches any of them, and the others would not be
-    /// paused. Notes whether its clients could not wait for a pause of this length.
-    fn check_config(&mut self, answers: &[SqlOutput], hold: Duration) -> Result<(), CtlError> {
-        let needed = (hold + WAIT_MARGIN).as_secs();
-        let is_short = |text: &String| text.parse().is_ok_and(|seconds: f64| seconds > 0.0 && seconds < needed as f64);
-        self.wait_timeouts =
-            setting(answers, "query_wait_timeout").filter(is_short).map(|own| [needed.to_string(), own]);
-        if !shares_port(answers) {
-            return Ok(());
+/// Fails if several processes share the port. Each connection reaches any of them, and the others would not be
+/// paused. Notes whether its clients could not wait for a pause of this length.
+fn check_config(pooler: &mut Pooler, answers: &[SqlOutput], hold: Duration) -> Result<(), CtlError> {
+    let needed = (hold + WAIT_MARGIN).as_secs();
+    let is_short = |text: &String| text.parse().is_ok_and(|seconds: f64| seconds > 0.0 && seconds < needed as f64);
+    pooler.wait_timeouts = setting(answers, "query_wait_timeout").filter(is_short).map(|own| [needed.to_string(), own]);
+    if !shares_port(answers) {
+        return Ok(());
+    }
+    let error = CtlError::new(format!("several processes share the port of {pooler} (so_reuseport)"));
+    Err(error.next("only one of them would be paused; leave out --pooler, or give each process a port of its own"))
+}
+
+/// Lets new transactions wait, and waits until the running ones have ended. Returns the connection: behind a load
+/// balancer, another one may reach another PgBouncer.
+async fn pause(pooler: &Pooler, environment: &PgEnvironment) -> Result<QueryConnection, String> {
+    let pause = async {
+        let mut console = open_console(pooler, environment).await?;
+        if let Some([during, _]) = &pooler.wait_timeouts {
+            set_wait_timeout(&mut console, during).await?;
         }
-        let error = CtlError::new(format!("several processes share the port of {self} (so_reuseport)"));
-        Err(error.next("only one of them would be paused; leave out --pooler, or give each process a port of its own"))
-    }
-
-    /// Lets new transactions wait, and waits until the running ones have ended. Returns the connection: behind a load
-    /// balancer, another one may reach another PgBouncer.
-    async fn pause(&self, environment: &PgEnvironment) -> Result<QueryConnection, String> {
-        let pause = async {
-            let mut console = self.open(environment).await?;
-            if let Some([during, _]) = &self.wait_timeouts {
-                set_wait_timeout(&mut console, during).await?;
-            }
-            for database in &self.databases {
-                wait_for_logins(&mut console, database).await;
-                console.run(&command("PAUSE", database)).await.map_err(SqlError::into_message)?;
-            }
-            Ok::<_, String>(console)
-        };
-        let limit = PAUSE_LIMIT.as_secs();
-        timeout(PAUSE_LIMIT, pause).await.unwrap_or_else(|_| Err(format!("some transactions did not end in {limit} s")))
-    }
-
-    /// Ends the pause. Succeeds if there is none.
-    async fn resume(&self, environment: &PgEnvironment) -> Result<(), String> {
-        self.resume_on(&mut self.open(environment).await?).await
-    }
-
-    async fn resume_on(&self, console: &mut QueryConnection) -> Result<(), String> {
-        for database in &self.databases {
-            match console.run(&command("RESUME", database)).await {
-                Ok(_) => {}
-                Err(SqlError::Server(error))
-                    if ["is not paused", "no such database"].iter().any(|text| error.message.contains(*text)) => {}
-                Err(error) => return Err(error.into_message()),
-            }
+        for database in &pooler.databases {
+            wait_for_logins(&mut console, database).await;
+            console.run(&command("PAUSE", database)).await.map_err(SqlError::into_message)?;
         }
-        let Some([_, after]) = &self.wait_timeouts else { return Ok(()) };
-        // The old limit would end the clients that still wait for their turn. A failed look leaves no way to know.
-        let is_drained = async || !console.run("SHOW POOLS").await.is_ok_and(|pools| has_waiting(&pools));
-        Waiter::every(POLL_INTERVAL).until_true(DRAIN_LIMIT, is_drained).await;
-        set_wait_timeout(console, after).await
+        Ok::<_, String>(console)
+    };
+    let limit = PAUSE_LIMIT.as_secs();
+    timeout(PAUSE_LIMIT, pause).await.unwrap_or_else(|_| Err(format!("some transactions did not end in {limit} s")))
+}
+
+/// Ends the pause. Succeeds if there is none.
+async fn resume(pooler: &Pooler, environment: &PgEnvironment) -> Result<(), String> {
+    resume_on(pooler, &mut open_console(pooler, environment).await?).await
+}
+
+async fn resume_on(pooler: &Pooler, console: &mut QueryConnection) -> Result<(), String> {
+    for database in &pooler.databases {
+        match console.run(&command("RESUME", database)).await {
+            Ok(_) => {}
+            Err(SqlError::Server(error))
+                if ["is not paused", "no such database"].iter().any(|text| error.message.contains(*text)) => {}
+            Err(error) => return Err(error.into_message()),
+        }
     }
+    let Some([_, after]) = &pooler.wait_timeouts else { return Ok(()) };
+    // The old limit would end the clients that still wait for their turn. A failed look leaves no way to know.
+    let is_drained = async || !console.run("SHOW POOLS").await.is_ok_and(|pools| has_waiting(&pools));
+    Waiter::every(POLL_INTERVAL).until_true(DRAIN_LIMIT, is_drained).await;
+    set_wait_timeout(console, after).await
 }
 
 /// Changes only this setting. `RELOAD` would also activate changes in PgBouncer's file.
@@ -298,15 +297,15 @@ pub(crate) async fn finding(environment: &PgEnvironment, view: &ClusterView, add
         Ok(pooler) => pooler,
         Err(InvalidPooler { why, next }) => return warning(format!("the address of a PgBouncer: {why}"), next),
     };
-    let found = match pooler.read_databases(environment).await {
+    let found = match read_databases(&pooler, environment).await {
         Ok(found) => found,
         Err(why) => {
             let next = "start it, or check PGUSER and PGPASSWORD; until then, planned changes need --no-pooler";
             return warning(format!("the console of {pooler} cannot be used from here: {why}"), next);
         }
     };
-    let config = pooler.read_config(environment).await;
-    if let Err(error) = pooler.check_config(&config, HOLD_LIMIT).and_then(|()| check(&pooler, &found, view)) {
+    let config = read_config(&pooler, environment).await;
+    if let Err(error) = check_config(&mut pooler, &config, HOLD_LIMIT).and_then(|()| check(&pooler, &found, view)) {
         return warning(error.to_string(), error.hint.as_deref().unwrap_or_default());
     }
     let usual = setting(&config, "pool_mode");
@@ -409,13 +408,14 @@ impl<'a> Poolers<'a> {
             let mut pooler = Pooler::parse(address).map_err(|InvalidPooler { why, next }| {
                 CtlError::usage(format!("the address of a PgBouncer: {why}")).next(next)
             })?;
-            let found = pooler.read_databases(environment).await.map_err(|why| {
+            let found = read_databases(&pooler, environment).await.map_err(|why| {
                 let error = CtlError::new(format!("cannot use the console of {pooler}")).because(why);
                 let next =
                     "check PGUSER, PGPASSWORD or ~/.pgpass; the user must be one of admin_users in pgbouncer.ini";
                 error.with_exit(Exit::Unreachable).next(format!("{next}. With --no-pooler, its clients get errors"))
             })?;
-            pooler.check_config(&pooler.read_config(environment).await, hold)?;
+            let config = read_config(&pooler, environment).await;
+            check_config(&mut pooler, &config, hold)?;
             let found_routes = check(&pooler, &found, view.unwrap_or(&ClusterView::default()))?;
             if pooler.databases.is_empty() {
                 pooler.databases = found.into_iter().map(|database| database.name).collect();
@@ -458,7 +458,7 @@ impl<'a> Poolers<'a> {
         };
         let resumer = Resumer::start(&self.poolers, self.reopening.clone(), self.hold).await.map_err(failed)?;
         let since = Instant::now();
-        let paused = join_all(self.poolers.iter().map(|pooler| pooler.pause(self.environment))).await;
+        let paused = join_all(self.poolers.iter().map(|pooler| pause(pooler, self.environment))).await;
         let (mut consoles, mut failure) = (Vec::new(), None);
         for (pooler, paused) in self.poolers.iter().zip(paused) {
             match paused {
@@ -477,7 +477,8 @@ impl<'a> Poolers<'a> {
         let error = CtlError::new(format!("{pooler} could not be paused, so nothing was changed")).because(why);
         let resumed = resumer.finish().await;
         // If this process was frozen, the other one may have ended before the last PAUSE was sent.
-        let _ = timeout(PAUSE_LIMIT, join_all(self.poolers.iter().map(|pooler| pooler.resume(self.environment)))).await;
+        let _ =
+            timeout(PAUSE_LIMIT, join_all(self.poolers.iter().map(|pooler| resume(pooler, self.environment)))).await;
         Err(match resumed {
             Ok(()) => error.next(
                 "its clients continue; try again when no long transaction runs. With pool_mode = session, PgBouncer \
@@ -501,7 +502,7 @@ impl<'a> Poolers<'a> {
 /// Ends the pauses on the connections that began them. Returns the first PgBouncer whose connection was lost.
 async fn resume_all(consoles: &mut [(Pooler, QueryConnection)]) -> Result<(), String> {
     let resumed = join_all(consoles.iter_mut().map(async |(pooler, console)| {
-        let resumed = timeout(PAUSE_LIMIT, pooler.resume_on(console)).await;
+        let resumed = timeout(PAUSE_LIMIT, resume_on(pooler, console)).await;
         if matches!(resumed, Ok(Ok(()))) { Ok(()) } else { Err(pooler.to_string()) }
     }));
     resumed.await.into_iter().collect()

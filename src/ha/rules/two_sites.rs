@@ -22,7 +22,7 @@ const RECHECK_MS: u64 = 1_000;
 
 /// A later term wins: a primary stops at once, also without the DCS and in maintenance mode.
 pub(super) fn deposed(cx: &mut Context<'_>) -> RuleResult {
-    let Some(sites) = Sites::of(cx.seen).filter(|sites| sites.is_deposed() && may_write(cx)) else { return PASS };
+    let Some(sites) = cx.seen.sites().filter(|sites| sites.is_deposed() && may_write(cx)) else { return PASS };
     cx.step(Step::QuitNow);
     if cx.memory.demotion.is_some() {
         return PASS;
@@ -48,7 +48,7 @@ fn may_write(cx: &Context<'_>) -> bool {
 
 /// Stores a later term, and what a rewind has kept. Any member does: a site that returns may have no leader.
 pub(super) fn news(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
-    let Some(sites) = Sites::of(cx.seen) else { return PASS };
+    let Some(sites) = cx.seen.sites() else { return PASS };
     let mut record = sites.record.clone();
     if sites.is_outdated() {
         record = SiteRecord { other: sites.other(), ..record.with_term(sites.contact.latest.clone()) };
@@ -97,7 +97,7 @@ fn ask() -> RuleResult {
 
 /// The leader has renewed its lease: it carries out an order, or keeps the record up to date.
 pub(super) fn on_the_leader(cx: &mut Context<'_>) -> RuleResult {
-    let Some(sites) = Sites::of(cx.seen).filter(|sites| !sites.is_outdated()) else { return PASS };
+    let Some(sites) = cx.seen.sites().filter(|sites| !sites.is_outdated()) else { return PASS };
     if !sites.record.writes() {
         take_over(cx, sites)?;
     } else if cx.is_primary() {
@@ -163,7 +163,7 @@ fn begin_switchover(cx: &mut Context<'_>, sites: Sites<'_>) -> RuleResult {
 
 /// Decides the switchover if the other leader has the shutdown checkpoint. Returns whether it has.
 pub(super) fn decide_switchover(cx: &mut Context<'_>) -> bool {
-    let Some(Sites { record, contact, .. }) = Sites::of(cx.seen) else { return false };
+    let Some(Sites { record, contact, .. }) = cx.seen.sites() else { return false };
     let Some(end) = last_checkpoint(cx).filter(|_| record.handing_over.as_ref() == Some(cx.me())) else {
         return !record.writes();
     };
@@ -189,7 +189,7 @@ fn last_checkpoint(cx: &Context<'_>) -> Option<LastCheckpoint> {
 /// The server has stopped for a switchover. Passes when that is decided or taken back: the server then starts as a
 /// standby, and the record says whether it is promoted.
 pub(super) fn after_the_stop(cx: &mut Context<'_>, demotion: &Demotion) -> RuleResult {
-    let Some(sites) = Sites::of(cx.seen).filter(|sites| sites.record.writes()) else {
+    let Some(sites) = cx.seen.sites().filter(|sites| sites.record.writes()) else {
         cx.memory.demotion = None;
         return PASS;
     };
@@ -219,7 +219,7 @@ pub(super) fn after_the_stop(cx: &mut Context<'_>, demotion: &Demotion) -> RuleR
 
 /// Passes if this leader may be promoted. Otherwise it keeps the key, and its site serves reads.
 pub(super) fn unless_closed(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
-    let Some(sites) = Sites::of(cx.seen) else { return PASS };
+    let Some(sites) = cx.seen.sites() else { return PASS };
     let (record, scope) = (sites.record, cx.seen.node.scope.clone());
     let closed = |why| Reason::SiteClosed { why, scope, here: record.here.clone(), other: record.other.name.clone() };
     if sites.lacks_end(cx.monitor()) {
@@ -240,7 +240,7 @@ pub(super) fn unless_closed(cx: &mut Context<'_>, view: &ClusterView) -> RuleRes
 
 /// The last step before a promotion. The write proves that the record is the present one, and ends a switchover.
 pub(super) fn before_promotion(cx: &mut Context<'_>) -> RuleResult {
-    match Sites::of(cx.seen).map(|sites| store(cx, &refreshed(sites))) {
+    match cx.seen.sites().map(|sites| store(cx, &refreshed(sites))) {
         None | Some(Some(true)) => PASS,
         Some(None) => ask(),
         Some(Some(false)) => Flow::end(Line::PromotionAwaitsRecord),
@@ -249,7 +249,7 @@ pub(super) fn before_promotion(cx: &mut Context<'_>) -> RuleResult {
 
 /// The highest timeline that the other site may have.
 pub(super) fn highest_timeline(cx: &Context<'_>) -> Option<Timeline> {
-    let Sites { record, contact, .. } = Sites::of(cx.seen)?;
+    let Sites { record, contact, .. } = cx.seen.sites()?;
     let heard = contact.leader.as_ref().and_then(|(message, _)| message.server.as_ref()?.timeline);
     heard.max(record.agreed.skipped)
 }
@@ -258,7 +258,7 @@ pub(super) fn highest_timeline(cx: &Context<'_>) -> Option<Timeline> {
 pub(super) fn unless_stuck(cx: &mut Context<'_>) -> RuleResult {
     let is_postponed = cx.memory.rewind == RewindState::Need && cx.memory.start.hold_until_ms.is_some();
     let is_stuck = is_postponed || cx.memory.rewind == RewindState::Failed;
-    if !is_stuck || !cx.has_lock() || Sites::of(cx.seen).is_none_or(|sites| sites.record.writes()) {
+    if !is_stuck || !cx.has_lock() || cx.seen.sites().is_none_or(|sites| sites.record.writes()) {
         return PASS;
     }
     cx.release(None);

@@ -21,19 +21,6 @@ use crate::postgres::Callback;
 /// How long to wait for a killed script to exit. After that, the next one starts anyway, so that its event is not lost.
 const KILL_LIMIT: Duration = Duration::from_secs(10);
 
-impl Callback {
-    /// The name of the event in the configuration, which is also the script's first argument.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::OnStart => "on_start",
-            Self::OnStop => "on_stop",
-            Self::OnRestart => "on_restart",
-            Self::OnReload => "on_reload",
-            Self::OnRoleChange => "on_role_change",
-        }
-    }
-}
-
 /// The newest call for a worker. The number shows whether the worker has handled it.
 #[derive(Clone, Debug, Default)]
 struct PendingCallback {

@@ -179,7 +179,7 @@ async fn resume(pooler: &Pooler, environment: &BTreeMap<String, String>) -> bool
     let deadline = Instant::now() + RETRY_LIMIT;
     let mut reported = None;
     loop {
-        let attempt = timeout(ATTEMPT_LIMIT, pooler.resume(environment)).await;
+        let attempt = timeout(ATTEMPT_LIMIT, super::resume(pooler, environment)).await;
         let Err(why) = attempt.unwrap_or_else(|_| Err("no answer".to_owned())) else { return true };
         if reported.as_ref() != Some(&why) {
             write(&format!("{pooler}: {}\n", why.replace('\n', " ")));
