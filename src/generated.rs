@@ -7,14 +7,14 @@ mod settings;
 use clap::{Command, CommandFactory};
 use clap_complete::Shell;
 
-use crate::ctl::{Personality, complete};
-use crate::ha::rules::table_text;
 use commands::with_subcommands;
+use pgherd_ctl::{Personality, complete};
+use pgherd_ha::rules::table_text;
 
 /// Returns every generated file: its path in the repository and its content.
 pub fn generated_files() -> Vec<(String, Vec<u8>)> {
-    let agent = crate::agent::commands::cli::Cli::command();
-    let ctl = crate::ctl::Cli::clap(Personality::Pgherdctl);
+    let agent = pgherd_agent::commands::cli::Cli::command();
+    let ctl = pgherd_ctl::Cli::clap(Personality::Pgherdctl);
     let mut files = completions("pgherd", &agent);
     files.extend([Personality::Pgherdctl, Personality::Patronictl].into_iter().flat_map(ctl_completions));
     let pages = [
@@ -23,7 +23,7 @@ pub fn generated_files() -> Vec<(String, Vec<u8>)> {
         ("src/guide/reference/settings.md", settings::page()),
         ("src/guide/rules.md", rules_page()),
     ];
-    let pages = pages.into_iter().chain(crate::api::reference::files());
+    let pages = pages.into_iter().chain(pgherd_api::reference::files());
     files.extend(pages.map(|(path, text)| (path.to_owned(), text.into_bytes())));
     files.extend(man_pages(agent));
     files.extend(man_pages(ctl));
@@ -68,14 +68,14 @@ fn completions(name: &str, command: &Command) -> Vec<(String, Vec<u8>)> {
 /// Returns a man page for the program and for each of its subcommands, nested ones included.
 fn man_pages(command: Command) -> Vec<(String, Vec<u8>)> {
     // The command `help` has no page of its own.
-    let mut command = command.version(crate::VERSION).disable_help_subcommand(true);
+    let mut command = command.version(pgherd_cluster::VERSION).disable_help_subcommand(true);
     command.build();
     let page = |command: &Command| {
-        let mut command = command.clone().version(crate::VERSION);
+        let mut command = command.clone().version(pgherd_cluster::VERSION);
         let usage = command.render_usage().to_string();
         let name = command.get_display_name().unwrap_or_else(|| command.get_name()).to_owned();
         let mut text = Vec::new();
-        let man = clap_mangen::Man::new(command).source(format!("pgherd {}", crate::VERSION)).manual("pgherd");
+        let man = clap_mangen::Man::new(command).source(format!("pgherd {}", pgherd_cluster::VERSION)).manual("pgherd");
         man.render(&mut text).expect("writing to memory cannot fail");
         let text = with_sections(&with_usage(&String::from_utf8_lossy(&text), &usage), &name);
         (format!("man/{name}.1"), text.into_bytes())

@@ -5,12 +5,12 @@
 //!
 //! # Layers
 //!
-//! A module imports only modules of lower layers, not those beside it. `tests/programs/architecture.rs` checks this,
-//! and lists the few exceptions.
+//! Each layer is a crate in a directory of `src`, and its `Cargo.toml` names the layers that it may use. This crate has
+//! the programs, and gives the layers their public paths.
 //!
 //! ```text
-//! programs     pgherdctl · pgherd                 arguments, runtime, exit code
-//! applications ctl · agent · demo · setup         connect the modules below
+//! programs     pgherdctl · pgherd · demo · setup  arguments, runtime, exit code; this crate
+//! applications ctl · answers · agent              connect the layers below
 //! procedures   operations · etcd                  long operations; the cluster's own etcd servers
 //! services     service                            systemd, and the change to a new program
 //! modules      ha · api · postgres · dcs · store  one task each; ha has no I/O
@@ -18,30 +18,20 @@
 //! data         cluster · config                   plain data: no async, I/O, clock, randomness or logging
 //! ```
 
-pub mod agent;
-pub mod api;
-pub mod cluster;
-pub mod config;
-pub mod ctl;
-pub mod dcs;
 pub mod demo;
-pub mod etcd;
-#[cfg(test)]
-mod fuzz;
 pub mod generated;
-#[cfg(test)]
-mod growth;
-pub mod ha;
-pub mod io;
-pub mod operations;
-pub mod postgres;
-mod service;
 pub mod setup;
-pub mod store;
 
-/// The version that members publish: the Patroni release with which this program is compatible. Patroni falls back to
-/// older formats if a member publishes a version below 4.0.0.
-pub const COMPATIBLE_VERSION: &str = "4.1.5";
-
-/// The version of this program.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub use pgherd_agent as agent;
+pub use pgherd_api as api;
+pub use pgherd_cluster as cluster;
+pub use pgherd_cluster::{COMPATIBLE_VERSION, VERSION};
+pub use pgherd_config as config;
+pub use pgherd_ctl as ctl;
+pub use pgherd_dcs as dcs;
+pub use pgherd_etcd as etcd;
+pub use pgherd_ha as ha;
+pub use pgherd_io as io;
+pub use pgherd_operations as operations;
+pub use pgherd_postgres as postgres;
+pub use pgherd_store as store;

@@ -11,17 +11,17 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::cluster::backup::{BackupKind, BackupState, BackupWork, RestorePhase};
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::restore::RestorePoint;
-use crate::cluster::sites::SiteRecord;
-use crate::cluster::{CopyProgress, Timeline};
-use crate::config::BackupConfig;
-use crate::ha::backup::{BackupInput, BackupPlan, next_backup};
-use crate::io::clock::{Clock, SystemClock};
-use crate::operations::queue::OperationQueue;
-use crate::postgres::backup::backup_engine;
-use crate::postgres::{PgError, Server};
+use pgherd_cluster::backup::{BackupKind, BackupState, BackupWork, RestorePhase};
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::restore::RestorePoint;
+use pgherd_cluster::sites::SiteRecord;
+use pgherd_cluster::{CopyProgress, Timeline};
+use pgherd_config::BackupConfig;
+use pgherd_ha::backup::{BackupInput, BackupPlan, next_backup};
+use pgherd_io::clock::{Clock, SystemClock};
+use pgherd_operations::queue::OperationQueue;
+use pgherd_postgres::backup::backup_engine;
+use pgherd_postgres::{PgError, Server};
 
 use super::shared_state::SharedState;
 

@@ -16,8 +16,8 @@ use super::config::configuration::ConfigFiles;
 use super::cycle::peers::RestPeers;
 use super::serving::gateway::Gateway;
 use super::shared_state::SharedState;
-use crate::dcs::Dcs;
-use crate::postgres::{Server, citus};
+use pgherd_dcs::Dcs;
+use pgherd_postgres::{Server, citus};
 
 mod attachment;
 mod coordinator;

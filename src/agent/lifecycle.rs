@@ -17,20 +17,20 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{error, info, warn};
 
-use crate::api::{Client, ClientError, RestBackend as _, health};
-use crate::cluster::{ClusterView, DataDir, Version};
-use crate::config::{Dynamic, LocalConfig, Origins, PostgresConfig, Severity};
-use crate::dcs::{self, ClusterLocation, Dcs, DcsError, Leadership, Timing};
-use crate::ha::witness::Renumbered;
-use crate::io::clock::{SystemClock, since_boot};
-use crate::io::spawn;
-use crate::io::tls;
-use crate::postgres::client::libpq;
-use crate::postgres::data::data_dir;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::freeze;
-use crate::postgres::processes::process::{stop_immediately, ticks};
-use crate::postgres::{Postgres, Server};
+use pgherd_api::{Client, ClientError, RestBackend as _, health};
+use pgherd_cluster::{ClusterView, DataDir, Version};
+use pgherd_config::{Dynamic, LocalConfig, Origins, PostgresConfig, Severity};
+use pgherd_dcs::{self as dcs, ClusterLocation, Dcs, DcsError, Leadership, Timing};
+use pgherd_ha::witness::Renumbered;
+use pgherd_io::clock::{SystemClock, since_boot};
+use pgherd_io::spawn;
+use pgherd_io::tls;
+use pgherd_postgres::client::libpq;
+use pgherd_postgres::data::data_dir;
+use pgherd_postgres::installation::Installation;
+use pgherd_postgres::processes::freeze;
+use pgherd_postgres::processes::process::{stop_immediately, ticks};
+use pgherd_postgres::{Postgres, Server};
 
 use super::citus::CitusMember;
 use super::config::configuration::ConfigFiles;
@@ -67,8 +67,8 @@ use super::serving::rest_backend::AgentNode;
 use super::serving::server_health::ServerHealthReader;
 use super::serving::shared_load::SharedLoad;
 use super::shared_state::SharedState;
-use crate::service::notify::{self, Notify};
-use crate::service::replacement::AgentProgram;
+use pgherd_service::notify::{self, Notify};
+use pgherd_service::replacement::AgentProgram;
 
 /// Pause between two attempts to read the DCS at startup. After a power failure, the cluster waits for this.
 const DCS_RETRY: Duration = Duration::from_secs(1);
@@ -117,7 +117,7 @@ pub async fn run_agent(path: Option<&Path>, helpers: &Handle) -> Result<ExitCode
     let log = logging::init(&files.local().log).map_err(|error| {
         StartError(format!("logging cannot be started: {}", files.origins().locate("log.dir", &error.to_string())))
     })?;
-    info!("pgherd {} (compatible with Patroni {})", crate::VERSION, crate::COMPATIBLE_VERSION);
+    info!("pgherd {} (compatible with Patroni {})", pgherd_cluster::VERSION, pgherd_cluster::COMPATIBLE_VERSION);
     let notify = Arc::new(Notify::new(systemd.as_deref()).with_watchdog(watchdog_interval));
     files.log_warnings();
     rotation::member::take_over(&files);

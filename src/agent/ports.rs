@@ -8,14 +8,14 @@ use async_trait::async_trait;
 use serde_json::{Map, Value};
 use tokio::runtime::Handle;
 
-use crate::api::FailsafeRequest;
-use crate::cluster::sites::contact::SiteMessage;
-use crate::cluster::{Lsn, MemberName, PeerAnswer, SystemId};
-use crate::config::{Dynamic, PostgresConfig};
-use crate::dcs::Leadership;
-use crate::ha::NodeConfig;
-use crate::io::clock::Clock;
-use crate::postgres::Postgres;
+use pgherd_api::FailsafeRequest;
+use pgherd_cluster::sites::contact::SiteMessage;
+use pgherd_cluster::{Lsn, MemberName, PeerAnswer, SystemId};
+use pgherd_config::{Dynamic, PostgresConfig};
+use pgherd_dcs::Leadership;
+use pgherd_ha::NodeConfig;
+use pgherd_io::clock::Clock;
+use pgherd_postgres::Postgres;
 
 use super::cycle::member_urls::MemberUrls;
 use super::fencing::failsafe_term::FailsafeTerm;

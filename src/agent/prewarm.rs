@@ -9,10 +9,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
-use crate::cluster::hot_pages::HotPages;
-use crate::cluster::{MemberReport, Monitor};
-use crate::io::clock::{Clock as _, SystemClock};
-use crate::postgres::Server;
+use pgherd_cluster::hot_pages::HotPages;
+use pgherd_cluster::{MemberReport, Monitor};
+use pgherd_io::clock::{Clock as _, SystemClock};
+use pgherd_postgres::Server;
 
 use super::cycle::peers::RestPeers;
 use super::cycle::task::chain;

@@ -9,17 +9,17 @@ use serde_json::{Map, Value};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::api::{FailsafeRefusal, FailsafeRequest, RoleState};
-use crate::cluster::backup::BackupSummary;
-use crate::cluster::citus::GroupsReport;
-use crate::cluster::hot_pages::HotPages;
-use crate::cluster::{
+use pgherd_api::{FailsafeRefusal, FailsafeRequest, RoleState};
+use pgherd_cluster::backup::BackupSummary;
+use pgherd_cluster::citus::GroupsReport;
+use pgherd_cluster::hot_pages::HotPages;
+use pgherd_cluster::{
     ClusterView, Commits, InstanceState, LeaderKey, Lsn, MemberName, Role, ScheduledRestart, WalOnDisk,
 };
-use crate::config::Dynamic;
-use crate::ha::{Decision, Memory, NodeConfig, Observation, Reply, RequestKind};
-use crate::io::clock::local_now;
-use crate::postgres::conf::recovery::parse_conninfo;
+use pgherd_config::Dynamic;
+use pgherd_ha::{Decision, Memory, NodeConfig, Observation, Reply, RequestKind};
+use pgherd_io::clock::local_now;
+use pgherd_postgres::conf::recovery::parse_conninfo;
 
 use super::cycle::failover_forecast::PastPosition;
 use super::cycle::member_urls::MemberUrls;
@@ -97,7 +97,7 @@ pub struct AgentState {
     pub is_watchdog_unusable: bool,
     /// The watchdog device is armed, or could be when this member leads. `None`: there is none.
     pub watchdog_works: Option<bool>,
-    /// See [`crate::cluster::MemberReport::fast_failover`].
+    /// See [`pgherd_cluster::MemberReport::fast_failover`].
     pub fast_failover: Option<String>,
     /// When this leader's server starts to count as unable to take writes (after `primary_start_timeout`).
     pub unable_from: Option<Instant>,
@@ -118,15 +118,15 @@ pub struct AgentState {
     pub backup: Option<BackupSummary>,
     /// The commits of a primary at the last look, which may be later than the last cycle.
     pub commits: Commits,
-    /// See [`crate::ha::are_names_overridden`].
+    /// See [`pgherd_ha::are_names_overridden`].
     pub(super) are_names_overridden: bool,
-    /// See [`crate::cluster::MemberReport::namesakes`].
+    /// See [`pgherd_cluster::MemberReport::namesakes`].
     pub namesakes: Vec<String>,
     /// The last list of a primary's hot pages, with its time in milliseconds since the epoch.
     pub(super) hot_pages: Option<(i64, Arc<HotPages>)>,
-    /// See [`crate::cluster::MemberReport::is_warming`].
+    /// See [`pgherd_cluster::MemberReport::is_warming`].
     pub(super) is_warming: bool,
-    /// See [`crate::cluster::MemberReport::groups`].
+    /// See [`pgherd_cluster::MemberReport::groups`].
     pub(super) groups: Option<GroupsReport>,
 }
 

@@ -12,15 +12,15 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::fencing::lease::LeaderLease;
-use crate::cluster::sites::conditions::Sites;
-use crate::cluster::sites::contact::{
+use lag::LagMeter;
+use pgherd_cluster::sites::conditions::Sites;
+use pgherd_cluster::sites::contact::{
     Closed, SiteContact, SiteMember, SiteMessage, SiteOrder, SiteOrderKind, SiteReport, SiteServer, SiteState,
 };
-use crate::cluster::sites::{SiteAddresses, SiteRecord, SiteTerm};
-use crate::cluster::{InstanceState, Lsn, Member, MemberName, as_ms};
-use crate::ha::{DemoteMode, Memory, Observation, Reason};
-use crate::operations::sites::SiteHost;
-use lag::LagMeter;
+use pgherd_cluster::sites::{SiteAddresses, SiteRecord, SiteTerm};
+use pgherd_cluster::{InstanceState, Lsn, Member, MemberName, as_ms};
+use pgherd_ha::{DemoteMode, Memory, Observation, Reason};
+use pgherd_operations::sites::SiteHost;
 
 pub(super) mod exchange;
 mod lag;

@@ -11,22 +11,22 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::api::CommandReply;
-use crate::cluster::upgrade::{
+use pgherd_api::CommandReply;
+use pgherd_cluster::upgrade::{
     AcceptedUpgrade, FaultyIndex, Rehearsal, UPGRADE, UpgradeObstacle, UpgradeOrder, UpgradeRecord,
 };
-use crate::cluster::{Member, SystemId, Timeline, as_ms};
-use crate::dcs::Dcs;
-use crate::ha::{Reply, RequestKind};
-use crate::io::clock::{Clock, SystemClock};
-use crate::io::spawn;
-use crate::operations::host::UpgradeHost;
-use crate::operations::record::RunRecord;
-use crate::postgres::data::data_dir_removal;
-use crate::postgres::processes::programs;
-use crate::postgres::staging::major_upgrade::{self, Completion, Inventory};
-use crate::postgres::staging::staged_copy::{self, RoomShortage};
-use crate::postgres::{PgError, Server, version};
+use pgherd_cluster::{Member, SystemId, Timeline, as_ms};
+use pgherd_dcs::Dcs;
+use pgherd_ha::{Reply, RequestKind};
+use pgherd_io::clock::{Clock, SystemClock};
+use pgherd_io::spawn;
+use pgherd_operations::host::UpgradeHost;
+use pgherd_operations::record::RunRecord;
+use pgherd_postgres::data::data_dir_removal;
+use pgherd_postgres::processes::programs;
+use pgherd_postgres::staging::major_upgrade::{self, Completion, Inventory};
+use pgherd_postgres::staging::staged_copy::{self, RoomShortage};
+use pgherd_postgres::{PgError, Server, version};
 
 use super::cycle::peers::RestPeers;
 use super::shared_state::SharedState;

@@ -8,8 +8,8 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::view::ShownRole;
-use crate::cluster::access::AccessRole;
-use crate::cluster::fleet::HostPhase;
+use pgherd_cluster::access::AccessRole;
+use pgherd_cluster::fleet::HostPhase;
 
 mod answers;
 mod backups;
@@ -383,7 +383,7 @@ mod tests {
     /// `UPDATE=1` rewrites the schemas.
     #[test]
     fn the_schemas_match_the_types() {
-        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/schemas");
+        let directory = Path::new(pgherd_testing::ROOT).join("tests/fixtures/schemas");
         let schemas = [
             schema::<ClusterList>(),
             schema::<CommandOutcome>(),

@@ -1,7 +1,7 @@
 //! Exit codes. As patronictl, the program uses only 0, 1 and 2.
 
 use super::documents::Severity;
-use crate::cluster::operations::running::RunResult;
+use pgherd_cluster::operations::running::RunResult;
 
 /// The result of a command: its exit code, and one word in the documents of `-f json`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
@@ -124,7 +124,7 @@ impl Exit {
 }
 
 /// The table of exit codes at the end of the help.
-pub(super) fn help() -> String {
+pub fn help() -> String {
     let line = |(end, meaning): &(Exit, &str)| format!("  {}  {meaning}", end.code());
     let lines: Vec<String> = Exit::TABLE.iter().map(line).collect();
     format!("Exit codes:\n{}", lines.join("\n"))

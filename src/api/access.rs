@@ -12,14 +12,14 @@ use hyper::http::request::Parts;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::cluster::ClusterView;
-use crate::cluster::sites::SiteRecord;
-use crate::config::address::split_host_port;
-use crate::config::{RestApiConfig, Secret, VerifyClient, ciphers};
-use crate::io::spawn;
-use crate::io::tls::{self, ClientAuth, Identity, ServerTls, TlsError};
-use crate::io::web_page;
-use crate::{COMPATIBLE_VERSION, VERSION};
+use pgherd_cluster::ClusterView;
+use pgherd_cluster::sites::SiteRecord;
+use pgherd_cluster::{COMPATIBLE_VERSION, VERSION};
+use pgherd_config::address::split_host_port;
+use pgherd_config::{RestApiConfig, Secret, VerifyClient, ciphers};
+use pgherd_io::spawn;
+use pgherd_io::tls::{self, ClientAuth, Identity, ServerTls, TlsError};
+use pgherd_io::web_page;
 
 use super::identity::LoginRules;
 use super::permissions::{Endpoint, Route};
@@ -373,7 +373,7 @@ impl MemberAddresses {
 
 /// Returns the host of an `api_url`, without brackets.
 fn api_host(api_url: &str) -> Option<String> {
-    crate::cluster::member::parse_conn_url(api_url).map(|(host, ..)| host)
+    pgherd_cluster::member::parse_conn_url(api_url).map(|(host, ..)| host)
 }
 
 #[cfg(test)]
@@ -404,7 +404,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_names_of_the_members_are_not_resolved_for_each_client() {
         let url = serde_json::json!("http://127.0.0.1:8008/patroni");
-        let view = crate::cluster::builder::ClusterBuilder::new(&["a"]).member_field("a", "api_url", url).build();
+        let view = pgherd_cluster::builder::ClusterBuilder::new(&["a"]).member_field("a", "api_url", url).build();
         let (mut members, address) = (ResolvedMembers::default(), IpAddr::from([127, 0, 0, 1]));
         assert!(members.contains(&view, address).await);
         members.addresses.clear();

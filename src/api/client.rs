@@ -8,10 +8,10 @@ use std::time::Duration;
 use reqwest::{Method, Url};
 use serde_json::{Map, Value};
 
-use crate::cluster::tags::as_integer;
-use crate::cluster::{Lsn, MemberName, PeerAnswer, SystemId, Tags, Timeline, WalOnDisk, printable};
-use crate::config::{CtlConfig, Secret};
-use crate::io::tls::{self, Identity, TlsError, Trust};
+use pgherd_cluster::tags::as_integer;
+use pgherd_cluster::{Lsn, MemberName, PeerAnswer, SystemId, Tags, Timeline, WalOnDisk, printable};
+use pgherd_config::{CtlConfig, Secret};
+use pgherd_io::tls::{self, Identity, TlsError, Trust};
 
 use super::rest_backend::FailsafeRequest;
 
@@ -117,7 +117,7 @@ impl NodeStatus {
             None => Some(0),
             Some(value) => value.as_u64(),
         };
-        let is_primary = wal.get("location").is_some_and(crate::cluster::tags::is_truthy)
+        let is_primary = wal.get("location").is_some_and(pgherd_cluster::tags::is_truthy)
             || matches!(self.data.get("role").and_then(Value::as_str), Some("primary" | "master"));
         let (Some(received), Some(replayed)) = (position("received_location"), position("replayed_location")) else {
             return PeerAnswer::Unreachable("the answer's WAL positions are not numbers".to_owned());
@@ -129,7 +129,7 @@ impl NodeStatus {
             backlog_bytes: received.saturating_sub(replayed),
             timeline: timeline.filter(|n| *n > 0).map(Timeline),
             tags,
-            watchdog_failed: self.data.get("watchdog_failed").is_some_and(crate::cluster::tags::is_truthy),
+            watchdog_failed: self.data.get("watchdog_failed").is_some_and(pgherd_cluster::tags::is_truthy),
         }
     }
 }
@@ -621,11 +621,11 @@ mod tests {
         let recorded =
             ["healthy", "lag", "quorum", "standby_cluster"].map(|name| format!("tests/fixtures/{name}.rest.json"));
         let mut examples = Vec::new();
-        for file in crate::fuzz::files(&recorded.each_ref().map(String::as_str)) {
+        for file in pgherd_testing::fuzz::files(&recorded.each_ref().map(String::as_str)) {
             let members: Map<String, Value> = serde_json::from_slice(&file).unwrap();
             examples.extend(members.values().map(|answers| answers["/patroni"]["body"].to_string()));
         }
-        crate::fuzz::run("member_answers", examples, |input| {
+        pgherd_testing::fuzz::run("member_answers", examples, |input| {
             format!("{:?}", read_peer_status(&String::from_utf8_lossy(input), &ExpectedPeer::default()))
         });
     }

@@ -10,19 +10,19 @@ use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::cluster::access::{AccessRole, Logins, NamedLogin, Requester, digest};
-use crate::cluster::backup::BackupState;
-use crate::cluster::operations::running::{Run, RunState};
-use crate::cluster::rotation::HostReport;
-use crate::cluster::sites::contact::{SiteMessage, SiteState};
-use crate::cluster::upgrade::UpgradeState;
-use crate::cluster::{
+use pgherd_cluster::access::{AccessRole, Logins, NamedLogin, Requester, digest};
+use pgherd_cluster::backup::BackupState;
+use pgherd_cluster::operations::running::{Run, RunState};
+use pgherd_cluster::rotation::HostReport;
+use pgherd_cluster::sites::contact::{SiteMessage, SiteState};
+use pgherd_cluster::upgrade::UpgradeState;
+use pgherd_cluster::{
     ClusterView, ConfigKey, FailoverKey, Lsn, Member, MemberName, MemberReport, Operations, PeerAnswer, PostgresState,
     Role, SystemId, Tags, Timeline, Version,
 };
-use crate::config::{Dynamic, Secret};
-use crate::dcs::DcsError;
-use crate::dcs::layout::{keys_from_dump, view_from_keys};
+use pgherd_config::{Dynamic, Secret};
+use pgherd_dcs::DcsError;
+use pgherd_dcs::layout::{keys_from_dump, view_from_keys};
 
 use super::gateway::{DcsGateway, DcsRead, DcsWrite, KnownLogins, Verified, Written};
 use super::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
@@ -112,7 +112,7 @@ pub(super) fn standby_live() -> LiveStatus {
 
 /// Reads a snapshot from recorded etcd data.
 pub(super) fn recorded_view(name: &str) -> ClusterView {
-    let path = format!("{}/tests/fixtures/{name}.etcd.json", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/tests/fixtures/{name}.etcd.json", pgherd_testing::ROOT);
     let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
     let (prefix, keys) = keys_from_dump(&text).unwrap();
     view_from_keys(&prefix, &keys)
@@ -120,7 +120,7 @@ pub(super) fn recorded_view(name: &str) -> ClusterView {
 
 /// Recorded REST responses: member name → path → `{status, body}`.
 pub(super) fn recorded_answers(name: &str) -> Map<String, Value> {
-    let path = format!("{}/tests/fixtures/{name}.rest.json", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/tests/fixtures/{name}.rest.json", pgherd_testing::ROOT);
     let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
     object(serde_json::from_str(&text).unwrap())
 }
@@ -141,7 +141,7 @@ pub(super) fn view() -> ClusterView {
 }
 
 pub(super) fn lead(view: &mut ClusterView, name: &str) {
-    view.leader = Some(crate::cluster::LeaderKey { name: name.into(), version: Version::new(1), session: None });
+    view.leader = Some(pgherd_cluster::LeaderKey { name: name.into(), version: Version::new(1), session: None });
 }
 
 /// A recorded call.
@@ -345,11 +345,11 @@ impl RestBackend for FakeNode {
         false
     }
 
-    async fn group_event(&self, _: crate::cluster::citus::GroupEvent) -> Result<(), String> {
+    async fn group_event(&self, _: pgherd_cluster::citus::GroupEvent) -> Result<(), String> {
         Err("this is no coordinator".to_owned())
     }
 
-    async fn shards(&self, _: bool) -> Result<Vec<crate::cluster::citus::shards::DatabaseShards>, String> {
+    async fn shards(&self, _: bool) -> Result<Vec<pgherd_cluster::citus::shards::DatabaseShards>, String> {
         Err("this is no coordinator".to_owned())
     }
 
@@ -365,7 +365,7 @@ impl RestBackend for FakeNode {
         Ok(message)
     }
 
-    fn hot_pages(&self) -> Option<Arc<crate::cluster::hot_pages::HotPages>> {
+    fn hot_pages(&self) -> Option<Arc<pgherd_cluster::hot_pages::HotPages>> {
         Some(Arc::default())
     }
 

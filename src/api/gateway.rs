@@ -8,10 +8,10 @@ use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::cluster::access::{AccessRole, Logins, NamedLogin, Requester};
-use crate::cluster::etcd_state::EtcdState;
-use crate::cluster::{FailoverKey, Version};
-use crate::dcs::DcsError;
+use pgherd_cluster::access::{AccessRole, Logins, NamedLogin, Requester};
+use pgherd_cluster::etcd_state::EtcdState;
+use pgherd_cluster::{FailoverKey, Version};
+use pgherd_dcs::DcsError;
 
 /// A client that has passed the access checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct Verified {
 /// The subject of `GET /dcs/…`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DcsRead {
-    /// The [`ClusterView`](crate::cluster::ClusterView).
+    /// The [`ClusterView`](pgherd_cluster::ClusterView).
     Cluster,
     /// That key, as a [`Versioned`] array.
     Operations,

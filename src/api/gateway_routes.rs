@@ -11,9 +11,9 @@ use super::permissions::Endpoint;
 use super::request::ApiRequest;
 use super::rest_backend::RestBackend;
 use super::wire::ApiResponse;
-use crate::cluster::access::{AccessRole, NamedLogin};
-use crate::dcs::DcsError;
-use crate::io::failure::chain;
+use pgherd_cluster::access::{AccessRole, NamedLogin};
+use pgherd_dcs::DcsError;
+use pgherd_io::failure::chain;
 
 type Answered = Result<ApiResponse, ApiResponse>;
 

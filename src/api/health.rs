@@ -7,9 +7,9 @@ use hyper::StatusCode;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::cluster::{Lsn, PostgresState, Role};
-use crate::config::SynchronousMode;
-use crate::config::parameters::units;
+use pgherd_cluster::{Lsn, PostgresState, Role};
+use pgherd_config::SynchronousMode;
+use pgherd_config::parameters::units;
 
 use super::rest_backend::NodeFacts;
 use super::status::StatusSnapshot;

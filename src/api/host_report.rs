@@ -1,8 +1,8 @@
 //! Asks a member whether it can take part in `rotate authority`, and how far it has come.
 
 use super::client::Client;
-use crate::cluster::rotation::HostReport;
-use crate::cluster::{Member, MemberReport};
+use pgherd_cluster::rotation::HostReport;
+use pgherd_cluster::{Member, MemberReport};
 
 /// The longest `recovery_min_apply_delay` that a rotation waits for.
 const MAX_DELAY_MS: u64 = 30_000;

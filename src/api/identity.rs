@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use super::gateway::Verified;
 use super::rest_backend::RestBackend;
 use super::wire::ApiResponse;
-use crate::cluster::access::{AccessRole, NamedLogin};
-use crate::config::{RestApiConfig, Secret, VerifyClient};
+use pgherd_cluster::access::{AccessRole, NamedLogin};
+use pgherd_config::{RestApiConfig, Secret, VerifyClient};
 
 /// How long the previous password is accepted after a change of its file. The members' passwords change one after
 /// another, and they must accept each other's requests in between.
@@ -161,8 +161,8 @@ pub(super) fn check_role(client: &Verified, wanted: AccessRole) -> Result<(), Ap
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::fake::FakeNode;
-    use crate::cluster::access::AccessRole::{Administer, Look, Operate};
+    use crate::fake::FakeNode;
+    use pgherd_cluster::access::AccessRole::{Administer, Look, Operate};
 
     fn rules(password: Option<&str>, roles: Option<&[(&str, AccessRole)]>) -> LoginRules {
         LoginRules {

@@ -3,7 +3,7 @@
 //! A token contains the first half of the SHA-256 of the CA's certificate, by which the new host recognises the
 //! cluster before it sends anything; the time until which it is valid; and a proof that only the owner of the CA's key
 //! can make. Every member has this key, so each can check a token without a request to the DCS. There,
-//! [a record](crate::cluster::operations::invitations) counts its uses.
+//! [a record](pgherd_cluster::operations::invitations) counts its uses.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -18,9 +18,9 @@ use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
-use crate::cluster::citus::joining::GroupState;
-use crate::cluster::operations::invitations::InvalidInvitation;
-use crate::io::tls::{self, TlsError};
+use pgherd_cluster::citus::joining::GroupState;
+use pgherd_cluster::operations::invitations::InvalidInvitation;
+use pgherd_io::tls::{self, TlsError};
 
 /// Length of the CA's fingerprint and of the proof in a token, in bytes.
 const HALF: usize = 16;

@@ -25,7 +25,7 @@ mod metrics;
 mod orders;
 mod permissions;
 mod record;
-pub(crate) mod reference;
+pub mod reference;
 mod refusals;
 mod request;
 pub mod requests;
@@ -38,7 +38,7 @@ mod sites;
 mod snapshot;
 mod status;
 mod switchover;
-pub(crate) mod timestamp;
+pub mod timestamp;
 mod watch;
 mod wire;
 

@@ -4,10 +4,10 @@ use std::fmt::{Display, Write as _};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use crate::COMPATIBLE_VERSION;
-use crate::cluster::backup::{BackupState, BackupWork};
-use crate::cluster::{Archiving, MemberReport, PostgresState, Role, WaitCause};
-use crate::config::SynchronousMode;
+use pgherd_cluster::COMPATIBLE_VERSION;
+use pgherd_cluster::backup::{BackupState, BackupWork};
+use pgherd_cluster::{Archiving, MemberReport, PostgresState, Role, WaitCause};
+use pgherd_config::SynchronousMode;
 
 use super::rest_backend::{FailoverForecast, FileStatus, NodeFacts};
 use super::status::StatusSnapshot;

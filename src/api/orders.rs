@@ -9,12 +9,12 @@ use super::permissions::Endpoint;
 use super::request::ApiRequest;
 use super::rest_backend::{CommandReply, NodeCommand, OperationCommand, RestBackend, RunSelector};
 use super::wire::ApiResponse;
-use crate::cluster::backup::{BackupKind, BackupRequestId};
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::operations::running::Run;
-use crate::cluster::restore::{RestorePoint, RestoreTarget};
-use crate::cluster::tags::is_truthy;
-use crate::cluster::upgrade::UpgradeOrder;
+use pgherd_cluster::backup::{BackupKind, BackupRequestId};
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::operations::running::Run;
+use pgherd_cluster::restore::{RestorePoint, RestoreTarget};
+use pgherd_cluster::tags::is_truthy;
+use pgherd_cluster::upgrade::UpgradeOrder;
 
 /// The fields of [`OrderTerms`].
 const TERMS: [&str; 5] = ["id", "actor", "reason", "hold", "force"];

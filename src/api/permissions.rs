@@ -6,10 +6,10 @@ use serde_json::{Map, Value};
 
 use super::requests::HandoverKind;
 use super::rest_backend::{OperationCommand, RestBackend, RunSelector};
-use crate::cluster::access::AccessRole::{self, Administer, Look, Operate};
-use crate::cluster::operations::order::Order;
-use crate::cluster::{ClusterView, FailoverKey};
-use crate::config::PAUSE_UNTIL;
+use pgherd_cluster::access::AccessRole::{self, Administer, Look, Operate};
+use pgherd_cluster::operations::order::Order;
+use pgherd_cluster::{ClusterView, FailoverKey};
+use pgherd_config::PAUSE_UNTIL;
 
 /// All endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

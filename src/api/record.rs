@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::cluster::access::{AccessRole, Requester};
-use crate::cluster::operations::order::OrderTerms;
-use crate::cluster::operations::{EDIT_CONFIG, REFUSED};
-use crate::cluster::tags::is_truthy;
-use crate::cluster::{MemberName, Operation, OperationOutcome, OperationResult, Operations, printable};
-use crate::io::clock::{Clock as _, SystemClock};
-use crate::io::random;
+use pgherd_cluster::access::{AccessRole, Requester};
+use pgherd_cluster::operations::order::OrderTerms;
+use pgherd_cluster::operations::{EDIT_CONFIG, REFUSED};
+use pgherd_cluster::tags::is_truthy;
+use pgherd_cluster::{MemberName, Operation, OperationOutcome, OperationResult, Operations, printable};
+use pgherd_io::clock::{Clock as _, SystemClock};
+use pgherd_io::random;
 
 use super::client::OPERATION_HEADER;
 use super::gateway::Verified;

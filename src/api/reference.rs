@@ -13,7 +13,7 @@ mod route_list;
 use super::permissions::{Endpoint, Needs, ROUTES, Route};
 
 /// Returns the generated files: the path in the repository, and the content.
-pub(crate) fn files() -> Vec<(&'static str, String)> {
+pub fn files() -> Vec<(&'static str, String)> {
     let routes = documented_routes();
     vec![
         ("src/guide/reference/routes.md", route_list::page(&routes)),

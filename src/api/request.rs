@@ -11,7 +11,7 @@ use super::health::{Query, percent_decode};
 use super::permissions::{Endpoint, Route};
 use super::requests::parse_body;
 use super::wire::ApiResponse;
-use crate::config::Dynamic;
+use pgherd_config::Dynamic;
 
 /// Time limit for a restart. It is complete when PostgreSQL accepts connections again, and the shutdown checkpoint
 /// alone may take long.

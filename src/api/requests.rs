@@ -3,10 +3,10 @@
 use hyper::StatusCode;
 use serde_json::{Map, Value};
 
-use crate::cluster::tags::as_boolish;
-use crate::cluster::{FailoverKey, MemberName, ReinitRequest, RestartRequest, ScheduledRestart};
-use crate::config::merge;
-use crate::config::parameters::units;
+use pgherd_cluster::tags::as_boolish;
+use pgherd_cluster::{FailoverKey, MemberName, ReinitRequest, RestartRequest, ScheduledRestart};
+use pgherd_config::merge;
+use pgherd_config::parameters::units;
 
 use super::timestamp::{InvalidTimestamp, Timestamp};
 use super::wire::ApiResponse;
@@ -174,7 +174,7 @@ pub fn parse_handover(
 ) -> Result<(HandoverKind, FailoverKey), ApiResponse> {
     let name = |key: &str| name_of(body.get(key)?);
     let (leader, candidate) = (name("leader"), name("candidate").or_else(|| name("member")));
-    let scheduled_at = body.get("scheduled_at").filter(|value| crate::cluster::tags::is_truthy(value));
+    let scheduled_at = body.get("scheduled_at").filter(|value| pgherd_cluster::tags::is_truthy(value));
     match requested {
         HandoverKind::Failover if candidate.is_none() => {
             return Err(bad_request("Failover could be performed only to a specific candidate"));
@@ -202,7 +202,7 @@ pub fn parse_handover(
 }
 
 fn name_of(value: &Value) -> Option<MemberName> {
-    crate::cluster::tags::is_truthy(value).then(|| MemberName::new(merge::text(value)))
+    pgherd_cluster::tags::is_truthy(value).then(|| MemberName::new(merge::text(value)))
 }
 
 #[cfg(test)]

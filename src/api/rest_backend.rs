@@ -9,22 +9,22 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::cluster::access::Requester;
-use crate::cluster::backup::BackupState;
-use crate::cluster::citus::GroupEvent;
-use crate::cluster::citus::shards::DatabaseShards;
-use crate::cluster::hot_pages::HotPages;
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::operations::running::{Run, RunState};
-use crate::cluster::restore::RestoreOrder;
-use crate::cluster::sites::contact::{SiteMessage, SiteState};
-use crate::cluster::upgrade::UpgradeState;
-use crate::cluster::{
+use pgherd_cluster::access::Requester;
+use pgherd_cluster::backup::BackupState;
+use pgherd_cluster::citus::GroupEvent;
+use pgherd_cluster::citus::shards::DatabaseShards;
+use pgherd_cluster::hot_pages::HotPages;
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::operations::running::{Run, RunState};
+use pgherd_cluster::restore::RestoreOrder;
+use pgherd_cluster::sites::contact::{SiteMessage, SiteState};
+use pgherd_cluster::upgrade::UpgradeState;
+use pgherd_cluster::{
     ClusterView, FailoverKey, Lsn, MemberName, MemberReport, Operations, PeerAnswer, PendingValue, PostgresState,
     ReinitRequest, RestartRequest, Role, ScheduledRestart, SystemId, Tags, Timeline, Version, WalOnDisk,
 };
-use crate::config::Dynamic;
-use crate::dcs::DcsError;
+use pgherd_config::Dynamic;
+use pgherd_dcs::DcsError;
 
 use super::gateway::DcsGateway;
 use super::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
@@ -85,7 +85,7 @@ pub trait RestBackend: Send + Sync + 'static {
     fn journal(&self) -> Vec<String>;
 
     /// Returns the events that the agent has recorded, as JSON lines without secrets, oldest first, after a line with
-    /// an [`EventsHead`](crate::cluster::event::EventsHead). With `from`, leaves out the first ones since the agent's
+    /// an [`EventsHead`](pgherd_cluster::event::EventsHead). With `from`, leaves out the first ones since the agent's
     /// start.
     fn events(&self, from: Option<u64>) -> String;
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::rotation::{HostReport, Stage};
-use crate::config::Secret;
+use pgherd_cluster::rotation::{HostReport, Stage};
+use pgherd_config::Secret;
 
 /// The key of the REST API's password in [`NewSecrets::passwords`]. The others are those of database users.
 pub const RESTAPI: &str = "restapi";

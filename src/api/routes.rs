@@ -6,14 +6,14 @@ use hyper::StatusCode;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
-use crate::cluster::access::AccessRole;
-use crate::cluster::operations::order::OrderTerms;
-use crate::cluster::sites::SITES;
-use crate::cluster::tags::is_truthy;
-use crate::cluster::{ClusterView, MemberName, PostgresState, Role};
-use crate::config::{PAUSE_UNTIL, merge};
-use crate::dcs::DcsError;
-use crate::io::web_page;
+use pgherd_cluster::access::AccessRole;
+use pgherd_cluster::operations::order::OrderTerms;
+use pgherd_cluster::sites::SITES;
+use pgherd_cluster::tags::is_truthy;
+use pgherd_cluster::{ClusterView, MemberName, PostgresState, Role};
+use pgherd_config::{PAUSE_UNTIL, merge};
+use pgherd_dcs::DcsError;
+use pgherd_io::web_page;
 
 use super::citus;
 use super::gateway::{Verified, Versioned};

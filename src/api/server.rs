@@ -32,10 +32,10 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::access::{AccessRole, Requester};
-use crate::config::RestApiConfig;
-use crate::io::clock::{Clock, SystemClock};
-use crate::io::tls;
+use pgherd_cluster::access::{AccessRole, Requester};
+use pgherd_config::RestApiConfig;
+use pgherd_io::clock::{Clock, SystemClock};
+use pgherd_io::tls;
 
 use super::access::{Caller, MemberAddresses, RestSettings};
 use super::bodies::{BodyBuffers, BodyLimits};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::upgrade::OldData;
+use pgherd_cluster::upgrade::OldData;
 
 /// The answer. A status document, which Patroni sends for an unknown path, does not have these fields.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use super::request::ApiRequest;
 use super::rest_backend::RestBackend;
 use super::wire::ApiResponse;
-use crate::cluster::sites::refusal_of_edit;
+use pgherd_cluster::sites::refusal_of_edit;
 
 /// `POST /site`.
 pub(super) fn exchange(node: &dyn RestBackend, request: &ApiRequest) -> Result<ApiResponse, ApiResponse> {

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::cluster::ClusterView;
-use crate::config::Dynamic;
+use pgherd_cluster::ClusterView;
+use pgherd_config::Dynamic;
 
 use super::rest_backend::{LiveStatus, NodeFacts, RestBackend};
 use super::status::{StatusSnapshot, can_be_asked};

@@ -2,12 +2,12 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::cluster::copying::COPYING;
-use crate::cluster::member::{CONNECTING_SINCE, PGHERD_VERSION};
-use crate::cluster::wal_on_disk::WAL_ON_DISK;
-use crate::cluster::{ClusterView, Lag, Lsn, Member, PostgresState, Role};
-use crate::config::{Dynamic, SynchronousMode};
-use crate::{COMPATIBLE_VERSION, VERSION};
+use pgherd_cluster::copying::COPYING;
+use pgherd_cluster::member::{CONNECTING_SINCE, PGHERD_VERSION};
+use pgherd_cluster::wal_on_disk::WAL_ON_DISK;
+use pgherd_cluster::{COMPATIBLE_VERSION, VERSION};
+use pgherd_cluster::{ClusterView, Lag, Lsn, Member, PostgresState, Role};
+use pgherd_config::{Dynamic, SynchronousMode};
 
 use super::rest_backend::{ABSENT, CERTIFICATES, LiveStatus, NodeFacts, UNUSABLE_SECRETS};
 use super::timestamp::Timestamp;

@@ -8,8 +8,8 @@ use hyper::StatusCode;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
-use crate::cluster::{ClusterView, FailoverKey, Member, MemberName, PeerAnswer};
-use crate::config::{Dynamic, SynchronousMode};
+use pgherd_cluster::{ClusterView, FailoverKey, Member, MemberName, PeerAnswer};
+use pgherd_config::{Dynamic, SynchronousMode};
 
 use super::requests::{HandoverKind, parse_handover};
 use super::rest_backend::RestBackend;

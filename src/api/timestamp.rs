@@ -5,7 +5,7 @@ use jiff::tz::Offset;
 
 /// A timestamp with its offset from UTC.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Timestamp {
+pub struct Timestamp {
     /// Date and local time.
     pub civil: DateTime,
     /// Offset from UTC.
@@ -51,7 +51,7 @@ impl Timestamp {
     }
 
     /// Formats the timestamp as `2030-01-01T03:00:15.500000+01:00`; a zero fraction is left out.
-    pub(crate) fn iso(&self) -> String {
+    pub fn iso(&self) -> String {
         let micros = self.civil.subsec_nanosecond() / 1000;
         let fraction = if micros == 0 { String::new() } else { format!(".{micros:06}") };
         let seconds = self.offset.seconds();
@@ -193,9 +193,11 @@ mod tests {
     #[test]
     fn fuzz_timestamps() {
         let examples = ["2030-01-01T03:00:15.5+02:00", "20300131 100000 UTC", "2030/1/31 10:00:00,123456 Z"];
-        crate::fuzz::run("timestamps", examples, |input| match Timestamp::parse(&String::from_utf8_lossy(input)) {
-            Ok(at) => format!("{} {} {}", at.iso(), at.epoch_ms(), at.epoch_seconds()),
-            Err(error) => format!("{error:?}"),
+        pgherd_testing::fuzz::run("timestamps", examples, |input| {
+            match Timestamp::parse(&String::from_utf8_lossy(input)) {
+                Ok(at) => format!("{} {} {}", at.iso(), at.epoch_ms(), at.epoch_seconds()),
+                Err(error) => format!("{error:?}"),
+            }
         });
     }
 }

@@ -89,8 +89,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::api::fake::{FakeNode, leader_facts, primary_live};
-    use crate::api::wire::ResponseShape;
+    use crate::fake::{FakeNode, leader_facts, primary_live};
+    use crate::wire::ResponseShape;
 
     /// Sends the request. Returns the status code, the words of the status line, and the delay.
     async fn watch(node: &FakeNode, check: &str) -> (u16, &'static str, Duration) {

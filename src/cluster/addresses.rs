@@ -65,7 +65,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
+    use crate::builder::ClusterBuilder;
 
     fn found(addresses: [&str; 2]) -> Vec<String> {
         let cluster =

@@ -422,27 +422,9 @@ impl BackupSummary {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
-
-    pub(crate) fn backup(kind: BackupKind, ended: i64) -> Backup {
-        Backup {
-            name: format!("{ended}"),
-            kind,
-            started: ended - 10,
-            ended,
-            size_bytes: 0,
-            stored_bytes: 0,
-            wal: Default::default(),
-            end_lsn: Lsn::ZERO,
-            system_id: None,
-            is_damaged: false,
-            needs: Vec::new(),
-            points: Vec::new(),
-            drill: None,
-            read_from: None,
-        }
-    }
+    use crate::fixtures::backup;
 
     #[test]
     fn results_of_earlier_requests_are_kept() {

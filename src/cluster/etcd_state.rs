@@ -16,7 +16,7 @@ pub fn wanted_voters(hosts: usize) -> usize {
 
 /// The cluster's own etcd, as one host sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct EtcdState {
     /// Whether a server that answers has a leader, which needs a majority of the voters.
     pub has_majority: bool,
@@ -38,7 +38,7 @@ pub struct EtcdState {
 
 /// A host of the cluster's own etcd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct EtcdHost {
     /// Its name; the URL of its server if the host was removed from the cluster.
     pub name: String,
@@ -54,7 +54,7 @@ pub struct EtcdHost {
 
 /// The part that a host has in etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum EtcdSeat {
     /// Its server counts for the majority.
@@ -226,27 +226,9 @@ impl EtcdState {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
-
-    /// The hosts `a`, `b` and so on, as `a` sees them. `V`: a voter, `L`: a learner, in lower case if it is silent;
-    /// `-`: no server.
-    pub(crate) fn state(seats: &str) -> EtcdState {
-        let host = |(seat, name): (char, char)| EtcdHost {
-            name: name.to_string(),
-            seat: match seat.to_ascii_uppercase() {
-                'V' => EtcdSeat::Voter,
-                'L' => EtcdSeat::Learner,
-                _ => EtcdSeat::Waiting,
-            },
-            answers: seat.is_uppercase(),
-            version: seat.is_uppercase().then(|| "3.5.16".to_owned()),
-            problem: None,
-        };
-        let has_majority = seats.matches('V').count() > seats.matches('v').count();
-        let hosts = seats.chars().zip('a'..).map(host).collect();
-        EtcdState { has_majority, hosts, own_host: Some("a".to_owned()), has_units: true, ..EtcdState::default() }
-    }
+    use crate::fixtures::etcd_state as state;
 
     #[test]
     fn only_voters_that_answer_count() {

@@ -392,8 +392,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::cluster::{ConfigKey, History, Version};
+    use crate::builder::ClusterBuilder;
+    use crate::{ConfigKey, History, Version};
 
     fn texts(before: ClusterBuilder, after: ClusterBuilder) -> Vec<String> {
         let line = |event: Event| {
@@ -496,7 +496,7 @@ mod tests {
     #[test]
     fn a_timeline_has_its_number_also_if_others_were_skipped() {
         let line = |ended: u32| json!([ended, 100, PROMOTED, "2026-01-01T00:00:00+00:00", "a"]);
-        let history = Some(crate::cluster::History { raw: json!([line(1), line(3)]) });
+        let history = Some(crate::History { raw: json!([line(1), line(3)]) });
         let view = ClusterBuilder::new(&["a"]).member_field("a", "timeline", json!(6)).with(|it| it.history = history);
         let numbers: Vec<_> = timelines(&view.build()).into_iter().filter_map(|event| event.after).collect();
         assert_eq!(numbers, ["3", "6"]);

@@ -186,7 +186,7 @@ pub fn apis_of(view: &ClusterView) -> BTreeMap<String, String> {
 
 /// What the member of a host does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum HostPhase {
     /// It has none yet.

@@ -17,6 +17,8 @@ pub mod copying;
 pub mod etcd_state;
 pub mod event;
 pub mod faulty_setting;
+#[cfg(any(test, feature = "testing"))]
+pub mod fixtures;
 pub mod fleet;
 pub mod hot_pages;
 mod instance;
@@ -84,3 +86,10 @@ pub use upstream::{Upstream, UpstreamSlot};
 pub use version::{Session, SessionDigest, Version};
 pub use view::{ClusterView, ConfigKey, LeaderKey};
 pub use wal_on_disk::WalOnDisk;
+
+/// The version that members publish: the Patroni release with which this program is compatible. Patroni falls back to
+/// older formats if a member publishes a version below 4.0.0.
+pub const COMPATIBLE_VERSION: &str = "4.1.5";
+
+/// The version of this program.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");

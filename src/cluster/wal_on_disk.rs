@@ -53,7 +53,7 @@ pub fn surplus(view: &ClusterView, member: &Member) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
+    use crate::builder::ClusterBuilder;
     use serde_json::json;
 
     #[test]

@@ -8,7 +8,7 @@ use cronexpr::{Crontab, FallbackTimezoneOption, ParseOptions, parse_crontab_with
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::cluster::backup::{BackupKind, BackupServer};
+use pgherd_cluster::backup::{BackupKind, BackupServer};
 
 use super::merge::text;
 use super::reader::Section;
@@ -70,7 +70,7 @@ pub enum BackupEngine {
 
 /// The settings of pgBackRest.
 #[derive(Clone, Debug, PartialEq)]
-#[cfg_attr(test, derive(Default))]
+#[cfg_attr(any(test, feature = "testing"), derive(Default))]
 pub struct PgBackRestConfig {
     /// The program, as a path or as a name to search for in `PATH`.
     pub program: String,

@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::cluster::Role;
+use pgherd_cluster::Role;
 
 use super::parameters::{ParameterEffect, effect, is_controlled};
 

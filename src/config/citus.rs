@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use super::parameters::units;
 use super::reader::Section;
-use crate::cluster::citus::COORDINATOR;
+use pgherd_cluster::citus::COORDINATOR;
 
 pub mod logins;
 pub mod new_member;
@@ -97,7 +97,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::config::{LocalConfig, PostgresConfig, merge};
+    use crate::{LocalConfig, PostgresConfig, merge};
 
     fn read(more: &Value) -> (LocalConfig, Vec<String>) {
         let postgresql = json!({"listen": "10.0.0.1:5432", "data_dir": "/d"});

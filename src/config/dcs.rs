@@ -187,7 +187,7 @@ fn endpoint(key: &str, text: &str, default_port: u16, section: &Section<'_>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::reader::Findings;
+    use crate::reader::Findings;
     use serde_json::{Value, json};
 
     fn read(document: Value) -> DcsConfig {

@@ -12,7 +12,7 @@ struct Block {
 
 /// One change between two sequences, or a run without a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Change {
+pub struct Change {
     /// Whether both ranges have the same items.
     pub is_equal: bool,
     /// Range in the old sequence: start and end (exclusive).
@@ -61,7 +61,7 @@ fn longest<T: Ord>(old: &[T], positions: &BTreeMap<&T, Vec<usize>>, a: (usize, u
 }
 
 /// The changes from `old` to `new`, in order. The ranges cover both sequences.
-pub(crate) fn changes<T: Ord>(old: &[T], new: &[T]) -> Vec<Change> {
+pub fn changes<T: Ord>(old: &[T], new: &[T]) -> Vec<Change> {
     let mut changes = Vec::new();
     let (mut i, mut j) = (0, 0);
     let end = Block { a: old.len(), b: new.len(), size: 0 };
@@ -101,7 +101,7 @@ fn ratio(a: &str, b: &str) -> f64 {
 
 /// The known word that is most similar to `word`, if its ratio is at least 0.6, the default of
 /// `difflib.get_close_matches`.
-pub(crate) fn close_match<'a>(word: &str, known: &'a [String]) -> Option<&'a str> {
+pub fn close_match<'a>(word: &str, known: &'a [String]) -> Option<&'a str> {
     closest(word, known.iter().map(String::as_str), 0.6)
 }
 
@@ -114,7 +114,7 @@ pub(super) fn closest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>, 
 }
 
 /// The most similar known word as a question. `None` if several are equally similar, as `pg1` and `pg2` are to `pg9`.
-pub(crate) fn did_you_mean(word: &str, known: &[String]) -> Option<String> {
+pub fn did_you_mean(word: &str, known: &[String]) -> Option<String> {
     let meant = close_match(word, known)?;
     let best = ratio(meant, word);
     let is_alone = known.iter().filter(|other| ratio(other, word) >= best).count() == 1;

@@ -8,7 +8,7 @@ use super::parameters::units;
 
 /// Reads a duration with a unit, as PostgreSQL writes it (`90s`, `5min`) or as people do (`5m`, `1h30m`, `2 hours`).
 /// A day has 24 hours.
-pub(crate) fn with_unit(text: &str) -> Option<Duration> {
+pub fn with_unit(text: &str) -> Option<Duration> {
     let text = Some(text.trim()).filter(|text| text.ends_with(|c: char| c.is_ascii_alphabetic()))?;
     if let Some(seconds) = units::real(text, Some("s")) {
         return Duration::try_from_secs_f64(seconds).ok();
@@ -18,6 +18,6 @@ pub(crate) fn with_unit(text: &str) -> Option<Duration> {
 }
 
 /// The same, or a number of seconds.
-pub(crate) fn or_seconds(text: &str) -> Option<Duration> {
+pub fn or_seconds(text: &str) -> Option<Duration> {
     with_unit(text).or_else(|| Duration::try_from_secs_f64(units::real(text.trim(), Some("s"))?).ok())
 }

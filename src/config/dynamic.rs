@@ -5,10 +5,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-pub(super) use crate::cluster::sites::SLOT_KEYS;
-use crate::cluster::sites::{SITES, SiteRecord};
-use crate::cluster::tags::{as_boolish, is_truthy};
-use crate::cluster::upgrade::{UPGRADE, UpgradeRecord};
+pub(super) use pgherd_cluster::sites::SLOT_KEYS;
+use pgherd_cluster::sites::{SITES, SiteRecord};
+use pgherd_cluster::tags::{as_boolish, is_truthy};
+use pgherd_cluster::upgrade::{UPGRADE, UpgradeRecord};
 
 use super::backup::BackupPolicy;
 use super::finding::Finding;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::Etcd3Config;
-use crate::cluster::printable;
+use pgherd_cluster::printable;
 
 /// The directory of the file if systemd runs the service.
 pub const STATE_DIRECTORY: &str = "/var/lib/pgherd";

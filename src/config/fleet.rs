@@ -18,7 +18,7 @@ use super::secret_files::{FileSetting, SecretReader};
 use super::{
     BackupConfig, Dynamic, LocalConfig, PostgresConfig, Secret, difflib, duration, ignored, merge, overlay, parameters,
 };
-use crate::cluster::fleet::{HostPhase, HostReport};
+use pgherd_cluster::fleet::{HostPhase, HostReport};
 
 /// Where the unit `pgherd-up` expects the file.
 pub const FLEET_FILE: &str = "/etc/pgherd/fleet.yml";
@@ -68,7 +68,7 @@ pub struct FleetConfig {
 pub struct FleetMarker {
     /// The path of the fleet's file.
     pub file: String,
-    /// See [`HostReport::fleet_authority`](crate::cluster::rotation::HostReport::fleet_authority).
+    /// See [`HostReport::fleet_authority`](pgherd_cluster::rotation::HostReport::fleet_authority).
     pub authority: Option<String>,
 }
 

@@ -284,8 +284,8 @@ fn block(name: &str, value: &Value, indent: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::recommended::weaknesses;
-    use crate::config::{Dynamic, LocalConfig, PostgresConfig};
+    use crate::recommended::weaknesses;
+    use crate::{Dynamic, LocalConfig, PostgresConfig};
 
     fn sample(version: u32) -> Map<String, Value> {
         let host = Host { name: "db1".into(), address: "10.0.0.1".into() };

@@ -8,14 +8,17 @@ pub mod ciphers;
 pub mod citus;
 pub mod command_line;
 pub mod dcs;
-pub(crate) mod difflib;
+pub mod difflib;
 pub mod duration;
 pub mod dynamic;
 pub mod etcd_servers;
 mod finding;
+#[cfg(feature = "testing")]
+pub mod fixtures;
 pub mod fleet;
 pub mod generate;
 pub mod ignored;
+pub mod inspection;
 pub mod keepalive;
 mod local;
 pub mod merge;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use crate::cluster::access::AccessRole;
-use crate::cluster::standby_names::PLACEHOLDER;
-use crate::cluster::tags::{as_boolish, as_integer, is_truthy};
-use crate::cluster::{MemberName, Tags};
+use pgherd_cluster::access::AccessRole;
+use pgherd_cluster::standby_names::PLACEHOLDER;
+use pgherd_cluster::tags::{as_boolish, as_integer, is_truthy};
+use pgherd_cluster::{MemberName, Tags};
 
 use super::address::{join_host_port, split_host_port, split_one_host_port};
 use super::backup::BackupConfig;

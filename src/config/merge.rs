@@ -87,7 +87,7 @@ fn number(value: &Value) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::yaml::tests::value;
+    use crate::yaml::tests::value;
     use proptest::prelude::*;
     use serde_json::json;
 
@@ -183,7 +183,7 @@ mod tests {
         let map =
             |size: usize, value: Value| (0..size).map(|i| (format!("k{i}"), value.clone())).collect::<Map<_, _>>();
         let input = |size: usize| (map(size, json!(1)), map(size, Value::Null));
-        crate::growth::expect_linear(500, input, |(target, with)| {
+        pgherd_testing::growth::expect_linear(500, input, |(target, with)| {
             let mut target = target.clone();
             assert!(patch(&mut target, with) && target.is_empty());
         });

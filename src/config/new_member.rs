@@ -218,8 +218,8 @@ fn object(value: Value) -> Map<String, Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::recommended::weaknesses;
-    use crate::config::{Dynamic, LocalConfig, PostgresConfig, yaml};
+    use crate::recommended::weaknesses;
+    use crate::{Dynamic, LocalConfig, PostgresConfig, yaml};
 
     fn host(address: &str) -> HostSettings {
         HostSettings {

@@ -135,7 +135,7 @@ fn take_dcs_url(document: &mut Map<String, Value>, text: &str) -> Result<(), Con
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::secret_files::FileSetting;
+    use crate::secret_files::FileSetting;
 
     fn no_file(file: &FileSetting) -> Result<Option<String>, String> {
         panic!("{file:?} is read")

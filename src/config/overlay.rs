@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
-use crate::cluster::tags::as_boolish;
+use pgherd_cluster::tags::as_boolish;
 
 use super::dcs::DCS_SECTIONS;
 use super::finding::{ConfigError, Finding};
@@ -169,7 +169,7 @@ pub fn from_environment(environment: &EnvVars) -> (Map<String, Value>, Vec<Findi
 }
 
 /// The names of the variables that are read in this environment, whether they are set or not.
-pub(crate) fn variable_names(environment: &EnvVars) -> BTreeSet<String> {
+pub fn variable_names(environment: &EnvVars) -> BTreeSet<String> {
     let of_dcs = DCS_SECTIONS.iter().flat_map(|section| {
         DCS_SUFFIXES.iter().map(|(suffix, _)| format!("{PREFIX}{}_{suffix}", section.to_uppercase()))
     });

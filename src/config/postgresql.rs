@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
-use crate::cluster::MemberName;
-use crate::cluster::tags::{as_boolish, is_truthy};
-use crate::cluster::upgrade::UpgradeRecord;
+use pgherd_cluster::MemberName;
+use pgherd_cluster::tags::{as_boolish, is_truthy};
+use pgherd_cluster::upgrade::UpgradeRecord;
 
 use super::address::{join_host_port, split_host_port};
 use super::backup::{BACKUP_METHOD, BackupConfig, shell_quote};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::cluster::tags::as_boolish;
+use pgherd_cluster::tags::as_boolish;
 
 use super::address::split_list;
 use super::duration;

@@ -4,9 +4,9 @@ use serde_json::{Map, Value};
 
 use super::dynamic::{Dynamic, PAUSE_UNTIL};
 use super::new_member::{NAME_RULE, is_name};
-use crate::cluster::sites::{OtherSite, SLOT_KEYS, SiteRecord};
-use crate::cluster::upgrade::UPGRADE;
-use crate::cluster::{ClusterView, Role};
+use pgherd_cluster::sites::{OtherSite, SLOT_KEYS, SiteRecord};
+use pgherd_cluster::upgrade::UPGRADE;
+use pgherd_cluster::{ClusterView, Role};
 
 /// Why `cluster` cannot be the site `here` beside a new site `other`, with the next step.
 pub fn obstacle(cluster: &str, view: &ClusterView, here: &str, other: &str) -> Option<String> {

@@ -149,7 +149,7 @@ fn expand(path: &str, environment: &EnvVars) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::overlay;
+    use crate::overlay;
     use serde_json::json;
 
     fn environment(pairs: &[(&str, &str)]) -> EnvVars {

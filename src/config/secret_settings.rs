@@ -44,7 +44,7 @@ pub(super) fn names_file(keys: &[&str]) -> bool {
 }
 
 /// Whether the setting has a twin. `setting` consists of keys joined by dots.
-pub(crate) fn has_twin(setting: &str) -> bool {
+pub fn has_twin(setting: &str) -> bool {
     is_secret(&setting.split('.').collect::<Vec<_>>())
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use crate::cluster::{printable, redact};
+use pgherd_cluster::{printable, redact};
 
 use super::address::{join_host_port, split_host_port};
 use super::dcs::DCS_SECTIONS;

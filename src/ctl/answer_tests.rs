@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::answers::check::{self, CheckLimits};
-use super::answers::condition::{Condition, MoreFacts};
-use super::answers::doctor::{self, Latency};
-use super::answers::explain::{Question, explain};
-use super::answers::forecast::forecast;
-use super::answers::tests::assert_next_step;
-use super::answers::worst;
-use crate::api::NodeStatus;
-use crate::cluster::builder::ClusterBuilder;
-use crate::cluster::{Lsn, Member};
-use crate::ctl::documents::Severity;
-use crate::ctl::live::{Instants, LiveCluster, LiveView, Update};
-use crate::ctl::render::members::{GraphFormat, MembersLayout, as_graph, as_pgherdctl};
-use crate::ctl::render::{Format, TermStyle, answers};
-use crate::ctl::view::commit_tests::{cluster, named, shown, strict};
-use crate::ctl::view::{Groups, Survey};
+use super::args::usage;
+use crate::live::{Instants, LiveCluster, LiveView, Update};
+use pgherd_answers::answers::check::{self, CheckLimits};
+use pgherd_answers::answers::condition::{Condition, MoreFacts};
+use pgherd_answers::answers::doctor::{self, Latency};
+use pgherd_answers::answers::explain::{Question, explain};
+use pgherd_answers::answers::forecast::forecast;
+use pgherd_answers::answers::worst;
+use pgherd_answers::documents::Severity;
+use pgherd_answers::fixtures::{advised_commands, cluster, named, shown, strict};
+use pgherd_answers::render::members::{GraphFormat, MembersLayout, as_graph, as_pgherdctl};
+use pgherd_answers::render::{Format, TermStyle, answers};
+use pgherd_answers::view::{Groups, Survey};
+use pgherd_api::NodeStatus;
+use pgherd_cluster::builder::ClusterBuilder;
+use pgherd_cluster::{Lsn, Member};
 
 /// Each member answers what it has published. The leader has the standbys that stream as synchronous senders.
 fn survey(cluster: ClusterBuilder) -> Survey {
@@ -114,7 +114,9 @@ fn every_answer_says_first_that_commits_wait() {
             let first = found.iter().find(|finding| finding.severity != Severity::Ok).unwrap();
             says("check", &first.text);
             assert_eq!(first.severity, Severity::Critical);
-            assert_next_step(first);
+            for words in advised_commands(first) {
+                assert!(usage::read(&words).is_ok(), "{words:?}");
+            }
             assert!(found.iter().all(|it| it.topic != "sync" || it.severity == Severity::Critical), "{found:?}");
         }
     }

@@ -1,11 +1,11 @@
 //! The group of a command that must mean the same on every host of a Citus cluster.
 
-use crate::cluster::citus::COORDINATOR;
-use crate::cluster::{ClusterView, MemberName};
-use crate::config::DcsConfig;
-use crate::ctl::gather::operations::RecordedOperations;
-use crate::ctl::view::{Groups, is_expected};
-use crate::ctl::{Context, CtlError};
+use crate::gather::operations::RecordedOperations;
+use crate::{Context, CtlError};
+use pgherd_answers::view::{Groups, is_expected};
+use pgherd_cluster::citus::COORDINATOR;
+use pgherd_cluster::{ClusterView, MemberName};
+use pgherd_config::DcsConfig;
 
 /// What a command is about.
 #[derive(Clone, Copy)]

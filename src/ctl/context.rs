@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use crate::api::client::Client;
-use crate::api::gateway::DcsRead;
-use crate::cluster::ClusterView;
-use crate::config::difflib;
-use crate::config::{CtlConfig, DcsConfig, OperatorConfig, Severity};
-use crate::dcs::{
+use pgherd_api::client::Client;
+use pgherd_api::gateway::DcsRead;
+use pgherd_cluster::ClusterView;
+use pgherd_config::difflib;
+use pgherd_config::{CtlConfig, DcsConfig, OperatorConfig, Severity};
+use pgherd_dcs::{
     Backend, Catalog, ClusterLocation, Dcs, DcsError, HealthCheck, StoreHealth, Timing, connect_as_operator,
     open_catalog, open_health_check,
 };
@@ -20,14 +20,14 @@ use crate::dcs::{
 use super::args::cluster::ALL_GROUPS;
 use super::args::extended_args::ExtendedArgs;
 use super::error::{CtlError, ErrorSubject};
-use super::exit::Exit;
 use super::log::{CommandEvent, CommandLog, Told, terminal};
-use super::render::Format;
 use super::settings;
 use super::through_members::ThroughMembers;
 use super::ui::Ui;
-use super::view::{Groups, MembersView};
 use super::{GlobalArgs, Personality};
+use pgherd_answers::exit::Exit;
+use pgherd_answers::render::Format;
+use pgherd_answers::view::{Groups, MembersView};
 
 /// `retry_timeout` of the DCS client: how long it retries one operation.
 const DCS_RETRY_TIMEOUT: Duration = Duration::from_secs(4);

@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use crate::config::difflib;
-use crate::config::{merge, yaml};
+use pgherd_config::difflib;
+use pgherd_config::{merge, yaml};
 
 use super::GlobalArgs;
 use super::error::CtlError;
@@ -104,7 +104,7 @@ fn merge_context(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::args::extended_args::ExtendedArgs;
+    use crate::args::extended_args::ExtendedArgs;
 
     const FILE: &str =
         "namespace: /all/\ncontexts:\n  test: {scope: demo, ctl: {insecure: true}}\n  live: {namespace: /live/}\n";

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use super::args::cluster::ALL_GROUPS;
 use super::commands::{self, Command, InGroups};
 use super::log::record;
-use super::view::{Groups, advice_in_group};
 use super::{Context, CtlError, Exit};
-use crate::cluster::citus::{self, COORDINATOR};
+use pgherd_answers::view::{Groups, advice_in_group};
+use pgherd_cluster::citus::{self, COORDINATOR};
 
 /// `cluster`: its name on the command line.
 pub(super) async fn run(context: &Context<'_>, command: &Command, cluster: Option<&str>) -> Result<Exit, CtlError> {

@@ -2,11 +2,11 @@
 
 use std::error::Error;
 
-use super::exit::Exit;
-use crate::cluster::operations::running::RunOutcome;
-use crate::cluster::printable;
-use crate::dcs::DcsError;
-use crate::io::failure;
+use pgherd_answers::exit::Exit;
+use pgherd_cluster::operations::running::RunOutcome;
+use pgherd_cluster::printable;
+use pgherd_dcs::DcsError;
+use pgherd_io::failure;
 
 /// Why the command ended; decides the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,7 +21,6 @@ use clap::{CommandFactory, FromArgMatches};
 
 #[cfg(test)]
 mod answer_tests;
-pub mod answers;
 mod args;
 mod change;
 mod citus;
@@ -30,11 +29,9 @@ pub mod complete;
 mod context;
 mod contexts;
 pub mod database;
-pub mod documents;
 mod each_group;
 mod error;
 mod events;
-mod exit;
 mod gather;
 mod link;
 mod live;
@@ -43,25 +40,24 @@ mod output;
 mod patronictl;
 mod personality;
 mod plan;
-pub mod render;
 mod roles;
 mod settings;
 mod through_members;
 mod top;
 mod ui;
-pub mod view;
 mod web;
 
-pub(crate) use args::command_list::COMMAND_GROUPS;
+pub use args::command_list::COMMAND_GROUPS;
 use args::features::{self, Features, InvokedCommand};
 use args::{command_list, extended_args, omitted_cluster, option_values, usage};
 use change::pooler::resumer;
 pub use context::{Context, DcsFactory};
 pub use error::{CtlError, ErrorKind};
-pub use exit::Exit;
 use log::{CommandEvent, CommandLog, document, interrupt, record};
 use output::report;
 pub use personality::Personality;
+pub use pgherd_answers::exit::Exit;
+pub use pgherd_answers::{answers, documents, render, view};
 pub use plan::roll::{RestartedMember, RollState};
 pub use ui::Ui;
 
@@ -125,8 +121,8 @@ impl Cli {
         let root = if has_extensions {
             let version = clap::Arg::new("version").short('V').long("version").action(clap::ArgAction::Version);
             let template = command_list::help_template(&root);
-            let root = root.version(crate::VERSION).arg(version.help("Print version"));
-            root.help_template(template).after_help(exit::help())
+            let root = root.version(pgherd_cluster::VERSION).arg(version.help("Print version"));
+            root.help_template(template).after_help(pgherd_answers::exit::help())
         } else {
             root
         };

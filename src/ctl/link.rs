@@ -7,16 +7,16 @@ use std::cell::RefCell;
 
 use postgres_protocol::escape::escape_literal;
 
-use crate::cluster::link::{LinkPhase, LinkSide, LinkTurn, object_name};
-use crate::cluster::operations::order::Order;
-use crate::config::backup::shell_quote;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::own_run::{OwnRun, PhaseError};
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::log::CommandEvent;
-use crate::ctl::{CtlError, Exit};
-use crate::operations::link::turns::TurnStore as _;
-use crate::operations::record::RunRecord;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::own_run::{OwnRun, PhaseError};
+use crate::change::waiter::{Look, Waiter};
+use crate::log::CommandEvent;
+use crate::{CtlError, Exit};
+use pgherd_cluster::link::{LinkPhase, LinkSide, LinkTurn, object_name};
+use pgherd_cluster::operations::order::Order;
+use pgherd_config::backup::shell_quote;
+use pgherd_operations::link::turns::TurnStore as _;
+use pgherd_operations::record::RunRecord;
 
 mod blockers;
 pub(super) mod compare;

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::exit::Exit;
-use crate::api::client::OperationTag;
-use crate::cluster::{MemberName, Operation};
-use crate::dcs::Dcs;
-use crate::operations::record::RunRecord;
+use pgherd_answers::exit::Exit;
+use pgherd_api::client::OperationTag;
+use pgherd_cluster::{MemberName, Operation};
+use pgherd_dcs::Dcs;
+use pgherd_operations::record::RunRecord;
 
 pub(super) mod document;
 pub(super) mod interrupt;

@@ -2,7 +2,7 @@
 //! be refused asks nothing, records nothing, and names the role for all of its work.
 
 use super::{Context, CtlError};
-use crate::cluster::access::AccessRole::{self, Administer, Look, Operate};
+use pgherd_cluster::access::AccessRole::{self, Administer, Look, Operate};
 
 /// The first row with the first words of a command applies. All others only look. `fleet` asks no member: it needs
 /// the fleet's key.
@@ -73,8 +73,8 @@ pub(super) async fn check(context: &Context<'_>) -> Result<(), CtlError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::args::features::{Features, all_commands};
-    use crate::ctl::{Cli, Personality};
+    use crate::args::features::{Features, all_commands};
+    use crate::{Cli, Personality};
 
     #[test]
     fn every_command_that_changes_something_has_its_role() {

@@ -1,4 +1,4 @@
-//! Finds and reads the configuration files of the CLI. [`crate::config`] parses them. The environment overrides the
+//! Finds and reads the configuration files of the CLI. [`pgherd_config`] parses them. The environment overrides the
 //! files, and the command line overrides both.
 
 use std::collections::BTreeMap;
@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
-use crate::config::dcs::DCS_SECTIONS;
-use crate::config::fleet::FLEET_FILE;
-use crate::config::new_member::{ARBITER_SETTINGS, ETCD_SETTINGS, HEADING};
-use crate::config::secret_files::FileSetting;
-use crate::config::{ConfigError, Finding, OperatorConfig};
-use crate::io::secret_file;
+use pgherd_config::dcs::DCS_SECTIONS;
+use pgherd_config::fleet::FLEET_FILE;
+use pgherd_config::new_member::{ARBITER_SETTINGS, ETCD_SETTINGS, HEADING};
+use pgherd_config::secret_files::FileSetting;
+use pgherd_config::{ConfigError, Finding, OperatorConfig};
+use pgherd_io::secret_file;
 
 use super::contexts;
 use super::error::CtlError;

@@ -15,12 +15,12 @@ use tokio::sync::watch;
 
 use super::change::advice::next_step;
 use super::error::MemberFailure;
-use crate::api::client::CERTIFICATE_REQUIRED;
-use crate::api::gateway::{DcsRead, Versioned};
-use crate::api::{Client, ClientError, HttpResponse};
-use crate::cluster::access::AccessRole;
-use crate::cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
-use crate::dcs::{Dcs, DcsError, RecordKey, SessionLifetime};
+use pgherd_api::client::CERTIFICATE_REQUIRED;
+use pgherd_api::gateway::{DcsRead, Versioned};
+use pgherd_api::{Client, ClientError, HttpResponse};
+use pgherd_cluster::access::AccessRole;
+use pgherd_cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
+use pgherd_dcs::{Dcs, DcsError, RecordKey, SessionLifetime};
 
 /// How long a member may be silent before the next one is asked, too.
 const HEAD_START: Duration = Duration::from_millis(700);
@@ -142,7 +142,7 @@ impl ThroughMembers {
         Ok(self.change(async |client, url| client.put(url, &path, &body).await).await?.status == 200)
     }
 
-    /// As [`OwnEtcd::remove_host`](crate::etcd::OwnEtcd::remove_host).
+    /// As [`OwnEtcd::remove_host`](pgherd_etcd::OwnEtcd::remove_host).
     pub(crate) async fn remove_host(&self, name: &str) -> Result<bool, DcsError> {
         Ok(self.change(async |client, url| client.delete(url, &format!("/hosts/{name}")).await).await?.status == 200)
     }

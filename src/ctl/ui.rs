@@ -17,8 +17,8 @@ use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use parking_lot::Mutex;
 
-use crate::cluster::printable;
-use crate::io::clock::{Clock, SystemClock};
+use pgherd_cluster::printable;
+use pgherd_io::clock::{Clock, SystemClock};
 
 use super::Personality;
 use super::error::CtlError;

@@ -10,9 +10,9 @@ use super::kubernetes::{self, Kubernetes};
 use super::layout::Layout;
 use super::zookeeper::ZooKeeper;
 use super::{Catalog, ClusterLocation, Dcs, DcsError, HealthCheck, Leadership, Timing};
-use crate::cluster::MemberName;
-use crate::config::DcsConfig;
-use crate::io::tls::TlsError;
+use pgherd_cluster::MemberName;
+use pgherd_config::DcsConfig;
+use pgherd_io::tls::TlsError;
 
 /// All traits of a backend. Callers receive only the trait that they need.
 pub trait Backend: Leadership + Catalog + HealthCheck {}
@@ -135,7 +135,7 @@ pub fn check_tls(config: &DcsConfig) -> Result<(), TlsError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Etcd3Config;
+    use pgherd_config::Etcd3Config;
 
     fn config_error(config: DcsConfig) -> String {
         let location = ClusterLocation { namespace: "service", scope: "demo", citus_group: None };

@@ -53,11 +53,11 @@ use super::keyed::{KeyStore, KeyStoreError, Precondition};
 use super::layout::KeyValue;
 use super::renewals::{RenewalObserver, renewal_key};
 use super::{ChangedSetting, DcsError, StoreServer, Timing};
-use crate::cluster::{MemberName, Session, Version};
-use crate::config::{Consistency, ConsulConfig, DcsConfig};
-use crate::io::clock::since_boot;
 use access::ConsulAccess;
 use client::{ConsulClient, SessionCreation, TxnOutcome, op};
+use pgherd_cluster::{MemberName, Session, Version};
+use pgherd_config::{Consistency, ConsulConfig, DcsConfig};
+use pgherd_io::clock::since_boot;
 use recent_keys::RecentKeys;
 use service::Service;
 

@@ -5,25 +5,25 @@
 const WRITES_BETWEEN: u64 = 2;
 
 /// In how many rounds of requests a server must differ from the others.
-pub(crate) const ROUNDS: usize = 3;
+pub const ROUNDS: usize = 3;
 
 /// How far a server has applied the Raft log, and the revision of its keys there.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Applied {
+pub struct Applied {
     index: u64,
     revision: i64,
 }
 
 impl Applied {
     /// `None`: the server reports no index, as before version 3.4.
-    pub(crate) fn new(index: u64, revision: i64) -> Option<Self> {
+    pub fn new(index: u64, revision: i64) -> Option<Self> {
         (index > 0).then_some(Self { index, revision })
     }
 }
 
 /// The servers that contradict at least half of the others. An entry of the log adds one revision at most, so the
 /// revisions of two servers with the same log differ by no more than their indexes.
-pub(crate) fn contradicting<'a>(servers: &[(&'a str, Applied)]) -> Vec<&'a str> {
+pub fn contradicting<'a>(servers: &[(&'a str, Applied)]) -> Vec<&'a str> {
     let differ = |a: Applied, b: Applied| a.revision.abs_diff(b.revision) > a.index.abs_diff(b.index) + WRITES_BETWEEN;
     let others = |own: Applied| servers.iter().filter(|(_, other)| differ(own, *other)).count();
     servers.iter().filter(|(_, own)| others(*own) * 2 >= servers.len()).map(|(name, _)| *name).collect()

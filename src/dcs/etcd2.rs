@@ -52,11 +52,11 @@ use tokio::time::timeout;
 use super::keyed::{KeyStore, KeyStoreError, Precondition};
 use super::layout::KeyValue;
 use super::{ChangedSetting, DcsError, StoreServer, Timing, start_offset};
-use crate::cluster::{MemberName, Session, Version};
-use crate::config::{DcsConfig, Etcd3Config};
 use access::Etcd2Access;
 use client::{Etcd2Client, Etcd2Node, KeyOutcome};
 use feed::KeyFeed;
+use pgherd_cluster::{MemberName, Session, Version};
+use pgherd_config::{DcsConfig, Etcd3Config};
 use servers::MAX_CLOCK_DIFFERENCE;
 
 mod access;

@@ -36,11 +36,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::layout::{KeyValue, Layout, session_of_lease, write};
 use super::{Catalog, ChangedSetting, Dcs, DcsError, Epochs, Leadership, RecordKey, SessionLifetime, Timing};
-use crate::cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
-use crate::config::{DcsConfig, Etcd3Config};
-use crate::io::spawn;
 use access::Etcd3Access;
 use cache::{CacheLookup, ViewCache};
+use pgherd_cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
+use pgherd_config::{DcsConfig, Etcd3Config};
+use pgherd_io::spawn;
 use pool::{Pool, PoolError, PoolResponse, StoreOperation};
 use renewal::{RaftTerm, Renewal};
 use request::{GrpcRequest, WriteEffect};

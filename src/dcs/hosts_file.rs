@@ -4,9 +4,9 @@ use std::borrow::Cow;
 use std::path::Path;
 
 use super::DcsError;
-use crate::config::Etcd3Config;
-use crate::config::etcd_servers::ServerList;
-use crate::io::files;
+use pgherd_config::Etcd3Config;
+use pgherd_config::etcd_servers::ServerList;
+use pgherd_io::files;
 
 /// Adds the servers in the file to those that the section names. A file that cannot be used is an error only if the
 /// section names no other server.

@@ -28,9 +28,9 @@ use super::{
     Catalog, ChangedSetting, Dcs, DcsError, HealthCheck, Leadership, RecordKey, RequiredPermission, SessionLifetime,
     StoreHealth, StoreServer, Timing, budget, wakeup,
 };
-use crate::cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
-use crate::config::DcsConfig;
-use crate::io::spawn;
+use pgherd_cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
+use pgherd_config::DcsConfig;
+use pgherd_io::spawn;
 
 mod epochs;
 mod leadership;

@@ -61,14 +61,14 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::layout::write;
 use super::{Catalog, ClusterLocation, Dcs, DcsError, RecordKey, SessionLifetime, Timing};
-use crate::cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
-use crate::config::KubernetesConfig;
-use crate::io::spawn;
-use crate::io::tls::{self, TlsError};
 use access::ApiServers;
 use api::{Api, ApiError, ApiOperation, RetryPolicy};
 use objects::{Annotations, LeaderRecord, Object, ObjectNames, Resource, StateDocument};
 use observer::LeaderObserver;
+use pgherd_cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
+use pgherd_config::KubernetesConfig;
+use pgherd_io::spawn;
+use pgherd_io::tls::{self, TlsError};
 use watcher::{KubernetesWatcher, ObjectCache};
 
 mod access;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Dcs, DcsError};
-use crate::cluster::Version;
+use pgherd_cluster::Version;
 
 /// After this time, a slow DCS gets no further request of the same kind.
 const TIME_LIMIT: Duration = Duration::from_secs(2);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use crate::cluster::{ClusterView, LeaderKey, Member, MemberName, Session, Version};
+use pgherd_cluster::{ClusterView, LeaderKey, Member, MemberName, Session, Version};
 
 pub mod read;
 pub mod write;

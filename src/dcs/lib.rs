@@ -39,19 +39,19 @@ use async_trait::async_trait;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
-use crate::cluster::access::Logins;
-use crate::cluster::operations::running::Runs;
-use crate::cluster::{
+use pgherd_cluster::access::Logins;
+use pgherd_cluster::operations::running::Runs;
+use pgherd_cluster::{
     ClusterView, FailoverKey, LeaderKey, MemberName, Operations, Session, Status, SyncState, Version,
 };
-use crate::config::DcsConfig;
+use pgherd_config::DcsConfig;
 
 mod budget;
 mod changed;
 mod connect;
 mod consul;
 mod dial;
-pub(crate) mod divergence;
+pub mod divergence;
 mod error;
 mod etcd2;
 mod etcd3;

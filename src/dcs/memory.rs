@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use super::layout::{KeyValue, Layout, session_of_lease};
 use super::renewals::renewal_key;
 use super::wakeup;
-use crate::cluster::{ClusterView, MemberName, Session, Version};
-use crate::io::spawn;
+use pgherd_cluster::{ClusterView, MemberName, Session, Version};
+use pgherd_io::spawn;
 
 mod handle;
 

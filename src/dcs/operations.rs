@@ -1,10 +1,10 @@
 //! Changes the keys `operations`, `runs`, `logins` and `points`, which several programs write.
 
 use super::{Dcs, DcsError};
-use crate::cluster::Operations;
-use crate::cluster::access::Logins;
-use crate::cluster::citus::points::Points;
-use crate::cluster::operations::running::Runs;
+use pgherd_cluster::Operations;
+use pgherd_cluster::access::Logins;
+use pgherd_cluster::citus::points::Points;
+use pgherd_cluster::operations::running::Runs;
 
 /// How often a change is applied again to what another writer has written in the meantime.
 const TRIES: usize = 10;

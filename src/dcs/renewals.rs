@@ -9,7 +9,7 @@
 use tokio::time::Instant;
 
 use super::layout::{KeyValue, Layout};
-use crate::cluster::{MemberName, Version};
+use pgherd_cluster::{MemberName, Version};
 
 /// The last renewal of the leader key.
 #[derive(Clone, Debug, PartialEq, Eq)]

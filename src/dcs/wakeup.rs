@@ -6,8 +6,8 @@
 use serde_json::{Map, Value};
 
 use super::layout::read;
-use crate::cluster::copying::COPYING;
-use crate::cluster::{ClusterView, Member};
+use pgherd_cluster::copying::COPYING;
+use pgherd_cluster::{ClusterView, Member};
 
 /// Fields of a member's value that change although nothing has happened.
 const POSITIONS: [&str; 5] = ["xlog_location", "replay_lsn", "receive_lsn", "timeline", COPYING];
@@ -77,8 +77,8 @@ fn are_workers_changed(before: &ClusterView, after: &ClusterView, with_status: b
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{FailoverKey, History, Lsn};
-    use crate::dcs::layout::{KeyValue, view_from_keys};
+    use crate::layout::{KeyValue, view_from_keys};
+    use pgherd_cluster::{FailoverKey, History, Lsn};
     use serde_json::{Value, json};
 
     fn view(pairs: &[(&str, Value)]) -> ClusterView {
@@ -161,8 +161,8 @@ mod tests {
     fn versions_and_other_documents_are_insignificant() {
         assert!(!is_woken(&view(&base()), "b"));
         let mut after = view(&base());
-        after.members[0].version = crate::cluster::Version::new(5);
-        after.failover = Some(FailoverKey { version: crate::cluster::Version::new(99), ..FailoverKey::default() });
+        after.members[0].version = pgherd_cluster::Version::new(5);
+        after.failover = Some(FailoverKey { version: pgherd_cluster::Version::new(99), ..FailoverKey::default() });
         after.history = Some(History { raw: json!([]) });
         after.failsafe = Some(Default::default());
         assert!(!is_woken(&after, "b"));

@@ -41,13 +41,13 @@ use zookeeper_client::SessionInfo;
 use super::keyed::{KeyStore, KeyStoreError, Precondition};
 use super::layout::{KeyValue, session_of_lease};
 use super::{ChangedSetting, DcsError, StoreServer, Timing, start_offset};
-use crate::cluster::{MemberName, Session, Version};
-use crate::config::{DcsConfig, ZooKeeperConfig};
 use access::ZooKeeperAccess;
 use cache::KeyCache;
 use client::ClientRuntime;
 use identity::EnsembleIdentity;
 use nodes::Znodes;
+use pgherd_cluster::{MemberName, Session, Version};
+use pgherd_config::{DcsConfig, ZooKeeperConfig};
 
 mod access;
 mod cache;

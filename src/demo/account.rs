@@ -13,11 +13,11 @@ use std::process::{Command, Stdio};
 use nix::fcntl::OFlag;
 use nix::unistd::User;
 
-use crate::agent::commands::cli::DemoArgs;
+use pgherd_agent::commands::cli::DemoArgs;
 
 use super::workspace;
-use crate::io::child::as_user;
-use crate::io::failure::Failure;
+use pgherd_io::child::as_user;
+use pgherd_io::failure::Failure;
 
 /// Shell script that writes stdin to the program `$2` in the directory `$1`. It replaces the file by a rename, because
 /// the file of a running program cannot be written.

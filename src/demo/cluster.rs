@@ -13,9 +13,9 @@ use super::observer::Observer;
 use super::plan::DemoPlan;
 use super::scan;
 use super::workspace::Workspace;
-use crate::io::child::{Child, describe_exit, send};
-use crate::io::failure::Failure;
-use crate::io::stop_request::StopRequest;
+use pgherd_io::child::{Child, describe_exit, send};
+use pgherd_io::failure::Failure;
+use pgherd_io::stop_request::StopRequest;
 
 /// Timeout for the start of the store.
 const STORE_LIMIT: Duration = Duration::from_secs(20);

@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep};
 
 use super::scan::{DemoProcess, ProcessKind, scan};
 use super::workspace::Workspace;
-use crate::io::child::send;
-use crate::io::stop_request::StopRequest;
+use pgherd_io::child::send;
+use pgherd_io::stop_request::StopRequest;
 
 /// Interval between two checks whether the processes have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

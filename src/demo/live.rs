@@ -5,15 +5,15 @@ use std::time::Duration;
 use console::Term;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{ClusterView, printable};
-use crate::io::clock::local_now;
+use pgherd_cluster::{ClusterView, printable};
+use pgherd_io::clock::local_now;
 
 use super::cluster::DemoCluster;
 use super::observer::topology;
 use super::output;
 use super::plan::files::{shell_word, uri};
 use super::progress;
-use crate::io::failure::Failure;
+use pgherd_io::failure::Failure;
 
 /// Interval between two updates of the view.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -118,7 +118,7 @@ impl EventLog {
             let name = name.to_owned();
             match cluster.restart(i) {
                 Ok(()) => self.add(&format!("{name} is started again")),
-                Err(error) => self.add(&crate::io::failure::chain(&error)),
+                Err(error) => self.add(&pgherd_io::failure::chain(&error)),
             }
         }
     }

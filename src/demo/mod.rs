@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use crate::agent::commands::cli::DemoArgs;
-use crate::io::failure::Failure;
-use crate::io::stop_request::StopRequest;
-use crate::io::tls;
+use pgherd_agent::commands::cli::DemoArgs;
+use pgherd_io::failure::Failure;
+use pgherd_io::stop_request::StopRequest;
+use pgherd_io::tls;
 
 mod account;
 mod cluster;

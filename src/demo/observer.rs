@@ -8,17 +8,17 @@ use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cluster::{ClusterView, Role};
-use crate::config::{DcsConfig, Dynamic, Etcd3Config, Secret};
-use crate::ctl::render::{Format, TermStyle, members};
-use crate::ctl::view::{self, Groups};
-use crate::dcs::{self, ClusterLocation, Dcs, Timing};
-use crate::io::clock::local_now;
-use crate::io::spawn;
+use pgherd_answers::render::{Format, TermStyle, members};
+use pgherd_answers::view::{self, Groups};
+use pgherd_cluster::{ClusterView, Role};
+use pgherd_config::{DcsConfig, Dynamic, Etcd3Config, Secret};
+use pgherd_dcs::{self as dcs, ClusterLocation, Dcs, Timing};
+use pgherd_io::clock::local_now;
+use pgherd_io::spawn;
 
 use super::plan::DemoPlan;
 use super::plan::files::{OPERATOR, SCOPE};
-use crate::io::failure::{Failure, chain};
+use pgherd_io::failure::{Failure, chain};
 
 /// Timeout for a request to the store or to a server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -185,7 +185,7 @@ pub(super) fn topology(view: &ClusterView, width: Option<u16>, styled: bool) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{LeaderKey, Member};
+    use pgherd_cluster::{LeaderKey, Member};
     use serde_json::{Value, json};
 
     fn view(leader: &str, members: &[(&str, Value)]) -> ClusterView {

@@ -3,7 +3,7 @@
 
 use std::io::{IsTerminal as _, Write as _};
 
-use crate::cluster::printable;
+use pgherd_cluster::printable;
 
 /// Prints a status message to stderr.
 pub(super) fn note(text: &str) {

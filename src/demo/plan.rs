@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::io::random;
+use pgherd_io::random;
 
 use super::programs::Programs;
 use super::workspace::{NAMES, Workspace};
-use crate::io::failure::Failure;
+use pgherd_io::failure::Failure;
 
 pub(super) mod files;
 

@@ -6,9 +6,9 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::io::distribution::Software;
-use crate::io::failure::Failure;
-use crate::postgres::installation::installed_versions;
+use pgherd_io::distribution::Software;
+use pgherd_io::failure::Failure;
+use pgherd_postgres::installation::installed_versions;
 
 /// The programs that an agent runs. All must be in one directory. Debian's /usr/bin contains only some of them.
 const NEEDED: [&str; 6] = ["postgres", "initdb", "pg_ctl", "pg_basebackup", "pg_rewind", "pg_controldata"];

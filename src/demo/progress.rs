@@ -5,10 +5,10 @@ use std::time::Duration;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{ClusterView, printable};
+use pgherd_cluster::{ClusterView, printable};
 
 use super::cluster::DemoCluster;
-use crate::io::failure::Failure;
+use pgherd_io::failure::Failure;
 
 /// Time limit for the start. It allows for `initdb` and two clones on a slow machine, and for the lease of a leader
 /// that was killed in an earlier run.

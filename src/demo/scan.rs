@@ -85,7 +85,7 @@ pub(super) fn state(pid: i32) -> Option<char> {
 /// Recognises pgherd's and PostgreSQL's programs only. An editor or `tail -f` in the directory belongs to the user.
 fn classify(workspace: &Workspace, comm: &str, args: &[String], cwd: &Path) -> Option<(ProcessKind, &'static str)> {
     let is_arg = |path: &Path| args.iter().skip(1).any(|arg| Path::new(arg) == path);
-    if comm == "pgherd" || comm == crate::io::child::GUARD_NAME {
+    if comm == "pgherd" || comm == pgherd_io::child::GUARD_NAME {
         if args.get(1).is_some_and(|arg| arg == "dcs") && is_arg(&workspace.store()) {
             return Some((ProcessKind::Store, "store"));
         }

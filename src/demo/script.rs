@@ -17,9 +17,9 @@ use super::programs::Programs;
 use super::progress;
 use super::scan;
 use super::writer::{self, Writer};
-use crate::io::child::send;
-use crate::io::failure::{Failure, chain};
-use crate::io::terminal::print_line;
+use pgherd_io::child::send;
+use pgherd_io::failure::{Failure, chain};
+use pgherd_io::terminal::print_line;
 
 /// Number of rows that each run inserts.
 const ROWS: u64 = 1000;

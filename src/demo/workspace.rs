@@ -6,9 +6,9 @@ use std::io::{Read as _, Seek as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::io::files;
+use pgherd_io::files;
 
-use crate::io::failure::Failure;
+use pgherd_io::failure::Failure;
 
 /// Names of the members.
 pub(super) const NAMES: [&str; 3] = ["herd1", "herd2", "herd3"];

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::Config;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::io::spawn;
+use pgherd_io::spawn;
 
 use super::observer::SqlSession;
 

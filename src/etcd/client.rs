@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::version::EtcdVersion;
-use crate::cluster::rotation::{ArbiterOrder, ServiceReport};
-use crate::dcs::divergence::Applied;
+use pgherd_cluster::rotation::{ArbiterOrder, ServiceReport};
+use pgherd_dcs::divergence::Applied;
 
 /// Time limit for each request.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -86,7 +86,7 @@ pub(super) fn voter_urls(members: &[EtcdMember]) -> Vec<String> {
 pub(super) struct View {
     /// The ID of the etcd cluster.
     pub(super) cluster: u64,
-    /// See [`crate::config::etcd_servers::ServerList`].
+    /// See [`pgherd_config::etcd_servers::ServerList`].
     pub(super) generation: u64,
     pub(super) members: Vec<EtcdMember>,
     pub(super) hosts: BTreeMap<String, HostKey>,

@@ -91,7 +91,7 @@ mod tests {
     fn me() -> EtcdSettings {
         let text = "{name: a, address: 10.0.0.1, client_port: 2379, peer_port: 2380, directory: /d, servers_file: /s, \
                     ca_file: /ca, cert_file: /cert, key_file: /key}";
-        serde_json::from_value(crate::config::yaml::read(text).unwrap()).unwrap()
+        serde_json::from_value(pgherd_config::yaml::read(text).unwrap()).unwrap()
     }
 
     fn view(is_listed: bool, server: Option<&str>) -> View {

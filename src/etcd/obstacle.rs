@@ -4,8 +4,8 @@ use std::io::Write as _;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use super::settings::EtcdSettings;
-use crate::io::files;
-use crate::io::interfaces::is_own;
+use pgherd_io::files;
+use pgherd_io::interfaces::is_own;
 
 /// etcd allocates its current and its next WAL file in full, with 64 MB each.
 const NEEDED_BYTES: u64 = 128 << 20;

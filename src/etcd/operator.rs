@@ -13,16 +13,16 @@ use tokio::time::{Instant, sleep};
 use super::client::{ClientFiles, Connections, HostKey, View};
 use super::settings::recovery_file;
 use super::version::{EtcdVersion, ProgramVersion};
-use crate::cluster::etcd_state::{EtcdHost, EtcdSeat, EtcdState, wanted_voters};
-use crate::cluster::member::parse_conn_url;
-use crate::cluster::rotation::{ArbiterOrder, ServiceReport};
-use crate::config::DcsConfig;
-use crate::config::address::split_host_port;
-use crate::config::backup::shell_quote;
-use crate::config::etcd_servers::{STATE_DIRECTORY, ServerList};
-use crate::io::distribution::Software;
-use crate::io::tls::host_files::HostFiles;
-use crate::io::{files, interfaces};
+use pgherd_cluster::etcd_state::{EtcdHost, EtcdSeat, EtcdState, wanted_voters};
+use pgherd_cluster::member::parse_conn_url;
+use pgherd_cluster::rotation::{ArbiterOrder, ServiceReport};
+use pgherd_config::DcsConfig;
+use pgherd_config::address::split_host_port;
+use pgherd_config::backup::shell_quote;
+use pgherd_config::etcd_servers::{STATE_DIRECTORY, ServerList};
+use pgherd_io::distribution::Software;
+use pgherd_io::tls::host_files::HostFiles;
+use pgherd_io::{files, interfaces};
 
 /// How long etcd may refuse to remove a server.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);

@@ -12,8 +12,8 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, timeout};
 
 use super::settings::EtcdSettings;
-use crate::io::files;
-use crate::postgres::processes::supervisor;
+use pgherd_io::files;
+use pgherd_postgres::processes::supervisor;
 
 /// How long etcd has to end after SIGTERM.
 const STOP_LIMIT: Duration = Duration::from_secs(10);

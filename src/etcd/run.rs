@@ -16,12 +16,12 @@ use super::obstacle::{self, Obstacle};
 use super::process::{EtcdProcess, StartAs, has_data, move_data_aside};
 use super::settings::{EtcdSettings, SettingsError};
 use super::version::EtcdVersion;
-use crate::cluster::printable;
-use crate::config::etcd_servers::ServerList;
-use crate::io::distribution::Software;
-use crate::io::tls::host_files::HostFiles;
-use crate::io::{files, random, tls};
-use crate::service::notify::{self, Notify};
+use pgherd_cluster::printable;
+use pgherd_config::etcd_servers::ServerList;
+use pgherd_io::distribution::Software;
+use pgherd_io::tls::host_files::HostFiles;
+use pgherd_io::{files, random, tls};
+use pgherd_service::notify::{self, Notify};
 
 mod announcement;
 mod comparison;

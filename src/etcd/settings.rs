@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::config::yaml::{self, YamlError};
-use crate::io::files;
+use pgherd_config::yaml::{self, YamlError};
+use pgherd_io::files;
 
 /// What `pgherd etcd` needs to know about this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::cluster::etcd_state::wanted_voters;
+use pgherd_cluster::etcd_state::wanted_voters;
 
 /// A learner that has not answered for this time is removed: its host has failed while it joined.
 const LEARNER_LIMIT: Duration = Duration::from_secs(60);

@@ -2,7 +2,7 @@
 
 use clap::Command;
 
-use crate::ctl::{COMMAND_GROUPS, Exit};
+use pgherd_ctl::{COMMAND_GROUPS, Exit};
 
 /// The page of all commands, in the groups of `pgherdctl --help`.
 pub(super) fn page(mut ctl: Command, mut agent: Command) -> String {

@@ -15,8 +15,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::config::overlay::{self, EnvVars};
-use crate::config::secret_settings::has_twin;
+use pgherd_config::overlay::{self, EnvVars};
+use pgherd_config::secret_settings::has_twin;
 
 const TEXT: &str = include_str!("settings/page.txt");
 

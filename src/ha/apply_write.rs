@@ -1,7 +1,7 @@
 //! Applies this agent's own writes to the snapshot of the cycle that ordered them, because the rules that run again in
 //! this cycle depend on them.
 
-use crate::cluster::{ConfigKey, History, SyncState, Version};
+use pgherd_cluster::{ConfigKey, History, SyncState, Version};
 
 use super::decision::Step;
 use super::observation::Observation;
@@ -79,9 +79,9 @@ impl Observation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{ClusterView, MemberName};
-    use crate::ha::Snapshot;
-    use crate::ha::tests::scenario;
+    use crate::Snapshot;
+    use crate::tests::scenario;
+    use pgherd_cluster::{ClusterView, MemberName};
 
     #[test]
     fn writes_are_applied_to_the_snapshot() {

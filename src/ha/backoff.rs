@@ -1,7 +1,7 @@
 //! Polls conditions that no event reports. The interval grows with the time that a condition has not been met, so that
 //! one that is never met costs almost nothing.
 
-use crate::cluster::as_ms;
+use pgherd_cluster::as_ms;
 
 use super::context::Context;
 use super::memory::{Backoff, Condition};

@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use crate::cluster::backup::{
+use pgherd_cluster::backup::{
     Backup, BackupKind, BackupServer, BackupStandby, BackupState, BackupWork, EndedWork, FailedBackups,
 };
-use crate::cluster::restore::{Branch, RestoreOrder, RestorePoint, RestoreTarget};
-use crate::cluster::upgrade::OldEnd;
-use crate::cluster::{ClusterView, Lag, Lsn, Member, SystemId, Timeline};
-use crate::config::BackupPolicy;
-use crate::config::backup::{BackupTarget, crontab};
+use pgherd_cluster::restore::{Branch, RestoreOrder, RestorePoint, RestoreTarget};
+use pgherd_cluster::upgrade::OldEnd;
+use pgherd_cluster::{ClusterView, Lag, Lsn, Member, SystemId, Timeline};
+use pgherd_config::BackupPolicy;
+use pgherd_config::backup::{BackupTarget, crontab};
 
 /// The pauses before the next attempt after one and two failures in a row, in seconds.
 const PAUSES_S: [i64; 2] = [300, 900];
@@ -283,13 +283,13 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    use crate::cluster::backup::tests::backup;
-    use crate::cluster::backup::{BACKUP_SERVER, RunningWork};
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::cluster::lost_tables::RecoveredTables;
-    use crate::cluster::restore::Drill;
-    use crate::cluster::{History, Lsn, Timeline};
-    use crate::config::backup::ScheduledBackup;
+    use pgherd_cluster::backup::{BACKUP_SERVER, RunningWork};
+    use pgherd_cluster::builder::ClusterBuilder;
+    use pgherd_cluster::fixtures::backup;
+    use pgherd_cluster::lost_tables::RecoveredTables;
+    use pgherd_cluster::restore::Drill;
+    use pgherd_cluster::{History, Lsn, Timeline};
+    use pgherd_config::backup::ScheduledBackup;
 
     const DAY: i64 = 86_400;
     /// A Monday, 00:00 UTC.

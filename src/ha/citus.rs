@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::citus::{
+use pgherd_cluster::citus::{
     self, COORDINATOR, CitusMetadata, DistNode, GroupProblem, GroupsReport, NodeAddress, NodeAnswer,
 };
-use crate::cluster::{ClusterView, Member, MemberName};
+use pgherd_cluster::{ClusterView, Member, MemberName};
 
 #[cfg(test)]
 mod tests;

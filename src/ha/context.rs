@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use crate::cluster::{
+use pgherd_cluster::{
     Callback, ClusterView, InstanceState, Lsn, Member, MemberName, MemberReport, Monitor, PeerAnswer, Role, Status,
     SyncState, Timeline, UnfinishedJob, Upstream, UpstreamSlot,
 };
-use crate::config::Dynamic;
+use pgherd_config::Dynamic;
 
 use super::decision::{Level, Note, Step, Task, Verdict};
 use super::memory::{Memory, RewindState};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::cluster::{ClusterView, MemberName, SyncState};
+use pgherd_cluster::{ClusterView, MemberName, SyncState};
 
 use super::context::Context;
 use super::decision::{Reply, Step};

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{FailoverKey, MemberName, PeerAnswer, Timeline, as_ms};
+use pgherd_cluster::{FailoverKey, MemberName, PeerAnswer, Timeline, as_ms};
 
 use super::context::Context;
 pub(super) use candidacy::{candidacy, has_promised, is_outdated};

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use crate::cluster::{ClusterView, FollowChange, LeaderKey, Member, MemberName};
+use pgherd_cluster::{ClusterView, FollowChange, LeaderKey, Member, MemberName};
 
 use super::context::{Context, Flow, PASS, RuleResult};
 use super::decision::Step;

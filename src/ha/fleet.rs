@@ -13,8 +13,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::cluster::fleet::{DataOrigin, FleetRecord, FleetState, Generation, HostPhase, HostReport};
-use crate::config::fleet::FleetPolicy;
+use pgherd_cluster::fleet::{DataOrigin, FleetRecord, FleetState, Generation, HostPhase, HostReport};
+use pgherd_config::fleet::FleetPolicy;
 
 mod handover;
 mod reason;

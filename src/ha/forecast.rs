@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::cluster::{
+use pgherd_cluster::{
     ClusterView, DataDir, InstanceState, Lsn, Member, MemberName, Monitor, PeerAnswer, PostgresState, Role,
 };
-use crate::config::{Dynamic, SynchronousMode};
+use pgherd_config::{Dynamic, SynchronousMode};
 
 use super::context::Context;
 use super::decide;

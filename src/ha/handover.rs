@@ -3,7 +3,7 @@
 //! The leader notes the facts in each cycle in which its server works, because it needs them when the server is down or
 //! the DCS does not answer.
 
-use crate::cluster::{AfterCrash, ClusterView, Member, MemberName, Monitor, PeerAnswer, SlotState, as_ms};
+use pgherd_cluster::{AfterCrash, ClusterView, Member, MemberName, Monitor, PeerAnswer, SlotState, as_ms};
 
 use super::context::Context;
 use super::election::failover_possible;

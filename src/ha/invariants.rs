@@ -1,7 +1,7 @@
 //! Invariants of decisions, checked from outside of the rules: by the agent after every decision, by the tests and by
 //! the simulator.
 
-use crate::cluster::UnfinishedJob;
+use pgherd_cluster::UnfinishedJob;
 
 use super::decision::{Decision, Step, Task};
 use super::observation::{LockOutcome, Observation};

@@ -1,14 +1,14 @@
 //! What a leader publishes about the end of its leadership, and what its successor records about the change.
-//! [`cluster::leader_change`](crate::cluster::leader_change) explains who knows what. Only one rule uses these
+//! [`cluster::leader_change`](pgherd_cluster::leader_change) explains who knows what. Only one rule uses these
 //! data: after a promotion, they decide whether the primary starts a new WAL segment.
 
 use std::ops::Range;
 
-use crate::cluster::{
+use pgherd_cluster::{
     Cause, ClusterView, History, HistoryLine, LeaderChange, LeadershipEnd, Lsn, Member, MemberName, Monitor, PROMOTED,
     PeerAnswer, PostgresState, Role, StandbyNames, StopProgress, Timeline, as_ms,
 };
-use crate::config::dynamic::lease_margin;
+use pgherd_config::dynamic::lease_margin;
 
 use super::context::Context;
 use super::decision::Step;

@@ -11,7 +11,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::AfterCrash;
+use pgherd_cluster::AfterCrash;
 
 /// This many crashes in a row count as a permanent failure.
 pub(super) const MAX_CRASHES: u32 = 3;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{
+use pgherd_cluster::{
     Callback, Cause, LeaderChange, LeadershipEnd, Lsn, Member, MemberName, RestartRequest, Role, ScheduledRestart,
     Session, SystemId, Timeline, Version,
 };

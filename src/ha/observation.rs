@@ -6,14 +6,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::cluster::backup::{BackupServer, BackupSummary};
-use crate::cluster::sites::conditions::Sites;
-use crate::cluster::sites::contact::SiteContact;
-use crate::cluster::{
+use pgherd_cluster::backup::{BackupServer, BackupSummary};
+use pgherd_cluster::sites::conditions::Sites;
+use pgherd_cluster::sites::contact::SiteContact;
+use pgherd_cluster::{
     Cause, ClusterView, Divergence, FollowChange, HistoryLine, InstanceState, Lsn, MemberName, PeerAnswer,
     ReinitRequest, RestartRequest, RewindOutcome, ScheduledRestart, StartOutcome, StopProgress, Tags, Version, as_ms,
 };
-use crate::config::Dynamic;
+use pgherd_config::Dynamic;
 
 use super::decision::Task;
 

@@ -1,7 +1,7 @@
 //! Ends a maintenance mode for which an operator has set a time limit, `pause_until`. Patroni ignores this setting.
 
-use crate::cluster::ClusterView;
-use crate::config::PAUSE_UNTIL;
+use pgherd_cluster::ClusterView;
+use pgherd_config::PAUSE_UNTIL;
 
 use super::context::Context;
 use super::decision::Step;

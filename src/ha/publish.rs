@@ -2,12 +2,12 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::cluster::backup::BACKUP_SERVER;
-use crate::cluster::leader_change::LEADERSHIP_END;
-use crate::cluster::member::PGHERD_VERSION;
-use crate::cluster::wal_on_disk::WAL_ON_DISK;
-use crate::cluster::{Archiving, Lsn, MemberName, MemberReport, Monitor, PostgresState, Role};
-use crate::{COMPATIBLE_VERSION, VERSION};
+use pgherd_cluster::backup::BACKUP_SERVER;
+use pgherd_cluster::leader_change::LEADERSHIP_END;
+use pgherd_cluster::member::PGHERD_VERSION;
+use pgherd_cluster::wal_on_disk::WAL_ON_DISK;
+use pgherd_cluster::{Archiving, Lsn, MemberName, MemberReport, Monitor, PostgresState, Role};
+use pgherd_cluster::{COMPATIBLE_VERSION, VERSION};
 
 use super::decision::Task;
 use super::memory::Memory;

@@ -11,7 +11,7 @@
 //! The order of the cases follows Patroni's `QuorumStateResolver` (`patroni/quorum.py`), because both documents are
 //! shared in a mixed cluster.
 
-use crate::cluster::Names;
+use pgherd_cluster::Names;
 
 /// The current state of both documents, and the wanted one.
 #[derive(Clone, Debug, PartialEq, Eq)]

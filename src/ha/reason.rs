@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::sites::contact::Closed;
 pub use doubt::{Ahead, Doubt, WalEnd};
+use pgherd_cluster::sites::contact::Closed;
 
 mod doubt;
 

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{
+use pgherd_cluster::{
     ClusterView, Lsn, Member, MemberName, PeerAnswer, Role, Timeline, UnfinishedJob, WalOnDisk, as_ms,
 };
 

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow::Break;
 
-use crate::cluster::{ClusterView, History, Recovery, ReinitRequest, RestartRequest, Role, ScheduledRestart, as_ms};
+use pgherd_cluster::{ClusterView, History, Recovery, ReinitRequest, RestartRequest, Role, ScheduledRestart, as_ms};
 
 use super::context::{Context, Flow, PASS, RuleResult};
 use super::decision::{Reply, Step, Task};

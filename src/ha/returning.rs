@@ -1,6 +1,6 @@
 //! What the other members learn about the WAL of this one while its server cannot be queried.
 
-use crate::cluster::{PostgresState, WalOnDisk};
+use pgherd_cluster::{PostgresState, WalOnDisk};
 
 use super::memory::{DemoteMode, Memory, RewindState};
 use super::observation::Observation;

@@ -15,7 +15,7 @@
 //! * 300 to 330 check whether the data may be used at all, and 400 and 410 start a server on them.
 //! * 500 to 610 apply to a running server. One of them always decides.
 
-use crate::cluster::ClusterView;
+use pgherd_cluster::ClusterView;
 
 use super::context::{Context, RuleResult};
 use super::effect::Effect;

@@ -1,6 +1,6 @@
 //! Keeps every task from beginning a primary that the conditions of [`Observation::sites`] forbid.
 
-use crate::cluster::{Recovery, Role};
+use pgherd_cluster::{Recovery, Role};
 
 use super::decision::Task;
 use super::observation::Observation;

@@ -8,8 +8,8 @@ mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::slots::{SlotContext, SlotStep, plan};
-use crate::cluster::{ClusterView, Lsn, SlotState, SlotSync, Upstream, WantedSlot};
+use pgherd_cluster::slots::{SlotContext, SlotStep, plan};
+use pgherd_cluster::{ClusterView, Lsn, SlotState, SlotSync, Upstream, WantedSlot};
 
 pub use status::positions;
 pub(super) use status::status;

@@ -5,7 +5,7 @@
 //!
 //! Each cycle changes at most one of the two and then reads the state again, so a crash between two changes is safe.
 
-use crate::cluster::{ClusterView, Member, Names, StandbyNames, SyncState, UnfinishedJob, WalSender, as_ms};
+use pgherd_cluster::{ClusterView, Member, Names, StandbyNames, SyncState, UnfinishedJob, WalSender, as_ms};
 
 use super::backoff;
 use super::context::{Context, Flow, PASS, RuleResult};
@@ -27,7 +27,7 @@ mod watch;
 /// it. The processes reload their configuration one after the other, and `pg_stat_replication` shows a standby as
 /// synchronous according to the settings of the session that reads it. Until the checkpointer and the WAL senders have
 /// reloaded, a commit may be acknowledged by the old setting. When the setting was empty, the checkpointer may take
-/// much longer, see [`Monitor::is_checkpointer_busy`](crate::cluster::Monitor::is_checkpointer_busy).
+/// much longer, see [`Monitor::is_checkpointer_busy`](pgherd_cluster::Monitor::is_checkpointer_busy).
 const SETTLE_MS: u64 = 2_000;
 
 /// How long a disconnected standby stays synchronous before commits no longer wait for it.

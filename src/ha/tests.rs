@@ -6,13 +6,13 @@ use std::sync::Arc;
 use serde_json::{Map, json};
 
 use super::*;
-use crate::cluster::builder::ClusterBuilder;
-use crate::cluster::{
+use pgherd_cluster::builder::ClusterBuilder;
+use pgherd_cluster::{
     ClusterView, ControlData, CopyProgress, DataDir, FollowChange, History, InstanceState, Lsn, MemberName, Monitor,
     PeerAnswer, PostgresState, Recovery, RestartRequest, Role, StopMode, StopProgress, SyncState, SystemId, Tags,
     Timeline,
 };
-use crate::config::Dynamic;
+use pgherd_config::Dynamic;
 
 mod awaited;
 mod backoff;
@@ -367,7 +367,7 @@ fn a_rewind_of_a_former_primary_is_not_cancelled() {
             .remembering(|memory| memory.role = Some(Role::Primary))
             .decide()
     };
-    for task in [Task::Rewind { leader: crate::cluster::Upstream::default() }, Task::CrashRecovery] {
+    for task in [Task::Rewind { leader: pgherd_cluster::Upstream::default() }, Task::CrashRecovery] {
         let decision = during(task);
         assert!(!decision.steps.contains(&Step::CancelTask), "{:?}", decision.steps);
         assert_eq!(decision.memory.demotion, None);
@@ -452,7 +452,7 @@ fn a_crashed_former_leader_is_recovered_and_compared_before_it_streams() {
     let view = cluster().leader("b").member_field("b", "role", json!("primary")).build();
     let first = scenario("a", view.clone()).stopped("in production");
     assert_eq!(first.decide().reason.to_string(), "doing crash recovery in a single user mode");
-    let diverged: fn(&mut StepOutcomes) = |done| done.divergence = Some(crate::cluster::Divergence::Diverged);
+    let diverged: fn(&mut StepOutcomes) = |done| done.divergence = Some(pgherd_cluster::Divergence::Diverged);
     let mut second = scenario("a", view).stopped("shut down");
     let decision = second.play(&[diverged]);
     assert_eq!(decision.reason.to_string(), "running pg_rewind from b");
@@ -462,7 +462,7 @@ fn a_crashed_former_leader_is_recovered_and_compared_before_it_streams() {
 #[test]
 fn a_server_that_was_stopped_on_purpose_does_not_count_as_failed() {
     let view = cluster().leader("b").member_field("b", "role", json!("primary")).build();
-    let same: fn(&mut StepOutcomes) = |done| done.divergence = Some(crate::cluster::Divergence::Consistent);
+    let same: fn(&mut StepOutcomes) = |done| done.divergence = Some(pgherd_cluster::Divergence::Consistent);
     for (role, word, warns) in
         [(Role::Demoted, "starting as a secondary", false), (Role::Replica, "restarting after failure", true)]
     {
@@ -483,7 +483,7 @@ fn rewinding_waits_for_the_new_leaders_checkpoint() {
         .member_field("b", "role", json!("primary"))
         .member_field("b", "checkpoint_after_promote", json!(false))
         .build();
-    let diverged: fn(&mut StepOutcomes) = |done| done.divergence = Some(crate::cluster::Divergence::Diverged);
+    let diverged: fn(&mut StepOutcomes) = |done| done.divergence = Some(pgherd_cluster::Divergence::Diverged);
     let decision = scenario("a", view).stopped("shut down").play(&[diverged]);
     assert_eq!(decision.reason.to_string(), "waiting for checkpoint on b before rewind");
     assert_eq!(task_of(&decision), None);

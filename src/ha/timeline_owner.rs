@@ -5,7 +5,7 @@
 
 use std::cmp::Ordering;
 
-use crate::cluster::{Member, MemberReport, Role, Timeline, TimelineCreator};
+use pgherd_cluster::{Member, MemberReport, Role, Timeline, TimelineCreator};
 
 use super::context::Context;
 use super::decision::Task;

@@ -1,6 +1,6 @@
 //! The first part of a decision: everything that changed since the last one updates the memory.
 
-use crate::cluster::{Callback, DataDir, Divergence, RewindOutcome, Role, StartOutcome, StopProgress, as_ms};
+use pgherd_cluster::{Callback, DataDir, Divergence, RewindOutcome, Role, StartOutcome, StopProgress, as_ms};
 
 use super::backoff;
 use super::context::Context;

@@ -51,8 +51,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Cause, MemberName, NO_OTHER_MEMBER, NO_PRIMARY, NO_STANDBY, Version};
-use crate::config::FastFailover;
+use pgherd_cluster::{Cause, MemberName, NO_OTHER_MEMBER, NO_PRIMARY, NO_STANDBY, Version};
+use pgherd_config::FastFailover;
 
 use super::observation::Observation;
 

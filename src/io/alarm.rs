@@ -71,7 +71,7 @@ fn readable(fd: BorrowedFd<'_>) -> PollFd<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::clock::since_boot;
+    use crate::clock::since_boot;
 
     #[test]
     fn a_wait_ends_at_its_time_or_when_it_is_interrupted() {

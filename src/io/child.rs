@@ -14,7 +14,7 @@ use tokio::process::{Child as Process, Command};
 use super::failure::Failure;
 
 /// The name of the guard's process. It does not contain the agent's, so that `pkill pgherd` leaves the server guarded.
-pub(crate) const GUARD_NAME: &str = "lease-guard";
+pub const GUARD_NAME: &str = "lease-guard";
 
 /// When a program starts and its log is larger than this, in bytes, the log is renamed to `NAME.log.old`.
 const LARGE_LOG: u64 = 16 << 20;
@@ -23,7 +23,7 @@ const LARGE_LOG: u64 = 16 << 20;
 const TAIL: u64 = 64 << 10;
 
 /// A program with its arguments and log file, running or not.
-pub(crate) struct Child {
+pub struct Child {
     /// For messages, such as the member's name.
     pub name: String,
     /// Log file with its stdout and stderr.
@@ -36,13 +36,14 @@ pub(crate) struct Child {
 }
 
 impl Child {
-    pub(crate) fn new(name: &str, program: PathBuf, args: Vec<OsString>, log: PathBuf) -> Self {
+    /// A program that is not started yet.
+    pub fn new(name: &str, program: PathBuf, args: Vec<OsString>, log: PathBuf) -> Self {
         Self { name: name.to_owned(), log, variables: Vec::new(), program, args, process: None }
     }
 
     /// Starts the program in its own process group, so that Ctrl-C reaches only this process, which stops the
     /// programs in order.
-    pub(crate) fn start(&mut self) -> Result<(), Failure> {
+    pub fn start(&mut self) -> Result<(), Failure> {
         let cannot_log = |error| Failure::new(format!("cannot write {}", self.log.display())).because(error);
         if fs::metadata(&self.log).is_ok_and(|log| log.len() > LARGE_LOG) {
             let _ = fs::rename(&self.log, self.log.with_extension("log.old"));
@@ -65,45 +66,45 @@ impl Child {
     }
 
     /// Process id, while the program runs.
-    pub(crate) fn pid(&self) -> Option<i32> {
+    pub fn pid(&self) -> Option<i32> {
         self.process.as_ref()?.id().and_then(|pid| i32::try_from(pid).ok())
     }
 
     /// Exit status of the program, returned once. `None` while it runs, if it was not started, and on later calls.
-    pub(crate) fn take_exit(&mut self) -> Option<ExitStatus> {
+    pub fn take_exit(&mut self) -> Option<ExitStatus> {
         let status = self.process.as_mut()?.try_wait().ok()??;
         self.process = None;
         Some(status)
     }
 
     /// Sends a signal to the program, if it runs.
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         if let Some(pid) = self.pid() {
             send(pid, signal);
         }
     }
 
     /// Waits until the program has ended. Returns its exit status, once; `None`: it does not run. Cancel-safe.
-    pub(crate) async fn wait(&mut self) -> Option<ExitStatus> {
+    pub async fn wait(&mut self) -> Option<ExitStatus> {
         let status = self.process.as_mut()?.wait().await.ok();
         self.process = None;
         status
     }
 
     /// The last lines of the log.
-    pub(crate) fn tail(&self, lines: usize) -> String {
+    pub fn tail(&self, lines: usize) -> String {
         let text = self.log_from(self.log_end().saturating_sub(TAIL));
         let all: Vec<&str> = text.lines().collect();
         all[all.len().saturating_sub(lines)..].join("\n")
     }
 
     /// Current size of the log, in bytes.
-    pub(crate) fn log_end(&self) -> u64 {
+    pub fn log_end(&self) -> u64 {
         fs::metadata(&self.log).map_or(0, |log| log.len())
     }
 
     /// Text of the log from `position` on, in bytes.
-    pub(crate) fn log_from(&self, position: u64) -> String {
+    pub fn log_from(&self, position: u64) -> String {
         let mut bytes = Vec::new();
         let read = File::open(&self.log).and_then(|mut file| {
             file.seek(SeekFrom::Start(position))?;
@@ -117,19 +118,19 @@ impl Child {
 }
 
 /// The beginning of a command with which root runs a program as this user.
-pub(crate) fn as_user(user: &User) -> std::process::Command {
+pub fn as_user(user: &User) -> std::process::Command {
     let mut command = std::process::Command::new("setpriv");
     command.args(["--reuid", &user.uid.to_string(), "--regid", &user.gid.to_string(), "--init-groups", "--"]);
     command
 }
 
 /// Sends a signal to a process. Returns whether that succeeded.
-pub(crate) fn send(pid: i32, signal: Signal) -> bool {
+pub fn send(pid: i32, signal: Signal) -> bool {
     pid > 1 && kill(Pid::from_raw(pid), signal).is_ok()
 }
 
 /// Text for an exit status: `exited with code 1` or `was killed by SIGKILL`.
-pub(crate) fn describe_exit(status: ExitStatus) -> String {
+pub fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exited with code {code}"),
         (None, Some(number)) => match Signal::try_from(number) {

@@ -5,10 +5,12 @@ const OS_RELEASE: [&str; 2] = ["/etc/os-release", "/usr/lib/os-release"];
 
 /// What pgherd needs on a host.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Software {
+pub enum Software {
     /// PostgreSQL's server of this major version, such as 17; `None`: of any.
     Postgres(Option<u32>),
+    /// The server of etcd.
     Etcd,
+    /// The backup engine pgBackRest.
     Pgbackrest,
     /// The locales of the C library.
     Locales,
@@ -36,7 +38,7 @@ impl Family {
 
 impl Software {
     /// How to install it on this host, as the end of a sentence.
-    pub(crate) fn advice(self) -> String {
+    pub fn advice(self) -> String {
         let os_release = OS_RELEASE.iter().find_map(|path| std::fs::read_to_string(path).ok());
         self.advice_for(os_release.as_deref().and_then(Family::of))
     }

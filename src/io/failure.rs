@@ -15,7 +15,7 @@ pub struct Failure {
 
 /// Exit codes that say more than 1. `pgherdctl` has the same.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum FailureKind {
+pub enum FailureKind {
     /// The command needs other options, or an answer.
     Usage = 2,
     /// The cluster does not accept the token.
@@ -27,11 +27,13 @@ pub(crate) enum FailureKind {
 }
 
 impl Failure {
-    pub(crate) fn new(message: impl Into<String>) -> Self {
+    /// A failure with the exit code 1.
+    pub fn new(message: impl Into<String>) -> Self {
         Self { message: message.into(), source: None, code: 1 }
     }
 
-    pub(crate) fn of_kind(self, kind: FailureKind) -> Self {
+    /// Sets the exit code.
+    pub fn of_kind(self, kind: FailureKind) -> Self {
         Self { code: kind as u8, ..self }
     }
 
@@ -40,13 +42,14 @@ impl Failure {
         self.code
     }
 
-    pub(crate) fn because(self, error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+    /// Adds the cause.
+    pub fn because(self, error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self { source: Some(error.into()), ..self }
     }
 }
 
 /// Returns an error with its causes, on one line.
-pub(crate) fn chain(error: &dyn Error) -> String {
+pub fn chain(error: &dyn Error) -> String {
     causes(error).join(": ")
 }
 

@@ -154,7 +154,7 @@ mod tests {
             return create_directory(&Path::new(&place).join("a/b")).unwrap();
         }
         // All threads of a process have the same umask, so this test runs itself in another process.
-        let again = "umask 0 && exec \"$0\" --exact io::files::tests::only_the_owner_may_write_to_new_directories";
+        let again = "umask 0 && exec \"$0\" --exact files::tests::only_the_owner_may_write_to_new_directories";
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", again]).arg(std::env::current_exe().unwrap()).env(PLACE, dir.path());

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 /// Whether an interface has this address, or the interfaces are not known. A bind would not tell: with
 /// `ip_nonlocal_bind`, which is usual beside a virtual IP address, it succeeds at any address.
-pub(crate) fn is_own(address: IpAddr) -> bool {
+pub fn is_own(address: IpAddr) -> bool {
     let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return true };
     let mut own = interfaces.filter_map(|interface| interface.address);
     address.is_loopback()
@@ -15,7 +15,7 @@ pub(crate) fn is_own(address: IpAddr) -> bool {
 }
 
 /// The addresses of this host's interfaces that others may reach.
-pub(crate) fn addresses() -> Vec<IpAddr> {
+pub fn addresses() -> Vec<IpAddr> {
     let addresses = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|interface| {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));

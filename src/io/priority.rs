@@ -5,20 +5,20 @@ use std::path::Path;
 
 /// Gives the calling thread the highest priority. That needs `CAP_SYS_NICE`, or `LimitNICE=-20` in the agent's systemd
 /// unit; otherwise nothing changes.
-pub(crate) fn raise() {
+pub fn raise() {
     let _ = rustix::process::setpriority_process(None, -20);
 }
 
 /// The same, except under a CPU limit. There, among hundreds of busy processes, Linux may let a thread with a higher
 /// priority wait for seconds, and longer than the others.
-pub(crate) fn raise_unless_limited() {
+pub fn raise_unless_limited() {
     if cpu_limit().is_none() {
         raise();
     }
 }
 
 /// The CPU limit of this process, in thousandths of a core.
-pub(crate) fn cpu_limit() -> Option<u64> {
+pub fn cpu_limit() -> Option<u64> {
     lowest_quota(&fs::read_to_string("/proc/self/cgroup").ok()?, Path::new("/sys/fs/cgroup"))
 }
 

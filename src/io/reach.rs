@@ -13,7 +13,7 @@ const LIMIT: Duration = Duration::from_secs(3);
 /// # Errors
 ///
 /// The reason why there is no connection.
-pub(crate) async fn reach(host: &str, port: u16) -> Result<(), String> {
+pub async fn reach(host: &str, port: u16) -> Result<(), String> {
     match timeout(LIMIT, TcpStream::connect((host, port))).await {
         Ok(connected) => connected.map(drop).map_err(|error| error.to_string()),
         Err(_) => Err("no answer".to_owned()),

@@ -21,9 +21,9 @@ use serde_json::Value;
 use super::failure::Failure;
 use super::repository::RepositoryFiles;
 use super::{files, random, secret_file};
-use crate::cluster::fleet::{FleetRecord, FleetState, Generation, HostReport};
-use crate::config::fleet::FleetConfig;
-use crate::config::secret_files::FileSetting;
+use pgherd_cluster::fleet::{FleetRecord, FleetState, Generation, HostReport};
+use pgherd_config::fleet::FleetConfig;
+use pgherd_config::secret_files::FileSetting;
 
 mod key;
 
@@ -319,7 +319,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::cluster::fleet::DataOrigin;
+    use pgherd_cluster::fleet::DataOrigin;
 
     fn store(directory: &Path, digit: &str) -> RecordStore {
         let text =

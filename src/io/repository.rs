@@ -17,7 +17,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::failure::chain;
 use super::{files, tls};
-use crate::config::fleet::{Bucket, Repository};
+use pgherd_config::fleet::{Bucket, Repository};
 
 /// The time limit of a call.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -44,8 +44,8 @@ pub(crate) enum RepositoryFiles {
 /// The names in a directory.
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
-    pub(crate) files: Vec<String>,
-    pub(crate) directories: Vec<String>,
+    pub files: Vec<String>,
+    pub directories: Vec<String>,
 }
 
 impl RepositoryFiles {

@@ -10,20 +10,17 @@ use tokio::task::{JoinError, JoinHandle};
 type AnyResult = Box<dyn Any + Send>;
 
 /// Starts a task on the current runtime.
-pub(crate) fn task<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+pub fn task<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     task_on(&Handle::current(), future)
 }
 
 /// Starts a task on this runtime.
-pub(crate) fn task_on<T: Send + 'static>(
-    runtime: &Handle,
-    future: impl Future<Output = T> + Send + 'static,
-) -> JoinHandle<T> {
+pub fn task_on<T: Send + 'static>(runtime: &Handle, future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     runtime.spawn(future.boxed())
 }
 
 /// Starts work that may block its thread, such as access to a disk.
-pub(crate) fn blocking<T: Send + 'static>(
+pub fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> + Unpin {
     let work: Box<dyn FnOnce() -> AnyResult + Send> = Box::new(|| Box::new(work()));

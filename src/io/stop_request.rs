@@ -8,7 +8,7 @@ use super::failure::Failure;
 use super::spawn;
 
 /// Listens for the signals. The first one requests a clean stop, the second one an immediate stop.
-pub(crate) struct StopRequest {
+pub struct StopRequest {
     requested: CancellationToken,
     forced: CancellationToken,
     _listener: AbortOnDropHandle<()>,
@@ -16,7 +16,7 @@ pub(crate) struct StopRequest {
 
 impl StopRequest {
     /// Installs the signal handlers.
-    pub(crate) fn listen() -> Result<Self, Failure> {
+    pub fn listen() -> Result<Self, Failure> {
         let open = |kind| signal(kind).map_err(|error| Failure::new("signals cannot be handled").because(error));
         let mut interrupt = open(SignalKind::interrupt())?;
         let mut terminate = open(SignalKind::terminate())?;
@@ -37,17 +37,17 @@ impl StopRequest {
     }
 
     /// Waits for the first signal.
-    pub(crate) async fn requested(&self) {
+    pub async fn requested(&self) {
         self.requested.cancelled().await;
     }
 
     /// Waits for the second signal.
-    pub(crate) async fn forced(&self) {
+    pub async fn forced(&self) {
         self.forced.cancelled().await;
     }
 
     /// Whether the second signal has arrived.
-    pub(crate) fn is_forced(&self) -> bool {
+    pub fn is_forced(&self) -> bool {
         self.forced.is_cancelled()
     }
 }

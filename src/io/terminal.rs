@@ -6,7 +6,7 @@ use nix::sys::termios::{LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
 
 use super::spawn;
 
-use crate::cluster::printable;
+use pgherd_cluster::printable;
 
 /// Disables the echo of typed text until dropped. Ctrl-C ends a process without dropping anything, so the program must
 /// wait for it (`tokio::signal::ctrl_c`) and drop this then.
@@ -55,7 +55,7 @@ fn eprint_now(text: &str) -> std::io::Result<()> {
 
 /// Prints a line to stdout. Write errors are ignored: a command must still end its processes when the terminal or pipe
 /// is closed. Control characters are escaped.
-pub(crate) fn print_line(text: &str) {
+pub fn print_line(text: &str) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{}", printable::lines(text));
     let _ = out.flush();

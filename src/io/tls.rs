@@ -5,11 +5,11 @@
 //! certificates, is within its validity period, and (for servers) has the requested name. `certificate` supports X.509
 //! version 1 and names that are only in the subject; `p521` supports the curve P-521, which ring does not have.
 
-pub(crate) mod authority;
-pub(crate) mod certificate;
-pub(crate) mod host_files;
+pub mod authority;
+pub mod certificate;
+pub mod host_files;
 mod p521;
-pub(crate) mod presented;
+pub mod presented;
 mod private_key;
 mod servers;
 
@@ -31,7 +31,7 @@ use rustls::{
 
 use certificate::{ChainVerifier, Side};
 use servers::{InsecureVerifier, ServerTrust, is_pinned};
-pub(crate) use servers::{PresentedCertificate, TrustedIssuers, custom_verifier};
+pub use servers::{PresentedCertificate, TrustedIssuers, custom_verifier};
 
 /// How much of a file is read, in bytes. The CA bundle of an operating system has about 250 kB. A path may also lead to
 /// a device without an end.
@@ -141,7 +141,7 @@ pub fn install_provider() {
 }
 
 /// Returns the provider for all TLS connections: ring, extended by the curve P-521.
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     Arc::clone(PROVIDER.get_or_init(|| Arc::new(p521::add_to(ring::default_provider()))))
 }
@@ -246,12 +246,12 @@ pub fn common_name(path: &str) -> Result<Option<String>, TlsError> {
 }
 
 /// The common name of a certificate's subject; empty if it has none.
-pub(crate) fn subject_name(certificate: &CertificateDer<'_>) -> String {
+pub fn subject_name(certificate: &CertificateDer<'_>) -> String {
     certificate::common_name(certificate).ok().flatten().unwrap_or_default()
 }
 
 /// Whether a server's certificate is valid for this name or address.
-pub(crate) fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+pub fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let name = rustls::pki_types::ServerName::try_from(host);
     name.is_ok_and(|name| certificate::check_name(certificate, &name).is_ok())
 }
@@ -262,7 +262,7 @@ pub fn ca_verifies(ca: &str, cert: &str) -> Result<bool, TlsError> {
 }
 
 /// Reads a certificate chain with its key. Fails if they do not match.
-pub(crate) fn read_identity(identity: Identity<'_>) -> Result<CertifiedKey, TlsError> {
+pub fn read_identity(identity: Identity<'_>) -> Result<CertifiedKey, TlsError> {
     let unusable = |source| TlsError::Unusable { path: identity.cert.to_owned(), source };
     let chain = read_certificates(identity.cert)?;
     let key_path = identity.key.unwrap_or(identity.cert);
@@ -371,11 +371,11 @@ impl ClientCertVerifier for ClientVerifier {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ciphers;
+    use pgherd_config::ciphers;
 
     #[test]
     fn a_key_of_another_certificate_is_refused_by_name() {
-        let fixture = |name: &str| format!("{}/tests/fixtures/tls/{name}", env!("CARGO_MANIFEST_DIR"));
+        let fixture = |name: &str| format!("{}/tests/fixtures/tls/{name}", pgherd_testing::ROOT);
         let (cert, key) = (fixture("version1.pem"), fixture("plain.pem"));
         assert!(read_identity(Identity { cert: &cert, key: None, password: None }).is_ok());
         let other = read_identity(Identity { cert: &cert, key: Some(&key), password: None });

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::host::{OperationHost, OwnMember};
 use super::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
-use crate::cluster::backup::{Backup, BackupState, BackupWork};
+use pgherd_cluster::backup::{Backup, BackupState, BackupWork};
 
 pub(super) struct RepositoryWork<'a> {
     pub host: &'a dyn OperationHost,

@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep};
 
 use super::procedure::{Next, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
-use crate::cluster::citus::is_removed;
-use crate::cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
-use crate::cluster::{ClusterView, Member};
+use pgherd_cluster::citus::is_removed;
+use pgherd_cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
+use pgherd_cluster::{ClusterView, Member};
 
 pub mod restore;
 #[cfg(test)]

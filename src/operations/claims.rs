@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::operations::order::Claim;
-use crate::cluster::operations::running::{Run, RunOutcome, Runs, SILENCE};
-use crate::dcs::{Dcs, DcsError, update_runs};
+use pgherd_cluster::operations::order::Claim;
+use pgherd_cluster::operations::running::{Run, RunOutcome, Runs, SILENCE};
+use pgherd_dcs::{Dcs, DcsError, update_runs};
 
 /// How often a record is read while it is watched.
 const LOOK_INTERVAL: Duration = Duration::from_millis(300);

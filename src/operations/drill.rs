@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::host::{OperationHost, OwnMember, discard_copy};
 use super::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
-use crate::cluster::operations::running::RunResult;
-use crate::cluster::restore::RestoreOrder;
+use pgherd_cluster::operations::running::RunResult;
+use pgherd_cluster::restore::RestoreOrder;
 
 pub(super) struct BackupDrill<'a> {
     pub host: &'a dyn OperationHost,

@@ -12,14 +12,14 @@ use super::procedure::{Next, Shortfall};
 use super::record::RunRecord;
 use super::rotate::RotationHost;
 use super::sites::SiteHost;
-use crate::cluster::backup::{BackupState, BackupWork};
-use crate::cluster::citus::origin::RestorePart;
-use crate::cluster::lost_tables::{RecoveredTables, TableSelection};
-use crate::cluster::operations::order::{Order, RecoverOrder};
-use crate::cluster::operations::running::RunState;
-use crate::cluster::restore::{RestoreOrder, RestoreReport};
-use crate::cluster::upgrade::{Rehearsal, UpgradeObstacle, UpgradeOrder};
-use crate::cluster::{ClusterView, HistoryLine, Member, MemberName, Role, SystemId, Timeline};
+use pgherd_cluster::backup::{BackupState, BackupWork};
+use pgherd_cluster::citus::origin::RestorePart;
+use pgherd_cluster::lost_tables::{RecoveredTables, TableSelection};
+use pgherd_cluster::operations::order::{Order, RecoverOrder};
+use pgherd_cluster::operations::running::RunState;
+use pgherd_cluster::restore::{RestoreOrder, RestoreReport};
+use pgherd_cluster::upgrade::{Rehearsal, UpgradeObstacle, UpgradeOrder};
+use pgherd_cluster::{ClusterView, HistoryLine, Member, MemberName, Role, SystemId, Timeline};
 
 /// How long a cluster may take to have a writable leader again: a lease ends, and a server recovers from a crash.
 pub(super) const LEADER_LIMIT: Duration = Duration::from_secs(180);

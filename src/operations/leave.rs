@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
-use crate::cluster::{ClusterView, MemberName};
+use pgherd_cluster::{ClusterView, MemberName};
 
 /// How long a member may take to stop: the last checkpoint can be large.
 const STOP_LIMIT: Duration = Duration::from_secs(900);

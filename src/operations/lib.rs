@@ -9,10 +9,10 @@
 //! To add an operation of the agent, write its file, give it a variant and a row in `cluster/operations/order.rs`, and
 //! a line in [`carry_out`]. `POST /operations` and `pgherdctl op` know it then.
 
-use crate::cluster::backup::BackupWork;
-use crate::cluster::operations::order::Order;
-use crate::cluster::operations::running::{RunOutcome, RunResult};
-use crate::cluster::sites::contact::SiteOrderKind;
+use pgherd_cluster::backup::BackupWork;
+use pgherd_cluster::operations::order::Order;
+use pgherd_cluster::operations::running::{RunOutcome, RunResult};
+use pgherd_cluster::sites::contact::SiteOrderKind;
 
 pub mod claims;
 pub mod host;

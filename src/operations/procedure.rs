@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::record::RunRecord;
-use crate::cluster::operations::running::{RunOutcome, RunResult};
+use pgherd_cluster::operations::running::{RunOutcome, RunResult};
 
 /// The phases of a long operation, and the state that it promises.
 #[expect(async_fn_in_trait, reason = "the futures of the agent's procedures are `Send`, those of `pgherdctl` are not")]

@@ -15,10 +15,10 @@ use tracing::{info, warn};
 use super::host::OperationHost;
 use super::record::{OpenError, RecordStore, RunOrigin, RunRecord, is_denial};
 use super::{carry_out, claims};
-use crate::cluster::operations::order::{Claim, Order, OrderTerms, Precedence};
-use crate::cluster::operations::running::{CANCELLED, RENEWAL, Run, RunOutcome, RunResult, RunState, Runs};
-use crate::dcs::{DcsError, update_runs};
-use crate::io::random;
+use pgherd_cluster::operations::order::{Claim, Order, OrderTerms, Precedence};
+use pgherd_cluster::operations::running::{CANCELLED, RENEWAL, Run, RunOutcome, RunResult, RunState, Runs};
+use pgherd_dcs::{DcsError, update_runs};
+use pgherd_io::random;
 
 /// How many orders can wait for their turn.
 const MAX_WAITING: usize = 8;

@@ -13,11 +13,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 use super::claims;
-use crate::cluster::operations::running::{CANCELLED, RENEWAL, Run, RunOutcome, RunState, Runs};
-use crate::cluster::operations::step::RunStep;
-use crate::cluster::{Operation, Operations};
-use crate::dcs::{Dcs, DcsError, update_operations, update_runs};
-use crate::io::clock::Clock;
+use pgherd_cluster::operations::running::{CANCELLED, RENEWAL, Run, RunOutcome, RunState, Runs};
+use pgherd_cluster::operations::step::RunStep;
+use pgherd_cluster::{Operation, Operations};
+use pgherd_dcs::{Dcs, DcsError, update_operations, update_runs};
+use pgherd_io::clock::Clock;
 
 /// How long a write may take.
 const WRITE_LIMIT: Duration = Duration::from_secs(4);
@@ -76,7 +76,7 @@ pub struct RunRecord {
 }
 
 impl RunRecord {
-    /// Writes nothing yet. `hold`: see [`OrderTerms::hold`](crate::cluster::operations::order::OrderTerms::hold).
+    /// Writes nothing yet. `hold`: see [`OrderTerms::hold`](pgherd_cluster::operations::order::OrderTerms::hold).
     pub fn new(store: RecordStore, run: Run, origin: RunOrigin, hold: bool) -> Self {
         let go = CancellationToken::new();
         if !hold {

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::host::{LEADER_LIMIT, OperationHost, OwnMember, PUBLISH_LIMIT, discard_copy};
 use super::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
-use crate::cluster::operations::order::RecoverOrder;
-use crate::cluster::operations::running::RunResult;
+use pgherd_cluster::operations::order::RecoverOrder;
+use pgherd_cluster::operations::running::RunResult;
 
 pub(super) struct TableRecovery<'a> {
     pub host: &'a dyn OperationHost,

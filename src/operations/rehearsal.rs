@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::host::{OperationHost, OwnMember};
 use super::procedure::{Next, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
-use crate::cluster::upgrade::{Rehearsal, UpgradeOrder};
+use pgherd_cluster::upgrade::{Rehearsal, UpgradeOrder};
 
 pub(super) struct UpgradeRehearsal<'a> {
     pub host: &'a dyn OperationHost,

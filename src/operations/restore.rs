@@ -14,10 +14,10 @@ use super::citus::restore::{GroupsHost, await_turn};
 use super::host::{LEADER_LIMIT, OperationHost, OwnMember, PUBLISH_LIMIT, discard_copy};
 use super::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
-use crate::cluster::citus::origin::RestorePart;
-use crate::cluster::operations::running::RunResult;
-use crate::cluster::restore::{RestoreOrder, RestoreReport};
-use crate::cluster::{ClusterView, History, Lsn, Timeline};
+use pgherd_cluster::citus::origin::RestorePart;
+use pgherd_cluster::operations::running::RunResult;
+use pgherd_cluster::restore::{RestoreOrder, RestoreReport};
+use pgherd_cluster::{ClusterView, History, Lsn, Timeline};
 
 pub(super) struct ClusterRestore<'a> {
     pub host: &'a dyn OperationHost,

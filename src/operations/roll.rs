@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
-use crate::cluster::MemberName;
+use pgherd_cluster::MemberName;
 
 /// A phase of `roll`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use super::procedure::{Next, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
-use crate::cluster::MemberName;
-use crate::cluster::operations::running::RunResult;
-use crate::cluster::rotation::{HostReport, RotationOrder, Stage, StagedAuthority, USUAL_WAIT, not_replaced};
+use pgherd_cluster::MemberName;
+use pgherd_cluster::operations::running::RunResult;
+use pgherd_cluster::rotation::{HostReport, RotationOrder, Stage, StagedAuthority, USUAL_WAIT, not_replaced};
 
 /// How often the same phase is performed in a row. A host may restart during one.
 const MAX_TRIES: u32 = 8;

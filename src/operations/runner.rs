@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep};
 
 use super::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::{RunOrigin, RunRecord};
-use crate::cluster::operations::order::Claim;
-use crate::cluster::operations::running::{RunOutcome, RunResult};
+use pgherd_cluster::operations::order::Claim;
+use pgherd_cluster::operations::running::{RunOutcome, RunResult};
 
 /// The shortest and the longest time between two looks. It grows with the wait, at first a part of an outage.
 const LOOK_INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(500)];

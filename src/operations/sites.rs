@@ -9,8 +9,8 @@ use tokio::time::sleep;
 
 use super::procedure::{Next, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
-use crate::cluster::sites::conditions::Sites;
-use crate::cluster::sites::contact::{Closed, SILENT_AFTER_MS, SiteOrder, SiteOrderKind, SiteState};
+use pgherd_cluster::sites::conditions::Sites;
+use pgherd_cluster::sites::contact::{Closed, SILENT_AFTER_MS, SiteOrder, SiteOrderKind, SiteState};
 
 /// How long a switchover waits for the standby site, while clients are served.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(10);

@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 use super::host::{LEADER_LIMIT, OperationHost, OwnMember, PUBLISH_LIMIT, discard_copy};
 use super::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
-use crate::cluster::backup::BackupState;
-use crate::cluster::operations::running::RunResult;
-use crate::cluster::upgrade::{UpgradeOrder, UpgradeReport};
-use crate::cluster::{ClusterView, MemberName, MemberReport, SystemId};
-use crate::config::Dynamic;
+use pgherd_cluster::backup::BackupState;
+use pgherd_cluster::operations::running::RunResult;
+use pgherd_cluster::upgrade::{UpgradeOrder, UpgradeReport};
+use pgherd_cluster::{ClusterView, MemberName, MemberReport, SystemId};
+use pgherd_config::Dynamic;
 
 /// How long the loop may take to lead with the new data, after it has started PostgreSQL on them.
 const START_LIMIT: Duration = Duration::from_secs(30);

@@ -14,8 +14,8 @@ use super::client::connection::{self, CONNECT_LIMIT, PgSession};
 use super::client::passwords;
 use super::client::pgpass::{ConnParams, escape_value};
 use super::installation::Installation;
-use crate::cluster::Upstream;
-use crate::cluster::citus::{COORDINATOR, CitusMetadata, DistNode, NodeAddress, NodeAnswer};
+use pgherd_cluster::Upstream;
+use pgherd_cluster::citus::{COORDINATOR, CitusMetadata, DistNode, NodeAddress, NodeAnswer};
 
 pub mod authinfo;
 pub mod logins;

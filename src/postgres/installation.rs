@@ -12,9 +12,9 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{ControlData, CopyProgress, LostCommits, PostgresState, Upstream};
-use crate::config::by_role::SettingsRole;
-use crate::config::{self, Credentials, PostgresConfig};
+use pgherd_cluster::{ControlData, CopyProgress, LostCommits, PostgresState, Upstream};
+use pgherd_config::by_role::SettingsRole;
+use pgherd_config::{self as config, Credentials, PostgresConfig};
 
 use super::client::connection::{self, CONNECT_LIMIT, ConnectionFailure, OPTIONS};
 pub use super::client::connection::{PgSession, describe};
@@ -593,8 +593,8 @@ fn program_major(path: &Path) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::client::wire::ConnectionTarget;
-    use crate::postgres::conf::parameters::tests::config;
+    use crate::client::wire::ConnectionTarget;
+    use pgherd_config::fixtures::config;
 
     #[test]
     fn a_relative_password_file_path_becomes_absolute() {

@@ -31,13 +31,13 @@ use async_trait::async_trait;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
-pub use crate::cluster::server::{
+pub use pgherd_cluster::server::{
     Callback, Divergence, FollowChange, Recovery, RewindOutcome, SlotSync, StartOutcome, StopMode, StopProgress,
     WantedSlot,
 };
-use crate::cluster::{HistoryLine, InstanceState, Role, SlotCopyUpdate, Timeline, Upstream};
-use crate::config::PostgresConfig;
-use crate::io::spawn;
+use pgherd_cluster::{HistoryLine, InstanceState, Role, SlotCopyUpdate, Timeline, Upstream};
+use pgherd_config::PostgresConfig;
+use pgherd_io::spawn;
 
 /// Why an operation on the server failed, in words an operator can act on.
 #[derive(Debug, thiserror::Error)]

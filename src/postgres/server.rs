@@ -42,14 +42,14 @@ use tokio_postgres::Client;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cluster::faulty_setting::FaultySetting;
-use crate::cluster::{
+use pgherd_cluster::faulty_setting::FaultySetting;
+use pgherd_cluster::{
     Archiving, ControlData, HistoryLine, InstanceState, Lsn, PendingValue, PostgresState, Role, SlotCopyUpdate,
     Timeline, UnfinishedJob, Upstream, WalOnDisk,
 };
-use crate::config::by_role::SettingsRole;
-use crate::config::{BootstrapConfig, PostgresConfig};
-use crate::io::spawn;
+use pgherd_config::by_role::SettingsRole;
+use pgherd_config::{BootstrapConfig, PostgresConfig};
+use pgherd_io::spawn;
 
 use super::client::connection::{self, CONNECT_LIMIT, ConnectionFailure, PgSession, SessionPool};
 use super::client::{primary_check, query};

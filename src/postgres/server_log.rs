@@ -17,8 +17,8 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::event::short;
-use crate::cluster::redact;
+use pgherd_cluster::event::short;
+use pgherd_cluster::redact;
 
 use super::configured;
 use super::installation::Installation;
@@ -522,7 +522,7 @@ mod tests {
     fn fuzz_server_log() {
         let csv = "2024-01-31 17:02:11.204 CET,,,7,,a.b,1,,x,,0,LOG,00000,\"could not open \"\"a\"\"\",,,,,\n";
         let json = r#"{"timestamp":"2024-01-31 17:02:11.204 CET","error_severity":"PANIC","message":"x\u00e9\n"}"#;
-        crate::fuzz::run("server_log", [PLAIN, csv, &format!("{json}\n")], |input| {
+        pgherd_testing::fuzz::run("server_log", [PLAIN, csv, &format!("{json}\n")], |input| {
             let mut found = String::new();
             for destination in ["stderr", "csvlog", "jsonlog"] {
                 let files = LogFiles::new(PathBuf::new(), "pg.log", destination, TimeZone::UTC);

@@ -10,8 +10,8 @@ use futures::future::join_all;
 use tokio_postgres::Client;
 use tokio_postgres::types::{ToSql, Type};
 
-use crate::cluster::slots::{SlotContext, SlotStep, plan};
-use crate::cluster::{Lsn, SlotSync};
+use pgherd_cluster::slots::{SlotContext, SlotStep, plan};
+use pgherd_cluster::{Lsn, SlotSync};
 
 use super::PgError;
 use super::client::connection::in_time;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::io::files;
+use pgherd_io::files;
 
 use super::PgError;
 

@@ -1,4 +1,4 @@
 //! What the agent and the service for etcd share as services: messages to systemd, and the change to a new program.
 
-pub(crate) mod notify;
-pub(crate) mod replacement;
+pub mod notify;
+pub mod replacement;

@@ -9,24 +9,24 @@ use std::time::Duration;
 use nix::time::{ClockId, clock_gettime};
 use tracing::{debug, warn};
 
-use crate::cluster::printable;
-use crate::config::overlay::EnvVars;
+use pgherd_cluster::printable;
+use pgherd_config::overlay::EnvVars;
 
 /// Time between two updates of the status.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The variable with the socket's name. Child processes must not inherit it: systemd expects messages from the agent
 /// only.
-pub(crate) const VARIABLE: &str = "NOTIFY_SOCKET";
+pub const VARIABLE: &str = "NOTIFY_SOCKET";
 
 /// Returns the socket's name; `None` if there is none.
-pub(crate) fn socket_name(environment: &EnvVars) -> Option<String> {
+pub fn socket_name(environment: &EnvVars) -> Option<String> {
     environment.get(VARIABLE).filter(|name| !name.is_empty()).cloned()
 }
 
 /// Returns how often systemd must hear from this process: twice within `WatchdogSec=` of the unit. `None`: systemd does
 /// not expect it.
-pub(crate) fn watchdog_interval(environment: &EnvVars) -> Option<Duration> {
+pub fn watchdog_interval(environment: &EnvVars) -> Option<Duration> {
     let number = |name: &str| environment.get(name).and_then(|text| text.parse::<u64>().ok());
     // The variables may have been inherited from another service.
     let is_ours = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
@@ -34,7 +34,7 @@ pub(crate) fn watchdog_interval(environment: &EnvVars) -> Option<Duration> {
 }
 
 /// The connection to systemd.
-pub(crate) struct Notify {
+pub struct Notify {
     socket: Option<UnixDatagram>,
     watchdog_interval: Option<Duration>,
 }
@@ -42,7 +42,7 @@ pub(crate) struct Notify {
 impl Notify {
     /// Opens the socket, a path or an abstract name (`@name`). Must be called after the log is started, which reports
     /// errors.
-    pub(crate) fn new(name: Option<&str>) -> Self {
+    pub fn new(name: Option<&str>) -> Self {
         let socket = name.and_then(|name| {
             let opened = open(name);
             opened.inspect_err(|error| warn!("systemd cannot be notified: {VARIABLE}={name}: {error}")).ok()
@@ -51,14 +51,14 @@ impl Notify {
     }
 
     /// Sets the result of [`watchdog_interval`].
-    pub(crate) fn with_watchdog(mut self, interval: Option<Duration>) -> Self {
+    pub fn with_watchdog(mut self, interval: Option<Duration>) -> Self {
         self.watchdog_interval = interval;
         self
     }
 
     /// Notifies systemd regularly for as long as the agent `works`. systemd kills an agent that is silent for too long,
     /// and starts it again. Returns at once if systemd does not expect this.
-    pub(crate) async fn keep_alive(&self, works: impl Fn() -> bool) {
+    pub async fn keep_alive(&self, works: impl Fn() -> bool) {
         let Some(interval) = self.watchdog_interval.filter(|_| self.socket.is_some()) else { return };
         loop {
             let is_working = works();
@@ -71,7 +71,7 @@ impl Notify {
     }
 
     /// Keeps the line of `systemctl status` up to date. Returns at once if there is no systemd.
-    pub(crate) async fn show_status(&self, status: impl Fn() -> String) {
+    pub async fn show_status(&self, status: impl Fn() -> String) {
         while self.socket.is_some() {
             tokio::time::sleep(STATUS_INTERVAL).await;
             self.send(&format!("STATUS={}", printable::line(&status())));
@@ -79,12 +79,16 @@ impl Notify {
     }
 
     /// The agent is ready, after the start or a reload.
-    pub(crate) fn ready(&self) {
-        self.send(&format!("READY=1\nMAINPID={}\nSTATUS=pgherd {} is running", std::process::id(), crate::VERSION));
+    pub fn ready(&self) {
+        self.send(&format!(
+            "READY=1\nMAINPID={}\nSTATUS=pgherd {} is running",
+            std::process::id(),
+            pgherd_cluster::VERSION
+        ));
     }
 
     /// A reload has started.
-    pub(crate) fn reloading(&self) {
+    pub fn reloading(&self) {
         // The time tells systemd to which reload the message belongs.
         let micros =
             clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(0, |now| now.tv_sec() * 1_000_000 + now.tv_nsec() / 1000);
@@ -92,12 +96,12 @@ impl Notify {
     }
 
     /// The agent is shutting down.
-    pub(crate) fn stopping(&self) {
+    pub fn stopping(&self) {
         self.send("STOPPING=1\nSTATUS=stopping PostgreSQL");
     }
 
     /// Sends lines such as `READY=1`.
-    pub(crate) fn send(&self, message: &str) {
+    pub fn send(&self, message: &str) {
         let Some(socket) = &self.socket else { return };
         if let Err(error) = socket.send(message.as_bytes()) {
             debug!("a message to systemd was not sent: {message:?}: {error}");

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::postgres::processes::programs::Program;
+use pgherd_postgres::processes::programs::Program;
 
 /// How long the new program may take to print its version.
 const VERSION_LIMIT: Duration = Duration::from_secs(3);
@@ -18,24 +18,25 @@ const VERSION_LIMIT: Duration = Duration::from_secs(3);
 const RUNNING: &str = "/proc/self/exe";
 
 /// The program file of this agent.
-pub(crate) struct AgentProgram {
+pub struct AgentProgram {
     /// `None`: the system does not tell it.
     path: Option<PathBuf>,
     /// SIGTERM and SIGINT cancel it.
     signalled: CancellationToken,
     /// Ends the loop, for a signal or for a restart.
-    pub(crate) stop: CancellationToken,
+    pub stop: CancellationToken,
     is_requested: AtomicBool,
 }
 
 impl AgentProgram {
-    pub(crate) fn new(signalled: &CancellationToken) -> Self {
+    /// `signalled` is cancelled when the service is told to end.
+    pub fn new(signalled: &CancellationToken) -> Self {
         let (path, stop) = (std::env::current_exe().ok(), signalled.child_token());
         Self { path, signalled: signalled.clone(), stop, is_requested: AtomicBool::new(false) }
     }
 
     /// The version of the file, if it is another program than the running one and works.
-    pub(crate) async fn replaced_version(&self) -> Option<String> {
+    pub async fn replaced_version(&self) -> Option<String> {
         let file = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
         let is_replaced = file(self.path.as_ref()?)? != file(Path::new(RUNNING))?;
         if is_replaced { self.version().await.ok() } else { None }
@@ -50,7 +51,7 @@ impl AgentProgram {
     }
 
     /// Ends the agent as SIGTERM does, to run the file afterwards. Returns its version.
-    pub(crate) async fn restart(&self) -> Result<String, String> {
+    pub async fn restart(&self) -> Result<String, String> {
         let version = self.version().await?;
         self.is_requested.store(true, Ordering::SeqCst);
         self.stop.cancel();
@@ -58,7 +59,7 @@ impl AgentProgram {
     }
 
     /// The file to run when the agent has ended. A signal in the meantime has priority.
-    pub(crate) fn next(&self) -> Option<&Path> {
+    pub fn next(&self) -> Option<&Path> {
         self.path.as_deref().filter(|_| self.is_requested.load(Ordering::SeqCst) && !self.signalled.is_cancelled())
     }
 }

@@ -4,14 +4,14 @@ use std::error::Error as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::api::invitation::JoinAnswer;
-use crate::cluster::citus::COORDINATOR;
-use crate::cluster::printable;
-use crate::config::backup::{PRESENCE_INTERVAL, presence_file, shell_quote};
-use crate::config::citus::stanza_of;
-use crate::io::clock::{Clock as _, SystemClock};
-use crate::io::distribution::Software;
-use crate::io::failure::Failure;
+use pgherd_api::invitation::JoinAnswer;
+use pgherd_cluster::citus::COORDINATOR;
+use pgherd_cluster::printable;
+use pgherd_config::backup::{PRESENCE_INTERVAL, presence_file, shell_quote};
+use pgherd_config::citus::stanza_of;
+use pgherd_io::clock::{Clock as _, SystemClock};
+use pgherd_io::distribution::Software;
+use pgherd_io::failure::Failure;
 
 use super::files::Writer;
 use super::{output, say};

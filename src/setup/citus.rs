@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::agent::commands::cli::{InitArgs, JoinArgs};
-use crate::api::invitation::JoinAnswer;
-use crate::cluster::citus::joining::{FirstData, GroupState, keys_of, lack_of_route};
-use crate::cluster::citus::{COORDINATOR, is_removed};
-use crate::cluster::printable;
-use crate::config::backup::{BACKUP_METHOD, shell_quote};
-use crate::config::citus::stanza_of;
-use crate::config::{CitusConfig, LocalConfig};
-use crate::ctl::view::groups_report;
-use crate::io::failure::{Failure, FailureKind, chain};
-use crate::postgres::create::last_commit;
-use crate::postgres::version;
+use pgherd_agent::commands::cli::{InitArgs, JoinArgs};
+use pgherd_answers::view::groups_report;
+use pgherd_api::invitation::JoinAnswer;
+use pgherd_cluster::citus::joining::{FirstData, GroupState, keys_of, lack_of_route};
+use pgherd_cluster::citus::{COORDINATOR, is_removed};
+use pgherd_cluster::printable;
+use pgherd_config::backup::{BACKUP_METHOD, shell_quote};
+use pgherd_config::citus::stanza_of;
+use pgherd_config::{CitusConfig, LocalConfig};
+use pgherd_io::failure::{Failure, FailureKind, chain};
+use pgherd_postgres::create::last_commit;
+use pgherd_postgres::version;
 
 use super::backups::{Backups, repository};
 use super::files::Writer;

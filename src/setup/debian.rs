@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::io::failure::{Failure, FailureKind};
+use pgherd_io::failure::{Failure, FailureKind};
 
 use super::files::Writer;
 use super::{output, say};

@@ -5,12 +5,12 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::config::new_member::{Inheritance, OWN_ROLES};
-use crate::io::failure::Failure;
-use crate::io::secret_file;
-use crate::postgres::create::adoption::{self, OldSettings};
-use crate::postgres::data::data_dir::is_recovery_configured;
-use crate::postgres::version;
+use pgherd_config::new_member::{Inheritance, OWN_ROLES};
+use pgherd_io::failure::Failure;
+use pgherd_io::secret_file;
+use pgherd_postgres::create::adoption::{self, OldSettings};
+use pgherd_postgres::data::data_dir::is_recovery_configured;
+use pgherd_postgres::version;
 
 use super::debian::DebianServer;
 use super::files::Writer;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::cluster::citus::COORDINATOR;
-use crate::config::secret_files::FileSetting;
-use crate::config::{DcsConfig, LocalConfig, OperatorConfig};
-use crate::dcs::{self, ClusterLocation, Dcs, DcsError, Timing};
-use crate::io::failure::Failure;
-use crate::io::{files, secret_file};
+use pgherd_cluster::citus::COORDINATOR;
+use pgherd_config::secret_files::FileSetting;
+use pgherd_config::{DcsConfig, LocalConfig, OperatorConfig};
+use pgherd_dcs::{self as dcs, ClusterLocation, Dcs, DcsError, Timing};
+use pgherd_io::failure::Failure;
+use pgherd_io::{files, secret_file};
 
 /// The time limit for the look at the DCS.
 const LIMIT: Duration = Duration::from_secs(5);
@@ -104,7 +104,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::io::failure::chain;
+    use pgherd_io::failure::chain;
 
     #[test]
     fn a_url_or_a_file_names_the_dcs() {

@@ -8,10 +8,10 @@ use std::process::Command;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::User;
 
-use crate::io::child::as_user;
-use crate::io::failure::Failure;
-use crate::io::tls::authority::KeyedCertificate;
-use crate::io::{files, random};
+use pgherd_io::child::as_user;
+use pgherd_io::failure::Failure;
+use pgherd_io::tls::authority::KeyedCertificate;
+use pgherd_io::{files, random};
 
 /// Who may read a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

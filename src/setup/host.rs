@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{User, geteuid};
 
-use crate::agent::commands::cli::HostArgs;
-use crate::agent::commands::generate::this_host;
-use crate::agent::commands::host_probe::server_version;
-use crate::cluster::printable;
-use crate::config::LocalConfig;
-use crate::config::address::split_host_port;
-use crate::config::backup::shell_quote;
-use crate::config::new_member::{HostSettings, NAME_RULE, is_name};
-use crate::etcd::settings::EtcdSettings;
-use crate::io::distribution::Software;
-use crate::io::failure::{Failure, FailureKind};
-use crate::io::interfaces::{self, is_own};
-use crate::postgres::installation;
+use pgherd_agent::commands::cli::HostArgs;
+use pgherd_agent::commands::generate::this_host;
+use pgherd_agent::commands::host_probe::server_version;
+use pgherd_cluster::printable;
+use pgherd_config::LocalConfig;
+use pgherd_config::address::split_host_port;
+use pgherd_config::backup::shell_quote;
+use pgherd_config::new_member::{HostSettings, NAME_RULE, is_name};
+use pgherd_etcd::settings::EtcdSettings;
+use pgherd_io::distribution::Software;
+use pgherd_io::failure::{Failure, FailureKind};
+use pgherd_io::interfaces::{self, is_own};
+use pgherd_postgres::installation;
 
 use super::files::Writer;
 use super::output;

@@ -4,28 +4,28 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
 
-use crate::agent::commands::cli::{HostArgs, InitArgs};
-use crate::api::invitation::{Authority, TOKEN_VARIABLE};
-use crate::cluster::citus::COORDINATOR;
-use crate::cluster::operations::invitations::{USUAL_SECONDS, USUAL_USES};
-use crate::cluster::sites::SITES;
-use crate::cluster::{Operation, Operations};
-use crate::config::LocalConfig;
-use crate::config::backup::{ACCEPT_LOSS, BACKUP_METHOD, shell_quote};
-use crate::config::citus::new_member::make_coordinator;
-use crate::config::citus::stanza_of;
-use crate::config::generate::{allow_usual_locks, map_at, protect_consumers};
-use crate::config::new_member::{
+use pgherd_agent::commands::cli::{HostArgs, InitArgs};
+use pgherd_api::invitation::{Authority, TOKEN_VARIABLE};
+use pgherd_cluster::citus::COORDINATOR;
+use pgherd_cluster::operations::invitations::{USUAL_SECONDS, USUAL_USES};
+use pgherd_cluster::sites::SITES;
+use pgherd_cluster::{Operation, Operations};
+use pgherd_config::LocalConfig;
+use pgherd_config::backup::{ACCEPT_LOSS, BACKUP_METHOD, shell_quote};
+use pgherd_config::citus::new_member::make_coordinator;
+use pgherd_config::citus::stanza_of;
+use pgherd_config::generate::{allow_usual_locks, map_at, protect_consumers};
+use pgherd_config::new_member::{
     ARBITER_SETTINGS, ETCD_SETTINGS, PASSWORDS, add_backups, inherit, new_member, replace_dcs,
 };
-use crate::dcs::update_operations;
-use crate::etcd;
-use crate::io::clock::{Clock as _, SystemClock};
-use crate::io::failure::{Failure, FailureKind};
-use crate::io::stop_request::StopRequest;
-use crate::io::tls::authority::{KeyedCertificate, SigningAuthority};
-use crate::io::{files, random};
-use crate::postgres::version;
+use pgherd_dcs::update_operations;
+use pgherd_etcd as etcd;
+use pgherd_io::clock::{Clock as _, SystemClock};
+use pgherd_io::failure::{Failure, FailureKind};
+use pgherd_io::stop_request::StopRequest;
+use pgherd_io::tls::authority::{KeyedCertificate, SigningAuthority};
+use pgherd_io::{files, random};
+use pgherd_postgres::version;
 
 use super::backups::{Backups, repository};
 use super::debian::DebianServer;

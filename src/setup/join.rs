@@ -9,17 +9,17 @@ use futures::future::OptionFuture;
 use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
 
-use crate::agent::commands::cli::JoinArgs;
-use crate::agent::service::departure;
-use crate::api::invitation::{Invitation, JoinAnswer, TOKEN_VARIABLE};
-use crate::config::backup::BACKUP_METHOD;
-use crate::config::etcd_servers::ServerList;
-use crate::config::generate::map_at;
-use crate::config::{LocalConfig, merge};
-use crate::etcd::settings::{EtcdSettings, forget_removal};
-use crate::io::failure::{Failure, FailureKind};
-use crate::io::stop_request::StopRequest;
-use crate::io::tls::host_files::{CERTIFICATE, KEY};
+use pgherd_agent::commands::cli::JoinArgs;
+use pgherd_agent::service::departure;
+use pgherd_api::invitation::{Invitation, JoinAnswer, TOKEN_VARIABLE};
+use pgherd_config::backup::BACKUP_METHOD;
+use pgherd_config::etcd_servers::ServerList;
+use pgherd_config::generate::map_at;
+use pgherd_config::{LocalConfig, merge};
+use pgherd_etcd::settings::{EtcdSettings, forget_removal};
+use pgherd_io::failure::{Failure, FailureKind};
+use pgherd_io::stop_request::StopRequest;
+use pgherd_io::tls::host_files::{CERTIFICATE, KEY};
 
 use super::debian::DebianServer;
 use super::files::{Access, Writer, has_content};

@@ -1,8 +1,8 @@
 //! Files of an earlier cluster on this host. A new cluster must not mix with them.
 
-use crate::api::invitation::Invitation;
-use crate::io::failure::Failure;
-use crate::io::tls;
+use pgherd_api::invitation::Invitation;
+use pgherd_io::failure::Failure;
+use pgherd_io::tls;
 
 use super::files::has_content;
 use super::places::Places;

@@ -29,15 +29,15 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Map, Value, json};
 
-use crate::api::Client;
-use crate::config::generate::layout;
-use crate::config::new_member::{HEADING, etcd_section};
-use crate::config::{CtlConfig, LocalConfig, yaml};
-use crate::etcd::settings::EtcdSettings;
-use crate::io::failure::{Failure, FailureKind};
-use crate::io::terminal::print_line;
-use crate::io::tls::authority::KeyedCertificate;
-use crate::io::tls::host_files::HostFiles;
+use pgherd_api::Client;
+use pgherd_config::generate::layout;
+use pgherd_config::new_member::{HEADING, etcd_section};
+use pgherd_config::{CtlConfig, LocalConfig, yaml};
+use pgherd_etcd::settings::EtcdSettings;
+use pgherd_io::failure::{Failure, FailureKind};
+use pgherd_io::terminal::print_line;
+use pgherd_io::tls::authority::KeyedCertificate;
+use pgherd_io::tls::host_files::HostFiles;
 
 use files::{Access, Writer};
 use host::Host;

@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use crate::config::LocalConfig;
-use crate::io::failure::Failure;
-use crate::io::files;
+use pgherd_config::LocalConfig;
+use pgherd_io::failure::Failure;
+use pgherd_io::files;
 
 /// The drop-in for the member of this cluster.
 pub(super) fn drop_in_file(cluster: &str) -> PathBuf {

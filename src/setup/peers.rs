@@ -7,14 +7,14 @@ use std::process::Command;
 
 use futures::future::join_all;
 
-use crate::api::invitation::{JoinAnswer, JoinService};
-use crate::config::address::join_host_port;
-use crate::ctl::view::bytes;
-use crate::etcd;
-use crate::io::distribution::Software;
-use crate::io::failure::{Failure, FailureKind};
-use crate::io::files;
-use crate::io::reach::reach;
+use pgherd_answers::view::bytes;
+use pgherd_api::invitation::{JoinAnswer, JoinService};
+use pgherd_config::address::join_host_port;
+use pgherd_etcd as etcd;
+use pgherd_io::distribution::Software;
+use pgherd_io::failure::{Failure, FailureKind};
+use pgherd_io::files;
+use pgherd_io::reach::reach;
 
 use super::host::occupied;
 

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::User;
 
-use crate::config::backup::shell_quote;
-use crate::config::etcd_servers::{STATE_DIRECTORY, ServerList};
-use crate::config::new_member::{ARBITER_SETTINGS, ETCD_SETTINGS};
-use crate::io::failure::Failure;
+use pgherd_config::backup::shell_quote;
+use pgherd_config::etcd_servers::{STATE_DIRECTORY, ServerList};
+use pgherd_config::new_member::{ARBITER_SETTINGS, ETCD_SETTINGS};
+use pgherd_io::failure::Failure;
 
 use super::files::has_content;
 

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use jiff::Zoned;
 
-use crate::agent::commands::cli::ResetArgs;
-use crate::config::LocalConfig;
-use crate::etcd::OwnEtcd;
-use crate::io::failure::Failure;
-use crate::io::files;
-use crate::io::tls::host_files;
-use crate::postgres::data::data_dir_removal::failed_copies;
-use crate::postgres::version;
+use pgherd_agent::commands::cli::ResetArgs;
+use pgherd_config::LocalConfig;
+use pgherd_etcd::OwnEtcd;
+use pgherd_io::failure::Failure;
+use pgherd_io::files;
+use pgherd_io::tls::host_files;
+use pgherd_postgres::data::data_dir_removal::failed_copies;
+use pgherd_postgres::version;
 
 use super::files::Writer;
 use super::host::{self, MAJOR, Programs};

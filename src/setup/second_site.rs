@@ -3,13 +3,13 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::agent::commands::cli::{InitArgs, JoinArgs};
-use crate::api::invitation::JoinAnswer;
-use crate::config::generate::map_at;
-use crate::config::merge;
-use crate::config::new_member::{add_backups, etcd_section};
-use crate::etcd;
-use crate::io::failure::{Failure, FailureKind};
+use pgherd_agent::commands::cli::{InitArgs, JoinArgs};
+use pgherd_api::invitation::JoinAnswer;
+use pgherd_config::generate::map_at;
+use pgherd_config::merge;
+use pgherd_config::new_member::{add_backups, etcd_section};
+use pgherd_etcd as etcd;
+use pgherd_io::failure::{Failure, FailureKind};
 
 use super::backups::{Backups, repository};
 use super::debian::DebianServer;

@@ -16,15 +16,15 @@ use serde_json::Value;
 use tokio::net::UnixDatagram;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::{Client, NodeStatus};
-use crate::cluster::{CopyProgress, MemberReport, printable};
-use crate::config::LocalConfig;
-use crate::ctl::view::copied;
-use crate::io::child::{Child, describe_exit};
-use crate::io::failure::{Failure, FailureKind};
-use crate::io::random;
-use crate::io::stop_request::StopRequest;
-use crate::service::notify;
+use pgherd_answers::view::copied;
+use pgherd_api::{Client, NodeStatus};
+use pgherd_cluster::{CopyProgress, MemberReport, printable};
+use pgherd_config::LocalConfig;
+use pgherd_io::child::{Child, describe_exit};
+use pgherd_io::failure::{Failure, FailureKind};
+use pgherd_io::random;
+use pgherd_io::stop_request::StopRequest;
+use pgherd_service::notify;
 
 use super::places::Places;
 use super::{client, mounts, output, say};

@@ -18,18 +18,18 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::agent::commands::cli::UpArgs;
-use crate::cluster::fleet::{FleetState, HostPhase, HostReport, apis_of};
-use crate::cluster::{Lsn, Timeline, printable};
-use crate::config::fleet::{FleetConfig, FleetMarker};
-use crate::config::new_member::is_name;
-use crate::ha::fleet::{self, FleetSight, FleetStep, OwnFacts, WaitReason};
-use crate::io::clock::{Clock as _, SystemClock};
-use crate::io::failure::{Failure, FailureKind, chain};
-use crate::io::stop_request::StopRequest;
-use crate::io::tls::authority::only_id;
-use crate::io::tls::host_files::{CA, FLEET, HostFiles};
-use crate::io::{random, record};
+use pgherd_agent::commands::cli::UpArgs;
+use pgherd_cluster::fleet::{FleetState, HostPhase, HostReport, apis_of};
+use pgherd_cluster::{Lsn, Timeline, printable};
+use pgherd_config::fleet::{FleetConfig, FleetMarker};
+use pgherd_config::new_member::is_name;
+use pgherd_ha::fleet::{self, FleetSight, FleetStep, OwnFacts, WaitReason};
+use pgherd_io::clock::{Clock as _, SystemClock};
+use pgherd_io::failure::{Failure, FailureKind, chain};
+use pgherd_io::stop_request::StopRequest;
+use pgherd_io::tls::authority::only_id;
+use pgherd_io::tls::host_files::{CA, FLEET, HostFiles};
+use pgherd_io::{random, record};
 
 use super::files::Writer;
 use super::host;

@@ -21,8 +21,8 @@ use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
 
-use crate::config::Secret;
-use crate::io::random;
+use pgherd_config::Secret;
+use pgherd_io::random;
 
 /// The call that returns a token.
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";

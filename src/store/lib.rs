@@ -44,7 +44,7 @@ use disk::Disk;
 use owner::Owner;
 use state::StoreState;
 
-use crate::io::spawn;
+use pgherd_io::spawn;
 
 pub mod access;
 mod disk;

@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until, timeout};
 use tonic::Status;
 
-use crate::io::spawn;
+use pgherd_io::spawn;
 
 use super::disk::{Disk, random_number};
 use super::refusal::Refusal;

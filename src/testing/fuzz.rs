@@ -5,9 +5,6 @@
 //! the same ones. `make fuzz` goes on with ten million new ones, for an hour at most, and keeps an input that fails in
 //! `target/fuzz/TARGET`. Its copy in `tests/fixtures/fuzz/TARGET/` is read first from then on.
 
-#[path = "../tests/support/rng.rs"]
-mod rng;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::FileExt as _;
@@ -15,8 +12,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::ROOT;
+use crate::rng::SeededRng;
 use nix::time::{ClockId, clock_gettime};
-use rng::SeededRng;
 
 /// The number of changed inputs in `make test`.
 const RUNS: u32 = 300;
@@ -44,8 +42,8 @@ const TOKENS: &str = "0 -1 1e999 65536 4294967296 9223372036854775808 -999999999
     : = == , ; [ ] {} { } - &a *a <<: # \n \r\n \t \0 é \u{feff} \u{202e}";
 
 /// The files in these directories and the named files, as examples. The paths are relative to the repository.
-pub(crate) fn files(paths: &[&str]) -> Vec<Vec<u8>> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+pub fn files(paths: &[&str]) -> Vec<Vec<u8>> {
+    let root = Path::new(ROOT);
     let mut files: Vec<PathBuf> = Vec::new();
     for path in paths.iter().map(|path| root.join(path)) {
         match fs::read_dir(&path) {
@@ -59,12 +57,8 @@ pub(crate) fn files(paths: &[&str]) -> Vec<Vec<u8>> {
 
 /// Calls `parse` with changed copies of the examples. It returns what it has read, as a text: an input with an outcome
 /// of a new form becomes an example, too.
-pub(crate) fn run(
-    target: &str,
-    examples: impl IntoIterator<Item = impl Into<Vec<u8>>>,
-    parse: impl Fn(&[u8]) -> String,
-) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+pub fn run(target: &str, examples: impl IntoIterator<Item = impl Into<Vec<u8>>>, parse: impl Fn(&[u8]) -> String) {
+    let root = Path::new(ROOT);
     let kept = root.join("tests/fixtures/fuzz").join(target);
     let known = if kept.exists() { files(&[kept.to_str().unwrap()]) } else { Vec::new() };
     let mut inputs: Vec<Vec<u8>> = known.into_iter().chain(examples.into_iter().map(Into::into)).collect();

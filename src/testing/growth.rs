@@ -16,7 +16,7 @@ const MOST: u32 = 30;
 const TRIES: usize = 5;
 
 /// Asserts that `work` takes at most [`MOST`] times as long with `10 * size` items as with `size`.
-pub(crate) fn expect_linear<I, O>(size: usize, input: impl Fn(usize) -> I, work: impl Fn(&I) -> O) {
+pub fn expect_linear<I, O>(size: usize, input: impl Fn(usize) -> I, work: impl Fn(&I) -> O) {
     let used = || Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap());
     let least = |size: usize| {
         let input = input(size);

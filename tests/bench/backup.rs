@@ -19,12 +19,12 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, as_user, free_port, pg_bin, stderr, stdout};
-use crate::support::rng::SeededRng;
 use crate::support::writer::Writer;
 use bytes::Bytes;
 use futures::{SinkExt as _, StreamExt as _};
 use jiff::Timestamp;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use pgherd_testing::rng::SeededRng;
 use serde_json::{Value, json};
 use tokio_postgres::{Client, NoTls};
 

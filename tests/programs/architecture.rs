@@ -1,5 +1,5 @@
-//! The layers of the crate: imports go down only, files do not import each other, the layers that decide are pure, and
-//! some external crates are used in one place only. The links of the documentation are checked, too.
+//! The rules for the source that Cargo does not check: files do not import each other, the layers that decide are pure,
+//! and some external crates are used in one place only. The links of the documentation are checked, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -7,117 +7,29 @@ use std::path::{Path, PathBuf};
 
 use regex_lite::Regex;
 
-/// The paths of this crate that each layer may import. A layer that is not listed fails the test.
-const LAYERS: &[(&str, &[&str])] = &[
-    ("cluster", &[]),
-    ("config", &["cluster"]),
-    ("io", &["cluster", "config"]),
-    ("ha", &["cluster", "config"]),
-    ("api", &["cluster", "config", "io", "dcs::DcsError"]),
-    ("postgres", &["cluster", "config", "io"]),
-    ("dcs", &["cluster", "config", "io"]),
-    ("generated", &["config", "ctl"]),
-    ("store", &["config", "io"]),
-    // Procedures reach servers only through traits, so that the simulator can run them.
-    ("operations", &["cluster", "config", "io", "dcs"]),
-    ("service", &["cluster", "config", "postgres::processes::programs"]),
-    ("agent", &["cluster", "config", "io", "ha", "api", "postgres", "dcs", "store", "operations", "service", "etcd"]),
-    // The service for etcd runs its server as the agent runs PostgreSQL, and follows an update as the agent does.
-    ("etcd", &["cluster", "config", "io", "dcs", "postgres::processes::supervisor", "service"]),
-    // `init` and `join` probe the host as the agent does, and find PostgreSQL's programs as it does.
-    (
-        "setup",
-        &[
-            "cluster",
-            "config",
-            "io",
-            "api",
-            "dcs",
-            "etcd",
-            "agent::commands::cli",
-            "agent::service::departure",
-            "agent::commands::generate",
-            "agent::commands::host_probe",
-            "service::notify",
-            "ctl::view",
-            "ctl::Exit",
-            "ha::fleet",
-            "operations",
-            "postgres::create::adoption",
-            "postgres::create::last_commit",
-            "postgres::data::data_dir",
-            "postgres::data::data_dir_removal::failed_copies",
-            "postgres::installation",
-            "postgres::version",
-        ],
-    ),
-    // From its neighbours the demo uses the command line, and the pure part of `topology`.
-    (
-        "demo",
-        &[
-            "cluster",
-            "config",
-            "io",
-            "dcs",
-            "postgres::installation",
-            "agent::commands::cli",
-            "ctl::view",
-            "ctl::render",
-        ],
-    ),
-    // From the layer `postgres` the CLI uses the connection to a server, for the queries of an operator; from `ha` the
-    // forecast of what the members would do without a leader.
-    (
-        "ctl",
-        &[
-            "cluster",
-            "config",
-            "io",
-            "api",
-            "dcs",
-            "operations",
-            "etcd::OwnEtcd",
-            "agent::commands::cli",
-            "agent::commands::inspection",
-            "postgres::citus::authinfo",
-            "postgres::client::auth_methods",
-            "postgres::installation::find_program",
-            "postgres::client::dsn",
-            "postgres::client::pgpass::escape_value",
-            "postgres::queries",
-            "postgres::version_paths",
-            "postgres::client::libpq",
-            "postgres::client::tls",
-            "postgres::client::wire",
-            "ha::fleet::Silences",
-            "ha::forecast",
-        ],
-    ),
-];
-
-/// Directories of the CLI, with the paths of the CLI that each may import. Other files of the CLI may import everything
-/// except the commands, which only `patronictl` uses.
+/// Directories of the CLI, with the paths of their own crate that each may import. Other files of the CLI may import
+/// everything except the commands, which only `patronictl` uses.
 const CTL: &[(&str, &[&str])] = &[
-    ("view", &["view"]),
-    ("plan", &["view", "plan", "error", "exit", "args::features::Completion"]),
-    ("answers", &["view", "answers", "documents"]),
-    ("render", &["view", "render", "documents"]),
-    ("gather", &["view", "gather", "through_members", "Context", "CtlError", "ErrorKind", "Exit"]),
+    ("answers/view", &["view", "fixtures"]),
+    ("answers/answers", &["view", "answers", "documents"]),
+    ("answers/render", &["view", "render", "documents"]),
+    ("ctl/plan", &["view", "plan", "error", "args::features::Completion"]),
+    ("ctl/gather", &["view", "gather", "through_members", "Context", "CtlError", "ErrorKind", "Exit"]),
 ];
 
 /// Names that must not appear in the layers that decide.
 const IMPURE: &[&str] = &[
     "tokio",
+    "tracing",
+    "rand::",
     "std::fs",
     "std::net",
     "std::process",
     "std::env",
     "Instant",
     "SystemTime",
-    "rand::",
     "HashMap",
     "HashSet",
-    "tracing",
     "println!",
 ];
 
@@ -129,14 +41,14 @@ const CRATE_USERS: &[(&str, &[&str])] = &[
     ("zookeeper_client", &["dcs/zookeeper"]),
     ("kube::", &["dcs/kubernetes"]),
     ("hickory_proto", &["dcs/etcd3/srv"]),
-    ("comfy_table", &["ctl/render"]),
+    ("comfy_table", &["answers/render"]),
     ("indicatif", &["ctl/ui", "demo", "setup/services"]),
     ("ratatui", &["ctl/top"]),
     ("crossterm", &["ctl/top"]),
-    ("console::", &["ctl/ui", "ctl/output/pager", "ctl/render", "demo"]),
+    ("console::", &["ctl/ui", "ctl/output/pager", "answers/render", "demo"]),
 ];
 
-/// The code of every source file, by its path in `src`.
+/// The code of every source file, by its path in `src`. Paths in it are written as if all layers were one crate.
 fn sources() -> BTreeMap<String, String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut found = BTreeMap::new();
@@ -148,7 +60,11 @@ fn sources() -> BTreeMap<String, String> {
                 queue.push(path);
             } else if path.extension().is_some_and(|e| e == "rs") {
                 let name = path.strip_prefix(&root).unwrap().to_string_lossy().into_owned();
-                found.insert(name, code(&fs::read_to_string(&path).unwrap()));
+                let mut text = code(&fs::read_to_string(&path).unwrap());
+                if let Some(layer) = layer(&name).filter(|layer| root.join(layer).join("Cargo.toml").exists()) {
+                    text = text.replace("crate::", &format!("crate::{layer}::"));
+                }
+                found.insert(name, text.replace(" pgherd_", " crate::"));
             }
         }
     }
@@ -158,7 +74,11 @@ fn sources() -> BTreeMap<String, String> {
 
 /// Whether a source file contains only tests, or what only tests use.
 fn is_test(file: &str) -> bool {
-    file == "cluster/builder.rs" || file.ends_with("/fake.rs") || file.ends_with("tests.rs") || file.contains("/tests/")
+    ["cluster/builder.rs", "testing/"].iter().any(|path| file.starts_with(path))
+        || file.ends_with("/fixtures.rs")
+        || file.ends_with("/fake.rs")
+        || file.ends_with("tests.rs")
+        || file.contains("/tests/")
 }
 
 /// The code without comments, and without the unit tests at its end.
@@ -209,7 +129,7 @@ fn names_below<'a>(text: &'a str, path: &str) -> Vec<&'a str> {
 
 /// The text with every `super::` replaced by the path from the root of the crate.
 fn absolute(file: &str, text: &str) -> String {
-    let module = file.trim_end_matches(".rs").trim_end_matches("/mod");
+    let module = file.trim_end_matches(".rs").trim_end_matches("/mod").trim_end_matches("/lib");
     let module: Vec<&str> = module.split('/').collect();
     let (mut written, mut up) = (String::new(), 0);
     for (index, piece) in text.split("super::").enumerate() {
@@ -306,7 +226,7 @@ fn reached_modules<'a>(module: &'a str, uses: &'a BTreeMap<String, BTreeSet<Stri
 fn module_uses() -> BTreeMap<String, BTreeSet<String>> {
     let mut modules = BTreeMap::new();
     for (file, text) in sources().iter().filter(|(file, _)| !file.starts_with("bin/") && !is_test(file)) {
-        let module = file.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::");
+        let module = file.trim_end_matches(".rs").trim_end_matches("/mod").trim_end_matches("/lib").replace('/', "::");
         modules.insert(if module == "lib" { String::new() } else { module }, absolute(file, text));
     }
     let imports: Imports = modules.iter().map(|(module, text)| (module.clone(), imported_names(text))).collect();
@@ -328,7 +248,7 @@ fn patronictl_has_its_own_directory() {
             Some(file.strip_prefix("ctl/")?.split(['/', '.']).find(|name| !is_topic(name))?.to_owned())
         })
         .collect();
-    let allowed = "cluster_session complete context log mod patronictl personality report settings ui usage watch";
+    let allowed = "cluster_session complete context lib log patronictl personality report settings ui usage watch";
     assert_eq!(Vec::from_iter(BTreeSet::from_iter(asking)).join(" "), allowed);
     let is_inside = |module: &str| contains("ctl::patronictl", module);
     let mut users = module_uses();
@@ -362,41 +282,19 @@ fn the_loop_does_not_use_the_backup_worker() {
 }
 
 #[test]
-fn imports_go_down_only() {
-    let mut broken = Vec::new();
-    for (file, text) in sources() {
-        // Tests and test doubles may use any layer.
-        let Some(layer) = layer(&file).filter(|_| !is_test(&file)) else { continue };
-        let Some((_, allowed)) = LAYERS.iter().find(|(name, _)| *name == layer) else {
-            panic!("{file}: the layer {layer} is not in LAYERS");
-        };
-        for path in names_below(&text, "crate::") {
-            let target = path.split("::").next().unwrap();
-            // Constants are in the root of the crate.
-            let is_item = target.starts_with(char::is_uppercase);
-            let is_own = target == layer || is_item;
-            if !is_own && !allowed.iter().any(|allowed| path.starts_with(allowed)) {
-                broken.push(format!("{file}: crate::{path}"));
-            }
-        }
-    }
-    assert!(broken.is_empty(), "imports that go up or sideways:\n{}", broken.join("\n"));
-}
-
-#[test]
 fn directories_of_the_cli_import_only_what_they_may() {
     let mut broken = Vec::new();
     for (file, text) in sources() {
-        let Some(path_in_ctl) = file.strip_prefix("ctl/") else { continue };
-        let rule = CTL.iter().find(|(directory, _)| path_in_ctl.starts_with(&format!("{directory}/")));
+        let Some((layer @ ("ctl" | "answers"), path_in_ctl)) = file.split_once('/') else { continue };
+        let rule = CTL.iter().find(|(directory, _)| file.starts_with(&format!("{directory}/")));
         // The command's own file, or the directory of the same name.
         let command = path_in_ctl.strip_prefix("commands/").and_then(|name| name.split(['/', '.']).next());
-        for path in names_below(&absolute(&file, &text), "crate::ctl::") {
+        for path in names_below(&absolute(&file, &text), &format!("crate::{layer}::")) {
             let is_allowed = match (rule, command, path.strip_prefix("commands")) {
                 (Some((_, allowed)), _, _) => allowed.iter().any(|allowed| path.starts_with(allowed)),
                 (None, Some(command), Some(other)) => other.starts_with(&format!("::{command}")),
                 (None, None, Some(_)) => {
-                    ["mod.rs", "each_group.rs"].contains(&path_in_ctl) || path_in_ctl.starts_with("patronictl/")
+                    ["lib.rs", "each_group.rs"].contains(&path_in_ctl) || path_in_ctl.starts_with("patronictl/")
                 }
                 (None, _, None) => true,
             };
@@ -457,15 +355,17 @@ fn rules_name_all_variants_of_an_enum() {
 /// The macros evaluate their arguments only if the line is logged. Work in an argument would depend on the log level.
 #[test]
 fn log_lines_contain_no_work() {
-    let macros = Regex::new(r"\b(?:trace|debug|info|warn|error)!\(").unwrap();
+    let macros = ["trace", "debug", "info", "warn", "error"];
     for (file, text) in sources() {
-        for begin in macros.find_iter(&text) {
+        for (at, opening) in
+            text.match_indices("!(").filter(|(at, _)| macros.iter().any(|name| text[..*at].ends_with(name)))
+        {
             let mut depth = 1_usize;
             let is_last = |letter: char| {
                 depth = depth + usize::from(letter == '(') - usize::from(letter == ')');
                 depth == 0
             };
-            let arguments = text[begin.end()..].split(is_last).next().unwrap();
+            let arguments = text[at + opening.len()..].split(is_last).next().unwrap();
             assert!(!arguments.contains(".await"), "{file}: {arguments}");
         }
     }
@@ -480,30 +380,22 @@ fn no_rule_depends_on_the_backups() {
     assert_eq!(users.map(|(file, _)| file).collect::<Vec<_>>(), ["ha/publish.rs"]);
 }
 
-/// A reader who searches for a type must find one, at most two.
-#[test]
-fn no_type_name_occurs_more_than_twice() {
-    let declaration = Regex::new(r"(?m)^\s*(?:pub(?:\([^)]*\))? )?(?:struct|enum|trait) (\w+)").unwrap();
-    let mut files: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (file, text) in sources().iter().filter(|(file, _)| !is_test(file)) {
-        for declared in declaration.captures_iter(text) {
-            files.entry(declared[1].to_owned()).or_default().push(file.clone());
-        }
-    }
-    assert!(files.contains_key("ClusterView"), "the types were not found");
-    files.retain(|_, files| files.len() > 2);
-    assert!(files.is_empty(), "types with the same name: {files:#?}");
+/// The name of the item that a line declares.
+fn declared_name(line: &str) -> Option<&str> {
+    let is_kind = |word: &str| ["fn", "struct", "enum", "trait", "type", "const", "static"].contains(&word);
+    let is_modifier = |word: &&str| ["pub", "async"].contains(word) || word.starts_with("pub(") || word.ends_with(')');
+    let mut words = line.split_whitespace().skip_while(is_modifier);
+    words.next().filter(|word| is_kind(word))?;
+    let name = words.find(|word| !is_kind(word))?.split(|c: char| !c.is_alphanumeric() && c != '_').next();
+    name.filter(|name| !name.is_empty())
 }
 
 /// The compiler does not report unused public items. Items with the same name count as one.
 #[test]
 fn public_items_are_used() {
-    let declaration =
-        r"(?m)^\s*(pub(?:\([^)]*\))? )?(?:async |const )*(?:fn|struct|enum|trait|type|const|static) (\w+)";
-    let declaration = Regex::new(declaration).unwrap();
     let mut uses: BTreeMap<String, usize> = BTreeMap::new();
     let mut count = |text: &str| {
-        for word in text.split(|c: char| !c.is_alphanumeric() && c != '_') {
+        for word in text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty()) {
             *uses.entry(word.to_owned()).or_default() += 1;
         }
     };
@@ -519,16 +411,14 @@ fn public_items_are_used() {
     }
     for (_, text) in sources.iter().filter(|(file, _)| !is_test(file)) {
         // A declaration is not a use.
-        declaration.captures_iter(text).for_each(|declared| *uses.get_mut(&declared[2]).unwrap() -= 1);
+        text.lines().filter_map(declared_name).for_each(|name| *uses.get_mut(name).unwrap() -= 1);
     }
     let mut unused = Vec::new();
     for (file, text) in sources.iter().filter(|(file, _)| !is_test(file)) {
-        let declared = declaration.captures_iter(text);
-        for declared in declared.filter(|declared| declared.get(1).is_some() && uses[&declared[2]] == 0) {
-            let before = text[..declared.get(0).unwrap().start()].trim_end();
-            if !before.ends_with("#[cfg(test)]") {
-                unused.push(format!("{file}: {}", &declared[2]));
-            }
+        for (before, line) in text.lines().zip(text.lines().skip(1)) {
+            let is_public = line.trim_start().starts_with("pub") && before.trim() != "#[cfg(test)]";
+            let name = declared_name(line).filter(|name| is_public && uses[*name] == 0);
+            unused.extend(name.map(|name| format!("{file}: {name}")));
         }
     }
     assert!(unused.is_empty(), "only unit tests use these, or nothing does:\n{}", unused.join("\n"));

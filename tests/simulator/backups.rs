@@ -8,7 +8,7 @@ use pgherd::config::BackupPolicy;
 use pgherd::config::backup::ScheduledBackup;
 use pgherd::ha::backup::{BackupInput, BackupPlan, count_failure, next_backup, stall_limit};
 
-use crate::rng::SeededRng;
+use pgherd_testing::rng::SeededRng;
 
 const MEMBERS: usize = 3;
 const SEEDS: u64 = 20;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use pgherd::cluster::fleet::DataOrigin;
 use pgherd::config::fleet::FleetPolicy;
 
-use crate::rng::SeededRng;
+use pgherd_testing::rng::SeededRng;
 use world::{Defect, World};
 
 const TEN_MINUTES: Duration = Duration::from_secs(600);

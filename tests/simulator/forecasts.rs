@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::probe::peer_answer;
-use crate::rng::SeededRng;
 use crate::scenarios::delayed_release::leader_key;
 use crate::seeds::in_paused_time;
 use crate::servers::MemberSetup;
 use crate::simulation::{BUSY_BYTES, ClusterSetup, SimResult, Simulation};
+use pgherd_testing::rng::SeededRng;
 
 /// Default number of simulations. The environment variable `RUNS` changes it.
 const RUNS: u64 = 50;

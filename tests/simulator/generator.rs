@@ -7,11 +7,11 @@ use pgherd::cluster::Tags;
 use serde_json::{Value, json};
 
 use crate::events::{Event, MemberIndex, Network, Operator, Process};
-use crate::rng::SeededRng;
 use crate::sabotage::Sabotage;
 use crate::schedule::Step;
 use crate::servers::MemberSetup;
 use crate::simulation::{BUSY_BYTES, ClusterSetup, SimResult, Simulation};
+use pgherd_testing::rng::SeededRng;
 
 mod common;
 mod special;

@@ -7,11 +7,11 @@ use pgherd::dcs::memory::StoreImage;
 use serde_json::{Value, json};
 
 use crate::member::SavedFiles;
-use crate::rng::SeededRng;
 use crate::sabotage::Sabotage;
 use crate::seeds::in_paused_time;
 use crate::server::Server;
 use crate::simulation::{ClusterSetup, SimResult, Simulation};
+use pgherd_testing::rng::SeededRng;
 
 /// Default number of seeds for each row of the table. The environment variable `RUNS` changes it.
 const RUNS: u64 = 1;

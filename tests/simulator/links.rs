@@ -11,7 +11,7 @@ use pgherd::operations::link::cutover::{CutoverPhase, next_phase};
 use pgherd::operations::link::turns::{self, TurnStore};
 use tokio::time::sleep;
 
-use crate::rng::SeededRng;
+use pgherd_testing::rng::SeededRng;
 
 /// A deliberate fault, which the invariant must find.
 #[derive(Clone, Copy, Debug, PartialEq)]

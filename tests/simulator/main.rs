@@ -24,8 +24,6 @@ mod promises;
 mod remote;
 mod replays;
 mod restored;
-#[path = "../support/rng.rs"]
-mod rng;
 mod sabotage;
 mod scenarios;
 mod schedule;

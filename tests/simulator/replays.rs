@@ -18,7 +18,7 @@ fn files() -> Vec<PathBuf> {
     if let Ok(file) = std::env::var("REPLAY") {
         return vec![file.into()];
     }
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/simulator/replays");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("replays");
     let mut files: Vec<_> = folder.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
     files.sort();
     files

@@ -7,11 +7,11 @@ use pgherd::ha::RequestKind;
 use serde_json::{Value, json};
 
 use crate::postgres::{SYSTEM_ID, UPGRADED_ID};
-use crate::rng::SeededRng;
 use crate::seeds::in_paused_time;
 use crate::server::Server;
 use crate::servers::MemberSetup;
 use crate::simulation::{ClusterSetup, SimResult, Simulation};
+use pgherd_testing::rng::SeededRng;
 
 /// Default number of simulations.
 const RUNS: u64 = 30;

@@ -17,11 +17,11 @@ use tokio::time::Instant;
 use crate::children::Children;
 use crate::commits::StandbyFaults;
 use crate::dcs::DcsServer;
-use crate::rng::SeededRng;
 use crate::server::{HalfOpen, Phase, Server};
 use crate::simulation::ClusterSetup;
 use crate::two_sites::FarSite;
 use crate::witnesses::WitnessFault;
+use pgherd_testing::rng::SeededRng;
 
 mod replication;
 

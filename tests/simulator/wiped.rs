@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::rng::SeededRng;
 use crate::seeds::in_paused_time;
 use crate::simulation::{ClusterSetup, SimResult, Simulation};
+use pgherd_testing::rng::SeededRng;
 
 /// Default number of simulations. The environment variable `RUNS` changes it.
 const RUNS: u64 = 40;

@@ -19,7 +19,6 @@ pub mod postgres;
 pub mod prerequisites;
 pub mod processes;
 pub mod proxy;
-pub mod rng;
 pub mod screen;
 pub mod services;
 pub mod small_disk;

@@ -6,13 +6,13 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use crate::cluster::backup::Backup;
-use crate::cluster::restore::{Branch, RestoreOrder, RestorePlan, RestoreTarget};
-use crate::cluster::{Lsn, Timeline};
-use crate::ha::backup::restore_points;
-use crate::postgres::backup::backup_engine;
-use crate::postgres::wal::archive_gap::ArchiveGap;
-use crate::postgres::{PgError, Postgres as _};
+use pgherd_cluster::backup::Backup;
+use pgherd_cluster::restore::{Branch, RestoreOrder, RestorePlan, RestoreTarget};
+use pgherd_cluster::{Lsn, Timeline};
+use pgherd_ha::backup::restore_points;
+use pgherd_postgres::backup::backup_engine;
+use pgherd_postgres::wal::archive_gap::ArchiveGap;
+use pgherd_postgres::{PgError, Postgres as _};
 
 use super::Backups;
 use super::restoring::refused;

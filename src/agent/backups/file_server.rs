@@ -7,11 +7,11 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::agent::config::named_files::FileVersion;
-use crate::config::BackupConfig;
-use crate::io::spawn;
-use crate::postgres::PgError;
-use crate::postgres::backup::backup_engine;
+use crate::config::named_files::FileVersion;
+use pgherd_config::BackupConfig;
+use pgherd_io::spawn;
+use pgherd_postgres::PgError;
+use pgherd_postgres::backup::backup_engine;
 
 use super::Backups;
 

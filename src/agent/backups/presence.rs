@@ -7,8 +7,8 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::config::backup::{PRESENCE_INTERVAL, presence_file};
-use crate::io::spawn;
+use pgherd_config::backup::{PRESENCE_INTERVAL, presence_file};
+use pgherd_io::spawn;
 
 use super::{Backups, now};
 

@@ -6,20 +6,20 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::api::CommandReply;
-use crate::cluster::backup::{Backup, BackupWork};
-use crate::cluster::citus::origin::RestorePart;
-use crate::cluster::operations::order::Order;
-use crate::cluster::restore::{Branch, RestoreOrder, RestorePlan, RestorePoint, RestoreTarget};
-use crate::cluster::{HistoryLine, Timeline};
-use crate::ha;
-use crate::io::clock::local_now;
-use crate::io::spawn;
-use crate::postgres::backup::backup_engine;
-use crate::postgres::data::data_dir_removal;
-use crate::postgres::staging::recovered_tables;
-use crate::postgres::staging::staged_copy::{self, RestoreRequest};
-use crate::postgres::{PgError, Postgres as _};
+use pgherd_api::CommandReply;
+use pgherd_cluster::backup::{Backup, BackupWork};
+use pgherd_cluster::citus::origin::RestorePart;
+use pgherd_cluster::operations::order::Order;
+use pgherd_cluster::restore::{Branch, RestoreOrder, RestorePlan, RestorePoint, RestoreTarget};
+use pgherd_cluster::{HistoryLine, Timeline};
+use pgherd_ha as ha;
+use pgherd_io::clock::local_now;
+use pgherd_io::spawn;
+use pgherd_postgres::backup::backup_engine;
+use pgherd_postgres::data::data_dir_removal;
+use pgherd_postgres::staging::recovered_tables;
+use pgherd_postgres::staging::staged_copy::{self, RestoreRequest};
+use pgherd_postgres::{PgError, Postgres as _};
 
 use super::{Backups, now};
 
@@ -66,7 +66,7 @@ fn answer_plan(mut plan: RestorePlan, missing: Result<Vec<String>, PgError>) -> 
 
 impl Backups {
     /// Checks an order for work in the repository, and completes it. Returns what it would restore, and how.
-    pub(in crate::agent) async fn check(
+    pub(crate) async fn check(
         &self,
         order: &mut Order,
         work: BackupWork,
@@ -89,7 +89,7 @@ impl Backups {
     }
 
     /// Answers with the plan of a restore. Unlike [`Self::check`], this lists the archive.
-    pub(in crate::agent) async fn plan_only(&self, mut order: Order) -> CommandReply {
+    pub(crate) async fn plan_only(&self, mut order: Order) -> CommandReply {
         match self.check(&mut order, BackupWork::Restore).await {
             Ok(Some((from, plan))) => {
                 let missing = self.missing_wal(&from, &plan).await;
@@ -102,7 +102,7 @@ impl Backups {
 
     /// Returns the plan for a new cluster that starts from this cluster's backup. First archives the WAL up to now: the
     /// new cluster reads WAL only from the archive, and fails if the archive ends before its target.
-    pub(in crate::agent) async fn plan_clone(&self, order: RestoreOrder) -> CommandReply {
+    pub(crate) async fn plan_clone(&self, order: RestoreOrder) -> CommandReply {
         let plan = match self.base(&order, Purpose::Clone).await {
             Ok(plan) if plan.unknown_wal.is_some() => return CommandReply::Ok(serde_json::json!(plan).to_string()),
             Ok(plan) => plan,
@@ -117,7 +117,7 @@ impl Backups {
     }
 
     /// Creates a restore point. Returns when it is in the archive.
-    pub(in crate::agent) async fn order_point(&self, name: &str) -> CommandReply {
+    pub(crate) async fn order_point(&self, name: &str) -> CommandReply {
         if let Err(why) = self.check_ready() {
             return CommandReply::Refused(why.to_owned());
         }
@@ -321,7 +321,7 @@ impl Backups {
     async fn archive(&self, name: &str, cancel: &CancellationToken) -> Result<RestorePoint, PgError> {
         let session = self.server.installation().connect(&self.server.installation().superuser_params()).await?;
         let query = async |statement: &str| {
-            let failed = |error| PgError::Query(crate::postgres::client::connection::describe(&error));
+            let failed = |error| PgError::Query(pgherd_postgres::client::connection::describe(&error));
             let row = session.query_one(statement, &[]).await.map_err(failed)?;
             row.try_get::<_, String>(0).map_err(failed)
         };

@@ -4,12 +4,12 @@ use serde::Deserialize as _;
 use tracing::warn;
 
 use super::{Backups, now};
-use crate::cluster::backup::{BackupRequestId, BackupWork, EndedWork, RunningWork};
-use crate::cluster::lost_tables::RecoveredTables;
-use crate::cluster::operations::order::Order;
-use crate::cluster::operations::running::{RunOutcome, RunResult, RunState};
-use crate::cluster::restore::RestoreReport;
-use crate::ha::backup::count_failure;
+use pgherd_cluster::backup::{BackupRequestId, BackupWork, EndedWork, RunningWork};
+use pgherd_cluster::lost_tables::RecoveredTables;
+use pgherd_cluster::operations::order::Order;
+use pgherd_cluster::operations::running::{RunOutcome, RunResult, RunState};
+use pgherd_cluster::restore::RestoreReport;
+use pgherd_ha::backup::count_failure;
 
 /// For how many earlier requests the result is kept.
 const KEPT_RESULTS: usize = 8;
@@ -19,13 +19,13 @@ fn ended(work: BackupWork, problem: Option<String>) -> EndedWork {
 }
 
 impl Backups {
-    pub(in crate::agent) fn note_beginning(&self, work: BackupWork) {
+    pub(crate) fn note_beginning(&self, work: BackupWork) {
         let mut state = self.state.lock();
         state.published.running = Some(RunningWork { work, since: now(), phase: None, copying: None });
         state.is_restored &= !matches!(work, BackupWork::Create(_));
     }
 
-    pub(in crate::agent) fn note_end(&self, order: &Order, RunState { run, report, .. }: &RunState, had_turn: bool) {
+    pub(crate) fn note_end(&self, order: &Order, RunState { run, report, .. }: &RunState, had_turn: bool) {
         let Some(work) = order.facts().work else { return };
         let problem = run.outcome.as_ref().and_then(RunOutcome::problem);
         let is_cancelled = run.cancel || !self.shared.leads();

@@ -7,13 +7,13 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::cluster::Member;
-use crate::cluster::backup::{BackupKind, BackupStandby};
-use crate::config::BackupPolicy;
-use crate::config::backup::BackupTarget;
-use crate::ha::backup::standby_to_read;
-use crate::postgres::backup::backup_engine;
-use crate::postgres::{PgError, Postgres as _};
+use pgherd_cluster::Member;
+use pgherd_cluster::backup::{BackupKind, BackupStandby};
+use pgherd_config::BackupPolicy;
+use pgherd_config::backup::BackupTarget;
+use pgherd_ha::backup::standby_to_read;
+use pgherd_postgres::backup::backup_engine;
+use pgherd_postgres::{PgError, Postgres as _};
 
 use super::Backups;
 

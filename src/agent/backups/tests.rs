@@ -2,17 +2,17 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use super::*;
-use crate::agent::fencing::lease::{LeaderLease, RequestInstant};
-use crate::api::CommandReply;
-use crate::cluster::backup::tests::backup;
-use crate::cluster::builder::ClusterBuilder;
-use crate::cluster::operations::running::{RunOutcome, RunResult, RunState};
-use crate::cluster::restore::{RestoreOrder, RestoreTarget};
-use crate::cluster::{Monitor, Timeline};
-use crate::config::backup::{BackupEngine, BackupTarget, PgBackRestConfig};
-use crate::config::{BackupPolicy, Dynamic, PostgresConfig};
-use crate::ha::NodeConfig;
-use crate::postgres::conf::parameters::tests::config;
+use crate::fencing::lease::{LeaderLease, RequestInstant};
+use pgherd_api::CommandReply;
+use pgherd_cluster::builder::ClusterBuilder;
+use pgherd_cluster::fixtures::backup;
+use pgherd_cluster::operations::running::{RunOutcome, RunResult, RunState};
+use pgherd_cluster::restore::{RestoreOrder, RestoreTarget};
+use pgherd_cluster::{Monitor, Timeline};
+use pgherd_config::backup::{BackupEngine, BackupTarget, PgBackRestConfig};
+use pgherd_config::fixtures::config;
+use pgherd_config::{BackupPolicy, Dynamic, PostgresConfig};
+use pgherd_ha::NodeConfig;
 
 fn backup_config(program: &str, stanza: &str) -> Option<BackupConfig> {
     let engine = PgBackRestConfig { program: program.to_owned(), ..PgBackRestConfig::default() };

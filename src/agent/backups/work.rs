@@ -12,21 +12,21 @@ use tracing::warn;
 
 use super::restoring::{point_name, refused};
 use super::{Backups, now};
-use crate::cluster::backup::{BackupState, BackupWork, RestorePhase};
-use crate::cluster::citus::origin::RestorePart;
-use crate::cluster::lost_tables::{RecoveredTables, TableSelection};
-use crate::cluster::operations::order::RecoverOrder;
-use crate::cluster::restore::{Drill, RestoreOrder, RestoreReport};
-use crate::cluster::{HistoryLine, Lsn};
-use crate::ha::backup::stall_limit;
-use crate::ha::{self, RequestKind};
-use crate::operations::host::BackupHost;
-use crate::operations::record::RunRecord;
-use crate::postgres::PgError;
-use crate::postgres::backup::backup_engine;
-use crate::postgres::data::data_dir_removal;
-use crate::postgres::staging::{recovered_tables, staged_copy};
-use crate::postgres::wal::waldump;
+use pgherd_cluster::backup::{BackupState, BackupWork, RestorePhase};
+use pgherd_cluster::citus::origin::RestorePart;
+use pgherd_cluster::lost_tables::{RecoveredTables, TableSelection};
+use pgherd_cluster::operations::order::RecoverOrder;
+use pgherd_cluster::restore::{Drill, RestoreOrder, RestoreReport};
+use pgherd_cluster::{HistoryLine, Lsn};
+use pgherd_ha::backup::stall_limit;
+use pgherd_ha::{self as ha, RequestKind};
+use pgherd_operations::host::BackupHost;
+use pgherd_operations::record::RunRecord;
+use pgherd_postgres::PgError;
+use pgherd_postgres::backup::backup_engine;
+use pgherd_postgres::data::data_dir_removal;
+use pgherd_postgres::staging::{recovered_tables, staged_copy};
+use pgherd_postgres::wal::waldump;
 
 /// How often the progress of running work is looked at.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

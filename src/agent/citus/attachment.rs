@@ -7,9 +7,9 @@ use tokio::time::sleep;
 use tracing::info;
 
 use super::database::KeptDatabase;
-use crate::agent::shared_state::SharedState;
-use crate::cluster::citus::origin::{Origins, obstacle};
-use crate::postgres::citus::logins::use_loopback;
+use crate::shared_state::SharedState;
+use pgherd_cluster::citus::origin::{Origins, obstacle};
+use pgherd_postgres::citus::logins::use_loopback;
 
 /// The time between two attempts.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -15,13 +15,13 @@ use super::database::{KeptDatabase, WantedGroups};
 use super::points::PointMaker;
 use super::route::{GroupRouter, GroupSignal, PauseOrder};
 use super::upkeep::DatabaseUpkeep;
-use crate::agent::serving::gateway::Gateway;
-use crate::agent::shared_state::SharedState;
-use crate::cluster::ClusterView;
-use crate::cluster::citus::{COORDINATOR, GroupEvent, GroupEventKind, GroupProblem, GroupsReport, NodeAddress};
-use crate::ha::citus::{evident_outages, wanted_groups};
-use crate::io::spawn;
-use crate::postgres::Server;
+use crate::serving::gateway::Gateway;
+use crate::shared_state::SharedState;
+use pgherd_cluster::ClusterView;
+use pgherd_cluster::citus::{COORDINATOR, GroupEvent, GroupEventKind, GroupProblem, GroupsReport, NodeAddress};
+use pgherd_ha::citus::{evident_outages, wanted_groups};
+use pgherd_io::spawn;
+use pgherd_postgres::Server;
 
 /// How often the leader looks at the loop's view of the DCS, and at what its tasks have found.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -35,7 +35,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(600);
 /// How many signals may wait for the router of a group.
 const SIGNALS: usize = 8;
 
-pub(in crate::agent) struct Coordinator {
+pub(crate) struct Coordinator {
     server: Arc<Server>,
     shared: Arc<SharedState>,
     gateway: Arc<Gateway>,
@@ -196,7 +196,7 @@ impl Coordinator {
     /// # Errors
     ///
     /// Says why the event has had no effect.
-    pub(in crate::agent) async fn handle(&self, event: &GroupEvent) -> Result<(), String> {
+    pub(crate) async fn handle(&self, event: &GroupEvent) -> Result<(), String> {
         let GroupEvent { group, leader: name, .. } = event;
         self.refresh();
         let (leader, routers) = {

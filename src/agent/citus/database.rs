@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use tokio::sync::{Notify, watch};
 
-use crate::cluster::citus::{CitusMetadata, GroupProblem};
-use crate::ha::citus::WantedGroup;
-use crate::postgres::citus::CitusSession;
-use crate::postgres::{PgError, Server};
+use pgherd_cluster::citus::{CitusMetadata, GroupProblem};
+use pgherd_ha::citus::WantedGroup;
+use pgherd_postgres::citus::CitusSession;
+use pgherd_postgres::{PgError, Server};
 
 /// What the DCS asks of the coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

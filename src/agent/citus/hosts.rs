@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::agent::serving::gateway::Gateway;
-use crate::cluster::MemberName;
-use crate::io::failure::chain;
+use crate::serving::gateway::Gateway;
+use pgherd_cluster::MemberName;
+use pgherd_io::failure::chain;
 
 /// How long the other hosts may take to replace a server.
 const REMOVAL_LIMIT: Duration = Duration::from_secs(60);

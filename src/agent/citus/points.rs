@@ -8,14 +8,14 @@ use futures::future::try_join_all;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::agent::cycle::task::chain;
-use crate::agent::serving::gateway::Gateway;
-use crate::agent::shared_state::SharedState;
-use crate::cluster::citus::points::{ConsistentPoint, LEAD, MINUTE, Points, point_name, utc};
-use crate::dcs::update_points;
-use crate::io::clock::{Clock as _, SystemClock};
-use crate::postgres::Server;
-use crate::postgres::citus::CitusSession;
+use crate::cycle::task::chain;
+use crate::serving::gateway::Gateway;
+use crate::shared_state::SharedState;
+use pgherd_cluster::citus::points::{ConsistentPoint, LEAD, MINUTE, Points, point_name, utc};
+use pgherd_dcs::update_points;
+use pgherd_io::clock::{Clock as _, SystemClock};
+use pgherd_postgres::Server;
+use pgherd_postgres::citus::CitusSession;
 
 /// After so many minutes without a point, `doctor` says why.
 const TOLERATED_FAILURES: u32 = 5;

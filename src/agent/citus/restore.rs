@@ -11,24 +11,24 @@ use serde_json::{Map, Value, json};
 use super::CitusMember;
 use super::coordinator::Coordinator;
 use super::points::now;
-use crate::agent::cycle::task::chain;
-use crate::cluster::citus::origin::{RestorePart, SUPERSEDED};
-use crate::cluster::citus::points::{ConsistentPoint, GroupsPlan, point_name};
-use crate::cluster::citus::{COORDINATOR, NodeAddress};
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::operations::running::Runs;
-use crate::cluster::restore::{RestoreOrder, RestorePlan};
-use crate::cluster::{ClusterView, Member};
-use crate::operations::citus::ShardHost as _;
-use crate::operations::citus::restore::GroupsHost;
-use crate::postgres::citus::CitusSession;
+use crate::cycle::task::chain;
+use pgherd_cluster::citus::origin::{RestorePart, SUPERSEDED};
+use pgherd_cluster::citus::points::{ConsistentPoint, GroupsPlan, point_name};
+use pgherd_cluster::citus::{COORDINATOR, NodeAddress};
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::operations::running::Runs;
+use pgherd_cluster::restore::{RestoreOrder, RestorePlan};
+use pgherd_cluster::{ClusterView, Member};
+use pgherd_operations::citus::ShardHost as _;
+use pgherd_operations::citus::restore::GroupsHost;
+use pgherd_postgres::citus::CitusSession;
 
 /// Time limit for the answer of a group's leader, which may wait two minutes for its archiver.
 const ANSWER_LIMIT: Duration = Duration::from_secs(130);
 
 /// What a plan is made for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::agent) enum PlanUse {
+pub(crate) enum PlanUse {
     /// To show what a restore would do. No point is created.
     Preview,
     Restore,
@@ -126,7 +126,7 @@ impl CitusMember {
     }
 
     /// Chooses the point and the backups. For the end of the WAL, it creates a point.
-    pub(in crate::agent) async fn plan(&self, order: &RestoreOrder, purpose: PlanUse) -> Result<GroupsPlan, String> {
+    pub(crate) async fn plan(&self, order: &RestoreOrder, purpose: PlanUse) -> Result<GroupsPlan, String> {
         let is_clone = purpose == PlanUse::Clone;
         let points = &self.as_coordinator()?.points;
         let chosen = points.update(|points| points.choose(order, now())).await??;
@@ -159,7 +159,7 @@ impl CitusMember {
     }
 
     /// Creates a named point in all groups, and says where it is when their archives have it.
-    pub(in crate::agent) async fn order_point(&self, label: &str) -> Result<String, String> {
+    pub(crate) async fn order_point(&self, label: &str) -> Result<String, String> {
         let points = &self.as_coordinator()?.points;
         let point = points.make(Some(label)).await?;
         let doubt = |plans: BTreeMap<u32, RestorePlan>| {

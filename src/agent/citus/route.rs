@@ -8,10 +8,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::database::KeptDatabase;
-use crate::cluster::citus::{CitusMetadata, NodeAddress};
-use crate::ha::citus::{WantedGroup, moves_to};
-use crate::postgres::PgError;
-use crate::postgres::citus::CitusSession;
+use pgherd_cluster::citus::{CitusMetadata, NodeAddress};
+use pgherd_ha::citus::{WantedGroup, moves_to};
+use pgherd_postgres::PgError;
+use pgherd_postgres::citus::CitusSession;
 
 /// The shortest and the longest time between two questions to a server. It grows with the wait.
 const ASK_INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];

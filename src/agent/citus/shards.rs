@@ -6,22 +6,22 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde_json::Value;
 
-use crate::agent::cycle::peers::RestPeers;
-use crate::agent::cycle::task::chain;
-use crate::agent::serving::gateway::Gateway;
-use crate::agent::shared_state::SharedState;
-use crate::cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
-use crate::cluster::citus::{self, CitusMetadata};
-use crate::cluster::{ClusterView, Member, Upstream};
-use crate::config::CitusConfig;
-use crate::operations::citus::ShardHost;
-use crate::postgres::Server;
-use crate::postgres::citus::CitusSession;
+use crate::cycle::peers::RestPeers;
+use crate::cycle::task::chain;
+use crate::serving::gateway::Gateway;
+use crate::shared_state::SharedState;
+use pgherd_cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
+use pgherd_cluster::citus::{self, CitusMetadata};
+use pgherd_cluster::{ClusterView, Member, Upstream};
+use pgherd_config::CitusConfig;
+use pgherd_operations::citus::ShardHost;
+use pgherd_postgres::Server;
+use pgherd_postgres::citus::CitusSession;
 
 /// Time limit for the answer of a member that is told to leave.
 const LEAVE_LIMIT: Duration = Duration::from_secs(20);
 
-pub(in crate::agent) struct ShardMover {
+pub(crate) struct ShardMover {
     server: Arc<Server>,
     shared: Arc<SharedState>,
     peers: Arc<RestPeers>,
@@ -55,7 +55,7 @@ impl ShardMover {
     }
 
     /// `GET /groups`.
-    pub(in crate::agent) async fn describe(&self, with_plan: bool) -> Result<Vec<DatabaseShards>, String> {
+    pub(crate) async fn describe(&self, with_plan: bool) -> Result<Vec<DatabaseShards>, String> {
         let mut all = Vec::new();
         for name in self.databases() {
             let session = self.connect(&name).await?;
@@ -81,7 +81,7 @@ impl ShardMover {
     }
 
     /// Checks an order before it is accepted.
-    pub(in crate::agent) async fn check(&self, order: &MoveOrder) -> Result<Value, String> {
+    pub(crate) async fn check(&self, order: &MoveOrder) -> Result<Value, String> {
         let databases = self.describe(order.drain.is_none()).await?;
         let view =
             self.gateway.dcs().await.map_err(|error| chain(&error))?.load().await.map_err(|error| chain(&error))?;

@@ -8,11 +8,11 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::database::KeptDatabase;
-use crate::agent::serving::gateway::Gateway;
-use crate::cluster::citus::{self, COORDINATOR, GroupProblem};
-use crate::ha::citus::{GroupTrouble, RoutingFacts, Upkeep, addresses_to_ask};
-use crate::postgres::PgError;
-use crate::postgres::citus::CitusSession;
+use crate::serving::gateway::Gateway;
+use pgherd_cluster::citus::{self, COORDINATOR, GroupProblem};
+use pgherd_ha::citus::{GroupTrouble, RoutingFacts, Upkeep, addresses_to_ask};
+use pgherd_postgres::PgError;
+use pgherd_postgres::citus::CitusSession;
 
 /// The time between two rounds while nothing is wrong.
 const CALM_PERIOD: Duration = Duration::from_secs(10);

@@ -8,12 +8,12 @@ use serde_json::json;
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::agent::cycle::peers::RestPeers;
-use crate::agent::cycle::task::chain;
-use crate::agent::serving::gateway::Gateway;
-use crate::agent::shared_state::{AgentState, SharedState};
-use crate::cluster::Member;
-use crate::cluster::citus::{COORDINATOR, GroupEvent, GroupEventKind};
+use crate::cycle::peers::RestPeers;
+use crate::cycle::task::chain;
+use crate::serving::gateway::Gateway;
+use crate::shared_state::{AgentState, SharedState};
+use pgherd_cluster::Member;
+use pgherd_cluster::citus::{COORDINATOR, GroupEvent, GroupEventKind};
 
 /// Time limit for the events that nothing waits for.
 const EVENT_LIMIT: Duration = Duration::from_secs(2);

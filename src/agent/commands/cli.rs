@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use crate::COMPATIBLE_VERSION;
-use crate::config::fleet::FLEET_FILE;
-use crate::postgres::processes::supervisor::SUBCOMMAND;
+use pgherd_cluster::COMPATIBLE_VERSION;
+use pgherd_config::fleet::FLEET_FILE;
+use pgherd_postgres::processes::supervisor::SUBCOMMAND;
 
 /// Run one member of a PostgreSQL high-availability cluster.
 #[derive(Debug, Parser)]
@@ -148,7 +148,7 @@ pub struct InitArgs {
     /// Name of the new cluster
     pub cluster: String,
     /// Major version of PostgreSQL; by default the one on PATH, or the newest
-    #[arg(long, value_name = "VERSION", value_parser = crate::config::parameters::major_of_option)]
+    #[arg(long, value_name = "VERSION", value_parser = pgherd_config::parameters::major_of_option)]
     pub pg_version: Option<u32>,
     /// Locale of the databases; C.UTF-8 by default, which sorts in the same way on every host
     #[arg(long, value_name = "NAME")]
@@ -492,7 +492,7 @@ mod tests {
             matches.map(|matches| Cli::from_arg_matches(&matches).unwrap()).map_err(|error| error.to_string())
         };
         assert_eq!(parse("/usr/bin/patroni --version").unwrap_err(), format!("patroni {COMPATIBLE_VERSION}\n"));
-        assert_eq!(parse("/usr/bin/pgherd --version").unwrap_err(), format!("pgherd {}\n", crate::VERSION));
+        assert_eq!(parse("/usr/bin/pgherd --version").unwrap_err(), format!("pgherd {}\n", pgherd_cluster::VERSION));
         // Command lines from systemd units and Ansible roles that install Patroni.
         for line in
             ["--validate-config --ignore-listen-port n.yml", "n.yml --validate -i", "--validate-config n.yml -i"]

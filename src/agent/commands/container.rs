@@ -18,16 +18,16 @@ use nix::unistd::{User, geteuid};
 use serde_json::Value;
 use tracing::{info, warn};
 
-use crate::config::overlay::EnvVars;
-use crate::config::spilo::{self, ContainerFacts, SpiloConfig, VERSIONED};
-use crate::config::{LocalConfig, pg_environment, yaml};
-use crate::io::files;
-use crate::postgres::client::libpq;
-use crate::postgres::version;
+use pgherd_config::overlay::EnvVars;
+use pgherd_config::spilo::{self, ContainerFacts, SpiloConfig, VERSIONED};
+use pgherd_config::{LocalConfig, pg_environment, yaml};
+use pgherd_io::files;
+use pgherd_postgres::client::libpq;
+use pgherd_postgres::version;
 
 use super::generate::this_host;
-use crate::agent::cycle::task::chain;
-use crate::agent::logs::logging;
+use crate::cycle::task::chain;
+use crate::logs::logging;
 
 /// Variables that the agent gets. PostgreSQL inherits them, so they must contain no secret.
 const PASSED: [&str; 14] = [

@@ -8,14 +8,14 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 
-use crate::config::ConfigError;
-use crate::config::generate::{FILL_IN, Host, complete_sample, layout, template};
-use crate::config::overlay::{self, EnvVars};
-use crate::io::files;
+use pgherd_config::ConfigError;
+use pgherd_config::generate::{FILL_IN, Host, complete_sample, layout, template};
+use pgherd_config::overlay::{self, EnvVars};
+use pgherd_io::files;
 
 use super::cli::Cli;
 use super::host_probe;
-use crate::agent::cycle::task::chain;
+use crate::cycle::task::chain;
 
 /// Addresses of other hosts, for the route to them. No host has them, because they are for documentation (RFC 5737 and
 /// 3849).
@@ -79,13 +79,13 @@ fn sample(environment: &EnvVars) -> Result<Map<String, Value>, String> {
 }
 
 /// Returns the host's name, and an address that others can reach.
-pub(crate) fn this_host() -> Host {
+pub fn this_host() -> Host {
     let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
     let Some(name) = name.filter(|name| !name.is_empty()) else { return Host::unknown() };
     let mut own: Vec<SocketAddr> = (name.as_str(), 0).to_socket_addrs().into_iter().flatten().collect();
     own.sort_by_key(SocketAddr::is_ipv6);
     let outgoing = || OTHER_HOSTS.into_iter().find_map(|host| host_probe::source_address(host).ok());
-    let address = for_others(own.first().map(SocketAddr::ip), outgoing, crate::io::interfaces::addresses);
+    let address = for_others(own.first().map(SocketAddr::ip), outgoing, pgherd_io::interfaces::addresses);
     Host { name, address: address.map_or_else(|| FILL_IN.to_owned(), |address| address.to_string()) }
 }
 

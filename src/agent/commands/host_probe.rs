@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::config::schema::{HostFacts, PathKind};
-use crate::io::files;
-use crate::postgres::{installation, version};
+use pgherd_config::schema::{HostFacts, PathKind};
+use pgherd_io::files;
+use pgherd_postgres::{installation, version};
 
 /// Timeout for a TCP connection. A server that does not answer within it counts as unreachable.
 const CONNECT_LIMIT: Duration = Duration::from_secs(3);
 
 /// The host that the program runs on.
-pub(in crate::agent) struct HostProbe;
+pub(crate) struct HostProbe;
 
 impl HostFacts for HostProbe {
     fn is_taken(&self, hosts: &[&str], port: u16) -> Result<bool, String> {
@@ -70,7 +70,7 @@ fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
 }
 
 /// The address from which this host sends to `destination`. For an own address, it is the same one.
-pub(in crate::agent) fn source_address(destination: IpAddr) -> std::io::Result<IpAddr> {
+pub(crate) fn source_address(destination: IpAddr) -> std::io::Result<IpAddr> {
     let any: IpAddr = if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
     // A UDP socket that is only connected sends nothing.
@@ -79,7 +79,7 @@ pub(in crate::agent) fn source_address(destination: IpAddr) -> std::io::Result<I
 }
 
 /// Finds an executable file the way the agent does: in `dir`, or else on `PATH`.
-pub(in crate::agent) fn find_program(name: &str, dir: Option<&str>) -> Option<PathBuf> {
+pub(crate) fn find_program(name: &str, dir: Option<&str>) -> Option<PathBuf> {
     let is_executable =
         |path: &PathBuf| fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
     match dir.filter(|dir| !dir.is_empty()) {
@@ -89,7 +89,7 @@ pub(in crate::agent) fn find_program(name: &str, dir: Option<&str>) -> Option<Pa
 }
 
 /// Returns the version that `PROGRAM --version` prints, in PostgreSQL's numeric form (150018).
-pub(crate) fn server_version(program: &str, dir: Option<&str>) -> Result<u32, String> {
+pub fn server_version(program: &str, dir: Option<&str>) -> Result<u32, String> {
     let location = dir.filter(|dir| !dir.is_empty()).unwrap_or("PATH");
     let path = find_program(program, dir).ok_or_else(|| {
         format!("Failed to get postgres version: there is no program '{program}' in {location}; set postgresql.bin_dir")

@@ -8,41 +8,22 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 
-use crate::config::address::split_host_port;
-use crate::config::overlay::{self, MergedConfig};
-use crate::config::schema::{self, HostFacts, PathKind, Strictness};
-use crate::config::secret_files::{FileSetting, outside_of_unit};
-use crate::config::{DcsConfig, Finding, LocalConfig, PostgresConfig};
-use crate::postgres::processes::programs;
-use crate::postgres::version;
+use pgherd_config::address::split_host_port;
+pub use pgherd_config::inspection::Inspection;
+use pgherd_config::overlay::{self, MergedConfig};
+use pgherd_config::schema::{self, HostFacts, PathKind, Strictness};
+use pgherd_config::secret_files::{FileSetting, outside_of_unit};
+use pgherd_config::{DcsConfig, Finding, PostgresConfig};
+use pgherd_postgres::processes::programs;
+use pgherd_postgres::version;
 
 use super::host_probe::{HostProbe, find_program, source_address};
 use super::validate;
-use crate::agent::config::configuration;
-use crate::agent::cycle::task::chain;
+use crate::config::configuration;
+use crate::cycle::task::chain;
 
 /// Settings that only the creation of a cluster uses. The cluster exists already.
 const CREATION: &str = "bootstrap";
-
-/// What an agent would say about the configuration of a member. Each message contains the place of its setting.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Inspection {
-    /// Whether the member belongs to this host, so that its paths and programs were checked.
-    pub is_this_host: bool,
-    /// The configuration, as far as it can be used.
-    pub local: Option<LocalConfig>,
-    /// The settings of its server, as far as they can be used.
-    pub postgres: Option<PostgresConfig>,
-    /// Reasons why an agent would not start.
-    pub errors: Vec<Finding>,
-    /// Values that the schema does not allow, with the expected value. Neither Patroni nor pgherd checks it at its
-    /// start.
-    pub invalid: Vec<(Finding, String)>,
-    /// What an agent would replace, ignore or warn about.
-    pub warnings: Vec<Finding>,
-    /// Settings that Patroni does not know and that the member needs, with what to do instead.
-    pub unknown_to_patroni: Vec<(Finding, String)>,
-}
 
 /// Reads the file, or all YAML files of the directory. Environment variables are not used: those of the member's agent
 /// are not known here.

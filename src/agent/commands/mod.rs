@@ -3,7 +3,7 @@
 pub mod cli;
 pub mod container;
 pub mod generate;
-pub(crate) mod host_probe;
+pub mod host_probe;
 pub mod inspection;
 pub mod replay;
 pub mod store;

@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 use std::io::{self, BufRead};
 
-use crate::cluster::printable;
-use crate::ha::{decide, replay};
+use pgherd_cluster::printable;
+use pgherd_ha::{decide, replay};
 
 /// Decides every line again. The result lists each recorded decision, and the new one where it differs.
 ///
@@ -32,7 +32,7 @@ pub fn replay(lines: impl BufRead) -> io::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::logs::journal::tests::sample_line;
+    use crate::logs::journal::tests::sample_line;
 
     #[test]
     fn a_journal_is_replayed() {

@@ -8,10 +8,10 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tonic::transport::Identity;
 
-use crate::agent::commands::cli::DcsArgs;
-use crate::config::Secret;
-use crate::store::access::{StoreAccess, StoreUser};
-use crate::store::{self, StoreError};
+use crate::commands::cli::DcsArgs;
+use pgherd_config::Secret;
+use pgherd_store::access::{StoreAccess, StoreUser};
+use pgherd_store::{self as store, StoreError};
 
 /// Why the store ended.
 #[derive(Debug, thiserror::Error)]
@@ -110,7 +110,7 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::agent::commands::cli::{Cli, Command};
+    use crate::commands::cli::{Cli, Command};
 
     fn access_of(options: &str) -> Result<StoreAccess, RunError> {
         let line = format!("pgherd dcs --data-dir /d {options}");

@@ -5,23 +5,23 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::config::by_role::pending_after_role_change;
-use crate::config::generate::FILL_IN;
-use crate::config::overlay::MergedConfig;
-use crate::config::pg_environment;
-use crate::config::recommended;
-use crate::config::schema::{self, SchemaProblem, Strictness};
-use crate::config::secret_files::{is_in_unknown_directory, outside_of_unit};
-use crate::config::{Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, ignored, parameters, yaml};
-use crate::dcs;
-use crate::io::secret_file;
-use crate::postgres::client::libpq;
-use crate::postgres::create::option_check;
+use pgherd_config::by_role::pending_after_role_change;
+use pgherd_config::generate::FILL_IN;
+use pgherd_config::overlay::MergedConfig;
+use pgherd_config::pg_environment;
+use pgherd_config::recommended;
+use pgherd_config::schema::{self, SchemaProblem, Strictness};
+use pgherd_config::secret_files::{is_in_unknown_directory, outside_of_unit};
+use pgherd_config::{Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, ignored, parameters, yaml};
+use pgherd_dcs as dcs;
+use pgherd_io::secret_file;
+use pgherd_postgres::client::libpq;
+use pgherd_postgres::create::option_check;
 
 use super::cli::Cli;
 use super::host_probe::HostProbe;
-use crate::agent::config::{configuration, connection_check};
-use crate::agent::cycle::task::chain;
+use crate::config::{configuration, connection_check};
+use crate::cycle::task::chain;
 
 /// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,10 +123,7 @@ fn placeholders(value: &Value, path: &mut String, origins: &Origins, errors: &mu
 /// Reads the files with secrets into the document. Returns the errors, and adds warnings to the findings. If a file
 /// cannot be read, its secret is `unknown:unknown`, so that the other settings can be checked. This is valid for all
 /// settings: some secrets have the form `user:password`.
-pub(in crate::agent) fn read_secrets(
-    merged: &mut MergedConfig,
-    environment: &BTreeMap<String, String>,
-) -> Vec<Finding> {
+pub(crate) fn read_secrets(merged: &mut MergedConfig, environment: &BTreeMap<String, String>) -> Vec<Finding> {
     let mut findings = Vec::new();
     let read = merged.read_secrets(&outside_of_unit(environment), &mut |file| {
         let (setting, path) = (file.setting.as_str(), file.path.as_str());
@@ -160,19 +157,19 @@ fn line(problem: &SchemaProblem, origins: &Origins) -> String {
 
 /// The results of the agent's own checks.
 #[derive(Default)]
-pub(in crate::agent) struct AgentFindings {
+pub(crate) struct AgentFindings {
     /// The configuration of the member, as far as it can be used.
-    pub(in crate::agent) local: Option<LocalConfig>,
+    pub(crate) local: Option<LocalConfig>,
     /// The settings of its server, as far as they can be used.
-    pub(in crate::agent) postgres: Option<PostgresConfig>,
-    pub(in crate::agent) warnings: Vec<Finding>,
+    pub(crate) postgres: Option<PostgresConfig>,
+    pub(crate) warnings: Vec<Finding>,
     /// Reasons why the agent would not start.
-    pub(in crate::agent) errors: Vec<Finding>,
+    pub(crate) errors: Vec<Finding>,
 }
 
 /// Runs the agent's own checks, which the schema does not contain. `has_files`: the files that the settings name are
 /// expected on this host.
-pub(in crate::agent) fn read_as_agent(
+pub(crate) fn read_as_agent(
     document: serde_json::Map<String, Value>,
     origins: &Origins,
     has_files: bool,
@@ -254,7 +251,7 @@ fn missing_paths(local: &LocalConfig, config: &PostgresConfig) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::overlay;
+    use pgherd_config::overlay;
 
     #[test]
     fn a_secret_that_only_the_unit_can_read_is_no_error() {

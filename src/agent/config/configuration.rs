@@ -16,29 +16,29 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tracing::{debug, error, info, warn};
 
-use crate::api::FileStatus;
-use crate::cluster::MemberName;
-use crate::cluster::sites::SiteRecord;
-use crate::cluster::upgrade::UPGRADE;
-use crate::config::backup::BACKUP_METHOD;
-use crate::config::dynamic::{CACHE_FILE, PAUSE_UNTIL};
-use crate::config::overlay::{self, MergedConfig, is_consumed};
-use crate::config::pg_environment;
-use crate::config::secret_files::FileSetting;
-use crate::config::secret_settings::has_secret;
-use crate::config::{Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, ignored, yaml};
-use crate::ha::{NodeConfig, PastPromises};
-use crate::io::files;
-use crate::postgres::client::libpq;
+use pgherd_api::FileStatus;
+use pgherd_cluster::MemberName;
+use pgherd_cluster::sites::SiteRecord;
+use pgherd_cluster::upgrade::UPGRADE;
+use pgherd_config::backup::BACKUP_METHOD;
+use pgherd_config::dynamic::{CACHE_FILE, PAUSE_UNTIL};
+use pgherd_config::overlay::{self, MergedConfig, is_consumed};
+use pgherd_config::pg_environment;
+use pgherd_config::secret_files::FileSetting;
+use pgherd_config::secret_settings::has_secret;
+use pgherd_config::{Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, ignored, yaml};
+use pgherd_ha::{NodeConfig, PastPromises};
+use pgherd_io::files;
+use pgherd_postgres::client::libpq;
 
 use super::named_files::{FileVersions, NamedFiles, SecretScope};
 use super::rotating::RotatingPasswords;
-use crate::agent::cycle::member_urls::MemberUrls;
-use crate::agent::cycle::task::chain;
-use crate::agent::fencing::failsafe_term::FailsafeTerm;
-use crate::agent::fencing::promise_record::PromiseRecord;
-use crate::agent::ports::{EffectiveConfig, ReloadScope};
-use crate::agent::service::departure::{self, Membership};
+use crate::cycle::member_urls::MemberUrls;
+use crate::cycle::task::chain;
+use crate::fencing::failsafe_term::FailsafeTerm;
+use crate::fencing::promise_record::PromiseRecord;
+use crate::ports::{EffectiveConfig, ReloadScope};
+use crate::service::departure::{self, Membership};
 
 /// In the copy of the dynamic configuration: the stamp of this member's promises, see `agent::fencing::promise_record`.
 /// Patroni replaces the copy when it begins, because the DCS does not have this key.
@@ -62,7 +62,7 @@ pub(crate) struct ConfigFiles {
     findings: Vec<Finding>,
     promises: PromiseRecord,
     host_address: OnceLock<Option<IpAddr>>,
-    pub(in crate::agent) rotating: Mutex<RotatingPasswords>,
+    pub(crate) rotating: Mutex<RotatingPasswords>,
 }
 
 impl ConfigFiles {

@@ -1,15 +1,15 @@
 //! Checks certificates, keys and connection parameters before the agent makes the first connection. `--validate-config`
 //! and the agent's start report errors that would otherwise only stop the cloning of a member later.
 
-use crate::api::{self, ClientError};
-use crate::config::{Credentials, Finding, LocalConfig, PostgresConfig};
-use crate::dcs;
-use crate::io::tls::TlsError;
-use crate::postgres::client::libpq::{self, PgEnvironment};
-use crate::postgres::client::tls::{Tls, TlsMode};
+use pgherd_api::{self as api, ClientError};
+use pgherd_config::{Credentials, Finding, LocalConfig, PostgresConfig};
+use pgherd_dcs as dcs;
+use pgherd_io::tls::TlsError;
+use pgherd_postgres::client::libpq::{self, PgEnvironment};
+use pgherd_postgres::client::tls::{Tls, TlsMode};
 
-use crate::agent::cycle::peers::peer_client;
-use crate::agent::cycle::task::chain;
+use crate::cycle::peers::peer_client;
+use crate::cycle::task::chain;
 
 /// Checks the TLS settings of the REST API, of requests to other members, and of the DCS connection. A missing file is
 /// only a warning, because the configuration may be meant for another host.
@@ -75,7 +75,7 @@ fn check_user(name: &str, user: &Credentials, environment: &PgEnvironment, is_th
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Severity;
+    use pgherd_config::Severity;
 
     fn findings(pairs: &[(&str, &str)], is_this_host: bool) -> Vec<(Severity, String)> {
         let options = pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn unusable_connection_parameters_are_reported() {
-        let fixture = |name: &str| format!("{}/tests/fixtures/tls/{name}", env!("CARGO_MANIFEST_DIR"));
+        let fixture = |name: &str| format!("{}/tests/fixtures/tls/{name}", pgherd_testing::ROOT);
         let (cert, key) = (fixture("cert.pem"), fixture("none.pem"));
         assert_eq!(findings(&[], true), []);
         for (pairs, severity, part) in [

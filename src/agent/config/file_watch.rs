@@ -17,8 +17,8 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 use tracing::debug;
 
-use crate::io::spawn;
-use crate::postgres::processes::process::readable;
+use pgherd_io::spawn;
+use pgherd_postgres::processes::process::readable;
 
 use super::named_files::{FileVersion, FileVersions};
 

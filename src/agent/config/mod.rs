@@ -1,4 +1,4 @@
-//! The settings in force: reads their files, checks them, and applies a reload. [`crate::config`] parses them.
+//! The settings in force: reads their files, checks them, and applies a reload. [`pgherd_config`] parses them.
 
 pub(super) mod configuration;
 pub(super) mod connection_check;

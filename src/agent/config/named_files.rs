@@ -9,13 +9,13 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 
-use crate::api::FileStatus;
-use crate::cluster::tags::as_boolish;
-use crate::config::dcs::DCS_SECTIONS;
-use crate::config::overlay::{EnvVars, MergedConfig};
-use crate::config::secret_files::FileSetting;
-use crate::config::{ConfigError, Finding, LocalConfig, PostgresConfig, Severity};
-use crate::io::{secret_file, tls};
+use pgherd_api::FileStatus;
+use pgherd_cluster::tags::as_boolish;
+use pgherd_config::dcs::DCS_SECTIONS;
+use pgherd_config::overlay::{EnvVars, MergedConfig};
+use pgherd_config::secret_files::FileSetting;
+use pgherd_config::{ConfigError, Finding, LocalConfig, PostgresConfig, Severity};
+use pgherd_io::{secret_file, tls};
 
 /// Which secrets a process needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,11 +167,11 @@ fn server_files(config: &PostgresConfig) -> Vec<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::conf::parameters::tests::config;
+    use pgherd_config::fixtures::config;
 
     #[test]
     fn certificates_of_the_server_are_found() {
-        let fixtures = format!("{}/tests/fixtures/tls", env!("CARGO_MANIFEST_DIR"));
+        let fixtures = format!("{}/tests/fixtures/tls", pgherd_testing::ROOT);
         let server = |pairs| PostgresConfig { data_dir: fixtures.clone(), ..config(pairs) };
         let pairs = [("ssl", "on"), ("ssl_cert_file", "cert.pem"), ("ssl_ca_file", "/none")];
         let mut files = NamedFiles::default();

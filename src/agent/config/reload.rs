@@ -8,18 +8,18 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tracing::{error, info};
 
-use crate::config::Dynamic;
-use crate::dcs::{ChangedSetting, Leadership};
+use pgherd_config::Dynamic;
+use pgherd_dcs::{ChangedSetting, Leadership};
 
 use super::configuration::ConfigFiles;
-use crate::agent::cycle::member_urls::MemberUrls;
-use crate::agent::cycle::peers::{RestPeers, peer_client};
-use crate::agent::cycle::task::field;
-use crate::agent::fencing::failsafe_term::FailsafeTerm;
-use crate::agent::file_thread::{FileJob, FileThread};
-use crate::agent::logs::logging::Log;
-use crate::agent::ports::{ConfigSource, EffectiveConfig, ReloadScope};
-use crate::service::notify::Notify;
+use crate::cycle::member_urls::MemberUrls;
+use crate::cycle::peers::{RestPeers, peer_client};
+use crate::cycle::task::field;
+use crate::fencing::failsafe_term::FailsafeTerm;
+use crate::file_thread::{FileJob, FileThread};
+use crate::logs::logging::Log;
+use crate::ports::{ConfigSource, EffectiveConfig, ReloadScope};
+use pgherd_service::notify::Notify;
 
 /// The local files, and everything outside of the loop that depends on them.
 pub(crate) struct LocalSettings {

@@ -1,6 +1,6 @@
 //! The passwords that this member accepts beside the configured ones while `rotate authority` replaces them.
 
-use crate::config::Secret;
+use pgherd_config::Secret;
 
 /// Empty unless a rotation is under way.
 #[derive(Clone, Debug, Default)]

@@ -6,14 +6,14 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 use tracing::{error, info, warn};
 
-use crate::cluster::addresses::{AddressProblem, address_problems};
-use crate::cluster::{ClusterView, Version};
-use crate::config::{Dynamic, TimingLimits};
-use crate::dcs::Timing;
-use crate::ha::NodeConfig;
+use pgherd_cluster::addresses::{AddressProblem, address_problems};
+use pgherd_cluster::{ClusterView, Version};
+use pgherd_config::{Dynamic, TimingLimits};
+use pgherd_dcs::Timing;
+use pgherd_ha::NodeConfig;
 
-use crate::agent::cycle::jobs::Jobs;
-use crate::agent::ports::{Ports, ReloadScope};
+use crate::cycle::jobs::Jobs;
+use crate::ports::{Ports, ReloadScope};
 
 /// The settings in force, and the version that they are from.
 pub(crate) struct Settings {
@@ -106,7 +106,7 @@ impl Settings {
 
     /// Chooses the lower limits of the timing settings: those of Patroni apply while it runs a member.
     fn update_limits(&mut self, view: &ClusterView, ports: &Ports, jobs: &mut Jobs) {
-        let is_patroni = |member: &&crate::cluster::Member| member.name != self.node.name && !member.runs_pgherd();
+        let is_patroni = |member: &&pgherd_cluster::Member| member.name != self.node.name && !member.runs_pgherd();
         let patroni_members: Vec<&str> =
             view.members.iter().filter(is_patroni).map(|member| member.name.as_str()).collect();
         let limits = if patroni_members.is_empty() { TimingLimits::Pgherd } else { TimingLimits::Patroni };

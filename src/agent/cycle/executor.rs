@@ -13,24 +13,24 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::api::FailsafeRequest;
-use crate::cluster::{Divergence, FollowChange, HistoryLine, MemberName, StopMode, Timeline, Upstream, Version};
-use crate::dcs::DcsError;
-use crate::ha::{Observation, Step, Task};
-use crate::io::spawn;
-use crate::postgres::{PgError, StopPlan};
+use pgherd_api::FailsafeRequest;
+use pgherd_cluster::{Divergence, FollowChange, HistoryLine, MemberName, StopMode, Timeline, Upstream, Version};
+use pgherd_dcs::DcsError;
+use pgherd_ha::{Observation, Step, Task};
+use pgherd_io::spawn;
+use pgherd_postgres::{PgError, StopPlan};
 
 use super::jobs::Jobs;
 use super::member_urls::MemberUrls;
 use super::requests::Requests;
 use super::retry::Retry;
 use super::task::chain;
-use crate::agent::config::settings::Settings;
-use crate::agent::fencing::lease::{LeaderLease, RequestInstant};
-use crate::agent::fencing::watchdog::Watchdog;
-use crate::agent::fencing::witnesses::Witnesses;
-use crate::agent::ports::Ports;
-use crate::agent::shared_state::SharedState;
+use crate::config::settings::Settings;
+use crate::fencing::lease::{LeaderLease, RequestInstant};
+use crate::fencing::watchdog::Watchdog;
+use crate::fencing::witnesses::Witnesses;
+use crate::ports::Ports;
+use crate::shared_state::SharedState;
 use leader_probe::LeaderProbe;
 
 mod leader_probe;
@@ -71,7 +71,7 @@ pub(crate) struct Executor {
     /// A shutdown was requested before this cycle.
     pub(crate) is_leaving: bool,
     /// The shutdown was requested because this member leaves the cluster.
-    pub(crate) has_left: bool,
+    pub has_left: bool,
     /// Set when a rule has ended the loop.
     pub(crate) ended: Option<ExitReason>,
     /// Schedules the next cycle after failed writes.
@@ -308,7 +308,7 @@ impl Executor {
             name: node.name.clone(),
             conn_url: node.conn_url.clone(),
             api_url: node.api_url.clone(),
-            slots: crate::ha::slot_positions(seen),
+            slots: pgherd_ha::slot_positions(seen),
             ttl: Some(self.settings.dynamic.ttl.as_secs()),
         };
         self.failsafe_requested_at = Some(RequestInstant::now());

@@ -8,10 +8,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::api::FailoverForecast;
-use crate::cluster::{ClusterView, Lsn, Member, MemberName, PeerAnswer, Role, Status};
-use crate::config::Dynamic;
-use crate::ha::forecast::ForecastInput;
+use pgherd_api::FailoverForecast;
+use pgherd_cluster::{ClusterView, Lsn, Member, MemberName, PeerAnswer, Role, Status};
+use pgherd_config::Dynamic;
+use pgherd_ha::forecast::ForecastInput;
 
 /// The leader's WAL position of some time ago. The other members publish their positions once per cycle. Compared with
 /// the leader's current position, each of them would lack what the leader has written since.
@@ -96,8 +96,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::cluster::member::PGHERD_VERSION;
+    use pgherd_cluster::builder::ClusterBuilder;
+    use pgherd_cluster::member::PGHERD_VERSION;
 
     fn cluster() -> ClusterBuilder {
         let names = ["a", "b", "c"];

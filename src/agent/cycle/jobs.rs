@@ -9,10 +9,10 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tracing::{error, info, warn};
 
-use crate::config::PostgresConfig;
-use crate::ha::{EndedTask, Task};
-use crate::io::spawn;
-use crate::postgres::{PgError, Postgres};
+use pgherd_config::PostgresConfig;
+use pgherd_ha::{EndedTask, Task};
+use pgherd_io::spawn;
+use pgherd_postgres::{PgError, Postgres};
 
 use super::task::{TaskHandle, chain, field};
 

@@ -20,8 +20,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{ClusterView, Member, MemberName, SystemId, Timeline};
-use crate::io::files;
+use pgherd_cluster::{ClusterView, Member, MemberName, SystemId, Timeline};
+use pgherd_io::files;
 
 /// File name in the data directory. The name is pgherd's own: Patroni has no such file.
 const FILE: &str = "pgherd.members.json";
@@ -154,7 +154,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     #[test]
     fn the_next_agent_knows_the_addresses_of_a_leader_whose_keys_have_expired() {

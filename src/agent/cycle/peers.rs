@@ -8,14 +8,14 @@ use parking_lot::RwLock;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::api::{Client, ClientError, FailsafeRequest};
-use crate::cluster::sites::contact::{SITE_PATH, SiteMessage};
-use crate::cluster::{Lsn, MemberName, PeerAnswer, SystemId};
-use crate::config::{CtlConfig, LocalConfig};
-use crate::io::tls;
+use pgherd_api::{Client, ClientError, FailsafeRequest};
+use pgherd_cluster::sites::contact::{SITE_PATH, SiteMessage};
+use pgherd_cluster::{Lsn, MemberName, PeerAnswer, SystemId};
+use pgherd_config::{CtlConfig, LocalConfig};
+use pgherd_io::tls;
 
 use super::task::chain;
-use crate::agent::ports::Peers;
+use crate::ports::Peers;
 
 /// Timeout for requests to other members.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -153,7 +153,7 @@ impl Peers for RestPeers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Secret;
+    use pgherd_config::Secret;
 
     #[test]
     fn a_ca_that_is_only_for_clients_does_not_switch_off_verification() {

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::ha::{OperatorRequest, Reply};
+use pgherd_ha::{OperatorRequest, Reply};
 
-use crate::agent::shared_state::QueuedRequest;
+use crate::shared_state::QueuedRequest;
 
 /// The pending requests and the channels for their replies.
 pub(crate) struct Requests {
@@ -71,7 +71,7 @@ impl Requests {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ha::RequestKind;
+    use pgherd_ha::RequestKind;
 
     #[tokio::test]
     async fn only_a_success_is_reported_later() {

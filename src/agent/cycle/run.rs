@@ -10,25 +10,25 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::error;
 
-use crate::cluster::{ClusterView, Monitor, Role, as_ms};
-use crate::config::Dynamic;
-use crate::ha::witness::Epoch;
-use crate::ha::{
-    self, Decision, FailsafePeer, Handover, LargestTtl, LastRenewal, Memory, Observation, PastPromises, RunningTask,
-    Snapshot, StepOutcomes,
+use pgherd_cluster::{ClusterView, Monitor, Role, as_ms};
+use pgherd_config::Dynamic;
+use pgherd_ha::witness::Epoch;
+use pgherd_ha::{
+    self as ha, Decision, FailsafePeer, Handover, LargestTtl, LastRenewal, Memory, Observation, PastPromises,
+    RunningTask, Snapshot, StepOutcomes,
 };
-use crate::io::spawn;
+use pgherd_io::spawn;
 
 use super::executor::{Executor, ExitReason};
 use super::member_urls::MemberUrls;
-use crate::agent::fencing::failsafe_term::FailsafeTerm;
-use crate::agent::fencing::lease::LeaderLease;
-use crate::agent::fencing::watchdog::Watchdog;
-use crate::agent::fencing::witnesses::{WitnessHost, Witnesses};
-use crate::agent::logs::decision_log::DecisionLog;
-use crate::agent::ports::Ports;
-use crate::agent::shared_state::SharedState;
-use crate::agent::sites::exchange;
+use crate::fencing::failsafe_term::FailsafeTerm;
+use crate::fencing::lease::LeaderLease;
+use crate::fencing::watchdog::Watchdog;
+use crate::fencing::witnesses::{WitnessHost, Witnesses};
+use crate::logs::decision_log::DecisionLog;
+use crate::ports::Ports;
+use crate::shared_state::SharedState;
+use crate::sites::exchange;
 
 mod commit_watch;
 

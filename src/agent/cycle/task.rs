@@ -12,11 +12,11 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Recovery, RewindOutcome, Role, StopMode, StopProgress, Timeline};
-use crate::ha::{Task, TaskOutcome};
-pub(in crate::agent) use crate::io::failure::{causes, chain};
-use crate::io::spawn;
-use crate::postgres::{ClonePlan, PgError, Postgres, StartPlan, StopPlan};
+use pgherd_cluster::{Recovery, RewindOutcome, Role, StopMode, StopProgress, Timeline};
+use pgherd_ha::{Task, TaskOutcome};
+pub(crate) use pgherd_io::failure::{causes, chain};
+use pgherd_io::spawn;
+use pgherd_postgres::{ClonePlan, PgError, Postgres, StartPlan, StopPlan};
 
 /// A running task.
 pub(crate) struct TaskHandle {
@@ -227,7 +227,7 @@ fn done(result: Result<(), PgError>) -> TaskOutcome {
     }
 }
 
-fn copied(result: Result<Option<crate::cluster::StartOutcome>, PgError>) -> TaskOutcome {
+fn copied(result: Result<Option<pgherd_cluster::StartOutcome>, PgError>) -> TaskOutcome {
     match result {
         Ok(Some(how)) => TaskOutcome::Started(how),
         Ok(None) => TaskOutcome::Done,
@@ -235,7 +235,7 @@ fn copied(result: Result<Option<crate::cluster::StartOutcome>, PgError>) -> Task
     }
 }
 
-fn started(result: Result<crate::cluster::StartOutcome, PgError>) -> TaskOutcome {
+fn started(result: Result<pgherd_cluster::StartOutcome, PgError>) -> TaskOutcome {
     match result {
         Ok(how) => TaskOutcome::Started(how),
         Err(error) => failed(error),
@@ -257,9 +257,9 @@ pub(crate) fn field(error: &(impl Error + 'static)) -> &(dyn Error + 'static) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::PostgresConfig;
-    use crate::postgres::Server;
-    use crate::postgres::conf::parameters::tests::config;
+    use pgherd_config::PostgresConfig;
+    use pgherd_config::fixtures::config;
+    use pgherd_postgres::Server;
 
     /// The loop checks the task once when it is woken. A task that still seemed to run would be noticed a whole period
     /// later.

@@ -11,9 +11,9 @@ use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info};
 
-use crate::io::interfaces::is_own;
+use pgherd_io::interfaces::is_own;
 
-use crate::agent::config::configuration::ConfigFiles;
+use crate::config::configuration::ConfigFiles;
 
 /// Time limit for the lookup of the member's host name. Without an answer, nothing is checked.
 const LOOKUP_LIMIT: Duration = Duration::from_secs(1);

@@ -14,9 +14,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::cluster::{MemberName, as_ms};
-use crate::config::dynamic::lease_margin;
-use crate::io::clock::since_boot;
+use pgherd_cluster::{MemberName, as_ms};
+use pgherd_config::dynamic::lease_margin;
+use pgherd_io::clock::since_boot;
 
 use super::lease::RequestInstant;
 

@@ -23,10 +23,10 @@
 //! until the lease expires. It does so when no process of the server is left. It names the revision of the key, so that
 //! the key of a new agent is never deleted.
 //!
-//! A leader with [witnesses](crate::ha::witness) has a second, earlier deadline, at which the server is only frozen.
+//! A leader with [witnesses](pgherd_ha::witness) has a second, earlier deadline, at which the server is only frozen.
 
 pub mod freezing;
-pub(in crate::agent) mod keeper;
+pub(crate) mod keeper;
 mod log;
 pub mod previous;
 pub mod process;
@@ -39,9 +39,9 @@ use std::str::FromStr;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
-use crate::cluster::{LeaderKey, Session, SessionDigest, Version, as_ms};
-use crate::config::GuardMode;
-use crate::postgres::processes::process::Postmaster;
+use pgherd_cluster::{LeaderKey, Session, SessionDigest, Version, as_ms};
+use pgherd_config::GuardMode;
+use pgherd_postgres::processes::process::Postmaster;
 
 /// Maximum length of a line in either direction, in bytes.
 const MAX_LINE: usize = 256;

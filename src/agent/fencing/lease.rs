@@ -17,10 +17,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::Version;
-use crate::config::dynamic::lease_margin;
-use crate::io::alarm::Alarm;
-use crate::io::clock::{since_boot, suspended};
+use pgherd_cluster::Version;
+use pgherd_config::dynamic::lease_margin;
+use pgherd_io::alarm::Alarm;
+use pgherd_io::clock::{since_boot, suspended};
 
 use super::guard;
 

@@ -13,7 +13,7 @@
 //!   whether it is alive and a primary. Otherwise repeated requests could delay a failover forever after the leader has
 //!   died.
 
-use crate::cluster::{ClusterView, MemberName, Session};
+use pgherd_cluster::{ClusterView, MemberName, Session};
 
 /// The last leader that the DCS named, as far as this agent knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl LastLeader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{LeaderKey, Member};
+    use pgherd_cluster::{LeaderKey, Member};
 
     fn member(name: &str, lease: &str) -> Member {
         let mut member = Member::unknown(name.into());

@@ -21,9 +21,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use crate::cluster::{MemberName, as_ms};
-use crate::ha::PastPromises;
-use crate::io::clock::since_boot;
+use pgherd_cluster::{MemberName, as_ms};
+use pgherd_ha::PastPromises;
+use pgherd_io::clock::since_boot;
 
 use super::failsafe_term::boot_id;
 

@@ -20,9 +20,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error, info, warn};
 
-use crate::config::dynamic::lease_margin;
-use crate::config::{Dynamic, GuardMode, WatchdogConfig, WatchdogMode};
-use crate::ha;
+use pgherd_config::dynamic::lease_margin;
+use pgherd_config::{Dynamic, GuardMode, WatchdogConfig, WatchdogMode};
+use pgherd_ha as ha;
 
 use super::guard;
 

@@ -1,4 +1,4 @@
-//! Runs the [rules for witnesses](crate::ha::witness) beside the loop, which may be waiting for the DCS.
+//! Runs the [rules for witnesses](pgherd_ha::witness) beside the loop, which may be waiting for the DCS.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,17 +14,17 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
-use crate::cluster::{Cause, MemberName, Version, WITNESSED, as_ms};
-use crate::dcs::Leadership;
-use crate::ha::witness::{
+use pgherd_cluster::{Cause, MemberName, Version, WITNESSED, as_ms};
+use pgherd_dcs::Leadership;
+use pgherd_ha::witness::{
     Action, Bond, Epoch, FREEZE_MS, HeardResignation, Lateness, Leader, LeaderLinks, Message, Resignation, Situation,
     Surroundings, Witness, WitnessLinks,
 };
-use crate::ha::{Handover, LinkFault, Observation};
-use crate::io::spawn;
+use pgherd_ha::{Handover, LinkFault, Observation};
+use pgherd_io::spawn;
 
 use super::lease::{FreezeDeadline, LeaderLease, RequestInstant};
-use crate::agent::shared_state::SharedState;
+use crate::shared_state::SharedState;
 
 pub(crate) mod host;
 mod udp;
@@ -389,7 +389,7 @@ impl Witnesses {
         self.changed.notify_one();
     }
 
-    /// See [`crate::cluster::MemberReport::fast_failover`].
+    /// See [`pgherd_cluster::MemberReport::fast_failover`].
     pub(crate) fn report(&self) -> Option<String> {
         self.state.lock().report.clone()
     }

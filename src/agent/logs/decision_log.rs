@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
-use crate::ha::{Decision, Level, Note, Observation};
+use pgherd_ha::{Decision, Level, Note, Observation};
 
 /// The notes and the status line that were logged last.
 pub(crate) struct DecisionLog {

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::time::Duration;
 
-use crate::cluster::event::{EventsHead, changes, short};
-use crate::cluster::{ClusterView, Event, EventKind, MemberName};
-use crate::ha::{Decision, Observation, Reason, Snapshot};
-use crate::io::clock::{Clock, SystemClock, since_boot, suspended};
+use pgherd_cluster::event::{EventsHead, changes, short};
+use pgherd_cluster::{ClusterView, Event, EventKind, MemberName};
+use pgherd_ha::{Decision, Observation, Reason, Snapshot};
+use pgherd_io::clock::{Clock, SystemClock, since_boot, suspended};
 
 use file::EventFile;
 use parking_lot::Mutex;
@@ -113,7 +113,7 @@ impl EventLog {
         state.started_ms = SystemClock.now_ms();
         state.member.clone_from(member);
         state.writer = Some(sender);
-        let text = format!("the agent has started (pgherd {})", crate::VERSION);
+        let text = format!("the agent has started (pgherd {})", pgherd_cluster::VERSION);
         state.add(&Event::new(SystemClock.now_ms(), EventKind::Agent, Some(member), &text));
         drop(state);
         if let Err(error) = started {
@@ -316,9 +316,9 @@ impl EventLogState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::logs::journal::tests::observation;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::ha::{Memory, Note, Verdict, decide};
+    use crate::logs::journal::tests::observation;
+    use pgherd_cluster::builder::ClusterBuilder;
+    use pgherd_ha::{Memory, Note, Verdict, decide};
 
     fn events(log: &EventLog, from: Option<u64>) -> Vec<Event> {
         let text = log.text(from);
@@ -341,7 +341,7 @@ mod tests {
     #[test]
     fn a_status_is_recorded_once_with_all_reasons_of_its_cycle() {
         let (log, seen) = (EventLog::default(), with_view(ClusterBuilder::new(&["a", "b"])));
-        let note = Note { level: crate::ha::Level::Info, text: "password=x is wrong".into() };
+        let note = Note { level: pgherd_ha::Level::Info, text: "password=x is wrong".into() };
         let verdict = Verdict { member: "b".into(), rejection: Some("nofailover".into()) };
         let asked = decision(Reason::Asking { what: "others".into() }, true);
         log.record(&seen, &Decision { notes: vec![note], verdicts: vec![verdict], ..asked });
@@ -423,7 +423,7 @@ mod tests {
         next.store(&data, "demo", &"a".into());
         next.end(Duration::from_secs(10));
         let texts: Vec<String> = events(&next, None).into_iter().map(|event| event.text).collect();
-        let started = format!("the agent has started (pgherd {})", crate::VERSION);
+        let started = format!("the agent has started (pgherd {})", pgherd_cluster::VERSION);
         assert_eq!(texts, [&started, "one", "the agent ends", &started, "the agent ends"]);
 
         let text = |i: u32| format!("{} {}", char::from_u32(0x4e00 + i).unwrap(), "é".repeat(450));

@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 
 use serde_json::json;
 
-use crate::VERSION;
-use crate::cluster::redact;
-use crate::ha::{Decision, Importance, Memory, Observation, replay};
+use pgherd_cluster::VERSION;
+use pgherd_cluster::redact;
+use pgherd_ha::{Decision, Importance, Memory, Observation, replay};
 
 /// Maximum number of lines.
 const MAX_LINES: usize = 200;
@@ -81,12 +81,12 @@ pub(crate) mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::cluster::InstanceState;
-    use crate::config::Dynamic;
-    use crate::ha::{NodeConfig, Snapshot, Step, StepOutcomes, Watchdog, decide};
+    use pgherd_cluster::InstanceState;
+    use pgherd_config::Dynamic;
+    use pgherd_ha::{NodeConfig, Snapshot, Step, StepOutcomes, Watchdog, decide};
     use std::sync::Arc;
 
-    pub(in crate::agent) fn observation(scope: &str) -> Observation {
+    pub(crate) fn observation(scope: &str) -> Observation {
         Observation {
             now_ms: 1,
             wall_ms: 1,
@@ -113,7 +113,7 @@ pub(crate) mod tests {
     }
 
     /// A valid journal line.
-    pub(in crate::agent) fn sample_line() -> String {
+    pub(crate) fn sample_line() -> String {
         let (seen, memory) = (observation("demo"), Memory::default());
         line(&seen, &memory, &decide(&seen, &memory))
     }
@@ -144,7 +144,7 @@ pub(crate) mod tests {
         }
     }
 
-    fn decided(again: bool, reason: crate::ha::Reason) -> Decision {
+    fn decided(again: bool, reason: pgherd_ha::Reason) -> Decision {
         let seen = observation("demo");
         Decision { again, reason, notes: Vec::new(), steps: Vec::new(), ..decide(&seen, &Memory::default()) }
     }
@@ -153,7 +153,7 @@ pub(crate) mod tests {
     /// are readable.
     #[test]
     fn cycles_that_end_in_a_heartbeat_are_left_out() {
-        use crate::ha::Reason;
+        use pgherd_ha::Reason;
         let (seen, memory, mut journal) = (observation("demo"), Memory::default(), Journal::default());
         let asked = || decided(true, Reason::Alone { me: "a".into() });
         let heartbeat = Reason::Following { me: "a".into(), leader: "b".into(), is_standby_leader: false };
@@ -165,7 +165,7 @@ pub(crate) mod tests {
         journal.record(&seen, &memory, &decided(false, heartbeat.clone()));
         assert!(journal.lines().is_empty());
         journal.record(&seen, &memory, &asked());
-        let note = crate::ha::Note { level: crate::ha::Level::Info, text: "x".into() };
+        let note = pgherd_ha::Note { level: pgherd_ha::Level::Info, text: "x".into() };
         journal.record(&seen, &memory, &Decision { notes: vec![note], ..asked() });
         journal.record(&seen, &memory, &decided(false, heartbeat.clone()));
         assert_eq!(journal.lines().len(), 3);

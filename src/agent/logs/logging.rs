@@ -24,8 +24,8 @@ use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, reload};
 
-use crate::config::LogConfig;
-use crate::io::clock::local_now;
+use pgherd_config::LogConfig;
+use pgherd_io::clock::local_now;
 
 use super::event_log::EventLog;
 
@@ -196,7 +196,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::config::LocalConfig;
+    use pgherd_config::LocalConfig;
 
     fn config(log: &str) -> LogConfig {
         let text = format!(

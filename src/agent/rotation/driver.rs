@@ -14,25 +14,25 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::member::{MemberRotation, blocking};
-use crate::agent::config::configuration::ConfigFiles;
-use crate::agent::serving::gateway::Gateway;
-use crate::agent::shared_state::SharedState;
-use crate::api::Client;
-use crate::api::host_report::{PATH, report_of};
-use crate::api::rotation::{NewPassword, NewSecrets, RotationMember as _, RotationRequest, SiteRotation};
-use crate::cluster::member::parse_conn_url;
-use crate::cluster::rotation::{
+use crate::config::configuration::ConfigFiles;
+use crate::serving::gateway::Gateway;
+use crate::shared_state::SharedState;
+use pgherd_api::Client;
+use pgherd_api::host_report::{PATH, report_of};
+use pgherd_api::rotation::{NewPassword, NewSecrets, RotationMember as _, RotationRequest, SiteRotation};
+use pgherd_cluster::member::parse_conn_url;
+use pgherd_cluster::rotation::{
     ArbiterOrder, HostReport, ServiceReport, Stage, StagedAuthority, sharing_groups, sharing_leaders,
 };
-use crate::cluster::{ClusterView, MemberName};
-use crate::config::{CtlConfig, Secret};
-use crate::dcs::{update_logins, update_operations};
-use crate::etcd::{OwnEtcd, ServiceReports};
-use crate::io::failure::chain;
-use crate::io::random;
-use crate::io::tls::authority::{self, Subject};
-use crate::operations::record::RunRecord;
-use crate::operations::rotate::{RotatingHost, RotationHost};
+use pgherd_cluster::{ClusterView, MemberName};
+use pgherd_config::{CtlConfig, Secret};
+use pgherd_dcs::{update_logins, update_operations};
+use pgherd_etcd::{OwnEtcd, ServiceReports};
+use pgherd_io::failure::chain;
+use pgherd_io::random;
+use pgherd_io::tls::authority::{self, Subject};
+use pgherd_operations::record::RunRecord;
+use pgherd_operations::rotate::{RotatingHost, RotationHost};
 
 mod other_site;
 

@@ -1,4 +1,4 @@
-//! The agent's side of `rotate authority`, whose phases are in [`crate::operations::rotate`].
+//! The agent's side of `rotate authority`, whose phases are in [`pgherd_operations::rotate`].
 
 pub(super) mod driver;
 pub(super) mod member;

@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::agent::config::configuration::ConfigFiles;
-use crate::api::rotation::{NewSecrets, RESTAPI};
-use crate::cluster::rotation::StagedAuthority;
-use crate::config::new_member::ETCD_SETTINGS;
-use crate::config::secret_files::FileSetting;
-use crate::config::{DcsConfig, PostgresConfig, Secret, VerifyClient};
-use crate::io::tls::authority::{self, SigningAuthority};
-use crate::io::tls::host_files::{CA, CA_KEY, CERTIFICATE, HostFiles, KEY, STAGED, check_writable};
-use crate::io::{files, secret_file};
+use crate::config::configuration::ConfigFiles;
+use pgherd_api::rotation::{NewSecrets, RESTAPI};
+use pgherd_cluster::rotation::StagedAuthority;
+use pgherd_config::new_member::ETCD_SETTINGS;
+use pgherd_config::secret_files::FileSetting;
+use pgherd_config::{DcsConfig, PostgresConfig, Secret, VerifyClient};
+use pgherd_io::tls::authority::{self, SigningAuthority};
+use pgherd_io::tls::host_files::{CA, CA_KEY, CERTIFICATE, HostFiles, KEY, STAGED, check_writable};
+use pgherd_io::{files, secret_file};
 
 /// The content of the file [`STAGED`].
 #[derive(Clone, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ pub(super) struct OwnFiles {
     pub(super) serves_postgres: bool,
     /// PostgreSQL lets clients in by the certificate of a host.
     pub(super) admits_hosts: bool,
-    /// See [`HostReport::kept`](crate::cluster::rotation::HostReport::kept).
+    /// See [`HostReport::kept`](pgherd_cluster::rotation::HostReport::kept).
     pub(super) kept: Vec<String>,
 }
 

@@ -9,20 +9,20 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use crate::config::etcd_servers::ServerList;
-use crate::config::{DcsConfig, LocalConfig};
-use crate::io::files;
+use pgherd_config::etcd_servers::ServerList;
+use pgherd_config::{DcsConfig, LocalConfig};
+use pgherd_io::files;
 
 /// File name in the data directory.
-pub(crate) const FILE: &str = "pgherd.left";
+pub const FILE: &str = "pgherd.left";
 
 /// A member of a cluster.
 #[derive(Clone, Copy)]
-pub(in crate::agent) struct Membership<'a> {
+pub(crate) struct Membership<'a> {
     /// The member's name.
-    pub(in crate::agent) name: &'a str,
+    pub(crate) name: &'a str,
     /// The cluster's name.
-    pub(in crate::agent) scope: &'a str,
+    pub(crate) scope: &'a str,
 }
 
 impl Membership<'_> {
@@ -32,17 +32,17 @@ impl Membership<'_> {
 }
 
 /// Whether there is such a note about this member.
-pub(in crate::agent) fn is_noted(dir: &Path, member: Membership<'_>) -> bool {
+pub(crate) fn is_noted(dir: &Path, member: Membership<'_>) -> bool {
     fs::read_to_string(dir.join(FILE)).is_ok_and(|text| text.starts_with(&member.left()))
 }
 
 /// Whether there is such a note about the member with this configuration.
-pub(crate) fn has_left(dir: &Path, local: &LocalConfig) -> bool {
+pub fn has_left(dir: &Path, local: &LocalConfig) -> bool {
     is_noted(dir, Membership { name: &local.name, scope: &local.scope })
 }
 
 /// What to tell the operator if the service of the cluster's own etcd has found that this host was removed.
-pub(in crate::agent) fn removal_of_host(local: &LocalConfig) -> Option<String> {
+pub(crate) fn removal_of_host(local: &LocalConfig) -> Option<String> {
     let DcsConfig::Etcd3(etcd) = &local.dcs else { return None };
     let list = ServerList::read(&files::read_small(Path::new(etcd.hosts_file.as_ref()?)).ok()?);
     let scope = &local.scope;
@@ -55,18 +55,18 @@ pub(in crate::agent) fn removal_of_host(local: &LocalConfig) -> Option<String> {
 }
 
 /// Writes the note, also if the member has no data yet.
-pub(in crate::agent) fn note(dir: &Path, member: Membership<'_>) -> io::Result<()> {
+pub(crate) fn note(dir: &Path, member: Membership<'_>) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     files::replace(&dir.join(FILE), (explain(dir, member) + "\n").as_bytes(), 0o600)
 }
 
 /// Says that the member has left, and how it can return.
-pub(in crate::agent) fn explain(dir: &Path, member: Membership<'_>) -> String {
+pub(crate) fn explain(dir: &Path, member: Membership<'_>) -> String {
     member.left() + &how_to_return(dir)
 }
 
 /// Says how a member can return.
-pub(in crate::agent) fn how_to_return(dir: &Path) -> String {
+pub(crate) fn how_to_return(dir: &Path) -> String {
     format!("Its data are kept. To let it return, delete {} and start its agent again", dir.join(FILE).display())
 }
 

@@ -1,5 +1,5 @@
 //! The agent as a service of systemd or as the process of a container.
 
-pub(crate) mod departure;
+pub mod departure;
 pub mod first_process;
 pub(super) mod volume;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use tracing::{info, warn};
 
-use crate::config::backup::BackupConfig;
-use crate::io::files;
+use pgherd_config::backup::BackupConfig;
+use pgherd_io::files;
 
 /// Pause between two attempts to lock the data directory.
 const LOCK_PAUSE: Duration = Duration::from_secs(1);

@@ -11,33 +11,33 @@ use std::time::Duration;
 use futures::future::{OptionFuture, join_all};
 use serde_json::Value;
 
-use crate::api::RestBackend as _;
-use crate::api::invitation::{
+use pgherd_api::RestBackend as _;
+use pgherd_api::invitation::{
     ArbiterProof, Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, JoinService, NoToken,
 };
-use crate::cluster::access::{Requester, digest};
-use crate::cluster::citus::COORDINATOR;
-use crate::cluster::member::parse_conn_url;
-use crate::cluster::operations::invitations::InvalidInvitation;
-use crate::cluster::{
+use pgherd_cluster::access::{Requester, digest};
+use pgherd_cluster::citus::COORDINATOR;
+use pgherd_cluster::member::parse_conn_url;
+use pgherd_cluster::operations::invitations::InvalidInvitation;
+use pgherd_cluster::{
     ClusterView, Member, MemberName, Operation, OperationOutcome, OperationResult, Operations, PeerAnswer,
 };
-use crate::config::etcd_servers::ServerList;
-use crate::config::new_member::ETCD_SETTINGS;
-use crate::config::secret_files::FileSetting;
-use crate::config::yaml;
-use crate::dcs::{Dcs, update_operations};
-use crate::etcd::OwnEtcd;
-use crate::io::clock::{Clock as _, SystemClock};
-use crate::io::reach::reach;
-use crate::io::spawn;
-use crate::io::tls::authority::Subject;
-use crate::io::tls::host_files::{CA, CROSS, HostFiles};
-use crate::io::{files, random};
+use pgherd_config::etcd_servers::ServerList;
+use pgherd_config::new_member::ETCD_SETTINGS;
+use pgherd_config::secret_files::FileSetting;
+use pgherd_config::yaml;
+use pgherd_dcs::{Dcs, update_operations};
+use pgherd_etcd::OwnEtcd;
+use pgherd_io::clock::{Clock as _, SystemClock};
+use pgherd_io::reach::reach;
+use pgherd_io::spawn;
+use pgherd_io::tls::authority::Subject;
+use pgherd_io::tls::host_files::{CA, CROSS, HostFiles};
+use pgherd_io::{files, random};
 
 use super::rest_backend::AgentNode;
-use crate::agent::config::configuration::ConfigFiles;
-use crate::agent::cycle::task::chain;
+use crate::config::configuration::ConfigFiles;
+use crate::cycle::task::chain;
 use second_site::InvitedSite;
 
 mod citus;

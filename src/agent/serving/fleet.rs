@@ -9,10 +9,10 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::gateway::Gateway;
-use crate::agent::config::configuration::ConfigFiles;
-use crate::io::spawn;
-use crate::io::tls::host_files::HostFiles;
-use crate::postgres::Server;
+use crate::config::configuration::ConfigFiles;
+use pgherd_io::spawn;
+use pgherd_io::tls::host_files::HostFiles;
+use pgherd_postgres::Server;
 
 /// These requests need no password, so they share an answer for this time.
 const MAX_AGE: Duration = Duration::from_secs(1);

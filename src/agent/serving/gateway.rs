@@ -9,22 +9,22 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::agent::config::configuration::ConfigFiles;
-use crate::agent::shared_state::SharedState;
-use crate::api::gateway::{
+use crate::config::configuration::ConfigFiles;
+use crate::shared_state::SharedState;
+use pgherd_api::gateway::{
     DcsGateway, DcsLatency, DcsRead, DcsWrite, EtcdHosts, KnownLogins, Verified, Versioned, Written,
 };
-use crate::api::invitation::Authority;
-use crate::api::role_for_order;
-use crate::cluster::access::Requester;
-use crate::cluster::operations::running::Runs;
-use crate::cluster::{Operations, printable};
-use crate::config::LocalConfig;
-use crate::dcs::{self, ClusterLocation, Dcs, DcsError, RecordKey, Timing, latency, update_logins};
-use crate::etcd::OwnEtcd;
-use crate::io::clock::{Clock as _, SystemClock};
-use crate::io::failure::chain;
-use crate::io::spawn;
+use pgherd_api::invitation::Authority;
+use pgherd_api::role_for_order;
+use pgherd_cluster::access::Requester;
+use pgherd_cluster::operations::running::Runs;
+use pgherd_cluster::{Operations, printable};
+use pgherd_config::LocalConfig;
+use pgherd_dcs::{self as dcs, ClusterLocation, Dcs, DcsError, RecordKey, Timing, latency, update_logins};
+use pgherd_etcd::OwnEtcd;
+use pgherd_io::clock::{Clock as _, SystemClock};
+use pgherd_io::failure::chain;
+use pgherd_io::spawn;
 
 /// How long a request is repeated. `pgherdctl` waits a second longer, so that it learns the cause.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);

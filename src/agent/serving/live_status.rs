@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::api::LiveStatus;
-use crate::cluster::Lsn;
-use crate::io::spawn;
-use crate::postgres::{Postgres, Probe};
+use pgherd_api::LiveStatus;
+use pgherd_cluster::Lsn;
+use pgherd_io::spawn;
+use pgherd_postgres::{Postgres, Probe};
 
 /// Timeout of a status query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use crate::api::login::{DatabaseUser, LoginResult};
-use crate::cluster::{Member, Upstream};
-use crate::postgres::client::connection::CONNECT_LIMIT;
-use crate::postgres::client::replication::Replication;
-use crate::postgres::client::wire::ConnectionTarget;
-use crate::postgres::{PgError, Server};
+use pgherd_api::login::{DatabaseUser, LoginResult};
+use pgherd_cluster::{Member, Upstream};
+use pgherd_postgres::client::connection::CONNECT_LIMIT;
+use pgherd_postgres::client::replication::Replication;
+use pgherd_postgres::client::wire::ConnectionTarget;
+use pgherd_postgres::{PgError, Server};
 
 /// Logs in with the credentials in force.
 pub(crate) struct LoginCheck {
@@ -53,7 +53,7 @@ impl LoginCheck {
 
 /// The leader's server. It is named as a member, so that it gets no password in clear text unless the members' access
 /// rules ask for that: another host may have taken its address.
-pub(in crate::agent) fn server_of(leader: Option<&Member>) -> Result<Upstream, String> {
+pub(crate) fn server_of(leader: Option<&Member>) -> Result<Upstream, String> {
     let known = leader.and_then(|leader| Some((leader.name.clone(), leader.address()?)));
     let (name, (host, port)) = known.ok_or_else(|| "the address of the leader is not known".to_owned())?;
     Ok(Upstream { member: Some(name), host: Some(host), port: Some(port), ..Upstream::default() })
@@ -62,7 +62,7 @@ pub(in crate::agent) fn server_of(leader: Option<&Member>) -> Result<Upstream, S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     #[test]
     fn the_leader_is_treated_as_a_member() {

@@ -10,12 +10,12 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::event::EventsHead;
-use crate::cluster::{Event, EventKind, MemberName};
-use crate::io::clock::{Clock, SystemClock};
-use crate::io::spawn;
-use crate::postgres::Server;
-use crate::postgres::server_log::LogFiles;
+use pgherd_cluster::event::EventsHead;
+use pgherd_cluster::{Event, EventKind, MemberName};
+use pgherd_io::clock::{Clock, SystemClock};
+use pgherd_io::spawn;
+use pgherd_postgres::Server;
+use pgherd_postgres::server_log::LogFiles;
 
 /// How long a request waits for others.
 const MAX_WAIT: Duration = Duration::from_secs(2);

@@ -10,13 +10,13 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
-use crate::api;
-use crate::config::RestApiConfig;
-use crate::io::spawn;
+use pgherd_api as api;
+use pgherd_config::RestApiConfig;
+use pgherd_io::spawn;
 
 use super::rest_backend::AgentNode;
-use crate::agent::config::configuration::ConfigFiles;
-use crate::agent::cycle::task::{chain, field};
+use crate::config::configuration::ConfigFiles;
+use crate::cycle::task::{chain, field};
 
 /// How long to retry listening on the new address: the old socket may still occupy it.
 const REBIND_LIMIT: Duration = Duration::from_secs(3);

@@ -9,30 +9,30 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::api;
-use crate::api::gateway::DcsGateway;
-use crate::api::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
-use crate::api::login::{DatabaseUser, LoginResult};
-use crate::api::rotation::{RotationMember, SiteRotation};
-use crate::api::server_health::ServerHealth;
-use crate::api::{FailoverForecast, FailsafeRefusal, FailsafeRequest, LiveStatus, NodeCommand, NodeFacts, RoleState};
-use crate::cluster::access::Requester;
-use crate::cluster::backup::BackupState;
-use crate::cluster::citus::GroupEvent;
-use crate::cluster::citus::shards::DatabaseShards;
-use crate::cluster::hot_pages::HotPages;
-use crate::cluster::operations::running::RunState;
-use crate::cluster::sites::contact::{SiteMessage, SiteState};
-use crate::cluster::upgrade::UpgradeState;
-use crate::cluster::{
+use pgherd_api as api;
+use pgherd_api::gateway::DcsGateway;
+use pgherd_api::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
+use pgherd_api::login::{DatabaseUser, LoginResult};
+use pgherd_api::rotation::{RotationMember, SiteRotation};
+use pgherd_api::server_health::ServerHealth;
+use pgherd_api::{FailoverForecast, FailsafeRefusal, FailsafeRequest, LiveStatus, NodeCommand, NodeFacts, RoleState};
+use pgherd_cluster::access::Requester;
+use pgherd_cluster::backup::BackupState;
+use pgherd_cluster::citus::GroupEvent;
+use pgherd_cluster::citus::shards::DatabaseShards;
+use pgherd_cluster::hot_pages::HotPages;
+use pgherd_cluster::operations::running::RunState;
+use pgherd_cluster::sites::contact::{SiteMessage, SiteState};
+use pgherd_cluster::upgrade::UpgradeState;
+use pgherd_cluster::{
     ClusterView, FailoverKey, InstanceState, Lsn, MemberName, MemberReport, Operations, PeerAnswer, Version,
 };
-use crate::config::DcsConfig;
-use crate::dcs::{DcsError, update_operations};
-use crate::ha::{Reply, RequestKind};
-use crate::io::clock::since_boot;
-use crate::io::spawn;
-use crate::operations::sites::SiteHost as _;
+use pgherd_config::DcsConfig;
+use pgherd_dcs::{DcsError, update_operations};
+use pgherd_ha::{Reply, RequestKind};
+use pgherd_io::clock::since_boot;
+use pgherd_io::spawn;
+use pgherd_operations::sites::SiteHost as _;
 
 use super::fleet::FleetChecks;
 use super::gateway::{Gateway, audit};
@@ -41,17 +41,17 @@ use super::login_check::LoginCheck;
 use super::postgres_log::PostgresLog;
 use super::server_health::ServerHealthReader;
 use super::shared_load::SharedLoad;
-use crate::agent::citus::CitusMember;
-use crate::agent::config::configuration::ConfigFiles;
-use crate::agent::cycle::failover_forecast::LastForecast;
-use crate::agent::cycle::task::chain;
-use crate::agent::fencing::guard;
-use crate::agent::logs::logging::Log;
-use crate::agent::operations::AgentOperations;
-use crate::agent::ports::{Ports, ReloadScope};
-use crate::agent::rotation::member::MemberRotation;
-use crate::agent::shared_state::SharedState;
-use crate::service::replacement::AgentProgram;
+use crate::citus::CitusMember;
+use crate::config::configuration::ConfigFiles;
+use crate::cycle::failover_forecast::LastForecast;
+use crate::cycle::task::chain;
+use crate::fencing::guard;
+use crate::logs::logging::Log;
+use crate::operations::AgentOperations;
+use crate::ports::{Ports, ReloadScope};
+use crate::rotation::member::MemberRotation;
+use crate::shared_state::SharedState;
+use pgherd_service::replacement::AgentProgram;
 
 /// How long a health check waits for PostgreSQL: load balancers ask often and have short timeouts.
 const HEALTH_TIMEOUT: Duration = Duration::from_millis(30);
@@ -82,7 +82,7 @@ pub(crate) struct AgentNode {
     pub(crate) live_status: Arc<LiveStatusCache>,
     pub(crate) scope: String,
     pub(crate) log: Log,
-    pub(in crate::agent) operations: Arc<AgentOperations>,
+    pub(crate) operations: Arc<AgentOperations>,
     pub(crate) program: Arc<AgentProgram>,
     pub(crate) postgres_log: PostgresLog,
     pub(crate) logins: LoginCheck,

@@ -14,21 +14,21 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::api::server_health::{ServerHealth, SettingOverride, WalSlot};
-use crate::cluster::{ClusterView, MemberName};
-use crate::config::address::join_host_port;
-use crate::config::by_role::SettingsRole;
-use crate::config::parameters::is_controlled;
-use crate::config::postgresql::LOCAL_ONLY;
-use crate::config::{LocalConfig, PostgresConfig};
-use crate::io::clock::{Clock, SystemClock};
-use crate::io::files::free_bytes;
-use crate::io::reach::reach;
-use crate::io::spawn;
-use crate::postgres::client::connection::CONNECT_LIMIT;
-use crate::postgres::client::query;
-use crate::postgres::staging::major_upgrade;
-use crate::postgres::{Server, version};
+use pgherd_api::server_health::{ServerHealth, SettingOverride, WalSlot};
+use pgherd_cluster::{ClusterView, MemberName};
+use pgherd_config::address::join_host_port;
+use pgherd_config::by_role::SettingsRole;
+use pgherd_config::parameters::is_controlled;
+use pgherd_config::postgresql::LOCAL_ONLY;
+use pgherd_config::{LocalConfig, PostgresConfig};
+use pgherd_io::clock::{Clock, SystemClock};
+use pgherd_io::files::free_bytes;
+use pgherd_io::reach::reach;
+use pgherd_io::spawn;
+use pgherd_postgres::client::connection::CONNECT_LIMIT;
+use pgherd_postgres::client::query;
+use pgherd_postgres::staging::major_upgrade;
+use pgherd_postgres::{Server, version};
 
 /// How long the disk may take.
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);

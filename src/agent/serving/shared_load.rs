@@ -8,8 +8,8 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::cluster::ClusterView;
-use crate::dcs::DcsError;
+use pgherd_cluster::ClusterView;
+use pgherd_dcs::DcsError;
 
 /// The last read of the DCS.
 #[derive(Default)]

@@ -8,11 +8,11 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Known, SiteLink};
-use crate::agent::ports::Ports;
-use crate::cluster::MemberName;
-use crate::cluster::sites::contact::{SILENT_AFTER_MS, SiteMessage};
-use crate::io::spawn;
-use crate::postgres::Probe;
+use crate::ports::Ports;
+use pgherd_cluster::MemberName;
+use pgherd_cluster::sites::contact::{SILENT_AFTER_MS, SiteMessage};
+use pgherd_io::spawn;
+use pgherd_postgres::Probe;
 
 const PERIOD: Duration = Duration::from_secs(1);
 
@@ -23,7 +23,7 @@ const HURRIED_PERIOD: Duration = Duration::from_millis(40);
 const PROBE: Probe = Probe { slots: false, senders: false, standby_timeline: true, budget: PERIOD };
 
 /// Runs until the task is dropped. A member that does not answer delays no other message.
-pub(in crate::agent) async fn run(link: Arc<SiteLink>, ports: Ports) {
+pub(crate) async fn run(link: Arc<SiteLink>, ports: Ports) {
     let mut questions = Vec::new();
     loop {
         next_round(&link, &ports).await;

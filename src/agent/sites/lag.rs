@@ -3,7 +3,7 @@
 
 use tokio::time::Instant;
 
-use crate::cluster::{Lsn, as_ms};
+use pgherd_cluster::{Lsn, as_ms};
 
 /// Beyond this number of the writer's positions, every second one is forgotten.
 const MAX_MARKS: usize = 512;

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::cluster::SystemId;
-use crate::cluster::upgrade::{LaterWork, OldEnd, UpgradeRecord};
-use crate::io::spawn;
-use crate::postgres::staging::major_upgrade::{self, Completion};
+use pgherd_cluster::SystemId;
+use pgherd_cluster::upgrade::{LaterWork, OldEnd, UpgradeRecord};
+use pgherd_io::spawn;
+use pgherd_postgres::staging::major_upgrade::{self, Completion};
 
 use super::{OldServerStop, PreparedUpgrade, Upgrades, record};
 
@@ -71,7 +71,7 @@ impl Upgrades {
 
     /// Ends the work that [`Self::carry_on`] does now, as the cancellation of an upgrade does. Returns whether there
     /// is any.
-    pub(in crate::agent) fn cancel_later_work(&self) -> bool {
+    pub(crate) fn cancel_later_work(&self) -> bool {
         self.later.lock().as_ref().map(CancellationToken::cancel).is_some()
     }
 

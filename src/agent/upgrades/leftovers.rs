@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::io::spawn;
-use crate::postgres::Server;
-use crate::postgres::staging::{major_upgrade, staged_copy};
+use pgherd_io::spawn;
+use pgherd_postgres::Server;
+use pgherd_postgres::staging::{major_upgrade, staged_copy};
 
 /// How often the agent tries to delete what an upgrade has left.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);

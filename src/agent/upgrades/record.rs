@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::agent::cycle::task::chain;
-use crate::cluster::SystemId;
-use crate::cluster::upgrade::{UPGRADE, UpgradeRecord};
-use crate::config::Dynamic;
-use crate::dcs::Dcs;
-use crate::postgres::PgError;
+use crate::cycle::task::chain;
+use pgherd_cluster::SystemId;
+use pgherd_cluster::upgrade::{UPGRADE, UpgradeRecord};
+use pgherd_config::Dynamic;
+use pgherd_dcs::Dcs;
+use pgherd_postgres::PgError;
 
 /// How often the dynamic configuration is written again after another writer was faster.
 const WRITE_TRIES: usize = 10;

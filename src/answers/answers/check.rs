@@ -1,7 +1,7 @@
 //! The findings of `check` for monitoring systems, one for each topic.
 
-use crate::ctl::documents::{HealthFinding, Severity};
-use crate::ctl::view::{MembersView, NO_ANSWER, Part, Problem, Row, Runbook, Topic, bytes, counted, span};
+use crate::documents::{HealthFinding, Severity};
+use crate::view::{MembersView, NO_ANSWER, Part, Problem, Row, Runbook, Topic, bytes, counted, span};
 
 use super::own_etcd;
 
@@ -292,10 +292,10 @@ mod tests {
 
     use super::super::tests::assert_next_step;
     use super::*;
-    use crate::cluster::Lsn;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::ctl::answers::worst;
-    use crate::ctl::view::{Groups, members as view_of};
+    use crate::answers::worst;
+    use crate::view::{Groups, members as view_of};
+    use pgherd_cluster::Lsn;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     const NOW: i64 = 1_000_000;
 

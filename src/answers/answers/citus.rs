@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::cluster::ClusterView;
-use crate::cluster::citus::shards::{DatabaseShards, MoveOrder};
-use crate::cluster::citus::{COORDINATOR, GroupProblem, GroupsReport, is_removed};
-use crate::ctl::documents::{Explanation, GroupEntry, GroupList, GroupStateWord, HealthFinding, Severity};
-use crate::ctl::view::{Groups, MembersView, Part, Runbook, Topic, advice_in_group, bytes, counted, members};
+use crate::documents::{Explanation, GroupEntry, GroupList, GroupStateWord, HealthFinding, Severity};
+use crate::view::{Groups, MembersView, Part, Runbook, Topic, advice_in_group, bytes, counted, members};
+use pgherd_cluster::ClusterView;
+use pgherd_cluster::citus::shards::{DatabaseShards, MoveOrder};
+use pgherd_cluster::citus::{COORDINATOR, GroupProblem, GroupsReport, is_removed};
 
 /// The answer of `group list`. `view` has all groups. `databases`: `None` if the coordinator has not answered.
 pub fn list(cluster: &str, view: &ClusterView, databases: Option<&[DatabaseShards]>) -> GroupList {

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use crate::cluster::{CHOOSING_WITNESSES, Lsn, NO_STANDBY, Tags};
-use crate::ctl::view::{MembersView, NO_ANSWER, Row, ShownRole, in_state};
+use crate::view::{MembersView, NO_ANSWER, Row, ShownRole, in_state};
+use pgherd_cluster::{CHOOSING_WITNESSES, Lsn, NO_STANDBY, Tags};
 
 /// A condition for a cluster or one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -180,8 +180,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::ctl::view::{Groups, members};
+    use crate::view::{Groups, members};
+    use pgherd_cluster::builder::ClusterBuilder;
 
     fn unmet(cluster: ClusterBuilder, condition: &str, member: Option<&str>) -> Option<String> {
         let view = members("demo", Groups::Plain, &cluster.build(), false);
@@ -238,7 +238,7 @@ mod tests {
     #[test]
     fn healthy_waits_for_every_voter_of_the_own_etcd() {
         for (seats, is_met) in [("VVV", true), ("V-", true), ("VVv", false), ("VVL", false), ("VV-", false)] {
-            let etcd = Some(crate::cluster::etcd_state::tests::state(seats));
+            let etcd = Some(pgherd_cluster::fixtures::etcd_state(seats));
             let view = MembersView { etcd, ..members("demo", Groups::Plain, &cluster().build(), false) };
             assert_eq!(Condition::Healthy.unmet(&view, None, &MoreFacts::default()).is_none(), is_met, "{seats}");
         }
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn healthy_waits_for_witnesses_that_are_to_come() {
-        use crate::cluster::{NO_OTHER_MEMBER, NO_PRIMARY, WITNESSED};
+        use pgherd_cluster::{NO_OTHER_MEMBER, NO_PRIMARY, WITNESSED};
         let voters = || cluster().with(|view| view.sync.voters = vec!["b".into()]);
         let barred = |cluster: ClusterBuilder, name| cluster.member_field(name, "tags", json!({"nosync": true}));
         for (cluster, reported, awaited) in [

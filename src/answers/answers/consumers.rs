@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::api::server_health::LogicalSlot;
-use crate::cluster::{ClusterView, MemberName};
-use crate::ctl::documents::{
+use crate::documents::{
     ChanceWord, Explanation, HealthFinding, RequirementCheck, RequirementVerdict, RequirementWord, Severity,
 };
-use crate::ctl::view::{ServerReports, counted};
+use crate::view::{ServerReports, counted};
+use pgherd_api::server_health::LogicalSlot;
+use pgherd_cluster::{ClusterView, MemberName};
 
 use super::all_of;
 
@@ -208,9 +208,9 @@ impl<'a> Consumers<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::server_health::ServerHealth;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::ctl::view::ServerReport;
+    use crate::view::ServerReport;
+    use pgherd_api::server_health::ServerHealth;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     fn slot(name: &str) -> LogicalSlot {
         LogicalSlot { name: name.to_owned(), ..LogicalSlot::default() }

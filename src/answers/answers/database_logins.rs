@@ -1,9 +1,9 @@
 //! The finding of `doctor` about logins that the leader would refuse to its standbys.
 
-use crate::api::login::{DatabaseUser, LoginResult};
-use crate::cluster::MemberName;
-use crate::ctl::documents::{HealthFinding, Severity};
-use crate::ctl::view::Runbook;
+use crate::documents::{HealthFinding, Severity};
+use crate::view::Runbook;
+use pgherd_api::login::{DatabaseUser, LoginResult};
+use pgherd_cluster::MemberName;
 
 use super::all_of;
 

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::api::rest_backend::{CERTIFICATES, UNUSABLE_SECRETS};
-use crate::cluster::addresses::address_problems;
-use crate::cluster::tags::is_truthy;
-use crate::cluster::{Member, WITNESSED};
-use crate::config::FastFailover;
-use crate::ctl::documents::{HealthFinding, Severity};
-use crate::ctl::view::{
+use crate::documents::{HealthFinding, Severity};
+use crate::view::{
     ClusterTiming, MembersView, ShownRole, Survey, agent, counted, fast_failover, is_replication_unknown,
     server_version,
 };
-use crate::dcs::StoreHealth;
+use pgherd_api::rest_backend::{CERTIFICATES, UNUSABLE_SECRETS};
+use pgherd_cluster::addresses::address_problems;
+use pgherd_cluster::tags::is_truthy;
+use pgherd_cluster::{Member, WITNESSED};
+use pgherd_config::FastFailover;
+use pgherd_dcs::StoreHealth;
 
 use super::check::{self, CheckLimits};
 use super::{all_of, any_of, forecast, roles, sites};
@@ -435,9 +435,9 @@ mod tests {
     use super::super::forecast::tests::{pgherd_cluster, survey};
     use super::super::tests::assert_next_step;
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::ctl::view::{Groups, members};
-    use crate::dcs::StoreServer;
+    use crate::view::{Groups, members};
+    use pgherd_cluster::builder::ClusterBuilder;
+    use pgherd_dcs::StoreServer;
 
     const FAST: Latency = Latency {
         requests: 20,

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::{Event, EventKind, MemberName, Operation, OperationResult};
-use crate::ctl::view::{bytes, counted};
+use crate::view::{bytes, counted};
+use pgherd_cluster::{Event, EventKind, MemberName, Operation, OperationResult};
 
 /// Members that saw a change later than this after the first one are not expected, unless the change is still in force:
 /// such a member could not reach the DCS.
@@ -140,8 +140,8 @@ pub fn operation_events(operation: &Operation) -> Vec<Event> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::event::changes;
-    use crate::cluster::{Cause, LeaderChange, OperationOutcome, Timeline};
+    use pgherd_cluster::event::changes;
+    use pgherd_cluster::{Cause, LeaderChange, OperationOutcome, Timeline};
 
     fn leader(at_ms: i64, after: &str) -> Event {
         let after = (!after.is_empty()).then(|| after.to_owned());
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn members_are_told_apart() {
-        use crate::cluster::builder::ClusterBuilder;
+        use pgherd_cluster::builder::ClusterBuilder;
         let (all, one) = (ClusterBuilder::new(&["a", "b", "c"]).build(), ClusterBuilder::new(&["a"]).build());
         let events = changes(Some(&all), &one, 5);
         let sources = ["a", "b"].map(|name| (name.to_owned(), events.clone())).into();

@@ -1,16 +1,16 @@
 //! The explanations of `explain`: the state of a cluster or a member, and the reasons for it. Whether a member could
-//! lead follows from the rules that the agents use ([`crate::ha::forecast`]).
+//! lead follows from the rules that the agents use ([`pgherd_ha::forecast`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::{ClusterView, Event, EventKind, Member, MemberName, Operations, PeerAnswer, event};
-use crate::config::Dynamic;
-use crate::ctl::documents::{ChanceWord, Explanation, MemberChance, RequirementWord};
-use crate::ctl::view::{
+use crate::documents::{ChanceWord, Explanation, MemberChance, RequirementWord};
+use crate::view::{
     MembersView, Mode, NO_ANSWER, Part, Row, ShownRole, Survey, WaitingCommits, bytes, cause, copied, fast_failover,
     in_state, pause, shown_role, span, stranded_upgrade,
 };
-use crate::ha::forecast::{ForecastInput, MemberForecast, Requirement};
+use pgherd_cluster::{ClusterView, Event, EventKind, Member, MemberName, Operations, PeerAnswer, event};
+use pgherd_config::Dynamic;
+use pgherd_ha::forecast::{ForecastInput, MemberForecast, Requirement};
 
 use super::failsafe::barred_by_failsafe;
 use super::forecast::{advice, is_guarded, server_problem, succession};
@@ -150,13 +150,13 @@ impl Facts<'_> {
             Some(MemberForecast::Unfit(why)) => (ChanceWord::CannotLead, Some(why.clone())),
         };
         let timeline = status.and_then(|status| status.data.get("timeline")?.as_u64());
-        let position = status.map(crate::api::NodeStatus::as_peer);
+        let position = status.map(pgherd_api::NodeStatus::as_peer);
         MemberChance {
             name: name.to_string(),
             role: shown_role(name, &self.survey.view, Mode::of(self.survey.view.config_document())),
             chance,
             why,
-            lag_bytes: crate::ha::forecast::lacking(self.survey.leader_lsn(), position.as_ref())
+            lag_bytes: pgherd_ha::forecast::lacking(self.survey.leader_lsn(), position.as_ref())
                 .filter(|_| chance != ChanceWord::Leads),
             timeline: timeline.and_then(|number| u32::try_from(number).ok()),
             priority: member.tags().failover_priority(),

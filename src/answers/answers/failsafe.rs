@@ -1,12 +1,12 @@
 //! The way out for a member that failsafe mode keeps from leading.
 
-use crate::cluster::{ClusterView, MemberName};
-use crate::config::Dynamic;
-use crate::config::backup::shell_quote;
+use pgherd_cluster::{ClusterView, MemberName};
+use pgherd_config::Dynamic;
+use pgherd_config::backup::shell_quote;
 
 /// Why a member of a cluster without a leader does not lead even on request, and the way around that. `None`: failsafe
 /// mode does not bar it.
-pub(crate) fn barred_by_failsafe(cluster: &str, view: &ClusterView, member: &str) -> Option<(String, String)> {
+pub fn barred_by_failsafe(cluster: &str, view: &ClusterView, member: &str) -> Option<(String, String)> {
     let settings = Dynamic::from_document(view.config_document()?).0;
     let topology =
         view.failsafe.as_ref().filter(|_| settings.failsafe_mode && !settings.pause && view.is_unlocked())?;

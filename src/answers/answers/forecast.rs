@@ -1,16 +1,16 @@
 //! The forecast of `forecast`: what happens if the leader is lost now. The next leader follows from the rules that the
-//! agents use ([`crate::ha::forecast`]).
+//! agents use ([`pgherd_ha::forecast`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::api::NodeStatus;
-use crate::cluster::etcd_state::EtcdState;
-use crate::cluster::{MemberName, PeerAnswer};
-use crate::config::by_role::SettingsRole;
-use crate::config::parameters::skips_standbys;
-use crate::ctl::documents::{Excluded, FaultCost, FaultWord, Forecast};
-use crate::ctl::view::{Change, Part, Survey, bytes, in_state};
-use crate::ha::forecast::{self, Crash, Fault, FaultForecast, ForecastInput, MemberForecast, Outage};
+use crate::documents::{Excluded, FaultCost, FaultWord, Forecast};
+use crate::view::{Change, Part, Survey, bytes, in_state};
+use pgherd_api::NodeStatus;
+use pgherd_cluster::etcd_state::EtcdState;
+use pgherd_cluster::{MemberName, PeerAnswer};
+use pgherd_config::by_role::SettingsRole;
+use pgherd_config::parameters::skips_standbys;
+use pgherd_ha::forecast::{self, Crash, Fault, FaultForecast, ForecastInput, MemberForecast, Outage};
 
 use super::requirements::has_promised;
 use super::{any_of, sites};
@@ -220,15 +220,12 @@ pub(super) mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::cluster::member::PGHERD_VERSION;
+    use pgherd_cluster::builder::ClusterBuilder;
+    use pgherd_cluster::member::PGHERD_VERSION;
 
     /// A cluster of `a`, `b` and `c` with the statuses of its members. `a` leads at LSN 1000; the others have received
     /// WAL up to the given LSNs.
-    pub(in crate::ctl::answers) fn survey<const N: usize>(
-        received: [(&str, u64); N],
-        cluster: ClusterBuilder,
-    ) -> Survey {
+    pub(in crate::answers) fn survey<const N: usize>(received: [(&str, u64); N], cluster: ClusterBuilder) -> Survey {
         let view = cluster.build();
         let mut statuses = BTreeMap::new();
         let leader = json!({"state": "running", "role": "primary", "timeline": 1, "xlog": {"location": 1000}});
@@ -242,7 +239,7 @@ pub(super) mod tests {
         Survey::new("demo", view, statuses)
     }
 
-    pub(in crate::ctl::answers) fn pgherd_cluster() -> ClusterBuilder {
+    pub(in crate::answers) fn pgherd_cluster() -> ClusterBuilder {
         let names = ["a", "b", "c"];
         names.iter().fold(ClusterBuilder::new(&names), |cluster, name| {
             cluster.member_field(name, PGHERD_VERSION, json!("0.1.0"))

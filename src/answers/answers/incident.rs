@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::past::takes_leader_key;
-use crate::cluster::{Event, EventKind};
-use crate::ctl::documents::{EventRecord, Incident, IncidentStep, Topology, utc};
+use crate::documents::{EventRecord, Incident, IncidentStep, Topology, utc};
+use pgherd_cluster::{Event, EventKind};
 
 /// Another member may see the new leader key up to this long before the new leader records its decision to take it, in
 /// milliseconds. The clocks of the members may differ, too.

@@ -1,12 +1,12 @@
 //! Whether logical replication stays exact through a failover: a consumer must get no change that the next leader
 //! lacks and must find its slot there, whichever standby that is. A subscription must confirm no change that it lacks.
 
-use crate::api::server_health::{LogicalSlot, ServerHealth};
-use crate::cluster::{ClusterView, Member, link};
-use crate::config::backup::shell_quote;
-use crate::config::by_role::SettingsRole;
-use crate::ctl::documents::{HealthFinding, Severity};
-use crate::ctl::view::{ServerReports, Survey};
+use crate::documents::{HealthFinding, Severity};
+use crate::view::{ServerReports, Survey};
+use pgherd_api::server_health::{LogicalSlot, ServerHealth};
+use pgherd_cluster::{ClusterView, Member, link};
+use pgherd_config::backup::shell_quote;
+use pgherd_config::by_role::SettingsRole;
 
 use super::consumers::{Consumers, is_of_consumer};
 use super::{all_of, roles};
@@ -132,9 +132,9 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::api::server_health::Subscription;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::ctl::view::ServerReport;
+    use crate::view::ServerReport;
+    use pgherd_api::server_health::Subscription;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     /// `healths`: of the leader, and then of the standby.
     fn found(is_synchronous: bool, healths: &[ServerHealth]) -> Vec<HealthFinding> {

@@ -1,13 +1,13 @@
 //! The findings of `migrate check`: what prevents or changes the work of members when the other program runs them. What
-//! an agent says about one file comes from [`crate::agent::commands::inspection`]; the comparison of the files is here.
+//! an agent says about one file is an [`Inspection`]; the comparison of the files is here.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use crate::agent::commands::inspection::Inspection;
-use crate::config::{Credentials, Finding, LocalConfig, PostgresConfig, Secret, by_role};
-use crate::ctl::documents::{CheckedFile, HealthFinding, MigrationCheck, Severity};
+use crate::documents::{CheckedFile, HealthFinding, MigrationCheck, Severity};
+use pgherd_config::inspection::Inspection;
+use pgherd_config::{Credentials, Finding, LocalConfig, PostgresConfig, Secret, by_role};
 
 use super::{all_of, worst};
 
@@ -235,7 +235,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.yml");
         std::fs::write(&path, text.replace(change.0, change.1)).unwrap();
-        (format!("{name}.yml"), crate::agent::commands::inspection::inspect(&path))
+        (format!("{name}.yml"), pgherd_agent::commands::inspection::inspect(&path))
     }
 
     fn found(files: &[(String, Inspection)]) -> Vec<(Severity, String)> {

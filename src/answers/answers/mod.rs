@@ -13,7 +13,7 @@ pub mod database_logins;
 pub mod doctor;
 pub mod events;
 pub mod explain;
-pub(crate) mod failsafe;
+pub mod failsafe;
 pub mod forecast;
 pub mod incident;
 pub mod logical;
@@ -51,24 +51,17 @@ fn joined(names: &[impl Deref<Target = str>], word: &str) -> String {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use std::ffi::OsString;
+mod tests {
+    use pgherd_ctl::{Cli, Personality};
 
     use super::*;
-    use crate::ctl::args::usage;
+    use crate::fixtures::advised_commands;
 
-    /// Asserts that the finding says what to do, and that its commands have valid arguments. A command in the text ends
-    /// with a semicolon or a backquote.
-    pub(in crate::ctl) fn assert_next_step(finding: &HealthFinding) {
-        let next = finding.next.as_deref().unwrap_or_else(|| panic!("no next step: {finding:?}"));
-        for (at, _) in next.match_indices("pgherdctl ") {
-            let command = next[at..].split([';', '`']).next().unwrap_or_default();
-            // Only SQL is quoted, at the end.
-            let (plain, quoted) = command.split_once('"').unwrap_or((command, ""));
-            let sql = Some(quoted.trim_end_matches('"')).filter(|sql| !sql.is_empty());
-            let words: Vec<OsString> = plain.split_whitespace().chain(sql).map(OsString::from).collect();
-            let read = usage::read(&words);
-            assert!(read.is_ok(), "{command}: {:?}", read.err());
+    /// Asserts that the finding says what to do, and that its commands have valid arguments.
+    pub(super) fn assert_next_step(finding: &HealthFinding) {
+        for words in advised_commands(finding) {
+            let cli = Cli::read(&words, Personality::Pgherdctl).unwrap_or_else(|error| panic!("{words:?}: {error}"));
+            assert_eq!(cli.command.check(), Ok(()), "{words:?}");
         }
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::cluster::etcd_state::{EtcdProblem, EtcdState};
-use crate::ctl::documents::{Explanation, HealthFinding, Severity};
-use crate::ctl::view::{MembersView, Runbook};
+use crate::documents::{Explanation, HealthFinding, Severity};
+use crate::view::{MembersView, Runbook};
+use pgherd_cluster::etcd_state::{EtcdProblem, EtcdState};
 
 use super::all_of;
 
@@ -77,8 +77,8 @@ mod tests {
     use super::super::tests::assert_next_step;
     use super::super::{check, worst};
     use super::*;
-    use crate::cluster::etcd_state::tests::state;
-    use crate::ctl::view::Survey;
+    use crate::view::Survey;
+    use pgherd_cluster::fixtures::etcd_state as state;
 
     /// The member `a` leads.
     #[test]

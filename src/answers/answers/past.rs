@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use super::explain::Question;
-use crate::cluster::{Event, EventKind};
-use crate::ctl::documents::{EventRecord, PastExplanation, utc};
+use crate::documents::{EventRecord, PastExplanation, utc};
+use pgherd_cluster::{Event, EventKind};
 
 /// A new leader decides to promote its server, and records the cause, at most this long after it has the leader key.
 const TAKEOVER_MS: i64 = 60_000;

@@ -1,12 +1,12 @@
 //! Every requirement for a takeover, for each member: the table of `explain`. The rules of the agents decide which ones
 //! are met ([`ForecastInput::meets`]).
 
-use crate::cluster::tags::is_truthy;
-use crate::cluster::{Member, PeerAnswer};
-use crate::config::SynchronousMode;
-use crate::ctl::documents::{RequirementCheck, RequirementVerdict, RequirementWord};
-use crate::ctl::view::{Survey, bytes, span};
-use crate::ha::forecast::{ForecastInput, Requirement, is_guarded};
+use crate::documents::{RequirementCheck, RequirementVerdict, RequirementWord};
+use crate::view::{Survey, bytes, span};
+use pgherd_cluster::tags::is_truthy;
+use pgherd_cluster::{Member, PeerAnswer};
+use pgherd_config::SynchronousMode;
+use pgherd_ha::forecast::{ForecastInput, Requirement, is_guarded};
 
 /// Whether a member has promised a primary without the DCS to let it lead. That primary reports failsafe mode, too.
 pub(super) fn has_promised(survey: &Survey, member: &str) -> bool {
@@ -47,7 +47,7 @@ pub(super) fn requirements(
 }
 
 fn leader_meets(survey: &Survey, leader: &Member, requirement: Requirement) -> Option<bool> {
-    let answer = survey.status(&leader.name).map(crate::api::NodeStatus::as_peer);
+    let answer = survey.status(&leader.name).map(pgherd_api::NodeStatus::as_peer);
     match requirement {
         Requirement::Reachable => Some(answer.is_some()),
         Requirement::NoPause => Some(!survey.settings.pause),
@@ -70,7 +70,7 @@ fn leader_meets(survey: &Survey, leader: &Member, requirement: Requirement) -> O
 /// The requirement with its value. `is_met`: as the rules say.
 fn check(survey: &Survey, member: &Member, requirement: Requirement, is_met: Option<bool>) -> RequirementCheck {
     let (settings, view) = (&survey.settings, &survey.view);
-    let answer = survey.status(&member.name).map(crate::api::NodeStatus::as_peer);
+    let answer = survey.status(&member.name).map(pgherd_api::NodeStatus::as_peer);
     let (position, timeline, tags) = match answer {
         Some(PeerAnswer::Answered { position, timeline, tags, .. }) => (Some(position), timeline, tags),
         Some(PeerAnswer::Returning { .. } | PeerAnswer::Unverified(_) | PeerAnswer::Unreachable(_)) | None => {

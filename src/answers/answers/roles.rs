@@ -1,8 +1,8 @@
 //! What `doctor` says about the settings of roles in the dynamic configuration.
 
-use crate::config::by_role::{PARAMETERS, SettingsRole, keys_in, pending_after_role_change};
-use crate::ctl::documents::{HealthFinding, Severity};
-use crate::ctl::view::Survey;
+use crate::documents::{HealthFinding, Severity};
+use crate::view::Survey;
+use pgherd_config::by_role::{PARAMETERS, SettingsRole, keys_in, pending_after_role_change};
 
 use super::all_of;
 

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::api::server_health::WalSlot;
-use crate::cluster::MemberName;
-use crate::cluster::tags::as_boolish;
-use crate::config::backup::shell_quote;
-use crate::config::by_role::SettingsRole;
-use crate::config::parameters::skips_standbys;
-use crate::ctl::documents::{Explanation, HealthFinding, Severity};
-use crate::ctl::view::{Mode, Runbook, ServerReport, ServerReports, Survey, bytes, counted, span};
+use crate::documents::{Explanation, HealthFinding, Severity};
+use crate::view::{Mode, Runbook, ServerReport, ServerReports, Survey, bytes, counted, span};
+use pgherd_api::server_health::WalSlot;
+use pgherd_cluster::MemberName;
+use pgherd_cluster::tags::as_boolish;
+use pgherd_config::backup::shell_quote;
+use pgherd_config::by_role::SettingsRole;
+use pgherd_config::parameters::skips_standbys;
 
 use super::consumers::Consumers;
 use super::doctor::is_watchdog_missing;
@@ -459,8 +459,8 @@ mod tests {
     use super::super::forecast::tests::{pgherd_cluster, survey};
     use super::super::tests::assert_next_step;
     use super::*;
-    use crate::api::server_health::ServerHealth;
-    use crate::cluster::builder::ClusterBuilder;
+    use pgherd_api::server_health::ServerHealth;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     fn report(change: impl Fn(&mut ServerReport)) -> ServerReport {
         let settings = BTreeMap::from([("work_mem".to_owned(), "4096".to_owned())]);

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::cluster::{Member, MemberName};
-use crate::ctl::documents::{HealthFinding, Severity};
-use crate::ctl::view::Survey;
-use crate::ha::forecast::{ForecastInput, MemberForecast};
+use crate::documents::{HealthFinding, Severity};
+use crate::view::Survey;
+use pgherd_cluster::{Member, MemberName};
+use pgherd_ha::forecast::{ForecastInput, MemberForecast};
 
 use super::{all_of, any_of};
 
@@ -88,10 +88,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::api::NodeStatus;
-    use crate::cluster::SyncState;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::cluster::etcd_state::{EtcdHost, EtcdSeat, EtcdState};
+    use pgherd_api::NodeStatus;
+    use pgherd_cluster::SyncState;
+    use pgherd_cluster::builder::ClusterBuilder;
+    use pgherd_cluster::etcd_state::{EtcdHost, EtcdSeat, EtcdState};
 
     /// `a` leads. Each letter of `voters` is a host of the own etcd.
     fn found(sites: [&str; 3], is_quorum: bool, voters: &str) -> String {

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
-use crate::cluster::sites::{SITES, SLOT_KEYS};
-use crate::config::PAUSE_UNTIL;
-use crate::ctl::documents::{Explanation, HealthFinding, Severity};
-use crate::ctl::view::{MembersView, Runbook, site_summary};
+use crate::documents::{Explanation, HealthFinding, Severity};
+use crate::view::{MembersView, Runbook, site_summary};
+use pgherd_cluster::sites::{SITES, SLOT_KEYS};
+use pgherd_config::PAUSE_UNTIL;
 
 const TOPIC: &str = "other_site";
 

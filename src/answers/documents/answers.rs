@@ -3,8 +3,8 @@
 use serde::Serialize;
 
 use super::Document;
-use crate::cluster::{Event, EventKind};
-use crate::ctl::view::{Runbook, ShownRole, WaitingCommits};
+use crate::view::{Runbook, ShownRole, WaitingCommits};
+use pgherd_cluster::{Event, EventKind};
 
 /// The severity of a finding, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::Document;
-use crate::cluster::Event;
+use pgherd_cluster::Event;
 
 /// One thing that has happened. `events` prints one such document per line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -3,8 +3,8 @@
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use crate::cluster::etcd_state::EtcdState;
-use crate::ctl::view::{MissingMember, ShownRole, Sync, WaitingCommits};
+use crate::view::{MissingMember, ShownRole, Sync, WaitingCommits};
+use pgherd_cluster::etcd_state::EtcdState;
 
 use super::{Document, TwoSites};
 

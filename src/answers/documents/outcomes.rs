@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::ctl::exit::Exit;
+use crate::exit::Exit;
 
 use super::Document;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::cluster::sites::SiteChange;
-use crate::cluster::sites::contact::SiteReport;
+use pgherd_cluster::sites::SiteChange;
+use pgherd_cluster::sites::contact::SiteReport;
 
 /// Two sites, as the leader of this one sees them.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -28,7 +28,8 @@ pub struct TwoSites {
 }
 
 impl TwoSites {
-    pub(in crate::ctl) fn of(report: &SiteReport) -> Self {
+    /// Both sites, as a member's report describes them.
+    pub fn of(report: &SiteReport) -> Self {
         let SiteReport { here, other, writer, closed, silent_since, lag_bytes, members, .. } = report.clone();
         let other_members = members.into_iter().map(|(name, state)| (name.to_string(), state)).collect();
         Self { here, other, writer, closed: closed.is_some(), silent_since, lag_bytes, other_members }
@@ -56,7 +57,8 @@ pub struct SiteChangeEntry {
 }
 
 impl SiteChangeEntry {
-    pub(in crate::ctl) fn of((from, change): &(String, SiteChange)) -> Self {
+    /// A change of the writer, with the site that wrote before.
+    pub fn of((from, change): &(String, SiteChange)) -> Self {
         let kept = change.kept.as_ref();
         Self {
             at: change.at_ms / 1000,

@@ -6,12 +6,12 @@ use unicode_width::UnicodeWidthStr;
 use super::grid::Column;
 use super::pgherdctl::{self, Shade, StyledCell};
 use super::{Format, TermStyle, python};
-use crate::cluster::printable;
-use crate::ctl::documents::{
+use crate::documents::{
     ChanceWord, Check, Diagnosis, Document, Explanation, FaultCost, FaultWord, Forecast, HealthFinding, MemberChance,
     RequirementCheck, RequirementVerdict, RequirementWord, Severity,
 };
-use crate::ctl::view::{WaitingCommits, bytes, counted, span};
+use crate::view::{WaitingCommits, bytes, counted, span};
+use pgherd_cluster::printable;
 
 /// Name of a severity as in the output of monitoring plugins.
 fn plugin_status(severity: Severity) -> &'static str {
@@ -434,7 +434,7 @@ fn faults_table(faults: &[FaultCost], style: TermStyle) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::view::ShownRole;
+    use crate::view::ShownRole;
 
     fn member(name: &str, chance: ChanceWord) -> MemberChance {
         let check = |requirement, verdict, text: &str, limit| RequirementCheck {

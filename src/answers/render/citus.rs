@@ -4,8 +4,8 @@ use super::answers::{sentence, wrapped};
 use super::grid::Column;
 use super::pgherdctl::{self, Shade, StyledCell};
 use super::{Format, TermStyle};
-use crate::ctl::documents::{GroupEntry, GroupList};
-use crate::ctl::view::{MembersView, Runbook, Topic, bytes};
+use crate::documents::{GroupEntry, GroupList};
+use crate::view::{MembersView, Runbook, Topic, bytes};
 
 fn paragraph(text: &str, shade: Shade, style: TermStyle) -> String {
     Vec::from_iter(wrapped("", &sentence(text), 2, style).lines().map(|line| pgherdctl::styled(line, shade, style)))

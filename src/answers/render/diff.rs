@@ -1,7 +1,7 @@
 //! Renders the difference between two configurations.
 
-use crate::cluster::printable;
-use crate::config::difflib::{Change, changes};
+use pgherd_cluster::printable;
+use pgherd_config::difflib::{Change, changes};
 
 /// Number of context lines around a change.
 const CONTEXT: usize = 3;

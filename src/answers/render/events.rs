@@ -5,8 +5,8 @@ use jiff::{Timestamp, Zoned};
 
 use super::pgherdctl::{self, Shade};
 use super::{Format, TermStyle, python, yaml};
-use crate::cluster::{Event, printable};
-use crate::ctl::documents::{EventRecord, Severity, with_header};
+use crate::documents::{EventRecord, Severity, with_header};
+use pgherd_cluster::{Event, printable};
 
 /// Minimum width of the column with the members.
 const MEMBER_WIDTH: usize = 6;
@@ -65,7 +65,7 @@ impl<'a> EventLines<'a> {
             Format::Name => pgherdctl::field(member),
             Format::Tsv => {
                 let rule = event.rule.map(|rule| rule.to_string()).unwrap_or_default();
-                let at = crate::ctl::documents::utc(event.at_ms);
+                let at = crate::documents::utc(event.at_ms);
                 let fields = [at.as_str(), member, event.kind.as_str(), &rule, &event.text];
                 fields.map(pgherdctl::field).join("\t")
             }
@@ -99,7 +99,7 @@ impl<'a> EventLines<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::EventKind;
+    use pgherd_cluster::EventKind;
 
     #[test]
     fn a_long_text_is_broken_between_words() {

@@ -3,9 +3,9 @@
 use super::grid::Column;
 use super::pgherdctl::{self, StyledCell};
 use super::{Format, TermStyle};
-use crate::cluster::fleet::HostPhase;
-use crate::ctl::documents::{Fleet, FleetHost};
-use crate::ctl::view::span;
+use crate::documents::{Fleet, FleetHost};
+use crate::view::span;
+use pgherd_cluster::fleet::HostPhase;
 
 /// Renders the hosts, and below them what each one does or waits for.
 pub fn fleet(fleet: &Fleet, format: Format, style: TermStyle) -> String {

@@ -2,7 +2,7 @@
 
 use unicode_width::UnicodeWidthStr;
 
-use crate::cluster::printable;
+use pgherd_cluster::printable;
 
 /// Heading and alignment of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

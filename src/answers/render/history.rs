@@ -7,9 +7,9 @@ use serde_json::Value;
 use super::grid::Column;
 use super::pgherdctl::{self, StyledCell};
 use super::{Format, TermStyle};
-use crate::cluster::{LeaderChange, Lsn, Operation, Operations, PROMOTED};
-use crate::ctl::documents::{History, HistoryEntry, SiteChangeEntry};
-use crate::ctl::view::{HistoryView, bytes, cause, cell_text, counted, pause, site_change};
+use crate::documents::{History, HistoryEntry, SiteChangeEntry};
+use crate::view::{HistoryView, bytes, cause, cell_text, counted, pause, site_change};
+use pgherd_cluster::{LeaderChange, Lsn, Operation, Operations, PROMOTED};
 
 /// How long the cluster was on each timeline: from the end of the previous timeline to its own end.
 fn durations(view: &HistoryView) -> Vec<Option<SignedDuration>> {

@@ -3,8 +3,8 @@
 use super::answers::{shown, wrapped};
 use super::pgherdctl::{Shade, styled};
 use super::{Format, TermStyle};
-use crate::cluster::printable;
-use crate::ctl::documents::{Incident, IncidentStep, Topology};
+use crate::documents::{Incident, IncidentStep, Topology};
+use pgherd_cluster::printable;
 
 /// The page. Its policy forbids scripts and requests, should a text ever be taken for HTML.
 const PAGE: &str = include_str!("incident.html");
@@ -74,8 +74,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::cluster::{Event, EventKind};
-    use crate::ctl::documents::EventRecord;
+    use crate::documents::EventRecord;
+    use pgherd_cluster::{Event, EventKind};
 
     #[test]
     fn the_page_is_self_contained_and_escapes_everything() {

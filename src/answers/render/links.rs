@@ -3,9 +3,9 @@
 use super::grid::Column;
 use super::pgherdctl::{self, StyledCell};
 use super::{Format, TermStyle};
-use crate::cluster::printable;
-use crate::ctl::documents::{LinkComparison, LinkEntry, LinkList, TableDifference};
-use crate::ctl::view::counted;
+use crate::documents::{LinkComparison, LinkEntry, LinkList, TableDifference};
+use crate::view::counted;
+use pgherd_cluster::printable;
 
 fn fields(link: &LinkEntry, unit: &str) -> [String; 5] {
     let LinkEntry { source, target, .. } = link;

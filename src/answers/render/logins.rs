@@ -5,9 +5,9 @@ use serde_json::json;
 use super::grid::Column;
 use super::pgherdctl::{self, StyledCell};
 use super::{Format, TermStyle};
-use crate::cluster::access::AccessRole;
-use crate::config::yaml;
-use crate::ctl::documents::{LoginEntry, LoginList};
+use crate::documents::{LoginEntry, LoginList};
+use pgherd_cluster::access::AccessRole;
+use pgherd_config::yaml;
 
 /// Renders the list, without the final newline.
 pub fn list(list: &LoginList, format: Format, style: TermStyle) -> String {
@@ -51,7 +51,7 @@ pub fn file(cluster: &str, login: (&str, &str), role: AccessRole, members: &[&st
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::OperatorConfig;
+    use pgherd_config::OperatorConfig;
 
     #[test]
     fn the_file_is_read_back_and_has_only_the_certificates_of_the_authority() {

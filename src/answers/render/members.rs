@@ -1,7 +1,7 @@
 //! Renders the members of a cluster.
 
-use crate::cluster::printable;
-use crate::ctl::view::{MembersView, Part, Row};
+use crate::view::{MembersView, Part, Row};
+use pgherd_cluster::printable;
 
 use super::Format;
 use super::tree::{TreeNode, tree};
@@ -24,7 +24,7 @@ pub struct MembersLayout {
 }
 
 /// Whether the column `Host` contains ports: if a port differs from 5432, or if members share a host.
-pub(in crate::ctl) fn shows_port(view: &MembersView) -> bool {
+pub fn shows_port(view: &MembersView) -> bool {
     let addresses: Vec<&(String, u16)> = rows(view).filter_map(|row| row.address.as_ref()).collect();
     let mut hosts: Vec<&str> = addresses.iter().map(|(host, _)| host.as_str()).collect();
     hosts.sort_unstable();
@@ -32,14 +32,18 @@ pub(in crate::ctl) fn shows_port(view: &MembersView) -> bool {
     hosts.len() < addresses.len() || addresses.iter().any(|(_, port)| *port != 5432)
 }
 
-pub(in crate::ctl) fn rows(view: &MembersView) -> impl Iterator<Item = &Row> {
+/// The members of all groups.
+pub fn rows(view: &MembersView) -> impl Iterator<Item = &Row> {
     view.parts.iter().flat_map(|part| &part.rows)
 }
 
 /// A member with its depth in the tree.
-pub(in crate::ctl) struct TreeRow<'a> {
+pub struct TreeRow<'a> {
+    /// The group of the member.
     pub part: &'a Part,
+    /// The member.
     pub row: &'a Row,
+    /// The number of members above it; 0 outside a tree.
     pub depth: usize,
 }
 
@@ -47,7 +51,8 @@ fn ordered(view: &MembersView, is_tree: bool) -> Vec<TreeRow<'_>> {
     view.parts.iter().flat_map(|part| in_order(part, is_tree, Row::real_upstream)).collect()
 }
 
-pub(in crate::ctl) fn in_order(part: &Part, is_tree: bool, upstream: UpstreamOf) -> Vec<TreeRow<'_>> {
+/// The members of a group. In a tree, each follows the member that `upstream` names.
+pub fn in_order(part: &Part, is_tree: bool, upstream: UpstreamOf) -> Vec<TreeRow<'_>> {
     if !is_tree {
         return part.rows.iter().filter(|row| row.is_shown).map(|row| TreeRow { part, row, depth: 0 }).collect();
     }
@@ -67,7 +72,8 @@ fn nodes(part: &Part, upstream: UpstreamOf) -> Vec<TreeNode<'_>> {
         .collect()
 }
 
-pub(in crate::ctl) fn host((host, port): &(String, u16), with_port: bool) -> String {
+/// The text of the column for a member's address.
+pub fn host((host, port): &(String, u16), with_port: bool) -> String {
     if with_port { format!("{host}:{port}") } else { host.clone() }
 }
 
@@ -77,7 +83,8 @@ fn reasons(row: &Row) -> String {
     printable::line(&row.pending_reasons.iter().map(text).collect::<Vec<_>>().join("; ")).into_owned()
 }
 
-pub(in crate::ctl) fn scheduled(row: &Row) -> String {
+/// The text of the column for a scheduled restart.
+pub fn scheduled(row: &Row) -> String {
     match &row.scheduled_restart {
         None => String::new(),
         Some((at, None)) => at.clone(),

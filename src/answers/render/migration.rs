@@ -3,9 +3,9 @@
 use super::answers::{finding_lines, header, optional, severity_word, shade, shown, wrapped};
 use super::pgherdctl::{self, Shade};
 use super::{Format, TermStyle};
-use crate::cluster::printable;
-use crate::ctl::documents::{CheckedFile, HealthFinding, MigrationCheck, Severity};
-use crate::ctl::view::counted;
+use crate::documents::{CheckedFile, HealthFinding, MigrationCheck, Severity};
+use crate::view::counted;
+use pgherd_cluster::printable;
 
 /// Renders the findings.
 pub fn migration(check: &MigrationCheck, format: Format, style: TermStyle) -> String {

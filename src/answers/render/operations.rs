@@ -6,9 +6,9 @@ use jiff::{Timestamp, Zoned};
 use super::grid::Column;
 use super::pgherdctl::{self, Shade, StyledCell};
 use super::{Format, TermStyle};
-use crate::cluster::Operation;
-use crate::ctl::documents::{InvitationList, OpenInvitation, OperationEntry, OperationList, RecordedLeaderChange};
-use crate::ctl::view::{OperationState, OperationStatus, bytes, cause, pause, span};
+use crate::documents::{InvitationList, OpenInvitation, OperationEntry, OperationList, RecordedLeaderChange};
+use crate::view::{OperationState, OperationStatus, bytes, cause, pause, span};
+use pgherd_cluster::Operation;
 
 /// An operation with its state.
 pub type ShownOperation<'a> = (&'a Operation, OperationStatus);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::config::difflib::changes;
+use pgherd_config::difflib::changes;
 
 /// The lines of a page, cut to the terminal's `size` in rows and columns. `before`: the output on the last page, empty
 /// for the first one. Changed words are in reverse video, or their line has a star if there are no colours.

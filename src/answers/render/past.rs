@@ -4,8 +4,8 @@ use super::answers::{header, sentence, shown, wrapped};
 use super::grid::Column;
 use super::pgherdctl::{self, Shade, StyledCell};
 use super::{Format, TermStyle};
-use crate::cluster::printable;
-use crate::ctl::documents::{EventRecord, PastExplanation};
+use crate::documents::{EventRecord, PastExplanation};
+use pgherd_cluster::printable;
 
 const COLUMNS: [Column<'static>; 3] = [Column::left("Member"), Column::right("Rule"), Column::left("Reason")];
 

@@ -2,10 +2,10 @@
 
 use super::grid::Column;
 use super::{Format, TermStyle, yaml};
-use crate::cluster::printable;
-use crate::ctl::documents::{self, Document, GeneratedFile};
+use crate::documents::{self, Document, GeneratedFile};
 use comfy_table::presets::NOTHING;
 use comfy_table::{Attribute, CellAlignment, Color, ColumnConstraint, ContentArrangement, Table, Width};
+use pgherd_cluster::printable;
 use unicode_width::UnicodeWidthStr;
 
 /// Colour or weight of a text. It carries no information that the text does not contain.

@@ -1,8 +1,8 @@
 //! Query results as `patronictl` prints them. `patronictl` reads values with psycopg 3 and prints Python objects. This
 //! module parses the server's text by type and formats it as Python's `str`, `repr`, `json` and `yaml` do.
 
-use crate::config::schema::python::repr_text;
-use crate::config::yaml::float_repr;
+use pgherd_config::schema::python::repr_text;
+use pgherd_config::yaml::float_repr;
 use serde_json::Value as Json;
 use tokio_postgres::types::{Kind, Type};
 

@@ -1,7 +1,7 @@
 //! Text formats of Python that `query` and the help of both programs use.
 
-use crate::config::schema::python::repr_text;
-use crate::config::yaml::float_repr;
+use pgherd_config::schema::python::repr_text;
+use pgherd_config::yaml::float_repr;
 use serde_json::Value;
 
 /// `repr` of a `bytes` object.

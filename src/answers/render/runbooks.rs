@@ -5,7 +5,7 @@ use regex_lite::{Captures, Regex};
 use super::answers::{header, shown, wrapped};
 use super::pgherdctl::{self, Shade};
 use super::{Format, TermStyle};
-use crate::ctl::documents::{RunbookEntry, RunbookList};
+use crate::documents::{RunbookEntry, RunbookList};
 
 /// Renders the names with their symptoms, or the whole page if there is only one.
 pub fn list(list: &RunbookList, format: Format, style: TermStyle) -> String {

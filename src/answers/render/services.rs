@@ -1,10 +1,10 @@
 //! Configuration files of programs that work with a cluster. Each ends without a newline.
 //!
-//! The arguments must be valid: hosts and identifiers come from [`endpoints`](crate::ctl::view::endpoints), other texts
+//! The arguments must be valid: hosts and identifiers come from [`endpoints`](crate::view::endpoints), other texts
 //! from the operator's own command line and files.
 
-use crate::config::CtlConfig;
-use crate::ctl::view::Endpoint;
+use crate::view::Endpoint;
+use pgherd_config::CtlConfig;
 
 pub mod cloud_init;
 pub mod haproxy;
@@ -18,7 +18,7 @@ pub mod vip_manager;
 /// The URL of the health check that succeeds on the leader.
 fn primary_url(member: &Endpoint) -> String {
     let scheme = if member.is_https { "https" } else { "http" };
-    format!("{scheme}://{}/primary", crate::config::address::join_host_port(&member.api_host, member.api_port))
+    format!("{scheme}://{}/primary", pgherd_config::address::join_host_port(&member.api_host, member.api_port))
 }
 
 /// The CA certificate file that is configured for the members' REST APIs.

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::config::yaml;
+use pgherd_config::yaml;
 
 /// Block style with sorted keys, as PyYAML writes it. Ends with a newline.
 pub fn block(value: &Value) -> String {

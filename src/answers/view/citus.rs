@@ -3,8 +3,8 @@
 use super::groups::Groups;
 use super::health::{Problem, Topic};
 use super::members::{MembersView, Part};
-use crate::cluster::citus::{COORDINATOR, GroupProblem, GroupsReport, NodeAddress};
-use crate::cluster::{ClusterView, MemberReport};
+use pgherd_cluster::citus::{COORDINATOR, GroupProblem, GroupsReport, NodeAddress};
+use pgherd_cluster::{ClusterView, MemberReport};
 
 /// What the leader in these keys of group 0 reports; `None`: there is none, it runs Patroni, or has read no rows.
 pub fn groups_report(coordinator: &ClusterView) -> Option<GroupsReport> {
@@ -109,8 +109,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::cluster::{ConfigKey, LeaderKey, Member, Version};
-    use crate::ctl::view::members;
+    use crate::view::members;
+    use pgherd_cluster::{ConfigKey, LeaderKey, Member, Version};
 
     fn group(host: &str, more: &Value) -> ClusterView {
         let mut data =

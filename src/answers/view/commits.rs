@@ -5,7 +5,7 @@
 
 use serde::Serialize;
 
-use crate::cluster::{CommitWait, Tags, WaitCause};
+use pgherd_cluster::{CommitWait, Tags, WaitCause};
 
 use super::demand::STANDBY_NAMES;
 use super::{Demand, Groups, MembersView, Part, Row, Sender, ShownRole};
@@ -248,4 +248,4 @@ impl Row {
 }
 
 #[cfg(test)]
-pub(in crate::ctl) mod tests;
+mod tests;

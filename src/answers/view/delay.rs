@@ -3,7 +3,7 @@
 //! Their replay, and with it their timeline, is behind by design. After a restart or a change of the leader, PostgreSQL
 //! starts their WAL receiver only when it has replayed the WAL that it has, which takes as long as the delay.
 
-use crate::cluster::Lag;
+use pgherd_cluster::Lag;
 
 use super::{Row, span};
 

@@ -2,10 +2,10 @@
 
 use serde_json::{Map, Value};
 
-use crate::cluster::StandbyNames;
-use crate::cluster::tags::as_boolish;
-use crate::config::by_role::SettingsRole;
-use crate::config::parameters::units;
+use pgherd_cluster::StandbyNames;
+use pgherd_cluster::tags::as_boolish;
+use pgherd_config::by_role::SettingsRole;
+use pgherd_config::parameters::units;
 
 use super::{Mode, cell_text};
 

@@ -1,7 +1,7 @@
 //! The addresses of a cluster's members, for the configuration of other programs.
 
-use crate::cluster::member::parse_conn_url;
-use crate::cluster::{ClusterView, Member};
+use pgherd_cluster::member::parse_conn_url;
+use pgherd_cluster::{ClusterView, Member};
 
 /// A member with the addresses of its PostgreSQL and of its REST API.
 #[derive(Clone, Debug, PartialEq, Eq)]

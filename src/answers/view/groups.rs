@@ -1,6 +1,6 @@
 //! Selects the groups of a Citus cluster.
 
-use crate::cluster::{ClusterView, Member};
+use pgherd_cluster::{ClusterView, Member};
 
 /// The part of a cluster that a command works on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

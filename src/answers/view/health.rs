@@ -1,7 +1,7 @@
 //! Finds the problems of a cluster, and selects the members to show. Pure.
 
-use crate::cluster::backup::BackupSummary;
-use crate::cluster::etcd_state::EtcdProblem;
+use pgherd_cluster::backup::BackupSummary;
+use pgherd_cluster::etcd_state::EtcdProblem;
 
 use super::{KnownFrom, MembersView, Part, RoleFilter, Row, Runbook, ShownRole, bytes, in_state};
 
@@ -357,9 +357,9 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::{ClusterView, Lag, Lsn};
-    use crate::ctl::view::{Groups, Position, members};
-    use crate::dcs::layout::{KeyValue, Layout};
+    use crate::view::{Groups, Position, members};
+    use pgherd_cluster::{ClusterView, Lag, Lsn};
+    use pgherd_dcs::layout::{KeyValue, Layout};
 
     fn cluster(keys: &[(&str, &str)]) -> ClusterView {
         let keys: Vec<KeyValue> =

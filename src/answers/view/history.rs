@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster::sites::{SiteChange, SiteRecord};
-use crate::cluster::{ClusterView, Operation, Operations, Timeline};
+use pgherd_cluster::sites::{SiteChange, SiteRecord};
+use pgherd_cluster::{ClusterView, Operation, Operations, Timeline};
 
 /// The timeline history of a cluster.
 #[derive(Clone, Debug, PartialEq)]
@@ -69,7 +69,7 @@ pub fn cause(operation: &Operation) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{Cause, History, LeaderChange};
+    use pgherd_cluster::{Cause, History, LeaderChange};
 
     #[test]
     fn a_line_is_explained_by_the_change_to_the_next_timeline() {

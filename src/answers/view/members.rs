@@ -5,13 +5,13 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use crate::cluster::citus;
-use crate::cluster::etcd_state::EtcdState;
-use crate::cluster::member::PGHERD_VERSION;
-use crate::cluster::tags::is_truthy;
-use crate::cluster::upgrade::LaterWork;
-use crate::cluster::wal_on_disk::surplus;
-use crate::cluster::{ClusterView, Lag, Lsn, Member, MemberName, MemberReport, Role, Session};
+use pgherd_cluster::citus;
+use pgherd_cluster::etcd_state::EtcdState;
+use pgherd_cluster::member::PGHERD_VERSION;
+use pgherd_cluster::tags::is_truthy;
+use pgherd_cluster::upgrade::LaterWork;
+use pgherd_cluster::wal_on_disk::surplus;
+use pgherd_cluster::{ClusterView, Lag, Lsn, Member, MemberName, MemberReport, Role, Session};
 
 use super::{ClusterTiming, Demand, Groups, Mode, Sender, ShownRole, ViewSource, cell_text, lag_limit, shown_role};
 

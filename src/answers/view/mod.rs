@@ -24,8 +24,6 @@ mod two_sites;
 mod upgrade;
 
 pub use citus::{advice_in_group, groups_report};
-#[cfg(test)]
-pub(super) use commits::tests as commit_tests;
 pub use commits::{Change, WaitingCommits};
 pub use demand::{Confirmation, Demand, Sender};
 pub use endpoints::{Endpoint, endpoints, identifier, is_plain_host};

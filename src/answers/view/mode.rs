@@ -5,10 +5,10 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use crate::cluster::ClusterView;
-use crate::cluster::tags::{as_boolish, as_integer, is_truthy};
-use crate::config::dynamic::MAX_DURATION;
-use crate::config::{Dynamic, PAUSE_UNTIL};
+use pgherd_cluster::ClusterView;
+use pgherd_cluster::tags::{as_boolish, as_integer, is_truthy};
+use pgherd_config::dynamic::MAX_DURATION;
+use pgherd_config::{Dynamic, PAUSE_UNTIL};
 
 /// The modes that the dynamic configuration enables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -95,7 +95,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     #[test]
     fn sums_of_unlimited_durations_do_not_overflow() {

@@ -44,15 +44,15 @@ impl Part {
 
 /// Such a replica is known to no other member.
 fn reads_archive_only(row: &Row) -> bool {
-    row.tags.as_ref().is_some_and(|tags| tags.get("nostream").is_some_and(crate::cluster::tags::is_truthy))
+    row.tags.as_ref().is_some_and(|tags| tags.get("nostream").is_some_and(pgherd_cluster::tags::is_truthy))
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::ctl::view::{Groups, MembersView, members};
+    use crate::view::{Groups, MembersView, members};
+    use pgherd_cluster::builder::ClusterBuilder;
 
     /// `a` leads, and the other two run Patroni 2.1.7.
     fn view() -> MembersView {

@@ -7,13 +7,13 @@ use std::ops::Range;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use crate::cluster::backup::{BackupState, BackupWork, EndedWork};
-use crate::cluster::config_change::are_made;
-use crate::cluster::event::timelines;
-use crate::cluster::operations::EDIT_CONFIG;
-use crate::cluster::operations::order::Order;
-use crate::cluster::operations::running::{Run, RunResult, Runs};
-use crate::cluster::{ClusterView, FailoverKey, MemberName, Operation, OperationResult, Operations, Role};
+use pgherd_cluster::backup::{BackupState, BackupWork, EndedWork};
+use pgherd_cluster::config_change::are_made;
+use pgherd_cluster::event::timelines;
+use pgherd_cluster::operations::EDIT_CONFIG;
+use pgherd_cluster::operations::order::Order;
+use pgherd_cluster::operations::running::{Run, RunResult, Runs};
+use pgherd_cluster::{ClusterView, FailoverKey, MemberName, Operation, OperationResult, Operations, Role};
 
 use super::{Groups, Mode, cause, in_state, is_expected, members};
 
@@ -317,9 +317,9 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::backup::{BackupKind, BackupRequestId, RunningWork};
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::cluster::{History, OperationOutcome, SettingChange};
+    use pgherd_cluster::backup::{BackupKind, BackupRequestId, RunningWork};
+    use pgherd_cluster::builder::ClusterBuilder;
+    use pgherd_cluster::{History, OperationOutcome, SettingChange};
 
     fn operation(command: &str, members: &[&str]) -> Operation {
         Operation {

@@ -1,6 +1,6 @@
 //! The indexes that may give wrong answers after an upgrade. Pure.
 
-use crate::config::backup::shell_quote;
+use pgherd_config::backup::shell_quote;
 
 use super::{MembersView, Part};
 
@@ -47,7 +47,7 @@ impl MembersView {
 mod tests {
     use serde_json::json;
 
-    use crate::ctl::view::commit_tests::{cluster, shown};
+    use crate::fixtures::{cluster, shown};
 
     #[test]
     fn only_the_work_on_the_present_data_is_shown() {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::cluster::{ClusterView, Member, PostgresState, Role};
+use pgherd_cluster::{ClusterView, Member, PostgresState, Role};
 
 use super::{Groups, Mode, Topic, in_state, members};
 
@@ -89,8 +89,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::Lsn;
-    use crate::cluster::builder::ClusterBuilder;
+    use pgherd_cluster::Lsn;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     #[test]
     fn a_switchover_is_reported_step_by_step_until_the_cluster_is_whole() {

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use crate::cluster::{ClusterView, MemberName, Role};
+use pgherd_cluster::{ClusterView, MemberName, Role};
 
 use super::{Mode, parts};
 

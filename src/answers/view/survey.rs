@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::api::NodeStatus;
-use crate::api::server_health::ServerHealth;
-use crate::cluster::etcd_state::EtcdState;
-use crate::cluster::{ClusterView, Lsn, Member, MemberName, MemberReport, PeerAnswer};
-use crate::config::{Dynamic, TimingLimits};
+use pgherd_api::NodeStatus;
+use pgherd_api::server_health::ServerHealth;
+use pgherd_cluster::etcd_state::EtcdState;
+use pgherd_cluster::{ClusterView, Lsn, Member, MemberName, MemberReport, PeerAnswer};
+use pgherd_config::{Dynamic, TimingLimits};
 
 use super::{Groups, MembersView, Sender, members};
 

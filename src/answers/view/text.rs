@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use serde_json::Value;
 
-use crate::cluster::{CopyProgress, WITNESSED};
+use pgherd_cluster::{CopyProgress, WITNESSED};
 
 use super::NO_ANSWER;
 

@@ -1,8 +1,8 @@
 //! The state of two sites in words, from the report of this site's leader. Pure.
 
 use super::{MembersView, Runbook, bytes, counted, pause, span};
-use crate::cluster::sites::SiteChange;
-use crate::cluster::sites::contact::SiteReport;
+use pgherd_cluster::sites::SiteChange;
+use pgherd_cluster::sites::contact::SiteReport;
 
 /// From this lag on, the standby site is behind.
 const BEHIND_MS: u64 = 60_000;

@@ -2,8 +2,8 @@
 
 use serde::Deserialize as _;
 
-use crate::cluster::upgrade::{LaterWork, UPGRADE, UpgradeRecord};
-use crate::cluster::{ClusterView, Role};
+use pgherd_cluster::upgrade::{LaterWork, UPGRADE, UpgradeRecord};
+use pgherd_cluster::{ClusterView, Role};
 
 /// Reads the record of the last upgrade. That upgrade may have failed, or an operator may have taken it back.
 pub fn upgrade_record(view: &ClusterView) -> Option<UpgradeRecord> {

@@ -3,9 +3,9 @@ use std::sync::Arc;
 use serde_json::json;
 
 use super::*;
-use crate::api::fake::{dynamic, leader_facts, object, primary_live, replica_facts, standby_live, view};
-use crate::api::rest_backend::LiveStatus;
-use crate::cluster::{ClusterView, SyncState, Tags};
+use crate::fake::{dynamic, leader_facts, object, primary_live, replica_facts, standby_live, view};
+use crate::rest_backend::LiveStatus;
+use pgherd_cluster::{ClusterView, SyncState, Tags};
 
 /// The inputs of a health check. Each test changes the relevant ones.
 struct HealthInput {

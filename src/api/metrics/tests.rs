@@ -1,10 +1,10 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::api::fake::{leader_facts, leader_forecast, primary_live, view};
-use crate::cluster::MemberReport;
-use crate::cluster::backup::tests::backup;
-use crate::cluster::backup::{Backup, BackupKind, BackupSummary, RunningWork};
+use crate::fake::{leader_facts, leader_forecast, primary_live, view};
+use pgherd_cluster::MemberReport;
+use pgherd_cluster::backup::{Backup, BackupKind, BackupSummary, RunningWork};
+use pgherd_cluster::fixtures::backup;
 
 /// The names of metrics in a text.
 fn names(text: &str) -> BTreeSet<&str> {

@@ -1,8 +1,8 @@
 //! The description of each endpoint.
 
 use super::{RouteGroup, RouteText, bodies, health_checks};
-use crate::api::permissions::Endpoint;
-use crate::api::requests::HandoverKind;
+use crate::permissions::Endpoint;
+use crate::requests::HandoverKind;
 
 const JSON_LINES: &str = "application/x-ndjson";
 

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::{code_list, table_head, table_row};
-use crate::api::metrics;
-use crate::api::rest_backend::{FailoverForecast, FileStatus, LiveStatus, NodeFacts};
-use crate::api::status::StatusSnapshot;
-use crate::cluster::backup::{Backup, BackupKind, BackupState, BackupSummary};
-use crate::cluster::{Archiving, Lsn, MemberReport, Role, Tags, WaitCause};
+use crate::metrics;
+use crate::rest_backend::{FailoverForecast, FileStatus, LiveStatus, NodeFacts};
+use crate::status::StatusSnapshot;
+use pgherd_cluster::backup::{Backup, BackupKind, BackupState, BackupSummary};
+use pgherd_cluster::{Archiving, Lsn, MemberReport, Role, Tags, WaitCause};
 
 const INTRODUCTION: &str = "\
 # All metrics

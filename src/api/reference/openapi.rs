@@ -7,8 +7,8 @@ use serde_json::{Map, Value, json};
 use super::{
     ACCESS_STATUSES, ApiField, BODY_STATUSES, DocumentedRoute, FieldType, RouteGroup, RouteText, health_checks,
 };
-use crate::VERSION;
-use crate::api::permissions::{Endpoint, Needs};
+use crate::permissions::{Endpoint, Needs};
+use pgherd_cluster::VERSION;
 
 /// Returns the document.
 pub(super) fn document(routes: &[DocumentedRoute]) -> Value {

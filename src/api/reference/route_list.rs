@@ -4,7 +4,7 @@ use super::{
     ACCESS_STATUSES, ApiField, BODY_STATUSES, DocumentedRoute, FieldType, RouteGroup, Statuses, code_list,
     health_checks, table_head, table_row,
 };
-use crate::api::permissions::Endpoint;
+use crate::permissions::Endpoint;
 
 const INTRODUCTION: &str = "\
 # All routes

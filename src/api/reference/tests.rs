@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::health_checks::CHECKS;
 use super::*;
-use crate::api::permissions::route;
+use crate::permissions::route;
 
 /// The operations of the OpenAPI document: method, path and content.
 fn operations() -> Vec<(Method, String, Value)> {

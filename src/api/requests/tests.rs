@@ -2,7 +2,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::api::fake::object;
+use crate::fake::object;
 
 /// 2026-11-20T00:00:00Z
 const NOW_MS: i64 = 1_795_132_800_000;

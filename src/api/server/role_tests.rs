@@ -7,12 +7,12 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 
 use super::tests::{TestServer, config, parse_response};
-use crate::api::fake::FakeNode;
-use crate::api::permissions::{Needs, ROUTES};
-use crate::cluster::access::AccessRole::{self, Administer, Look, Operate};
-use crate::cluster::operations::order::Order;
-use crate::cluster::operations::running::Run;
-use crate::config::{RestApiConfig, Secret};
+use crate::fake::FakeNode;
+use crate::permissions::{Needs, ROUTES};
+use pgherd_cluster::access::AccessRole::{self, Administer, Look, Operate};
+use pgherd_cluster::operations::order::Order;
+use pgherd_cluster::operations::running::Run;
+use pgherd_config::{RestApiConfig, Secret};
 
 const PAGE: &str = include_str!("../../guide/security.md");
 

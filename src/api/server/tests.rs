@@ -5,11 +5,11 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::api::client::{Client, ClientError};
-use crate::api::fake::{FakeNode, RecordedCall, dynamic, object};
-use crate::api::rest_backend::{CommandReply, FailsafeRefusal, FailsafeRequest, NodeCommand};
-use crate::cluster::{Lsn, Operation, OperationResult, PeerAnswer, RestartRequest, Version};
-use crate::config::{CtlConfig, Secret, VerifyClient};
+use crate::client::{Client, ClientError};
+use crate::fake::{FakeNode, RecordedCall, dynamic, object};
+use crate::rest_backend::{CommandReply, FailsafeRefusal, FailsafeRequest, NodeCommand};
+use pgherd_cluster::{Lsn, Operation, OperationResult, PeerAnswer, RestartRequest, Version};
+use pgherd_config::{CtlConfig, Secret, VerifyClient};
 
 pub(super) fn config() -> RestApiConfig {
     RestApiConfig {

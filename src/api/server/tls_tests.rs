@@ -7,12 +7,12 @@ use tokio_rustls::TlsConnector;
 
 use super::tests::{TestServer, config};
 use super::*;
-use crate::api::client::{Client, ClientError, HttpResponse};
-use crate::api::fake::FakeNode;
-use crate::cluster::PeerAnswer;
-use crate::cluster::access::AccessRole::{Administer, Look, Operate};
-use crate::config::{CtlConfig, VerifyClient};
-use crate::io::tls::{self, Identity, Trust};
+use crate::client::{Client, ClientError, HttpResponse};
+use crate::fake::FakeNode;
+use pgherd_cluster::PeerAnswer;
+use pgherd_cluster::access::AccessRole::{Administer, Look, Operate};
+use pgherd_config::{CtlConfig, VerifyClient};
+use pgherd_io::tls::{self, Identity, Trust};
 
 /// Certificates in a directory: `ca.pem`; `server.pem` and `client.pem`, signed by it (each with its key in the same
 /// file); `own.pem`, which is its own CA; `stranger.pem`, which no other certificate verifies.
@@ -196,11 +196,11 @@ async fn a_certificate_is_verified_again_after_a_reload() {
 #[tokio::test]
 async fn a_key_may_be_encrypted() {
     let certs = Certificates::new();
-    let fixture = |name: &str| Some(format!("{}/tests/fixtures/tls/{name}", env!("CARGO_MANIFEST_DIR")));
+    let fixture = |name: &str| Some(format!("{}/tests/fixtures/tls/{name}", pgherd_testing::ROOT));
     let config = |password: &str| RestApiConfig {
         certfile: fixture("cert.pem"),
         keyfile: fixture("locked.pem"),
-        keyfile_password: Some(crate::config::Secret::new(password)),
+        keyfile_password: Some(pgherd_config::Secret::new(password)),
         ..certs.server("server.pem", VerifyClient::None, "ca.pem")
     };
     assert!(RestSettings::load(&config("open-sesame")).await.is_ok());
@@ -210,7 +210,7 @@ async fn a_key_may_be_encrypted() {
         cacert: fixture("cert.pem"),
         certfile: fixture("cert.pem"),
         keyfile: fixture("locked.pem"),
-        keyfile_password: Some(crate::config::Secret::new(password)),
+        keyfile_password: Some(pgherd_config::Secret::new(password)),
         ..CtlConfig::default()
     };
     assert!(Client::new(&ctl("open-sesame"), Duration::from_secs(1)).is_ok());
@@ -267,7 +267,7 @@ async fn over_plain_http(client: Client, method: hyper::Method) -> (bool, String
 #[tokio::test]
 async fn credentials_are_sent_only_if_needed_and_not_over_http_if_tls_is_configured() {
     let certs = Certificates::new();
-    let login = Some(("u".to_owned(), crate::config::Secret::new("p")));
+    let login = Some(("u".to_owned(), pgherd_config::Secret::new("p")));
     let plain = CtlConfig { authentication: login, ..CtlConfig::default() };
     let with_ca = CtlConfig { cacert: certs.path("ca.pem"), ..plain.clone() };
     let with_server = CtlConfig { has_tls_server: true, ..plain.clone() };
@@ -294,7 +294,7 @@ async fn credentials_are_sent_only_if_needed_and_not_over_http_if_tls_is_configu
 #[tokio::test]
 async fn members_send_credentials_only_to_members_that_the_ca_verifies() {
     let certs = Certificates::new();
-    let login = Some(("u".to_owned(), crate::config::Secret::new("p")));
+    let login = Some(("u".to_owned(), pgherd_config::Secret::new("p")));
     let ctl = CtlConfig { authentication: login.clone(), has_tls_server: true, ..certs.client("ca.pem", None) };
     let client = peer_client(&ctl);
     for (cert, is_known) in [("server.pem", true), ("stranger.pem", false)] {

@@ -1,11 +1,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::api::fake::{dynamic, leader_facts, object, recorded_answers, recorded_view};
-use crate::api::rest_backend::FileStatus;
-use crate::api::wire::to_text;
-use crate::cluster::MemberReport;
-use crate::cluster::{CopyProgress, RestartRequest, ScheduledRestart, SystemId, Tags, Timeline};
+use crate::fake::{dynamic, leader_facts, object, recorded_answers, recorded_view};
+use crate::rest_backend::FileStatus;
+use crate::wire::to_text;
+use pgherd_cluster::MemberReport;
+use pgherd_cluster::{CopyProgress, RestartRequest, ScheduledRestart, SystemId, Tags, Timeline};
 
 use super::*;
 
@@ -99,7 +99,7 @@ fn statuses_are_written_as_recorded() {
             let dynamic = &facts.dynamic;
             let snapshot = StatusSnapshot { facts: &facts, live: live.as_ref(), view: Some(&view), dynamic };
             let mut document = snapshot.document();
-            assert_eq!(document.shift_remove("pgherd"), Some(crate::VERSION.into()));
+            assert_eq!(document.shift_remove("pgherd"), Some(pgherd_cluster::VERSION.into()));
             assert_eq!(to_text(&document), to_text(status), "{name} {member}");
             compared += 1;
         }
@@ -152,7 +152,7 @@ fn a_missing_guard_is_reported() {
         NodeFacts { report: MemberReport { is_guard_missing: true, ..MemberReport::default() }, ..leader_facts() };
     let snapshot = StatusSnapshot { facts: &facts, live: None, view: None, dynamic: &facts.dynamic };
     assert_eq!(snapshot.document()["guard_missing"], true);
-    assert!(crate::api::metrics::render(&snapshot).contains("pgherd_guard_missing{scope=\"demo\",name=\"pg1\"} 1\n"));
+    assert!(crate::metrics::render(&snapshot).contains("pgherd_guard_missing{scope=\"demo\",name=\"pg1\"} 1\n"));
     let facts = leader_facts();
     let well = StatusSnapshot { facts: &facts, live: None, view: None, dynamic: &facts.dynamic };
     assert!(!well.document().contains_key("guard_missing"));
@@ -168,7 +168,7 @@ fn certificates_and_unusable_secrets_are_reported() {
     let document = snapshot.document();
     assert_eq!(document["certificates"], json!({"ctl.certfile": 7, "restapi.certfile": 9}));
     assert_eq!(document["unusable_secrets"], json!(["etcd3.password_file"]));
-    let page = crate::api::metrics::render(&snapshot);
+    let page = crate::metrics::render(&snapshot);
     let labels = "{scope=\"demo\",name=\"pg1\"";
     assert!(page.contains(&format!("pgherd_unusable_secrets{labels}}} 1\n")), "{page}");
     let expiry = "pgherd_certificate_expiry_timestamp_seconds";
@@ -216,7 +216,7 @@ fn metrics_follow_the_status() {
     let recorded = recorded_answers("healthy");
     let (facts, live) = facts_of(recorded["pg1"]["/patroni"]["body"].as_object().unwrap(), &settings);
     let snapshot = StatusSnapshot { facts: &facts, live: live.as_ref(), view: Some(&view), dynamic: &settings };
-    let page = crate::api::metrics::render(&snapshot);
+    let page = crate::metrics::render(&snapshot);
     let labels = "{scope=\"demo\",name=\"pg1\"}";
     for sample in [
         "version 040105",
@@ -245,7 +245,7 @@ fn metrics_follow_the_status() {
     assert!(page.contains(&format!("\npgherd_connecting_since{labels} 0\n")));
     assert!(page.contains(&format!("\npgherd_refuses_connections{labels} 0\n")));
     let stopped = StatusSnapshot { live: None, ..snapshot };
-    let page = crate::api::metrics::render(&stopped);
+    let page = crate::metrics::render(&stopped);
     assert!(!page.contains("postgres_streaming"));
     assert!(page.contains(&format!("patroni_postgres_state{labels} -1\n")));
 }

@@ -1,8 +1,8 @@
 use serde_json::json;
 
 use super::*;
-use crate::api::fake::{FakeNode, RecordedCall, lead, object, view};
-use crate::cluster::SyncState;
+use crate::fake::{FakeNode, RecordedCall, lead, object, view};
+use pgherd_cluster::SyncState;
 
 const NOW_MS: i64 = 1_795_132_800_000;
 
@@ -125,7 +125,7 @@ async fn cancelling() {
     let mut view = view();
     let text_of = |answer: ApiResponse| (answer.status.as_u16(), answer.content().unwrap().1);
     assert_eq!(text_of(cancel(&node, &view).await), answers(404, "no switchover is scheduled"));
-    let version = crate::cluster::Version::new(9);
+    let version = pgherd_cluster::Version::new(9);
     let scheduled_at = Some("2035-01-01T00:00:00+00:00".to_owned());
     view.failover = Some(FailoverKey { version, leader: Some("pg1".into()), scheduled_at, ..FailoverKey::default() });
     assert_eq!(text_of(cancel(&node, &view).await), answers(200, "scheduled switchover deleted"));

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{COORDINATOR, GroupsReport, NodeAddress, is_removed};
-use crate::cluster::report::MemberReport;
-use crate::cluster::view::ClusterView;
+use crate::report::MemberReport;
+use crate::view::ClusterView;
 
 /// What a new host finds under the number of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,7 +114,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::cluster::{ConfigKey, LeaderKey, Member, Version};
+    use crate::{ConfigKey, LeaderKey, Member, Version};
 
     fn running(report: &Value) -> ClusterView {
         let data = json!({"conn_url": "postgres://a:1/postgres", "groups": report}).as_object().unwrap().clone();

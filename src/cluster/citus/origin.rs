@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{CitusMetadata, NodeAddress};
-use crate::cluster::restore::RestoreOrder;
+use crate::restore::RestoreOrder;
 
 /// Appended to the hosts in detached rows (RFC 2606).
 pub const DETACHED: &str = ".invalid";

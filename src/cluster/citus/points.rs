@@ -11,8 +11,8 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::Timeline;
-use crate::cluster::restore::{RestoreOrder, RestorePlan, RestoreTarget};
+use crate::Timeline;
+use crate::restore::{RestoreOrder, RestorePlan, RestoreTarget};
 
 /// The time between two regular points.
 pub const MINUTE: i64 = 60;

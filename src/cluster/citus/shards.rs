@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::COORDINATOR;
-use crate::cluster::ClusterView;
+use crate::ClusterView;
 
 /// The order of `group rebalance` or `group drain`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

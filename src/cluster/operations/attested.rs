@@ -3,8 +3,8 @@
 
 use super::running::{Run, RunResult, Runs};
 use super::{MAX_REQUESTS, Operation, OperationResult, Operations};
-use crate::cluster::access::{AccessRole, Requester};
-use crate::cluster::operations::order::Order;
+use crate::access::{AccessRole, Requester};
+use crate::operations::order::Order;
 
 impl Operation {
     /// Whether this client has recorded it. An entry that no member has seen yet is its first client's.
@@ -131,10 +131,10 @@ impl Runs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::OperationOutcome;
-    use crate::cluster::access::AccessRole::{Administer, Operate};
-    use crate::cluster::operations::invitations::InvitationRecord;
-    use crate::cluster::operations::order::OrderTerms;
+    use crate::OperationOutcome;
+    use crate::access::AccessRole::{Administer, Operate};
+    use crate::operations::invitations::InvitationRecord;
+    use crate::operations::order::OrderTerms;
 
     fn client(login: &str) -> Requester {
         Requester { login: Some(login.to_owned()), address: "10.0.0.5".to_owned() }

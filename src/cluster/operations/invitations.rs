@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::access::digest;
+use crate::access::digest;
 
 use super::{Operation, OperationOutcome, OperationResult, Operations};
 

@@ -2,18 +2,18 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::access::Requester;
-use crate::cluster::backup::{BackupKind, BackupWork};
-use crate::cluster::citus::origin::RestorePart;
-use crate::cluster::citus::shards::MoveOrder;
-use crate::cluster::lost_tables::TableSelection;
-use crate::cluster::names::MemberName;
-use crate::cluster::restore::RestoreOrder;
-use crate::cluster::rotation::RotationOrder;
-use crate::cluster::sites::contact::SiteOrderKind;
-use crate::cluster::upgrade::UpgradeOrder;
+use crate::access::Requester;
+use crate::backup::{BackupKind, BackupWork};
+use crate::citus::origin::RestorePart;
+use crate::citus::shards::MoveOrder;
+use crate::lost_tables::TableSelection;
+use crate::names::MemberName;
+use crate::restore::RestoreOrder;
+use crate::rotation::RotationOrder;
+use crate::sites::contact::SiteOrderKind;
+use crate::upgrade::UpgradeOrder;
 
-/// A long operation: the body of `POST /operations`. Each has its procedure in `crate::operations`.
+/// A long operation: the body of `POST /operations`. Each has its procedure in `pgherd::operations`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum Order {

@@ -13,9 +13,9 @@ use serde_json::{Map, Value};
 use super::order::{Claim, Order, OrderTerms};
 use super::step::RunStep;
 use super::{MAX_STEPS, MAX_TEXT, Operation, OperationOutcome, OperationResult, cut};
-use crate::cluster::access::Requester;
-use crate::cluster::copying::CopyProgress;
-use crate::cluster::names::MemberName;
+use crate::access::Requester;
+use crate::copying::CopyProgress;
+use crate::names::MemberName;
 
 /// How often the owner of an open run writes its record.
 pub const RENEWAL: Duration = Duration::from_secs(3);

@@ -6,7 +6,7 @@
 
 use super::contact::{SILENT_AFTER_MS, SiteContact, SiteOrderKind};
 use super::{OtherSite, SiteRecord};
-use crate::cluster::Monitor;
+use crate::Monitor;
 
 /// The record of a cluster that is one of two sites, and what this member has heard.
 #[derive(Clone, Copy)]
@@ -33,12 +33,12 @@ impl Sites<'_> {
     }
 
     /// Whether a later term is known than the stored one.
-    pub(crate) fn is_outdated(self) -> bool {
+    pub fn is_outdated(self) -> bool {
         self.contact.latest.is_after(&self.record.agreed)
     }
 
     /// Whether the other site writes in the latest term, or has done so since the stored one.
-    pub(crate) fn is_deposed(self) -> bool {
+    pub fn is_deposed(self) -> bool {
         let (latest, stored) = (&self.contact.latest, &self.record.agreed);
         if latest.term > stored.term {
             latest.writer != self.record.here || self.record.writes()
@@ -48,7 +48,7 @@ impl Sites<'_> {
     }
 
     /// Whether an operator has ordered this site to write, and whether at once.
-    pub(crate) fn ordered_takeover(self) -> Option<bool> {
+    pub fn ordered_takeover(self) -> Option<bool> {
         let order = self.contact.order.as_ref()?;
         let raised = self.record.agreed.term.checked_sub(order.term)?;
         match order.kind {
@@ -58,7 +58,7 @@ impl Sites<'_> {
     }
 
     /// Whether this site is the writer, and the other one cannot have taken over because this one was down.
-    pub(crate) fn is_open(self) -> bool {
+    pub fn is_open(self) -> bool {
         let is_within = |ago_ms: Option<u64>, ttls| ago_ms.is_some_and(|ms| ms < self.ttl_ms().saturating_mul(ttls));
         let has_reason = is_within(self.contact.primary_ago_ms, 2)
             || is_within(self.contact.confirmed_ago_ms, 1)
@@ -77,7 +77,7 @@ impl Sites<'_> {
     }
 
     /// Whether this server lacks WAL that the other site wrote before it handed over.
-    pub(crate) fn lacks_end(self, monitor: Option<&Monitor>) -> bool {
+    pub fn lacks_end(self, monitor: Option<&Monitor>) -> bool {
         let (timeline, position) = (monitor.and_then(|it| it.timeline), monitor.map(Monitor::position));
         self.record.writes() && self.record.agreed.end.is_some_and(|end| !end.is_within(timeline, position))
     }

@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::{OtherSite, SiteAddresses, SiteRecord, SiteTerm};
-use crate::cluster::lsn::Lsn;
-use crate::cluster::names::MemberName;
-use crate::cluster::timeline::Timeline;
+use crate::lsn::Lsn;
+use crate::names::MemberName;
+use crate::timeline::Timeline;
 
 /// The route of the exchange, and of [`SiteState`].
 pub const SITE_PATH: &str = "/site";

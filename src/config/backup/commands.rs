@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::config::command_line;
-use crate::config::reader::Section;
-use crate::config::secret::Secret;
+use crate::command_line;
+use crate::reader::Section;
+use crate::secret::Secret;
 
 use super::shell_quote;
 
@@ -224,7 +224,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::config::reader::Findings;
+    use crate::reader::Findings;
 
     /// Reads a section `backup`. Returns the messages of the findings, too.
     fn read(section: &Value) -> (Option<BackupCommands>, String) {

@@ -1,7 +1,7 @@
 //! `backup.server`: how the leader reaches this member's files for a backup.
 
-use crate::config::address::split_one_host_port;
-use crate::config::reader::Section;
+use crate::address::split_one_host_port;
+use crate::reader::Section;
 
 /// pgBackRest's default port.
 const PORT: u16 = 8432;

@@ -1,8 +1,8 @@
 use serde_json::{Map, Value, json};
 
 use super::*;
-use crate::config::reader::Findings;
-use crate::config::{Dynamic, Finding, LocalConfig, PostgresConfig};
+use crate::reader::Findings;
+use crate::{Dynamic, Finding, LocalConfig, PostgresConfig};
 
 fn object(value: Value) -> Map<String, Value> {
     value.as_object().cloned().unwrap()

@@ -18,7 +18,7 @@ pub fn loopback(listen_addresses: &str) -> Option<&'static str> {
 }
 
 /// Lets Citus present the server's certificate. The operator's options follow, and so have priority.
-pub(in crate::config) fn present_certificate(parameters: &mut BTreeMap<String, String>) {
+pub(crate) fn present_certificate(parameters: &mut BTreeMap<String, String>) {
     let spelling = parameters.keys().find(|known| known.eq_ignore_ascii_case(CONNINFO)).cloned();
     let given = spelling.and_then(|name| parameters.remove(&name));
     let files = [("sslrootcert", "ssl_ca_file"), ("sslcert", "ssl_cert_file"), ("sslkey", "ssl_key_file")];
@@ -38,7 +38,7 @@ fn narrowed(field: &str, names: &[&str]) -> Option<String> {
 
 /// Puts the rule for certificates from this `address` before the operator's `rules`. It does not apply to the `roles`
 /// of the agents, which get no more than these rules give them.
-pub(in crate::config) fn add_rules(rules: &mut Vec<String>, address: &str, databases: &[&str], roles: &[&str]) {
+pub(crate) fn add_rules(rules: &mut Vec<String>, address: &str, databases: &[&str], roles: &[&str]) {
     let Some(all_databases) = narrowed("all", databases) else { return };
     let for_agents = |rule: &String| {
         let fields = Vec::from_iter(rule.split_whitespace());

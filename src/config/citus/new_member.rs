@@ -3,9 +3,9 @@
 use serde_json::{Map, Value, json};
 
 use super::logins::CONNINFO;
-use crate::cluster::citus::COORDINATOR;
-use crate::config::backup::BACKUP_METHOD;
-use crate::config::generate::map_at;
+use crate::backup::BACKUP_METHOD;
+use crate::generate::map_at;
+use pgherd_cluster::citus::COORDINATOR;
 
 /// A statement for a lost host ends after 10 s. A shorter limit would also end one for a worker that only stalls.
 const TIME_LIMITS: &str = "tcp_user_timeout=10000 keepalives_idle=5 keepalives_interval=2";

@@ -1,8 +1,8 @@
 //! The settings of section `consul`.
 
-use crate::config::address::{Url, join_host_port, split_one_host_port};
-use crate::config::reader::Section;
-use crate::config::secret::Secret;
+use crate::address::{Url, join_host_port, split_one_host_port};
+use crate::reader::Section;
+use crate::secret::Secret;
 
 const PORT: u16 = 8500;
 
@@ -123,7 +123,7 @@ impl ConsulConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::reader::Findings;
+    use crate::reader::Findings;
     use serde_json::{Value, json};
 
     fn read(section: Value) -> (ConsulConfig, usize) {

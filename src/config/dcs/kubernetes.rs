@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::cluster::tags::as_integer;
-use crate::config::reader::Section;
+use crate::reader::Section;
+use pgherd_cluster::tags::as_integer;
 
 /// The port of an item of `ports` without `port`, as in Patroni.
 const DEFAULT_PORT: u16 = 5432;
@@ -129,7 +129,7 @@ fn ports(section: &Section<'_>) -> Vec<ServicePort> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::reader::Findings;
+    use crate::reader::Findings;
     use serde_json::json;
 
     #[test]

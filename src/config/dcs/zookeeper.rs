@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::address::{join_host_port, split_host_port, split_list};
-use crate::config::reader::Section;
-use crate::config::secret::Secret;
+use crate::address::{join_host_port, split_host_port, split_list};
+use crate::reader::Section;
+use crate::secret::Secret;
 
 const PORT: u16 = 2181;
 const EXHIBITOR_PORT: u16 = 8181;
@@ -99,7 +99,7 @@ impl ZooKeeperConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::reader::Findings;
+    use crate::reader::Findings;
     use serde_json::{Value, json};
 
     fn read(section: Value) -> ZooKeeperConfig {

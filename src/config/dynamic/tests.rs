@@ -155,7 +155,7 @@ proptest! {
     fn no_document_panics(
         keys in prop::collection::vec(prop::sample::select(vec!["ttl", "loop_wait", "slots", "standby_cluster",
             "postgresql", "ignore_slots", "synchronous_mode", "member_slots_ttl", "pause"]), 3),
-        values in prop::collection::vec(crate::config::yaml::tests::value(), 3)
+        values in prop::collection::vec(crate::yaml::tests::value(), 3)
     ) {
         let document: Map<String, Value> =
             keys.into_iter().map(str::to_owned).zip(values).collect();

@@ -1,14 +1,14 @@
 //! Finds the settings that have no effect because of their name or their place: misspelt ones, misplaced ones, and
 //! those that another setting overrules. Wrong values are found where they are read.
 
-pub(crate) mod names;
+pub mod names;
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use crate::cluster::slots::PermanentSlot;
-use crate::cluster::tags::is_truthy;
+use pgherd_cluster::slots::PermanentSlot;
+use pgherd_cluster::tags::is_truthy;
 
 use super::dcs::DCS_SECTIONS;
 use super::difflib::closest;

@@ -1,12 +1,12 @@
 //! The names of all settings, by section.
 
-use crate::config::dcs::DCS_SECTIONS;
-use crate::config::overlay::{AUTHENTICATION_KEYS, PROGRAMS, USERS};
-use crate::config::postgresql::LOCAL_ONLY;
+use crate::dcs::DCS_SECTIONS;
+use crate::overlay::{AUTHENTICATION_KEYS, PROGRAMS, USERS};
+use crate::postgresql::LOCAL_ONLY;
 
 /// The two kinds of documents with settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Document {
+pub enum Document {
     /// A member's file.
     File,
     /// The dynamic configuration.
@@ -137,7 +137,7 @@ fn of_dynamic(keys: &[&str]) -> Option<&'static str> {
 }
 
 /// The keys of all settings at and below a section, those with fewer keys first.
-pub(crate) fn below<'a>(document: Document, section: &[&'a str]) -> Vec<Vec<&'a str>> {
+pub fn below<'a>(document: Document, section: &[&'a str]) -> Vec<Vec<&'a str>> {
     let children = |keys: &[&'a str]| -> Vec<Vec<&'a str>> {
         let names = known(document, keys).map(|(names, _)| names).unwrap_or_default();
         names.into_iter().map(|name| [keys, &[name]].concat()).collect()

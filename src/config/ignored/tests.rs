@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::*;
-use crate::config::yaml;
+use crate::yaml;
 
 fn messages(findings: Vec<Finding>) -> String {
     Vec::from_iter(findings.into_iter().map(|finding| finding.message)).join("\n")

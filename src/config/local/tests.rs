@@ -1,7 +1,7 @@
 //! Configuration files as operators write them.
 
 use super::*;
-use crate::config::yaml;
+use crate::yaml;
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -281,7 +281,7 @@ proptest! {
     fn no_document_panics(
         section in prop::sample::select(vec!["log", "restapi", "ctl", "tags", "watchdog", "bootstrap", "etcd3", "citus", "postgresql"]),
         key in prop::sample::select(vec!["level", "listen", "mode", "hosts", "url", "allowlist", "authentication", "dcs", "group", "format"]),
-        value in crate::config::yaml::tests::value()
+        value in crate::yaml::tests::value()
     ) {
         let Value::Object(mut document) = yaml::read(NODE).unwrap() else { unreachable!() };
         document.insert(section.to_owned(), json!({key: value.clone()}));
@@ -294,7 +294,7 @@ proptest! {
 #[test]
 fn fuzz_configuration() {
     let files = ["tests/fixtures/configuration", "src/config/local/tests.rs"];
-    crate::fuzz::run("configuration", crate::fuzz::files(&files), |input| {
+    pgherd_testing::fuzz::run("configuration", pgherd_testing::fuzz::files(&files), |input| {
         let files = [("node.yml".to_owned(), String::from_utf8_lossy(input).into_owned())];
         match LocalConfig::build(&files, &BTreeMap::new()) {
             Ok((_, findings)) => findings.into_iter().map(|finding| finding.message).collect(),

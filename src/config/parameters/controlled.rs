@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use crate::config::finding::Finding;
-use crate::config::merge::text;
+use crate::finding::Finding;
+use crate::merge::text;
 
 use super::units;
 
@@ -79,7 +79,7 @@ pub fn is_controlled(name: &str) -> bool {
 
 impl ControlledParameter {
     /// The configured value as passed to the server. `None`: it is invalid.
-    pub(in crate::config) fn accept(&self, value: &Value) -> Option<String> {
+    pub(crate) fn accept(&self, value: &Value) -> Option<String> {
         let text = parameter_text(value)?;
         match self.accepted {
             ValidValue::Never => None,
@@ -99,7 +99,7 @@ impl ControlledParameter {
 }
 
 /// The text of a parameter's value, with booleans as `on` and `off`. `None` for null, lists and mappings.
-pub(in crate::config) fn parameter_text(value: &Value) -> Option<String> {
+pub(crate) fn parameter_text(value: &Value) -> Option<String> {
     match value {
         Value::Null | Value::Array(_) | Value::Object(_) => None,
         Value::Bool(true) => Some("on".to_owned()),
@@ -109,7 +109,7 @@ pub(in crate::config) fn parameter_text(value: &Value) -> Option<String> {
 }
 
 /// The finding for a parameter that is configured although it follows from the member's settings.
-pub(in crate::config) fn derived(name: &str) -> Finding {
+pub(crate) fn derived(name: &str) -> Finding {
     let path = format!("postgresql.parameters.{name}");
     let message =
         format!("`{path}` has no effect: it follows from `postgresql.listen` or `scope` in the member's file");

@@ -9,10 +9,10 @@ mod problem;
 mod table;
 pub mod units;
 
-use crate::cluster::tags::as_boolish;
+use pgherd_cluster::tags::as_boolish;
 
 pub use controlled::{CONTROLLED, ControlledParameter, controlled, for_version, is_controlled, with_defaults};
-pub(in crate::config) use controlled::{derived, parameter_text};
+pub(crate) use controlled::{derived, parameter_text};
 pub use effect::{NOT_LOWER_ON_STANDBYS, ParameterEffect, effect};
 pub use problem::{problem, problems_in_file};
 pub use table::{ParameterCheck, canonical_name, check, check_recovery, is_recovery_parameter, known};

@@ -3,9 +3,9 @@
 use serde_json::Value;
 
 use super::{MAJOR_VERSIONS, ParameterCheck, check, is_controlled, is_recovery_parameter, known};
-use crate::config::Finding;
-use crate::config::by_role::{PARAMETERS, with_variants};
-use crate::config::difflib::close_match;
+use crate::Finding;
+use crate::by_role::{PARAMETERS, with_variants};
+use crate::difflib::close_match;
 
 /// Some parameters exist only since a minor version. This one is newer than all of them.
 const NEWEST_MINOR: u32 = 98;

@@ -1,7 +1,7 @@
 //! Parses and compares values of PostgreSQL parameters: booleans and numbers with units. Follows `parse_int`,
 //! `parse_real` and `compare_values` in `patroni/utils.py`.
 
-use crate::cluster::tags::as_boolish;
+use pgherd_cluster::tags::as_boolish;
 
 /// Units of size with their factors, in bytes. The units of time below are in microseconds.
 const SPACE: [(&str, f64); 5] =

@@ -1,7 +1,7 @@
 //! The access rules that a group of a Citus cluster has beside the operator's.
 
 use super::PostgresConfig;
-use crate::config::citus::logins;
+use crate::citus::logins;
 
 impl PostgresConfig {
     /// With `citus.trust_certificates`, lets the other groups in. The first rule that fits an address decides, and the

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Map;
 
 use super::{EMPTY, PostgresConfig, lines, pg_hba};
-use crate::config::by_role::{LINES, PARAMETERS, SettingsRole, is_of_role};
-use crate::config::parameters::is_controlled;
-use crate::config::reader::Section;
+use crate::by_role::{LINES, PARAMETERS, SettingsRole, is_of_role};
+use crate::parameters::is_controlled;
+use crate::reader::Section;
 
 /// The values of the fields with the same names in one role.
 #[derive(Clone, Debug, PartialEq)]

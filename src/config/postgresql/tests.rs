@@ -200,13 +200,13 @@ proptest! {
     fn no_document_panics(
         key in prop::sample::select(vec!["parameters", "pg_hba", "callbacks", "basebackup", "recovery_conf", "bin_name",
             "create_replica_methods", "connect_address", "authentication", "pg_ctl_timeout"]),
-        value in crate::config::yaml::tests::value()
+        value in crate::yaml::tests::value()
     ) {
         let section = json!({"postgresql": {key: value}});
         let section = section.as_object().unwrap();
         let mut node = local("{x: y}");
         let _ = PostgresConfig::build(&node, section);
-        crate::config::merge::patch(&mut node.document, section);
+        crate::merge::patch(&mut node.document, section);
         let _ = PostgresConfig::build(&node, &Map::new());
     }
 }
@@ -224,15 +224,12 @@ fn a_configuration_with_many_rules_slots_and_parameters_scales() {
         let document = document.as_object().unwrap();
         let (config, _) = PostgresConfig::build(&local, document).unwrap();
         let rules = config.pg_hba.clone().unwrap();
-        let login = crate::config::access_rules::NeededLogin {
-            user: Some("u"),
-            database: Some("d"),
-            from: "10.9.9.9".parse().ok(),
-        };
-        assert!(crate::config::access_rules::refuse(&rules, login));
-        (crate::config::Dynamic::from_document(document), config)
+        let login =
+            crate::access_rules::NeededLogin { user: Some("u"), database: Some("d"), from: "10.9.9.9".parse().ok() };
+        assert!(crate::access_rules::refuse(&rules, login));
+        (crate::Dynamic::from_document(document), config)
     };
-    crate::growth::expect_linear(300, document, read);
+    pgherd_testing::growth::expect_linear(300, document, read);
 }
 
 fn in_roles(config: &PostgresConfig, name: &str) -> [Option<String>; 3] {

@@ -4,14 +4,14 @@ use core::net::{Ipv4Addr, Ipv6Addr};
 
 use serde_json::{Map, Value};
 
-use crate::cluster::addresses::is_of_every_host;
-use crate::cluster::standby_names::PLACEHOLDER;
-use crate::cluster::tags::as_boolish;
-use crate::config::address::{split_host_port, split_list};
-use crate::config::duration;
-use crate::config::merge::text;
-use crate::config::parameters::units;
-use crate::config::pooler::Pooler;
+use crate::address::{split_host_port, split_list};
+use crate::duration;
+use crate::merge::text;
+use crate::parameters::units;
+use crate::pooler::Pooler;
+use pgherd_cluster::addresses::is_of_every_host;
+use pgherd_cluster::standby_names::PLACEHOLDER;
+use pgherd_cluster::tags::as_boolish;
 
 use super::table::{Integer, ValueRule};
 use super::{HostFacts, PathKind, Strictness};

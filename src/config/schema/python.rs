@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::config::merge::text;
+use crate::merge::text;
 
 /// Keys whose values are printed as `***`.
 const SECRETS: [&str; 7] =

@@ -60,7 +60,7 @@ fn valid() -> Value {
 /// The problems of the valid document after a patch.
 fn problems(patch: Value) -> Vec<String> {
     let (Value::Object(mut document), Value::Object(patch)) = (valid(), patch) else { panic!("maps wanted") };
-    crate::config::merge::patch(&mut document, &patch);
+    crate::merge::patch(&mut document, &patch);
     check(&document, &FakeHost, Strictness::default()).iter().map(ToString::to_string).collect()
 }
 

@@ -1,6 +1,6 @@
 //! Spilo's variables that have no effect in pgherd, with the next step for an operator who needs them.
 
-use crate::config::overlay::EnvVars;
+use crate::overlay::EnvVars;
 
 const BACKUPS: &str = "pgherd makes backups with pgBackRest; configure section `backup` in SPILO_CONFIGURATION";
 const CLONE: &str = "start a copy of another cluster with `bootstrap.method` in SPILO_CONFIGURATION; `pgherdctl clone` \

@@ -1,6 +1,6 @@
 use super::*;
-use crate::config::recommended::weaknesses;
-use crate::config::{Dynamic, LocalConfig, PostgresConfig};
+use crate::recommended::weaknesses;
+use crate::{Dynamic, LocalConfig, PostgresConfig};
 
 /// The variables without which no member starts.
 const REQUIRED: [(&str, &str); 4] = [

@@ -148,8 +148,8 @@ proptest! {
 fn fuzz_yaml() {
     let recorded = recording(include_str!("../../../tests/fixtures/config/pyyaml_read.json"));
     let texts = recorded.iter().map(|case| case["text"].as_str().unwrap().as_bytes().to_vec());
-    let examples = texts.chain(crate::fuzz::files(&["tests/fixtures/configuration"]));
-    crate::fuzz::run("yaml", examples, |input| {
+    let examples = texts.chain(pgherd_testing::fuzz::files(&["tests/fixtures/configuration"]));
+    pgherd_testing::fuzz::run("yaml", examples, |input| {
         let text = String::from_utf8_lossy(input);
         match read_with_source_map(&text) {
             Ok((value, _)) => {
@@ -169,12 +169,12 @@ fn reading_and_writing_yaml_scales() {
         let rules = (0..size).map(|i| format!("- host app_{i} all 10.{}.0.0/16 scram-sha-256\n", i % 256));
         format!("slots:\n{}pg_hba:\n{}", (0..size).map(entry).collect::<String>(), rules.collect::<String>())
     };
-    crate::growth::expect_linear(500, text, |text| read_with_source_map(text).unwrap());
-    crate::growth::expect_linear(500, |size| read(&text(size)).unwrap(), |value| write(value, true));
+    pgherd_testing::growth::expect_linear(500, text, |text| read_with_source_map(text).unwrap());
+    pgherd_testing::growth::expect_linear(500, |size| read(&text(size)).unwrap(), |value| write(value, true));
     // Each key has another value in both mappings of the merge list, and its own.
     let merged = |size: usize| {
         let map = |value: usize| (0..size).map(|i| format!("    k{i}: {value}\n")).collect::<String>();
         format!("a: &a\n{}b: &b\n{}c:\n    <<: [*a, *b]\n{}", map(1), map(2), map(3))
     };
-    crate::growth::expect_linear(500, merged, |text| read_with_source_map(text).unwrap());
+    pgherd_testing::growth::expect_linear(500, merged, |text| read_with_source_map(text).unwrap());
 }

@@ -6,7 +6,7 @@
 use serde_json::{Map, Value};
 
 use super::scalar::{self, ScalarKind};
-use crate::cluster::printable;
+use pgherd_cluster::printable;
 
 /// Lines are folded at the first space after this column.
 const WIDTH: usize = 200;

@@ -53,7 +53,7 @@ impl ClusterArgs {
 
 #[cfg(test)]
 mod tests {
-    use crate::ctl::{Cli, Personality};
+    use crate::{Cli, Personality};
 
     #[test]
     fn options_that_belong_together_are_shown_together() {

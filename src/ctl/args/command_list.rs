@@ -1,9 +1,9 @@
 //! The help of `pgherdctl`, which lists the commands by task. clap has only one list for all commands.
 
-use crate::ctl::render::python;
+use pgherd_answers::render::python;
 
 /// Each group with its commands. A test fails if a command is missing.
-pub(crate) const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
+pub const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
     ("Look", &["list", "topology", "top", "web", "version"]),
     ("Diagnose", &["explain", "runbook", "forecast", "doctor", "check", "history", "events", "incident"]),
     (
@@ -88,7 +88,7 @@ pub(crate) fn with_neighbours(command: clap::Command) -> clap::Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::{Cli, Personality};
+    use crate::{Cli, Personality};
 
     #[test]
     fn each_command_is_listed_once_on_80_columns() {

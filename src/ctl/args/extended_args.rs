@@ -9,11 +9,11 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, ValueEnum, value_parser};
 
 use super::features::{Asks, Completion, Features, innermost};
-use crate::ctl::GlobalArgs;
-use crate::ctl::output::colour::ColorChoice;
-use crate::ctl::render::Format;
-use crate::ctl::render::members::TopologyFormat;
-use crate::ctl::view::RoleFilter;
+use crate::GlobalArgs;
+use crate::output::colour::ColorChoice;
+use pgherd_answers::render::Format;
+use pgherd_answers::render::members::TopologyFormat;
+use pgherd_answers::view::RoleFilter;
 
 /// The heading of these options in the help.
 const HEADING: &str = "Common options";
@@ -303,15 +303,15 @@ pub(crate) fn scan_color(args: &[OsString]) -> Option<ColorChoice> {
 
 /// Parses a positive time, such as `2`, `0.5` or `1min`.
 fn seconds(text: &str) -> Result<Duration, String> {
-    let duration = crate::config::duration::or_seconds(text).filter(|time| !time.is_zero());
+    let duration = pgherd_config::duration::or_seconds(text).filter(|time| !time.is_zero());
     duration.map(|time| time.min(LONGEST)).ok_or_else(|| "is not a positive number of seconds".to_owned())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::args::features::all_commands;
-    use crate::ctl::{Cli, Personality};
+    use crate::args::features::all_commands;
+    use crate::{Cli, Personality};
 
     fn parsed(words: &str) -> ExtendedArgs {
         let args: Vec<std::ffi::OsString> = words.split(' ').map(Into::into).collect();

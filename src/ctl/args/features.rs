@@ -198,7 +198,7 @@ pub(crate) fn all_commands(root: &Command) -> Vec<(String, &Command)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::{Cli, Personality};
+    use crate::{Cli, Personality};
 
     fn invoked(line: &str) -> InvokedCommand {
         let args: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();

@@ -1,10 +1,10 @@
 //! Decides whether the first word after a command is a cluster or a member. `restart node2` is sufficient if the
 //! cluster is known: from the configuration, or because the namespace has only one.
 
-use crate::cluster::ClusterView;
-use crate::ctl::plan::targets::members_are;
-use crate::ctl::view::{find, parts};
-use crate::ctl::{Context, CtlError};
+use crate::plan::targets::members_are;
+use crate::{Context, CtlError};
+use pgherd_answers::view::{find, parts};
+use pgherd_cluster::ClusterView;
 
 /// The words of a command that takes a cluster and then members.
 pub(crate) struct TargetWords<'a> {

@@ -50,8 +50,8 @@ fn given<'a>(arg: &Arg, args: &'a [OsString]) -> Vec<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::args::features;
-    use crate::ctl::{Cli, Personality};
+    use crate::args::features;
+    use crate::{Cli, Personality};
 
     fn read(words: &[&str]) -> Result<Vec<String>, String> {
         let args = Vec::from_iter(["pgherdctl"].iter().chain(words).map(OsString::from));

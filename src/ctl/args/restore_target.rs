@@ -2,12 +2,12 @@
 
 use serde_json::{Map, Value};
 
-use crate::cluster::restore::{RestoreOrder, RestoreTarget};
+use pgherd_cluster::restore::{RestoreOrder, RestoreTarget};
 
-use crate::ctl::CtlError;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::plan::past_time;
-use crate::ctl::plan::schedule::Schedule;
+use crate::CtlError;
+use crate::change::cluster_session::ClusterSession;
+use crate::plan::past_time;
+use crate::plan::schedule::Schedule;
 
 /// Restore target of `restore`, `recover` and `clone`.
 #[derive(Clone, Debug, Default, clap::Args)]

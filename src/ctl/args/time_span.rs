@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::config::duration::{or_seconds, with_unit};
+use pgherd_config::duration::{or_seconds, with_unit};
 
 /// Maximum time for `--for`.
 const LONGEST: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -42,7 +42,7 @@ mod tests {
         for option in options {
             let read = |value: &str| {
                 let words = std::iter::once("pgherdctl").chain(option.split(' ')).chain([value]);
-                crate::ctl::args::usage::read(&Vec::from_iter(words.map(Into::into))).ok().map(|cli| format!("{cli:?}"))
+                crate::args::usage::read(&Vec::from_iter(words.map(Into::into))).ok().map(|cli| format!("{cli:?}"))
             };
             for text in spellings {
                 assert!(read(text).is_some_and(|cli| cli.contains("5400")), "{option} {text}");

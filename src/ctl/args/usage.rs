@@ -7,12 +7,12 @@ use clap::error::ErrorKind;
 
 use super::extended_args;
 use super::features::Features;
-use crate::ctl::Personality;
-use crate::ctl::exit::Exit;
-use crate::ctl::log::document;
-use crate::ctl::output::report;
-use crate::ctl::ui::Ui;
-use crate::ctl::{Cli, CtlError};
+use crate::Personality;
+use crate::log::document;
+use crate::output::report;
+use crate::ui::Ui;
+use crate::{Cli, CtlError};
+use pgherd_answers::exit::Exit;
 
 /// Help, or an error in the command line: printed instead of running a command.
 #[derive(Debug)]

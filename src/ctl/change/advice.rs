@@ -1,7 +1,7 @@
 //! Suggests the next step after a member has refused a request, by its status code and text. Pure.
 
-use crate::api::client::PASSWORD_WITHHELD;
-use crate::api::identity::NEEDS_ROLE;
+use pgherd_api::client::PASSWORD_WITHHELD;
+use pgherd_api::identity::NEEDS_ROLE;
 
 /// What the operator can do next; `None` if nothing obvious helps.
 pub(crate) fn next_step(status: u16, body: &str) -> Option<&'static str> {

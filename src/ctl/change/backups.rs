@@ -3,15 +3,15 @@
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use crate::api::Client;
-use crate::cluster::restore::RestorePlan;
-use crate::cluster::{ClusterView, MemberName};
+use pgherd_api::Client;
+use pgherd_cluster::restore::RestorePlan;
+use pgherd_cluster::{ClusterView, MemberName};
 
 use super::advice::next_step;
 use super::cluster_session::ClusterSession;
 use super::member_request::{LivenessCheck, MemberRequest, RequestOutcome, fields, send};
-use crate::ctl::view::find;
-use crate::ctl::{CtlError, Exit};
+use crate::{CtlError, Exit};
+use pgherd_answers::view::find;
 
 /// The leader, which makes the backups.
 pub(crate) fn leader(view: &ClusterView) -> Result<&MemberName, CtlError> {

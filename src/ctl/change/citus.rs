@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::cluster_session::ClusterSession;
-use crate::cluster::ClusterView;
-use crate::cluster::citus::{self, COORDINATOR, NodeAddress};
-use crate::ctl::view::{Groups, Mode, counted, groups_report};
-use crate::ctl::{CtlError, Exit};
+use crate::{CtlError, Exit};
+use pgherd_answers::view::{Groups, Mode, counted, groups_report};
+use pgherd_cluster::ClusterView;
+use pgherd_cluster::citus::{self, COORDINATOR, NodeAddress};
 
 /// How long the coordinator may take to send the statements to a new leader, and to publish that.
 const ROUTE_LIMIT: Duration = Duration::from_secs(20);

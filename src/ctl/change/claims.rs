@@ -1,10 +1,10 @@
 //! Keeps a command out of the way of a long operation.
 
 use super::cluster_session::ClusterSession;
-use crate::cluster::operations::order::Claim;
-use crate::cluster::operations::running::Run;
-use crate::ctl::CtlError;
-use crate::operations::claims::holder;
+use crate::CtlError;
+use pgherd_cluster::operations::order::Claim;
+use pgherd_cluster::operations::running::Run;
+use pgherd_operations::claims::holder;
 
 /// Environment variable with the ID of the operation that has started this program, as `roll --before` may.
 pub(crate) const PARENT: &str = "PGHERDCTL_OPERATION";

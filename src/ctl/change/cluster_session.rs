@@ -9,28 +9,28 @@ use std::time::Duration;
 use jiff::Zoned;
 use serde_json::{Map, Value};
 
-use crate::api::{Client, HttpResponse};
-use crate::cluster::operations::order::OrderTerms;
-use crate::cluster::operations::running::Runs;
-use crate::cluster::{
+use pgherd_api::{Client, HttpResponse};
+use pgherd_cluster::operations::order::OrderTerms;
+use pgherd_cluster::operations::running::Runs;
+use pgherd_cluster::{
     ClusterView, FailoverKey, MemberName, Operation, OperationOutcome, OperationResult, Operations, Version, printable,
 };
-use crate::dcs::{Dcs, update_operations};
+use pgherd_dcs::{Dcs, update_operations};
 
 use super::advice::{after_failed_restart, next_step};
 use super::member_request::{self, LivenessCheck, MemberRequest, RequestOutcome};
 use super::waiter::{Look, Waiter};
-use crate::ctl::error::ErrorSubject;
-use crate::ctl::gather::senders;
-use crate::ctl::log::{CommandEvent, Told, record};
-use crate::ctl::output::report::report;
-use crate::ctl::plan::commits::{Effect, Intent, effect};
-use crate::ctl::plan::targets::{self, MemberSelector, listed};
-use crate::ctl::plan::{NotReady, PlanInput, Prompt, PromptAnswer, PromptAnswers, Refusal};
-use crate::ctl::render::{Format, members};
-use crate::ctl::ui::Progress;
-use crate::ctl::view::{self, ClusterTiming, Demand, Groups, Mode};
-use crate::ctl::{Context, CtlError, Exit, Personality};
+use crate::error::ErrorSubject;
+use crate::gather::senders;
+use crate::log::{CommandEvent, Told, record};
+use crate::output::report::report;
+use crate::plan::commits::{Effect, Intent, effect};
+use crate::plan::targets::{self, MemberSelector, listed};
+use crate::plan::{NotReady, PlanInput, Prompt, PromptAnswer, PromptAnswers, Refusal};
+use crate::ui::Progress;
+use crate::{Context, CtlError, Exit, Personality};
+use pgherd_answers::render::{Format, members};
+use pgherd_answers::view::{self, ClusterTiming, Demand, Groups, Mode};
 
 impl From<Refusal> for CtlError {
     fn from(refusal: Refusal) -> Self {
@@ -300,12 +300,7 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// The input for a plan.
-    pub(in crate::ctl) fn plan_input<'b>(
-        &'b self,
-        view: &'b ClusterView,
-        now: &'b Zoned,
-        is_forced: bool,
-    ) -> PlanInput<'b> {
+    pub(crate) fn plan_input<'b>(&'b self, view: &'b ClusterView, now: &'b Zoned, is_forced: bool) -> PlanInput<'b> {
         let mode = Mode::of(view.config_document());
         let (is_confirmed, is_strict) = (self.is_confirmed(is_forced), self.personality().is_strict());
         PlanInput { cluster: self.cluster, view, mode, now, is_confirmed, is_forced, is_strict }
@@ -331,7 +326,7 @@ impl<'a> ClusterSession<'a> {
     /// # Errors
     ///
     /// The plan refuses, or a question gets no answer.
-    pub(in crate::ctl) async fn ask_until_planned<T>(
+    pub(crate) async fn ask_until_planned<T>(
         &self,
         mut plan: impl FnMut(&mut PromptAnswers<'_>) -> Result<T, NotReady>,
     ) -> Result<T, CtlError> {
@@ -350,7 +345,7 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// Asks the operator one question.
-    pub(in crate::ctl) async fn ask(&self, question: &Prompt) -> Result<PromptAnswer, CtlError> {
+    pub(crate) async fn ask(&self, question: &Prompt) -> Result<PromptAnswer, CtlError> {
         Ok(match question {
             Prompt::Text { text, default, option } => {
                 PromptAnswer::Text(self.context.ui.prompt(text, Some(default), option).await?)
@@ -498,7 +493,7 @@ impl<'a> ClusterSession<'a> {
     /// Waits until every member runs and replicates again, then prints them (`--wait`).
     pub(crate) async fn wait_until_healthy(&self, before: &ClusterView) -> Result<Exit, CtlError> {
         let timing = ClusterTiming::of(before);
-        let limit = crate::ctl::plan::switchover::pickup_limit(timing) + timing.start_timeout;
+        let limit = crate::plan::switchover::pickup_limit(timing) + timing.start_timeout;
         let _progress = self.context.ui.progress("waiting until all members run and replicate");
         let unknown = "it is done, but it is unknown whether all members run and replicate";
         let view = self.until(limit, unknown, |view| self.problems(view).is_empty()).await?;

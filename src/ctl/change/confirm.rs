@@ -1,6 +1,6 @@
 //! The confirmation of a command that affects all data of a cluster: its name, typed again.
 
-use crate::ctl::{Context, CtlError, Exit};
+use crate::{Context, CtlError, Exit};
 
 /// Asks for the cluster's name, unless it was given. `what`: the command, as a verb and as a noun.
 ///

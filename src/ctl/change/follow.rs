@@ -6,9 +6,9 @@ use tokio::time::Instant;
 
 use super::cluster_session::ClusterSession;
 use super::waiter::Look;
-use crate::cluster::{ClusterView, LeaderChange, Operation, Timeline};
-use crate::ctl::view::{ClusterProgress, ClusterTiming, pause};
-use crate::ctl::{CtlError, ErrorKind};
+use crate::{CtlError, ErrorKind};
+use pgherd_answers::view::{ClusterProgress, ClusterTiming, pause};
+use pgherd_cluster::{ClusterView, LeaderChange, Operation, Timeline};
 
 /// How long a new leader may take to record the change after the cluster is whole.
 const RECORD_LIMIT: Duration = Duration::from_secs(3);

@@ -1,8 +1,8 @@
 //! Changes the leader of a cluster: asks the operator, sends the request for a switchover or failover, and follows it
 //! until the cluster is whole again.
 
-use crate::api::{Client, HttpResponse};
-use crate::cluster::ClusterView;
+use pgherd_api::{Client, HttpResponse};
+use pgherd_cluster::ClusterView;
 
 use super::advice::next_step;
 use super::cluster_session::ClusterSession;
@@ -10,15 +10,15 @@ use super::follow::Follower;
 use super::member_request::{MemberRequest, RequestOutcome};
 use super::pooler::{PoolerArgs, Poolers};
 use super::{citus, claims};
-use crate::ctl::answers::failsafe::barred_by_failsafe;
-use crate::ctl::documents::{ChanceWord, MemberChance};
-use crate::ctl::plan::commits::Intent;
-use crate::ctl::plan::switchover::{self as plans, HandoverKind, HandoverOptions, HandoverPlan};
-use crate::ctl::plan::{Prompt, PromptAnswer};
-use crate::ctl::view::{ClusterTiming, Groups, Mode};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::plan::commits::Intent;
+use crate::plan::switchover::{self as plans, HandoverKind, HandoverOptions, HandoverPlan};
+use crate::plan::{Prompt, PromptAnswer};
+use crate::{Context, CtlError, Exit};
 use chances::chances;
-pub(in crate::ctl) use consumers::ConsumerArgs;
+pub(crate) use consumers::ConsumerArgs;
+use pgherd_answers::answers::failsafe::barred_by_failsafe;
+use pgherd_answers::documents::{ChanceWord, MemberChance};
+use pgherd_answers::view::{ClusterTiming, Groups, Mode};
 
 mod chances;
 mod consumers;

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::api::{Client, ClientError, HttpResponse};
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::{ClusterView, Member, MemberName};
+use pgherd_api::{Client, ClientError, HttpResponse};
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::{ClusterView, Member, MemberName};
 
-use crate::ctl::plan::restart;
-use crate::ctl::plan::switchover::{self, HandoverKind, HandoverPlan};
-use crate::ctl::view::ClusterTiming;
+use crate::plan::restart;
+use crate::plan::switchover::{self, HandoverKind, HandoverPlan};
+use pgherd_answers::view::ClusterTiming;
 
 /// Time limit of a request that the member answers only after it has archived the last WAL, or has read the repository
 /// or the size of its data.
@@ -301,7 +301,7 @@ async fn wait_until_dead(probe: &Client, liveness: LivenessCheck, api_url: &str)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::CtlConfig;
+    use pgherd_config::CtlConfig;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 

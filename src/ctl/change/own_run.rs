@@ -7,15 +7,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::claims::conflict;
 use super::cluster_session::ClusterSession;
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::operations::running::{Run, RunResult};
-use crate::ctl::log::CommandEvent;
-use crate::ctl::{Context, CtlError, Exit};
-use crate::dcs::DcsError;
-use crate::io::clock::{Clock as _, SystemClock};
-use crate::operations::procedure::Procedure;
-use crate::operations::record::{OpenError, RecordStore, RunOrigin, RunRecord};
-use crate::operations::runner::{self, RunEnd};
+use crate::log::CommandEvent;
+use crate::{Context, CtlError, Exit};
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::operations::running::{Run, RunResult};
+use pgherd_dcs::DcsError;
+use pgherd_io::clock::{Clock as _, SystemClock};
+use pgherd_operations::procedure::Procedure;
+use pgherd_operations::record::{OpenError, RecordStore, RunOrigin, RunRecord};
+use pgherd_operations::runner::{self, RunEnd};
 
 /// Why a phase has failed.
 #[derive(Debug)]

@@ -11,22 +11,22 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::member_request::does_leader_pass;
-use crate::api::Client;
-use crate::cluster::sites::SiteRecord;
-use crate::cluster::{ClusterView, Member};
-use crate::config::pooler::{InvalidPooler, Pooler, configured_poolers};
-use crate::postgres::client::libpq::PgEnvironment;
+use pgherd_api::Client;
+use pgherd_cluster::sites::SiteRecord;
+use pgherd_cluster::{ClusterView, Member};
+use pgherd_config::pooler::{InvalidPooler, Pooler, configured_poolers};
+use pgherd_postgres::client::libpq::PgEnvironment;
 
 use super::cluster_session::ClusterSession;
 use super::member_request::RequestOutcome;
 use super::waiter::Waiter;
-use crate::ctl::args::features::PgherdctlOnly;
-use crate::ctl::database::libpq::{self, LoginArgs};
-use crate::ctl::database::sql::{QueryConnection, SqlError, SqlOutput};
-use crate::ctl::documents::{HealthFinding, Severity};
-use crate::ctl::link::record::Reopening;
-use crate::ctl::render::psycopg::Value;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::features::PgherdctlOnly;
+use crate::database::libpq::{self, LoginArgs};
+use crate::database::sql::{QueryConnection, SqlError, SqlOutput};
+use crate::link::record::Reopening;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::documents::{HealthFinding, Severity};
+use pgherd_answers::render::psycopg::Value;
 
 pub(crate) mod resumer;
 

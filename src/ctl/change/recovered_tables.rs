@@ -1,9 +1,9 @@
 //! The report of `recover`: what was copied, what was not, and the statements that put it back.
 
 use super::cluster_session::ClusterSession;
-use crate::cluster::lost_tables::{RecoveredDatabase, RecoveredTable, RecoveredTables, TableSelection};
-use crate::ctl::CtlError;
-use crate::ctl::view::{bytes, counted};
+use crate::CtlError;
+use pgherd_answers::view::{bytes, counted};
+use pgherd_cluster::lost_tables::{RecoveredDatabase, RecoveredTable, RecoveredTables, TableSelection};
 
 pub(crate) fn print(
     session: &ClusterSession<'_>,

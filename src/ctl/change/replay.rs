@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::cluster_session::ClusterSession;
 use super::waiter::{Look, Waiter};
-use crate::api::Client;
-use crate::cluster::{ClusterView, Member, MemberName, MemberReport};
-use crate::ctl::view::parts;
+use pgherd_answers::view::parts;
+use pgherd_api::Client;
+use pgherd_cluster::{ClusterView, Member, MemberName, MemberReport};
 
 /// How long the restart of the standbys waits until they have the new settings of the leader.
 const REPLAY_LIMIT: Duration = Duration::from_secs(10);

@@ -11,27 +11,27 @@ use super::handover::ConsumerArgs;
 use super::operation::{self, FollowedRun};
 use super::pooler::{HOLD_LIMIT, PoolerArgs, Poolers};
 use super::waiter::{Look, Waiter};
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::sites::SiteRecord;
-use crate::cluster::sites::conditions::Sites;
-use crate::cluster::sites::contact::{SiteOrderKind, SiteState};
-use crate::cluster::{ClusterView, MemberReport};
-use crate::ctl::answers::consumers::Consumers;
-use crate::ctl::answers::two_sites;
-use crate::ctl::gather::other_site::{FarCluster, state_of};
-use crate::ctl::gather::server_health;
-use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions};
-use crate::ctl::view::{ClusterTiming, Groups, bytes, span};
-use crate::ctl::{CtlError, Exit};
-use crate::operations::sites::{NO_SITES, living_writer, refusal, unreadiness};
+use crate::gather::other_site::{FarCluster, state_of};
+use crate::gather::server_health;
+use crate::plan::switchover::{HandoverKind, HandoverOptions};
+use crate::{CtlError, Exit};
+use pgherd_answers::answers::consumers::Consumers;
+use pgherd_answers::answers::two_sites;
+use pgherd_answers::view::{ClusterTiming, Groups, bytes, span};
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::sites::SiteRecord;
+use pgherd_cluster::sites::conditions::Sites;
+use pgherd_cluster::sites::contact::{SiteOrderKind, SiteState};
+use pgherd_cluster::{ClusterView, MemberReport};
+use pgherd_operations::sites::{NO_SITES, living_writer, refusal, unreadiness};
 
-pub(in crate::ctl) mod pairing;
+pub(crate) mod pairing;
 
 /// A writer that is lost just now counts as silent within this time.
 const SILENCE_LIMIT: Duration = Duration::from_secs(4);
 
 /// A command that shall make one of two sites the writer.
-pub(in crate::ctl) struct WriterCommand<'a> {
+pub(crate) struct WriterCommand<'a> {
     session: &'a ClusterSession<'a>,
     view: ClusterView,
     record: SiteRecord,
@@ -41,7 +41,7 @@ pub(in crate::ctl) struct WriterCommand<'a> {
 
 impl<'a> WriterCommand<'a> {
     /// `None`: the options name no site with a DCS of its own.
-    pub(in crate::ctl) async fn find(
+    pub(crate) async fn find(
         session: &'a ClusterSession<'a>,
         kind: HandoverKind,
         options: &'a HandoverOptions,
@@ -94,11 +94,7 @@ impl<'a> WriterCommand<'a> {
     }
 
     /// Lets the writer hand over. Works from either site.
-    pub(in crate::ctl) async fn switch_over(
-        &self,
-        poolers: &PoolerArgs,
-        consumers: &ConsumerArgs,
-    ) -> Result<Exit, CtlError> {
+    pub(crate) async fn switch_over(&self, poolers: &PoolerArgs, consumers: &ConsumerArgs) -> Result<Exit, CtlError> {
         let (Self { session, record, site, .. }, context) = (self, self.session.context());
         let far = FarCluster::of(context, record).await;
         let old = &record.agreed.writer;
@@ -197,7 +193,7 @@ impl<'a> WriterCommand<'a> {
     }
 
     /// Lets this site write without the other one.
-    pub(in crate::ctl) async fn take_over(&self) -> Result<Exit, CtlError> {
+    pub(crate) async fn take_over(&self) -> Result<Exit, CtlError> {
         let (Self { session, site, .. }, cluster) = (self, self.session.cluster);
         if *site != self.record.here {
             let error = CtlError::usage(format!(

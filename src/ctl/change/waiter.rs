@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use crate::ctl::CtlError;
+use crate::CtlError;
 
 /// The usual time between two looks. Positions, timelines and recorded operations change without an event.
 const PERIOD: Duration = Duration::from_millis(500);

@@ -4,25 +4,25 @@ use std::ops::ControlFlow;
 
 use jiff::Timestamp;
 
-use crate::api::Client;
-use crate::cluster::backup::{Backup, BackupKind, BackupState, BackupWork, EndedWork};
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::restore::RestorePoint;
-use crate::cluster::{ClusterView, MemberName, SystemId};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::Features;
-use crate::ctl::change::backups::leader;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::member_request::MemberRequest;
-use crate::ctl::change::operation;
-use crate::ctl::documents::{BackupEntry, BackupList, RestorePointEntry};
-use crate::ctl::gather::backups::state;
-use crate::ctl::output::pager;
-use crate::ctl::render::grid::Column;
-use crate::ctl::render::pgherdctl::{self, Shade, StyledCell};
-use crate::ctl::render::{Format, TermStyle};
-use crate::ctl::view::{bytes, span};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::Features;
+use crate::change::backups::leader;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::member_request::MemberRequest;
+use crate::change::operation;
+use crate::gather::backups::state;
+use crate::output::pager;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::documents::{BackupEntry, BackupList, RestorePointEntry};
+use pgherd_answers::render::grid::Column;
+use pgherd_answers::render::pgherdctl::{self, Shade, StyledCell};
+use pgherd_answers::render::{Format, TermStyle};
+use pgherd_answers::view::{bytes, span};
+use pgherd_api::Client;
+use pgherd_cluster::backup::{Backup, BackupKind, BackupState, BackupWork, EndedWork};
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::restore::RestorePoint;
+use pgherd_cluster::{ClusterView, MemberName, SystemId};
 
 mod details;
 mod points;
@@ -218,7 +218,7 @@ async fn list(
     let format = context.extended.format.unwrap_or_default();
     let system_id = view.system_id();
     let mut document = document(session.cluster, member, &state, system_id.as_ref());
-    if session.groups() != crate::ctl::view::Groups::Plain {
+    if session.groups() != pgherd_answers::view::Groups::Plain {
         document.consistent_points = Some(points::read(session, document.restorable_since_epoch_seconds).await?);
     }
     pager::styled(context, &shown(&document, format, context.ui.stdout_style()))?;
@@ -382,7 +382,7 @@ fn pretty(list: &BackupList, style: TermStyle) -> String {
     };
     lines.extend(list.restore_points.iter().map(point));
     lines.extend(list.running.as_ref().map(|work| format!("Going on: {work}.")));
-    let problem = |problem: &String| crate::cluster::printable::line(problem).into_owned();
+    let problem = |problem: &String| pgherd_cluster::printable::line(problem).into_owned();
     lines.extend(list.problem.as_ref().map(problem));
     lines.join("\n")
 }
@@ -390,7 +390,7 @@ fn pretty(list: &BackupList, style: TermStyle) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::backup::tests::backup;
+    use pgherd_cluster::fixtures::backup;
 
     #[test]
     fn a_name_with_blanks_is_one_field() {

@@ -1,14 +1,14 @@
 //! `check`: checks the health of a cluster, as a plugin for monitoring systems.
 
-use crate::config::parameters::units;
-use crate::ctl::answers::check::{CheckLimits, findings, member_findings};
-use crate::ctl::answers::consumers::{self, Consumers};
-use crate::ctl::answers::{logical, own_etcd, servers, worst};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
-use crate::ctl::documents::{Check, HealthFinding, Severity};
-use crate::ctl::render::answers;
-use crate::ctl::{Context, CtlError, Exit, gather};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Completion, Features};
+use crate::{Context, CtlError, Exit, gather};
+use pgherd_answers::answers::check::{CheckLimits, findings, member_findings};
+use pgherd_answers::answers::consumers::{self, Consumers};
+use pgherd_answers::answers::{logical, own_etcd, servers, worst};
+use pgherd_answers::documents::{Check, HealthFinding, Severity};
+use pgherd_answers::render::answers;
+use pgherd_config::parameters::units;
 
 /// The topics whose findings come from the members, not from the DCS.
 const OF_SERVERS: [&str; 3] = ["settings", consumers::TOPIC, "addresses"];

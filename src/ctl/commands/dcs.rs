@@ -4,19 +4,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::citus::is_removed;
-use crate::cluster::{ClusterView, Operations};
-use crate::config::secret_files::FileSetting;
-use crate::config::{Dynamic, OperatorConfig};
-use crate::ctl::answers::doctor;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
-use crate::ctl::gather::latency::measure;
-use crate::ctl::log::CommandEvent;
-use crate::ctl::view::Groups;
-use crate::ctl::{Context, CtlError, Exit};
-use crate::dcs::{Dcs, DcsError, StoreHealth, update_logins, update_operations, update_points};
-use crate::io::secret_file;
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Completion, Features};
+use crate::gather::latency::measure;
+use crate::log::CommandEvent;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::answers::doctor;
+use pgherd_answers::view::Groups;
+use pgherd_cluster::citus::is_removed;
+use pgherd_cluster::{ClusterView, Operations};
+use pgherd_config::secret_files::FileSetting;
+use pgherd_config::{Dynamic, OperatorConfig};
+use pgherd_dcs::{Dcs, DcsError, StoreHealth, update_logins, update_operations, update_points};
+use pgherd_io::secret_file;
 
 mod own_etcd;
 
@@ -295,7 +295,7 @@ fn read_config(path: &Path) -> Result<OperatorConfig, CtlError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dcs::{RequiredPermission, StoreServer};
+    use pgherd_dcs::{RequiredPermission, StoreServer};
 
     #[test]
     fn check_results_are_described() {

@@ -2,19 +2,19 @@
 
 use serde_json::{Map, Value};
 
-use crate::cluster::sites::SiteRecord;
-use crate::cluster::{ClusterView, MemberName, Role};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Features};
-use crate::ctl::change::advice::next_step;
-use crate::ctl::change::claims;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::member_request::{MemberRequest, RequestOutcome};
-use crate::ctl::change::waiter::Look;
-use crate::ctl::plan::Refusal;
-use crate::ctl::plan::commits::Intent;
-use crate::ctl::view::{ClusterTiming, Demand};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Features};
+use crate::change::advice::next_step;
+use crate::change::claims;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::member_request::{MemberRequest, RequestOutcome};
+use crate::change::waiter::Look;
+use crate::plan::Refusal;
+use crate::plan::commits::Intent;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{ClusterTiming, Demand};
+use pgherd_cluster::sites::SiteRecord;
+use pgherd_cluster::{ClusterView, MemberName, Role};
 
 /// Arguments of `demote-cluster`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -68,7 +68,7 @@ pub(super) async fn promote(context: &Context<'_>, args: &PromoteClusterArgs) ->
 }
 
 /// The `standby_cluster` section that the options describe.
-pub(in crate::ctl) fn section(args: &DemoteClusterArgs) -> Result<Value, CtlError> {
+pub(crate) fn section(args: &DemoteClusterArgs) -> Result<Value, CtlError> {
     let text = |text: &Option<String>| text.clone().filter(|text| !text.is_empty()).map(Value::from);
     let port = args.port.filter(|port| *port != 0).map(Value::from);
     let given = [
@@ -86,7 +86,7 @@ pub(in crate::ctl) fn section(args: &DemoteClusterArgs) -> Result<Value, CtlErro
 }
 
 /// Demotion or promotion: its texts, and when it is complete.
-pub(in crate::ctl) struct Direction {
+pub(crate) struct Direction {
     pub verb: &'static str,
     pub done: &'static str,
     noun: &'static str,
@@ -100,12 +100,12 @@ pub(in crate::ctl) struct Direction {
 
 impl Direction {
     /// The message if the cluster cannot be read after the request.
-    pub(in crate::ctl) fn unknown(&self) -> String {
+    pub(crate) fn unknown(&self) -> String {
         format!("the {} was requested, its outcome is unknown", self.noun)
     }
 }
 
-pub(in crate::ctl) const DEMOTE: Direction = Direction {
+pub(crate) const DEMOTE: Direction = Direction {
     verb: "demote",
     done: "demoted",
     noun: "demotion",
@@ -114,7 +114,7 @@ pub(in crate::ctl) const DEMOTE: Direction = Direction {
     waits_for_previous_leader: true,
 };
 
-pub(in crate::ctl) const PROMOTE: Direction = Direction {
+pub(crate) const PROMOTE: Direction = Direction {
     verb: "promote",
     done: "promoted",
     noun: "promotion",
@@ -124,7 +124,7 @@ pub(in crate::ctl) const PROMOTE: Direction = Direction {
 };
 
 /// The leader, which gets the request. Returns a refusal if there is none, or if the cluster already has the role.
-pub(in crate::ctl) fn find_leader(view: &ClusterView, direction: &Direction) -> Result<MemberName, Refusal> {
+pub(crate) fn find_leader(view: &ClusterView, direction: &Direction) -> Result<MemberName, Refusal> {
     if let Some(record) = SiteRecord::of(view) {
         let site = if direction.role == Role::Primary { &record.here } else { &record.other.name };
         let refusal = Refusal::new(format!(
@@ -151,7 +151,7 @@ pub(in crate::ctl) fn find_leader(view: &ClusterView, direction: &Direction) -> 
 }
 
 /// Asks the operator this question.
-pub(in crate::ctl) async fn confirm(
+pub(crate) async fn confirm(
     session: &ClusterSession<'_>,
     direction: &Direction,
     question: &str,
@@ -194,13 +194,13 @@ async fn change(
 }
 
 /// The request that sets the section `standby_cluster`.
-pub(in crate::ctl) fn patch(section: Value) -> MemberRequest {
+pub(crate) fn patch(section: Value) -> MemberRequest {
     MemberRequest::PatchConfig(Map::from_iter([("standby_cluster".to_owned(), section)]))
 }
 
 /// Sends the change of the configuration to the leader. There is no fallback to other members: without a reachable
 /// leader, the change could not be completed.
-pub(in crate::ctl) async fn request(
+pub(crate) async fn request(
     session: &ClusterSession<'_>,
     view: &ClusterView,
     leader: &MemberName,
@@ -262,13 +262,13 @@ async fn wait(
     session.waiter().until(timing.start_timeout + 2 * timing.ttl, look).await
 }
 
-pub(in crate::ctl) fn is_done(view: &ClusterView, previous: &MemberName, direction: &Direction) -> bool {
+pub(crate) fn is_done(view: &ClusterView, previous: &MemberName, direction: &Direction) -> bool {
     let is_running = |name: &MemberName| view.member(name).is_some_and(|member| member.is_running());
     let leads = view.leader_member().is_some_and(|leader| leader.role() == Some(direction.role) && leader.is_running());
     leads && (!direction.waits_for_previous_leader || is_running(previous))
 }
 
-pub(in crate::ctl) fn progress(view: &ClusterView, previous: &MemberName, direction: &Direction) -> String {
+pub(crate) fn progress(view: &ClusterView, previous: &MemberName, direction: &Direction) -> String {
     let leader = view.leader_member();
     let text = |key: &str| leader.as_ref().and_then(|member| member.data.get(key)?.as_str()).unwrap_or("None");
     let unlocked = if view.is_unlocked() { "True" } else { "False" };
@@ -282,7 +282,7 @@ pub(in crate::ctl) fn progress(view: &ClusterView, previous: &MemberName, direct
     line
 }
 
-pub(in crate::ctl) fn with_timestamp(session: &ClusterSession<'_>, text: &str) -> String {
+pub(crate) fn with_timestamp(session: &ClusterSession<'_>, text: &str) -> String {
     format!("{} {text}", session.now().strftime("%Y-%m-%d %H:%M:%S"))
 }
 
@@ -291,7 +291,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     #[test]
     fn the_state_of_the_previous_leader_is_shown_if_it_has_one() {

@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::config::DcsConfig;
-use crate::config::pooler::configured_poolers;
-use crate::ctl::answers::check::{self, CheckLimits};
-use crate::ctl::answers::doctor::{Latency, findings, quorum, token};
-use crate::ctl::answers::{database_logins, own_etcd, servers, worst};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::Features;
-use crate::ctl::change::pooler;
-use crate::ctl::documents::{Diagnosis, HealthFinding, Severity};
-use crate::ctl::gather::{self, latency::measure, server_health, survey::survey};
-use crate::ctl::output::pager;
-use crate::ctl::render::answers;
-use crate::ctl::view::{Groups, MembersView, Survey};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::Features;
+use crate::change::pooler;
+use crate::gather::{self, latency::measure, server_health, survey::survey};
+use crate::output::pager;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::answers::check::{self, CheckLimits};
+use pgherd_answers::answers::doctor::{Latency, findings, quorum, token};
+use pgherd_answers::answers::{database_logins, own_etcd, servers, worst};
+use pgherd_answers::documents::{Diagnosis, HealthFinding, Severity};
+use pgherd_answers::render::answers;
+use pgherd_answers::view::{Groups, MembersView, Survey};
+use pgherd_config::DcsConfig;
+use pgherd_config::pooler::configured_poolers;
 
 /// Number of reads and of writes that measure the latency of the DCS.
 const SAMPLES: usize = 10;
@@ -50,7 +50,7 @@ pub(super) async fn run(context: &Context<'_>, args: &DoctorArgs) -> Result<Exit
     let bad: Vec<String> =
         findings.iter().filter(|it| it.severity != Severity::Ok).map(|it| it.topic.clone()).collect();
     findings.retain(|finding| finding.severity != Severity::Ok || !bad.contains(&finding.topic));
-    views.iter().for_each(|view| crate::ctl::answers::citus::name_groups(view, &mut findings));
+    views.iter().for_each(|view| pgherd_answers::answers::citus::name_groups(view, &mut findings));
     findings.sort_by_key(|finding| Reverse(finding.severity));
     let diagnosis = Diagnosis { cluster: name.to_owned(), severity: worst(&findings), findings };
     let format = context.extended.format.unwrap_or_default();
@@ -72,8 +72,8 @@ async fn from_dcs(
     let mut found: Vec<_> = views.iter().flat_map(|view| findings(&survey, view, latency, now)).collect();
     // Only the keys of the coordinator show which groups it can use.
     if matches!(groups, Groups::One(1..)) && context.gateways().is_empty() {
-        let all = crate::ctl::view::members(name, Groups::All, &context.load(name, Groups::All).await?, false);
-        found.push(crate::ctl::answers::citus::groups_or_doubt(&all));
+        let all = pgherd_answers::view::members(name, Groups::All, &context.load(name, Groups::All).await?, false);
+        found.push(pgherd_answers::answers::citus::groups_or_doubt(&all));
     }
     found.extend(store(context, &survey, groups, now).await);
     let (reports, logins) = tokio::try_join!(
@@ -87,7 +87,7 @@ async fn from_dcs(
         && let Ok(far) = gather::other_site::FarCluster::of(context, record).await
         && let Some(theirs) = far.view.config_document()
     {
-        found.extend(crate::ctl::answers::two_sites::settings(
+        found.extend(pgherd_answers::answers::two_sites::settings(
             name,
             &record.other.name,
             [&survey.settings.document, theirs],

@@ -1,13 +1,13 @@
 //! `dsn`: prints the connection parameters of a member.
 
-use crate::cluster::{ClusterView, Member};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
-use crate::ctl::documents::Dsn;
-use crate::ctl::plan::targets;
-use crate::ctl::render::{Format, pgherdctl};
-use crate::ctl::view::{RoleFilter, is_plain_host};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Completion, Features, PgherdctlOnly};
+use crate::plan::targets;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::documents::Dsn;
+use pgherd_answers::render::{Format, pgherdctl};
+use pgherd_answers::view::{RoleFilter, is_plain_host};
+use pgherd_cluster::{ClusterView, Member};
 
 /// Arguments of `dsn`.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -2,31 +2,31 @@
 
 use serde_json::{Map, Value};
 
-use crate::cluster::sites::{SiteRecord, refusal_of_edit};
-use crate::cluster::{ClusterView, ConfigKey, Member, Operation, config_change};
-use crate::config::by_role::split_parameter;
-use crate::config::yaml::{self as yaml_text, YamlError};
-use crate::config::{TimingLimits, merge};
-use crate::ctl::answers::two_sites;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Completion, Features, PgherdctlOnly};
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::gather::server_health;
-use crate::ctl::log::{CommandEvent, record};
-use crate::ctl::output::pager;
-use crate::ctl::output::report::report;
-use crate::ctl::plan::commits::Intent;
-use crate::ctl::plan::configuration::{
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Completion, Features, PgherdctlOnly};
+use crate::change::cluster_session::ClusterSession;
+use crate::gather::server_health;
+use crate::log::{CommandEvent, record};
+use crate::output::pager;
+use crate::output::report::report;
+use crate::plan::commits::Intent;
+use crate::plan::configuration::{
     archiving_elsewhere, effects, missing_setting, rejected_by_patroni, risks, unusable_settings, with_setting,
     with_setting_in_any_case,
 };
-use crate::ctl::plan::overrides;
-use crate::ctl::render::{diff, yaml};
-use crate::ctl::ui::questions::EditedAnswer;
-use crate::ctl::view::{Demand, Groups};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::plan::overrides;
+use crate::ui::questions::EditedAnswer;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::answers::two_sites;
+use pgherd_answers::render::{diff, yaml};
+use pgherd_answers::view::{Demand, Groups};
+use pgherd_cluster::sites::{SiteRecord, refusal_of_edit};
+use pgherd_cluster::{ClusterView, ConfigKey, Member, Operation, config_change};
+use pgherd_config::by_role::split_parameter;
+use pgherd_config::yaml::{self as yaml_text, YamlError};
+use pgherd_config::{TimingLimits, merge};
 
-pub(in crate::ctl) mod editor;
+pub(crate) mod editor;
 mod in_force;
 mod lockout;
 mod undo;
@@ -71,13 +71,13 @@ pub struct EditConfigArgs {
 }
 
 impl EditConfigArgs {
-    pub(in crate::ctl) fn uses_editor(&self) -> bool {
+    pub(crate) fn uses_editor(&self) -> bool {
         let has_changes = !self.set.is_empty() || !self.pg.is_empty() || self.apply.is_some() || self.replace.is_some();
         !has_changes && !self.undo
     }
 
     /// Whether stdin contains a configuration, so that it cannot answer questions.
-    pub(in crate::ctl) fn reads_stdin(&self) -> bool {
+    pub(crate) fn reads_stdin(&self) -> bool {
         [&self.apply, &self.replace].into_iter().any(|file| file.as_deref() == Some("-"))
     }
 
@@ -268,7 +268,7 @@ impl Editing<'_> {
 }
 
 /// The error for a text from the editor that cannot be read.
-pub(in crate::ctl) fn invalid_text(error: YamlError) -> CtlError {
+pub(crate) fn invalid_text(error: YamlError) -> CtlError {
     CtlError::new("the edited text is not valid YAML").because(error)
 }
 
@@ -285,13 +285,13 @@ async fn ask(context: &Context<'_>, change: &ConfigChange) -> Result<Verdict, Ct
     }
 }
 
-pub(in crate::ctl) fn no_config(name: &str) -> CtlError {
+pub(crate) fn no_config(name: &str) -> CtlError {
     CtlError::new(format!("The config key does not exist in the cluster {name}"))
         .for_pgherdctl(format!("cluster {name} has no configuration"))
 }
 
 /// The configuration before and after the change.
-pub(in crate::ctl) struct ConfigChange {
+pub(crate) struct ConfigChange {
     pub before: Value,
     pub before_text: String,
     pub after: Value,
@@ -302,7 +302,7 @@ pub(in crate::ctl) struct ConfigChange {
 
 impl ConfigChange {
     /// The change that the options describe; without them, none. `is_strict`: probable mistakes are reported.
-    pub(in crate::ctl) async fn by_options(
+    pub(crate) async fn by_options(
         context: &Context<'_>,
         name: &str,
         args: &EditConfigArgs,
@@ -385,7 +385,7 @@ async fn document_in(context: &Context<'_>, file: &str) -> Result<Map<String, Va
     }
 }
 
-pub(in crate::ctl) fn show(context: &Context<'_>, change: &ConfigChange) -> Result<(), CtlError> {
+pub(crate) fn show(context: &Context<'_>, change: &ConfigChange) -> Result<(), CtlError> {
     let lines = diff::unified(&change.before_text, &change.after_text);
     if context.is_recording() {
         return context.ui.message_styled(&lines.join("\n"));
@@ -407,7 +407,7 @@ fn check_sites(before: Option<&Map<String, Value>>, after: &Map<String, Value>) 
     refusal.map_or(Ok(()), |why| Err(CtlError::new(why).next("leave these settings as `show-config` shows them")))
 }
 
-pub(in crate::ctl) async fn store(
+pub(crate) async fn store(
     context: &Context<'_>,
     name: &str,
     groups: Groups,

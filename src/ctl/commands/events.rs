@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::ctl::answers::incident::is_shown;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::Features;
-use crate::ctl::events::event_reader::EventReader;
-use crate::ctl::output::pager;
-use crate::ctl::plan::past_time;
-use crate::ctl::render::events::EventLines;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::Features;
+use crate::events::event_reader::EventReader;
+use crate::output::pager;
+use crate::plan::past_time;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::answers::incident::is_shown;
+use pgherd_answers::render::events::EventLines;
 
 /// Longest time between two requests to the members with `--follow`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,27 +6,27 @@ use std::time::Duration;
 use futures::future::join_all;
 use jiff::Timestamp;
 
-use crate::cluster::etcd_state::EtcdState;
-use crate::cluster::{Member, MemberReport};
-use crate::ctl::answers::consumers::Consumers;
-use crate::ctl::answers::explain::{Question, explain, missing_stream, takeover};
-use crate::ctl::answers::forecast::server_problem;
-use crate::ctl::answers::own_etcd::explain_outage;
-use crate::ctl::answers::past::explain_past;
-use crate::ctl::answers::servers::add_unreached_leader;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
-use crate::ctl::events::event_reader::EventReader;
-use crate::ctl::gather::members_fallback;
-use crate::ctl::gather::operations;
-use crate::ctl::gather::own_etcd;
-use crate::ctl::gather::server_health;
-use crate::ctl::gather::survey::survey_with_etcd;
-use crate::ctl::output::pager;
-use crate::ctl::plan::{past_time, targets};
-use crate::ctl::render::{answers, past};
-use crate::ctl::view::{Runbook, Survey};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Completion, Features};
+use crate::events::event_reader::EventReader;
+use crate::gather::members_fallback;
+use crate::gather::operations;
+use crate::gather::own_etcd;
+use crate::gather::server_health;
+use crate::gather::survey::survey_with_etcd;
+use crate::output::pager;
+use crate::plan::{past_time, targets};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::answers::consumers::Consumers;
+use pgherd_answers::answers::explain::{Question, explain, missing_stream, takeover};
+use pgherd_answers::answers::forecast::server_problem;
+use pgherd_answers::answers::own_etcd::explain_outage;
+use pgherd_answers::answers::past::explain_past;
+use pgherd_answers::answers::servers::add_unreached_leader;
+use pgherd_answers::render::{answers, past};
+use pgherd_answers::view::{Runbook, Survey};
+use pgherd_cluster::etcd_state::EtcdState;
+use pgherd_cluster::{Member, MemberReport};
 
 /// Timeout for an agent's answer.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -138,9 +138,9 @@ async fn answer(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlEr
         }
     }
     if question == Question::Leader
-        && let Some((group, report)) = crate::ctl::gather::citus::own_group(context, &cluster).await
+        && let Some((group, report)) = crate::gather::citus::own_group(context, &cluster).await
     {
-        crate::ctl::answers::citus::add_to(&mut explanation, report.as_ref(), group, survey.view.is_unlocked());
+        pgherd_answers::answers::citus::add_to(&mut explanation, report.as_ref(), group, survey.view.is_unlocked());
     }
     if let Some(why) = why_no_stream(context, &survey, &question).await {
         explanation.reasons.insert(usize::from(explanation.commit_wait.is_some()), why);
@@ -152,7 +152,7 @@ async fn answer(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlEr
         explanation.next.push(targets::advice(&survey.view, Some(name)));
     }
     for next in &mut explanation.next {
-        *next = crate::ctl::view::advice_in_group(next, &cluster, context.default_group());
+        *next = pgherd_answers::view::advice_in_group(next, &cluster, context.default_group());
     }
     let format = context.extended.format.unwrap_or_default();
     pager::styled(context, &answers::explanation(&explanation, format, context.ui.stdout_style()))?;

@@ -5,15 +5,15 @@ use std::path::PathBuf;
 
 use tokio::time::sleep;
 
-use crate::cluster::etcd_state::wanted_voters;
-use crate::cluster::fleet::{FleetRecord, HostPhase, HostReport, MISSED_BEATS};
-use crate::config::fleet::{FLEET_FILE, FleetConfig};
-use crate::ctl::args::features::{Asks, Completion, Features};
-use crate::ctl::documents::{Fleet, FleetHost};
-use crate::ctl::log::CommandEvent;
-use crate::ctl::{Context, CtlError, Exit, render};
-use crate::io::failure::chain;
-use crate::io::record::{self, RecordStore};
+use crate::args::features::{Asks, Completion, Features};
+use crate::log::CommandEvent;
+use crate::{Context, CtlError, Exit, render};
+use pgherd_answers::documents::{Fleet, FleetHost};
+use pgherd_cluster::etcd_state::wanted_voters;
+use pgherd_cluster::fleet::{FleetRecord, HostPhase, HostReport, MISSED_BEATS};
+use pgherd_config::fleet::{FLEET_FILE, FleetConfig};
+use pgherd_io::failure::chain;
+use pgherd_io::record::{self, RecordStore};
 
 mod create;
 mod recover;

@@ -1,16 +1,16 @@
 //! `flush`: cancels scheduled restarts or a scheduled switchover.
 
-use crate::api::HttpResponse;
-use crate::cluster::tags::is_truthy;
-use crate::cluster::{ClusterView, MemberName, Version};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Completion, Features};
-use crate::ctl::change::advice::next_step;
-use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
-use crate::ctl::change::member_request::{MemberRequest, RequestOutcome};
-use crate::ctl::plan::targets::{MemberAction, MemberSelector, recipients};
-use crate::ctl::view::{RoleFilter, find};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Completion, Features};
+use crate::change::advice::next_step;
+use crate::change::cluster_session::{ClusterSession, OnNoAnswer};
+use crate::change::member_request::{MemberRequest, RequestOutcome};
+use crate::plan::targets::{MemberAction, MemberSelector, recipients};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{RoleFilter, find};
+use pgherd_api::HttpResponse;
+use pgherd_cluster::tags::is_truthy;
+use pgherd_cluster::{ClusterView, MemberName, Version};
 
 /// Arguments of `flush`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -79,7 +79,7 @@ pub(super) async fn run(context: &Context<'_>, args: &FlushArgs) -> Result<Exit,
 }
 
 /// `fall_back` gets the last result and the version of the scheduled switchover if no member has cancelled it.
-pub(in crate::ctl) async fn run_with(
+pub(crate) async fn run_with(
     context: &Context<'_>,
     args: &FlushArgs,
     fall_back: impl AsyncFnOnce(&ClusterSession<'_>, Exit, Version) -> Result<Exit, CtlError>,

@@ -1,15 +1,15 @@
 //! `forecast`: predicts the failover if the leader were lost now.
 
-use crate::ctl::answers::citus::impact_of_failover;
-use crate::ctl::answers::consumers::Consumers;
-use crate::ctl::answers::forecast::forecast;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::Features;
-use crate::ctl::gather::survey::survey_with_etcd;
-use crate::ctl::gather::{self, server_health};
-use crate::ctl::output::pager;
-use crate::ctl::render::answers;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::Features;
+use crate::gather::survey::survey_with_etcd;
+use crate::gather::{self, server_health};
+use crate::output::pager;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::answers::citus::impact_of_failover;
+use pgherd_answers::answers::consumers::Consumers;
+use pgherd_answers::answers::forecast::forecast;
+use pgherd_answers::render::answers;
 
 /// Arguments of `forecast`.
 #[derive(Clone, Debug, clap::Args)]
@@ -32,7 +32,7 @@ pub(super) async fn run(context: &Context<'_>, args: &ForecastArgs) -> Result<Ex
     if let (Some(consumers), Some(next)) = (Consumers::of(&survey.view, &reports), forecast.successors.first()) {
         forecast.consumers = consumers.losses(next);
     }
-    forecast.sites.extend(crate::ctl::answers::two_sites::loss(&survey.members()));
+    forecast.sites.extend(pgherd_answers::answers::two_sites::loss(&survey.members()));
     let group = gather::citus::own_group(context, name).await;
     forecast.shards = group.map(|(group, report)| impact_of_failover(report.as_ref(), group));
     let format = context.extended.format.unwrap_or_default();

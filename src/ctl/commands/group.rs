@@ -3,20 +3,20 @@
 
 use std::ops::ControlFlow;
 
-use crate::cluster::ClusterView;
-use crate::cluster::citus::shards::MoveOrder;
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::operations::running::Run;
-use crate::ctl::answers::citus::{list, planned_moves};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Features};
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::operation::{self, FollowedRun};
-use crate::ctl::gather::citus::shards;
-use crate::ctl::plan::{Prompt, PromptAnswer};
-use crate::ctl::render::citus as render;
-use crate::ctl::view::{Groups, Topic, members};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Features};
+use crate::change::cluster_session::ClusterSession;
+use crate::change::operation::{self, FollowedRun};
+use crate::gather::citus::shards;
+use crate::plan::{Prompt, PromptAnswer};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::answers::citus::{list, planned_moves};
+use pgherd_answers::render::citus as render;
+use pgherd_answers::view::{Groups, Topic, members};
+use pgherd_cluster::ClusterView;
+use pgherd_cluster::citus::shards::MoveOrder;
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::operations::running::Run;
 
 /// Subcommands of `group`.
 #[derive(Clone, Debug, clap::Subcommand)]

@@ -1,12 +1,12 @@
 //! `history`: prints the timelines of a cluster, with their leaders.
 
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::Features;
-use crate::ctl::gather::operations;
-use crate::ctl::output::pager;
-use crate::ctl::render::{Format, history};
-use crate::ctl::view;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::Features;
+use crate::gather::operations;
+use crate::output::pager;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::render::{Format, history};
+use pgherd_answers::view;
 
 /// Arguments of `history`.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -2,17 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::ctl::answers::incident::{incident, is_shown, sort_by_cause};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
-use crate::ctl::events::event_reader::EventReader;
-use crate::ctl::output::pager;
-use crate::ctl::plan::past_time;
-use crate::ctl::render::events::EventLines;
-use crate::ctl::render::{Format, incident as render};
-use crate::ctl::view::counted;
-use crate::ctl::{Context, CtlError, Exit};
-use crate::io::files::write_private;
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Completion, Features};
+use crate::events::event_reader::EventReader;
+use crate::output::pager;
+use crate::plan::past_time;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::answers::incident::{incident, is_shown, sort_by_cause};
+use pgherd_answers::render::events::EventLines;
+use pgherd_answers::render::{Format, incident as render};
+use pgherd_answers::view::counted;
+use pgherd_io::files::write_private;
 
 /// Arguments of `incident`.
 #[derive(Clone, Debug, clap::Args)]

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use crate::api::invitation::{Authority, TOKEN_VARIABLE};
-use crate::cluster::operations::invitations::{InvitationRecord, MAX_USES, USUAL_SECONDS, USUAL_USES};
-use crate::cluster::{ClusterView, Operation, OperationOutcome, OperationResult, Operations};
-use crate::config::backup::shell_quote;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::Features;
-use crate::ctl::args::time_span::duration;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::two_sites::pairing;
-use crate::ctl::documents::{Invitation, InvitationList, OpenInvitation};
-use crate::ctl::log::record;
-use crate::ctl::render::{Format, operations as render, pgherdctl};
-use crate::ctl::through_members::ThroughMembers;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::Features;
+use crate::args::time_span::duration;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::two_sites::pairing;
+use crate::log::record;
+use crate::through_members::ThroughMembers;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::documents::{Invitation, InvitationList, OpenInvitation};
+use pgherd_answers::render::{Format, operations as render, pgherdctl};
+use pgherd_api::invitation::{Authority, TOKEN_VARIABLE};
+use pgherd_cluster::operations::invitations::{InvitationRecord, MAX_USES, USUAL_SECONDS, USUAL_USES};
+use pgherd_cluster::{ClusterView, Operation, OperationOutcome, OperationResult, Operations};
+use pgherd_config::backup::shell_quote;
 
 /// The port of the REST API that `pgherd join` assumes.
 const API_PORT: &str = ":8008";

@@ -4,26 +4,26 @@
 
 use std::time::Duration;
 
-use crate::api::Client;
-use crate::cluster::{ClusterView, MemberName};
-use crate::config::DcsConfig;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Completion, Features};
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::handover::{ConsumerArgs, hand_over};
-use crate::ctl::change::member_request::MemberRequest;
-use crate::ctl::change::pooler::PoolerArgs;
-use crate::ctl::change::two_sites::pairing;
-use crate::ctl::change::{citus, claims};
-use crate::ctl::gather::last_contact::last_contact;
-use crate::ctl::gather::member_cache::{CachedMember, MemberCache};
-use crate::ctl::log::CommandEvent;
-use crate::ctl::plan::commits::Intent;
-use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions, candidates};
-use crate::ctl::plan::targets;
-use crate::ctl::plan::{Prompt, PromptAnswer};
-use crate::ctl::view::{ClusterTiming, Mode, agent, is_expected, members, span};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Completion, Features};
+use crate::change::cluster_session::ClusterSession;
+use crate::change::handover::{ConsumerArgs, hand_over};
+use crate::change::member_request::MemberRequest;
+use crate::change::pooler::PoolerArgs;
+use crate::change::two_sites::pairing;
+use crate::change::{citus, claims};
+use crate::gather::last_contact::last_contact;
+use crate::gather::member_cache::{CachedMember, MemberCache};
+use crate::log::CommandEvent;
+use crate::plan::commits::Intent;
+use crate::plan::switchover::{HandoverKind, HandoverOptions, candidates};
+use crate::plan::targets;
+use crate::plan::{Prompt, PromptAnswer};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{ClusterTiming, Mode, agent, is_expected, members, span};
+use pgherd_api::Client;
+use pgherd_cluster::{ClusterView, MemberName};
+use pgherd_config::DcsConfig;
 
 mod own_etcd;
 mod phases;
@@ -370,7 +370,7 @@ impl<'a> Removal<'a> {
     async fn say_what_it_keeps(&self) -> Result<(), CtlError> {
         let (name, cluster, ctl) = (&self.name, self.session.cluster, &self.context.settings.ctl);
         let has_authority = ctl.authority.is_some() || ctl.cacert.as_ref().is_some_and(|ca| ca.ends_with("tls/ca.pem"));
-        let also = if crate::ctl::gather::own_etcd::read(self.context).await.is_some() {
+        let also = if crate::gather::own_etcd::read(self.context).await.is_some() {
             ""
         } else {
             ", end its access to the DCS, and run"

@@ -2,15 +2,15 @@
 
 use std::path::PathBuf;
 
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Completion, Features};
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::link::copy::{self, CopyArgs};
-use crate::ctl::link::cutover::{self, CutoverOptions};
-use crate::ctl::link::ends::SourceArgs;
-use crate::ctl::link::{TargetCluster, compare, removal, repair, status};
-use crate::ctl::render::links as render;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Completion, Features};
+use crate::change::cluster_session::ClusterSession;
+use crate::link::copy::{self, CopyArgs};
+use crate::link::cutover::{self, CutoverOptions};
+use crate::link::ends::SourceArgs;
+use crate::link::{TargetCluster, compare, removal, repair, status};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::render::links as render;
 
 /// Subcommands of `link`.
 #[derive(Clone, Debug, clap::Subcommand)]

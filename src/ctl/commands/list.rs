@@ -1,16 +1,16 @@
 //! `list` and `topology`: show the members of clusters, the leader first or as a tree of the replication.
 
-use crate::ctl::args::cluster::GroupArg;
-use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
-use crate::ctl::events::recent_events::RecentEvents;
-use crate::ctl::output::catch_up::CatchUpTimes;
-use crate::ctl::output::pager;
-use crate::ctl::output::watch::WatchArgs;
-use crate::ctl::render::Format;
-use crate::ctl::render::members::{self, GraphFormat, TopologyFormat};
-use crate::ctl::ui::Tone;
-use crate::ctl::view::MembersView;
-use crate::ctl::{Context, CtlError, Exit, gather};
+use crate::args::cluster::GroupArg;
+use crate::args::features::{Completion, Features, PgherdctlOnly};
+use crate::events::recent_events::RecentEvents;
+use crate::output::catch_up::CatchUpTimes;
+use crate::output::pager;
+use crate::output::watch::WatchArgs;
+use crate::ui::Tone;
+use crate::{Context, CtlError, Exit, gather};
+use pgherd_answers::render::Format;
+use pgherd_answers::render::members::{self, GraphFormat, TopologyFormat};
+use pgherd_answers::view::MembersView;
 
 /// Arguments of `list`.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -9,20 +9,20 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::json;
 
-use crate::api::gateway::LoginsAnswer;
-use crate::api::{Client, ClientError, HttpResponse};
-use crate::cluster::access::{AccessRole, NamedLogin, digest};
-use crate::cluster::{ClusterView, Member, MemberName, Operation};
-use crate::config::{CtlConfig, Secret};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::documents::{LoginEntry, LoginList};
-use crate::ctl::gather::logins::{self, ANSWER_LIMIT, ask, refusal};
-use crate::ctl::log::record;
-use crate::ctl::render::logins as render;
-use crate::ctl::{Context, CtlError, Exit};
-use crate::io::{files, random};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Completion, Features};
+use crate::change::cluster_session::ClusterSession;
+use crate::gather::logins::{self, ANSWER_LIMIT, ask, refusal};
+use crate::log::record;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::documents::{LoginEntry, LoginList};
+use pgherd_answers::render::logins as render;
+use pgherd_api::gateway::LoginsAnswer;
+use pgherd_api::{Client, ClientError, HttpResponse};
+use pgherd_cluster::access::{AccessRole, NamedLogin, digest};
+use pgherd_cluster::{ClusterView, Member, MemberName, Operation};
+use pgherd_config::{CtlConfig, Secret};
+use pgherd_io::{files, random};
 
 /// Subcommands of `login`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -186,7 +186,7 @@ impl Logins<'_> {
         let authentication = Some((name.clone(), Secret::new(password)));
         let new = Client::new(&CtlConfig { authentication, ..context.settings.ctl.clone() }, ANSWER_LIMIT);
         let new = new.map_err(|error| CtlError::new("the new login cannot be tried").because(error))?;
-        let shown = crate::config::backup::shell_quote(&path.to_string_lossy());
+        let shown = pgherd_config::backup::shell_quote(&path.to_string_lossy());
         session.result(&format!(
             "The login {name} may {role}. Keep its file secret, and use it: pgherdctl -c {shown} list"
         ))?;

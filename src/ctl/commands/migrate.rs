@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use crate::agent::commands::inspection::{Inspection, inspect};
-use crate::ctl::answers::migration;
-use crate::ctl::args::features::{Completion, Features};
-use crate::ctl::output::pager;
-use crate::ctl::render;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::features::{Completion, Features};
+use crate::output::pager;
+use crate::{Context, CtlError, Exit};
+use pgherd_agent::commands::inspection::{Inspection, inspect};
+use pgherd_answers::answers::migration;
+use pgherd_answers::render;
 
 /// Subcommands of `migrate`.
 #[derive(Clone, Debug, clap::Subcommand)]

@@ -5,7 +5,7 @@ use super::Exit;
 use super::args::omitted_cluster::TargetWords;
 use super::context::Context;
 use super::error::CtlError;
-use crate::ctl::citus::GroupSubject;
+use crate::citus::GroupSubject;
 
 mod backup;
 mod check;
@@ -268,7 +268,7 @@ impl Command {
             return command.id().map_or(GroupSubject::State, GroupSubject::Operation);
         }
         if let Self::Wait(args) = self
-            && let [crate::ctl::answers::condition::Condition::Operation(id)] = args.conditions.as_slice()
+            && let [pgherd_answers::answers::condition::Condition::Operation(id)] = args.conditions.as_slice()
         {
             return GroupSubject::Operation(id);
         }

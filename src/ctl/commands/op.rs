@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use crate::cluster::operations::order::Order;
-use crate::cluster::operations::running::Run;
-use crate::cluster::{ClusterView, MemberName, Operation};
-use crate::config::Dynamic;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
-use crate::ctl::change::advice::next_step;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::follow::Follower;
-use crate::ctl::change::member_request::MemberRequest;
-use crate::ctl::change::operation::{self, FollowedRun};
-use crate::ctl::change::recovered_tables;
-use crate::ctl::change::waiter::Look;
-use crate::ctl::gather::operations::{RecordedOperations, run_state};
-use crate::ctl::output::pager;
-use crate::ctl::render::{Format, operations as render};
-use crate::ctl::view::{OperationState, is_backup_work, operation_status, pending_request, with_runs};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Completion, Features};
+use crate::change::advice::next_step;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::follow::Follower;
+use crate::change::member_request::MemberRequest;
+use crate::change::operation::{self, FollowedRun};
+use crate::change::recovered_tables;
+use crate::change::waiter::Look;
+use crate::gather::operations::{RecordedOperations, run_state};
+use crate::output::pager;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::render::{Format, operations as render};
+use pgherd_answers::view::{OperationState, is_backup_work, operation_status, pending_request, with_runs};
+use pgherd_cluster::operations::order::Order;
+use pgherd_cluster::operations::running::Run;
+use pgherd_cluster::{ClusterView, MemberName, Operation};
+use pgherd_config::Dynamic;
 
 /// Subcommands of `op`.
 #[derive(Clone, Debug, clap::Subcommand)]

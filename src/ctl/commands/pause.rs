@@ -7,19 +7,19 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Map, Value};
 
-use crate::api::HttpResponse;
-use crate::cluster::wal_on_disk::surplus;
-use crate::cluster::{ClusterView, Member, MemberName};
-use crate::config::PAUSE_UNTIL;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Features, PgherdctlOnly};
-use crate::ctl::args::time_span::duration;
-use crate::ctl::change::advice::next_step;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::member_request::{MemberRequest, RequestOutcome};
-use crate::ctl::plan::targets::recipients;
-use crate::ctl::view::{ClusterTiming, Mode, bytes, in_state, pause_origin};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Features, PgherdctlOnly};
+use crate::args::time_span::duration;
+use crate::change::advice::next_step;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::member_request::{MemberRequest, RequestOutcome};
+use crate::plan::targets::recipients;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{ClusterTiming, Mode, bytes, in_state, pause_origin};
+use pgherd_api::HttpResponse;
+use pgherd_cluster::wal_on_disk::surplus;
+use pgherd_cluster::{ClusterView, Member, MemberName};
+use pgherd_config::PAUSE_UNTIL;
 
 /// Arguments of `pause`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -72,7 +72,7 @@ fn end_after(now: Timestamp, time: Duration) -> Option<Timestamp> {
 }
 
 /// The verb of the action and its participle, for messages.
-pub(in crate::ctl) fn verb_forms(is_pause: bool) -> (&'static str, &'static str) {
+pub(crate) fn verb_forms(is_pause: bool) -> (&'static str, &'static str) {
     if is_pause { ("pause", "paused") } else { ("resume", "resumed") }
 }
 
@@ -123,7 +123,7 @@ async fn set_paused(context: &Context<'_>, args: &ResumeArgs, change: PauseChang
 }
 
 /// Says that the cluster is in the requested mode already.
-pub(in crate::ctl) fn unchanged(is_pause: bool) -> &'static str {
+pub(crate) fn unchanged(is_pause: bool) -> &'static str {
     if is_pause { "Cluster is already paused" } else { "Cluster is not paused" }
 }
 
@@ -144,7 +144,7 @@ fn end_setting(view: &ClusterView, end: Option<Timestamp>) -> Option<Value> {
 }
 
 /// Requests the change. If it is not made, the command is over, with this result.
-pub(in crate::ctl) async fn request(
+pub(crate) async fn request(
     session: &ClusterSession<'_>,
     view: &ClusterView,
     is_pause: bool,
@@ -189,12 +189,12 @@ async fn ask_any_member(
     Err(error.next("see whether the agents run and their REST addresses can be reached from here"))
 }
 
-pub(in crate::ctl) fn names(members: &[Member]) -> String {
+pub(crate) fn names(members: &[Member]) -> String {
     members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
 /// Waits until all members have seen the change. Returns those that have not done so within the limit.
-pub(in crate::ctl) async fn wait(
+pub(crate) async fn wait(
     session: &ClusterSession<'_>,
     before: &ClusterView,
     is_pause: bool,

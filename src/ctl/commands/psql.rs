@@ -8,14 +8,14 @@ use std::process::Command;
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
-use crate::ctl::database::member_login::member_login;
-use crate::ctl::gather::members_fallback;
-use crate::ctl::plan::targets;
-use crate::ctl::view::{RoleFilter, is_plain_host};
-use crate::ctl::{Context, CtlError, Exit};
-use crate::postgres::installation::find_program;
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Completion, Features};
+use crate::database::member_login::member_login;
+use crate::gather::members_fallback;
+use crate::plan::targets;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{RoleFilter, is_plain_host};
+use pgherd_postgres::installation::find_program;
 
 /// Arguments of `psql`.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -2,19 +2,19 @@
 
 use std::path::Path;
 
-use crate::cluster::ClusterView;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
-use crate::ctl::database::libpq::{self, LoginArgs};
-use crate::ctl::database::member_login::member_login;
-use crate::ctl::database::sql::{QueryConnection, SqlError, SqlOutput};
-use crate::ctl::documents::{QueryResults, StatementResult};
-use crate::ctl::output::pager;
-use crate::ctl::output::watch::WatchArgs;
-use crate::ctl::plan::targets;
-use crate::ctl::render::{Format, pgherdctl, rows};
-use crate::ctl::view::RoleFilter;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Completion, Features};
+use crate::database::libpq::{self, LoginArgs};
+use crate::database::member_login::member_login;
+use crate::database::sql::{QueryConnection, SqlError, SqlOutput};
+use crate::output::pager;
+use crate::output::watch::WatchArgs;
+use crate::plan::targets;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::documents::{QueryResults, StatementResult};
+use pgherd_answers::render::{Format, pgherdctl, rows};
+use pgherd_answers::view::RoleFilter;
+use pgherd_cluster::ClusterView;
 
 /// Arguments of `query`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -75,7 +75,7 @@ impl QueryArgs {
 }
 
 /// The arguments of one execution. `--watch` repeats it.
-pub(in crate::ctl) struct QueryJob<'a> {
+pub(crate) struct QueryJob<'a> {
     pub context: &'a Context<'a>,
     pub args: &'a QueryArgs,
     cluster: &'a str,
@@ -85,7 +85,7 @@ pub(in crate::ctl) struct QueryJob<'a> {
 }
 
 /// The reason why a query has no result.
-pub(in crate::ctl) enum QueryFailure {
+pub(crate) enum QueryFailure {
     /// No member fits the options.
     NoMember(String),
     /// PostgreSQL cannot be reached or reports an error. Contains the member's name.
@@ -102,7 +102,7 @@ pub(super) async fn run(context: &Context<'_>, args: &QueryArgs) -> Result<Exit,
 }
 
 /// Runs the query, and lets `report` print each result.
-pub(in crate::ctl) async fn run_with(
+pub(crate) async fn run_with(
     context: &Context<'_>,
     args: &QueryArgs,
     report: fn(&QueryJob<'_>, Result<QueryReply, QueryFailure>) -> Result<Exit, CtlError>,
@@ -134,7 +134,7 @@ async fn statement(context: &Context<'_>, args: &QueryArgs) -> Result<String, Ct
 }
 
 /// The results of the statements, and the member that ran them.
-pub(in crate::ctl) struct QueryReply {
+pub(crate) struct QueryReply {
     member: String,
     pub answers: Vec<SqlOutput>,
 }

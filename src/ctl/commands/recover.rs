@@ -2,19 +2,19 @@
 
 use std::ops::ControlFlow;
 
-use crate::cluster::ClusterView;
-use crate::cluster::lost_tables::{RecoveredTables, TableSelection};
-use crate::cluster::operations::order::{Order, OrderTerms, RecoverOrder};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::Features;
-use crate::ctl::args::restore_target::TargetArgs;
-use crate::ctl::change::backups;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::member_request::fields;
-use crate::ctl::change::{operation, recovered_tables};
-use crate::ctl::gather::server_health;
-use crate::ctl::view::bytes;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::Features;
+use crate::args::restore_target::TargetArgs;
+use crate::change::backups;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::member_request::fields;
+use crate::change::{operation, recovered_tables};
+use crate::gather::server_health;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::bytes;
+use pgherd_cluster::ClusterView;
+use pgherd_cluster::lost_tables::{RecoveredTables, TableSelection};
+use pgherd_cluster::operations::order::{Order, OrderTerms, RecoverOrder};
 
 /// Arguments of `recover`.
 #[derive(Clone, Debug, Default, clap::Args)]

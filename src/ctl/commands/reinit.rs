@@ -6,19 +6,19 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
-use crate::api::{Client, NodeStatus};
-use crate::cluster::{ClusterView, CopyProgress, MemberName};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Completion, Features};
-use crate::ctl::change::claims;
-use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
-use crate::ctl::change::member_request::MemberRequest;
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::plan::commits::Intent;
-use crate::ctl::plan::targets::{MemberAction, MemberSelector, listed};
-use crate::ctl::plan::{Prompt, PromptAnswer};
-use crate::ctl::view::{ClusterTiming, Mode, RoleFilter, copied, in_state};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Completion, Features};
+use crate::change::claims;
+use crate::change::cluster_session::{ClusterSession, OnNoAnswer};
+use crate::change::member_request::MemberRequest;
+use crate::change::waiter::{Look, Waiter};
+use crate::plan::commits::Intent;
+use crate::plan::targets::{MemberAction, MemberSelector, listed};
+use crate::plan::{Prompt, PromptAnswer};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{ClusterTiming, Mode, RoleFilter, copied, in_state};
+use pgherd_api::{Client, NodeStatus};
+use pgherd_cluster::{ClusterView, CopyProgress, MemberName};
 
 /// Interval between two status requests during `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ pub(super) async fn run(context: &Context<'_>, args: &ReinitArgs) -> Result<Exit
 
 /// `is_strict`: commits are protected, a standby leader may be named, and `--wait` ends with the start of the server
 /// instead of the copy. `begun` says that a member has accepted the request, which it does before it copies anything.
-pub(in crate::ctl) async fn run_with(
+pub(crate) async fn run_with(
     context: &Context<'_>,
     args: &ReinitArgs,
     is_strict: bool,

@@ -1,12 +1,12 @@
 //! `reload`: requests members to read their configuration files again.
 
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Completion, Features};
-use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
-use crate::ctl::change::member_request::MemberRequest;
-use crate::ctl::plan::targets::{MemberAction, MemberSelector};
-use crate::ctl::view::{ClusterTiming, RoleFilter};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Completion, Features};
+use crate::change::cluster_session::{ClusterSession, OnNoAnswer};
+use crate::change::member_request::MemberRequest;
+use crate::plan::targets::{MemberAction, MemberSelector};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{ClusterTiming, RoleFilter};
 
 /// Arguments of `reload`.
 #[derive(Clone, Debug, Default, clap::Args)]

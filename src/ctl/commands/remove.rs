@@ -1,14 +1,14 @@
 //! `remove`: deletes all keys of a cluster from the DCS.
 
-use crate::cluster::ClusterView;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Completion, Features, PgherdctlOnly};
-use crate::ctl::change::cluster_session::show_members;
-use crate::ctl::gather::member_cache::MemberCache;
-use crate::ctl::log::{CommandEvent, Told};
-use crate::ctl::render::Format;
-use crate::ctl::view::Groups;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Completion, Features, PgherdctlOnly};
+use crate::change::cluster_session::show_members;
+use crate::gather::member_cache::MemberCache;
+use crate::log::{CommandEvent, Told};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::render::Format;
+use pgherd_answers::view::Groups;
+use pgherd_cluster::ClusterView;
 
 /// Arguments of `remove`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -67,11 +67,7 @@ fn subject(name: &str, groups: Groups) -> String {
 }
 
 /// Reads the cluster. Of a Citus cluster, one group must be named.
-pub(in crate::ctl) async fn load_one_group(
-    context: &Context<'_>,
-    name: &str,
-    groups: Groups,
-) -> Result<ClusterView, CtlError> {
+pub(crate) async fn load_one_group(context: &Context<'_>, name: &str, groups: Groups) -> Result<ClusterView, CtlError> {
     let view = context.load(name, groups).await?;
     if groups == Groups::All {
         let error = CtlError::new("For Citus clusters the --group must me specified").with_exit(Exit::Usage);
@@ -81,7 +77,7 @@ pub(in crate::ctl) async fn load_one_group(
 }
 
 /// Deletes the keys.
-pub(in crate::ctl) async fn delete(context: &Context<'_>, name: &str, groups: Groups) -> Result<(), CtlError> {
+pub(crate) async fn delete(context: &Context<'_>, name: &str, groups: Groups) -> Result<(), CtlError> {
     let dcs = context.dcs(name, groups)?;
     context.log.add(CommandEvent::Requested(format!("removal of cluster {name}")));
     context.write_dcs(format!("could not remove cluster {name}"), dcs.delete_cluster()).await
@@ -101,7 +97,7 @@ fn would_remove(context: &Context<'_>, name: &str, view: &ClusterView) -> Result
 }
 
 /// The option that answers all questions.
-pub(in crate::ctl) const CONFIRM_OPTION: &str = "--confirm";
+pub(crate) const CONFIRM_OPTION: &str = "--confirm";
 
 /// Asks for the name of the cluster, and for that of its leader, if it has one.
 async fn ask(context: &Context<'_>, name: &str, view: &ClusterView) -> Result<(), CtlError> {

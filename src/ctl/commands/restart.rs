@@ -1,22 +1,22 @@
 //! `restart`: restarts PostgreSQL on members, one after the other, now or at a scheduled time.
 
-use crate::api::{Client, HttpResponse};
-use crate::cluster::tags::is_truthy;
-use crate::cluster::{ClusterView, MemberName};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Completion, Features};
-use crate::ctl::change::advice::next_step;
-use crate::ctl::change::cluster_session::{ClusterSession, OnNoAnswer};
-use crate::ctl::change::follow::Follower;
-use crate::ctl::change::member_request::MemberRequest;
-use crate::ctl::change::pooler::{PoolerArgs, during_restart};
-use crate::ctl::change::replay::wait_for_replay;
-use crate::ctl::change::{citus, claims};
-use crate::ctl::plan::commits::Intent;
-use crate::ctl::plan::restart::{self as plans, RestartOptions, RestartOrder, RestartPlan};
-use crate::ctl::plan::targets::{self, MemberAction, MemberSelector};
-use crate::ctl::view::{RoleFilter, find};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Completion, Features};
+use crate::change::advice::next_step;
+use crate::change::cluster_session::{ClusterSession, OnNoAnswer};
+use crate::change::follow::Follower;
+use crate::change::member_request::MemberRequest;
+use crate::change::pooler::{PoolerArgs, during_restart};
+use crate::change::replay::wait_for_replay;
+use crate::change::{citus, claims};
+use crate::plan::commits::Intent;
+use crate::plan::restart::{self as plans, RestartOptions, RestartOrder, RestartPlan};
+use crate::plan::targets::{self, MemberAction, MemberSelector};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{RoleFilter, find};
+use pgherd_api::{Client, HttpResponse};
+use pgherd_cluster::tags::is_truthy;
+use pgherd_cluster::{ClusterView, MemberName};
 
 /// Arguments of `restart`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -85,7 +85,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RestartArgs) -> Result<Exi
 }
 
 /// Selects the members, and asks the operator.
-pub(in crate::ctl) async fn plan(
+pub(crate) async fn plan(
     session: &ClusterSession<'_>,
     view: &ClusterView,
     args: &RestartArgs,
@@ -108,7 +108,7 @@ pub(in crate::ctl) async fn plan(
 }
 
 /// Sends the requests, and reports the answers.
-pub(in crate::ctl) async fn execute(
+pub(crate) async fn execute(
     session: &ClusterSession<'_>,
     view: &ClusterView,
     plan: &RestartPlan,

@@ -5,22 +5,22 @@ use std::ops::ControlFlow;
 
 use serde_json::{Map, Value, json};
 
-use crate::cluster::MemberName;
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::restore::{RestorePoint, RestoreReport};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Features};
-use crate::ctl::args::restore_target::TargetArgs;
-use crate::ctl::change::backups;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::confirm::confirm_by_name;
-use crate::ctl::change::member_request::fields;
-use crate::ctl::change::operation::{self, EndedRun};
-use crate::ctl::change::pooler::{HOLD_LIMIT, PoolerArgs, Poolers};
-use crate::ctl::plan::commits::Intent;
-use crate::ctl::render::yaml;
-use crate::ctl::view::{Groups, bytes};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Features};
+use crate::args::restore_target::TargetArgs;
+use crate::change::backups;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::confirm::confirm_by_name;
+use crate::change::member_request::fields;
+use crate::change::operation::{self, EndedRun};
+use crate::change::pooler::{HOLD_LIMIT, PoolerArgs, Poolers};
+use crate::plan::commits::Intent;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::render::yaml;
+use pgherd_answers::view::{Groups, bytes};
+use pgherd_cluster::MemberName;
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::restore::{RestorePoint, RestoreReport};
 
 mod groups;
 

@@ -7,21 +7,21 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::api::Client;
-use crate::api::login::{DatabaseUser, LoginResult};
-use crate::cluster::rotation::{USUAL_WAIT, sharing_groups};
-use crate::cluster::sites::SiteRecord;
-use crate::cluster::{ClusterView, MemberName, Operation};
-use crate::config::CtlConfig;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Completion, Features};
-use crate::ctl::args::time_span::seconds_of_a_week;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::log::{CommandEvent, record};
-use crate::ctl::plan::{Prompt, PromptAnswer};
-use crate::ctl::view::{Groups, parts};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Completion, Features};
+use crate::args::time_span::seconds_of_a_week;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::waiter::{Look, Waiter};
+use crate::log::{CommandEvent, record};
+use crate::plan::{Prompt, PromptAnswer};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{Groups, parts};
+use pgherd_api::Client;
+use pgherd_api::login::{DatabaseUser, LoginResult};
+use pgherd_cluster::rotation::{USUAL_WAIT, sharing_groups};
+use pgherd_cluster::sites::SiteRecord;
+use pgherd_cluster::{ClusterView, MemberName, Operation};
+use pgherd_config::CtlConfig;
 
 mod authority;
 mod citus;

@@ -2,12 +2,12 @@
 
 use clap::ValueEnum;
 
-use crate::ctl::args::features::Features;
-use crate::ctl::documents::{RunbookEntry, RunbookList};
-use crate::ctl::output::pager;
-use crate::ctl::render::runbooks;
-use crate::ctl::view::Runbook;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::features::Features;
+use crate::output::pager;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::documents::{RunbookEntry, RunbookList};
+use pgherd_answers::render::runbooks;
+use pgherd_answers::view::Runbook;
 
 /// Arguments of `runbook`.
 #[derive(Clone, Debug, clap::Args)]

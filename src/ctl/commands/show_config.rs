@@ -2,13 +2,13 @@
 
 use serde_json::{Map, Value};
 
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::Features;
-use crate::ctl::documents::Config;
-use crate::ctl::output::pager;
-use crate::ctl::render::{Format, pgherdctl, yaml};
-use crate::ctl::view::cell_text;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::Features;
+use crate::output::pager;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::documents::Config;
+use pgherd_answers::render::{Format, pgherdctl, yaml};
+use pgherd_answers::view::cell_text;
 
 /// Arguments of `show-config`.
 #[derive(Clone, Debug, Default, clap::Args)]

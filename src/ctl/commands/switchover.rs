@@ -1,13 +1,13 @@
 //! `switchover`: changes the leader, now or at a scheduled time. `failover`: makes a given member the leader.
 
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Completion, Features};
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::handover::{ConsumerArgs, hand_over};
-use crate::ctl::change::pooler::PoolerArgs;
-use crate::ctl::change::two_sites::WriterCommand;
-use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Completion, Features};
+use crate::change::cluster_session::ClusterSession;
+use crate::change::handover::{ConsumerArgs, hand_over};
+use crate::change::pooler::PoolerArgs;
+use crate::change::two_sites::WriterCommand;
+use crate::plan::switchover::{HandoverKind, HandoverOptions};
+use crate::{Context, CtlError, Exit};
 
 /// Arguments of `switchover`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -58,7 +58,7 @@ pub struct FailoverArgs {
 
 impl FailoverArgs {
     /// The same as the options of a switchover.
-    pub(in crate::ctl) fn options(&self) -> HandoverOptions {
+    pub(crate) fn options(&self) -> HandoverOptions {
         HandoverOptions { candidate: self.candidate.clone(), site: self.site.clone(), ..HandoverOptions::default() }
     }
 }

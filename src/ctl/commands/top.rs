@@ -6,16 +6,16 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::interval;
 
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::Features;
-use crate::ctl::gather::members_fallback;
-use crate::ctl::live::feed::{Feed, PERIOD, Stopwatch};
-use crate::ctl::live::{LiveCluster, Update};
-use crate::ctl::output::colour::is_dumb;
-use crate::ctl::top::draw::{ScreenStyle, draw, is_utf8};
-use crate::ctl::top::screen::Screen;
-use crate::ctl::top::{Action, Top};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::Features;
+use crate::gather::members_fallback;
+use crate::live::feed::{Feed, PERIOD, Stopwatch};
+use crate::live::{LiveCluster, Update};
+use crate::output::colour::is_dumb;
+use crate::top::draw::{ScreenStyle, draw, is_utf8};
+use crate::top::screen::Screen;
+use crate::top::{Action, Top};
+use crate::{Context, CtlError, Exit};
 
 /// Time between two updates of clock, lease and ages.
 const CLOCK_PERIOD: Duration = Duration::from_secs(1);

@@ -5,27 +5,27 @@ use std::time::Duration;
 
 use serde::Deserialize as _;
 
-use crate::api::Client;
-use crate::cluster::backup::BackupSummary;
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::upgrade::{
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Completion, Features};
+use crate::change::cluster_session::ClusterSession;
+use crate::change::confirm::confirm_by_name;
+use crate::change::follow::Follower;
+use crate::change::member_request::{MemberRequest, fields};
+use crate::change::operation::{self, FollowedRun};
+use crate::change::pooler::{PoolerArgs, Poolers};
+use crate::change::{backups, claims};
+use crate::gather::operations::upgrade_state;
+use crate::gather::server_health;
+use crate::plan::upgrade::{UpgradeInput, refusals, side_effects};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{bytes, find, pause, server_version};
+use pgherd_api::Client;
+use pgherd_cluster::backup::BackupSummary;
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::upgrade::{
     AcceptedUpgrade, Rehearsal, UpgradeObstacle, UpgradeOrder, UpgradeOutcome, UpgradeReport, UpgradeState,
 };
-use crate::cluster::{ClusterView, MemberName};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Completion, Features};
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::confirm::confirm_by_name;
-use crate::ctl::change::follow::Follower;
-use crate::ctl::change::member_request::{MemberRequest, fields};
-use crate::ctl::change::operation::{self, FollowedRun};
-use crate::ctl::change::pooler::{PoolerArgs, Poolers};
-use crate::ctl::change::{backups, claims};
-use crate::ctl::gather::operations::upgrade_state;
-use crate::ctl::gather::server_health;
-use crate::ctl::plan::upgrade::{UpgradeInput, refusals, side_effects};
-use crate::ctl::view::{bytes, find, pause, server_version};
-use crate::ctl::{Context, CtlError, Exit};
+use pgherd_cluster::{ClusterView, MemberName};
 
 mod first_backup;
 mod replicas;
@@ -60,7 +60,7 @@ pub struct UpgradeArgs {
     pub cluster: ClusterArgs,
     /// The new major version of PostgreSQL
     #[arg(long, value_name = "MAJOR", required_unless_present_any = ["cancel", "back", "finish"])]
-    #[arg(value_parser = crate::config::parameters::major_of_option)]
+    #[arg(value_parser = pgherd_config::parameters::major_of_option)]
     pub to: Option<u32>,
     /// Only try the upgrade, on a copy of the data
     #[arg(long, conflicts_with_all = ["confirm", "without_rehearsal", "pooler", "no_pooler"])]

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 
-use crate::api::NodeStatus;
-use crate::cluster::ClusterView;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features, PgherdctlOnly};
-use crate::ctl::documents::{MemberVersion, Version};
-use crate::ctl::gather::survey::{StatusReply, ask};
-use crate::ctl::plan::targets::members_are;
-use crate::ctl::render::{Format, pgherdctl};
-use crate::ctl::view::{agent, parts, server_version, span};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Completion, Features, PgherdctlOnly};
+use crate::gather::survey::{StatusReply, ask};
+use crate::plan::targets::members_are;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::documents::{MemberVersion, Version};
+use pgherd_answers::render::{Format, pgherdctl};
+use pgherd_answers::view::{agent, parts, server_version, span};
+use pgherd_api::NodeStatus;
+use pgherd_cluster::ClusterView;
 
 /// Arguments of `version`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -62,7 +62,7 @@ pub(super) async fn run(context: &Context<'_>, args: &VersionArgs) -> Result<Exi
 type Programs = BTreeMap<String, String>;
 
 /// Names and REST API addresses of the members in `names`, or of all if it is empty, in the order of the DCS.
-pub(in crate::ctl) fn targets(cluster: &ClusterView, names: &[String]) -> Vec<(String, String)> {
+pub(crate) fn targets(cluster: &ClusterView, names: &[String]) -> Vec<(String, String)> {
     let all = std::iter::once(cluster).chain(cluster.workers.values()).flat_map(|group| &group.members);
     all.filter(|member| names.is_empty() || names.iter().any(|name| member.name == name.as_str()))
         .filter_map(|member| Some((member.name.to_string(), member.api_url()?.to_owned())))
@@ -88,8 +88,8 @@ fn document(args: &VersionArgs, answers: &[StatusReply], programs: &Programs) ->
         }
     };
     Version {
-        pgherdctl: crate::VERSION.to_owned(),
-        compatible_with_patroni: crate::COMPATIBLE_VERSION.to_owned(),
+        pgherdctl: pgherd_cluster::VERSION.to_owned(),
+        compatible_with_patroni: pgherd_cluster::COMPATIBLE_VERSION.to_owned(),
         cluster: args.cluster.name.clone(),
         members: answers.iter().map(member).collect(),
     }
@@ -102,7 +102,11 @@ fn formatted(args: &VersionArgs, document: &Version, now: Timestamp) -> String {
     let text = |text: &Option<String>| pgherdctl::field(text.as_deref().unwrap_or_default());
     match args.format {
         Format::Pretty => {
-            let own = format!("pgherdctl {} (compatible with Patroni {})", crate::VERSION, crate::COMPATIBLE_VERSION);
+            let own = format!(
+                "pgherdctl {} (compatible with Patroni {})",
+                pgherd_cluster::VERSION,
+                pgherd_cluster::COMPATIBLE_VERSION
+            );
             let mut text = lines(own, &|member| match &member.error {
                 None => {
                     let program = member.program.as_deref().unwrap_or("agent of unknown version");
@@ -122,7 +126,11 @@ fn formatted(args: &VersionArgs, document: &Version, now: Timestamp) -> String {
             text
         }
         Format::Tsv if args.cluster.name.is_none() => {
-            format!("pgherdctl\tcompatible_with_patroni\n{}\t{}", crate::VERSION, crate::COMPATIBLE_VERSION)
+            format!(
+                "pgherdctl\tcompatible_with_patroni\n{}\t{}",
+                pgherd_cluster::VERSION,
+                pgherd_cluster::COMPATIBLE_VERSION
+            )
         }
         Format::Tsv => lines("member\tagent\tpostgresql\terror\tprogram\tstarted_at".to_owned(), &|member| {
             let (agent, postgres, error) = (text(&member.agent), text(&member.postgresql), text(&member.error));

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cluster::Lsn;
-use crate::ctl::answers::condition::{Condition, MoreFacts};
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
-use crate::ctl::args::time_span::time_limit;
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::gather::{self, operations, own_etcd, senders, survey};
-use crate::ctl::view::{MembersView, OperationState};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Completion, Features};
+use crate::args::time_span::time_limit;
+use crate::change::waiter::{Look, Waiter};
+use crate::gather::{self, operations, own_etcd, senders, survey};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::answers::condition::{Condition, MoreFacts};
+use pgherd_answers::view::{MembersView, OperationState};
+use pgherd_cluster::Lsn;
 
 /// Arguments of `wait`.
 #[derive(Clone, Debug, clap::Args)]

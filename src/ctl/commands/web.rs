@@ -6,16 +6,16 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::config::Secret;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
-use crate::ctl::gather::members_fallback;
-use crate::ctl::live::feed::{Feed, PERIOD, Stopwatch};
-use crate::ctl::live::{LiveCluster, Update};
-use crate::ctl::web::WebServer;
-use crate::ctl::web::access::Access;
-use crate::ctl::{Context, CtlError, Exit};
-use crate::io::secret_file;
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Completion, Features};
+use crate::gather::members_fallback;
+use crate::live::feed::{Feed, PERIOD, Stopwatch};
+use crate::live::{LiveCluster, Update};
+use crate::web::WebServer;
+use crate::web::access::Access;
+use crate::{Context, CtlError, Exit};
+use pgherd_config::Secret;
+use pgherd_io::secret_file;
 
 /// Arguments of `web`.
 #[derive(Clone, Debug, clap::Args)]

@@ -19,7 +19,7 @@ use clap_complete::engine::{ArgValueCompleter, complete};
 use super::args::features::{Completion, PgherdctlOnly};
 use super::ui::Ui;
 use super::{Cli, Personality};
-use crate::cluster::printable;
+use pgherd_cluster::printable;
 
 mod line;
 mod script;
@@ -165,7 +165,7 @@ fn completer(kind: Completion, lookup: &Arc<ValueLookup>) -> ArgValueCompleter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::args::features::all_commands;
+    use crate::args::features::all_commands;
 
     fn offline(line: &str) -> CompletionResult {
         completions("bash", line, BTreeMap::new(), Duration::from_millis(100))

@@ -2,7 +2,7 @@
 
 use clap_complete::Shell;
 
-use crate::ctl::Personality;
+use crate::Personality;
 
 use super::{BREAKS, FILES, SHELL};
 

@@ -7,17 +7,17 @@ use std::time::Duration;
 use clap::{ArgMatches, FromArgMatches};
 use serde_json::{Map, Value};
 
-use crate::cluster::{ClusterView, Member, Operation};
-use crate::config::{ignored, parameters};
-use crate::ctl::answers::condition::Condition;
-use crate::ctl::args::extended_args::{ExtendedArgs, override_global};
-use crate::ctl::args::features::{Completion, innermost};
-use crate::ctl::gather::operations;
-use crate::ctl::plan::switchover;
-use crate::ctl::render::Format;
-use crate::ctl::ui::Ui;
-use crate::ctl::view::{Groups, RoleFilter, cause, members as shown_members, parts};
-use crate::ctl::{Cli, Context, DcsFactory, GlobalArgs, Personality, settings};
+use crate::args::extended_args::{ExtendedArgs, override_global};
+use crate::args::features::{Completion, innermost};
+use crate::gather::operations;
+use crate::plan::switchover;
+use crate::ui::Ui;
+use crate::{Cli, Context, DcsFactory, GlobalArgs, Personality, settings};
+use pgherd_answers::answers::condition::Condition;
+use pgherd_answers::render::Format;
+use pgherd_answers::view::{Groups, RoleFilter, cause, members as shown_members, parts};
+use pgherd_cluster::{ClusterView, Member, Operation};
+use pgherd_config::{ignored, parameters};
 
 /// A value and a short description.
 type Candidate = (String, String);

@@ -1,14 +1,14 @@
 //! Connection settings of `pgherdctl query`: from the command line, and from the service file, environment and password
 //! file as in libpq (PostgreSQL manual, chapter "libpq - C Library").
 
-use crate::config::{Keepalive, Secret};
-use crate::postgres::client::auth_methods::AuthMethods;
-use crate::postgres::client::libpq::{self, ConnInfoError, Keywords, PasswordFile, PgEnvironment};
-use crate::postgres::client::tls::Tls;
-use crate::postgres::client::wire::{ChannelBindingMode, ConnectionTarget};
+use pgherd_config::{Keepalive, Secret};
+use pgherd_postgres::client::auth_methods::AuthMethods;
+use pgherd_postgres::client::libpq::{self, ConnInfoError, Keywords, PasswordFile, PgEnvironment};
+use pgherd_postgres::client::tls::Tls;
+use pgherd_postgres::client::wire::{ChannelBindingMode, ConnectionTarget};
 
-use crate::ctl::error::CtlError;
-use crate::ctl::exit::Exit;
+use crate::error::CtlError;
+use pgherd_answers::exit::Exit;
 
 /// libpq keywords that are sent to the server as startup parameters.
 const STARTUP_PARAMETERS: [&str; 4] = ["options", "timezone", "datestyle", "geqo"];
@@ -80,7 +80,7 @@ pub fn login(host: &str, port: u16, given: &LoginArgs, environment: &PgEnvironme
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::client::auth_methods::AuthMethod;
+    use pgherd_postgres::client::auth_methods::AuthMethod;
     use std::os::unix::fs::PermissionsExt;
 
     fn environment(pairs: &[(&str, &str)]) -> PgEnvironment {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::ctl::{Context, CtlError, settings};
+use crate::{Context, CtlError, settings};
 
 /// The settings of the superuser, and libpq's variables for them.
 const VARIABLES: [(&str, &str); 9] = [

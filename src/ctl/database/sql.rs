@@ -8,10 +8,10 @@ use postgres_protocol::message::frontend;
 use tokio::time::timeout;
 use tokio_postgres::fallible_iterator::FallibleIterator;
 
-use crate::postgres::client::wire::{ServerError, WireConnection, WireError, columns};
+use pgherd_postgres::client::wire::{ServerError, WireConnection, WireError, columns};
 
 use super::libpq::DatabaseLogin;
-use crate::ctl::render::psycopg::Value;
+use pgherd_answers::render::psycopg::Value;
 
 /// Time limit for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,16 +8,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::event::{changes, timelines};
-use crate::cluster::{ClusterView, Event, EventKind, Operations};
-use crate::dcs::{Dcs, DcsError};
+use pgherd_cluster::event::{changes, timelines};
+use pgherd_cluster::{ClusterView, Event, EventKind, Operations};
+use pgherd_dcs::{Dcs, DcsError};
 
 use super::member_events::MemberEvents;
-use crate::ctl::answers::events::{EventMerger, operation_events};
-use crate::ctl::change::waiter::Waiter;
-use crate::ctl::gather::member_cache::{CachedMember, MemberCache};
-use crate::ctl::view::Groups;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::change::waiter::Waiter;
+use crate::gather::member_cache::{CachedMember, MemberCache};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::answers::events::{EventMerger, operation_events};
+use pgherd_answers::view::Groups;
 
 /// The source of events that this program finds in the DCS itself; no member has this name.
 const DCS_SOURCE: &str = "";

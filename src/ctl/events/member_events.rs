@@ -6,15 +6,15 @@ use std::time::Duration;
 use futures::StreamExt;
 use tokio::time::Instant;
 
-use crate::api::{Client, HttpResponse};
-use crate::cluster::event::EventsHead;
-use crate::cluster::{Event, Member};
-use crate::io::clock::{Clock as _, SystemClock};
+use pgherd_api::{Client, HttpResponse};
+use pgherd_cluster::event::EventsHead;
+use pgherd_cluster::{Event, Member};
+use pgherd_io::clock::{Clock as _, SystemClock};
 
-use crate::ctl::answers::all_of;
-use crate::ctl::answers::events::clock_corrections;
-use crate::ctl::gather::member_cache::CachedMember;
-use crate::ctl::{Context, CtlError};
+use crate::gather::member_cache::CachedMember;
+use crate::{Context, CtlError};
+use pgherd_answers::answers::all_of;
+use pgherd_answers::answers::events::clock_corrections;
 
 /// Time limit for the response of a member. It may be half a megabyte.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);

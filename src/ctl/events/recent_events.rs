@@ -5,15 +5,15 @@ use std::collections::VecDeque;
 
 use tokio::sync::Mutex;
 
-use crate::cluster::event::{changes, timelines};
-use crate::cluster::{ClusterView, Event, Operations};
+use pgherd_cluster::event::{changes, timelines};
+use pgherd_cluster::{ClusterView, Event, Operations};
 
-use crate::ctl::Context;
-use crate::ctl::answers::events::operation_events;
-use crate::ctl::gather::operations;
-use crate::ctl::render::Format;
-use crate::ctl::render::events::EventLines;
-use crate::ctl::view::Groups;
+use crate::Context;
+use crate::gather::operations;
+use pgherd_answers::answers::events::operation_events;
+use pgherd_answers::render::Format;
+use pgherd_answers::render::events::EventLines;
+use pgherd_answers::view::Groups;
 
 /// Number of events that are shown.
 const SHOWN: usize = 5;
@@ -73,8 +73,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::Operation;
-    use crate::cluster::builder::ClusterBuilder;
+    use pgherd_cluster::Operation;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     #[test]
     fn the_last_changes_and_operations_are_shown() {

@@ -1,9 +1,9 @@
 //! Asks a member for the state of the backups.
 
-use crate::api::Client;
-use crate::cluster::ClusterView;
-use crate::cluster::backup::BackupState;
-use crate::ctl::view::find;
+use pgherd_answers::view::find;
+use pgherd_api::Client;
+use pgherd_cluster::ClusterView;
+use pgherd_cluster::backup::BackupState;
 
 /// The state of the backups, as the member reports it.
 pub(crate) async fn state(client: &Client, view: &ClusterView, member: &str) -> Result<BackupState, String> {

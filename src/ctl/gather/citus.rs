@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::cluster::ClusterView;
-use crate::cluster::citus::shards::DatabaseShards;
-use crate::cluster::citus::{COORDINATOR, GroupsReport};
-use crate::ctl::view::{Groups, groups_report};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{Groups, groups_report};
+use pgherd_cluster::ClusterView;
+use pgherd_cluster::citus::shards::DatabaseShards;
+use pgherd_cluster::citus::{COORDINATOR, GroupsReport};
 
 /// Time limit for the shards. The coordinator asks every worker for their sizes.
 const SHARDS_LIMIT: Duration = Duration::from_secs(90);

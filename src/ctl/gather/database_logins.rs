@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::api::Client;
-use crate::api::login::{DatabaseUser, LoginResult};
-use crate::cluster::{ClusterView, Member, MemberName};
-use crate::ctl::{Context, CtlError};
+use crate::{Context, CtlError};
+use pgherd_api::Client;
+use pgherd_api::login::{DatabaseUser, LoginResult};
+use pgherd_cluster::{ClusterView, Member, MemberName};
 
 /// Time limit for a member's login.
 const TIMEOUT: Duration = Duration::from_secs(2);

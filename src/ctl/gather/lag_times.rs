@@ -6,9 +6,9 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::time::timeout;
 
-use crate::cluster::Lag;
-use crate::ctl::Context;
-use crate::ctl::view::{MembersView, Row};
+use crate::Context;
+use pgherd_answers::view::{MembersView, Row};
+use pgherd_cluster::Lag;
 
 /// Time limit for all members together: `list` must not wait for one that is gone.
 const LIMIT: Duration = Duration::from_millis(300);

@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use super::member_cache::CachedMember;
-use crate::api::{ABSENT, Client};
-use crate::cluster::{ClusterView, MemberName};
+use pgherd_api::{ABSENT, Client};
+use pgherd_cluster::{ClusterView, MemberName};
 
 /// Returns when the leader last saw the member, or else when an earlier `list` on this computer did, in seconds since
 /// the epoch. The member may have failed earlier: a new leader counts from its promotion. `None`: the time is unknown.

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::cluster::Session;
-use crate::ctl::view::{self, Groups, MembersView};
-use crate::ctl::{Context, CtlError};
-use crate::dcs::SessionLifetime;
+use crate::{Context, CtlError};
+use pgherd_answers::view::{self, Groups, MembersView};
+use pgherd_cluster::Session;
+use pgherd_dcs::SessionLifetime;
 
 use super::silent;
 

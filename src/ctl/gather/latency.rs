@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::api::gateway::{DcsLatency, DcsRead};
-use crate::ctl::view::Groups;
-use crate::ctl::{Context, CtlError};
-use crate::dcs::latency;
+use crate::{Context, CtlError};
+use pgherd_answers::view::Groups;
+use pgherd_api::gateway::{DcsLatency, DcsRead};
+use pgherd_dcs::latency;
 
 /// Returns the sorted durations of up to `samples` reads, and of as many conditional writes.
 pub(crate) async fn measure(

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::api::gateway::LoginsAnswer;
-use crate::api::{Client, HttpResponse};
-use crate::cluster::ClusterView;
-use crate::ctl::{CtlError, Exit};
+use crate::{CtlError, Exit};
+use pgherd_api::gateway::LoginsAnswer;
+use pgherd_api::{Client, HttpResponse};
+use pgherd_cluster::ClusterView;
 
 /// Time limit for the answer of a member, which asks the DCS for it.
 pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(10);

@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::MemberName;
-use crate::config::{DcsConfig, OperatorConfig};
-use crate::ctl::view::{KnownFrom, MembersView, MissingMember, Part, Row};
+use pgherd_answers::view::{KnownFrom, MembersView, MissingMember, Part, Row};
+use pgherd_cluster::MemberName;
+use pgherd_config::{DcsConfig, OperatorConfig};
 
 /// A member with its addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,12 +2,12 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::api::NodeStatus;
-use crate::cluster::member::CONNECTING_SINCE;
-use crate::cluster::tags::is_truthy;
-use crate::cluster::{ClusterView, ConfigKey, FailoverKey, LeaderKey, Lsn, Member, Role, Version};
-use crate::config::address::join_host_port;
-use crate::ctl::view::ShownRole;
+use pgherd_answers::view::ShownRole;
+use pgherd_api::NodeStatus;
+use pgherd_cluster::member::CONNECTING_SINCE;
+use pgherd_cluster::tags::is_truthy;
+use pgherd_cluster::{ClusterView, ConfigKey, FailoverKey, LeaderKey, Lsn, Member, Role, Version};
+use pgherd_config::address::join_host_port;
 
 /// A member to ask.
 #[derive(Clone, Debug)]

@@ -10,13 +10,13 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::Value;
 
-use crate::api::Client;
-use crate::cluster::member::parse_conn_url;
-use crate::cluster::{ClusterView, Lag};
-use crate::config::address::{join_host_port, split_host_port};
-use crate::ctl::view::{self, Groups, MembersView, NO_ANSWER, Part, ViewSource};
-use crate::ctl::{Context, CtlError, ErrorKind, Exit};
-use crate::etcd::OwnEtcd;
+use crate::{Context, CtlError, ErrorKind, Exit};
+use pgherd_answers::view::{self, Groups, MembersView, NO_ANSWER, Part, ViewSource};
+use pgherd_api::Client;
+use pgherd_cluster::member::parse_conn_url;
+use pgherd_cluster::{ClusterView, Lag};
+use pgherd_config::address::{join_host_port, split_host_port};
+use pgherd_etcd::OwnEtcd;
 
 use super::member_cache::{CachedMember, MemberCache};
 use super::member_responses::{FallbackTarget, MemberResponse, drop_outdated_lists, keys, leading_role};
@@ -129,7 +129,7 @@ pub(crate) async fn from_members(context: &Context<'_>, cluster: &str, groups: G
 /// Whether the DCS does not answer, or none is configured and `--member-url` was given instead.
 fn is_dcs_unreachable(error: &CtlError, context: &Context<'_>) -> bool {
     let is_missing =
-        context.settings.dcs == crate::config::DcsConfig::Missing && !context.extended.member_urls.is_empty();
+        context.settings.dcs == pgherd_config::DcsConfig::Missing && !context.extended.member_urls.is_empty();
     error.kind == ErrorKind::Failed(Exit::Unreachable) || is_missing
 }
 
@@ -273,8 +273,8 @@ fn part(group: i64, answers: &[&MemberResponse]) -> Part {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::NodeStatus;
-    use crate::cluster::Lsn;
+    use pgherd_api::NodeStatus;
+    use pgherd_cluster::Lsn;
     use serde_json::json;
 
     fn answer(name: &str, status: Option<Value>, cluster: Option<Value>) -> MemberResponse {

@@ -1,9 +1,9 @@
 //! Reads clusters for commands that show them: from the DCS, or from the members if the DCS does not answer.
 
-use crate::cluster::ClusterView;
+use pgherd_cluster::ClusterView;
 
-use super::view::{self, Groups, MembersView, ViewSource};
 use super::{Context, CtlError};
+use pgherd_answers::view::{self, Groups, MembersView, ViewSource};
 
 pub(super) mod backups;
 pub(super) mod citus;

@@ -7,13 +7,13 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 
-use crate::api::Client;
-use crate::cluster::operations::running::{Run, RunState, Runs};
-use crate::cluster::upgrade::UpgradeState;
-use crate::cluster::{ClusterView, MemberName, Operation, Operations};
-use crate::ctl::view::{Groups, MemberReports, OperationStatus, find, is_backup_work, operation_status, with_runs};
-use crate::ctl::{Context, CtlError, Exit};
-use crate::dcs::DcsError;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{Groups, MemberReports, OperationStatus, find, is_backup_work, operation_status, with_runs};
+use pgherd_api::Client;
+use pgherd_cluster::operations::running::{Run, RunState, Runs};
+use pgherd_cluster::upgrade::UpgradeState;
+use pgherd_cluster::{ClusterView, MemberName, Operation, Operations};
+use pgherd_dcs::DcsError;
 
 use super::{backups, survey};
 
@@ -158,7 +158,7 @@ fn open<'a>(operations: &[&'a Operation], is_wanted: fn(&str) -> bool) -> impl I
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     #[test]
     fn a_member_is_asked_once_for_all_its_restarts() {

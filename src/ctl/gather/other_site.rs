@@ -5,24 +5,24 @@ use std::time::Duration;
 
 use futures::future::select_ok;
 
-use crate::cluster::sites::SiteRecord;
-use crate::cluster::sites::contact::{SITE_PATH, SiteState};
-use crate::cluster::{ClusterView, Member};
-use crate::ctl::through_members::ThroughMembers;
-use crate::ctl::{Context, CtlError, Exit};
-use crate::dcs::Dcs as _;
+use crate::through_members::ThroughMembers;
+use crate::{Context, CtlError, Exit};
+use pgherd_cluster::sites::SiteRecord;
+use pgherd_cluster::sites::contact::{SITE_PATH, SiteState};
+use pgherd_cluster::{ClusterView, Member};
+use pgherd_dcs::Dcs as _;
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
 /// The keys of another cluster, and the way to them.
-pub(in crate::ctl) struct FarCluster {
+pub(crate) struct FarCluster {
     pub dcs: ThroughMembers,
     pub view: Arc<ClusterView>,
 }
 
 impl FarCluster {
     /// Asks all of these REST APIs, and takes the first answer.
-    pub(in crate::ctl) async fn at(context: &Context<'_>, site: &str, urls: Vec<String>) -> Result<Self, CtlError> {
+    pub(crate) async fn at(context: &Context<'_>, site: &str, urls: Vec<String>) -> Result<Self, CtlError> {
         let (client, failed) = (context.api(ANSWER_LIMIT)?, format!("site {site} cannot be read"));
         if urls.is_empty() {
             return Err(CtlError::new(failed).because("none of its members is known"));
@@ -36,14 +36,14 @@ impl FarCluster {
     }
 
     /// The other site of this record.
-    pub(in crate::ctl) async fn of(context: &Context<'_>, record: &SiteRecord) -> Result<Self, CtlError> {
+    pub(crate) async fn of(context: &Context<'_>, record: &SiteRecord) -> Result<Self, CtlError> {
         let urls = record.other.members.values().map(|addresses| addresses.api_url.clone());
         Self::at(context, &record.other.name, urls.collect()).await
     }
 }
 
 /// What a member knows of the two sites; `None`: its cluster has only one.
-pub(in crate::ctl) async fn state_of(context: &Context<'_>, member: &Member) -> Result<Option<SiteState>, CtlError> {
+pub(crate) async fn state_of(context: &Context<'_>, member: &Member) -> Result<Option<SiteState>, CtlError> {
     let failed = || CtlError::new(format!("{} cannot be asked about the sites", member.name));
     let answer = context.api(ANSWER_LIMIT)?.get_guarded(member.api_url().unwrap_or_default(), SITE_PATH).await;
     let answer =

@@ -1,12 +1,12 @@
 //! Asks the etcd servers that the hosts of the cluster run. That needs no majority of them.
 
-use crate::api::gateway::{DcsRead, EtcdHosts};
-use crate::cluster::etcd_state::EtcdState;
-use crate::ctl::through_members::ThroughMembers;
-use crate::ctl::view::{KnownFrom, MembersView};
-use crate::ctl::{Context, CtlError};
-use crate::etcd::OwnEtcd;
-use crate::io::failure::chain;
+use crate::through_members::ThroughMembers;
+use crate::{Context, CtlError};
+use pgherd_answers::view::{KnownFrom, MembersView};
+use pgherd_api::gateway::{DcsRead, EtcdHosts};
+use pgherd_cluster::etcd_state::EtcdState;
+use pgherd_etcd::OwnEtcd;
+use pgherd_io::failure::chain;
 
 /// The cluster's own etcd, for a command on one of its hosts or with a login.
 pub(crate) enum EtcdAccess {

@@ -1,7 +1,7 @@
 //! Finds out who has requested the maintenance mode of a cluster.
 
-use crate::ctl::Context;
-use crate::ctl::view::{Groups, MembersView, pause_origin};
+use crate::Context;
+use pgherd_answers::view::{Groups, MembersView, pause_origin};
 
 /// Reads the operations of clusters in maintenance mode. Other clusters need no request. After the first error, the
 /// rest stays unknown, so that many clusters do not wait for a DCS that has stopped answering.

@@ -8,9 +8,9 @@ use futures::future::join_all;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::api::Client;
-use crate::ctl::Context;
-use crate::ctl::view::{MembersView, Part, Row, Sender};
+use crate::Context;
+use pgherd_answers::view::{MembersView, Part, Row, Sender};
+use pgherd_api::Client;
 
 /// Time limit for all upstreams together: `list` must not wait for one that is gone.
 const LIMIT: Duration = Duration::from_secs(1);

@@ -5,11 +5,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::api::Client;
-use crate::api::server_health::ServerHealth;
-use crate::cluster::{ClusterView, Member};
-use crate::ctl::view::{ServerReport, ServerReports, Survey};
-use crate::ctl::{Context, CtlError};
+use crate::{Context, CtlError};
+use pgherd_answers::view::{ServerReport, ServerReports, Survey};
+use pgherd_api::Client;
+use pgherd_api::server_health::ServerHealth;
+use pgherd_cluster::{ClusterView, Member};
 
 /// Time limit for the response of a member, which asks its PostgreSQL and its disk.
 const TIMEOUT: Duration = Duration::from_secs(6);

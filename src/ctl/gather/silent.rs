@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::api::ClientError;
-use crate::ctl::Context;
-use crate::ctl::view::{MembersView, NO_ANSWER, Row};
+use crate::Context;
+use pgherd_answers::view::{MembersView, NO_ANSWER, Row};
+use pgherd_api::ClientError;
 
 /// Time limit for all members together. A member that answers does so much sooner.
 const LIMIT: Duration = Duration::from_secs(1);

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::api::{ClientError, NodeStatus};
-use crate::cluster::etcd_state::EtcdState;
-use crate::ctl::view::{Groups, Survey, counted};
-use crate::ctl::{Context, CtlError};
+use crate::{Context, CtlError};
+use pgherd_answers::view::{Groups, Survey, counted};
+use pgherd_api::{ClientError, NodeStatus};
+use pgherd_cluster::etcd_state::EtcdState;
 
 /// Time limit for the response of a member.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,7 +41,7 @@ pub(crate) async fn ask(context: &Context<'_>, members: Vec<(String, String)>) -
 /// Reads a cluster and requests the status of its members.
 pub(crate) async fn survey(context: &Context<'_>, cluster: &str, groups: Groups) -> Result<Survey, CtlError> {
     let view = context.load_known(cluster, groups).await?;
-    let address = |member: &crate::cluster::Member| Some((member.name.to_string(), member.api_url()?.to_owned()));
+    let address = |member: &pgherd_cluster::Member| Some((member.name.to_string(), member.api_url()?.to_owned()));
     let replies = ask(context, view.members.iter().filter_map(address).collect()).await?;
     let replies = replies.into_iter();
     let statuses = replies.map(|reply| (reply.member.as_str().into(), reply.status.map_err(|error| error.to_string())));

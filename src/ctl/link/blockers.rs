@@ -12,9 +12,9 @@ use super::Link;
 use super::pgoutput::{SentChange, SentRow, first_transaction};
 use super::rows::RowValues;
 use super::tables::LinkTable;
-use crate::cluster::link::LinkSide;
-use crate::ctl::CtlError;
-use crate::io::random;
+use crate::CtlError;
+use pgherd_cluster::link::LinkSide;
+use pgherd_io::random;
 
 /// The most bytes of a transaction that are searched.
 const MAX_BYTES: usize = 16 << 20;

@@ -13,11 +13,11 @@ use tokio::time::Instant;
 use super::Link;
 use super::database::LinkDatabase;
 use super::tables::{LinkTable, LinkTables};
-use crate::cluster::copying::CopyProgress;
-use crate::cluster::link::LinkSide::{self, Source, Target};
-use crate::ctl::documents::{LinkComparison, RowDifference, TableDifference};
-use crate::ctl::view::copied;
-use crate::ctl::{CtlError, Exit};
+use crate::{CtlError, Exit};
+use pgherd_answers::documents::{LinkComparison, RowDifference, TableDifference};
+use pgherd_answers::view::copied;
+use pgherd_cluster::copying::CopyProgress;
+use pgherd_cluster::link::LinkSide::{self, Source, Target};
 
 /// The most buckets of a table, and the bytes of a smaller table for each.
 const MAX_BUCKETS: u64 = 16_384;
@@ -238,7 +238,7 @@ impl Link<'_> {
 }
 
 /// Runs `link compare`.
-pub(in crate::ctl) async fn run(link: &Link<'_>) -> Result<(LinkComparison, Exit), CtlError> {
+pub(crate) async fn run(link: &Link<'_>) -> Result<(LinkComparison, Exit), CtlError> {
     let publishers = link.streaming().await?;
     let (basis, tables) = (link.basis().await?, link.both_tables().await?);
     let pairs = link.pairs(&tables, &publishers).await?;

@@ -13,18 +13,18 @@ use super::roles::{RoleItem, RolePlan};
 use super::status::some_of;
 use super::tables::{LinkTables, oids, uncarried};
 use super::{Link, TargetCluster, cancellable};
-use crate::cluster::link::LinkPhase;
-use crate::cluster::link::LinkSide::{self, Source, Target};
-use crate::cluster::operations::order::Order;
-use crate::config::backup::shell_quote;
-use crate::ctl::change::own_run::PhaseError;
-use crate::ctl::view::{bytes, counted};
-use crate::ctl::{CtlError, Exit};
-use crate::io::random;
-use crate::operations::link::LinkPorts;
-use crate::operations::link::copy::{CopyPhase, CopySeen, TableCopy};
-use crate::operations::link::turns::TurnStore as _;
-use crate::operations::record::RunRecord;
+use crate::change::own_run::PhaseError;
+use crate::{CtlError, Exit};
+use pgherd_answers::view::{bytes, counted};
+use pgherd_cluster::link::LinkPhase;
+use pgherd_cluster::link::LinkSide::{self, Source, Target};
+use pgherd_cluster::operations::order::Order;
+use pgherd_config::backup::shell_quote;
+use pgherd_io::random;
+use pgherd_operations::link::LinkPorts;
+use pgherd_operations::link::copy::{CopyPhase, CopySeen, TableCopy};
+use pgherd_operations::link::turns::TurnStore as _;
+use pgherd_operations::record::RunRecord;
 
 /// After that many failed attempts to copy a table, the command stops waiting. A failover costs fewer.
 const MAX_FAILURES: u64 = 10;
@@ -382,7 +382,7 @@ async fn new_link<'a>(target: &'a TargetCluster<'a>, dbname: &str, given: &Sourc
 }
 
 /// Runs `link create`.
-pub(in crate::ctl) async fn create<'a>(
+pub(crate) async fn create<'a>(
     target: &'a TargetCluster<'a>,
     dbname: &str,
     args: &CopyArgs,
@@ -414,7 +414,7 @@ pub(in crate::ctl) async fn create<'a>(
 }
 
 /// Runs `link refresh`. `is_fast`: `None` leaves that as it is.
-pub(in crate::ctl) async fn refresh(link: &Link<'_>, args: &CopyArgs, is_fast: Option<bool>) -> Result<Exit, CtlError> {
+pub(crate) async fn refresh(link: &Link<'_>, args: &CopyArgs, is_fast: Option<bool>) -> Result<Exit, CtlError> {
     let publishers = link.streaming().await?;
     link.check_names(&publishers, &args.exclude).await?;
     take_options(link, args);

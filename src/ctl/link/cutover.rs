@@ -11,22 +11,22 @@ use super::ends::{self, SourceArgs};
 use super::obstacles::LinkObstacle;
 use super::record::{self, FORCED_TURN, Reopening, Risk, SideRecord};
 use super::{Link, cancellable};
-use crate::cluster::as_ms;
-use crate::cluster::link::LinkSide::{self, Source, Target};
-use crate::cluster::link::{LinkPhase, LinkTurn, object_name};
-use crate::cluster::operations::order::Order;
-use crate::config::backup::CommandTemplate;
-use crate::ctl::change::claims;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::own_run::PhaseError;
-use crate::ctl::change::pooler::{PoolerArgs, Poolers};
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::view::counted;
-use crate::ctl::{CtlError, Exit};
-use crate::operations::link::LinkPorts;
-use crate::operations::link::cutover::{Cutover, CutoverPhase, CutoverSeen};
-use crate::operations::link::turns::{self, TurnStore as _};
-use crate::operations::record::RunRecord;
+use crate::change::claims;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::own_run::PhaseError;
+use crate::change::pooler::{PoolerArgs, Poolers};
+use crate::change::waiter::{Look, Waiter};
+use crate::{CtlError, Exit};
+use pgherd_answers::view::counted;
+use pgherd_cluster::as_ms;
+use pgherd_cluster::link::LinkSide::{self, Source, Target};
+use pgherd_cluster::link::{LinkPhase, LinkTurn, object_name};
+use pgherd_cluster::operations::order::Order;
+use pgherd_config::backup::CommandTemplate;
+use pgherd_operations::link::LinkPorts;
+use pgherd_operations::link::cutover::{Cutover, CutoverPhase, CutoverSeen};
+use pgherd_operations::link::turns::{self, TurnStore as _};
+use pgherd_operations::record::RunRecord;
 
 /// The largest lag with which the writer is closed, and how long the command waits for it.
 const MAX_LAG: Duration = Duration::from_secs(1);
@@ -298,7 +298,7 @@ async fn run_then(words: &[String]) -> Result<(), String> {
 }
 
 /// Runs `link cutover`.
-pub(in crate::ctl) async fn run<'a>(link: &'a Link<'a>, options: &'a CutoverOptions) -> Result<Exit, CtlError> {
+pub(crate) async fn run<'a>(link: &'a Link<'a>, options: &'a CutoverOptions) -> Result<Exit, CtlError> {
     let (session, turn, to) = (link.session, link.pair.read().await?, if options.back { Source } else { Target });
     if link.settings().is_both_ways {
         let next = format!("send all clients to one side; then: {}", link.command("drop"));
@@ -360,7 +360,7 @@ pub(in crate::ctl) async fn run<'a>(link: &'a Link<'a>, options: &'a CutoverOpti
 }
 
 /// Runs `link cutover --back --force`: opens the source without the target, which ends the link.
-pub(in crate::ctl) async fn force_back(
+pub(crate) async fn force_back(
     session: &ClusterSession<'_>,
     dbname: &str,
     options: &CutoverOptions,

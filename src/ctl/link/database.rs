@@ -8,10 +8,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use crate::ctl::database::libpq::{self, DatabaseLogin, LoginArgs};
-use crate::ctl::database::sql::{QUIET_SESSION, QueryConnection, SqlError, SqlOutput};
-use crate::ctl::{CtlError, Exit};
-use crate::postgres::client::libpq::PgEnvironment;
+use crate::database::libpq::{self, DatabaseLogin, LoginArgs};
+use crate::database::sql::{QUIET_SESSION, QueryConnection, SqlError, SqlOutput};
+use crate::{CtlError, Exit};
+use pgherd_postgres::client::libpq::PgEnvironment;
 
 /// The `application_name` of these connections.
 pub(super) const APPLICATION: &str = "pgherdctl link";

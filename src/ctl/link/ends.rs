@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use super::database::{DatabaseAddress, LinkDatabase};
-use crate::cluster::{ClusterView, Member};
-use crate::config::backup::shell_quote;
-use crate::config::{Dynamic, merge};
-use crate::ctl::args::features::Completion;
-use crate::ctl::database::member_login::member_login;
-use crate::ctl::view::{Groups, is_plain_host};
-use crate::ctl::{Context, CtlError, Exit};
-use crate::io::secret_file;
-use crate::postgres::client::dsn;
-use crate::postgres::client::libpq::{self, Keywords, PasswordFile, PgEnvironment};
+use crate::args::features::Completion;
+use crate::database::member_login::member_login;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{Groups, is_plain_host};
+use pgherd_cluster::{ClusterView, Member};
+use pgherd_config::backup::shell_quote;
+use pgherd_config::{Dynamic, merge};
+use pgherd_io::secret_file;
+use pgherd_postgres::client::dsn;
+use pgherd_postgres::client::libpq::{self, Keywords, PasswordFile, PgEnvironment};
 
 const DEFAULT_PORT: &str = "5432";
 

@@ -10,11 +10,11 @@ use super::Link;
 use super::database::{LinkDatabase, described, filled, text_array};
 use super::record::Risk;
 use super::tables::{LinkTables, oids, relations};
-use crate::cluster::link::LinkSide::{self, Source, Target};
-use crate::config::backup::shell_quote;
-use crate::ctl::CtlError;
-use crate::ctl::view::{counted, server_version};
-use crate::postgres::queries::USER_CODE;
+use crate::CtlError;
+use pgherd_answers::view::{counted, server_version};
+use pgherd_cluster::link::LinkSide::{self, Source, Target};
+use pgherd_config::backup::shell_quote;
+use pgherd_postgres::queries::USER_CODE;
 
 /// The oldest major version of a side.
 const OLDEST: u32 = 13;

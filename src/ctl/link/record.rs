@@ -6,10 +6,10 @@ use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
 
 use super::database::{DatabaseAddress, LinkDatabase, filled, json_literal};
-use crate::cluster::link::{LinkSide, LinkTurn};
-use crate::ctl::CtlError;
-use crate::operations::link::turns::{self, TurnStore};
-use crate::postgres::client::libpq::Keywords;
+use crate::CtlError;
+use pgherd_cluster::link::{LinkSide, LinkTurn};
+use pgherd_operations::link::turns::{self, TurnStore};
+use pgherd_postgres::client::libpq::Keywords;
 
 /// The turn of a source that was opened without the target. No later order passes it.
 pub(super) const FORCED_TURN: u64 = i64::MAX.unsigned_abs();

@@ -5,10 +5,10 @@ use postgres_protocol::escape::escape_identifier;
 use super::Link;
 use super::database::described;
 use super::record::{FORCED_TURN, SideRecord};
-use crate::cluster::link::LinkSide::{self, Source, Target};
-use crate::cluster::link::{LinkPhase, LinkTurn};
-use crate::ctl::{CtlError, Exit};
-use crate::operations::link::turns::TurnStore as _;
+use crate::{CtlError, Exit};
+use pgherd_cluster::link::LinkSide::{self, Source, Target};
+use pgherd_cluster::link::{LinkPhase, LinkTurn};
+use pgherd_operations::link::turns::TurnStore as _;
 
 impl Link<'_> {
     /// The statements that remove the link with this `name` from its source.
@@ -57,7 +57,7 @@ impl Link<'_> {
 }
 
 /// Runs `link drop`. The target's state goes last, so that the command can be repeated.
-pub(in crate::ctl) async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, CtlError> {
+pub(crate) async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, CtlError> {
     let (turn, session, source) = (link.pair.read().await?, link.session, link.label(Source));
     let found = link.source_record().await.map(|found| found.filter(|side| side.id == link.pair.id));
     let publishers = link.publishers(&turn);

@@ -15,16 +15,16 @@ use super::record::{KeptRow, LinkSecrets};
 use super::rows::RowValues;
 use super::tables::{LinkTable, LinkTables, oids};
 use super::{Link, cancellable};
-use crate::cluster::link::LinkSide;
-use crate::cluster::operations::order::Order;
-use crate::ctl::change::own_run::PhaseError;
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::view::counted;
-use crate::ctl::{CtlError, Exit};
-use crate::io::files;
-use crate::operations::link::LinkPorts;
-use crate::operations::link::repair::{RepairPhase, RowRepair};
-use crate::operations::record::RunRecord;
+use crate::change::own_run::PhaseError;
+use crate::change::waiter::{Look, Waiter};
+use crate::{CtlError, Exit};
+use pgherd_answers::view::counted;
+use pgherd_cluster::link::LinkSide;
+use pgherd_cluster::operations::order::Order;
+use pgherd_io::files;
+use pgherd_operations::link::LinkPorts;
+use pgherd_operations::link::repair::{RepairPhase, RowRepair};
+use pgherd_operations::record::RunRecord;
 
 /// The rows that are held in memory at once.
 const BATCH: usize = 500;
@@ -233,7 +233,7 @@ impl LinkPorts<RepairPhase, bool> for Repairing<'_> {
 }
 
 /// Runs `link repair`.
-pub(in crate::ctl) async fn run(link: &Link<'_>, keep: &str, save: Option<&Path>) -> Result<Exit, CtlError> {
+pub(crate) async fn run(link: &Link<'_>, keep: &str, save: Option<&Path>) -> Result<Exit, CtlError> {
     let publishers = link.streaming().await?;
     let Some(keep) = publishers.iter().copied().find(|side| link.label(*side) == keep) else {
         let error = CtlError::usage(format!("--keep: {keep} is no side of the link that accepts writes"));

@@ -7,8 +7,8 @@ use super::Link;
 use super::database::{filled, text_array};
 use super::obstacles::{LinkObstacle, SUPERUSERS};
 use super::record::Risk;
-use crate::cluster::link::LinkSide::{Source, Target};
-use crate::ctl::CtlError;
+use crate::CtlError;
+use pgherd_cluster::link::LinkSide::{Source, Target};
 
 /// The roles that reach beyond a database, with their members.
 const SPECIAL: &str = "SELECT rolname::text FROM pg_roles r WHERE EXISTS (SELECT FROM pg_roles s \

@@ -6,8 +6,8 @@ use serde::de::DeserializeOwned;
 
 use super::database::{LinkDatabase, json_literal, listed, text_array};
 use super::tables::{LinkColumn, LinkTable};
-use crate::cluster::link::object_name;
-use crate::ctl::CtlError;
+use crate::CtlError;
+use pgherd_cluster::link::object_name;
 
 /// The values of a row as text, in the order of [`LinkTable::columns`].
 pub(super) type RowValues = Vec<Option<String>>;

@@ -14,13 +14,13 @@ use super::obstacles::LinkObstacle;
 use super::record::{LIMIT, Risk, side_objects};
 use super::roles::{RoleItem, RolePlan};
 use super::tables::relations;
-use crate::cluster::link::LinkSide::{self, Source, Target};
-use crate::cluster::link::{LinkPhase, LinkTurn};
-use crate::ctl::CtlError;
-use crate::operations::link::turns::TurnStore as _;
-use crate::postgres::client::pgpass::escape_value;
-use crate::postgres::queries::CREATE_DATABASE;
-use crate::postgres::version_paths;
+use crate::CtlError;
+use pgherd_cluster::link::LinkSide::{self, Source, Target};
+use pgherd_cluster::link::{LinkPhase, LinkTurn};
+use pgherd_operations::link::turns::TurnStore as _;
+use pgherd_postgres::client::pgpass::escape_value;
+use pgherd_postgres::queries::CREATE_DATABASE;
+use pgherd_postgres::version_paths;
 
 /// Undoes `without_code.sql`.
 const WITH_CODE: &str = "DROP EVENT TRIGGER pgherd_link; ALTER TABLE pgherd_link.functions ADD PRIMARY KEY (id); \

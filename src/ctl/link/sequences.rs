@@ -10,8 +10,8 @@ use super::database::{LinkDatabase, filled, json_literal};
 use super::obstacles::LinkObstacle;
 use super::record::{Risk, fence};
 use super::tables::{self, relations};
-use crate::cluster::link::LinkSide::{self, Source, Target};
-use crate::ctl::CtlError;
+use crate::CtlError;
+use pgherd_cluster::link::LinkSide::{self, Source, Target};
 
 /// `pg_sequence_last_value` is much faster than a query, but hides the value of a sequence that was not used yet.
 const VALUES: &str = "SELECT nspname AS schema, relname AS name, seqincrement AS increment, last IS NOT NULL AS is_called, \

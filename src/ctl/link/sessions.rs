@@ -6,9 +6,9 @@ use super::Link;
 use super::database::{APPLICATION, text_array};
 use super::obstacles::LinkObstacle;
 use super::record::Risk;
-use crate::cluster::link::LinkSide;
-use crate::ctl::CtlError;
-use crate::ctl::change::waiter::{Look, Waiter};
+use crate::CtlError;
+use crate::change::waiter::{Look, Waiter};
+use pgherd_cluster::link::LinkSide;
 
 /// The end of a query for the other sessions. Another role than a superuser may not see their `backend_type`.
 const SESSIONS: &str = "FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid WHERE datname = current_database() \

@@ -11,13 +11,13 @@ use super::ends::SourceArgs;
 use super::record::SideRecord;
 use super::tables::{LinkTables, relations, shown_name, uncarried};
 use super::{Link, TargetCluster};
-use crate::cluster::link::LinkSide::{self, Source, Target};
-use crate::cluster::link::{LinkPhase, LinkTurn};
-use crate::config::backup::shell_quote;
-use crate::ctl::documents::{LinkEntry, LinkList, LinkRemark, LinkSideEntry, LinkStateWord};
-use crate::ctl::view::bytes;
-use crate::ctl::{CtlError, Exit};
-use crate::operations::link::turns::TurnStore as _;
+use crate::{CtlError, Exit};
+use pgherd_answers::documents::{LinkEntry, LinkList, LinkRemark, LinkSideEntry, LinkStateWord};
+use pgherd_answers::view::bytes;
+use pgherd_cluster::link::LinkSide::{self, Source, Target};
+use pgherd_cluster::link::{LinkPhase, LinkTurn};
+use pgherd_config::backup::shell_quote;
+use pgherd_operations::link::turns::TurnStore as _;
 
 /// How long a mark may take before the cause is looked for.
 const MARK_LIMIT: Duration = Duration::from_secs(2);
@@ -276,7 +276,7 @@ impl Link<'_> {
 }
 
 /// Runs `link list`.
-pub(in crate::ctl) async fn list<'a>(target: &'a TargetCluster<'a>) -> Result<(LinkList, Exit), CtlError> {
+pub(crate) async fn list<'a>(target: &'a TargetCluster<'a>) -> Result<(LinkList, Exit), CtlError> {
     let mut list = LinkList { cluster: target.end.name.clone(), links: Vec::new(), remarks: Vec::new() };
     let mut unread = Vec::new();
     // The limit of a database whose drop was interrupted is -2.

@@ -11,12 +11,12 @@ use tokio::time::{Instant, timeout};
 use super::Link;
 use super::database::listed;
 use super::tables::{LinkTable, oids, shown_name};
-use crate::cluster::link::LinkSide;
-use crate::config::Keepalive;
-use crate::ctl::CtlError;
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::postgres::client::libpq::Keywords;
-use crate::postgres::client::pgpass::escape_value;
+use crate::CtlError;
+use crate::change::waiter::{Look, Waiter};
+use pgherd_cluster::link::LinkSide;
+use pgherd_config::Keepalive;
+use pgherd_postgres::client::libpq::Keywords;
+use pgherd_postgres::client::pgpass::escape_value;
 
 /// From this version on, standbys synchronise slots that have the option `failover`.
 pub(super) const SYNCHRONISES_SLOTS: u32 = 170_000;

@@ -6,12 +6,12 @@ use super::Link;
 use super::ends::ClusterEnd;
 use super::obstacles::LinkObstacle;
 use super::stream::SYNCHRONISES_SLOTS;
-use crate::api::server_health::LogicalSlot;
-use crate::cluster::Member;
-use crate::cluster::link::LinkSide;
-use crate::ctl::CtlError;
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::gather::server_health;
+use crate::CtlError;
+use crate::change::waiter::{Look, Waiter};
+use crate::gather::server_health;
+use pgherd_api::server_health::LogicalSlot;
+use pgherd_cluster::Member;
+use pgherd_cluster::link::LinkSide;
 
 /// How long a new slot may take to reach the standbys. They look for one at least every 30 s.
 const SLOT_LIMIT: Duration = Duration::from_secs(120);

@@ -7,8 +7,8 @@ use serde::Deserialize;
 
 use super::Link;
 use super::database::{LinkDatabase, filled, listed};
-use crate::cluster::link::LinkSide;
-use crate::ctl::CtlError;
+use crate::CtlError;
+use pgherd_cluster::link::LinkSide;
 
 /// A query for the rows of `pg_class` that belong to applications, with `nspname`.
 pub(super) fn relations() -> String {

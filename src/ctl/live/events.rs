@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use crate::cluster::{Event, LeaderChange, Operation};
-use crate::ctl::documents::Severity;
-use crate::ctl::view::{bytes, counted};
+use pgherd_answers::documents::Severity;
+use pgherd_answers::view::{bytes, counted};
+use pgherd_cluster::{Event, LeaderChange, Operation};
 
 /// An event as it is shown.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -12,16 +12,16 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Instants, Update};
-use crate::api::Client;
-use crate::cluster::event::{Event, EventKind};
-use crate::cluster::{ClusterView, MemberName};
-use crate::ctl::change::waiter::Waiter;
-use crate::ctl::context::DCS_CALL_TIMEOUT;
-use crate::ctl::events::member_events::MemberEvents;
-use crate::ctl::view::Groups;
-use crate::ctl::{Context, CtlError, Ui};
-use crate::dcs::{Dcs, DcsError};
-use crate::io::spawn;
+use crate::change::waiter::Waiter;
+use crate::context::DCS_CALL_TIMEOUT;
+use crate::events::member_events::MemberEvents;
+use crate::{Context, CtlError, Ui};
+use pgherd_answers::view::Groups;
+use pgherd_api::Client;
+use pgherd_cluster::event::{Event, EventKind};
+use pgherd_cluster::{ClusterView, MemberName};
+use pgherd_dcs::{Dcs, DcsError};
+use pgherd_io::spawn;
 
 /// The time between two requests to each member.
 pub(crate) const PERIOD: Duration = Duration::from_secs(2);

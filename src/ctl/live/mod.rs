@@ -10,16 +10,16 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::answers::forecast::forecast;
-use super::documents::Forecast;
-use super::render::answers::{self, UNTIL_YOU_ACT};
-use super::render::tree::{TreeNode, tree};
-use super::view::{self, Groups, MembersView, NO_ANSWER, Row, ShownRole, Survey};
-use crate::api::NodeStatus;
-use crate::cluster::event::{self, Event, EventKind};
-use crate::cluster::{ClusterView, Lag, LeaderChange, Lsn, MemberName, MemberReport, Operations};
 pub(crate) use events::LiveEvent;
 use history::TimeSeries;
+use pgherd_answers::answers::forecast::forecast;
+use pgherd_answers::documents::Forecast;
+use pgherd_answers::render::answers::{self, UNTIL_YOU_ACT};
+use pgherd_answers::render::tree::{TreeNode, tree};
+use pgherd_answers::view::{self, Groups, MembersView, NO_ANSWER, Row, ShownRole, Survey};
+use pgherd_api::NodeStatus;
+use pgherd_cluster::event::{self, Event, EventKind};
+use pgherd_cluster::{ClusterView, Lag, LeaderChange, Lsn, MemberName, MemberReport, Operations};
 
 mod events;
 pub(super) mod feed;
@@ -498,4 +498,4 @@ fn replayed(status: &NodeStatus) -> Option<Lsn> {
 }
 
 #[cfg(test)]
-pub(in crate::ctl) mod tests;
+pub(crate) mod tests;

@@ -1,8 +1,8 @@
 use serde_json::json;
 
 use super::*;
-use crate::cluster::History;
-use crate::cluster::builder::ClusterBuilder;
+use pgherd_cluster::History;
+use pgherd_cluster::builder::ClusterBuilder;
 
 /// The clocks after this number of seconds; the wall clock began at 1000 s.
 fn at(seconds: u64) -> Instants {
@@ -11,7 +11,7 @@ fn at(seconds: u64) -> Instants {
 }
 
 /// `a` leads, and `b` and `c` stream from it.
-pub(in crate::ctl) fn cluster() -> ClusterBuilder {
+pub(crate) fn cluster() -> ClusterBuilder {
     let streaming = |cluster: ClusterBuilder, name: &&str| {
         cluster.member_field(name, "replication_state", json!("streaming")).member_field(
             name,
@@ -23,7 +23,7 @@ pub(in crate::ctl) fn cluster() -> ClusterBuilder {
 }
 
 /// The responses of the members: the WAL positions of all of them, and the leader's last contact with the DCS.
-pub(in crate::ctl) fn statuses(positions: [u64; 3], dcs_last_seen: i64) -> Update {
+pub(crate) fn statuses(positions: [u64; 3], dcs_last_seen: i64) -> Update {
     let status = |(name, position): (&str, u64)| {
         let xlog = match name {
             "a" => json!({"location": position}),
@@ -38,7 +38,7 @@ pub(in crate::ctl) fn statuses(positions: [u64; 3], dcs_last_seen: i64) -> Updat
 }
 
 /// The keys of this cluster, and no operations.
-pub(in crate::ctl) fn keys(cluster: ClusterBuilder) -> Update {
+pub(crate) fn keys(cluster: ClusterBuilder) -> Update {
     Update::Keys(Ok((Arc::new(cluster.build()), Operations::default())))
 }
 
@@ -148,10 +148,10 @@ fn the_last_change_has_its_cause_its_cost_and_the_decisions_around_it() {
     assert_eq!(change.decisions.iter().map(|one| &*one.text).collect::<Vec<_>>(), ["a: promoted self to leader"]);
 
     let change = LeaderChange {
-        timeline: crate::cluster::Timeline(2),
+        timeline: pgherd_cluster::Timeline(2),
         from: Some("b".into()),
         to: "a".into(),
-        cause: crate::cluster::Cause::Server,
+        cause: pgherd_cluster::Cause::Server,
         at_ms: at(11).wall_ms,
         pause_ms: Some(1400),
         left_bytes: Some(0),

@@ -5,12 +5,12 @@
 //! error is written as a document, too.
 
 use super::{CommandEvent, CommandLog, Told};
-use crate::ctl::Cli;
-use crate::ctl::documents::{CommandFailure, CommandOutcome, MemberOutcome};
-use crate::ctl::error::{CtlError, ErrorKind};
-use crate::ctl::exit::Exit;
-use crate::ctl::render::{Format, pgherdctl};
-use crate::ctl::ui::Ui;
+use crate::Cli;
+use crate::error::{CtlError, ErrorKind};
+use crate::ui::Ui;
+use pgherd_answers::documents::{CommandFailure, CommandOutcome, MemberOutcome};
+use pgherd_answers::exit::Exit;
+use pgherd_answers::render::{Format, pgherdctl};
 
 /// The results of a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl RecordedResults {
 
 /// Writes the document of a command that has ended, if the format requires one. `scope` is the name of the cluster if
 /// the command line has none.
-pub(in crate::ctl) fn write(
+pub(crate) fn write(
     ui: &Ui,
     cli: &Cli,
     scope: Option<&str>,
@@ -94,7 +94,7 @@ pub(in crate::ctl) fn write(
 }
 
 /// Writes the document of an error in the command line. `words` is the name of the command, if there is one.
-pub(in crate::ctl) fn write_usage_error(
+pub(crate) fn write_usage_error(
     ui: &Ui,
     format: Option<Format>,
     words: Option<String>,

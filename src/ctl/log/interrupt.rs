@@ -4,12 +4,12 @@
 //! says what was requested, what is done, and which members have not been asked.
 
 use super::{CommandEvent, CommandLog};
-use crate::ctl::CtlError;
-use crate::ctl::exit::Exit;
-use crate::ctl::plan::targets::listed;
+use crate::CtlError;
+use crate::plan::targets::listed;
+use pgherd_answers::exit::Exit;
 
 /// The error to report if the command is interrupted now.
-pub(in crate::ctl) fn error(log: &CommandLog) -> CtlError {
+pub(crate) fn error(log: &CommandLog) -> CtlError {
     let (mut cluster, mut running, mut done) = (None, None, Vec::<String>::new());
     let (mut rest, mut repeat, mut follow) = (String::new(), "", String::new());
     let mut list = "list";

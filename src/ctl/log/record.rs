@@ -7,24 +7,20 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::cluster::{Operation, OperationOutcome, OperationResult};
-use crate::dcs::{Dcs, update_operations};
-use crate::io::random;
-use crate::postgres::client::libpq::os_user_name;
+use pgherd_cluster::{Operation, OperationOutcome, OperationResult};
+use pgherd_dcs::{Dcs, update_operations};
+use pgherd_io::random;
+use pgherd_postgres::client::libpq::os_user_name;
 
 use super::{CommandEvent, CommandLog, Told};
-use crate::ctl::{Context, CtlError, ErrorKind, Exit};
+use crate::{Context, CtlError, ErrorKind, Exit};
 
 /// Environment variable with the name to record. By default it is `USER@HOST`.
 const ACTOR: &str = "PGHERDCTL_ACTOR";
 
 /// Records that the command begins to change a cluster; called before each request. `change` contains the leader and
 /// what is changed. This function adds the ID, the time, the command, the actor and the reason.
-pub(in crate::ctl) async fn begin(
-    context: &Context<'_>,
-    dcs: &Arc<dyn Dcs>,
-    change: Operation,
-) -> Result<(), CtlError> {
+pub(crate) async fn begin(context: &Context<'_>, dcs: &Arc<dyn Dcs>, change: Operation) -> Result<(), CtlError> {
     // Cancelling is recorded in the cancelled operation.
     if context.command.starts_with("op ") || !context.personality().keeps_records() {
         return Ok(());
@@ -42,7 +38,7 @@ pub(in crate::ctl) async fn begin(
 }
 
 /// The running command as a new operation.
-pub(in crate::ctl) fn operation(context: &Context<'_>) -> Operation {
+pub(crate) fn operation(context: &Context<'_>) -> Operation {
     // A named login says more than the user of this computer.
     let is_named = !context.gateways().is_empty() && !context.environment.contains_key(ACTOR);
     let login = context.settings.ctl.authentication.as_ref().filter(|_| is_named);
@@ -57,7 +53,7 @@ pub(in crate::ctl) fn operation(context: &Context<'_>) -> Operation {
 }
 
 /// Adds the outcome of the command. An unknown outcome is left open: it follows from the state of the cluster.
-pub(in crate::ctl) async fn end(context: &Context<'_>, result: &Result<Exit, CtlError>) -> Result<(), CtlError> {
+pub(crate) async fn end(context: &Context<'_>, result: &Result<Exit, CtlError>) -> Result<(), CtlError> {
     let Some((mut operation, dcs)) = recorded(&context.log).filter(|_| !context.log.is_delegated()) else {
         return Ok(());
     };
@@ -78,7 +74,7 @@ pub(in crate::ctl) async fn end(context: &Context<'_>, result: &Result<Exit, Ctl
 }
 
 /// After Ctrl-C, ends the run that the command was carrying out, so that its claims do not delay the next command.
-pub(in crate::ctl) async fn abandon(log: &CommandLog) {
+pub(crate) async fn abandon(log: &CommandLog) {
     if let Some(record) = log.own_run() {
         record.close(&record.state().run.abandoned()).await;
     }

@@ -1,11 +1,11 @@
 //! Prints what a command tells, as it happens.
 
 use super::Told;
-use crate::ctl::CtlError;
-use crate::ctl::ui::Ui;
+use crate::CtlError;
+use crate::ui::Ui;
 
 /// Prints a line. `has_document`: the results are written as one document at the end instead.
-pub(in crate::ctl) fn print(ui: &Ui, line: &Told, has_document: bool) -> Result<(), CtlError> {
+pub(crate) fn print(ui: &Ui, line: &Told, has_document: bool) -> Result<(), CtlError> {
     match line {
         Told::Step(elapsed, text) => ui.message(&format!("{:>6.1} s  {text}", elapsed.as_secs_f64())),
         Told::Result { .. } | Told::Summary(_) if has_document => Ok(()),

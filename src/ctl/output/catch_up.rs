@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::ctl::live::history::TimeSeries;
-use crate::ctl::view::MembersView;
+use crate::live::history::TimeSeries;
+use pgherd_answers::view::MembersView;
 
 /// The minimum time between two values, in case the output is repeated without a pause.
 const MIN_STEP: Duration = Duration::from_millis(100);
@@ -55,9 +55,9 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::Lsn;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::ctl::view::{Groups, members};
+    use pgherd_answers::view::{Groups, members};
+    use pgherd_cluster::Lsn;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     #[tokio::test(start_paused = true)]
     async fn a_falling_lag_has_an_end() {

@@ -6,8 +6,8 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use crate::cluster::printable;
-use crate::ctl::{Context, CtlError};
+use crate::{Context, CtlError};
+use pgherd_cluster::printable;
 
 /// The environment variables that name the pager; the first one that is set applies.
 const VARIABLES: [&str; 2] = ["PGHERDCTL_PAGER", "PAGER"];

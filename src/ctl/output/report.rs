@@ -1,10 +1,10 @@
 //! Prints errors (what failed, the causes, the next step) and returns the exit code.
 
-use crate::cluster::printable;
-use crate::ctl::Personality;
-use crate::ctl::error::{CtlError, ErrorKind};
-use crate::ctl::exit::Exit;
-use crate::ctl::ui::{Tone, Ui};
+use crate::Personality;
+use crate::error::{CtlError, ErrorKind};
+use crate::ui::{Tone, Ui};
+use pgherd_answers::exit::Exit;
+use pgherd_cluster::printable;
 
 /// Prints an error to stderr and returns the exit code.
 pub(crate) fn report(ui: &Ui, error: &CtlError) -> u8 {
@@ -66,7 +66,7 @@ fn as_pgherdctl(ui: &Ui, error: &CtlError) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dcs::DcsError;
+    use pgherd_dcs::DcsError;
 
     fn reported(personality: Personality, error: &CtlError) -> (String, u8) {
         let (ui, captured) = Ui::captured(personality, "");

@@ -9,8 +9,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep_until};
 
 use super::report::report;
-use crate::ctl::ui::screen::SecondScreen;
-use crate::ctl::{Context, CtlError, ErrorKind, Exit};
+use crate::ui::screen::SecondScreen;
+use crate::{Context, CtlError, ErrorKind, Exit};
 
 /// The longest period. A longer one could not be added to the time.
 const LONGEST: Duration = Duration::from_secs(365 * 86_400);
@@ -27,7 +27,7 @@ pub struct WatchArgs {
 }
 
 fn seconds(text: &str) -> Result<f64, String> {
-    text.parse().or_else(|_| crate::ctl::args::time_span::time_limit(text).map(|time| time.as_secs_f64()))
+    text.parse().or_else(|_| crate::args::time_span::time_limit(text).map(|time| time.as_secs_f64()))
 }
 
 impl WatchArgs {
@@ -146,7 +146,7 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
-    use crate::ctl::{DcsFactory, GlobalArgs, Personality, Ui};
+    use crate::{DcsFactory, GlobalArgs, Personality, Ui};
 
     #[tokio::test(start_paused = true)]
     async fn rounds_that_a_long_one_has_missed_are_left_out() {

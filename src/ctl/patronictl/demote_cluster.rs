@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::commands::demote_cluster::{
+use crate::change::cluster_session::ClusterSession;
+use crate::change::waiter::{Look, Waiter};
+use crate::commands::demote_cluster::{
     Direction, confirm, find_leader, is_done, patch, progress, request, with_timestamp,
 };
-use crate::ctl::{Context, CtlError, Exit};
+use crate::{Context, CtlError, Exit};
 
 /// Interval between two checks of the cluster. Each prints a line, and there is no time limit.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

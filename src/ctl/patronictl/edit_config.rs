@@ -1,10 +1,10 @@
 //! `edit-config`, which checks nothing, and offers no second edit.
 
-use crate::config::{merge, yaml};
-use crate::ctl::commands::edit_config::{ConfigChange, EditConfigArgs, editor, invalid_text, no_config, show, store};
-use crate::ctl::output::pager::{self, Pager};
-use crate::ctl::render::diff;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::commands::edit_config::{ConfigChange, EditConfigArgs, editor, invalid_text, no_config, show, store};
+use crate::output::pager::{self, Pager};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::render::diff;
+use pgherd_config::{merge, yaml};
 
 pub(super) async fn run(context: &Context<'_>, args: &EditConfigArgs) -> Result<Exit, CtlError> {
     let (name, groups) = (context.cluster_name(args.cluster.given())?, context.default_group());

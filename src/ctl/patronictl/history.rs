@@ -3,12 +3,12 @@
 use serde_json::Value;
 
 use super::python;
-use crate::cluster::printable;
-use crate::ctl::commands::history::HistoryArgs;
-use crate::ctl::render::grid::{Column, grid};
-use crate::ctl::render::{Format, yaml};
-use crate::ctl::view::{self, HistoryView, cell_text};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::commands::history::HistoryArgs;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::render::grid::{Column, grid};
+use pgherd_answers::render::{Format, yaml};
+use pgherd_answers::view::{self, HistoryView, cell_text};
+use pgherd_cluster::printable;
 
 pub(super) async fn run(context: &Context<'_>, args: &HistoryArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.given())?;

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::python;
-use crate::cluster::{Lag, printable};
-use crate::ctl::render::grid::{Column, grid};
-use crate::ctl::render::members::{MembersLayout, TreeRow, host, in_order, rows, scheduled, shows_port};
-use crate::ctl::render::tree::indented;
-use crate::ctl::render::{Format, yaml};
-use crate::ctl::view::{Cell, Groups, MembersView, Position, Row, cell_text};
+use pgherd_answers::render::grid::{Column, grid};
+use pgherd_answers::render::members::{MembersLayout, TreeRow, host, in_order, rows, scheduled, shows_port};
+use pgherd_answers::render::tree::indented;
+use pgherd_answers::render::{Format, yaml};
+use pgherd_answers::view::{Cell, Groups, MembersView, Position, Row, cell_text};
+use pgherd_cluster::{Lag, printable};
 
 /// The table hides longer reasons for a pending restart. In characters.
 const LONGEST_REASON: usize = 50;
@@ -21,7 +21,7 @@ pub(super) fn table(view: &MembersView) -> String {
 }
 
 /// Renders without the final newline.
-pub(in crate::ctl) fn render(view: &MembersView, layout: MembersLayout) -> String {
+pub(crate) fn render(view: &MembersView, layout: MembersLayout) -> String {
     let columns = columns(view);
     // patronictl shows the upstreams that the tags name.
     let rows: Vec<TreeRow<'_>> =
@@ -256,8 +256,20 @@ fn reasons(row: &Row, may_hide: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::ctl::view::members;
+    use pgherd_answers::render::TermStyle;
+    use pgherd_answers::render::members::as_pgherdctl;
+    use pgherd_answers::view::members;
+    use pgherd_cluster::ClusterView;
+    use pgherd_cluster::builder::ClusterBuilder;
+
+    #[test]
+    fn the_tree_follows_the_tag_and_not_the_real_upstream() {
+        let cluster = ClusterBuilder::new(&["a", "b", "c"]).member_field("c", "tags", json!({"replicatefrom": "b"}));
+        let view =
+            members("demo", Groups::Plain, &cluster.member_field("c", "streams_from", json!("a")).build(), false);
+        let tree = render(&view, MembersLayout { format: Format::Pretty, is_tree: true });
+        assert!(tree.contains("  + c") && !tree.contains("streams from"), "{tree}");
+    }
 
     #[test]
     fn one_site_is_in_the_title_and_several_are_a_column() {
@@ -273,6 +285,28 @@ mod tests {
             let grid = table(&view);
             assert!(grid.starts_with(title) && grid.lines().nth(1).unwrap().starts_with(heading), "{grid}");
             assert!(render(&view, MembersLayout { format: Format::Tsv, is_tree: false }).starts_with(tsv));
+        }
+    }
+
+    #[test]
+    fn a_list_of_many_members_scales() {
+        let cluster = |size: usize| {
+            let names: Vec<String> = (0..size).map(|i| format!("node{i}")).collect();
+            let cluster = ClusterBuilder::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
+            cluster.with(|view| {
+                for member in view.members.iter_mut().skip(2) {
+                    member.data.insert("tags".into(), json!({"replicatefrom": "node1"}));
+                }
+            })
+        };
+        for is_tree in [false, true] {
+            let layout = MembersLayout { format: Format::Pretty, is_tree };
+            let shown = |cluster: &ClusterView| {
+                let view = members("demo", Groups::Plain, cluster, true);
+                let ours = as_pgherdctl(std::slice::from_ref(&view), layout, TermStyle::default());
+                (render(&view, layout), ours)
+            };
+            pgherd_testing::growth::expect_linear(30, |size| cluster(size).build(), shown);
         }
     }
 }

@@ -10,7 +10,7 @@ use super::commands::restart::RestartArgs;
 use super::commands::{self, Command};
 use super::plan::switchover::HandoverKind;
 use super::{Context, CtlError, Exit};
-use crate::cluster::{ClusterView, MemberName, Version};
+use pgherd_cluster::{ClusterView, MemberName, Version};
 
 mod demote_cluster;
 mod edit_config;

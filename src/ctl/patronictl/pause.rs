@@ -3,10 +3,10 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::commands::pause::{ResumeArgs, names, request, unchanged, verb_forms, wait};
-use crate::ctl::view::{ClusterTiming, Mode};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::change::cluster_session::ClusterSession;
+use crate::commands::pause::{ResumeArgs, names, request, unchanged, verb_forms, wait};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{ClusterTiming, Mode};
 
 pub(super) async fn run(context: &Context<'_>, args: &ResumeArgs, is_pause: bool) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.given())?;

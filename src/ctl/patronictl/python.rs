@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::config::yaml::float_repr;
+use pgherd_config::yaml::float_repr;
 
 /// `json.dumps(value)`: one line, blanks after `,` and `:`, ASCII only.
 pub(super) fn json(value: &Value) -> String {

@@ -1,10 +1,10 @@
 //! The output of `query`.
 
 use super::rows;
-use crate::ctl::commands::query::{QueryFailure, QueryJob, QueryReply};
-use crate::ctl::database::sql::SqlOutput;
-use crate::ctl::render::rows::Value;
-use crate::ctl::{CtlError, Exit};
+use crate::commands::query::{QueryFailure, QueryJob, QueryReply};
+use crate::database::sql::SqlOutput;
+use crate::{CtlError, Exit};
+use pgherd_answers::render::rows::Value;
 
 /// Errors are rows without a header, and the exit code is 0.
 pub(super) fn report(job: &QueryJob<'_>, result: Result<QueryReply, QueryFailure>) -> Result<Exit, CtlError> {

@@ -1,11 +1,11 @@
 //! `remove`.
 
 use super::members;
-use crate::cluster::ClusterView;
-use crate::ctl::commands::remove::{CONFIRM_OPTION, RemoveArgs, delete, load_one_group};
-use crate::ctl::render::members::MembersLayout;
-use crate::ctl::view::{self, Groups};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::commands::remove::{CONFIRM_OPTION, RemoveArgs, delete, load_one_group};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::render::members::MembersLayout;
+use pgherd_answers::view::{self, Groups};
+use pgherd_cluster::ClusterView;
 
 const CONFIRMATION: &str = "Yes I am aware";
 

@@ -7,9 +7,9 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value as Json};
 
 use super::python;
-use crate::config::yaml::float_repr;
-use crate::ctl::render::rows::{Value, pretty, tsv};
-use crate::ctl::render::yaml;
+use pgherd_answers::render::rows::{Value, pretty, tsv};
+use pgherd_answers::render::yaml;
+use pgherd_config::yaml::float_repr;
 
 /// Renders without the final newline. `None`: `patronictl` prints nothing for an unknown format.
 /// If `columns` is empty, `rows` are messages and not data.

@@ -3,14 +3,14 @@
 use serde_json::Value;
 
 use super::members;
-use crate::ctl::commands::list::{ListArgs, TopologyArgs};
-use crate::ctl::commands::show_config::ShowConfigArgs;
-use crate::ctl::commands::version::{VersionArgs, targets};
-use crate::ctl::gather::survey::{StatusReply, ask};
-use crate::ctl::render::members::MembersLayout;
-use crate::ctl::render::yaml;
-use crate::ctl::view::server_version;
-use crate::ctl::{Context, CtlError, Exit, gather};
+use crate::commands::list::{ListArgs, TopologyArgs};
+use crate::commands::show_config::ShowConfigArgs;
+use crate::commands::version::{VersionArgs, targets};
+use crate::gather::survey::{StatusReply, ask};
+use crate::{Context, CtlError, Exit, gather};
+use pgherd_answers::render::members::MembersLayout;
+use pgherd_answers::render::yaml;
+use pgherd_answers::view::server_version;
 
 pub(super) async fn topology(context: &Context<'_>, args: &TopologyArgs) -> Result<Exit, CtlError> {
     let args =
@@ -50,7 +50,7 @@ pub(super) async fn config(context: &Context<'_>, args: &ShowConfigArgs) -> Resu
 }
 
 pub(super) async fn version(context: &Context<'_>, args: &VersionArgs) -> Result<Exit, CtlError> {
-    context.ui.data(&format!("patronictl version {}", crate::COMPATIBLE_VERSION))?;
+    context.ui.data(&format!("patronictl version {}", pgherd_cluster::COMPATIBLE_VERSION))?;
     let Some(name) = args.cluster.name.as_ref().filter(|name| !name.is_empty()) else { return Ok(Exit::Done) };
     context.ui.data("")?;
     let cluster = context.load(name, context.groups()).await?;

@@ -1,12 +1,12 @@
 //! `switchover` and `failover`, which report the answer to their request and do not follow it.
 
 use super::{show_topology, time};
-use crate::api::HttpResponse;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::handover::{plan, report_accepted, report_lost_answer, request};
-use crate::ctl::change::member_request::RequestOutcome;
-use crate::ctl::plan::switchover::{HandoverKind, HandoverOptions};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::change::cluster_session::ClusterSession;
+use crate::change::handover::{plan, report_accepted, report_lost_answer, request};
+use crate::change::member_request::RequestOutcome;
+use crate::plan::switchover::{HandoverKind, HandoverOptions};
+use crate::{Context, CtlError, Exit};
+use pgherd_api::HttpResponse;
 
 /// If the member cannot be asked, writes the request to the DCS.
 pub(super) async fn run(

@@ -6,11 +6,11 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
-use crate::config::difflib;
-use crate::ctl::args::features::PgherdctlOnly;
-use crate::ctl::args::usage::{UsageOutput, command_word};
-use crate::ctl::render::python::wrap;
-use crate::ctl::{Cli, Personality};
+use crate::args::features::PgherdctlOnly;
+use crate::args::usage::{UsageOutput, command_word};
+use crate::{Cli, Personality};
+use pgherd_answers::render::python::wrap;
+use pgherd_config::difflib;
 
 /// Whether patronictl does not have this argument.
 fn is_pgherdctl_only(arg: &Arg) -> bool {
@@ -18,7 +18,7 @@ fn is_pgherdctl_only(arg: &Arg) -> bool {
 }
 
 /// Parses the arguments. The error contains the text to print: they are wrong, or ask for help.
-pub(in crate::ctl) fn read(args: &[OsString]) -> Result<Cli, UsageOutput> {
+pub(crate) fn read(args: &[OsString]) -> Result<Cli, UsageOutput> {
     let personality = Personality::Patronictl;
     let mut clap = Cli::clap(personality);
     let page = HelpPage::new(&mut clap, args);

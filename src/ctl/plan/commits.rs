@@ -1,6 +1,6 @@
 //! Decides about commands after which commits would wait for standbys. Pure.
 
-use crate::ctl::view::{Change, Demand, MembersView, Part};
+use pgherd_answers::view::{Change, Demand, MembersView, Part};
 
 use super::Refusal;
 
@@ -71,8 +71,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::ctl::view::commit_tests::{cluster, named, shown, strict, with_senders};
+    use pgherd_answers::fixtures::{cluster, named, shown, strict, with_senders};
+    use pgherd_cluster::builder::ClusterBuilder;
 
     fn outcome(view: &MembersView, intent: Intent<'_>) -> &'static str {
         match effect(view, &view.parts[0], intent) {

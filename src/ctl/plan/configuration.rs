@@ -2,12 +2,12 @@
 
 use serde_json::{Map, Value};
 
-use crate::cluster::config_change;
-use crate::cluster::tags::{as_boolish, is_truthy};
-use crate::config::by_role::{PARAMETERS, SettingsRole, pending_after_role_change, split_parameter, with_variants};
-use crate::config::difflib::close_match;
-use crate::config::parameters::{self, ParameterEffect, skips_standbys};
-use crate::config::{Dynamic, Finding, PostgresConfig, TimingLimits, access_rules, ignored, places};
+use pgherd_cluster::config_change;
+use pgherd_cluster::tags::{as_boolish, is_truthy};
+use pgherd_config::by_role::{PARAMETERS, SettingsRole, pending_after_role_change, split_parameter, with_variants};
+use pgherd_config::difflib::close_match;
+use pgherd_config::parameters::{self, ParameterEffect, skips_standbys};
+use pgherd_config::{Dynamic, Finding, PostgresConfig, TimingLimits, access_rules, ignored, places};
 
 /// Sets the value at a path such as `postgresql.parameters.work_mem`. Null removes the value, and also the objects that
 /// are empty after that.

@@ -4,8 +4,8 @@ use core::net::IpAddr;
 
 use serde_json::Value;
 
-use crate::config::access_rules::{NeededLogin, refuse};
-use crate::config::by_role::SettingsRole;
+use pgherd_config::access_rules::{NeededLogin, refuse};
+use pgherd_config::by_role::SettingsRole;
 
 /// The users of the members, as far as they are known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

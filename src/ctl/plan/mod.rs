@@ -8,10 +8,10 @@
 
 use jiff::Zoned;
 
-use crate::cluster::ClusterView;
+use pgherd_cluster::ClusterView;
 
-use super::exit::Exit;
-use super::view::Mode;
+use pgherd_answers::exit::Exit;
+use pgherd_answers::view::Mode;
 
 pub(super) mod commits;
 pub(super) mod configuration;

@@ -2,10 +2,10 @@
 
 use serde_json::{Map, Value};
 
-use crate::api::server_health::SettingOverride;
-use crate::cluster::{MemberName, config_change};
-use crate::config::backup::shell_quote;
-use crate::ctl::view::ServerReports;
+use pgherd_answers::view::ServerReports;
+use pgherd_api::server_health::SettingOverride;
+use pgherd_cluster::{MemberName, config_change};
+use pgherd_config::backup::shell_quote;
 
 use super::targets::listed;
 
@@ -84,9 +84,9 @@ mod tests {
     fn nobody_is_told_to_delete_the_only_value() {
         let (changed, origin) = (["postgresql.parameters.ssl".to_owned()], "demo.yml".to_owned());
         let overrides = vec![SettingOverride { setting: changed[0].clone(), origin, removal: None }];
-        let health = crate::api::server_health::ServerHealth { overrides, ..Default::default() };
+        let health = pgherd_api::server_health::ServerHealth { overrides, ..Default::default() };
         let reports =
-            ServerReports::from([("a".into(), Ok(crate::ctl::view::ServerReport { health, ahead_ms: (0, 0) }))]);
+            ServerReports::from([("a".into(), Ok(pgherd_answers::view::ServerReport { health, ahead_ms: (0, 0) }))]);
         let advises = |after: Value| warnings("demo", &changed, &after, &reports)[0].contains("delete it there");
         assert!(advises(json!({"postgresql": {"parameters": {"SSL": true}}})) && !advises(json!({})));
     }

@@ -3,7 +3,7 @@
 use jiff::{SignedDuration, Span, Timestamp, Zoned};
 
 use super::schedule::{Guess, Schedule};
-use crate::config::parameters::units;
+use pgherd_config::parameters::units;
 
 /// Parses a time before `now`: how long ago it was (`90s`, `10min`, `2h`, `1d`, also with `ago`), or a time in any
 /// format that `--scheduled` accepts. A time of day without a date is the last one.

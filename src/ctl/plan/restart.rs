@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::cluster::{ClusterView, MemberName, Role};
-use crate::config::duration;
-use crate::config::parameters::NOT_LOWER_ON_STANDBYS;
-use crate::config::parameters::units;
-use crate::ctl::view::{ClusterTiming, RoleFilter, find, parts, pending_reasons};
+use pgherd_answers::view::{ClusterTiming, RoleFilter, find, parts, pending_reasons};
+use pgherd_cluster::{ClusterView, MemberName, Role};
+use pgherd_config::duration;
+use pgherd_config::parameters::NOT_LOWER_ON_STANDBYS;
+use pgherd_config::parameters::units;
 
 use super::schedule::Schedule;
 use super::targets::{self, MemberAction, Selection, listed};
@@ -250,9 +250,9 @@ fn seconds(text: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Member;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::ctl::view::Mode;
+    use pgherd_answers::view::Mode;
+    use pgherd_cluster::Member;
+    use pgherd_cluster::builder::ClusterBuilder;
     use serde_json::json;
 
     fn cluster() -> ClusterView {

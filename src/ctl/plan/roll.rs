@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::cluster::tags::is_truthy;
-use crate::cluster::{Member, MemberName, MemberReport};
-use crate::config::by_role::SettingsRole;
-use crate::config::parameters::NOT_LOWER_ON_STANDBYS;
-use crate::ctl::view::{
+use pgherd_answers::view::{
     ClusterTiming, Groups, ShownRole, Survey, Topic, bytes, in_state, is_replication_unknown, members, pending_reasons,
     server_version,
 };
-use crate::operations::roll::{RollPhase, RollStep};
+use pgherd_cluster::tags::is_truthy;
+use pgherd_cluster::{Member, MemberName, MemberReport};
+use pgherd_config::by_role::SettingsRole;
+use pgherd_config::parameters::NOT_LOWER_ON_STANDBYS;
+use pgherd_operations::roll::{RollPhase, RollStep};
 
 use super::switchover::candidates;
 use super::targets::listed;
@@ -339,8 +339,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::api::NodeStatus;
-    use crate::cluster::builder::ClusterBuilder;
+    use pgherd_api::NodeStatus;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     /// Values of two settings, the second of which may have been lowered, and the version of the server.
     type Running = [u64; 3];
@@ -501,7 +501,7 @@ mod tests {
             (json!({"state": "starting"}), RollStep::Wait("c is starting".into()), 0),
         ] {
             let mut survey = model([60, 8, 150_018], [60, 8, 150_018]).survey();
-            survey.view.status.optime = Some(crate::cluster::Lsn(1 << 30));
+            survey.view.status.optime = Some(pgherd_cluster::Lsn(1 << 30));
             let mut set = |name: &str, fields: &Value| {
                 let status = survey.statuses.get_mut(name).unwrap().as_mut().unwrap();
                 status.data.extend(fields.as_object().unwrap().clone());

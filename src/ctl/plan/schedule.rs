@@ -11,7 +11,7 @@ use jiff::Zoned;
 use jiff::civil::{Date, DateTime};
 use jiff::tz::Offset;
 
-use crate::api::timestamp::Timestamp;
+use pgherd_api::timestamp::Timestamp;
 
 mod parser;
 
@@ -217,7 +217,7 @@ mod tests {
         let recorded: Value = serde_json::from_str(recorded).unwrap();
         let examples = recorded["cases"].as_array().unwrap().iter().map(|case| case["input"].as_str().unwrap());
         let now = recorded_now("CET-1CEST,M3.5.0,M10.5.0/3");
-        crate::fuzz::run("scheduled_times", examples, |input| {
+        pgherd_testing::fuzz::run("scheduled_times", examples, |input| {
             match Schedule::parse(&String::from_utf8_lossy(input), &now) {
                 Ok(at) => format!("{:?}", at.map(|at| (at.iso(), at.guesses))),
                 Err(_) => "invalid".to_owned(),

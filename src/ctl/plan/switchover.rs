@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-pub(crate) use crate::api::requests::HandoverKind;
-use crate::cluster::{ClusterView, FailoverKey, Member, MemberName, Version};
-use crate::config::difflib;
-use crate::ctl::args::features::Completion;
-use crate::ctl::exit::Exit;
-use crate::ctl::view::ClusterTiming;
+use crate::args::features::Completion;
+use pgherd_answers::exit::Exit;
+use pgherd_answers::view::ClusterTiming;
+pub(crate) use pgherd_api::requests::HandoverKind;
+use pgherd_cluster::{ClusterView, FailoverKey, Member, MemberName, Version};
+use pgherd_config::difflib;
 
 use super::schedule::Schedule;
 use super::{NotReady, PlanInput, PromptAnswers, Refusal};
@@ -403,10 +403,10 @@ fn replacement_warning(input: &PlanInput<'_>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{LeaderKey, SyncState};
-    use crate::ctl::plan::{Prompt, PromptAnswer};
-    use crate::ctl::view::Mode;
+    use crate::plan::{Prompt, PromptAnswer};
     use jiff::Zoned;
+    use pgherd_answers::view::Mode;
+    use pgherd_cluster::{LeaderKey, SyncState};
     use serde_json::json;
 
     fn cluster(leader: Option<&str>, names: &[&str]) -> ClusterView {
@@ -419,7 +419,7 @@ mod tests {
     fn a_failover_warns_if_no_lag_can_show_its_loss() {
         let cases = [
             (HandoverKind::Failover, None, None, true),
-            (HandoverKind::Failover, None, Some(crate::cluster::Lsn(9)), false),
+            (HandoverKind::Failover, None, Some(pgherd_cluster::Lsn(9)), false),
             (HandoverKind::Failover, Some("a"), None, false),
             (HandoverKind::Switchover, None, None, false),
         ];

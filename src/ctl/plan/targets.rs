@@ -1,10 +1,10 @@
 //! Selects the members of a command by role and name. Pure.
 
-use crate::cluster::{ClusterView, Member, MemberName};
-use crate::config::difflib;
-use crate::ctl::error::CtlError;
-use crate::ctl::exit::Exit;
-use crate::ctl::view::{Mode, RoleFilter, ShownRole, find, parts, shown_role};
+use crate::error::CtlError;
+use pgherd_answers::exit::Exit;
+use pgherd_answers::view::{Mode, RoleFilter, ShownRole, find, parts, shown_role};
+use pgherd_cluster::{ClusterView, Member, MemberName};
+use pgherd_config::difflib;
 
 use super::{NotReady, PromptAnswers, Refusal};
 
@@ -351,7 +351,7 @@ pub(crate) fn recipients(view: &ClusterView) -> Vec<MemberName> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{LeaderKey, Member, Version};
+    use pgherd_cluster::{LeaderKey, Member, Version};
     use serde_json::json;
 
     fn view(leader: Option<&str>, members: &[(&str, &str)]) -> ClusterView {

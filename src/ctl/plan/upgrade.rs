@@ -2,12 +2,12 @@
 
 use jiff::{Timestamp, Zoned};
 
-use crate::cluster::sites::SiteRecord;
-use crate::cluster::upgrade::{UpgradeOrder, UpgradeOutcome, UpgradeRecord, UpgradeState};
-use crate::cluster::{ClusterView, Member, MemberName, MemberReport};
-use crate::config::backup::shell_quote;
-use crate::ctl::error::CtlError;
-use crate::ctl::view::{Groups, Mode, ServerReports, bytes, members, span, stranded_upgrade, upgrade_record};
+use crate::error::CtlError;
+use pgherd_answers::view::{Groups, Mode, ServerReports, bytes, members, span, stranded_upgrade, upgrade_record};
+use pgherd_cluster::sites::SiteRecord;
+use pgherd_cluster::upgrade::{UpgradeOrder, UpgradeOutcome, UpgradeRecord, UpgradeState};
+use pgherd_cluster::{ClusterView, Member, MemberName, MemberReport};
+use pgherd_config::backup::shell_quote;
 
 use super::commits::{Effect, Intent, effect};
 
@@ -266,12 +266,12 @@ pub(crate) fn way_back(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::server_health::ServerHealth;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::cluster::member::PGHERD_VERSION;
-    use crate::cluster::upgrade::{AcceptedUpgrade, OldData, OldEnd, Rehearsal, UpgradeObstacle};
-    use crate::cluster::{Lsn, SystemId};
-    use crate::ctl::view::ServerReport;
+    use pgherd_answers::view::ServerReport;
+    use pgherd_api::server_health::ServerHealth;
+    use pgherd_cluster::builder::ClusterBuilder;
+    use pgherd_cluster::member::PGHERD_VERSION;
+    use pgherd_cluster::upgrade::{AcceptedUpgrade, OldData, OldEnd, Rehearsal, UpgradeObstacle};
+    use pgherd_cluster::{Lsn, SystemId};
 
     fn rehearsed(to_version: u32, obstacles: Vec<UpgradeObstacle>) -> UpgradeState {
         let accepted = AcceptedUpgrade {

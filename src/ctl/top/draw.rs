@@ -11,11 +11,11 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, HighlightSpacing, Padding, Paragraph, Row, Table, TableState, Wrap};
 
 use super::{Top, pause_command};
-use crate::cluster::printable;
-use crate::ctl::documents::Severity;
-use crate::ctl::live::{LiveEvent, LiveMember, LiveView};
-use crate::ctl::render::tree::indented;
-use crate::ctl::view::{bytes, span};
+use crate::live::{LiveEvent, LiveMember, LiveView};
+use pgherd_answers::documents::Severity;
+use pgherd_answers::render::tree::indented;
+use pgherd_answers::view::{bytes, span};
+use pgherd_cluster::printable;
 
 /// The full height of the curve of the write rate is at least this number of bytes per second.
 const MIN_WRITE_SCALE: u64 = 1 << 16;

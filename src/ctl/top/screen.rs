@@ -11,7 +11,7 @@ use futures::StreamExt;
 use ratatui::backend::CrosstermBackend;
 use ratatui::{DefaultTerminal, Frame};
 
-use crate::ctl::{Context, CtlError};
+use crate::{Context, CtlError};
 
 /// The second screen of the terminal. When dropped, also after a panic, the terminal is as before.
 pub(crate) struct Screen {

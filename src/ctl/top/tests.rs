@@ -8,10 +8,10 @@ use serde_json::json;
 
 use super::draw::{ScreenStyle, draw};
 use super::*;
-use crate::cluster::{Event, EventKind};
-use crate::ctl::live::tests::{cluster, keys, statuses};
-use crate::ctl::live::{Instants, LastChange, LiveCluster, Update};
-use crate::ctl::view::Groups;
+use crate::live::tests::{cluster, keys, statuses};
+use crate::live::{Instants, LastChange, LiveCluster, Update};
+use pgherd_answers::view::Groups;
+use pgherd_cluster::{Event, EventKind};
 
 fn at(seconds: u64) -> Instants {
     Instants {
@@ -68,7 +68,7 @@ fn a_wide_terminal_shows_the_agents_and_the_last_change_of_the_leader() {
 fn no_size_and_no_text_from_outside_disturbs_the_screen() {
     let mut live = live();
     let name = format!("{}\u{1b}[2J", "long".repeat(40));
-    let strange = cluster().with(|keys| keys.members.push(crate::cluster::Member::unknown(name.as_str().into())));
+    let strange = cluster().with(|keys| keys.members.push(pgherd_cluster::Member::unknown(name.as_str().into())));
     live.update(at(62), keys(strange.unlocked()));
     live.update(at(63), Update::Keys(Err("京\u{1b}]0;title\u{7}".to_owned())));
     let view = live.view(at(65));
@@ -94,8 +94,8 @@ fn the_duration_of_an_outage_is_unknown_if_it_began_earlier() {
 #[test]
 fn names_and_timelines_are_not_cut_off_for_the_curve() {
     let names = ["orders-production-postgresql-0", "orders-production-postgresql-1"];
-    let add = |keys: &mut crate::cluster::ClusterView| {
-        keys.members.extend(names.map(|name| crate::cluster::Member::unknown(name.into())));
+    let add = |keys: &mut pgherd_cluster::ClusterView| {
+        keys.members.extend(names.map(|name| pgherd_cluster::Member::unknown(name.into())));
     };
     let mut live = live();
     live.update(at(62), keys(cluster().member_field("b", "timeline", json!(1234)).with(add)));
@@ -161,7 +161,7 @@ fn a_slip_of_the_finger_does_not_pause_the_cluster() {
     assert!(screen(&view, &top, (80, 24), &style(true, true)).contains("Run `pgherdctl pause demo`? y/n"));
     assert_eq!(press(&mut top, &view, 'y'), Action::Run(vec!["pause".to_owned(), "demo".to_owned()]));
 
-    let pause = |keys: &mut crate::cluster::ClusterView| {
+    let pause = |keys: &mut pgherd_cluster::ClusterView| {
         let document = keys.config.as_mut().and_then(|config| config.document.as_mut());
         document.unwrap().insert("pause".to_owned(), json!(true));
     };

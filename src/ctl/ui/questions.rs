@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use nix::sys::termios::LocalFlags;
 
 use super::Ui;
-use crate::ctl::error::CtlError;
-use crate::io::spawn;
-use crate::io::terminal::EchoOff;
+use crate::error::CtlError;
+use pgherd_io::spawn;
+use pgherd_io::terminal::EchoOff;
 
 /// What to do with an edited text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,7 +167,7 @@ impl Ui {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::{ErrorKind, Personality};
+    use crate::{ErrorKind, Personality};
 
     #[tokio::test]
     async fn questions_repeat_until_they_are_answered() {

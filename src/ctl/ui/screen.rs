@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use nix::sys::termios::LocalFlags;
 
 use super::{Output, Tone, Ui, write};
-use crate::ctl::error::CtlError;
-use crate::ctl::render::page::page;
-use crate::io::terminal::EchoOff;
+use crate::error::CtlError;
+use pgherd_answers::render::page::page;
+use pgherd_io::terminal::EchoOff;
 
 /// Switches to the second screen, hides the cursor, and lets the terminal cut long lines.
 const OPEN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";

@@ -19,8 +19,8 @@ use hyper::{Method, StatusCode};
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
-use crate::config::Secret;
-use crate::io::web_page;
+use pgherd_config::Secret;
+use pgherd_io::web_page;
 
 /// Minimum length of a token in characters. Nothing limits the number of attempts, so it must not be guessable.
 const MIN_TOKEN: usize = 16;

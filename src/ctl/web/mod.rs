@@ -25,9 +25,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::api::CLUSTER_PAGE;
-use crate::io::spawn;
-use crate::io::web_page;
+use pgherd_api::CLUSTER_PAGE;
+use pgherd_io::spawn;
+use pgherd_io::web_page;
 
 use access::{Access, AccessDenied};
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 use reqwest::{Method, RequestBuilder, Url};
 use rustls::ClientConfig;
 
-use crate::config::ConsulConfig;
-use crate::dcs::DcsError;
-use crate::dcs::changed::{ChangedSetting, FileFingerprints, changed_settings};
-use crate::dcs::http;
-use crate::io::tls::{self, Identity, TlsError, Trust};
+use crate::DcsError;
+use crate::changed::{ChangedSetting, FileFingerprints, changed_settings};
+use crate::http;
+use pgherd_config::ConsulConfig;
+use pgherd_io::tls::{self, Identity, TlsError, Trust};
 
 /// Time limit for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,7 +23,7 @@ pub(super) struct ConsulAccess {
 }
 
 /// Reads the certificates and keys that the section names.
-pub(in crate::dcs) fn read_tls(config: &ConsulConfig) -> Result<ClientConfig, TlsError> {
+pub(crate) fn read_tls(config: &ConsulConfig) -> Result<ClientConfig, TlsError> {
     let trust = match config.cacert.as_deref() {
         _ if !config.url.starts_with("https://") => return tls::client_config(Trust::Insecure, None),
         Some(path) => Trust::File(path),
@@ -95,7 +95,7 @@ impl ConsulAccess {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Secret;
+    use pgherd_config::Secret;
 
     #[test]
     fn path_segments_are_escaped() {

@@ -14,11 +14,11 @@ use tokio::time::sleep;
 
 use super::access::ConsulAccess;
 use super::identity::StoreIdentity;
-use crate::cluster::{Session, Version};
-use crate::config::{Consistency, ConsulConfig};
-use crate::dcs::keyed::KeyStoreError;
-use crate::dcs::layout::KeyValue;
-use crate::dcs::{ChangedSetting, DcsError, http};
+use crate::keyed::KeyStoreError;
+use crate::layout::KeyValue;
+use crate::{ChangedSetting, DcsError, http};
+use pgherd_cluster::{Session, Version};
+use pgherd_config::{Consistency, ConsulConfig};
 
 /// How long Consul holds a blocking query before it reports that nothing has changed.
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(300);
@@ -186,7 +186,7 @@ pub(super) mod op {
     /// Consul keeps the version of a key that is written without changes. The flags are otherwise unused; here they
     /// differ each time, so that every write creates a new version.
     fn document(value: &[u8], version: u64) -> Value {
-        let flags = u64::try_from(crate::io::clock::since_boot().as_micros()).unwrap_or_default();
+        let flags = u64::try_from(pgherd_io::clock::since_boot().as_micros()).unwrap_or_default();
         json!({ "Value": BASE64.encode(value), "Flags": flags, "Index": version })
     }
 
@@ -574,7 +574,7 @@ mod tests {
             "rpc error making call: Permission denied".to_owned(),
             json!([{"ID": "7ac0b0d2", "Name": "demo-a", "LockDelay": 1_000_000, "Behavior": "delete"}]).to_string(),
         ];
-        for keys in crate::dcs::layout::tests::recorded_keys() {
+        for keys in crate::layout::tests::recorded_keys() {
             let entry = |(number, kv): (usize, &KeyValue)| {
                 json!({"LockIndex": 0, "Key": kv.key.trim_start_matches('/'), "Flags": 0, "CreateIndex": number,
                     "Value": BASE64.encode(&kv.value), "ModifyIndex": kv.version.number(),
@@ -584,8 +584,8 @@ mod tests {
             let changed: Vec<Value> = entries.iter().take(2).map(|entry| json!({ "KV": entry })).collect();
             examples.extend([Value::from(entries).to_string(), json!({"Results": changed}).to_string()]);
         }
-        let layout = crate::dcs::layout::Layout::new("service", "demo", None);
-        crate::fuzz::run("consul_answers", examples, |input| {
+        let layout = crate::layout::Layout::new("service", "demo", None);
+        pgherd_testing::fuzz::run("consul_answers", examples, |input| {
             let answer = |status| ConsulResponse { status, body: input.to_vec(), index: Some(7), is_filtered: false };
             let view = ConsulClient::keys(&answer(200)).map(|keys| layout.view(&keys));
             let outcomes = [200, 409, 500].map(|status| answer(status).txn_outcome());

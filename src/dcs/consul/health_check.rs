@@ -5,8 +5,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::client::ConsulClient;
-use crate::dcs::StoreServer;
-use crate::dcs::keyed::KeyStoreError;
+use crate::StoreServer;
+use crate::keyed::KeyStoreError;
 
 /// Appended to the description of a setting that ends sessions early.
 const CONSEQUENCE: &str = "Members run by pgherd wait until the lease of such a leader has ended. Patroni and older \

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 
-use crate::cluster::Session;
+use pgherd_cluster::Session;
 
 /// A key and the number of the change that has created it.
 pub(super) type CreatedKey = (String, u64);

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use crate::cluster::Version;
-use crate::dcs::layout::KeyValue;
+use crate::layout::KeyValue;
+use pgherd_cluster::Version;
 
 /// The last response with all keys. All times are since boot.
 #[derive(Default)]

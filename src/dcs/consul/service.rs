@@ -10,9 +10,9 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::client::ConsulClient;
-use crate::cluster::Session;
-use crate::config::{ConsulConfig, Secret};
-use crate::dcs::keyed::KeyStoreError;
+use crate::keyed::KeyStoreError;
+use pgherd_cluster::Session;
+use pgherd_config::{ConsulConfig, Secret};
 
 /// Maximum length of the service name: the 253 characters of a DNS name without `replica.` and `.service.consul`.
 const MAX_NAME: usize = 230;

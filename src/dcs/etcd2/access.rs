@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use rustls::ClientConfig;
 
-use crate::config::{Etcd3Config, Secret};
-use crate::dcs::DcsError;
-use crate::dcs::changed::{ChangedSetting, FileFingerprints, changed_settings};
-use crate::dcs::etcd3::{self, Srv};
-use crate::dcs::hosts_file::with_hosts_file;
-use crate::dcs::http;
-use crate::io::tls;
+use crate::DcsError;
+use crate::changed::{ChangedSetting, FileFingerprints, changed_settings};
+use crate::etcd3::{self, Srv};
+use crate::hosts_file::with_hosts_file;
+use crate::http;
+use pgherd_config::{Etcd3Config, Secret};
+use pgherd_io::tls;
 
 /// Time limit for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

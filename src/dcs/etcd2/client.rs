@@ -17,12 +17,12 @@ use tokio::time::{Instant, timeout};
 use super::access::Etcd2Access;
 use super::clocks::RequestTimes;
 use super::servers::Etcd2Servers;
-use crate::cluster::Version;
-use crate::config::Etcd3Config;
-use crate::dcs::keyed::KeyStoreError;
-use crate::dcs::layout::KeyValue;
-use crate::dcs::{ChangedSetting, DcsError, StoreServer, http};
-use crate::io::clock::since_boot;
+use crate::keyed::KeyStoreError;
+use crate::layout::KeyValue;
+use crate::{ChangedSetting, DcsError, StoreServer, http};
+use pgherd_cluster::Version;
+use pgherd_config::Etcd3Config;
+use pgherd_io::clock::since_boot;
 
 /// Time limit for finding the servers with DNS.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -578,7 +578,7 @@ mod tests {
             r#"{"etcdserver":"3.4.23","etcdcluster":"3.4.0"}"#.to_owned(),
             "http://10.0.0.1:2379, https://10.0.0.2:2379".to_owned(),
         ];
-        for keys in crate::dcs::layout::tests::recorded_keys() {
+        for keys in crate::layout::tests::recorded_keys() {
             let node = |kv: &KeyValue| {
                 serde_json::json!({"key": kv.key, "value": kv.text(), "modifiedIndex": kv.version.number(),
                     "createdIndex": 2, "expiration": "2026-12-21T12:14:51.5402Z", "ttl": 30})
@@ -589,8 +589,8 @@ mod tests {
             let event = serde_json::json!({"action": "set", "node": nodes[0], "prevNode": nodes[0]});
             examples.push(event.to_string());
         }
-        let layout = crate::dcs::layout::Layout::new("service", "demo", None);
-        crate::fuzz::run("etcd_v2_answers", examples, |input| {
+        let layout = crate::layout::Layout::new("service", "demo", None);
+        pgherd_testing::fuzz::run("etcd_v2_answers", examples, |input| {
             let outcome =
                 |status| Etcd2Response { status, body: input.to_vec(), index: 0, is_known_server: true }.outcome();
             let keys = outcome(200).map(|outcome| outcome.done().map(Etcd2Node::key_values).unwrap_or_default());

@@ -12,9 +12,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::client::{Etcd2Client, Etcd2Node};
-use crate::dcs::http::MAX_RESPONSE_BYTES;
-use crate::dcs::keyed::KeyStoreError;
-use crate::dcs::layout::KeyValue;
+use crate::http::MAX_RESPONSE_BYTES;
+use crate::keyed::KeyStoreError;
+use crate::layout::KeyValue;
 
 /// Time limit for opening the feed.
 const TIMEOUT: Duration = Duration::from_secs(5);

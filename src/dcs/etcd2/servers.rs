@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::access::Etcd2Access;
 use super::clocks::ServerClocks;
-use crate::dcs::etcd_identity::{ClusterIdentity, ForeignCluster};
-use crate::io::clock::since_boot;
+use crate::etcd_identity::{ClusterIdentity, ForeignCluster};
+use pgherd_io::clock::since_boot;
 
 /// The servers' clocks are read once in this many `ttl`, which is also how often Patroni requests the cluster members.
 /// While a clock is unknown, they are read once per `ttl`.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use rustls::ClientConfig;
 
 use super::srv::Srv;
-use crate::config::{Etcd3Config, Secret};
-use crate::dcs::DcsError;
-use crate::dcs::changed::{ChangedSetting, FileFingerprints, changed_settings};
-use crate::dcs::hosts_file::with_hosts_file;
-use crate::io::tls;
+use crate::DcsError;
+use crate::changed::{ChangedSetting, FileFingerprints, changed_settings};
+use crate::hosts_file::with_hosts_file;
+use pgherd_config::{Etcd3Config, Secret};
+use pgherd_io::tls;
 
 /// Connection settings.
 #[derive(Default)]
@@ -78,7 +78,7 @@ fn urls(config: &Etcd3Config) -> Result<Vec<String>, DcsError> {
 }
 
 /// Reads the certificates and keys that the section names.
-pub(in crate::dcs) fn read_tls(config: &Etcd3Config) -> Result<ClientConfig, tls::TlsError> {
+pub(crate) fn read_tls(config: &Etcd3Config) -> Result<ClientConfig, tls::TlsError> {
     let trust = config.cacert.as_deref().map_or(tls::Trust::System, tls::Trust::File);
     let identity =
         config.cert.as_deref().map(|cert| tls::Identity { cert, key: config.key.as_deref(), password: None });

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::ClusterView;
+use pgherd_cluster::ClusterView;
 
 /// After this many consecutive watches without a progress response, while the server answered other requests, the
 /// server is assumed not to support progress requests.

@@ -30,9 +30,9 @@ use tonic_prost::ProstCodec;
 use tower::service_fn;
 
 use super::request::GrpcRequest;
-use crate::dcs::dial::{self, FirstAddress};
-use crate::dcs::error::root_cause;
-use crate::dcs::layout::range_end;
+use crate::dial::{self, FirstAddress};
+use crate::error::root_cause;
+use crate::layout::range_end;
 
 /// The maximum size of a message. All keys of a cluster are one message; with a large configuration and history it
 /// exceeds the default of 4 MiB.

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::pool::StoreOperation;
 use super::{Etcd3, request};
-use crate::cluster::{LeaderKey, Version};
-use crate::dcs::{DcsError, Epochs};
+use crate::{DcsError, Epochs};
+use pgherd_cluster::{LeaderKey, Version};
 
 /// The time limit of both requests. Their callers repeat them.
 const LIMIT: Duration = Duration::from_secs(1);

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 
 use super::Etcd3;
 use super::connection::EtcdError;
-use crate::dcs::DcsError;
-use crate::dcs::divergence::{Applied, ROUNDS, contradicting};
-use crate::dcs::health::{HealthCheck, RequiredPermission, StoreHealth, StoreServer, is_granted};
+use crate::DcsError;
+use crate::divergence::{Applied, ROUNDS, contradicting};
+use crate::health::{HealthCheck, RequiredPermission, StoreHealth, StoreServer, is_granted};
 
 /// Time limit for the status of one server.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use etcd_client::proto::{PbAuthenticateRequest, PbTxnRequest};
 use tokio::time::Instant;
 
 use super::connection::{Connection, EtcdError, Token};
-use crate::config::Secret;
+use pgherd_config::Secret;
 
 /// User and password. `None`: no user, or the one that the client certificate names.
 pub(super) type EtcdCredentials = Option<(String, Secret)>;

@@ -16,11 +16,11 @@ use super::access::Etcd3Access;
 use super::connection::{Connection, EtcdError, Token};
 use super::login::{self, LoginState, PreviousCredentials};
 use super::request::{GrpcRequest, permission_check, read_prefix, revision};
-use crate::cluster::MemberName;
-use crate::dcs::budget;
-use crate::dcs::etcd_identity::{ClusterIdentity, ForeignCluster};
-use crate::dcs::overtaking::Overtaking;
-use crate::dcs::{ChangedSetting, DcsError, start_offset};
+use crate::budget;
+use crate::etcd_identity::{ClusterIdentity, ForeignCluster};
+use crate::overtaking::Overtaking;
+use crate::{ChangedSetting, DcsError, start_offset};
+use pgherd_cluster::MemberName;
 
 mod endpoints;
 mod first_answer;
@@ -602,10 +602,10 @@ mod tests {
     use tokio::net::UdpSocket;
 
     use super::*;
-    use crate::config::Etcd3Config;
-    use crate::dcs::etcd3::{Etcd3, Srv};
-    use crate::dcs::layout::Layout;
-    use crate::dcs::{Dcs, Timing};
+    use crate::etcd3::{Etcd3, Srv};
+    use crate::layout::Layout;
+    use crate::{Dcs, Timing};
+    use pgherd_config::Etcd3Config;
 
     #[test]
     fn members_start_with_different_endpoints_in_the_same_order() {

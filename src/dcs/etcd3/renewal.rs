@@ -32,9 +32,9 @@ use tokio::time::Instant;
 
 use super::pool::{PoolResponse, StoreOperation};
 use super::{Etcd3, LEASE_TRIES, request};
-use crate::cluster::Status;
-use crate::dcs::DcsError;
-use crate::dcs::layout::{KeyValue, session_of_lease, write};
+use crate::DcsError;
+use crate::layout::{KeyValue, session_of_lease, write};
+use pgherd_cluster::Status;
 
 /// The pause before the next try after the servers refused to renew the lease or to read the leader key.
 const REFUSED_PAUSE: Duration = Duration::from_millis(300);

@@ -9,8 +9,8 @@ use etcd_client::proto::{
 };
 use tonic_prost::prost::Message;
 
-use crate::cluster::Version;
-use crate::dcs::layout::{KeyValue, range_end, session_of_lease};
+use crate::layout::{KeyValue, range_end, session_of_lease};
+use pgherd_cluster::Version;
 
 /// A request with a single response.
 pub(super) trait GrpcRequest: Message + Clone + 'static {

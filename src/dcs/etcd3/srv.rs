@@ -21,8 +21,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::codegen::http::Uri;
 
 use super::connection;
-use crate::config::address::join_host_port;
-use crate::dcs::dial::FirstAddress;
+use crate::dial::FirstAddress;
+use pgherd_config::address::join_host_port;
 
 const RESOLVER_FILE: &str = "/etc/resolv.conf";
 /// The service names, in the order in which Patroni queries them.
@@ -34,13 +34,13 @@ const MAX_MEMBER_LIST_BYTES: u64 = 1 << 20;
 
 /// The domain whose SRV records name the servers.
 #[derive(Clone, Debug)]
-pub(in crate::dcs) struct Srv {
+pub(crate) struct Srv {
     /// The domain.
-    pub(in crate::dcs) domain: String,
+    pub(crate) domain: String,
     /// The suffix that is appended to the name of the service.
-    pub(in crate::dcs) suffix: Option<String>,
+    pub(crate) suffix: Option<String>,
     /// The name servers to query. Empty: those of the system.
-    pub(in crate::dcs) name_servers: Vec<SocketAddr>,
+    pub(crate) name_servers: Vec<SocketAddr>,
 }
 
 /// An SRV record. The weight is not used.
@@ -61,7 +61,7 @@ fn rotate_equal_records(records: &mut [SrvRecord], start_offset: usize) {
 impl Srv {
     /// Returns the endpoints. `start_offset` selects the first one among those with the best priority. The error
     /// message names the query and the problem.
-    pub(in crate::dcs) async fn find(
+    pub(crate) async fn find(
         &self,
         tls: Option<Arc<ClientConfig>>,
         start_offset: usize,

@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::cache::ViewCache;
 use super::pool::{Pool, PoolWatch, StoreOperation, WATCH_PAUSE};
 use super::request::{key_value, revision};
-use crate::cluster::{ClusterView, MemberName};
-use crate::dcs::layout::{KeyValue, Layout};
-use crate::dcs::{Timing, wakeup};
+use crate::layout::{KeyValue, Layout};
+use crate::{Timing, wakeup};
+use pgherd_cluster::{ClusterView, MemberName};
 
 /// The interval, in multiples of `ttl`, at which the addresses of the servers are read.
 const DISCOVERY_TTLS: u32 = 10;

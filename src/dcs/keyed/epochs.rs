@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use async_trait::async_trait;
 
 use super::{KeyStore, KeyStoreError, KeyValueDcs, Precondition};
-use crate::cluster::{LeaderKey, Version};
-use crate::dcs::{DcsError, Epochs};
+use crate::{DcsError, Epochs};
+use pgherd_cluster::{LeaderKey, Version};
 
 #[async_trait]
 impl<S: KeyStore> Epochs for KeyValueDcs<S> {

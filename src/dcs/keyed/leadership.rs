@@ -7,10 +7,10 @@ use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{KeyStore, KeyValueDcs};
-use crate::cluster::{Status, SyncState, Version};
-use crate::config::DcsConfig;
-use crate::dcs::layout::write;
-use crate::dcs::{ChangedSetting, Dcs as _, DcsError, Epochs, LastRenewal, Leadership, Timing};
+use crate::layout::write;
+use crate::{ChangedSetting, Dcs as _, DcsError, Epochs, LastRenewal, Leadership, Timing};
+use pgherd_cluster::{Status, SyncState, Version};
+use pgherd_config::DcsConfig;
 
 /// The pause before the leader key is renewed again after the store refused.
 const REFUSED_PAUSE: Duration = Duration::from_millis(300);

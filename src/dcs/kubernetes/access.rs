@@ -19,8 +19,8 @@ use super::client::ApiClient;
 use super::kubeconfig;
 use super::login::{Login, ProofSource};
 use super::requested_pause::RequestedPause;
-use crate::config::KubernetesConfig;
-use crate::dcs::DcsError;
+use crate::DcsError;
+use pgherd_config::KubernetesConfig;
 
 /// The time until the addresses of the API servers are requested again after the server has denied this.
 const DENIED_PAUSE: Duration = Duration::from_secs(60);

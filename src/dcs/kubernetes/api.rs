@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::access::ApiServers;
 use super::client::{ApiClient, ApiRequest, BoxedError, Detail, SendError, WatchEvent};
 use super::objects::{Object, ObjectList, ObjectNames, Resource};
-use crate::dcs::{DcsError, budget};
+use crate::{DcsError, budget};
 
 /// Status codes of a server that does not work or has lost its store.
 const RETRIABLE_CODES: [u16; 3] = [500, 503, 504];

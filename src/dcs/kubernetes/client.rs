@@ -25,8 +25,8 @@ use tokio_util::io::StreamReader;
 use super::login::{Login, Proof};
 use super::objects::Object;
 use super::requested_pause::RequestedPause;
-use crate::dcs::http::{MAX_RESPONSE_BYTES, excerpt};
-use crate::io::{failure, tls};
+use crate::http::{MAX_RESPONSE_BYTES, excerpt};
+use pgherd_io::{failure, tls};
 
 /// The maximum length of a server's message in an error.
 const MAX_MESSAGE_CHARS: usize = 1000;

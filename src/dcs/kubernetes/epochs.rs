@@ -7,9 +7,9 @@ use jiff::SignedDuration;
 
 use super::objects::{self, LeaderRecord, StateDocument};
 use super::{ExpectedVersion, Kubernetes, TRIES};
-use crate::cluster::{LeaderKey, Version};
-use crate::dcs::{DcsError, Epochs};
-use crate::io::clock;
+use crate::{DcsError, Epochs};
+use pgherd_cluster::{LeaderKey, Version};
+use pgherd_io::clock;
 
 #[async_trait]
 impl Epochs for Kubernetes {

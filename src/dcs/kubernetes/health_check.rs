@@ -5,7 +5,7 @@ use futures::future::try_join_all;
 
 use super::Kubernetes;
 use super::objects::{ObjectList, Resource, StateDocument};
-use crate::dcs::{DcsError, HealthCheck, RequiredPermission, StoreHealth, StoreServer};
+use crate::{DcsError, HealthCheck, RequiredPermission, StoreHealth, StoreServer};
 
 /// The permissions that all members need.
 const NEEDED: [(Resource, &[&str]); 2] = [

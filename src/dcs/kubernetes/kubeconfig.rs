@@ -14,8 +14,8 @@ use rustls::pki_types::pem::PemObject as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::config::KubernetesConfig;
-use crate::io::tls;
+use pgherd_config::KubernetesConfig;
+use pgherd_io::tls;
 
 /// The context that Patroni prefers if none is configured.
 const DEFAULT_CONTEXT: &str = "kind-kind";

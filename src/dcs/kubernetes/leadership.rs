@@ -13,12 +13,12 @@ use super::access::ApiServers;
 use super::api::{ApiError, ApiOperation};
 use super::objects::{self, LeaderRecord, Object, ObjectNames, Resource, StateDocument};
 use super::{ExpectedVersion, Kubernetes, TRIES, pod};
-use crate::cluster::{MemberName, Status, SyncState, Version};
-use crate::config::{DcsConfig, KubernetesConfig};
-use crate::dcs::changed::{ChangedSetting, changed_settings};
-use crate::dcs::layout::{read, write};
-use crate::dcs::{DcsError, Epochs, Leadership, Timing};
-use crate::io::clock;
+use crate::changed::{ChangedSetting, changed_settings};
+use crate::layout::{read, write};
+use crate::{DcsError, Epochs, Leadership, Timing};
+use pgherd_cluster::{MemberName, Status, SyncState, Version};
+use pgherd_config::{DcsConfig, KubernetesConfig};
+use pgherd_io::clock;
 
 impl Kubernetes {
     /// Writes this member as the leader into the object as it was read. `None`: the object has changed since, or the

@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::cluster::printable;
-use crate::config::yaml;
-use crate::io::clock::local_now;
-use crate::io::{files, spawn};
+use pgherd_cluster::printable;
+use pgherd_config::yaml;
+use pgherd_io::clock::local_now;
+use pgherd_io::{files, spawn};
 
 /// A token's file is read again after this time, and a login program runs at most so long before its token expires.
 const MINUTE: SignedDuration = SignedDuration::from_secs(60);

@@ -10,10 +10,10 @@ use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, de};
 use serde_json::{Map, Value, json};
 
-use crate::cluster::{FailoverKey, Status, SyncState, Version};
-use crate::config::KubernetesConfig;
-use crate::config::dynamic::MAX_DURATION;
-use crate::dcs::layout::{KeyValue, Layout, write};
+use crate::layout::{KeyValue, Layout, write};
+use pgherd_cluster::{FailoverKey, Status, SyncState, Version};
+use pgherd_config::KubernetesConfig;
+use pgherd_config::dynamic::MAX_DURATION;
 
 /// The label with the number of the Citus group.
 const GROUP_LABEL: &str = "citus-group";
@@ -410,7 +410,7 @@ pub(super) fn sync(state: Option<&SyncState>) -> Annotations {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Lsn;
+    use pgherd_cluster::Lsn;
 
     fn names(is_endpoints: bool, group: Option<u32>) -> ObjectNames {
         let config = KubernetesConfig {
@@ -521,7 +521,7 @@ mod tests {
             "acquireTime": "2026-12-21T12:14:21.000000+00:00", "transitions": "3", "optime": "83886080",
             "slots": "{\"a\":83886080}", "failsafe": "{\"a\":\"http://10.0.0.1:8008/patroni\"}"});
         let mut examples = Vec::new();
-        for keys in crate::dcs::layout::tests::recorded_keys() {
+        for keys in crate::layout::tests::recorded_keys() {
             let value = |name: &str| keys.iter().find(|kv| kv.key.ends_with(name)).map(KeyValue::text);
             let objects = [
                 ("demo-leader", leader.clone()),
@@ -541,7 +541,7 @@ mod tests {
             examples.push(json!({"metadata": {"resourceVersion": "9"}, "items": objects}).to_string());
         }
         let names = names(false, None);
-        crate::fuzz::run("kubernetes_answers", examples, |input| {
+        pgherd_testing::fuzz::run("kubernetes_answers", examples, |input| {
             let list = match serde_json::from_slice::<ObjectList>(input) {
                 Ok(list) => list.into_items(),
                 Err(error) => return error.to_string(),

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 
 use super::objects::{Object, ObjectNames};
-use crate::cluster::{PostgresState, Role};
-use crate::config::KubernetesConfig;
+use pgherd_cluster::{PostgresState, Role};
+use pgherd_config::KubernetesConfig;
 
 /// The port of PostgreSQL if `ports` is not configured.
 const DEFAULT_PORT: u16 = 5432;

@@ -10,7 +10,7 @@ use jiff::fmt::rfc2822;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::io::clock::local_now;
+use pgherd_io::clock::local_now;
 
 /// The longest pause that a server gets. Each operation has a time limit as well.
 const MAX_PAUSE: Duration = Duration::from_secs(60);

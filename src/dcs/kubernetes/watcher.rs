@@ -15,9 +15,9 @@ use super::api::{Api, ApiOperation, RetryPolicy};
 use super::client::{SendError, WatchEvent};
 use super::objects::{Object, Resource, StateDocument};
 use super::observer::LeaderObserver;
-use crate::cluster::{ClusterView, MemberName};
-use crate::dcs::{DcsError, Timing, wakeup};
-use crate::io::clock::since_boot;
+use crate::{DcsError, Timing, wakeup};
+use pgherd_cluster::{ClusterView, MemberName};
+use pgherd_io::clock::since_boot;
 
 /// The duration of a watch in seconds.
 const WATCH_SECONDS: u32 = 1800;

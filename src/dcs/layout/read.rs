@@ -8,8 +8,8 @@ use jiff::fmt::rfc2822;
 use jiff::fmt::temporal::Pieces;
 use serde_json::{Map, Value};
 
-use crate::cluster::tags::is_truthy;
-use crate::cluster::{ConfigKey, FailoverKey, History, Lsn, MemberName, Status, SyncState, Version};
+use pgherd_cluster::tags::is_truthy;
+use pgherd_cluster::{ConfigKey, FailoverKey, History, Lsn, MemberName, Status, SyncState, Version};
 
 fn json(value: &[u8]) -> Option<Value> {
     serde_json::from_slice(value).ok()

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
 use super::*;
-use crate::cluster::{FailoverKey, Lsn, PostgresState, Role, Status, SyncState, Timeline};
+use pgherd_cluster::{FailoverKey, Lsn, PostgresState, Role, Status, SyncState, Timeline};
 
 fn fixture(name: &str) -> ClusterView {
     let (prefix, keys) = fixture_keys(name);
@@ -12,7 +12,7 @@ fn fixture(name: &str) -> ClusterView {
 }
 
 fn fixture_keys(name: &str) -> (String, Vec<KeyValue>) {
-    let path = format!("{}/tests/fixtures/{name}.etcd.json", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/tests/fixtures/{name}.etcd.json", pgherd_testing::ROOT);
     keys_from_dump(&std::fs::read_to_string(path).unwrap()).unwrap()
 }
 
@@ -63,7 +63,7 @@ fn a_healthy_cluster_reads_completely() {
 
 #[test]
 fn recorded_documents_are_written_back_byte_by_byte() {
-    let directory = format!("{}/tests/fixtures", env!("CARGO_MANIFEST_DIR"));
+    let directory = format!("{}/tests/fixtures", pgherd_testing::ROOT);
     let mut seen = 0;
     for entry in std::fs::read_dir(directory).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
@@ -317,10 +317,10 @@ proptest! {
 }
 
 /// The keys of recorded clusters, as examples for the parsers of the stores' answers.
-pub(in crate::dcs) fn recorded_keys() -> Vec<Vec<KeyValue>> {
+pub(crate) fn recorded_keys() -> Vec<Vec<KeyValue>> {
     let dumps = ["healthy", "after_switchover", "quorum", "scheduled_switchover", "syn_hist"];
     let dumps = dumps.map(|name| format!("tests/fixtures/{name}.etcd.json"));
-    let dumps = crate::fuzz::files(&dumps.each_ref().map(String::as_str));
+    let dumps = pgherd_testing::fuzz::files(&dumps.each_ref().map(String::as_str));
     dumps.iter().filter_map(|dump| keys_from_dump(&String::from_utf8_lossy(dump)).ok()).map(|(_, keys)| keys).collect()
 }
 
@@ -329,7 +329,7 @@ fn fuzz_dcs_keys() {
     let values: std::collections::BTreeSet<_> = recorded_keys().into_iter().flatten().map(|key| key.value).collect();
     let names =
         ["initialize", "config", "leader", "status", "optime/leader", "failover", "sync", "history", "failsafe"];
-    crate::fuzz::run("dcs_keys", values, |input| {
+    pgherd_testing::fuzz::run("dcs_keys", values, |input| {
         let keys = names.iter().copied().chain(["members/a"]);
         let keys: Vec<_> = keys.map(|key| KeyValue::new(format!("/s/d/{key}"), input)).collect();
         let view = Layout::new("s", "d", None).view(&keys);
@@ -347,18 +347,18 @@ fn reading_the_keys_of_clusters_scales() {
         members.chain([KeyValue::new(format!("/s/c{scope:05}/leader"), "m1")]).collect::<Vec<_>>()
     };
     let layout = Layout::new("s", "c00000", None);
-    crate::growth::expect_linear(100, |size| cluster(0, size), |keys| layout.view(keys));
+    pgherd_testing::growth::expect_linear(100, |size| cluster(0, size), |keys| layout.view(keys));
     let known = |size: usize| (layout.view(&cluster(0, size)), cluster(0, size));
-    crate::growth::expect_linear(100, known, |(old, keys)| layout.view_after(old, keys));
+    pgherd_testing::growth::expect_linear(100, known, |(old, keys)| layout.view_after(old, keys));
     let all = Layout::new("s", "", None);
     let clusters = |size: usize| (0..size).flat_map(|scope| cluster(scope, 3)).collect::<Vec<_>>();
-    crate::growth::expect_linear(100, clusters, |keys| all.views(keys, None));
+    pgherd_testing::growth::expect_linear(100, clusters, |keys| all.views(keys, None));
     let groups = |size: usize| {
         let key = |group: usize| KeyValue::new(format!("/s/d/{group}/members/m"), value.to_string());
         (0..size).map(key).collect::<Vec<_>>()
     };
     let coordinator = Layout::new("s", "d", Some(0));
-    crate::growth::expect_linear(100, groups, |keys| coordinator.view(keys));
+    pgherd_testing::growth::expect_linear(100, groups, |keys| coordinator.view(keys));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::ser::Formatter;
 use serde_json::{Map, Value};
 
-use crate::cluster::{FailoverKey, MemberName, Status, SyncState};
+use pgherd_cluster::{FailoverKey, MemberName, Status, SyncState};
 
 /// `members/{name}` and `config`: the object unchanged.
 pub fn object(map: &Map<String, Value>) -> Vec<u8> {

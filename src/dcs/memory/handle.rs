@@ -12,16 +12,16 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Inner, MemoryState, MemoryWatcher};
-use crate::cluster::LeaderKey;
-use crate::cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
-use crate::config::DcsConfig;
-use crate::dcs::Epochs;
-use crate::dcs::layout::{Layout, session_of_lease, write};
-use crate::dcs::renewals::{RenewalObserver, renewal_key};
-use crate::dcs::{
+use crate::Epochs;
+use crate::layout::{Layout, session_of_lease, write};
+use crate::renewals::{RenewalObserver, renewal_key};
+use crate::{
     Catalog, ChangedSetting, Dcs, DcsError, HealthCheck, LastRenewal, Leadership, RecordKey, SessionLifetime,
     StoreHealth, StoreServer, Timing,
 };
+use pgherd_cluster::LeaderKey;
+use pgherd_cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
+use pgherd_config::DcsConfig;
 
 /// How the store responds to one handle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::*;
-use crate::dcs::{Dcs, DcsError, Leadership, Timing};
+use crate::{Dcs, DcsError, Leadership, Timing};
 
 fn member(state: &str) -> Map<String, Value> {
     json!({ "state": state }).as_object().unwrap().clone()

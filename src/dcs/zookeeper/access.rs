@@ -14,11 +14,11 @@ use zookeeper_client::{Acl, AuthId, Client, Error, Permission, SaslOptions, Sess
 
 use super::exhibitor::Exhibitor;
 use super::identity::EnsembleIdentity;
-use crate::config::ZooKeeperConfig;
-use crate::dcs::DcsError;
-use crate::dcs::changed::{ChangedSetting, changed_settings};
-use crate::dcs::dial::{self, FirstAddress};
-use crate::dcs::keyed::KeyStoreError;
+use crate::DcsError;
+use crate::changed::{ChangedSetting, changed_settings};
+use crate::dial::{self, FirstAddress};
+use crate::keyed::KeyStoreError;
+use pgherd_config::ZooKeeperConfig;
 
 /// The schemes that a name in `set_acls` may begin with. A name without one is that of a client certificate.
 const SCHEMES: [&str; 6] = ["auth", "digest", "ip", "sasl", "world", "x509"];
@@ -251,7 +251,7 @@ fn permission(name: &str) -> Option<Permission> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Secret;
+    use pgherd_config::Secret;
 
     fn config() -> ZooKeeperConfig {
         ZooKeeperConfig { hosts: vec!["a:2181".into()], ..ZooKeeperConfig::default() }

@@ -16,9 +16,9 @@ use tokio_util::task::AbortOnDropHandle;
 use zookeeper_client::{AddWatchMode, Error, EventType, WatchedEvent};
 
 use super::nodes::{SEQUENTIAL_PREFIX, Znode, Znodes, child, directory, if_exists, parent};
-use crate::dcs::keyed::KeyStoreError;
-use crate::dcs::layout::KeyValue;
-use crate::io::spawn;
+use crate::keyed::KeyStoreError;
+use crate::layout::KeyValue;
+use pgherd_io::spawn;
 
 /// Keys, sorted by name.
 pub(super) type CachedKeys = Arc<Vec<KeyValue>>;

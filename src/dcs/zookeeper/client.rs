@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tracing::{Dispatch, dispatcher};
 use zookeeper_client::Error;
 
-use crate::dcs::keyed::KeyStoreError;
+use crate::keyed::KeyStoreError;
 
 /// The runtime for the tasks of one client.
 pub(super) struct ClientRuntime(Option<Runtime>);

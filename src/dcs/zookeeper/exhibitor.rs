@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use crate::config::ExhibitorConfig;
-use crate::dcs::keyed::KeyStoreError;
-use crate::io::tls::{self, Trust};
+use crate::keyed::KeyStoreError;
+use pgherd_config::ExhibitorConfig;
+use pgherd_io::tls::{self, Trust};
 
 /// Timeout of a request.
 const TIMEOUT: Duration = Duration::from_millis(3100);

@@ -17,9 +17,9 @@ use zookeeper_client::{
 };
 
 use super::access::ZooKeeperAccess;
-use crate::cluster::Version;
-use crate::dcs::keyed::KeyStoreError;
-use crate::dcs::layout::{KeyValue, session_of_lease};
+use crate::keyed::KeyStoreError;
+use crate::layout::{KeyValue, session_of_lease};
+use pgherd_cluster::Version;
 
 /// Maximum number of tries when other clients write concurrently.
 const TRIES: usize = 10;
@@ -331,7 +331,7 @@ impl Znodes {
         Err(contended())
     }
 
-    /// Creates a key of this session. See [`crate::dcs::keyed::KeyStore::create_session_key`].
+    /// Creates a key of this session. See [`crate::keyed::KeyStore::create_session_key`].
     pub(super) async fn create_session_key(
         &self,
         path: &str,
@@ -378,7 +378,7 @@ impl Znodes {
         Ok(self.write_if_unchanged(seen, add).await?.is_some())
     }
 
-    /// See [`crate::dcs::keyed::KeyStore::renew_session_key`].
+    /// See [`crate::keyed::KeyStore::renew_session_key`].
     pub(super) async fn renew_session_key(
         &self,
         path: &str,

@@ -191,8 +191,8 @@ pub(in crate::demo) fn shell_word(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::recommended::weaknesses;
-    use crate::config::{DcsConfig, Dynamic, LocalConfig, PostgresConfig};
+    use pgherd_config::recommended::weaknesses;
+    use pgherd_config::{DcsConfig, Dynamic, LocalConfig, PostgresConfig};
 
     fn plan() -> DemoPlan {
         let member = |i: u16| MemberPlan { name: format!("herd{i}"), port: 7400 + i, api_port: 7410 + i };

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use super::{EtcdError, READY_LIMIT, Service, at};
-use crate::etcd::client::{HostKey, View};
-use crate::etcd::duty::{OwnState, is_listed, is_removed};
-use crate::etcd::process::StartAs;
-use crate::etcd::settings::EtcdSettings;
-use crate::io::files;
+use crate::client::{HostKey, View};
+use crate::duty::{OwnState, is_listed, is_removed};
+use crate::process::StartAs;
+use crate::settings::EtcdSettings;
+use pgherd_io::files;
 
 /// Twice the time for which etcd tries to connect to a peer.
 const DIAL_LIMIT: Duration = Duration::from_secs(4);

@@ -6,9 +6,9 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::{EtcdError, Service, at};
-use crate::dcs::divergence::{ROUNDS, contradicting};
-use crate::etcd::client::{View, voter_urls};
-use crate::etcd::process::move_data_aside;
+use crate::client::{View, voter_urls};
+use crate::process::move_data_aside;
+use pgherd_dcs::divergence::{ROUNDS, contradicting};
 
 /// The pause between two comparisons. The first one is made before the member on this host starts.
 const PAUSE: Duration = Duration::from_secs(5);

@@ -6,9 +6,9 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::Service;
-use crate::cluster::printable;
-use crate::etcd::client::{HostKey, View};
-use crate::etcd::step::{self, Contact, Server, Step};
+use crate::client::{HostKey, View};
+use crate::step::{self, Contact, Server, Step};
+use pgherd_cluster::printable;
 
 /// The pause between two attempts to free etcd's space.
 const SPACE_PAUSE: Duration = Duration::from_secs(600);

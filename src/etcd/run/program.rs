@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use futures::future::join_all;
 
 use super::{EtcdError, Service, at};
-use crate::etcd::client::View;
-use crate::etcd::process::{PROGRAM, has_data};
-use crate::etcd::version::{EtcdVersion, ProgramVersion, installed_program};
-use crate::io::files;
+use crate::client::View;
+use crate::process::{PROGRAM, has_data};
+use crate::version::{EtcdVersion, ProgramVersion, installed_program};
+use pgherd_io::files;
 
 /// What is known of both programs.
 #[derive(Default)]

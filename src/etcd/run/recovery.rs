@@ -11,12 +11,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{EtcdError, Service, at};
-use crate::cluster::as_ms;
-use crate::config::etcd_servers::ServerList;
-use crate::etcd::client::View;
-use crate::etcd::process::{StartAs, has_data, move_data_aside};
-use crate::etcd::settings::recovery_file;
-use crate::io::clock::{Clock as _, SystemClock};
+use crate::client::View;
+use crate::process::{StartAs, has_data, move_data_aside};
+use crate::settings::recovery_file;
+use pgherd_cluster::as_ms;
+use pgherd_config::etcd_servers::ServerList;
+use pgherd_io::clock::{Clock as _, SystemClock};
 
 /// How often the other hosts are asked for their generation.
 const GENERATION_PAUSE: Duration = Duration::from_secs(5);

@@ -7,12 +7,12 @@ use std::path::Path;
 use tokio::time::Instant;
 
 use super::{RENEWAL, Service};
-use crate::cluster::rotation::{ArbiterOrder, HostReport, ServiceReport};
-use crate::config::yaml;
-use crate::etcd::client::View;
-use crate::io::files;
-use crate::io::tls::authority;
-use crate::io::tls::host_files::{CA, CA_KEY, CERTIFICATE, CROSS, HostFiles, KEY, check_writable};
+use crate::client::View;
+use pgherd_cluster::rotation::{ArbiterOrder, HostReport, ServiceReport};
+use pgherd_config::yaml;
+use pgherd_io::files;
+use pgherd_io::tls::authority;
+use pgherd_io::tls::host_files::{CA, CA_KEY, CERTIFICATE, CROSS, HostFiles, KEY, check_writable};
 
 /// The last report, and when it was written.
 pub(super) type LastReport = Option<(ServiceReport, Instant)>;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Service;
-use crate::etcd::client::{ServerStatus, View};
+use crate::client::{ServerStatus, View};
 
 /// How long a server that names a leader may answer no read.
 const LIMIT: Duration = Duration::from_secs(15);

@@ -9,11 +9,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{EtcdError, Service};
-use crate::cluster::etcd_state::wanted_voters;
-use crate::etcd::client::View;
-use crate::etcd::version::EtcdVersion;
-use crate::io::tls;
-use crate::service::replacement::AgentProgram;
+use crate::client::View;
+use crate::version::EtcdVersion;
+use pgherd_cluster::etcd_state::wanted_voters;
+use pgherd_io::tls;
+use pgherd_service::replacement::AgentProgram;
 
 /// How long etcd's leader lets the other servers go first, so that the leadership changes only once.
 const LEADER_DELAY: Duration = Duration::from_secs(15);

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::config::dcs::DCS_SECTIONS;
-use crate::config::ignored::names::{self, Document};
-use crate::config::{Dynamic, LocalConfig, PostgresConfig, yaml};
+use pgherd_config::dcs::DCS_SECTIONS;
+use pgherd_config::ignored::names::{self, Document};
+use pgherd_config::{Dynamic, LocalConfig, PostgresConfig, yaml};
 
 /// Settings for which writing the default is not the same as leaving them out.
 const MEANINGFUL_WHEN_SET: [&str; 2] = [

@@ -4,9 +4,9 @@
 //! all hosts, at the end of maintenance mode, or after a restart of all agents. Its rows would be discarded. They wait
 //! for as long as a leader's server may take to start (`primary_start_timeout`).
 
-use crate::cluster::{Lsn, MemberName, PeerAnswer, WalOnDisk, as_ms};
-use crate::ha::context::Context;
-use crate::ha::memory::AwaitedMember;
+use crate::context::Context;
+use crate::memory::AwaitedMember;
+use pgherd_cluster::{Lsn, MemberName, PeerAnswer, WalOnDisk, as_ms};
 
 use super::{is_earlier_timeline, is_outside_topology};
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{FailoverKey, Lsn, Member, MemberName, PeerAnswer, SystemId, Version, as_ms};
-use crate::ha::context::Context;
-use crate::ha::decision::Step;
-use crate::ha::failsafe;
-use crate::ha::observation::Watchdog;
+use crate::context::Context;
+use crate::decision::Step;
+use crate::failsafe;
+use crate::observation::Watchdog;
+use pgherd_cluster::{FailoverKey, Lsn, Member, MemberName, PeerAnswer, SystemId, Version, as_ms};
 
 use super::past_promise::past_promise;
 use super::takeover::failover_possible;
@@ -21,7 +21,7 @@ use super::{
 const RECHECK_MS: u64 = 500;
 
 /// The cluster has no leader: decides whether this member races for the key.
-pub(in crate::ha) fn candidacy(cx: &mut Context<'_>) -> Candidacy {
+pub(crate) fn candidacy(cx: &mut Context<'_>) -> Candidacy {
     let Some(view) = cx.view() else { return Candidacy::StandDown };
     if let Some(decided) = yields(cx) {
         return decided;
@@ -106,7 +106,7 @@ fn is_barred_by_failsafe(cx: &mut Context<'_>) -> bool {
 
 /// Whether a promise to a primary without the DCS is valid. It may have been given while this member created the leader
 /// key.
-pub(in crate::ha) fn has_promised(cx: &mut Context<'_>) -> bool {
+pub(crate) fn has_promised(cx: &mut Context<'_>) -> bool {
     let Some(leader) = failsafe::promised_leader(cx) else { return false };
     let end = cx.time_in(leader.promised_ms(cx.seen));
     cx.info(format!("not racing before {end}: {} leads in failsafe mode", leader.name));
@@ -117,7 +117,7 @@ pub(in crate::ha) fn has_promised(cx: &mut Context<'_>) -> bool {
 /// Whether the peers' responses are too old, because this member was suspended in between. Another leader would have
 /// changed `/sync`, which the DCS checks, unless it is the leader that `/sync` names; and its lease is valid for longer
 /// than this limit.
-pub(in crate::ha) fn is_outdated(cx: &mut Context<'_>) -> bool {
+pub(crate) fn is_outdated(cx: &mut Context<'_>) -> bool {
     let limit = as_ms(cx.settings().ttl) / 2;
     let is_old = cx.memory.race.since_ms.is_some_and(|since| cx.now().saturating_sub(since) > limit);
     if is_old {

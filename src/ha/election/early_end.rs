@@ -2,16 +2,16 @@
 //!
 //! There, a missing leader key does not prove that the last leader's lease has ended. If that leader is isolated, it
 //! accepts writes until then. So a member that cannot know that it has stopped waits for one `ttl` after its last
-//! renewal. [`Observation::last_renewal`](crate::ha::Observation::last_renewal) is only set for such a DCS. After a
+//! renewal. [`Observation::last_renewal`](crate::Observation::last_renewal) is only set for such a DCS. After a
 //! usual failure the session ends after that time, so the wait does not delay the failover.
 
-use crate::cluster::{ClusterView, MemberName, PeerAnswer, Role};
-use crate::ha::context::Context;
+use crate::context::Context;
+use pgherd_cluster::{ClusterView, MemberName, PeerAnswer, Role};
 
 use super::{Candidacy, ask_all_members};
 
 /// Whether this member must not race yet, because the last leader may still accept writes. `None`: it may.
-pub(in crate::ha) fn wait_for_lease(cx: &mut Context<'_>, view: &ClusterView) -> Option<Candidacy> {
+pub(crate) fn wait_for_lease(cx: &mut Context<'_>, view: &ClusterView) -> Option<Candidacy> {
     // In maintenance mode a primary outlives its lease, and `rules::race` asks its server. The leader of a standby
     // cluster accepts no writes.
     if cx.is_paused() || cx.in_standby_cluster() {

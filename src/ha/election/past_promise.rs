@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{MemberName, PeerAnswer, Role};
-use crate::ha::context::Context;
+use crate::context::Context;
+use pgherd_cluster::{MemberName, PeerAnswer, Role};
 
 use super::{Candidacy, ask_all_members, failsafe_topology};
 

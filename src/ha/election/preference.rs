@@ -4,8 +4,8 @@
 
 use std::cmp::Ordering;
 
-use crate::cluster::{ClusterView, Member, MemberName, MemberReport};
-use crate::ha::context::Context;
+use crate::context::Context;
+use pgherd_cluster::{ClusterView, Member, MemberName, MemberReport};
 
 use super::action_name;
 

@@ -1,12 +1,12 @@
 //! Whether another member could take over from this one.
 
-use crate::cluster::{FailoverKey, Lsn, Member, MemberName, PeerAnswer};
-use crate::ha::context::Context;
+use crate::context::Context;
+use pgherd_cluster::{FailoverKey, Lsn, Member, MemberName, PeerAnswer};
 
 use super::{DISCARDED, action_name, ask_all_members, is_due, is_outside_topology, limitation};
 
 /// Whether another member can race for the key that this member releases.
-pub(in crate::ha) fn could_race(cx: &Context<'_>) -> bool {
+pub(crate) fn could_race(cx: &Context<'_>) -> bool {
     let Some(view) = cx.view() else { return true };
     let may_lead = |name: &MemberName| !cx.is_sync_active() || view.sync.matches(name);
     view.members.iter().any(|member| member.name != *cx.me() && !member.tags().nofailover() && may_lead(&member.name))
@@ -14,11 +14,7 @@ pub(in crate::ha) fn could_race(cx: &Context<'_>) -> bool {
 
 /// Whether another member could take over from this one. `None`: the peers must be asked first. With `position` a
 /// candidate must have received WAL up to it; without one the normal lag limit applies.
-pub(in crate::ha) fn failover_possible(
-    cx: &mut Context<'_>,
-    position: Option<Lsn>,
-    exclude_candidate: bool,
-) -> Option<bool> {
+pub(crate) fn failover_possible(cx: &mut Context<'_>, position: Option<Lsn>, exclude_candidate: bool) -> Option<bool> {
     let view = cx.view()?;
     let request = view.failover_request().cloned();
     let named = request.as_ref().and_then(|request| request.candidate.clone()).filter(|name| !name.is_empty());

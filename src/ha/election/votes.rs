@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{Lsn, Member, MemberName, PeerAnswer, Timeline, UnfinishedJob};
-use crate::ha::context::Context;
+use crate::context::Context;
+use pgherd_cluster::{Lsn, Member, MemberName, PeerAnswer, Timeline, UnfinishedJob};
 
 use super::awaited::is_awaited;
 use super::preference::{Preference, note_change_of_site, preference};

@@ -1,7 +1,7 @@
 //! Times in which this member leaves the leader key to others, because it has released the key itself.
 
-use crate::cluster::as_ms;
-use crate::ha::context::Context;
+use crate::context::Context;
+use pgherd_cluster::as_ms;
 
 use super::Candidacy;
 use super::takeover::failover_possible;

@@ -5,8 +5,8 @@
 //! at least one knows of the other. Nor may they take etcd's majority with them while other hosts wait for a server.
 
 use super::Silences;
-use crate::cluster::etcd_state::{EtcdHost, EtcdSeat, EtcdState};
-use crate::cluster::fleet::{FleetRecord, HostPhase, HostReport};
+use pgherd_cluster::etcd_state::{EtcdHost, EtcdSeat, EtcdState};
+use pgherd_cluster::fleet::{FleetRecord, HostPhase, HostReport};
 
 /// The next step of such a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,8 +60,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::cluster::etcd_state::tests::state;
-    use crate::cluster::{Lsn, Timeline};
+    use pgherd_cluster::fixtures::etcd_state as state;
+    use pgherd_cluster::{Lsn, Timeline};
 
     /// The hosts `a`, `b` and so on stream, and a later one has more WAL.
     fn fleet(hosts: usize, leaving: &str) -> (FleetRecord, Silences) {

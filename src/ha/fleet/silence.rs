@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::cluster::fleet::{FleetRecord, MISSED_BEATS};
+use pgherd_cluster::fleet::{FleetRecord, MISSED_BEATS};
 
 /// What one host has measured.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::{ClusterView, InstanceState, Lsn, Member, MemberName, MemberReport, WITNESSED};
-use crate::config::Dynamic;
-use crate::ha::context::Context;
-use crate::ha::election::failover_possible;
-use crate::ha::handover::{Estimate, replay_ms};
-use crate::ha::observation::NodeConfig;
-use crate::ha::witness::PROMISE_MS;
+use crate::context::Context;
+use crate::election::failover_possible;
+use crate::handover::{Estimate, replay_ms};
+use crate::observation::NodeConfig;
+use crate::witness::PROMISE_MS;
+use pgherd_cluster::{ClusterView, InstanceState, Lsn, Member, MemberName, MemberReport, WITNESSED};
+use pgherd_config::Dynamic;
 
 use super::{ForecastInput, lacking};
 

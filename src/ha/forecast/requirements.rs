@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use serde_json::json;
 
-use crate::cluster::{ClusterView, Member, MemberName, PeerAnswer, Tags};
-use crate::config::Dynamic;
-use crate::ha::decide;
-use crate::ha::decision::Step;
-use crate::ha::observation::FailsafePeer;
+use crate::decide;
+use crate::decision::Step;
+use crate::observation::FailsafePeer;
+use pgherd_cluster::{ClusterView, Member, MemberName, PeerAnswer, Tags};
+use pgherd_config::Dynamic;
 
 use super::{ForecastInput, MemberForecast};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::MemberName;
+use pgherd_cluster::MemberName;
 
 /// Whether the local data, and the DCS with them, may have returned from an image, a snapshot or a backup.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

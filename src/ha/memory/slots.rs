@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::slots::SlotUse;
+use pgherd_cluster::slots::SlotUse;
 
 /// Replication slots.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Lsn, SyncState};
+use pgherd_cluster::{Lsn, SyncState};
 
 /// Synchronous replication.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Lsn, MemberName, Timeline};
+use pgherd_cluster::{Lsn, MemberName, Timeline};
 
 /// The end of a member's WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

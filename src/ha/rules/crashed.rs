@@ -1,18 +1,18 @@
 //! The server is down without an order: it is started in the role that the cluster has for it.
 
-use crate::cluster::{PostgresState, Recovery, Role, Upstream, as_ms};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::Task;
-use crate::ha::election::failover_possible;
-use crate::ha::leader_change;
-use crate::ha::memory::{DemoteMode, RewindState};
-use crate::ha::observation::LockOutcome;
-use crate::ha::reason::Line;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::Task;
+use crate::election::failover_possible;
+use crate::leader_change;
+use crate::memory::{DemoteMode, RewindState};
+use crate::observation::LockOutcome;
+use crate::reason::Line;
+use pgherd_cluster::{PostgresState, Recovery, Role, Upstream, as_ms};
 
 use super::in_doubt::{self, CrashRecovery};
 
 /// In maintenance mode a server that is down stays down, and its leader key is released.
-pub(in crate::ha) fn down_while_paused(cx: &mut Context<'_>) -> RuleResult {
+pub(crate) fn down_while_paused(cx: &mut Context<'_>) -> RuleResult {
     if cx.is_alive() || !cx.is_paused() {
         return PASS;
     }
@@ -34,7 +34,7 @@ pub(in crate::ha) fn down_while_paused(cx: &mut Context<'_>) -> RuleResult {
 }
 
 /// Starts the server again, after a rewind or clone where it is needed.
-pub(in crate::ha) fn down(cx: &mut Context<'_>) -> RuleResult {
+pub(crate) fn down(cx: &mut Context<'_>) -> RuleResult {
     if cx.is_alive() {
         return PASS;
     }

@@ -1,16 +1,16 @@
 //! The DCS does not respond: a primary must stop before its lease can have expired there, unless all other members
 //! agree that it may continue.
 
-use crate::cluster::{Recovery, Role};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::{Step, Task};
-use crate::ha::memory::DemoteMode;
-use crate::ha::observation::{LockOutcome, Snapshot};
-use crate::ha::reason::Line;
-use crate::ha::{failsafe, leader_change, requests};
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::{Step, Task};
+use crate::memory::DemoteMode;
+use crate::observation::{LockOutcome, Snapshot};
+use crate::reason::Line;
+use crate::{failsafe, leader_change, requests};
+use pgherd_cluster::{Recovery, Role};
 
 /// Decides for as long as the DCS is unreachable.
-pub(in crate::ha) fn dcs_lost(cx: &mut Context<'_>) -> RuleResult {
+pub(crate) fn dcs_lost(cx: &mut Context<'_>) -> RuleResult {
     let Some(why) = lost(cx) else { return PASS };
     cx.error(format!("Error communicating with DCS: {why}"));
     requests::refuse_without_dcs(cx);

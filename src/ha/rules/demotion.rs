@@ -3,13 +3,13 @@
 
 use std::ops::ControlFlow::Break;
 
-use crate::cluster::{Lsn, Recovery, Role, Status, StopMode, StopProgress, as_ms};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::{Step, Task};
-use crate::ha::memory::{DemoteMode, Demotion, DemotionStage};
-use crate::ha::observation::LockOutcome;
-use crate::ha::reason::Reason;
-use crate::ha::{leader_change, sync};
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::{Step, Task};
+use crate::memory::{DemoteMode, Demotion, DemotionStage};
+use crate::observation::LockOutcome;
+use crate::reason::Reason;
+use crate::{leader_change, sync};
+use pgherd_cluster::{Lsn, Recovery, Role, Status, StopMode, StopProgress, as_ms};
 
 use super::switchover::{self, ASK_AGAIN_MS, ReleaseDecision, after_the_stop};
 use super::two_sites;
@@ -28,7 +28,7 @@ const RENEW_AGAIN_MS: u64 = 500;
 impl Context<'_> {
     /// Deletes the leader key. With `optime` the status is written first, and its slots are kept. While a promotion is
     /// in progress the server is stopped first, because it would become a primary beside the next leader.
-    pub(in crate::ha) fn release(&mut self, optime: Option<Lsn>) {
+    pub(crate) fn release(&mut self, optime: Option<Lsn>) {
         if self.instance().is_promoting && !self.is_paused() {
             return self.demote(DemoteMode::Immediate, "demotion");
         }
@@ -42,7 +42,7 @@ impl Context<'_> {
     }
 
     /// Begins a demotion. The stop is ordered as soon as no other task runs.
-    pub(in crate::ha) fn demote(&mut self, mode: DemoteMode, action: &str) {
+    pub(crate) fn demote(&mut self, mode: DemoteMode, action: &str) {
         self.info(format!("Demoting self ({})", mode.as_str()));
         leader_change::demoted(self, mode);
         self.require_divergence_check();
@@ -60,7 +60,7 @@ impl Context<'_> {
 }
 
 /// Continues the current demotion.
-pub(in crate::ha) fn demotion(cx: &mut Context<'_>) -> RuleResult {
+pub(crate) fn demotion(cx: &mut Context<'_>) -> RuleResult {
     let Some(demotion) = cx.memory.demotion.clone() else { return PASS };
     match demotion.stage {
         DemotionStage::Ordered => {

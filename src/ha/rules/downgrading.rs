@@ -10,14 +10,14 @@
 
 use serde_json::json;
 
-use crate::cluster::upgrade::{UPGRADE, UpgradeRecord};
-use crate::cluster::{ClusterView, Role, StopMode, UnfinishedJob, as_ms};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::{Step, Task};
-use crate::ha::leader_health::LeaderHealth;
-use crate::ha::memory::{DemoteMode, RewindState};
-use crate::ha::reason::{Line, Reason};
-use crate::ha::sync;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::{Step, Task};
+use crate::leader_health::LeaderHealth;
+use crate::memory::{DemoteMode, RewindState};
+use crate::reason::{Line, Reason};
+use crate::sync;
+use pgherd_cluster::upgrade::{UPGRADE, UpgradeRecord};
+use pgherd_cluster::{ClusterView, Role, StopMode, UnfinishedJob, as_ms};
 
 use super::identity::is_requested_candidate;
 
@@ -28,7 +28,7 @@ const RETRY_MS: u64 = 1_000;
 const ACTION: &str = "return to the old version";
 
 /// Decides while the way back is ordered and the old data do not lead yet.
-pub(in crate::ha) fn downgrading(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+pub(crate) fn downgrading(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     let Some(upgrade) = cx.settings().upgrade.as_ref().filter(|_| !cx.is_paused()) else { return PASS };
     let Some(home) = &upgrade.back_to else { return PASS };
     let own = cx.instance().system_id.as_ref();

@@ -1,16 +1,16 @@
 //! The data directory is empty: create the cluster, or clone another member.
 
-use crate::cluster::{ClusterView, DataDir, Member, Role, StopMode, Upstream, as_ms};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::{Step, Task};
-use crate::ha::memory::{BootstrapStage, DemoteMode};
-use crate::ha::reason::{Line, Reason};
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::{Step, Task};
+use crate::memory::{BootstrapStage, DemoteMode};
+use crate::reason::{Line, Reason};
+use pgherd_cluster::{ClusterView, DataDir, Member, Role, StopMode, Upstream, as_ms};
 
 /// How soon the disk is read again while it is not known whether a server runs.
 const RECHECK_MS: u64 = 1_000;
 
 /// Decides while there are no usable data.
-pub(in crate::ha) fn empty_data_dir(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+pub(crate) fn empty_data_dir(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     let problem = match &cx.instance().data_dir {
         DataDir::Present => return PASS,
         DataDir::Empty => None,
@@ -118,7 +118,7 @@ fn awaits_standby_leader(cx: &Context<'_>) -> bool {
 
 /// The remote primary as the server to clone from, and its name in status lines. `None`: this is no standby cluster, or
 /// one that only reads an archive.
-pub(in crate::ha) fn remote_source(cx: &Context<'_>) -> Option<(Upstream, String)> {
+pub(crate) fn remote_source(cx: &Context<'_>) -> Option<(Upstream, String)> {
     let remote = cx.remote_upstream()?;
     let from = format!("from remote member {}", remote.host.as_deref()?);
     Some((remote, from))
@@ -138,7 +138,7 @@ fn clone(cx: &mut Context<'_>, source: Option<Upstream>, from: String) -> RuleRe
 /// The server to clone from, and its name in status lines: a running member with the tag `clonefrom`, else the leader;
 /// first of all one of these in this member's site. If there are several, this member's name selects one, so that new
 /// replicas use different sources.
-pub(in crate::ha) fn clone_source(cx: &Context<'_>, from_leader: bool) -> Option<(Upstream, String)> {
+pub(crate) fn clone_source(cx: &Context<'_>, from_leader: bool) -> Option<(Upstream, String)> {
     let view = cx.view()?;
     let me = cx.me();
     // A member in `/sync` may be elected as soon as it runs again, so its clone must contain every acknowledged commit.

@@ -2,18 +2,18 @@
 
 use std::ops::ControlFlow::Break;
 
-use crate::cluster::{Callback, ClusterView, FollowChange, Recovery, Role};
-use crate::ha::context::{Context, Flow, RuleResult};
-use crate::ha::decision::{Step, Task};
-use crate::ha::memory::{Condition, DemoteMode, RewindState};
-use crate::ha::reason::{Line, Reason};
-use crate::ha::{backoff, requests, sync};
+use crate::context::{Context, Flow, RuleResult};
+use crate::decision::{Step, Task};
+use crate::memory::{Condition, DemoteMode, RewindState};
+use crate::reason::{Line, Reason};
+use crate::{backoff, requests, sync};
+use pgherd_cluster::{Callback, ClusterView, FollowChange, Recovery, Role};
 
 /// How soon the state of a leader that is being promoted is checked again.
 const RECHECK_MS: u64 = 300;
 
 /// The last rule of the table.
-pub(in crate::ha) fn locked_by_other(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+pub(crate) fn locked_by_other(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     let leader = view.leader_name().map(ToString::to_string).unwrap_or_default();
     let me = cx.me().to_string();
     let in_standby_cluster = cx.in_standby_cluster();
@@ -30,7 +30,7 @@ pub(in crate::ha) fn locked_by_other(cx: &mut Context<'_>, view: &ClusterView) -
 
 /// Makes the local server a standby of the right upstream. `demote` is the reason if it is a primary, `stay` if it is a
 /// standby.
-pub(in crate::ha) fn follow(cx: &mut Context<'_>, view: &ClusterView, demote: Reason, stay: Reason) -> RuleResult {
+pub(crate) fn follow(cx: &mut Context<'_>, view: &ClusterView, demote: Reason, stay: Reason) -> RuleResult {
     if cx.is_paused() {
         if cx.is_primary() {
             // Only the operator may stop it now, even if its history has diverged.

@@ -1,13 +1,13 @@
 //! The leader could go on, but a standby ends the outage sooner: after a crash of its server, and when its network is
-//! half broken. [`crate::ha::handover`] says when that loses nothing.
+//! half broken. [`crate::handover`] says when that loses nothing.
 
-use crate::cluster::{Cause, ClusterView, as_ms};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::Step;
-use crate::ha::handover::Estimate;
-use crate::ha::leader_change;
-use crate::ha::observation::LinkFault;
-use crate::ha::reason::Line;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::Step;
+use crate::handover::Estimate;
+use crate::leader_change;
+use crate::observation::LinkFault;
+use crate::reason::Line;
+use pgherd_cluster::{Cause, ClusterView, as_ms};
 
 use super::unhealthy_leader::yield_leadership;
 

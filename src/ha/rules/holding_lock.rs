@@ -5,21 +5,21 @@ use std::ops::ControlFlow::Break;
 
 use serde_json::{Value, json};
 
-use crate::cluster::{ClusterView, Member, MemberName, Role, Timeline, as_ms};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::{Step, Task};
-use crate::ha::election::{is_outdated, is_outside_sync};
-use crate::ha::memory::DemoteMode;
-use crate::ha::observation::LockOutcome;
-use crate::ha::reason::{Line, Reason};
-use crate::ha::watchdog::{WatchdogBlock, arm_watchdog};
-use crate::ha::{leader_change, requests, slots, sync};
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::{Step, Task};
+use crate::election::{is_outdated, is_outside_sync};
+use crate::memory::DemoteMode;
+use crate::observation::LockOutcome;
+use crate::reason::{Line, Reason};
+use crate::watchdog::{WatchdogBlock, arm_watchdog};
+use crate::{leader_change, requests, slots, sync};
+use pgherd_cluster::{ClusterView, Member, MemberName, Role, Timeline, as_ms};
 
 /// How many timelines may have been created without a member that is promoted now.
 const MAX_RESERVED_TIMELINES: u32 = 1_000;
 
 /// Decides while this member holds the leader key.
-pub(in crate::ha) fn holding_lock(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+pub(crate) fn holding_lock(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     if !cx.has_lock() {
         return PASS;
     }
@@ -160,7 +160,7 @@ fn lost(cx: &mut Context<'_>) -> RuleResult {
 
 /// Makes the local server the primary, or confirms that it is. `is_primary` is the reason in that case, `promotes` that
 /// of a promotion.
-pub(in crate::ha) fn enforce_primary(
+pub(crate) fn enforce_primary(
     cx: &mut Context<'_>,
     view: &ClusterView,
     is_primary: Reason,

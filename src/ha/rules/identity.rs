@@ -1,17 +1,17 @@
 //! Whether the data directory belongs to this cluster.
 
-use crate::cluster::{ClusterView, Member, Timeline, UnfinishedJob};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::Step;
-use crate::ha::election::{Candidacy, candidacy};
-use crate::ha::memory::DemoteMode;
-use crate::ha::reason::{Line, Reason};
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::Step;
+use crate::election::{Candidacy, candidacy};
+use crate::memory::DemoteMode;
+use crate::reason::{Line, Reason};
+use pgherd_cluster::{ClusterView, Member, Timeline, UnfinishedJob};
 
 /// How soon the control file is read again by a leader, and while the agent cannot open files.
 const RECHECK_MS: u64 = 1_000;
 
 /// The data directory has no readable system identifier.
-pub(in crate::ha) fn no_system_id(cx: &mut Context<'_>) -> RuleResult {
+pub(crate) fn no_system_id(cx: &mut Context<'_>) -> RuleResult {
     if cx.instance().system_id.is_some() {
         return PASS;
     }
@@ -35,7 +35,7 @@ pub(in crate::ha) fn no_system_id(cx: &mut Context<'_>) -> RuleResult {
 }
 
 /// The DCS contains the system identifier of another cluster.
-pub(in crate::ha) fn mismatch(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+pub(crate) fn mismatch(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     let (Some(expected), Some(own)) = (view.system_id(), cx.instance().system_id.clone()) else { return PASS };
     // After an upgrade, the data of the leader are new ones, which it registers as soon as it leads with them.
     if expected == own || cx.instance().unfinished == Some(UnfinishedJob::Restored) {
@@ -60,7 +60,7 @@ pub(in crate::ha) fn mismatch(cx: &mut Context<'_>, view: &ClusterView) -> RuleR
 
 /// A new cluster is to start from a backup that an operator has restored. A start as a member would remove its recovery
 /// settings, and with them everything that is only in the archive.
-pub(in crate::ha) fn restored_by_hand(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+pub(crate) fn restored_by_hand(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     let is_known = view.system_id().is_some() || !view.is_unlocked();
     if is_known || !cx.instance().is_restored || cx.is_alive() || cx.is_paused() || cx.in_standby_cluster() {
         return PASS;
@@ -78,7 +78,7 @@ pub(in crate::ha) fn restored_by_hand(cx: &mut Context<'_>, view: &ClusterView) 
 /// The DCS has lost its keys, or never had any. A former primary takes the leader key and registers the cluster when
 /// all other keys are back. A replica must not: it would be promoted because of a mistake in the DCS, and it may lack
 /// acknowledged commits, which nothing can prove without `/sync`. Only an operator can order it.
-pub(in crate::ha) fn unknown_cluster(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+pub(crate) fn unknown_cluster(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     if view.system_id().is_some() || cx.has_lock() || cx.is_paused() || cx.in_standby_cluster() {
         return PASS;
     }

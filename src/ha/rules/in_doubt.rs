@@ -3,14 +3,14 @@
 //! It would write some in three situations: by crash recovery in single-user mode, by a promotion with a leader key
 //! that it finds in the DCS, and by a promotion after a race.
 
-use crate::cluster::{ClusterView, History, as_ms};
-use crate::ha::backoff;
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::election::is_outside_sync;
-use crate::ha::memory::Condition;
-use crate::ha::observation::LockOutcome;
-use crate::ha::reason::{Doubt, Line, Reason, WalEnd};
-use crate::ha::recency::{self, Asking};
+use crate::backoff;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::election::is_outside_sync;
+use crate::memory::Condition;
+use crate::observation::LockOutcome;
+use crate::reason::{Doubt, Line, Reason, WalEnd};
+use crate::recency::{self, Asking};
+use pgherd_cluster::{ClusterView, History, as_ms};
 
 /// How long a member with more WAL has to take the leader key, before this one fetches that WAL in order to lead.
 const FETCH_AFTER_MS: u64 = 3_000;

@@ -1,14 +1,14 @@
 //! The agent was asked to end: stop the server, let another member take over, end.
 
-use crate::cluster::{DataDir, StopMode};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::{Step, Task};
-use crate::ha::memory::DemoteMode;
-use crate::ha::reason::{Line, Reason};
-use crate::ha::sync;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::{Step, Task};
+use crate::memory::DemoteMode;
+use crate::reason::{Line, Reason};
+use crate::sync;
+use pgherd_cluster::{DataDir, StopMode};
 
 /// Decides while the agent is ending.
-pub(in crate::ha) fn leaving(cx: &mut Context<'_>) -> RuleResult {
+pub(crate) fn leaving(cx: &mut Context<'_>) -> RuleResult {
     if !cx.seen.is_leaving {
         return PASS;
     }

@@ -1,12 +1,12 @@
 //! An operator's switchover or failover, on the leader.
 
-use crate::cluster::{ClusterView, FailoverKey, Timeline};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::Step;
-use crate::ha::election::{action_name, failover_possible};
-use crate::ha::memory::DemoteMode;
-use crate::ha::reason::Reason;
-use crate::ha::requests::{Due, due};
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::Step;
+use crate::election::{action_name, failover_possible};
+use crate::memory::DemoteMode;
+use crate::reason::Reason;
+use crate::requests::{Due, due};
+use pgherd_cluster::{ClusterView, FailoverKey, Timeline};
 
 use super::switchover::{CandidateLag, candidate_lag};
 
@@ -14,7 +14,7 @@ use super::switchover::{CandidateLag, candidate_lag};
 const RECHECK_MS: u64 = 50;
 
 /// Decides when a demotion begins. A request that cannot be fulfilled is deleted.
-pub(in crate::ha) fn on_the_leader(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+pub(crate) fn on_the_leader(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     let Some(request) = view.failover_request().cloned() else {
         // A leader that runs Patroni would take this for a request, and step down.
         if let Some(left) = view.failover.as_ref().filter(|key| key.site.is_some()) {

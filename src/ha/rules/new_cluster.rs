@@ -1,18 +1,18 @@
 //! This member won the race for the `initialize` key: complete the new cluster, or leave nothing of it behind.
 
-use crate::cluster::{Callback, MemberName, Recovery, Role};
-use crate::ha::backoff;
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::{Step, Task};
-use crate::ha::memory::{BootstrapStage, Condition};
-use crate::ha::reason::{Line, Reason};
-use crate::ha::watchdog::{WatchdogBlock, arm_watchdog};
+use crate::backoff;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::{Step, Task};
+use crate::memory::{BootstrapStage, Condition};
+use crate::reason::{Line, Reason};
+use crate::watchdog::{WatchdogBlock, arm_watchdog};
+use pgherd_cluster::{Callback, MemberName, Recovery, Role};
 
 /// Why the agent ends. The same line as Patroni's.
 const FAILED: &str = "Failed to bootstrap cluster";
 
 /// Continues the bootstrap.
-pub(in crate::ha) fn new_cluster(cx: &mut Context<'_>) -> RuleResult {
+pub(crate) fn new_cluster(cx: &mut Context<'_>) -> RuleResult {
     let Some(stage) = cx.memory.bootstrap else { return PASS };
     if cx.other_leader().is_some() {
         return give_up(cx);

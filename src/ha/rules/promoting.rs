@@ -8,12 +8,12 @@
 //!
 //! In maintenance mode the operator promotes, and nothing is stopped.
 
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::memory::DemoteMode;
-use crate::ha::reason::Line;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::memory::DemoteMode;
+use crate::reason::Line;
 
 /// Stops a server that would become a primary beside the leader.
-pub(in crate::ha) fn without_lock(cx: &mut Context<'_>) -> RuleResult {
+pub(crate) fn without_lock(cx: &mut Context<'_>) -> RuleResult {
     if !cx.instance().is_promoting || cx.is_paused() || cx.has_lock() {
         return PASS;
     }

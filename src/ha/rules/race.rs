@@ -1,14 +1,14 @@
 //! There is no leader: race for the leader key, or leave it to others.
 
-use crate::cluster::{ClusterView, FailoverKey, Lsn, Role, Upstream, as_ms};
-use crate::ha::backoff;
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::Step;
-use crate::ha::election::{Candidacy, candidacy, has_promised, is_outdated, is_outside_sync, wait_for_lease};
-use crate::ha::leader_change;
-use crate::ha::memory::{AwaitedMember, Condition, DemoteMode};
-use crate::ha::observation::LockOutcome;
-use crate::ha::reason::{Line, Reason};
+use crate::backoff;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::Step;
+use crate::election::{Candidacy, candidacy, has_promised, is_outdated, is_outside_sync, wait_for_lease};
+use crate::leader_change;
+use crate::memory::{AwaitedMember, Condition, DemoteMode};
+use crate::observation::LockOutcome;
+use crate::reason::{Line, Reason};
+use pgherd_cluster::{ClusterView, FailoverKey, Lsn, Role, Upstream, as_ms};
 
 /// How soon the DCS is read again after a lost race.
 const RECHECK_MS: u64 = 500;
@@ -17,7 +17,7 @@ const RECHECK_MS: u64 = 500;
 const LAST_STOP_MS: u64 = 10_000;
 
 /// Decides while there is no leader.
-pub(in crate::ha) fn unlocked(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+pub(crate) fn unlocked(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     if !view.is_unlocked() && cx.done().acquire.is_none() {
         return PASS;
     }

@@ -4,10 +4,10 @@
 //! it, and one that has everything takes over without a loss, however far it was behind. In synchronous mode that is
 //! not necessary: the members that may lead have all acknowledged commits.
 
-use crate::cluster::{PeerAnswer, Role, as_ms};
-use crate::ha::context::Context;
-use crate::ha::election::could_race;
-use crate::ha::leader_health::Progress;
+use crate::context::Context;
+use crate::election::could_race;
+use crate::leader_health::Progress;
+use pgherd_cluster::{PeerAnswer, Role, as_ms};
 
 /// How soon the positions of the other members are compared again.
 const RECHECK_MS: u64 = 250;
@@ -17,7 +17,7 @@ const RECHECK_MS: u64 = 250;
 const IDLE_LIMIT_MS: u64 = 10_000;
 
 /// Whether the server of this leader, which cannot run as a primary, is to be started as a standby.
-pub(in crate::ha) fn must_start(cx: &Context<'_>) -> bool {
+pub(crate) fn must_start(cx: &Context<'_>) -> bool {
     !cx.is_alive() && cx.has_lock() && may_relay(cx) && could_race(cx)
 }
 
@@ -64,6 +64,6 @@ pub(super) fn awaits_receiver(cx: &mut Context<'_>) -> bool {
 }
 
 /// A start of the server has failed in this role.
-pub(in crate::ha) fn start_failed(cx: &mut Context<'_>, role: Role) {
+pub(crate) fn start_failed(cx: &mut Context<'_>, role: Role) {
     cx.memory.leader_health.has_failed_as_standby |= role == Role::Replica;
 }

@@ -1,15 +1,15 @@
 //! Diverged timelines: compare the histories, then rewind or clone again. The rules for a standby that follows and for
 //! a server that is down share this module.
 
-use crate::cluster::{Role, StopMode, UnfinishedJob, Upstream};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::{Step, Task};
-use crate::ha::memory::RewindState;
-use crate::ha::reason::{Line, Reason};
-use crate::ha::timeline_owner;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::{Step, Task};
+use crate::memory::RewindState;
+use crate::reason::{Line, Reason};
+use crate::timeline_owner;
+use pgherd_cluster::{Role, StopMode, UnfinishedJob, Upstream};
 
 /// Decides when something must be done before this server may stream.
-pub(in crate::ha) fn rewinding(cx: &mut Context<'_>) -> RuleResult {
+pub(crate) fn rewinding(cx: &mut Context<'_>) -> RuleResult {
     if cx.memory.rewind == RewindState::Failed {
         return after_failure(cx);
     }

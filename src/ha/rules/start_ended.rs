@@ -1,12 +1,12 @@
 //! A start after a crash, a demotion or a restart has ended: a leader whose server did not come up releases the key.
 
-use crate::cluster::{Callback, DataDir, Role};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::memory::RewindState;
-use crate::ha::reason::Line;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::memory::RewindState;
+use crate::reason::Line;
+use pgherd_cluster::{Callback, DataDir, Role};
 
 /// Checks the result of the start once.
-pub(in crate::ha) fn start_ended(cx: &mut Context<'_>) -> RuleResult {
+pub(crate) fn start_ended(cx: &mut Context<'_>) -> RuleResult {
     if !cx.memory.start.is_recovering {
         return PASS;
     }

@@ -1,15 +1,15 @@
 //! The server is starting while this member holds the leader key: renew the lease, check the timeout, and let an
 //! operator switch over.
 
-use crate::cluster::{ClusterView, as_ms};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::election::failover_possible;
-use crate::ha::memory::DemoteMode;
-use crate::ha::observation::LockOutcome;
-use crate::ha::reason::{Line, Reason};
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::election::failover_possible;
+use crate::memory::DemoteMode;
+use crate::observation::LockOutcome;
+use crate::reason::{Line, Reason};
+use pgherd_cluster::{ClusterView, as_ms};
 
 /// Decides while the leader's server is starting.
-pub(in crate::ha) fn starting(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+pub(crate) fn starting(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     // An agent that cannot open files does not notice the end of the start: a later rule leaves its key to expire.
     if cx.is_paused() || !cx.is_starting() || cx.instance().shortage.is_some() {
         return PASS;

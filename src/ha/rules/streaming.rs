@@ -2,11 +2,11 @@
 //! restarted behind a broken network, or a host that lost power. Neither PostgreSQL nor the operating system reports
 //! that in time.
 
-use crate::cluster::{FollowChange, Lsn, Upstream, WalReceiver, as_ms};
-use crate::ha::backoff;
-use crate::ha::context::Context;
-use crate::ha::decision::Step;
-use crate::ha::memory::{Condition, StalledReceiver};
+use crate::backoff;
+use crate::context::Context;
+use crate::decision::Step;
+use crate::memory::{Condition, StalledReceiver};
+use pgherd_cluster::{FollowChange, Lsn, Upstream, WalReceiver, as_ms};
 
 /// A wait for WAL of this length is logged and shown to operators. A restart of the upstream takes less time.
 const LONG_WAIT_MS: u64 = 10_000;

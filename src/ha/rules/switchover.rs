@@ -6,13 +6,13 @@
 //! starts as the primary again. A manual failover, which names no leader, may lose rows, as the operator ordered.
 //! Candidates that run Patroni race by its own rules, so all this is decided before the key is released.
 
-use crate::cluster::{FailoverKey, Lsn, MemberName, MemberReport, PeerAnswer, Recovery, Role, Status, as_ms};
-use crate::ha::context::{Context, Flow};
-use crate::ha::decision::{Step, Task};
-use crate::ha::election::{action_name, could_race, failover_possible};
-use crate::ha::memory::{CatchUp, Demotion, RewindState};
-use crate::ha::observation::LockOutcome;
-use crate::ha::reason::{Line, Reason};
+use crate::context::{Context, Flow};
+use crate::decision::{Step, Task};
+use crate::election::{action_name, could_race, failover_possible};
+use crate::memory::{CatchUp, Demotion, RewindState};
+use crate::observation::LockOutcome;
+use crate::reason::{Line, Reason};
+use pgherd_cluster::{FailoverKey, Lsn, MemberName, MemberReport, PeerAnswer, Recovery, Role, Status, as_ms};
 
 /// How soon the members are asked again.
 pub(super) const ASK_AGAIN_MS: u64 = 100;

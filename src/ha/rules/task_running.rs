@@ -1,19 +1,19 @@
 //! A long task runs: the lease is renewed at the same time, and a primary that lost the leader key does not wait for
 //! the task. A copy or rewind does not wait for a source that hangs.
 
-use crate::cluster::{Role, Upstream, as_ms};
-use crate::ha::backup::stall_limit;
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::{Step, Task};
-use crate::ha::election::failover_possible;
-use crate::ha::memory::DemoteMode;
-use crate::ha::observation::LockOutcome;
-use crate::ha::reason::{Line, Reason};
+use crate::backup::stall_limit;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::{Step, Task};
+use crate::election::failover_possible;
+use crate::memory::DemoteMode;
+use crate::observation::LockOutcome;
+use crate::reason::{Line, Reason};
+use pgherd_cluster::{Role, Upstream, as_ms};
 
 use super::empty_data_dir::offers_copies;
 
 /// Decides while a task runs.
-pub(in crate::ha) fn task_running(cx: &mut Context<'_>) -> RuleResult {
+pub(crate) fn task_running(cx: &mut Context<'_>) -> RuleResult {
     let Some(running) = cx.seen.task.clone() else { return PASS };
     let action = running.task.action();
     if cx.has_lock() {

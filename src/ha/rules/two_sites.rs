@@ -4,15 +4,15 @@
 //! the second decides. A leader that abandons the change first removes the name. That changes the version of the key,
 //! so the DCS rejects a delayed second write.
 
-use crate::cluster::sites::conditions::Sites;
-use crate::cluster::sites::contact::{Closed, SiteOrderKind};
-use crate::cluster::sites::{KeptCommits, LastCheckpoint, SiteRecord};
-use crate::cluster::{ClusterView, MemberName, StopProgress, Timeline, as_ms};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::{Step, Task};
-use crate::ha::memory::{DemoteMode, Demotion, RewindState};
-use crate::ha::observation::LockOutcome;
-use crate::ha::reason::{Line, Reason};
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::{Step, Task};
+use crate::memory::{DemoteMode, Demotion, RewindState};
+use crate::observation::LockOutcome;
+use crate::reason::{Line, Reason};
+use pgherd_cluster::sites::conditions::Sites;
+use pgherd_cluster::sites::contact::{Closed, SiteOrderKind};
+use pgherd_cluster::sites::{KeptCommits, LastCheckpoint, SiteRecord};
+use pgherd_cluster::{ClusterView, MemberName, StopProgress, Timeline, as_ms};
 
 /// How soon a write of the record is repeated.
 const RETRY_MS: u64 = 200;

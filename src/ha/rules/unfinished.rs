@@ -1,13 +1,13 @@
 //! An agent ended while it filled or rewound the data directory: the data are incomplete, even if they look intact.
 
-use crate::cluster::{ClusterView, Member, PostgresState, Role, Timeline, UnfinishedJob};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::Step;
-use crate::ha::memory::RewindState;
-use crate::ha::reason::Line;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::Step;
+use crate::memory::RewindState;
+use crate::reason::Line;
+use pgherd_cluster::{ClusterView, Member, PostgresState, Role, Timeline, UnfinishedJob};
 
 /// Decides while the data directory is marked as incomplete.
-pub(in crate::ha) fn unfinished(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+pub(crate) fn unfinished(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     let Some(what) = cx.instance().unfinished else { return PASS };
     if cx.memory.bootstrap.is_some() {
         return PASS;
@@ -142,7 +142,7 @@ fn half_rewound(cx: &mut Context<'_>) -> RuleResult {
 
 /// Whether the data are complete and only the marker is left: the DCS knows this cluster, which is the last step of a
 /// bootstrap, or a server runs on the copy.
-pub(in crate::ha) fn is_complete(cx: &Context<'_>, what: UnfinishedJob) -> bool {
+pub(crate) fn is_complete(cx: &Context<'_>, what: UnfinishedJob) -> bool {
     match what {
         UnfinishedJob::Bootstrap => {
             let known = cx.view().and_then(|view| view.system_id());

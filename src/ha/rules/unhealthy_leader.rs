@@ -1,14 +1,14 @@
 //! The leader's server does not work: another member takes over if one can. `src/guide/failures.md` lists
 //! the conditions.
 
-use crate::cluster::{Member, PostgresState, Role, as_ms};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::election::failover_possible;
-use crate::ha::handover;
-use crate::ha::leader_health::{LeaderHealth, MAX_CRASHES, Progress, ServerStall};
-use crate::ha::memory::DemoteMode;
-use crate::ha::observation::LockOutcome;
-use crate::ha::reason::Line;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::election::failover_possible;
+use crate::handover;
+use crate::leader_health::{LeaderHealth, MAX_CRASHES, Progress, ServerStall};
+use crate::memory::DemoteMode;
+use crate::observation::LockOutcome;
+use crate::reason::Line;
+use pgherd_cluster::{Member, PostgresState, Role, as_ms};
 
 use super::relaying;
 
@@ -22,7 +22,7 @@ const DISK_FAILURE_MS: u64 = 10_000;
 const RECHECK_MS: u64 = 1_000;
 
 /// Decides while the leader's server does not work.
-pub(in crate::ha) fn unhealthy_leader(cx: &mut Context<'_>) -> RuleResult {
+pub(crate) fn unhealthy_leader(cx: &mut Context<'_>) -> RuleResult {
     // A key that was created in this cycle is for a new attempt. An agent that cannot open files cannot ask the other
     // members either: a later rule leaves its key to expire.
     if !cx.has_lock() || cx.done().acquire.is_some() || cx.is_paused() || cx.instance().shortage.is_some() {
@@ -122,12 +122,12 @@ fn longest_silence_ms(cx: &Context<'_>) -> u64 {
 }
 
 /// Records a failed start.
-pub(in crate::ha) fn start_failed(cx: &mut Context<'_>) {
+pub(crate) fn start_failed(cx: &mut Context<'_>) {
     failed(cx, as_ms(cx.settings().loop_wait));
 }
 
 /// Records a failed promotion.
-pub(in crate::ha) fn promotion_failed(cx: &mut Context<'_>) {
+pub(crate) fn promotion_failed(cx: &mut Context<'_>) {
     cx.memory.leader_health.promotion = None;
     failed(cx, 0);
 }
@@ -140,7 +140,7 @@ fn failed(cx: &mut Context<'_>, least_ms: u64) {
 }
 
 /// Records that a promotion, ordered this long ago, is not complete.
-pub(in crate::ha) fn promotion_goes_on(cx: &mut Context<'_>, ordered_before_ms: u64) {
+pub(crate) fn promotion_goes_on(cx: &mut Context<'_>, ordered_before_ms: u64) {
     let replayed = cx.monitor().map_or(0, |monitor| monitor.replay_lsn.0);
     let begun = Progress::new(replayed, cx.now());
     let begun = Progress { total_ms: ordered_before_ms, unchanged_ms: ordered_before_ms, ..begun };
@@ -148,7 +148,7 @@ pub(in crate::ha) fn promotion_goes_on(cx: &mut Context<'_>, ordered_before_ms: 
 }
 
 /// How long a promotion may take after the leader key was won, including the `pre_promote` script.
-pub(in crate::ha) fn promotion_limit_ms(cx: &Context<'_>) -> u64 {
+pub(crate) fn promotion_limit_ms(cx: &Context<'_>) -> u64 {
     if does_promotion_hang(cx) { 0 } else { start_timeout_ms(cx).max(ttl_ms(cx)) }
 }
 
@@ -160,7 +160,7 @@ fn does_promotion_hang(cx: &Context<'_>) -> bool {
 }
 
 /// Releases the leadership because another member can do what this one cannot.
-pub(in crate::ha) fn yield_leadership(cx: &mut Context<'_>) {
+pub(crate) fn yield_leadership(cx: &mut Context<'_>) {
     cx.memory.leader_health.no_race_before_ms = Some(cx.now().saturating_add(ttl_ms(cx)));
     cx.memory.leader_health.has_yielded = true;
     // The pause between two starts as a primary must not delay the start as a standby.
@@ -169,7 +169,7 @@ pub(in crate::ha) fn yield_leadership(cx: &mut Context<'_>) {
 }
 
 /// Updates the memory with the current state of the leader's server.
-pub(in crate::ha) fn update(cx: &mut Context<'_>) {
+pub(crate) fn update(cx: &mut Context<'_>) {
     let now = cx.now();
     if cx.is_paused() {
         cx.memory.leader_health = LeaderHealth::default();

@@ -1,17 +1,17 @@
 //! The cluster was upgraded to another major version, or has returned from it, and the local data have the other one.
 
-use crate::cluster::upgrade::UpgradeRecord;
-use crate::cluster::{ClusterView, UnfinishedJob};
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::{Step, Task};
-use crate::ha::reason::{Line, Reason};
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::{Step, Task};
+use crate::reason::{Line, Reason};
+use pgherd_cluster::upgrade::UpgradeRecord;
+use pgherd_cluster::{ClusterView, UnfinishedJob};
 
 use super::empty_data_dir::clone_source;
 use super::identity::is_requested_candidate;
 
 /// Follows the leader. Until it answers, the server stays as it is: if the new data are lost, an operator can return to
 /// the old version.
-pub(in crate::ha) fn upgraded(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+pub(crate) fn upgraded(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     let (Some(known), Some(own)) = (view.system_id(), cx.instance().system_id.clone()) else { return PASS };
     let Some(upgrade) = &cx.settings().upgrade else { return PASS };
     let is_behind = upgrade.from_id == own && upgrade.to_id == known;

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{ClusterView, Member, SlotAdvance, SlotCopyUpdate, SlotState, Upstream, WantedSlot};
-use crate::ha::context::Context;
-use crate::ha::decision::{Step, Task};
-use crate::ha::failsafe;
-use crate::ha::reason::Reason;
+use crate::context::Context;
+use crate::decision::{Step, Task};
+use crate::failsafe;
+use crate::reason::Reason;
+use pgherd_cluster::{ClusterView, Member, SlotAdvance, SlotCopyUpdate, SlotState, Upstream, WantedSlot};
 
 use super::wanted;
 

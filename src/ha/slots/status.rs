@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{ClusterView, Lsn, Status, as_ms};
-use crate::ha::context::Context;
-use crate::ha::departure;
-use crate::ha::observation::Observation;
+use crate::context::Context;
+use crate::departure;
+use crate::observation::Observation;
+use pgherd_cluster::{ClusterView, Lsn, Status, as_ms};
 
 /// The status to publish after a renewal, if it differs from the one in the DCS.
-pub(in crate::ha) fn status(cx: &mut Context<'_>) -> Option<Status> {
+pub(crate) fn status(cx: &mut Context<'_>) -> Option<Status> {
     let view = cx.view()?;
     let position = cx.position().filter(|position| *position != Lsn::ZERO)?;
     let slots = positions(cx.seen)?;

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use crate::cluster::slots::SlotUse;
-use crate::cluster::{ClusterView, SlotState, WantedSlot, as_ms};
-use crate::config::backup::shell_quote;
-use crate::ha::context::Context;
-use crate::ha::departure;
+use crate::context::Context;
+use crate::departure;
+use pgherd_cluster::slots::SlotUse;
+use pgherd_cluster::{ClusterView, SlotState, WantedSlot, as_ms};
+use pgherd_config::backup::shell_quote;
 
 /// The time of grace if `member_slots_ttl` is 0: that setting's default.
 const DEFAULT_GRACE_MS: u64 = 1_800_000;

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::cluster::slots::PermanentSlot;
-use crate::cluster::{ClusterView, Lsn, Member, MemberName, Role, SlotState, WantedSlot};
-use crate::ha::context::Context;
-use crate::ha::departure;
+use crate::context::Context;
+use crate::departure;
+use pgherd_cluster::slots::PermanentSlot;
+use pgherd_cluster::{ClusterView, Lsn, Member, MemberName, Role, SlotState, WantedSlot};
 
 /// From this version on a leader publishes the positions of all slots, older ones only their own WAL position.
 const PUBLISHES_SLOTS: [u32; 3] = [4, 0, 0];
@@ -242,7 +242,7 @@ fn ignored(cx: &Context<'_>, slots: &mut BTreeMap<String, WantedSlot>) {
 }
 
 pub(super) fn is_ignored(cx: &Context<'_>, slot: &SlotState) -> bool {
-    if crate::cluster::citus::moves_a_shard(slot) && cx.is_primary() {
+    if pgherd_cluster::citus::moves_a_shard(slot) && cx.is_primary() {
         return true;
     }
     cx.settings().ignore_slots.iter().filter_map(Value::as_object).any(|matcher| {

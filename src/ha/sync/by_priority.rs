@@ -1,9 +1,9 @@
 //! Synchronous mode: commits wait for all chosen standbys.
 
-use crate::cluster::{ClusterView, MemberName, Names, StandbyNames, SyncState};
-use crate::ha::backoff;
-use crate::ha::context::{Context, PASS, RuleResult};
-use crate::ha::memory::Condition;
+use crate::backoff;
+use crate::context::{Context, PASS, RuleResult};
+use crate::memory::Condition;
+use pgherd_cluster::{ClusterView, MemberName, Names, StandbyNames, SyncState};
 
 use super::candidates::Candidate;
 use super::{await_confirmed, block_commits, list, set_names, write};

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{ClusterView, MemberName, Names, StandbyNames, SyncState};
-use crate::ha::backoff;
-use crate::ha::context::{Context, PASS, RuleResult};
-use crate::ha::memory::Condition;
-use crate::ha::quorum::{self, QuorumState, Transition};
+use crate::backoff;
+use crate::context::{Context, PASS, RuleResult};
+use crate::memory::Condition;
+use crate::quorum::{self, QuorumState, Transition};
+use pgherd_cluster::{ClusterView, MemberName, Names, StandbyNames, SyncState};
 
 use super::candidates::Candidate;
 use super::{await_confirmed, block_commits, list, set_names, write};

@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use crate::cluster::{Lsn, Member, MemberName, MemberReport, Monitor, Names, StandbyNames, WalSender};
-use crate::ha::backoff;
-use crate::ha::context::Context;
-use crate::ha::memory::Condition;
+use crate::backoff;
+use crate::context::Context;
+use crate::memory::Condition;
+use pgherd_cluster::{Lsn, Member, MemberName, MemberReport, Monitor, Names, StandbyNames, WalSender};
 
 use super::watch::SILENT_MS;
 

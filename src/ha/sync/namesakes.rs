@@ -4,8 +4,8 @@
 
 use std::ops::ControlFlow;
 
-use crate::cluster::{ClusterView, Member, MemberReport, Monitor, Names, StandbyNames, WalSender, as_ms};
-use crate::ha::context::{Context, Flow};
+use crate::context::{Context, Flow};
+use pgherd_cluster::{ClusterView, Member, MemberReport, Monitor, Names, StandbyNames, WalSender, as_ms};
 
 use super::{bar_other_members, set_names};
 

@@ -1,11 +1,11 @@
 //! The state of `/sync` and `synchronous_standby_names` before a promotion, and after one that failed.
 
-use crate::cluster::{ClusterView, MemberName, Names, StandbyNames, SyncState};
-use crate::ha::backoff;
-use crate::ha::context::{Context, Flow, PASS, RuleResult};
-use crate::ha::decision::Step;
-use crate::ha::memory::Condition;
-use crate::ha::reason::Line;
+use crate::backoff;
+use crate::context::{Context, Flow, PASS, RuleResult};
+use crate::decision::Step;
+use crate::memory::Condition;
+use crate::reason::Line;
+use pgherd_cluster::{ClusterView, MemberName, Names, StandbyNames, SyncState};
 
 use super::{SETTLE_MS, bar_other_members, write};
 
@@ -16,7 +16,7 @@ const RECHECK_MS: u64 = 200;
 const BUSY_MS: u64 = 5_000;
 
 /// Prepares both for a promotion. It decides the cycle until nothing is left to change.
-pub(in crate::ha) fn before_promotion(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
+pub(crate) fn before_promotion(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     if !cx.is_sync_mode() && (cx.in_standby_cluster() || view.sync.is_empty()) {
         return PASS;
     }
@@ -88,7 +88,7 @@ fn remember(cx: &mut Context<'_>, view: &ClusterView) {
 }
 
 /// Restores `/sync` when the leader key is released, see [`Context::restorable_sync`].
-pub(in crate::ha) fn restore_sync(cx: &mut Context<'_>) {
+pub(crate) fn restore_sync(cx: &mut Context<'_>) {
     let restorable = cx.restorable_sync().cloned();
     cx.memory.sync.before_election = None;
     if let (Some(before), Some(view)) = (restorable, cx.view()) {
@@ -121,7 +121,7 @@ fn names_as_primary(cx: &Context<'_>, sync: &SyncState) -> StandbyNames {
 
 /// Observes whether commits wait for standbys from the first one after a promotion on: `synchronous_standby_names` is
 /// not empty, and the checkpointer has read that. During a long restartpoint it does not reload the settings.
-pub(in crate::ha) fn observe_names(cx: &mut Context<'_>) {
+pub(crate) fn observe_names(cx: &mut Context<'_>) {
     observe_leadership(cx);
     let Some(monitor) = cx.monitor() else { return };
     if monitor.synchronous_standby_names.is_empty() {
@@ -153,7 +153,7 @@ fn observe_leadership(cx: &mut Context<'_>) {
 /// Sets `synchronous_standby_names` on a standby that could be elected. The server's processes reload one after the
 /// other, the checkpointer only after its current fsyncs. If the setting changed together with the promotion, the first
 /// commits might not wait for any standby.
-pub(in crate::ha) fn prepare_standby_names(cx: &mut Context<'_>) {
+pub(crate) fn prepare_standby_names(cx: &mut Context<'_>) {
     let (Some(view), Some(monitor)) = (cx.view(), cx.monitor()) else { return };
     if cx.is_paused() || !monitor.in_recovery {
         return;

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
-use crate::cluster::builder::ClusterBuilder;
-use crate::cluster::standby_names::PLACEHOLDER;
-use crate::cluster::{Lsn, MemberName};
-use crate::config::SynchronousMode;
-use crate::ha::decide;
-use crate::ha::decision::{Step, Task};
-use crate::ha::memory::Memory;
-use crate::ha::observation::{LockOutcome, Snapshot};
-use crate::ha::reason::Line;
-use crate::ha::tests::{Scenario, scenario};
+use crate::decide;
+use crate::decision::{Step, Task};
+use crate::memory::Memory;
+use crate::observation::{LockOutcome, Snapshot};
+use crate::reason::Line;
+use crate::tests::{Scenario, scenario};
+use pgherd_cluster::builder::ClusterBuilder;
+use pgherd_cluster::standby_names::PLACEHOLDER;
+use pgherd_cluster::{Lsn, MemberName};
+use pgherd_config::SynchronousMode;
 
 #[test]
 fn standby_names_round_trip() {
@@ -250,7 +250,7 @@ impl SyncModel {
             self.names[winner] = "e".into();
         }
         let mut scenario = self.scenario(false);
-        scenario.memory.role = Some(crate::cluster::Role::Replica);
+        scenario.memory.role = Some(pgherd_cluster::Role::Replica);
         scenario.memory.sync.is_in_force = is_in_force;
         scenario.seen.instance.monitor.as_mut().unwrap().is_checkpointer_busy = is_busy;
         for _ in 0..50 {
@@ -268,7 +268,7 @@ impl SyncModel {
                     Step::DeleteSync(_) => self.view.sync = SyncState::default(),
                     Step::SetSyncNames(text) => self.names[winner] = text.clone().unwrap_or_default(),
                     Step::Begin(Task::Promote { .. }) => {
-                        self.memory = Memory { role: Some(crate::cluster::Role::Primary), ..decision.memory.clone() };
+                        self.memory = Memory { role: Some(pgherd_cluster::Role::Primary), ..decision.memory.clone() };
                         let end = self.flushed[winner];
                         self.flushed.iter_mut().for_each(|lsn| *lsn = (*lsn).min(end));
                         self.streams = [false; 4];
@@ -379,7 +379,7 @@ impl SyncModel {
 
 /// The memory of an agent that was just started beside its server.
 fn restarted() -> Memory {
-    let mut memory = Memory { is_attached: true, role: Some(crate::cluster::Role::Primary), ..Memory::default() };
+    let mut memory = Memory { is_attached: true, role: Some(pgherd_cluster::Role::Primary), ..Memory::default() };
     memory.promotion.is_checkpoint_done = true;
     memory
 }
@@ -516,7 +516,7 @@ fn synchronous_standby_names_are_set_before_an_election() {
         let mut scenario = scenario("b", view).running(false);
         scenario.seen.settings.synchronous_mode = mode;
         scenario.seen.instance.monitor.as_mut().unwrap().synchronous_standby_names = present.into();
-        scenario.seen.done.follow = Some(crate::cluster::FollowChange::None);
+        scenario.seen.done.follow = Some(pgherd_cluster::FollowChange::None);
         scenario.memory.sync.is_prepared = prepared;
         let decision = scenario.decide();
         decision.steps.into_iter().find_map(|step| {
@@ -538,7 +538,7 @@ fn names_that_were_set_before_an_election_are_removed_after_it() {
     let view = ClusterBuilder::new(&["a", "b", "c"]).with(|view| view.sync = sync).build();
     let mut scenario = scenario("b", view).running(false);
     scenario.seen.settings.synchronous_mode = SynchronousMode::Quorum;
-    scenario.seen.done.follow = Some(crate::cluster::FollowChange::None);
+    scenario.seen.done.follow = Some(pgherd_cluster::FollowChange::None);
     // It has led before.
     scenario.memory.sync.removed_ms = Some((1, 1));
     let decision = scenario.decide();
@@ -552,7 +552,7 @@ fn a_new_primary_becomes_the_only_member_of_a_stale_sync_key() {
     let sync = SyncState { leader: Some("a".into()), quorum: 1, voters: vec!["b".into(), "c".into()], version: None };
     let view = ClusterBuilder::new(&["a", "b", "c"]).leader("b").with(|view| view.sync = sync).build();
     let mut scenario = scenario("b", view).running(false);
-    scenario.memory.role = Some(crate::cluster::Role::Replica);
+    scenario.memory.role = Some(pgherd_cluster::Role::Replica);
     scenario.seen.done.renewal = Some(LockOutcome::Kept);
     let decision = scenario.decide();
     let alone = SyncState { leader: Some("b".into()), ..SyncState::default() };

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{CommitWait, Commits, InstanceState, Lsn, Monitor, Names, StandbyNames, WaitCause, as_ms};
-use crate::config::Dynamic;
+use pgherd_cluster::{CommitWait, Commits, InstanceState, Lsn, Monitor, Names, StandbyNames, WaitCause, as_ms};
+use pgherd_config::Dynamic;
 
 use standby::{Demand, Standby};
 

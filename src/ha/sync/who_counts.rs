@@ -2,15 +2,15 @@
 
 use serde_json::json;
 
-use crate::cluster::builder::ClusterBuilder;
-use crate::cluster::standby_names::PLACEHOLDER;
-use crate::cluster::{Lsn, Monitor, StandbyNames, SyncState, WalReceiver, WalSender};
-use crate::config::SynchronousMode;
-use crate::ha::decision::Step;
-use crate::ha::memory::Condition;
-use crate::ha::observation::{LockOutcome, Snapshot};
-use crate::ha::publish::member_value;
-use crate::ha::tests::{Scenario, scenario};
+use crate::decision::Step;
+use crate::memory::Condition;
+use crate::observation::{LockOutcome, Snapshot};
+use crate::publish::member_value;
+use crate::tests::{Scenario, scenario};
+use pgherd_cluster::builder::ClusterBuilder;
+use pgherd_cluster::standby_names::PLACEHOLDER;
+use pgherd_cluster::{Lsn, Monitor, StandbyNames, SyncState, WalReceiver, WalSender};
+use pgherd_config::SynchronousMode;
 
 fn sender(name: &str, slot: Option<&str>) -> WalSender {
     let lsn = Some(Lsn(1000));

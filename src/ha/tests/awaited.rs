@@ -1,7 +1,7 @@
 //! A member that is only starting may have more WAL than those that could lead.
 
 use super::*;
-use crate::cluster::WalOnDisk;
+use pgherd_cluster::WalOnDisk;
 
 fn returning(end: Option<u64>, timeline: u32) -> PeerAnswer {
     let wal = WalOnDisk { end: end.map(Lsn), timeline: Some(Timeline(timeline)), returns: true };
@@ -84,7 +84,7 @@ fn the_wait_is_as_long_as_the_start_of_a_leader_may_take() {
 #[test]
 fn synchronous_members_do_not_wait() {
     let mut standby = standby();
-    standby.seen.settings.synchronous_mode = crate::config::SynchronousMode::Priority;
+    standby.seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Priority;
     let sync = SyncState { leader: Some("a".into()), voters: vec!["b".into()], ..SyncState::default() };
     standby.seen.view.edit().unwrap().sync = sync;
     assert!(races(&decide_after(standby, returning(Some(5000), 1))));
@@ -96,7 +96,7 @@ fn the_last_leader_before_the_start_is_awaited_for_one_ttl() {
     let booted = |now_ms| {
         let mut standby = standby().with(move |seen| seen.now_ms = now_ms);
         standby.memory.cluster =
-            crate::ha::memory::KnownCluster { leader_before_start: Some("a".into()), ..Default::default() };
+            crate::memory::KnownCluster { leader_before_start: Some("a".into()), ..Default::default() };
         standby
     };
     let refused = || PeerAnswer::Unreachable("connection refused".into());

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::cluster::{Divergence, PendingValue, SlotState, WalReceiver, WalSender};
-use crate::config::SynchronousMode;
+use pgherd_cluster::{Divergence, PendingValue, SlotState, WalReceiver, WalSender};
+use pgherd_config::SynchronousMode;
 
 fn tagged(tags: serde_json::Value) -> Scenario {
     let mut scenario = standby("c", cluster());

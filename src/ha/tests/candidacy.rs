@@ -23,7 +23,7 @@ fn a_member_that_is_behind_or_has_nofailover_does_not_race() {
 #[test]
 fn a_promotion_skips_timelines_of_other_members() {
     let history = json!([[1, 900, "no recovery target specified"], [2, 950, "no recovery target specified"]]);
-    let view = cluster().unlocked().with(|view| view.history = Some(crate::cluster::History { raw: history })).build();
+    let view = cluster().unlocked().with(|view| view.history = Some(pgherd_cluster::History { raw: history })).build();
     let decision = scenario("b", view).running(false).play(&[dead_leader, acquired]);
     let Some(Task::Promote { reserved_timelines, .. }) = task_of(&decision) else {
         panic!("no promotion: {}", decision.reason)
@@ -34,7 +34,7 @@ fn a_promotion_skips_timelines_of_other_members() {
 #[test]
 fn a_member_that_stays_on_an_old_timeline_does_not_prevent_an_election() {
     let history = json!([[1, 900, "no recovery target specified"]]);
-    let view = cluster().unlocked().with(|view| view.history = Some(crate::cluster::History { raw: history })).build();
+    let view = cluster().unlocked().with(|view| view.history = Some(pgherd_cluster::History { raw: history })).build();
     let races = |check_timeline: bool, free_for_ms: u64| {
         let mut standby = scenario("b", view.clone())
             .running(false)
@@ -93,7 +93,7 @@ fn only_synchronous_standbys_race_in_synchronous_mode() {
             view.sync.voters = vec!["c".into()];
         })
         .build();
-    let sync = |seen: &mut Observation| seen.settings.synchronous_mode = crate::config::SynchronousMode::Priority;
+    let sync = |seen: &mut Observation| seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Priority;
     let decision = scenario("b", view.clone()).running(false).with(sync).play(&[follows]);
     assert_eq!(decision.reason.to_string(), "following a different leader because i am not the healthiest node");
     // A standby in `/sync` may race. It becomes the document's leader before it is promoted.
@@ -126,7 +126,7 @@ fn a_switchover_needs_a_healthy_candidate() {
 
 #[test]
 fn a_candidate_outside_of_sync_does_not_delay_the_election() {
-    use crate::config::SynchronousMode;
+    use pgherd_config::SynchronousMode;
     let view = cluster().unlocked().failover(Some("a"), Some("c")).with(|view| {
         view.sync.leader = Some("a".into());
         view.sync.voters = vec!["b".into()];
@@ -147,7 +147,7 @@ fn a_switchover_in_quorum_mode_needs_votes() {
             SyncState { leader: Some("a".into()), quorum: 1, voters: vec!["b".into(), "c".into()], version: None };
     });
     let view = view.build();
-    let quorum = |seen: &mut Observation| seen.settings.synchronous_mode = crate::config::SynchronousMode::Quorum;
+    let quorum = |seen: &mut Observation| seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Quorum;
     let answers = |c: PeerAnswer| {
         let gone = || PeerAnswer::Unreachable("connection refused".into());
         Some(BTreeMap::from([("a".into(), gone()), ("b".into(), answer(1000)), ("c".into(), c)]))
@@ -179,7 +179,7 @@ fn the_last_synchronous_leader_gives_way_only_to_a_member_that_has_the_votes() {
             SyncState { leader: Some("a".into()), quorum: 2, voters: vec!["b".into(), "c".into()], version: None };
     });
     let mut last = scenario("a", view.build()).running(false);
-    last.seen.settings.synchronous_mode = crate::config::SynchronousMode::Quorum;
+    last.seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Quorum;
     let mut preferred = answer(1000);
     if let PeerAnswer::Answered { tags, .. } = &mut preferred {
         tags.0.insert("failover_priority".into(), json!(3));

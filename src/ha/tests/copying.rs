@@ -1,7 +1,7 @@
 //! Tests of copies and rewinds whose source hangs, while its host keeps the connection open.
 
 use super::*;
-use crate::cluster::Upstream;
+use pgherd_cluster::Upstream;
 
 const HOUR: u64 = 3_600;
 

@@ -2,7 +2,7 @@
 
 use super::slots::{physical, sync_of};
 use super::*;
-use crate::cluster::{SlotState, Status, WalSender};
+use pgherd_cluster::{SlotState, Status, WalSender};
 
 fn with_request(kind: RequestKind) -> impl FnOnce(&mut Observation) {
     |seen| seen.requests = vec![OperatorRequest { id: 9, kind }]
@@ -85,11 +85,11 @@ fn a_member_that_may_be_alive_is_not_forgotten() {
 #[test]
 fn a_strict_leader_gives_up_the_forgotten_synchronous_standby() {
     let mut scenario = leader(&["a"]).with(|seen| {
-        seen.settings.synchronous_mode = crate::config::SynchronousMode::Priority;
+        seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Priority;
         seen.settings.synchronous_mode_strict = true;
         seen.instance.monitor.as_mut().unwrap().synchronous_standby_names = "2 (c,d)".into();
         let voters = ["c", "d"].map(MemberName::from).to_vec();
-        let version = Some(crate::cluster::Version::new(7));
+        let version = Some(pgherd_cluster::Version::new(7));
         seen.view.edit().unwrap().sync = SyncState { leader: Some("a".into()), voters, quorum: 0, version };
     });
     let decision = scenario.play_until(kept);

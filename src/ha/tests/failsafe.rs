@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::cluster::SlotState;
-use crate::config::SynchronousMode;
+use pgherd_cluster::SlotState;
+use pgherd_config::SynchronousMode;
 
 /// The request of primary `a` at this time.
 pub(super) fn request_of_a(at_ms: u64) -> FailsafePeer {
@@ -195,7 +195,7 @@ fn a_standby_without_dcs_follows_the_promised_primary_if_it_does_not_stream() {
     assert_eq!(alone().play(&[|done| done.follow = Some(FollowChange::Restart)]).steps, [], "it is not restarted");
 
     let streams = |seen: &mut Observation| {
-        let receiver = crate::cluster::WalReceiver { status: Some("streaming".into()), ..Default::default() };
+        let receiver = pgherd_cluster::WalReceiver { status: Some("streaming".into()), ..Default::default() };
         seen.instance.monitor.as_mut().unwrap().receiver = Some(receiver);
     };
     let changes: [fn(&mut Observation); 4] = [
@@ -245,7 +245,7 @@ fn slots_advance_to_the_positions_of_the_promised_primary() {
         seen.settings = Dynamic::from_document(document.as_object().unwrap()).0;
         let reported = seen.failsafe_peer.as_mut().unwrap().slots.as_mut().unwrap();
         reported.extend([("feed", 5000), ("more", 800), ("theirs", 800)].map(|(name, at)| (name.to_owned(), Lsn(at))));
-        let streaming = crate::cluster::WalReceiver { status: Some("streaming".into()), ..Default::default() };
+        let streaming = pgherd_cluster::WalReceiver { status: Some("streaming".into()), ..Default::default() };
         let monitor = seen.instance.monitor.as_mut().unwrap();
         monitor.slots = vec![at("a", 990), at("c", 1), at("kept", 900), at("theirs", 7), feed.clone()];
         monitor.receiver = Some(streaming);

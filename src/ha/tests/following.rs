@@ -125,7 +125,7 @@ fn a_slow_change_of_the_upstream_is_retried_with_backoff() {
 fn a_voter_on_a_later_timeline_does_not_vote_for_a_higher_lsn() {
     let sync = SyncState { leader: Some("c".into()), ..SyncState::default() };
     let view = cluster().unlocked().with(|view| view.sync = sync).build();
-    let quorum = |seen: &mut Observation| seen.settings.synchronous_mode = crate::config::SynchronousMode::Quorum;
+    let quorum = |seen: &mut Observation| seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Quorum;
     let races = |of_c: u32| {
         let mut scenario = scenario("b", view.clone()).running(false).with(quorum);
         scenario.memory.cluster.members = view.members.iter().map(|m| (m.name.clone(), m.clone())).collect();
@@ -151,7 +151,7 @@ fn a_primary_outside_of_sync_does_not_take_the_key_again() {
         };
         let view = cluster().unlocked().with(|view| view.sync = sync).build();
         let mode = |seen: &mut Observation| {
-            seen.settings.synchronous_mode = crate::config::SynchronousMode::Priority;
+            seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Priority;
         };
         scenario("a", view).running(true).with(mode).decide().steps
     };

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::*;
-use crate::cluster::member::PGHERD_VERSION;
-use crate::config::SynchronousMode;
-use crate::ha::forecast::{Fault, FaultForecast, Fencing, ForecastInput, MemberForecast, Outage, Requirement};
+use crate::forecast::{Fault, FaultForecast, Fencing, ForecastInput, MemberForecast, Outage, Requirement};
+use pgherd_cluster::member::PGHERD_VERSION;
+use pgherd_config::SynchronousMode;
 
 /// Responses of the leader `a` and of two standbys at these positions.
 fn answers(b: u64, c: u64) -> BTreeMap<MemberName, PeerAnswer> {

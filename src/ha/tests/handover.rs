@@ -1,8 +1,8 @@
 //! The choice between crash recovery and a failover, and what else keeps a leader in its place.
 
 use super::*;
-use crate::cluster::member::PGHERD_VERSION;
-use crate::cluster::{Cause, SlotState, Version};
+use pgherd_cluster::member::PGHERD_VERSION;
+use pgherd_cluster::{Cause, SlotState, Version};
 
 const MB: u64 = 1_000_000;
 

@@ -1,7 +1,7 @@
 //! A new agent asks the members before its data lead. `tests/simulator/images.rs` has whole clusters.
 
 use super::*;
-use crate::cluster::{Upstream, WalOnDisk, WalReceiver};
+use pgherd_cluster::{Upstream, WalOnDisk, WalReceiver};
 
 /// What becomes of member `a`, whose WAL ends at 1000 on timeline 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +63,7 @@ fn the_answers_of_the_members_decide_with_and_without_the_leader_key() {
     use Outcome::{Leads, Refuses, Waits};
 
     let plain = || {
-        let history = History { raw: json!([[1, 500, crate::cluster::PROMOTED]]) };
+        let history = History { raw: json!([[1, 500, pgherd_cluster::PROMOTED]]) };
         ClusterBuilder::new(&["a", "b"]).with(|view| view.history = Some(history))
     };
     let published = |position: u64| {

@@ -1,8 +1,8 @@
 //! Tests of the records of leader changes: what the old leader publishes, and what the new one makes of it.
 
 use super::*;
-use crate::cluster::leader_change::LEADERSHIP_END;
-use crate::cluster::{Cause, History, HistoryLine, LeaderChange, LeadershipEnd};
+use pgherd_cluster::leader_change::LEADERSHIP_END;
+use pgherd_cluster::{Cause, History, HistoryLine, LeaderChange, LeadershipEnd};
 
 fn published_end(decision: &Decision) -> Option<LeadershipEnd> {
     serde_json::from_value(published_value(decision)?.get(LEADERSHIP_END)?.clone()).ok()
@@ -37,7 +37,7 @@ fn a_returned_leader_publishes_the_end_of_its_wal() {
     let control = scenario.seen.instance.control.as_mut().unwrap();
     (control.checkpoint, control.checkpoint_timeline) = (Lsn(1500), Some(Timeline(1)));
     scenario.memory.rewind = RewindState::Check;
-    scenario.seen.done.divergence = Some(crate::cluster::Divergence::Diverged);
+    scenario.seen.done.divergence = Some(pgherd_cluster::Divergence::Diverged);
     let end = scenario.decide().memory.leader_change.end.unwrap();
     assert_eq!((end.timeline, end.cause, end.wal_end), (Timeline(1), Cause::Unknown, Some(Lsn(1500))));
     // With an archive, the shutdown has begun a new segment. The rest of the last one is no lost WAL.
@@ -421,7 +421,7 @@ fn asynchronous_writes_end_when_the_deposed_server_is_frozen() {
         assert_eq!(recorded_after_deposal(report(impossible)).pause_ms, by_silence, "the clocks differ");
     }
     let mut waits = after_deposal(report(800));
-    waits.seen.settings.synchronous_mode = crate::config::SynchronousMode::Quorum;
+    waits.seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Quorum;
     history_read(&mut waits.seen.done);
     assert_eq!(recorded(&waits.play_holder()).unwrap().pause_ms, by_silence);
 }
@@ -482,7 +482,7 @@ fn a_change_is_recorded_although_the_agent_of_the_new_leader_has_ended() {
     let decision = attached(None).play(&[kept, history_read]);
     assert_eq!(summary(decision), Some((2, "a".into(), Cause::Operator, None)), "after the promotion");
     let noted = |reason: &str| Some(History { raw: json!([[1, 1000, reason, "2026-12-21T00:00:00+00:00", "b"]]) });
-    let decision = attached(noted(crate::cluster::PROMOTED)).play(&[kept]);
+    let decision = attached(noted(pgherd_cluster::PROMOTED)).play(&[kept]);
     assert_eq!(summary(decision), Some((2, "a".into(), Cause::Operator, None)), "after the key `history`");
     assert_eq!(summary(attached(noted("at restore point \"x\"")).play(&[kept])), None, "after a restore");
     assert_eq!(summary(restarted(true, None).play(&[kept, history_read])), None, "this agent has restored the data");
@@ -649,7 +649,7 @@ fn a_key_that_expires_while_the_server_recovers_from_the_guard_is_not_the_cause(
         let mut it = scenario("a", cluster().unlocked().build()).running(true);
         it.memory.leader_change.late_ms = is_late.then_some(it.seen.now_ms);
         it.memory.start.is_recovering = is_recovering;
-        let mut cx = crate::ha::context::Context::new(&it.seen, &it.memory);
+        let mut cx = crate::context::Context::new(&it.seen, &it.memory);
         cx.demote(DemoteMode::ImmediateNolock, "demotion");
         assert_eq!(cx.memory.leader_change.end.unwrap().cause, cause, "{is_late} {is_recovering}");
     }

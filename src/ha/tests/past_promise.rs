@@ -2,7 +2,7 @@
 
 use super::failsafe::topology;
 use super::*;
-use crate::cluster::Session;
+use pgherd_cluster::Session;
 
 /// The leader `a` and its machine are gone. The agent of `b` was started four seconds ago.
 fn restarted(past: PastPromises) -> Scenario {

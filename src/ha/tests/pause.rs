@@ -1,7 +1,7 @@
 //! Tests of maintenance mode: the agents leave the servers to the operator.
 
 use super::*;
-use crate::cluster::{Divergence, ReinitRequest, Session, WalReceiver};
+use pgherd_cluster::{Divergence, ReinitRequest, Session, WalReceiver};
 
 fn paused(seen: &mut Observation) {
     seen.settings.pause = true;
@@ -247,7 +247,7 @@ fn requests_are_executed_but_schedules_are_suspended() {
     let decision = cloned.decide();
     assert!(matches!(task_of(&decision), Some(Task::Start { .. })), "{}", decision.reason);
 
-    let scheduled = crate::cluster::ScheduledRestart {
+    let scheduled = pgherd_cluster::ScheduledRestart {
         at_ms: 1_800_000_000_000,
         schedule: "2027-01-15T08:00:00+00:00".into(),
         request: RestartRequest::default(),
@@ -289,7 +289,7 @@ fn a_lost_dcs_or_the_end_of_the_agent_changes_neither_server_nor_key() {
 #[test]
 fn synchronous_replication_continues_and_slots_are_kept() {
     let mut scenario = scenario("a", cluster().build()).running(true).with(paused).with(|seen| {
-        seen.settings.synchronous_mode = crate::config::SynchronousMode::Priority;
+        seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Priority;
     });
     let asks = scenario.play_until(kept);
     assert!(has(&asks, |step| matches!(step, Step::WriteSync { .. })), "{:?}", asks.steps);

@@ -1,7 +1,7 @@
 //! Tests of a promotion that was requested before the agent was restarted.
 
 use super::*;
-use crate::config::SynchronousMode;
+use pgherd_config::SynchronousMode;
 
 /// A promotion of `name` was requested, and its server is still in recovery.
 fn promoting(name: &str, view: ClusterView) -> Scenario {

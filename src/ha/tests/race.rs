@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::config::SynchronousMode;
+use pgherd_config::SynchronousMode;
 
 fn synchronous(seen: &mut Observation) {
     seen.settings.synchronous_mode = SynchronousMode::Quorum;
@@ -221,7 +221,7 @@ fn a_switchover_waits_until_history_contains_the_new_timeline() {
     let decision = scenario.play(&[kept, lines]);
     assert_eq!((decision.memory.demotion.clone(), decision.wake_after_ms), (None, Some(50)), "{}", decision.reason);
     let history = json!([[1, 900, "no recovery target specified"]]);
-    let noted = request().with(|view| view.history = Some(crate::cluster::History { raw: history })).build();
+    let noted = request().with(|view| view.history = Some(pgherd_cluster::History { raw: history })).build();
     let mut later = Scenario { seen: scenario.seen.clone(), memory: scenario.memory.clone() };
     (later.seen.view, later.seen.done) = (Snapshot::Read(Arc::new(noted)), StepOutcomes::default());
     let on_the_new_timeline: fn(&mut StepOutcomes) = |done| {

@@ -1,7 +1,7 @@
 //! Operators' requests to a member.
 
 use super::*;
-use crate::cluster::ReinitRequest;
+use pgherd_cluster::ReinitRequest;
 
 #[test]
 fn requests_are_refused_while_the_dcs_does_not_answer() {

@@ -1,8 +1,8 @@
 //! Tests of a restore to an earlier point in time, with agents that are killed at any stage.
 
 use super::*;
-use crate::cluster::upgrade::UpgradeRecord;
-use crate::cluster::{History, UnfinishedJob};
+use pgherd_cluster::upgrade::UpgradeRecord;
+use pgherd_cluster::{History, UnfinishedJob};
 
 fn asked(seen: &mut Observation) {
     seen.requests = vec![OperatorRequest { id: 1, kind: RequestKind::LeadRestored }];

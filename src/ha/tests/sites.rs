@@ -1,7 +1,7 @@
 //! Sites in elections, switchovers and the choice of a server to clone from.
 
 use super::*;
-use crate::ha::forecast::{ForecastInput, Requirement};
+use crate::forecast::{ForecastInput, Requirement};
 
 const DC1: Option<&str> = Some("dc1");
 const DC2: Option<&str> = Some("dc2");

@@ -1,7 +1,7 @@
 //! Tests of the slots on each member, and of a standby's copies.
 
 use super::*;
-use crate::cluster::{SlotCopyUpdate, SlotState, SlotSync, Status, WantedSlot};
+use pgherd_cluster::{SlotCopyUpdate, SlotState, SlotSync, Status, WantedSlot};
 
 mod strangers;
 
@@ -84,7 +84,7 @@ fn a_standby_copies_a_logical_slot_that_the_leader_has() {
     scenario.memory = decision.memory.clone();
     let task = Task::CopySlots { leader: leader.clone(), slots: slots.clone() };
     scenario.seen.ended = Some(EndedTask { task, outcome: TaskOutcome::Done, progress: None });
-    let receiver = crate::cluster::WalReceiver { status: Some("streaming".into()), ..Default::default() };
+    let receiver = pgherd_cluster::WalReceiver { status: Some("streaming".into()), ..Default::default() };
     scenario.seen.instance.monitor.as_mut().unwrap().receiver = Some(receiver);
     let decision = scenario.decide();
     assert_eq!((task_of(&decision), decision.wake_after_ms), (None, Some(10_000)));
@@ -172,7 +172,7 @@ fn feedback_is_forced_for_logical_slots_here_and_further_down_the_cascade() {
     assert_eq!(with_tags(json!({"nofailover": true}), below), Some(true), "the feedback of c passes through b");
     // Also before a start: the first feedback of a standby counts.
     let mut down = super::scenario("b", cluster().build()).stopped("shut down in recovery").with(with_feed());
-    let decision = down.play(&[|done| done.divergence = Some(crate::cluster::Divergence::Consistent)]);
+    let decision = down.play(&[|done| done.divergence = Some(pgherd_cluster::Divergence::Consistent)]);
     assert!(matches!(task_of(&decision), Some(Task::Start { .. })), "{:?}", decision.steps);
     assert_eq!(decision.steps.first(), Some(&Step::ForceFeedback(true)), "{:?}", decision.steps);
 }
@@ -301,7 +301,7 @@ fn a_decision_about_slots_scales() {
     };
     for (me, leads) in [("m0000", true), ("m0001", false), ("m0002", false)] {
         let decided = |scenario: &Scenario| decide(&scenario.seen, &scenario.memory);
-        crate::growth::expect_linear(300, |slots| cluster(5, slots, me, leads), decided);
-        crate::growth::expect_linear(10, |members| cluster(members, 1000, me, leads), decided);
+        pgherd_testing::growth::expect_linear(300, |slots| cluster(5, slots, me, leads), decided);
+        pgherd_testing::growth::expect_linear(10, |members| cluster(members, 1000, me, leads), decided);
     }
 }

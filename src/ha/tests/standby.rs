@@ -1,7 +1,7 @@
 //! Tests of standby clusters.
 
 use super::*;
-use crate::cluster::{Callback, Divergence, StopMode, Upstream, UpstreamSlot};
+use pgherd_cluster::{Callback, Divergence, StopMode, Upstream, UpstreamSlot};
 
 fn standby_of(document: serde_json::Value) -> impl FnOnce(&mut Observation) {
     move |seen| {
@@ -217,7 +217,7 @@ fn a_promotion_in_the_remote_cluster_triggers_a_comparison() {
 /// is promoted.
 #[test]
 fn the_standby_leader_deletes_an_old_sync() {
-    use crate::cluster::{SyncState, Version};
+    use pgherd_cluster::{SyncState, Version};
     let sync = SyncState { version: Some(Version::new(7)), leader: Some("c".into()), ..SyncState::default() };
     let view = cluster().with(|view| view.sync = sync).build();
     let mut leader = scenario("a", view).running(false).with(standby_of(remote()));
@@ -229,7 +229,7 @@ fn the_standby_leader_deletes_an_old_sync() {
     assert!(leader.play(&[kept, follows]).steps.contains(&Step::DeleteSync(Some(Version::new(7)))));
     // The cluster is promoted before that happened.
     leader.seen.settings.standby_cluster = None;
-    leader.seen.settings.synchronous_mode = crate::config::SynchronousMode::Quorum;
+    leader.seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Quorum;
     leader.memory.role = Some(Role::StandbyLeader);
     leader.seen.done = StepOutcomes::default();
     assert!(matches!(task_of(&leader.play_holder()), Some(Task::Promote { .. })));
@@ -305,7 +305,7 @@ fn a_member_that_follows_the_remote_primary_is_reinitialized_from_it() {
         ("only an archive", "a", cluster(), false, archive, Ok(()), None),
         ("about to be promoted", "a", cluster(), false, json!({}), Ok(()), None),
     ] {
-        let kind = RequestKind::Reinitialize(crate::cluster::ReinitRequest::default());
+        let kind = RequestKind::Reinitialize(pgherd_cluster::ReinitRequest::default());
         let mut scenario = scenario(me, view.build()).running(is_primary).with(standby_of(section));
         scenario.seen.requests = vec![OperatorRequest { id: 1, kind }];
         scenario.seen.done.source = Some(source);

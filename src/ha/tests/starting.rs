@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::cluster::Upstream;
+use pgherd_cluster::Upstream;
 
 const NOW: u64 = 50_000_000;
 

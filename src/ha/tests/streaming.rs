@@ -1,7 +1,7 @@
 //! Tests of WAL receivers whose upstream has disappeared without closing the connection.
 
 use super::*;
-use crate::cluster::{CONNECTING, WalReceiver};
+use pgherd_cluster::{CONNECTING, WalReceiver};
 
 const PID: i32 = 4711;
 

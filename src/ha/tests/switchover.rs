@@ -1,7 +1,7 @@
 //! Tests of planned switchovers: what is required of the candidate before the stop and after it.
 
 use super::*;
-use crate::ha::leader_health::Progress;
+use crate::leader_health::Progress;
 
 fn asked() -> ClusterView {
     cluster().failover(Some("a"), Some("b")).build()
@@ -203,7 +203,7 @@ fn a_switchover_does_not_go_to_a_former_leader_with_wal_of_an_earlier_timeline()
     let races = |member: &str, own_timeline: u32, candidate: Option<&str>| {
         let raw = json!([[1, 900, "no recovery target specified"]]);
         let view = cluster().unlocked().failover(Some("a"), candidate).with(|view| {
-            view.history = Some(crate::cluster::History { raw });
+            view.history = Some(pgherd_cluster::History { raw });
             view.status.optime = Some(Lsn(1000));
         });
         let view = view.build();
@@ -231,7 +231,7 @@ fn only_the_timeline_of_the_last_leader_counts_if_a_promotion_has_skipped_number
     for ((field, report), (request, abandoned)) in reports.iter().flat_map(|it| rows.map(|row| (it, row))) {
         let raw = json!([[1, 900, "no recovery target specified", "2026-01-01T00:00:00+00:00", "a"]]);
         let view = cluster().unlocked().member_field("a", field, report.clone()).with(|view| {
-            (view.history, view.status.optime) = (Some(crate::cluster::History { raw }), Some(Lsn(1000)));
+            (view.history, view.status.optime) = (Some(pgherd_cluster::History { raw }), Some(Lsn(1000)));
         });
         let view = request.into_iter().fold(view, |view, candidate| view.failover(Some("a"), candidate)).build();
         let races = |member: &str, own: u32, b: PeerAnswer| {
@@ -288,7 +288,7 @@ fn a_candidate_that_is_behind_is_awaited_for_one_ttl() {
             });
             let mut it = scenario(me, view.build()).running(false);
             if is_sync {
-                it.seen.settings.synchronous_mode = crate::config::SynchronousMode::Priority;
+                it.seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Priority;
             }
             it.memory.cluster.unlocked_since_ms = Some(it.seen.now_ms - free_ms);
             let peers = [("a", 1_000), ("b", position), ("c", 1_000)].into_iter().filter(|(name, _)| *name != me);

@@ -89,7 +89,7 @@ fn no_member_streams_from_a_leader_whose_timeline_has_another_creator() {
             (monitor.in_recovery, monitor.timeline, leader.memory.role) =
                 (false, Some(Timeline(3)), Some(Role::Primary));
         }
-        let key = crate::ha::publish::member_value(&leader.seen, &leader.memory);
+        let key = crate::publish::member_value(&leader.seen, &leader.memory);
         for (me, owner) in [("a", "a"), ("c", "a"), ("c", "b")] {
             let follower = on_two(me, view().with(|view| view.members[1].data = key.clone()).build(), owner);
             let steps = follower.decide().steps;

@@ -1,7 +1,7 @@
 //! Tests of agents that were killed while they filled the data directory.
 
 use super::*;
-use crate::cluster::{Callback, ReinitRequest, UnfinishedJob};
+use pgherd_cluster::{Callback, ReinitRequest, UnfinishedJob};
 
 /// Another member has won the race for `initialize`, and there is no leader.
 fn begun(others: &[&str]) -> ClusterBuilder {

@@ -1,7 +1,7 @@
 //! Tests of a leader whose server does not work: when another member takes over.
 
 use super::*;
-use crate::ha::leader_health::{LeaderHealth, Progress, ServerStall};
+use crate::leader_health::{LeaderHealth, Progress, ServerStall};
 
 const NOW: u64 = 50_000_000;
 
@@ -100,7 +100,7 @@ fn a_leader_that_cannot_write_hands_on_its_wal_first() {
 #[test]
 fn a_failed_promotion_ends_in_a_failover_although_sync_names_no_other_member() {
     let mut failed = promoted(TaskOutcome::Failed("the disk is full".into()));
-    failed.seen.settings.synchronous_mode = crate::config::SynchronousMode::Quorum;
+    failed.seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Quorum;
     failed.seen.view.edit().unwrap().sync.leader = Some("a".into());
     let voters = vec!["a".into(), "b".into()];
     failed.memory.sync.before_election = Some(SyncState { leader: Some("c".into()), quorum: 1, voters, version: None });

@@ -1,7 +1,7 @@
 //! Tests of a DCS that has lost all keys while members run: the primary restores them, and no other member is promoted.
 
 use super::*;
-use crate::cluster::Recovery;
+use pgherd_cluster::Recovery;
 
 /// The members have published their keys again; everything else is missing.
 fn wiped() -> ClusterBuilder {
@@ -13,11 +13,11 @@ fn forget(view: &mut ClusterView) {
     view.config = None;
     view.sync = SyncState::default();
     view.history = None;
-    view.status = crate::cluster::Status::default();
+    view.status = pgherd_cluster::Status::default();
 }
 
 fn synchronous(seen: &mut Observation) {
-    seen.settings.synchronous_mode = crate::config::SynchronousMode::Priority;
+    seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Priority;
 }
 
 fn has(decision: &Decision, wanted: impl Fn(&Step) -> bool) -> bool {
@@ -72,7 +72,7 @@ fn the_primary_takes_the_leader_key_first_and_registers_the_cluster_last() {
 
 #[test]
 fn a_standby_stays_synchronous_while_its_member_key_is_missing() {
-    let sender = crate::cluster::WalSender {
+    let sender = pgherd_cluster::WalSender {
         application_name: "b".into(),
         sync_state: "sync".into(),
         flush_lsn: Some(Lsn(1000)),

@@ -1,6 +1,6 @@
 //! When witnesses would cost more than they gain: the leader lacks processor time, or the DCS depends on one host.
 
-use crate::cluster::member::parse_conn_url;
+use pgherd_cluster::member::parse_conn_url;
 
 /// A timer that is this late shows a lack of processor time. A CPU limit alone delays it by up to 100 ms.
 const LATE_MS: u64 = 300;

@@ -1,6 +1,6 @@
 //! The rules of the guard of a bound leader.
 
-use crate::cluster::{LeaderKey, MemberName, SessionDigest, Version};
+use pgherd_cluster::{LeaderKey, MemberName, SessionDigest, Version};
 
 use super::FREEZE_MS;
 

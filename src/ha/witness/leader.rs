@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::{CHOOSING_WITNESSES, MemberName, Version};
+use pgherd_cluster::{CHOOSING_WITNESSES, MemberName, Version};
 
 use super::{Action, Epoch, HEARTBEAT_MS, Message, PROMISE_MS, Situation};
 

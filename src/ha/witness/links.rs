@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::cluster::MemberName;
-use crate::ha::observation::LinkFault;
+use crate::observation::LinkFault;
+use pgherd_cluster::MemberName;
 
 use super::{Action, HEARTBEAT_MS, Message};
 
@@ -151,7 +151,7 @@ impl WitnessLinks {
 mod tests {
     use super::super::Epoch;
     use super::*;
-    use crate::cluster::Version;
+    use pgherd_cluster::Version;
 
     /// Whether the heartbeat with this number, or the ping with it, is lost.
     type Losses = fn(u64) -> bool;

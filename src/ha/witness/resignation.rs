@@ -4,7 +4,7 @@
 //! deletion compares the version of the key, and the member never leads with that version again: its agent releases the
 //! key first (rule 150), and its next agent writes the key anew.
 
-use crate::cluster::{Cause, MemberName, Version};
+use pgherd_cluster::{Cause, MemberName, Version};
 
 use super::{Action, HEARTBEAT_MS, Message, Situation};
 

@@ -1,7 +1,7 @@
 //! One test for each rule that the proof needs.
 
 use super::*;
-use crate::cluster::{LeaderKey, Session};
+use pgherd_cluster::{LeaderKey, Session};
 
 const EPOCH: Version = Version::new(7);
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::cluster::{MemberName, Version};
+use pgherd_cluster::{MemberName, Version};
 
 use super::{Action, Epoch, Message, PROMISE_MS, Situation};
 

@@ -10,7 +10,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::io::{files, random, secret_file};
+use crate::{files, random, secret_file};
 
 /// The beginning of each file, with the version of the format.
 const MAGIC: &[u8] = b"pgherd fleet 1\n";

@@ -21,8 +21,8 @@ use sha2::{Digest as _, Sha256};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 
 use super::servers::ServerTrust;
-use crate::io::failure::Failure;
-use crate::io::{interfaces, random};
+use crate::failure::Failure;
+use crate::{interfaces, random};
 
 /// How long the certificates are valid.
 const YEARS: i64 = 20;
@@ -36,23 +36,27 @@ const NO_DATABASE_CLIENT: ([u64; 7], [u8; 4]) = ([2, 16, 840, 1, 113_730, 1, 1],
 
 /// A certificate and its key, as PEM.
 #[derive(Default)]
-pub(crate) struct KeyedCertificate {
-    pub(crate) certificate: String,
-    pub(crate) key: String,
+pub struct KeyedCertificate {
+    /// The certificate.
+    pub certificate: String,
+    /// The private key.
+    pub key: String,
 }
 
 /// A CA with its key, as PEM.
-pub(crate) struct SigningAuthority {
-    pub(crate) certificate: String,
-    pub(crate) key: String,
+pub struct SigningAuthority {
+    /// The certificate of the CA.
+    pub certificate: String,
+    /// The private key of the CA.
+    pub key: String,
     /// Certificates in which earlier authorities have signed their successors, the latest first. Hosts present them,
     /// so clients with an earlier `ca.pem` go on working. They give the earlier authorities no right at a host.
-    pub(crate) cross: String,
+    pub cross: String,
 }
 
 /// The names and addresses for which a certificate is valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Subject {
+pub struct Subject {
     name: String,
     addresses: BTreeSet<IpAddr>,
     host_names: BTreeSet<String>,
@@ -84,19 +88,19 @@ fn certificates(text: &str) -> Vec<CertificateDer<'static>> {
 }
 
 /// A certificate as PEM.
-pub(crate) fn pem(certificate: &CertificateDer<'_>) -> String {
+pub fn pem(certificate: &CertificateDer<'_>) -> String {
     let text = BASE64.encode(certificate);
     let lines: Vec<&str> = (0..text.len()).step_by(64).map(|at| &text[at..text.len().min(at + 64)]).collect();
     format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
 /// The fingerprint by which an authority is named: the first half of its certificate's SHA-256.
-pub(crate) fn id(certificate: &[u8]) -> String {
+pub fn id(certificate: &[u8]) -> String {
     Sha256::digest(certificate)[..16].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// That of the only certificate in this text; empty if it has none or several.
-pub(crate) fn only_id(text: &str) -> String {
+pub fn only_id(text: &str) -> String {
     if let [only] = certificates(text).as_slice() { id(only) } else { String::new() }
 }
 
@@ -106,23 +110,23 @@ pub(crate) fn root_id(chain: &str) -> String {
 }
 
 /// Makes a private key.
-pub(crate) fn new_key() -> Result<String, Failure> {
+pub fn new_key() -> Result<String, Failure> {
     Ok(KeyPair::generate().map_err(failed)?.serialize_pem())
 }
 
 /// The public key for a private one.
-pub(crate) fn public_key(key: &str) -> Result<String, Failure> {
+pub fn public_key(key: &str) -> Result<String, Failure> {
     Ok(KeyPair::from_pem(key).map_err(failed)?.public_key_pem())
 }
 
 /// Shows that the owner of this key wants a certificate for this address: a signing request, as PEM.
-pub(crate) fn request(key: &str, address: IpAddr) -> Result<String, Failure> {
+pub fn request(key: &str, address: IpAddr) -> Result<String, Failure> {
     let parameters = CertificateParams::new([address.to_string()]).map_err(failed)?;
     parameters.serialize_request(&KeyPair::from_pem(key).map_err(failed)?).and_then(|it| it.pem()).map_err(failed)
 }
 
 /// Whether the text of several certificates contains this authority.
-pub(crate) fn contains(text: &str, authority: &str) -> bool {
+pub fn contains(text: &str, authority: &str) -> bool {
     certificates(text).iter().any(|certificate| id(certificate) == authority)
 }
 
@@ -136,12 +140,12 @@ impl Subject {
     }
 
     /// A host that has only an etcd server, which the others reach by its address.
-    pub(crate) fn arbiter(name: &str, address: IpAddr) -> Self {
+    pub fn arbiter(name: &str, address: IpAddr) -> Self {
         Self { name: name.to_owned(), addresses: [address].into(), host_names: BTreeSet::new(), is_arbiter: true }
     }
 
     /// That of the first certificate in this text.
-    pub(crate) fn of(chain: &str) -> Result<Self, Failure> {
+    pub fn of(chain: &str) -> Result<Self, Failure> {
         let unusable = || Failure::new("the host's certificate cannot be read");
         let own = certificates(chain).into_iter().next().ok_or_else(unusable)?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&own).map_err(|_| unusable())?;
@@ -173,14 +177,14 @@ fn ca_parameters(name: &str) -> Result<CertificateParams, Failure> {
 
 impl SigningAuthority {
     /// Makes the CA of a cluster.
-    pub(crate) fn new(cluster: &str) -> Result<Self, Failure> {
+    pub fn new(cluster: &str) -> Result<Self, Failure> {
         let key = KeyPair::generate().map_err(failed)?;
         let certificate = ca_parameters(&format!("pgherd {cluster}"))?.self_signed(&key).map_err(failed)?;
         Ok(Self { certificate: certificate.pem(), key: key.serialize_pem(), cross: String::new() })
     }
 
     /// Makes the CA that replaces this one. It has another name, by which clients tell the two apart.
-    pub(crate) fn successor(&self, cluster: &str) -> Result<Self, Failure> {
+    pub fn successor(&self, cluster: &str) -> Result<Self, Failure> {
         let mut parameters = ca_parameters(&format!("pgherd {cluster:.40} {}", random::short_id()))?;
         let key = KeyPair::generate().map_err(failed)?;
         let certificate = parameters.self_signed(&key).map_err(failed)?.pem();
@@ -191,11 +195,12 @@ impl SigningAuthority {
     }
 
     /// Whether its successor has no chain to the oldest authority that this one has a chain to.
-    pub(crate) fn is_chain_full(&self) -> bool {
+    pub fn is_chain_full(&self) -> bool {
         certificates(&self.cross).len() >= EARLIER_AUTHORITIES
     }
 
-    pub(crate) fn id(&self) -> String {
+    /// The text by which members tell this CA from others.
+    pub fn id(&self) -> String {
         only_id(&self.certificate)
     }
 
@@ -207,20 +212,20 @@ impl SigningAuthority {
     }
 
     /// Makes the key and the certificate of this host.
-    pub(crate) fn for_host(&self, name: &str, address: IpAddr) -> Result<KeyedCertificate, Failure> {
+    pub fn for_host(&self, name: &str, address: IpAddr) -> Result<KeyedCertificate, Failure> {
         let key = new_key()?;
         Ok(KeyedCertificate { certificate: self.sign(&Subject::own(name, address), &public_key(&key)?)?, key })
     }
 
     /// Makes the certificate for a host's public key. The CA's own one is the last in the same text: a new host
     /// recognises the cluster by it.
-    pub(crate) fn sign(&self, subject: &Subject, public_key: &str) -> Result<String, Failure> {
+    pub fn sign(&self, subject: &Subject, public_key: &str) -> Result<String, Failure> {
         self.sign_key(subject, &SubjectPublicKeyInfo::from_pem(public_key).map_err(failed)?)
     }
 
     /// The same for an arbiter with another address. `None` unless this authority has signed its `present` certificate,
     /// and the key of that one has signed the [`request`].
-    pub(crate) fn sign_again(&self, subject: &Subject, present: &str, request: &str) -> Option<String> {
+    pub fn sign_again(&self, subject: &Subject, present: &str, request: &str) -> Option<String> {
         let (own, request) =
             (certificates(present).into_iter().next()?, CertificateSigningRequestParams::from_pem(request).ok()?);
         let trust = ServerTrust::of(certificates(&self.certificate), "ca.pem").ok()?.for_any_name();
@@ -253,7 +258,7 @@ impl SigningAuthority {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::tls;
+    use crate::tls;
 
     #[test]
     fn only_the_owner_of_a_certificate_gets_it_for_another_address() {

@@ -76,7 +76,7 @@ pub(super) fn is_before_v3(certificate: &CertificateDer<'_>) -> bool {
 }
 
 /// Whether the certificate is within its validity period.
-pub(crate) fn is_current(certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
+pub fn is_current(certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
     parse(certificate).is_ok_and(|parsed| parsed.validity().is_valid_at(time(now)))
 }
 
@@ -93,7 +93,7 @@ pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Result<Option<Str
 }
 
 /// Whether the certificate names itself as its issuer, like the root of every complete chain.
-pub(crate) fn is_its_own_issuer(certificate: &CertificateDer<'_>) -> bool {
+pub fn is_its_own_issuer(certificate: &CertificateDer<'_>) -> bool {
     parse(certificate).is_ok_and(|parsed| parsed.subject().as_raw() == parsed.issuer().as_raw())
 }
 
@@ -281,7 +281,7 @@ pub(super) fn verify_tls13(
 
 /// Returns the certificate's digest for channel binding (RFC 5929, `tls-server-end-point`). `None`: the standard
 /// defines no digest for this signature algorithm.
-pub(crate) fn server_end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
+pub fn server_end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     let parsed = parse(certificate).ok()?;
     Some(match parsed.signature_algorithm.algorithm.to_id_string().as_str() {
         // RSA with MD5, SHA-1 and SHA-256; ECDSA with SHA-1 and SHA-256.

@@ -9,31 +9,31 @@ use nix::unistd::{AccessFlags, User, access, geteuid};
 
 use super::authority::{self, SigningAuthority, Subject};
 use super::{Identity, ca_verifies, read_identity};
-use crate::config::backup::shell_quote;
-use crate::config::fleet::FleetMarker;
-use crate::io::failure::chain;
-use crate::io::files;
+use crate::failure::chain;
+use crate::files;
+use pgherd_config::backup::shell_quote;
+use pgherd_config::fleet::FleetMarker;
 
 /// The authority that the host trusts.
-pub(crate) const CA: &str = "ca.pem";
+pub const CA: &str = "ca.pem";
 /// Its key. An arbiter has none.
-pub(crate) const CA_KEY: &str = "ca.key";
+pub const CA_KEY: &str = "ca.key";
 /// See [`SigningAuthority::cross`]. It exists after the first rotation.
-pub(crate) const CROSS: &str = "cross.pem";
+pub const CROSS: &str = "cross.pem";
 /// The host's certificate, followed by its issuers.
-pub(crate) const CERTIFICATE: &str = "node.pem";
+pub const CERTIFICATE: &str = "node.pem";
 /// Its key.
-pub(crate) const KEY: &str = "node.key";
+pub const KEY: &str = "node.key";
 
 /// The secrets that wait during a rotation. A host takes part in one at a time.
-pub(crate) const STAGED: &str = "rotation.key";
+pub const STAGED: &str = "rotation.key";
 /// The random number by which the cluster recognises a repeated `pgherd join`.
-pub(crate) const NONCE: &str = "join.key";
+pub const NONCE: &str = "join.key";
 /// The [`FleetMarker`], if the host belongs to a fleet.
-pub(crate) const FLEET: &str = "fleet.json";
+pub const FLEET: &str = "fleet.json";
 
 /// All files that may be there. The authority is the last.
-pub(crate) const ALL: [&str; 11] =
+pub const ALL: [&str; 11] =
     [FLEET, NEXT_CERTIFICATE, NEXT_KEY, NEXT_CA, STAGED, NONCE, CROSS, CERTIFICATE, KEY, CA_KEY, CA];
 
 const NEXT_CERTIFICATE: &str = "node.pem.next";
@@ -42,14 +42,14 @@ const NEXT_CA: &str = "ca.pem.next";
 
 /// That directory.
 #[derive(Clone, Debug)]
-pub(crate) struct HostFiles(PathBuf);
+pub struct HostFiles(PathBuf);
 
 fn at(path: &Path) -> impl FnOnce(io::Error) -> String + '_ {
     move |error| format!("{}: {error}", path.display())
 }
 
 /// Fails with the command that helps unless this process may replace the files in these directories.
-pub(crate) fn check_writable(directories: &[&Path]) -> Result<(), String> {
+pub fn check_writable(directories: &[&Path]) -> Result<(), String> {
     let closed = directories.iter().filter(|directory| access(**directory, AccessFlags::W_OK).is_err());
     let closed: Vec<String> = closed.map(|directory| shell_quote(&directory.to_string_lossy())).collect();
     if closed.is_empty() {
@@ -62,15 +62,17 @@ pub(crate) fn check_writable(directories: &[&Path]) -> Result<(), String> {
 
 impl HostFiles {
     /// The directory of this file with the authority's certificate.
-    pub(crate) fn beside(ca: &Path) -> Self {
+    pub fn beside(ca: &Path) -> Self {
         Self(files::directory_of(ca).to_owned())
     }
 
-    pub(crate) fn directory(&self) -> &Path {
+    /// The directory that has the files.
+    pub fn directory(&self) -> &Path {
         &self.0
     }
 
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
+    /// The path of one file.
+    pub fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
@@ -78,18 +80,19 @@ impl HostFiles {
         self.path(name).display().to_string()
     }
 
-    pub(crate) fn read(&self, name: &str) -> Result<String, String> {
+    /// The text of one file. An error names the file.
+    pub fn read(&self, name: &str) -> Result<String, String> {
         files::read_small(&self.path(name)).map_err(at(&self.path(name)))
     }
 
     /// Only the owner may read a file whose name contains `.key`.
-    pub(crate) fn write(&self, name: &str, text: &str) -> Result<(), String> {
+    pub fn write(&self, name: &str, text: &str) -> Result<(), String> {
         let mode = if name.contains(".key") { 0o600 } else { 0o644 };
         files::replace(&self.path(name), text.as_bytes(), mode).map_err(at(&self.path(name)))
     }
 
     /// A file that is absent is no error.
-    pub(crate) fn remove(&self, name: &str) -> Result<(), String> {
+    pub fn remove(&self, name: &str) -> Result<(), String> {
         let path = self.path(name);
         match fs::remove_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -98,33 +101,33 @@ impl HostFiles {
     }
 
     /// The fingerprint of the only authority that the host trusts; empty if there are several.
-    pub(crate) fn trusts(&self) -> Result<String, String> {
+    pub fn trusts(&self) -> Result<String, String> {
         Ok(authority::only_id(&self.read(CA)?))
     }
 
     /// The fingerprint of the authority of the host's certificate.
-    pub(crate) fn issuer(&self) -> Result<String, String> {
+    pub fn issuer(&self) -> Result<String, String> {
         Ok(authority::root_id(&self.read(CERTIFICATE)?))
     }
 
     /// `None`: the host belongs to no fleet.
-    pub(crate) fn fleet(&self) -> Option<FleetMarker> {
+    pub fn fleet(&self) -> Option<FleetMarker> {
         serde_json::from_str(&self.read(FLEET).ok()?).ok()
     }
 
     /// The authority with its key.
-    pub(crate) fn authority(&self) -> Result<SigningAuthority, String> {
+    pub fn authority(&self) -> Result<SigningAuthority, String> {
         let cross = if self.path(CROSS).exists() { self.read(CROSS)? } else { String::new() };
         Ok(SigningAuthority { certificate: self.read(CA)?, key: self.read(CA_KEY)?, cross })
     }
 
     /// The public key for the next certificate; `None`: there is no such key.
-    pub(crate) fn next_public_key(&self) -> Option<String> {
+    pub fn next_public_key(&self) -> Option<String> {
         authority::public_key(&self.read(NEXT_KEY).ok()?).ok()
     }
 
     /// Makes that key, unless it exists.
-    pub(crate) fn make_next_key(&self) -> Result<String, String> {
+    pub fn make_next_key(&self) -> Result<String, String> {
         self.complete();
         if self.next_public_key().is_none() {
             self.write(NEXT_KEY, &authority::new_key().map_err(|error| chain(&error))?)?;
@@ -133,14 +136,14 @@ impl HostFiles {
     }
 
     /// Replaces key and certificate by new ones of this authority, with the same names and addresses.
-    pub(crate) fn renew(&self, authority: &SigningAuthority) -> Result<(), String> {
+    pub fn renew(&self, authority: &SigningAuthority) -> Result<(), String> {
         let subject = Subject::of(&self.read(CERTIFICATE)?).map_err(|error| chain(&error))?;
         self.install(&authority.sign(&subject, &self.make_next_key()?).map_err(|error| chain(&error))?)
     }
 
     /// Begins to use the next key with this certificate. The present `ca.pem` must verify it: the other hosts have
     /// that one, too, and only the owner of its key may give a host another authority.
-    pub(crate) fn install(&self, certificate: &str) -> Result<(), String> {
+    pub fn install(&self, certificate: &str) -> Result<(), String> {
         let (next, next_key) = (self.text_path(NEXT_CERTIFICATE), self.text_path(NEXT_KEY));
         if !self.path(NEXT_KEY).exists() {
             return Err(format!("{next_key} is missing"));
@@ -157,7 +160,7 @@ impl HostFiles {
     }
 
     /// Key and certificate are two files. If a process has ended between them, this renames the second.
-    pub(crate) fn complete(&self) {
+    pub fn complete(&self) {
         if self.path(NEXT_CERTIFICATE).exists() && !self.path(NEXT_KEY).exists() {
             // The other service of this host may be faster.
             let _ = fs::rename(self.path(NEXT_CERTIFICATE), self.path(CERTIFICATE));
@@ -165,7 +168,7 @@ impl HostFiles {
     }
 
     /// Replaces `ca.pem` by an authority that verifies the host's own certificate.
-    pub(crate) fn trust(&self, authority: &str) -> Result<(), String> {
+    pub fn trust(&self, authority: &str) -> Result<(), String> {
         self.write(NEXT_CA, authority)?;
         if !ca_verifies(&self.text_path(NEXT_CA), &self.text_path(CERTIFICATE)).map_err(|error| error.to_string())? {
             self.remove(NEXT_CA)?;

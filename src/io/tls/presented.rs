@@ -10,7 +10,7 @@ use tokio_rustls::TlsConnector;
 use super::{Trust, client_config};
 
 /// The server's certificate and its issuers. `host`: the name to ask for.
-pub(crate) async fn certificates(stream: TcpStream, host: &str) -> io::Result<Vec<CertificateDer<'static>>> {
+pub async fn certificates(stream: TcpStream, host: &str) -> io::Result<Vec<CertificateDer<'static>>> {
     let config = client_config(Trust::Insecure, None).map_err(io::Error::other)?;
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let session = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;

@@ -130,7 +130,7 @@ mod tests {
     const PASSWORD: &str = "open-sesame";
 
     fn fixture(name: &str) -> String {
-        format!("{}/tests/fixtures/tls/{name}", env!("CARGO_MANIFEST_DIR"))
+        format!("{}/tests/fixtures/tls/{name}", pgherd_testing::ROOT)
     }
 
     fn error(name: &str, password: Option<&str>) -> String {

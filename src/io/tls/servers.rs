@@ -18,7 +18,7 @@ pub(super) fn is_pinned(trusted: &[CertificateDer<'static>], certificate: &Certi
 }
 
 /// The certificate that a server presents to a client that has asked for `name`.
-pub(crate) struct PresentedCertificate<'a> {
+pub struct PresentedCertificate<'a> {
     certificate: &'a CertificateDer<'a>,
     intermediates: &'a [CertificateDer<'a>],
     name: &'a ServerName<'a>,
@@ -28,17 +28,17 @@ pub(crate) struct PresentedCertificate<'a> {
 
 impl PresentedCertificate<'_> {
     /// Whether the certificate is exactly one of the trusted ones and within its validity period.
-    pub(crate) fn is_pinned(&self, trusted: &[CertificateDer<'static>]) -> bool {
+    pub fn is_pinned(&self, trusted: &[CertificateDer<'static>]) -> bool {
         is_pinned(trusted, self.certificate, self.now)
     }
 
     /// Checks that the certificate has the requested name.
-    pub(crate) fn check_name(&self) -> Result<(), Error> {
+    pub fn check_name(&self) -> Result<(), Error> {
         certificate::check_name(self.certificate, self.name)
     }
 
     /// Checks that one of these issuers has issued the certificate and has not revoked it. Any name is accepted.
-    pub(crate) fn check_issuer(&self, trusted: &TrustedIssuers) -> Result<(), Error> {
+    pub fn check_issuer(&self, trusted: &TrustedIssuers) -> Result<(), Error> {
         let others: Vec<CertificateDer<'_>> = self
             .intermediates
             .iter()
@@ -67,7 +67,7 @@ impl PresentedCertificate<'_> {
 }
 
 /// The certificates that verify servers.
-pub(crate) struct TrustedIssuers {
+pub struct TrustedIssuers {
     roots: Arc<RootCertStore>,
     /// Known issuers that are only trusted if a chain leads from them to a root.
     intermediates: Vec<CertificateDer<'static>>,
@@ -78,7 +78,7 @@ pub(crate) struct TrustedIssuers {
 impl TrustedIssuers {
     /// Creates the trusted issuers. Without revocation lists revocation is not checked; otherwise every issuer must
     /// have one.
-    pub(crate) fn new(
+    pub fn new(
         roots: &[CertificateDer<'static>],
         intermediates: Vec<CertificateDer<'static>>,
         revocation_lists: Vec<CertificateRevocationListDer<'static>>,
@@ -92,7 +92,7 @@ impl TrustedIssuers {
 }
 
 /// Creates a verifier from a check of the certificate. The handshake's signature is always verified in addition.
-pub(crate) fn custom_verifier<R>(check: R) -> Arc<dyn ServerCertVerifier>
+pub fn custom_verifier<R>(check: R) -> Arc<dyn ServerCertVerifier>
 where
     R: Fn(&PresentedCertificate<'_>) -> Result<(), Error> + Send + Sync + 'static,
 {

@@ -3,7 +3,7 @@
 //! Each group's leader runs a *part*: an ordinary restore, which waits with its copy until this procedure's record
 //! reaches its turn. Phases: wait for all copies; detach the present data from each other; let the coordinator replace
 //! its data; then the workers. From the second one on, any leader of the coordinator goes on, and orders a part again
-//! that was lost. Safety does not depend on that, see [`origin`](crate::cluster::citus::origin).
+//! that was lost. Safety does not depend on that, see [`origin`](pgherd_cluster::citus::origin).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{CHANGE_LIMIT, COORDINATOR_LIMIT, persist};
-use crate::cluster::citus::COORDINATOR;
-use crate::cluster::citus::origin::{Origins, RestorePart};
-use crate::cluster::citus::points::{GroupsPlan, point_name};
-use crate::cluster::operations::order::OrderTerms;
-use crate::cluster::operations::running::{Run, RunOutcome, RunResult, Runs};
-use crate::operations::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
-use crate::operations::record::RunRecord;
+use crate::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
+use crate::record::RunRecord;
+use pgherd_cluster::citus::COORDINATOR;
+use pgherd_cluster::citus::origin::{Origins, RestorePart};
+use pgherd_cluster::citus::points::{GroupsPlan, point_name};
+use pgherd_cluster::operations::order::OrderTerms;
+use pgherd_cluster::operations::running::{Run, RunOutcome, RunResult, Runs};
 
 #[cfg(test)]
 mod tests;
@@ -58,7 +58,7 @@ pub trait GroupsHost: Send + Sync {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(in crate::operations) enum GroupsPhase {
+pub(crate) enum GroupsPhase {
     Stage,
     Detach,
     /// It comes first: a failover to an asynchronous replica could undo its detachment.
@@ -73,14 +73,14 @@ impl GroupsPhase {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-pub(in crate::operations) struct GroupsNotes {
+pub(crate) struct GroupsNotes {
     way_back: Option<String>,
     /// This agent has seen all copies. The next one gives up, so that no data are replaced later than expected.
     #[serde(skip)]
     is_staged: bool,
 }
 
-pub(in crate::operations) struct GroupsRestore<'a> {
+pub(crate) struct GroupsRestore<'a> {
     host: &'a dyn GroupsHost,
     cluster: String,
     /// As it was accepted.
@@ -95,11 +95,7 @@ fn is_turn(run: &Run, group: u32) -> bool {
 }
 
 /// In a part: waits until the coordinator's operation lets this group replace its data.
-pub(in crate::operations) async fn await_turn(
-    host: &dyn GroupsHost,
-    part: &RestorePart,
-    record: &RunRecord,
-) -> Result<(), String> {
+pub(crate) async fn await_turn(host: &dyn GroupsHost, part: &RestorePart, record: &RunRecord) -> Result<(), String> {
     let (group, origin) = persist(CHANGE_LIMIT, record, || host.own_origin()).await?;
     // The groups may be attached, and clients may have written.
     if origin.as_ref() == Some(&part.origin) {
@@ -119,7 +115,7 @@ pub(in crate::operations) async fn await_turn(
 }
 
 /// Does the work of a part, and cancels it when the coordinator's operation has ended.
-pub(in crate::operations) async fn while_wanted<T>(
+pub(crate) async fn while_wanted<T>(
     host: &dyn GroupsHost,
     part: &RestorePart,
     record: &RunRecord,
@@ -142,11 +138,7 @@ pub(in crate::operations) async fn while_wanted<T>(
 }
 
 impl<'a> GroupsRestore<'a> {
-    pub(in crate::operations) fn new(
-        host: &'a dyn GroupsHost,
-        cluster: String,
-        record: &RunRecord,
-    ) -> Result<Self, RunOutcome> {
+    pub(crate) fn new(host: &'a dyn GroupsHost, cluster: String, record: &RunRecord) -> Result<Self, RunOutcome> {
         let run = record.state().run;
         let unread = |_| RunOutcome::new(RunResult::Unknown, "this version of pgherd cannot read its plan");
         Ok(Self { host, cluster, plan: GroupsPlan::deserialize(&run.plan).map_err(unread)?, run })

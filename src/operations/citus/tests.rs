@@ -5,15 +5,15 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::cluster::citus::REMOVED;
-use crate::cluster::citus::shards::GroupShards;
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::operations::running::{CANCELLED, Run, RunOutcome, RunResult};
-use crate::cluster::{ConfigKey, SyncState, Version};
-use crate::dcs::memory::MemoryStore;
-use crate::io::clock::SystemClock;
-use crate::operations::record::{RecordStore, RunOrigin};
-use crate::operations::runner;
+use crate::record::{RecordStore, RunOrigin};
+use crate::runner;
+use pgherd_cluster::citus::REMOVED;
+use pgherd_cluster::citus::shards::GroupShards;
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::operations::running::{CANCELLED, Run, RunOutcome, RunResult};
+use pgherd_cluster::{ConfigKey, SyncState, Version};
+use pgherd_dcs::memory::MemoryStore;
+use pgherd_io::clock::SystemClock;
 
 /// A coordinator whose job moves one shard of group 2 at each look.
 #[derive(Default)]

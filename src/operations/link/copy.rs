@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::LinkPorts;
-use crate::operations::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
-use crate::operations::record::RunRecord;
+use crate::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
+use crate::record::RunRecord;
 
 /// How long a copy may stand still. A failover of either side is over by then.
 const PATIENCE: Duration = Duration::from_secs(180);

@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::LinkPorts;
-use crate::cluster::link::{LinkPhase, LinkSide, LinkTurn};
-use crate::operations::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
-use crate::operations::record::RunRecord;
+use crate::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
+use crate::record::RunRecord;
+use pgherd_cluster::link::{LinkPhase, LinkSide, LinkTurn};
 
 /// A phase of the cut-over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

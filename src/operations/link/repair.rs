@@ -4,8 +4,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::LinkPorts;
-use crate::operations::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
-use crate::operations::record::RunRecord;
+use crate::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
+use crate::record::RunRecord;
 
 /// After that many passes, applications make new differences as fast as the old ones are removed.
 const MAX_PASSES: u32 = 5;

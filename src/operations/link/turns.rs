@@ -4,7 +4,7 @@
 //! next command. So each first stores a new turn on the target, unless another has, and then gives the order of that
 //! turn to a side, which refuses it after an order of a later turn.
 
-use crate::cluster::link::{LinkPhase, LinkSide, LinkTurn};
+use pgherd_cluster::link::{LinkPhase, LinkSide, LinkTurn};
 
 /// The turn on the target, and the connection limits of both sides.
 #[expect(async_fn_in_trait, reason = "as for `Procedure`")]

@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::backup::{Backup, BackupKind};
-use crate::cluster::printable;
-use crate::cluster::restore::{Drill, RestorePoint, RestoreTarget};
-use crate::config::backup::{BackupCommands, BackupConfig, CommandTemplate};
-use crate::config::{BackupPolicy, PostgresConfig};
+use pgherd_cluster::backup::{Backup, BackupKind};
+use pgherd_cluster::printable;
+use pgherd_cluster::restore::{Drill, RestorePoint, RestoreTarget};
+use pgherd_config::backup::{BackupCommands, BackupConfig, CommandTemplate};
+use pgherd_config::{BackupPolicy, PostgresConfig};
 
 use super::backup_job::{self, RestoreJob, RestorePlace, RestorePurpose};
-use crate::postgres::data::data_dir_removal;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::programs::{Program, ProgramOutput};
-use crate::postgres::{PgError, blocking, conf};
+use crate::data::data_dir_removal;
+use crate::installation::Installation;
+use crate::processes::programs::{Program, ProgramOutput};
+use crate::{PgError, blocking, conf};
 
 mod list;
 mod notes;

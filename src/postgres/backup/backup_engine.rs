@@ -6,23 +6,23 @@
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::backup::{Backup, BackupKind, BackupStandby, BackupWork};
-use crate::cluster::citus::points::backup_limit;
-use crate::cluster::restore::{Branch, Drill, RestorePoint, RestoreTarget};
-use crate::cluster::tags::as_boolish;
-use crate::cluster::{HistoryLine, Lsn, SystemId, Timeline, Upstream};
-use crate::config::backup::{ACCEPT_LOSS, BackupEngine, VIA_TIMELINE};
-use crate::config::{BackupPolicy, BootstrapConfig, PostgresConfig};
+use pgherd_cluster::backup::{Backup, BackupKind, BackupStandby, BackupWork};
+use pgherd_cluster::citus::points::backup_limit;
+use pgherd_cluster::restore::{Branch, Drill, RestorePoint, RestoreTarget};
+use pgherd_cluster::tags::as_boolish;
+use pgherd_cluster::{HistoryLine, Lsn, SystemId, Timeline, Upstream};
+use pgherd_config::backup::{ACCEPT_LOSS, BackupEngine, VIA_TIMELINE};
+use pgherd_config::{BackupPolicy, BootstrapConfig, PostgresConfig};
 
 use super::backup_job::{self, RestoreJob, RestorePlace, RestorePurpose};
 use super::{backup_commands, pgbackrest};
-use crate::postgres::client::connection::CONNECT_LIMIT;
-use crate::postgres::client::replication::{ConnectionTarget, Replication};
-use crate::postgres::installation::Installation;
-use crate::postgres::staging::shared_tablespaces;
-use crate::postgres::wal::archive_gap::{self, ArchiveGap};
-use crate::postgres::wal::{archive_end, restore_wal, wal_fetch};
-use crate::postgres::{PgError, blocking};
+use crate::client::connection::CONNECT_LIMIT;
+use crate::client::replication::{ConnectionTarget, Replication};
+use crate::installation::Installation;
+use crate::staging::shared_tablespaces;
+use crate::wal::archive_gap::{self, ArchiveGap};
+use crate::wal::{archive_end, restore_wal, wal_fetch};
+use crate::{PgError, blocking};
 
 /// A replica restored from a backup must replay all WAL since the backup. If that is more than both this size and this
 /// share of the cluster's size, copying the leader is faster.
@@ -258,7 +258,7 @@ pub async fn record_restore_test(
 }
 
 /// Restores a backup into a directory. For a primary, the engine also writes the settings of the recovery.
-pub(in crate::postgres) async fn restore(
+pub(crate) async fn restore(
     installation: &Installation,
     job: &RestoreJob,
     cancel: &CancellationToken,
@@ -467,15 +467,15 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::config::Secret;
-    use crate::config::backup::{BackupConfig, PgBackRestConfig};
-    use crate::postgres::conf::parameters::tests::config;
+    use pgherd_config::Secret;
+    use pgherd_config::backup::{BackupConfig, PgBackRestConfig};
+    use pgherd_config::fixtures::config;
 
     #[test]
     fn a_replica_begins_with_the_newest_intact_backup_of_its_cluster() {
         let made = |system_id: &str, ended| Backup {
             system_id: SystemId::parse(system_id),
-            ..crate::cluster::backup::tests::backup(BackupKind::Full, ended)
+            ..pgherd_cluster::fixtures::backup(BackupKind::Full, ended)
         };
         let (own, other) = ("7721674780735462635", "7721674780735462636");
         let mut backups = [made(own, 10), made(own, 20), made(other, 30), made("", 40)];
@@ -493,7 +493,7 @@ mod tests {
         let engine = BackupEngine::PgBackRest(PgBackRestConfig { options, ..PgBackRestConfig::default() });
         let backup = Some(BackupConfig { stanza: "demo".to_owned(), engine });
         let installation = Installation::new(Arc::new(PostgresConfig { backup, ..config(&[]) }));
-        let backup = crate::cluster::backup::tests::backup(BackupKind::Full, 1);
+        let backup = pgherd_cluster::fixtures::backup(BackupKind::Full, 1);
         let cancel = CancellationToken::new();
         let listed = missing_wal(&installation, &backup, &RestoreTarget::End, &[], &cancel).await;
         assert!(listed.unwrap_err().to_string().contains("several repositories"));
@@ -519,7 +519,7 @@ mod tests {
 
     #[test]
     fn a_backup_with_too_much_wal_since_is_rejected() {
-        let backup = |size_bytes| Backup { size_bytes, ..crate::cluster::backup::tests::backup(BackupKind::Full, 1) };
+        let backup = |size_bytes| Backup { size_bytes, ..pgherd_cluster::fixtures::backup(BackupKind::Full, 1) };
         assert!(check_distance(&backup(0), Lsn(1 << 30)).is_ok());
         let why = check_distance(&backup(0), Lsn(2 << 30)).unwrap_err().to_string();
         assert!(why.contains("2048 MB of WAL behind the leader") && why.contains("1024 MB are too much"), "{why}");

@@ -9,17 +9,17 @@ use std::fs;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use crate::cluster::backup::{Backup, BackupKind};
-use crate::cluster::restore::RestoreTarget;
-use crate::config::PostgresConfig;
-use crate::config::backup::BackupConfig;
+use pgherd_cluster::backup::{Backup, BackupKind};
+use pgherd_cluster::restore::RestoreTarget;
+use pgherd_config::PostgresConfig;
+use pgherd_config::backup::BackupConfig;
 
-use crate::postgres::data::control_data::read_control_head;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::leftovers::marked;
-use crate::postgres::processes::programs::Program;
-use crate::postgres::wal::wal_fetch;
-use crate::postgres::{PgError, blocking, conf};
+use crate::data::control_data::read_control_head;
+use crate::installation::Installation;
+use crate::processes::leftovers::marked;
+use crate::processes::programs::Program;
+use crate::wal::wal_fetch;
+use crate::{PgError, blocking, conf};
 
 /// The `nice` value of backups, which leaves the processors to other processes first.
 pub(crate) const NICENESS: &str = "10";
@@ -28,17 +28,17 @@ pub(crate) const NICENESS: &str = "10";
 #[derive(Clone, Debug)]
 pub(crate) struct RestoreJob {
     /// The name of the cluster in the repository. `None`: the configured one.
-    pub(crate) stanza: Option<String>,
+    pub stanza: Option<String>,
     /// The name of the backup. `None`: the last one before the target.
-    pub(crate) backup: Option<String>,
+    pub backup: Option<String>,
     /// Its size, if it is known.
-    pub(crate) size_bytes: Option<u64>,
+    pub size_bytes: Option<u64>,
     /// What the restored server becomes.
-    pub(crate) purpose: RestorePurpose,
+    pub purpose: RestorePurpose,
     /// The timeline to follow. `None`: PostgreSQL's default.
-    pub(crate) timeline: Option<String>,
+    pub timeline: Option<String>,
     /// Where the files are put.
-    pub(crate) place: RestorePlace,
+    pub place: RestorePlace,
 }
 
 /// What a restored server becomes.
@@ -182,9 +182,9 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
-    use crate::cluster::backup::tests::backup;
-    use crate::cluster::restore::Drill;
-    use crate::config::backup::{BackupEngine, PgBackRestConfig};
+    use pgherd_cluster::fixtures::backup;
+    use pgherd_cluster::restore::Drill;
+    use pgherd_config::backup::{BackupEngine, PgBackRestConfig};
 
     #[test]
     fn old_backups_are_kept_while_the_newest_full_one_is_damaged() {

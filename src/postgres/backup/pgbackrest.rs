@@ -8,28 +8,28 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::backup::{Backup, BackupKind, BackupStandby};
-use crate::cluster::restore::{Drill, RestorePoint, RestoreTarget};
-use crate::cluster::{Lsn, MemberName, SystemId, Timeline, printable};
-use crate::config::backup::{BackupConfig, PgBackRestConfig};
-use crate::config::{BackupPolicy, PostgresConfig};
+use pgherd_cluster::backup::{Backup, BackupKind, BackupStandby};
+use pgherd_cluster::restore::{Drill, RestorePoint, RestoreTarget};
+use pgherd_cluster::{Lsn, MemberName, SystemId, Timeline, printable};
+use pgherd_config::backup::{BackupConfig, PgBackRestConfig};
+use pgherd_config::{BackupPolicy, PostgresConfig};
 
 use super::backup_job::{self, RestoreJob, RestorePlace, RestorePurpose};
-use crate::postgres::PgError;
-use crate::postgres::create::copy_meter::CopyMeter;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::programs::{Program, ProgramOutput};
-use crate::postgres::wal::wal_files::is_segment;
+use crate::PgError;
+use crate::create::copy_meter::CopyMeter;
+use crate::installation::Installation;
+use crate::processes::programs::{Program, ProgramOutput};
+use crate::wal::wal_files::is_segment;
 
 mod archive;
 mod redacted;
 mod standby;
 mod stanza;
 
-pub(in crate::postgres) use archive::{Archive, archived_files};
-pub(in crate::postgres) use redacted::redacted_config;
-pub(in crate::postgres) use standby::serve;
-pub(in crate::postgres) use stanza::{create_stanza, knows_version};
+pub(crate) use archive::{Archive, archived_files};
+pub(crate) use redacted::redacted_config;
+pub(crate) use standby::serve;
+pub(crate) use stanza::{create_stanza, knows_version};
 
 /// Time limit for calls that read the repository or prepare it. It may be an object store.
 const SHORT_LIMIT: Duration = Duration::from_secs(120);
@@ -466,9 +466,9 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
-    use crate::config::Secret;
-    use crate::config::backup::BackupEngine;
-    use crate::postgres::conf::parameters::tests::config;
+    use pgherd_config::Secret;
+    use pgherd_config::backup::BackupEngine;
+    use pgherd_config::fixtures::config;
     use serde_json::json;
 
     /// The output of pgBackRest 2.45, which ends with the exit code 0.

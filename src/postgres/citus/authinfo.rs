@@ -4,13 +4,13 @@
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::Client;
 
-use crate::cluster::citus::COORDINATOR;
-use crate::config::Secret;
-use crate::postgres::PgError;
-use crate::postgres::client::connection::in_time;
-use crate::postgres::client::passwords;
-use crate::postgres::client::pgpass::{ConnParams, escape_value};
-use crate::postgres::installation::Installation;
+use crate::PgError;
+use crate::client::connection::in_time;
+use crate::client::passwords;
+use crate::client::pgpass::{ConnParams, escape_value};
+use crate::installation::Installation;
+use pgherd_cluster::citus::COORDINATOR;
+use pgherd_config::Secret;
 
 const WHAT: &str = "statement about the logins of Citus";
 

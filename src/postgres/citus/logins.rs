@@ -1,11 +1,11 @@
 //! The way of the coordinator's connections to itself, which Citus opens for its copy of the reference tables.
 
 use super::{BEGIN, CitusSession, STATEMENT_LIMIT};
-use crate::cluster::citus::COORDINATOR;
-use crate::cluster::citus::origin::DETACHED;
-use crate::config::citus::logins::loopback;
-use crate::postgres::PgError;
-use crate::postgres::installation::Installation;
+use crate::PgError;
+use crate::installation::Installation;
+use pgherd_cluster::citus::COORDINATOR;
+use pgherd_cluster::citus::origin::DETACHED;
+use pgherd_config::citus::logins::loopback;
 
 /// With `citus.trust_certificates`, leads them through the loopback address: only there does the coordinator accept a
 /// certificate instead of a password. `false`: it has no row of its own yet.

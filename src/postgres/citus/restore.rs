@@ -1,5 +1,5 @@
 //! The statements for consistent points, and those that detach data from the other groups
-//! ([`origin`](crate::cluster::citus::origin)).
+//! ([`origin`](pgherd_cluster::citus::origin)).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,16 +7,16 @@ use postgres_protocol::escape::escape_literal;
 
 use super::authinfo::{DATABASES, EXTENSION, store_password};
 use super::{APPLICATION, BEGIN, CitusSession, REGISTERING, STATEMENT_LIMIT, WORKERS_LIMIT};
-use crate::cluster::Timeline;
-use crate::cluster::citus::NodeAddress;
-use crate::cluster::citus::origin::{DETACHED, RestorePart};
-use crate::cluster::restore::RestoreTarget;
-use crate::config::backup::BACKUP_METHOD;
-use crate::config::{BootstrapConfig, PostgresConfig};
-use crate::postgres::PgError;
-use crate::postgres::client::connection::{self, CONNECT_LIMIT};
-use crate::postgres::client::pgpass::ConnParams;
-use crate::postgres::installation::Installation;
+use crate::PgError;
+use crate::client::connection::{self, CONNECT_LIMIT};
+use crate::client::pgpass::ConnParams;
+use crate::installation::Installation;
+use pgherd_cluster::Timeline;
+use pgherd_cluster::citus::NodeAddress;
+use pgherd_cluster::citus::origin::{DETACHED, RestorePart};
+use pgherd_cluster::restore::RestoreTarget;
+use pgherd_config::backup::BACKUP_METHOD;
+use pgherd_config::{BootstrapConfig, PostgresConfig};
 
 /// How long a point waits for a lock, in milliseconds. Commits over several groups wait behind it.
 const POINT_LOCK_MS: u32 = 500;
@@ -30,7 +30,7 @@ const ORIGIN_PREFIX: &str = "pgherd: ";
 const DURABLE_WRITE: &str = "UPDATE pg_catalog.pg_dist_node_metadata SET metadata = metadata";
 
 /// The settings of an isolated server that has Citus, without its background work.
-pub(in crate::postgres) const IDLE_LIBRARY: [&str; 2] = ["shared_preload_libraries=citus", "max_worker_processes=0"];
+pub(crate) const IDLE_LIBRARY: [&str; 2] = ["shared_preload_libraries=citus", "max_worker_processes=0"];
 
 /// A host in `pg_dist_poolinfo` would take the place of that in the row. Replicas are registered again.
 fn detachment() -> String {
@@ -43,17 +43,14 @@ fn detachment() -> String {
 }
 
 /// The argument with which a server loads all libraries in these parameters except Citus.
-pub(in crate::postgres) fn without_library(parameters: &BTreeMap<String, String>) -> String {
+pub(crate) fn without_library(parameters: &BTreeMap<String, String>) -> String {
     // The agent puts Citus first.
     let others = parameters.get("shared_preload_libraries").and_then(|all| all.split_once(','));
     format!("--shared_preload_libraries={}", others.unwrap_or_default().1)
 }
 
 /// Refuses data with these `settings` of a group for a member without one. Their tables would seem empty.
-pub(in crate::postgres) fn check_section(
-    config: &PostgresConfig,
-    settings: &BTreeMap<String, String>,
-) -> Result<(), PgError> {
+pub(crate) fn check_section(config: &PostgresConfig, settings: &BTreeMap<String, String>) -> Result<(), PgError> {
     const OF_EVERY_GROUP: &str = "citus.local_hostname";
     if !settings.contains_key(OF_EVERY_GROUP) || config.parameters.contains_key(OF_EVERY_GROUP) {
         return Ok(());
@@ -64,10 +61,7 @@ pub(in crate::postgres) fn check_section(
 }
 
 /// Detaches the data of a new group, unless they are this group's last state.
-pub(in crate::postgres) async fn detach_new(
-    installation: &Installation,
-    bootstrap: &BootstrapConfig,
-) -> Result<(), PgError> {
+pub(crate) async fn detach_new(installation: &Installation, bootstrap: &BootstrapConfig) -> Result<(), PgError> {
     let point = bootstrap_point(bootstrap);
     if installation.config().citus.is_none() || (bootstrap.method == BACKUP_METHOD && point.is_none()) {
         return Ok(());
@@ -76,13 +70,13 @@ pub(in crate::postgres) async fn detach_new(
 }
 
 /// The restore point at which a new group begins.
-pub(in crate::postgres) fn bootstrap_point(bootstrap: &BootstrapConfig) -> Option<String> {
+pub(crate) fn bootstrap_point(bootstrap: &BootstrapConfig) -> Option<String> {
     let section = bootstrap.section.get(BACKUP_METHOD).filter(|_| bootstrap.method == BACKUP_METHOD)?.as_object()?;
     if let Ok(RestoreTarget::Name(name)) = RestoreTarget::read(section) { Some(name) } else { None }
 }
 
 /// Detaches the copy of one group within the restore of all.
-pub(in crate::postgres) async fn detach_part(server: &ConnParams, part: &RestorePart) -> Result<(), PgError> {
+pub(crate) async fn detach_part(server: &ConnParams, part: &RestorePart) -> Result<(), PgError> {
     let groups = detach_copy(server, Some(&part.origin), false).await?;
     // A worker without metadata has no rows.
     if groups == part.groups || groups.is_empty() {
@@ -109,7 +103,7 @@ async fn detach_copy(server: &ConnParams, origin: Option<&str>, is_elsewhere: bo
 }
 
 /// Gives restored data the superuser's present password for the other groups. A constraint needs Citus for that.
-pub(in crate::postgres) async fn renew_login(
+pub(crate) async fn renew_login(
     installation: &Installation,
     server: &ConnParams,
     session: &tokio_postgres::Client,

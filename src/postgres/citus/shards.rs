@@ -1,9 +1,9 @@
 //! The statements with which Citus shows and moves shards.
 
 use super::{CitusSession, STATEMENT_LIMIT, WORKERS_LIMIT, arguments};
-use crate::cluster::citus::NodeAddress;
-use crate::cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
-use crate::postgres::PgError;
+use crate::PgError;
+use pgherd_cluster::citus::NodeAddress;
+use pgherd_cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
 
 /// The placements of distributed tables: neither of reference tables, nor of the coordinator's local tables.
 pub(super) const PLACEMENTS: &str = "(SELECT groupid, shardid, logicalrelid FROM pg_dist_placement \

@@ -13,13 +13,13 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::io::spawn;
+use pgherd_io::spawn;
 
 use super::libpq::{self, PgEnvironment};
 use super::pgpass::ConnParams;
 use super::wire::stream::{NegotiatedTls, ServerStream, Transport};
 use super::wire::{ChannelBindingMode, ConnectionTarget, WireError};
-use crate::postgres::PgError;
+use crate::PgError;
 
 /// Time limit for opening a connection.
 pub const CONNECT_LIMIT: Duration = Duration::from_secs(3);
@@ -54,7 +54,7 @@ impl Deref for PgSession {
 /// Runs a statement with a time limit on this side: the server's own limit does not help if the connection hangs.
 /// `what` describes the statement if it takes too long. An error contains the server's message but not the statement,
 /// which may contain a password.
-pub(in crate::postgres) async fn in_time<T>(
+pub(crate) async fn in_time<T>(
     what: &str,
     statement: impl Future<Output = Result<T, tokio_postgres::Error>>,
 ) -> Result<T, PgError> {
@@ -179,9 +179,7 @@ pub async fn open_with_environment(
 
 /// Runs the attempts for a list of hosts in order. The next one begins when one has failed, or after [`NEXT_HOST`]
 /// beside it. The error is that of the last host; `None`: there is no host.
-pub(in crate::postgres) async fn first_success<T, E>(
-    attempts: Vec<impl Future<Output = Result<T, E>>>,
-) -> Result<T, Option<E>> {
+pub(crate) async fn first_success<T, E>(attempts: Vec<impl Future<Output = Result<T, E>>>) -> Result<T, Option<E>> {
     let count = attempts.len();
     let (mut waiting, mut running, mut last) = (attempts.into_iter().enumerate(), FuturesUnordered::new(), None);
     loop {
@@ -339,7 +337,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::config::{Credentials, Secret};
+    use pgherd_config::{Credentials, Secret};
 
     /// Whether a server that asks for the password in clear text gets it.
     async fn reveals_password(never_in_clear: bool) -> bool {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::postgres::conf::recovery::parse_conninfo;
+use crate::conf::recovery::parse_conninfo;
 
 /// Parses `host=h port=5432 …` or `postgresql://user:password@host:port/database?key=value` into keywords. `None`: the
 /// text is neither.
@@ -110,7 +110,7 @@ mod tests {
             "postgresql://me:p%20w@a:5432,[::1]:5433/db?target_session_attrs=primary&sslmode=require",
             "host=a,b port=5432 user='o\\'neil' password = 'x y' options='-c a=b'",
         ];
-        crate::fuzz::run("connection_strings", examples, |input| {
+        pgherd_testing::fuzz::run("connection_strings", examples, |input| {
             format!("{:?}", parse(&String::from_utf8_lossy(input)))
         });
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::postgres::PgError;
+use crate::PgError;
 
 /// Connection keywords by name.
 pub type Keywords = BTreeMap<String, String>;
@@ -18,7 +18,7 @@ pub struct ConnInfoError {
 }
 
 impl ConnInfoError {
-    pub(in crate::postgres) fn new(problem: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub(crate) fn new(problem: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { problem: problem.into(), hint: hint.into() }
     }
 }

@@ -240,7 +240,7 @@ fn fields(line: &str) -> Vec<(String, bool)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::PgError;
+    use crate::PgError;
 
     fn keywords(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
@@ -284,7 +284,7 @@ mod tests {
     fn fuzz_service_and_password_files() {
         let examples =
             ["# mine\n[demo]\nhost = a\nport=5432\n\n[other]\nuser=b\n", "a:5432:*:me:p\\:w\\\\\n*:*:*:*:x\n"];
-        crate::fuzz::run("service_and_password_files", examples, |input| {
+        pgherd_testing::fuzz::run("service_and_password_files", examples, |input| {
             let text = String::from_utf8_lossy(input);
             let found = text.lines().find_map(|line| password(line, ["a", "5432", "db", "me"]));
             format!("{:?} {found:?}", section(&text, "demo"))

@@ -4,8 +4,8 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::Client;
 
 use super::connection::in_time;
-use crate::config::Secret;
-use crate::postgres::PgError;
+use crate::PgError;
+use pgherd_config::Secret;
 
 const WHAT: &str = "statement about users";
 

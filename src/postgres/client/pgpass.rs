@@ -3,12 +3,12 @@
 
 use std::path::Path;
 
-use crate::cluster::Upstream;
-use crate::config::{Credentials, Keepalive, PostgresConfig};
-use crate::io::files;
+use pgherd_cluster::Upstream;
+use pgherd_config::{Credentials, Keepalive, PostgresConfig};
+use pgherd_io::files;
 
 use super::libpq;
-use crate::postgres::PgError;
+use crate::PgError;
 
 /// The keyword for the password of a client certificate's key.
 const KEY_PASSWORD: &str = "sslpassword";
@@ -66,7 +66,7 @@ impl ConnParams {
 
     /// The host for programs. Client libraries other than libpq may not know `hostaddr`, so the address takes the place
     /// of the name, unless the name is needed: for the server's certificate, or to find a password in `~/.pgpass`.
-    pub(in crate::postgres) fn program_host(&self) -> Option<&str> {
+    pub(crate) fn program_host(&self) -> Option<&str> {
         let has = |name: &str, value: &str| self.credentials.options.get(name).is_some_and(|it| it == value);
         let needs_name = has("sslmode", "verify-full") || has("sslrootcert", "system");
         let address = self.address.as_deref().filter(|_| !needs_name && self.credentials.password.is_some());
@@ -197,7 +197,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
-    use crate::config::Secret;
+    use pgherd_config::Secret;
 
     fn params() -> ConnParams {
         ConnParams {

@@ -8,10 +8,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::cluster::Upstream;
+use pgherd_cluster::Upstream;
 
 use super::connection::CONNECT_LIMIT;
-use crate::postgres::installation::Installation;
+use crate::installation::Installation;
 
 /// Whether a primary of this cluster may be running at this address. A server that refuses the login counts as one: it
 /// may accept writes soon, or still accept them from connected clients, as during a smart shutdown. `if_silent` is the

@@ -9,10 +9,10 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, Row};
 
-use crate::cluster::{CONNECTING, Lsn, Monitor, SlotState, Timeline, WalReceiver, WalSender};
+use pgherd_cluster::{CONNECTING, Lsn, Monitor, SlotState, Timeline, WalReceiver, WalSender};
 
-use crate::postgres::conf::recovery::RecoverySetting;
-use crate::postgres::conf::reload::ServerParameter;
+use crate::conf::recovery::RecoverySetting;
+use crate::conf::reload::ServerParameter;
 
 /// What the monitoring query includes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -12,11 +12,11 @@ use postgres_protocol::message::backend::Message;
 use postgres_protocol::message::frontend;
 use tokio::time::timeout;
 
-use crate::cluster::{HistoryLine, Lsn, SystemId, Timeline};
+use pgherd_cluster::{HistoryLine, Lsn, SystemId, Timeline};
 
 use super::connection::first_success;
 use super::wire::{ServerError, WireConnection, WireError, broken, columns};
-use crate::postgres::PgError;
+use crate::PgError;
 
 pub use super::wire::ConnectionTarget;
 

@@ -16,8 +16,8 @@ use rustls::{ClientConfig, SupportedProtocolVersion, version};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
-use crate::io::tls::certificate::{is_current, is_its_own_issuer};
-use crate::io::tls::{
+use pgherd_io::tls::certificate::{is_current, is_its_own_issuer};
+use pgherd_io::tls::{
     Identity, PresentedCertificate, TrustedIssuers, custom_verifier, provider, read_certificates, read_identity,
 };
 

@@ -18,13 +18,13 @@ use postgres_protocol::message::frontend;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_postgres::fallible_iterator::FallibleIterator;
 
-use crate::config::{Keepalive, Secret};
+use pgherd_config::{Keepalive, Secret};
 
 use super::auth_methods::{AuthMethod, AuthMethods};
 use super::libpq::{self, Keywords, PasswordFile, PgEnvironment};
 use super::pgpass::ConnParams;
 use super::tls::Tls;
-use crate::postgres::PgError;
+use crate::PgError;
 use stream::{CLEARTEXT_REFUSED, ServerStream, Transport};
 
 pub mod stream;
@@ -213,7 +213,7 @@ impl WireError {
     }
 
     /// The message, preceded by the one of the other transport, which was tried before.
-    pub(in crate::postgres) fn with_previous(&self, before: &str) -> String {
+    pub(crate) fn with_previous(&self, before: &str) -> String {
         let own = self.to_string();
         if before.is_empty() || before == own { own } else { format!("{before}; then: {own}") }
     }
@@ -225,7 +225,7 @@ impl From<WireError> for PgError {
     }
 }
 
-pub(in crate::postgres) fn broken(what: impl std::fmt::Display) -> WireError {
+pub(crate) fn broken(what: impl std::fmt::Display) -> WireError {
     WireError::Broken(what.to_string())
 }
 
@@ -251,7 +251,7 @@ impl Drop for WireConnection {
 }
 
 impl WireConnection {
-    pub(in crate::postgres) fn over(stream: ServerStream) -> Self {
+    pub(crate) fn over(stream: ServerStream) -> Self {
         Self { stream, buffer: BytesMut::new(), message_limit: MESSAGE_LIMIT, zone: None }
     }
 
@@ -283,7 +283,7 @@ impl WireConnection {
     }
 
     /// Sends the startup message and authenticates. Returns at the first `ReadyForQuery`.
-    pub(in crate::postgres) async fn start(
+    pub(crate) async fn start(
         &mut self,
         target: &ConnectionTarget,
         parameters: &[(&str, &str)],

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::config::PostgresConfig;
-use crate::config::places::{ACCESS_FILES, HOSTS_FILE};
+use pgherd_config::PostgresConfig;
+use pgherd_config::places::{ACCESS_FILES, HOSTS_FILE};
 
 /// Whether `parameter` names another file than the one that the agent writes. That file is the operator's. Blocks.
 pub fn is_operators(config: &PostgresConfig, parameter: &str) -> bool {
@@ -36,7 +36,7 @@ fn real(path: &Path) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::conf::parameters::tests::config;
+    use pgherd_config::fixtures::config;
 
     /// The settings of a member with its data in `root/own`.
     fn settings(root: &Path, hba_file: &Path, is_shared: bool) -> PostgresConfig {

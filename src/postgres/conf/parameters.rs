@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::cluster::standby_names::PLACEHOLDER;
-use crate::cluster::{MemberName, PendingValue, StandbyNames};
-use crate::config::PostgresConfig;
-use crate::config::parameters::{CONTROLLED, ParameterCheck, check, for_version, is_recovery_parameter, units};
-use crate::config::places::HOSTS_FILE;
-use crate::postgres::data::control_data::{ControlReport, SETTINGS};
+use crate::data::control_data::{ControlReport, SETTINGS};
+use pgherd_cluster::standby_names::PLACEHOLDER;
+use pgherd_cluster::{MemberName, PendingValue, StandbyNames};
+use pgherd_config::PostgresConfig;
+use pgherd_config::parameters::{CONTROLLED, ParameterCheck, check, for_version, is_recovery_parameter, units};
+use pgherd_config::places::HOSTS_FILE;
 
 /// The parameter that names the synchronous standbys.
 pub const SYNCHRONOUS: &str = "synchronous_standby_names";
@@ -140,4 +140,4 @@ pub fn command_line(config: &PostgresConfig, config_file: &Path, wanted: &BTreeM
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{FollowChange, MemberName, Upstream, UpstreamSlot, WalReceiver};
-use crate::config::parameters::{ParameterCheck, check_recovery, units};
-use crate::config::{PostgresConfig, keepalive};
-use crate::postgres::client::pgpass::{escape_value, never_in_clear};
+use crate::client::pgpass::{escape_value, never_in_clear};
+use pgherd_cluster::{FollowChange, MemberName, Upstream, UpstreamSlot, WalReceiver};
+use pgherd_config::parameters::{ParameterCheck, check_recovery, units};
+use pgherd_config::{PostgresConfig, keepalive};
 
 /// The settings that are compared with a running server. They include recovery targets, which a standby must not have.
 const COMPARED: [&str; 13] = [

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::PendingValue;
-use crate::config::parameters::{is_controlled, is_recovery_parameter, units};
+use pgherd_cluster::PendingValue;
+use pgherd_config::parameters::{is_controlled, is_recovery_parameter, units};
 
 /// A parameter of the running server, from `pg_settings`.
 #[derive(Clone, Debug, PartialEq, Eq)]

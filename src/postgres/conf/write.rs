@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 
 use super::access_files;
-use crate::config::PostgresConfig;
-use crate::config::places::{ACCESS_FILES, base_file_name};
-use crate::io::files;
-use crate::postgres::PgError;
-use crate::postgres::data::data_dir;
+use crate::PgError;
+use crate::data::data_dir;
+use pgherd_config::PostgresConfig;
+use pgherd_config::places::{ACCESS_FILES, base_file_name};
+use pgherd_io::files;
 
 /// Marks a `pg_hba.conf` that lets the superuser connect without a password until the configured users exist. If the
 /// agent finds it later, a bootstrap was interrupted.

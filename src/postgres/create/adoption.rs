@@ -7,10 +7,10 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use postgres_protocol::password::scram_sha_256;
 use serde::Deserialize;
 
-use crate::config::parameters::is_controlled;
+use pgherd_config::parameters::is_controlled;
 
 use super::bootstrap::REWIND_FUNCTIONS;
-use crate::postgres::conf::postgresql::line;
+use crate::conf::postgresql::line;
 
 /// Parameters that the agent sets, or that name places of the former configuration.
 const REPLACED: [&str; 11] = [

@@ -11,36 +11,36 @@ use serde_json::{Map, Value};
 use tokio_postgres::Client;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::PostgresState;
-use crate::cluster::tags::is_truthy;
-use crate::config::backup::BACKUP_METHOD;
-use crate::config::{BootstrapConfig, Credentials, PostgresConfig, Secret};
+use pgherd_cluster::PostgresState;
+use pgherd_cluster::tags::is_truthy;
+use pgherd_config::backup::BACKUP_METHOD;
+use pgherd_config::{BootstrapConfig, Credentials, PostgresConfig, Secret};
 
 use super::clone::{python_text, restore_configuration};
 use super::{new_access, unnamed_user};
-use crate::postgres::backup::backup_engine;
-use crate::postgres::citus::restore::{bootstrap_point, renew_login};
-use crate::postgres::client::connection::in_time;
-use crate::postgres::client::passwords;
-use crate::postgres::conf::access_files;
-use crate::postgres::data::data_dir_removal;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::leftovers::marked;
-use crate::postgres::processes::programs::{Program, options};
-use crate::postgres::{PgError, blocking};
+use crate::backup::backup_engine;
+use crate::citus::restore::{bootstrap_point, renew_login};
+use crate::client::connection::in_time;
+use crate::client::passwords;
+use crate::conf::access_files;
+use crate::data::data_dir_removal;
+use crate::installation::Installation;
+use crate::processes::leftovers::marked;
+use crate::processes::programs::{Program, options};
+use crate::{PgError, blocking};
 
 mod inherited;
-pub(in crate::postgres) mod subscriptions;
+pub(crate) mod subscriptions;
 
 /// Options of `initdb` that the agent sets itself, or that make no sense here.
-pub(in crate::postgres) const INITDB_FORBIDDEN: [&str; 5] = ["pgdata", "nosync", "pwfile", "sync-only", "version"];
+pub(crate) const INITDB_FORBIDDEN: [&str; 5] = ["pgdata", "nosync", "pwfile", "sync-only", "version"];
 
 /// Keys in the section of a custom method that are not passed to its command as arguments.
 const RESERVED: [&str; 6] =
     ["command", "no_params", "keep_existing_recovery_conf", "recovery_conf", "scope", "datadir"];
 
 /// Functions that `pg_rewind` needs on the source, if its user is not a superuser (PostgreSQL manual, `pg_rewind`).
-pub(in crate::postgres) const REWIND_FUNCTIONS: [&str; 4] = [
+pub(crate) const REWIND_FUNCTIONS: [&str; 4] = [
     "pg_ls_dir(text, boolean, boolean)",
     "pg_stat_file(text, boolean)",
     "pg_read_binary_file(text)",
@@ -290,7 +290,7 @@ pub async fn post_bootstrap(
             }
         }
     }
-    crate::postgres::citus::create_databases(installation).await?;
+    crate::citus::create_databases(installation).await?;
     if bootstrap.section.get("users").is_some_and(is_truthy) {
         tracing::error!(
             "User creation is not be supported starting from v4.0.0. Please use \"bootstrap.post_bootstrap\" script to \
@@ -306,7 +306,7 @@ fn non_empty(text: Option<&str>) -> Option<&str> {
 
 /// Gives the configured users their present passwords in data from an earlier time. The old ones would lock the agents
 /// out, and let in a host that was shut out since.
-pub(in crate::postgres) async fn renew_passwords(config: &PostgresConfig, client: &Client) -> Result<(), PgError> {
+pub(crate) async fn renew_passwords(config: &PostgresConfig, client: &Client) -> Result<(), PgError> {
     passwords::silence(client).await?;
     let mut verifiers = Vec::new();
     for user in config.rewind.iter().chain([&config.replication, &config.superuser]) {

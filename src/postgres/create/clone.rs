@@ -8,29 +8,29 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::tags::is_truthy;
-use crate::cluster::{PostgresState, UnfinishedJob, Upstream};
-use crate::config::backup::BACKUP_METHOD;
-use crate::config::places::base_file_name;
+use pgherd_cluster::tags::is_truthy;
+use pgherd_cluster::{PostgresState, UnfinishedJob, Upstream};
+use pgherd_config::backup::BACKUP_METHOD;
+use pgherd_config::places::base_file_name;
 
 use super::copy_meter::CopyMeter;
-use crate::postgres::backup::backup_engine;
-use crate::postgres::client::connection::in_time;
-use crate::postgres::conf::{postgresql, write};
-use crate::postgres::data::data_dir_removal::{self, remove_data_dir};
-use crate::postgres::data::mounts::MissingVolumes;
-use crate::postgres::data::{rewind, unfinished};
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::leftovers::marked;
-use crate::postgres::processes::programs::{Program, options};
-use crate::postgres::staging::major_upgrade;
-use crate::postgres::{ClonePlan, PgError, blocking};
+use crate::backup::backup_engine;
+use crate::client::connection::in_time;
+use crate::conf::{postgresql, write};
+use crate::data::data_dir_removal::{self, remove_data_dir};
+use crate::data::mounts::MissingVolumes;
+use crate::data::{rewind, unfinished};
+use crate::installation::Installation;
+use crate::processes::leftovers::marked;
+use crate::processes::programs::{Program, options};
+use crate::staging::major_upgrade;
+use crate::{ClonePlan, PgError, blocking};
 
 /// The built-in method, `pg_basebackup`.
 const BASEBACKUP: &str = "basebackup";
 
 /// Options of `pg_basebackup` that the agent sets itself, or that would not produce a data directory.
-pub(in crate::postgres) const BASEBACKUP_FORBIDDEN: [&str; 11] = [
+pub(crate) const BASEBACKUP_FORBIDDEN: [&str; 11] = [
     "pgdata",
     "format",
     "wal-method",
@@ -72,7 +72,7 @@ pub async fn clone_from(
 }
 
 /// Does what remains when the data directory was filled.
-pub(in crate::postgres) fn complete(installation: &Installation) -> Result<(), PgError> {
+pub(crate) fn complete(installation: &Installation) -> Result<(), PgError> {
     restore_configuration(installation)?;
     remove_trigger_file(installation);
     Ok(())
@@ -386,7 +386,7 @@ fn custom_command(
 }
 
 /// The text of a value as scripts for Patroni expect it: booleans and null are written as in Python.
-pub(in crate::postgres) fn python_text(value: &Value) -> String {
+pub(crate) fn python_text(value: &Value) -> String {
     match value {
         Value::Bool(true) => "True".to_owned(),
         Value::Bool(false) => "False".to_owned(),
@@ -413,7 +413,7 @@ async fn run_on_data_dir(installation: &Installation, work: fn(&Path) -> Result<
 
 /// Restores configuration files that are outside of the data directory and therefore missing in the backup. Every
 /// successful start copies them into the data directory.
-pub(in crate::postgres) fn restore_configuration(installation: &Installation) -> Result<(), PgError> {
+pub(crate) fn restore_configuration(installation: &Installation) -> Result<(), PgError> {
     let (config, data_dir) = (installation.config(), installation.data_dir());
     let (config_dir, base) = (Path::new(&config.config_dir), base_file_name(&config.config_base_name));
     // This host's own `postgresql.conf` becomes the base file at the first start.

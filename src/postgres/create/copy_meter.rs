@@ -6,9 +6,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::cluster::CopyProgress;
+use pgherd_cluster::CopyProgress;
 
-use crate::postgres::processes::process_tree;
+use crate::processes::process_tree;
 
 /// Hundredths of a percent in a whole.
 const WHOLE: u64 = 10_000;

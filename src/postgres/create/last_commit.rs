@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use tokio_postgres::Client;
 
-use crate::io::files;
-use crate::postgres::blocking;
+use crate::blocking;
+use pgherd_io::files;
 
 /// Returns `TIME, at WAL position LSN`, also after a promotion. The time is missing unless a commit was replayed since
 /// the server's start; the text is empty if it has replayed nothing.
@@ -17,7 +17,7 @@ pub const QUERY: &str = "SELECT pg_catalog.concat_ws(', at ', pg_catalog.to_char
 pub const FILE: &str = "pgherd.restored";
 
 /// Writes it, unless the data are new. No bootstrap fails for that.
-pub(in crate::postgres) async fn note(client: &Client, data_dir: PathBuf) {
+pub(crate) async fn note(client: &Client, data_dir: PathBuf) {
     let end = client.query_typed_one(QUERY, &[]).await.and_then(|row| row.try_get::<_, String>(0));
     let Some(end) = end.ok().filter(|end| !end.is_empty()) else { return };
     tracing::info!("the restored data have the commits up to {end}");

@@ -4,9 +4,9 @@
 //! for. The operating system's user with the name of the superuser needs none on the Unix socket, so that scripts of
 //! operators can use `psql`.
 
-use crate::config::{BootstrapConfig, Credentials, PostgresConfig, Secret};
+use pgherd_config::{BootstrapConfig, Credentials, PostgresConfig, Secret};
 
-use crate::postgres::client::libpq;
+use crate::client::libpq;
 
 /// The first version that stores passwords for SCRAM, and the first one that does so by default.
 const HAS_SCRAM: u32 = 100_000;
@@ -53,7 +53,7 @@ pub(crate) fn with_own_user(rules: &str, superuser: &Credentials) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::conf::parameters::tests::config;
+    use pgherd_config::fixtures::config;
 
     #[test]
     fn passwords_are_asked_for_if_there_are_some() {

@@ -2,11 +2,11 @@
 
 use serde_json::Value;
 
-use crate::config::{BootstrapConfig, Finding, PostgresConfig};
+use pgherd_config::{BootstrapConfig, Finding, PostgresConfig};
 
 use super::{bootstrap, clone};
-use crate::postgres::data::rewind;
-use crate::postgres::processes::programs::{ignored_options, options};
+use crate::data::rewind;
+use crate::processes::programs::{ignored_options, options};
 
 /// An error for each option with which no cluster is created, and a warning for each one that is left out.
 pub fn findings(bootstrap: Option<&BootstrapConfig>, config: &PostgresConfig) -> Vec<Finding> {
@@ -35,7 +35,7 @@ mod tests {
     use serde_json::{Map, json};
 
     use super::*;
-    use crate::config::LocalConfig;
+    use pgherd_config::LocalConfig;
 
     #[test]
     fn each_unusable_option_is_reported() {

@@ -4,9 +4,9 @@
 
 use nix::unistd::{Uid, User, geteuid};
 
-use crate::postgres::PgError;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::programs::Program;
+use crate::PgError;
+use crate::installation::Installation;
+use crate::processes::programs::Program;
 
 /// Users whose names `initdb` can use, the best one first. Without `postgresql.authentication.superuser.username`, the
 /// superuser of the new cluster has the same name.

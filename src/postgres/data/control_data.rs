@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::Path;
 
-use crate::cluster::{ControlData, Lsn, SystemId, Timeline};
+use pgherd_cluster::{ControlData, Lsn, SystemId, Timeline};
 
 /// The output of `pg_controldata`: values by key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn fuzz_control_data() {
-        crate::fuzz::run("control_data", [TEXT], |input| {
+        pgherd_testing::fuzz::run("control_data", [TEXT], |input| {
             let report = ControlReport::parse(&String::from_utf8_lossy(input));
             format!("{:?} {:?} {:?}", report.facts(), report.settings(), report.wal_segment_size())
         });

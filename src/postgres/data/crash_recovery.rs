@@ -7,11 +7,11 @@ use std::path::Path;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::postgres::PgError;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::leftovers;
-use crate::postgres::processes::process::{PidFileOwner, pid_file_owner};
-use crate::postgres::wal::archive;
+use crate::PgError;
+use crate::installation::Installation;
+use crate::processes::leftovers;
+use crate::processes::process::{PidFileOwner, pid_file_owner};
+use crate::wal::archive;
 
 /// Runs crash recovery. Archives the finished segments first, because this data directory's own history is not archived
 /// afterwards.

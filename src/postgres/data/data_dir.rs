@@ -7,11 +7,11 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::cluster::DataDir;
-use crate::config::PostgresConfig;
-use crate::io::files;
+use pgherd_cluster::DataDir;
+use pgherd_config::PostgresConfig;
+use pgherd_io::files;
 
-use crate::postgres::PgError;
+use crate::PgError;
 
 /// Whether the directory contains a cluster. Dot files and `lost+found` do not count; a control file always does.
 pub fn inspect(data_dir: &Path) -> DataDir {

@@ -10,20 +10,20 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
 
-use crate::io::files::sync_parent;
+use pgherd_io::files::sync_parent;
 
-use crate::postgres::PgError;
+use crate::PgError;
 
 mod copy_aside;
 mod detached;
 mod failed_copies;
 mod left_places;
-pub(in crate::postgres) mod lost_wal;
+pub(crate) mod lost_wal;
 
-pub(in crate::postgres) use copy_aside::copy_aside;
-pub(in crate::postgres) use failed_copies::{disk_usage, free_bytes};
+pub(crate) use copy_aside::copy_aside;
+pub(crate) use failed_copies::{disk_usage, free_bytes};
 pub use failed_copies::{failed_copies, newest_copy};
-pub(in crate::postgres) use left_places::{note as note_links, noted_places};
+pub(crate) use left_places::{note as note_links, noted_places};
 
 /// How many copies of replaced data directories are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,7 +92,7 @@ fn remove(data_dir: &Path) -> io::Result<()> {
 }
 
 /// Removes what a copy has left in the directory of a tablespace before the data directory linked it.
-pub(in crate::postgres) fn empty_tablespace(directory: &Path) -> Result<(), PgError> {
+pub(crate) fn empty_tablespace(directory: &Path) -> Result<(), PgError> {
     if fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some()) {
         tracing::info!("Removing what an interrupted copy has left in the tablespace {}", directory.display());
         empty(directory).map_err(|error| failed(directory, error))?;
@@ -174,7 +174,7 @@ pub fn set_aside(data_dir: &Path, keep: RetentionLimits) -> Result<(), PgError> 
 }
 
 /// Why the data cannot be set aside so that there is room for a new clone, and for it to grow.
-pub(in crate::postgres) fn obstacle_to_keeping(data_dir: &Path) -> Option<String> {
+pub(crate) fn obstacle_to_keeping(data_dir: &Path) -> Option<String> {
     let real = link_target(data_dir);
     let targets = links(&real).into_iter().map(|link| link_target(&link));
     targets.chain([real.clone()]).find_map(|path| rename_obstacle(&path)).or_else(|| {
@@ -185,7 +185,7 @@ pub(in crate::postgres) fn obstacle_to_keeping(data_dir: &Path) -> Option<String
 
 /// Checks that the data directory and its tablespaces can be renamed and replaced. A linked WAL directory is not
 /// supported.
-pub(in crate::postgres) fn check_movable(data_dir: &Path) -> Result<(), String> {
+pub(crate) fn check_movable(data_dir: &Path) -> Result<(), String> {
     let real = link_target(data_dir);
     if let Some(why) = rename_obstacle(&real) {
         return Err(why);
@@ -213,7 +213,7 @@ pub(in crate::postgres) fn check_movable(data_dir: &Path) -> Result<(), String> 
 }
 
 /// The links of the tablespaces outside of the data directory. Their names are the OIDs.
-pub(in crate::postgres) fn tablespace_links(data_dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn tablespace_links(data_dir: &Path) -> Vec<PathBuf> {
     links(&link_target(data_dir)).into_iter().filter(|link| is_tablespace(link)).collect()
 }
 
@@ -282,7 +282,7 @@ fn finish_copy(copy: &Path, suffix: &str, in_use: &[PathBuf]) -> io::Result<()> 
 }
 
 /// Changes the target of a link. There is a link at any time.
-pub(in crate::postgres) fn change_link(link: &Path, target: &Path) -> io::Result<()> {
+pub(crate) fn change_link(link: &Path, target: &Path) -> io::Result<()> {
     let next = with_suffix(link, ".next");
     let _ = fs::remove_file(&next);
     symlink(target, &next)?;
@@ -292,7 +292,7 @@ pub(in crate::postgres) fn change_link(link: &Path, target: &Path) -> io::Result
 
 /// Prepares the place for new data. A killed agent may have left the old data half renamed, and an operator may have
 /// deleted only a part of them.
-pub(in crate::postgres) fn make_ready(data_dir: &Path) -> Result<(), PgError> {
+pub(crate) fn make_ready(data_dir: &Path) -> Result<(), PgError> {
     finish_copies(data_dir);
     left_places::set_aside(data_dir);
     if !is_link(data_dir) || data_dir.exists() {
@@ -307,7 +307,7 @@ fn make_directory(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// The target of `pg_wal` if it is a link, in the data directory or else where the last server had it.
-pub(in crate::postgres) fn linked_wal(data_dir: &Path) -> Option<PathBuf> {
+pub(crate) fn linked_wal(data_dir: &Path) -> Option<PathBuf> {
     let wal_of = |directory: &Path| {
         let link = ["pg_wal", "pg_xlog"].into_iter().map(|name| directory.join(name)).find(|link| is_link(link))?;
         Some(link_target(&link))
@@ -337,7 +337,7 @@ fn normalized(path: &Path) -> PathBuf {
 }
 
 /// The target of a link, even if it does not exist. A path that is no link is returned as it is.
-pub(in crate::postgres) fn link_target(path: &Path) -> PathBuf {
+pub(crate) fn link_target(path: &Path) -> PathBuf {
     /// The kernel has the same limit.
     const MAX_LINKS: usize = 40;
     let mut path = normalized(path);
@@ -349,14 +349,14 @@ pub(in crate::postgres) fn link_target(path: &Path) -> PathBuf {
 }
 
 /// Appends a suffix to the last component of the path.
-pub(in crate::postgres) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = normalized(path).into_os_string();
     name.push(suffix);
     PathBuf::from(name)
 }
 
 /// The links through which PostgreSQL stores data outside of the directory.
-pub(in crate::postgres) fn links(data_dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn links(data_dir: &Path) -> Vec<PathBuf> {
     let spaces = fs::read_dir(data_dir.join("pg_tblspc")).into_iter().flatten().flatten();
     // PostgreSQL names the links of tablespaces by number (OID).
     let is_number =

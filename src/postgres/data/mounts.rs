@@ -6,11 +6,11 @@ use std::fs;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::cluster::DataDir;
+use pgherd_cluster::DataDir;
 
 use super::data_dir;
 use super::data_dir_removal::{link_target, links, noted_places};
-use crate::postgres::PgError;
+use crate::PgError;
 
 /// How many symbolic links are followed, as in Linux.
 const MAX_LINKS: usize = 40;
@@ -181,7 +181,7 @@ mod tests {
                 fs::create_dir_all(data.join("pg_tblspc")).unwrap();
                 fs::create_dir_all(place.join("files")).unwrap();
                 symlink(&place, data.join(link)).unwrap();
-                crate::postgres::data::data_dir_removal::note_links(&data);
+                crate::data::data_dir_removal::note_links(&data);
                 match target {
                     Target::Absent => fs::remove_dir_all(&place).unwrap(),
                     Target::Empty => fs::remove_dir(place.join("files")).unwrap(),

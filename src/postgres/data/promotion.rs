@@ -10,14 +10,14 @@
 //! process has no effect. For the same reason a marker in a copy of the data directory does no harm.
 //!
 //! Promotions requested by Patroni or an operator leave no marker.
-//! [`crate::postgres::client::query::is_promotion_ongoing`] detects them.
+//! [`crate::client::query::is_promotion_ongoing`] detects them.
 
 use std::path::{Path, PathBuf};
 
 use super::data_dir;
-use crate::postgres::PgError;
-use crate::postgres::conf::write;
-use crate::postgres::processes::process::Postmaster;
+use crate::PgError;
+use crate::conf::write;
+use crate::processes::process::Postmaster;
 
 /// The name of the marker file in the data directory.
 const MARKER: &str = "pgherd.promotion";

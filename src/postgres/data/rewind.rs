@@ -10,21 +10,21 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{ControlData, Divergence, HistoryLine, Lsn, RewindOutcome, Timeline, UnfinishedJob, Upstream};
+use pgherd_cluster::{ControlData, Divergence, HistoryLine, Lsn, RewindOutcome, Timeline, UnfinishedJob, Upstream};
 
 use super::unfinished;
-use crate::postgres::PgError;
-use crate::postgres::blocking;
-use crate::postgres::client::connection::{CONNECT_LIMIT, in_time};
-use crate::postgres::client::pgpass::ConnParams;
-use crate::postgres::client::replication::{ConnectionTarget, Replication, parse_history};
-use crate::postgres::configured;
-use crate::postgres::create::copy_meter::CopyMeter;
-use crate::postgres::installation::{Installation, describe};
-use crate::postgres::processes::leftovers::marked;
-use crate::postgres::processes::programs::{Program, ProgramOutput, options};
-use crate::postgres::wal::archive::archive_ready_segments;
-use crate::postgres::wal::waldump;
+use crate::PgError;
+use crate::blocking;
+use crate::client::connection::{CONNECT_LIMIT, in_time};
+use crate::client::pgpass::ConnParams;
+use crate::client::replication::{ConnectionTarget, Replication, parse_history};
+use crate::configured;
+use crate::create::copy_meter::CopyMeter;
+use crate::installation::{Installation, describe};
+use crate::processes::leftovers::marked;
+use crate::processes::programs::{Program, ProgramOutput, options};
+use crate::wal::archive::archive_ready_segments;
+use crate::wal::waldump;
 
 mod branch;
 mod kept_wal;
@@ -33,7 +33,7 @@ mod missing;
 mod own_wal;
 
 use kept_wal::OpenSegments;
-pub(in crate::postgres) use left_behind::before_clone;
+pub(crate) use left_behind::before_clone;
 
 /// Time limit for each answer to a replication command.
 const LIMIT: Duration = Duration::from_secs(5);
@@ -61,7 +61,7 @@ const DISCONNECTIONS: [&str; 5] = [
 ];
 
 /// Options of `pg_rewind` that the agent sets itself, or that make no sense here.
-pub(in crate::postgres) const FORBIDDEN: [&str; 10] = [
+pub(crate) const FORBIDDEN: [&str; 10] = [
     "target-pgdata",
     "source-pgdata",
     "source-server",

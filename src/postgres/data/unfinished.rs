@@ -14,12 +14,12 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::cluster::UnfinishedJob;
-use crate::io::files::{create_directory, read_own, replace, sync_parent};
+use pgherd_cluster::UnfinishedJob;
+use pgherd_io::files::{create_directory, read_own, replace, sync_parent};
 
 use super::data_dir_removal::{self, RetentionLimits};
-use crate::postgres::PgError;
-use crate::postgres::staging::staged_copy;
+use crate::PgError;
+use crate::staging::staged_copy;
 
 /// The suffix of the marker file.
 const SUFFIX: &str = ".unfinished";

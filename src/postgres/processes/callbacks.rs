@@ -11,12 +11,12 @@ use tokio::process::Child;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cluster::Role;
-use crate::io::spawn;
+use pgherd_cluster::Role;
+use pgherd_io::spawn;
 
 use super::process_tree;
 use super::programs::Program;
-use crate::postgres::Callback;
+use crate::Callback;
 
 /// How long to wait for a killed script to exit. After that, the next one starts anyway, so that its event is not lost.
 const KILL_LIMIT: Duration = Duration::from_secs(10);

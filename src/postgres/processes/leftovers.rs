@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UnkillablePrograms {
     /// Why nothing can be started in this data directory, and what the operator can do.
-    pub(crate) why: String,
+    pub why: String,
     processes: Vec<Process>,
 }
 

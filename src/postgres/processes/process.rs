@@ -21,7 +21,7 @@ use super::process_tree;
 use super::process_tree::Process;
 use super::programs::{MARK, is_for_agent_only};
 use super::server_processes::{FileId, is_server, program_of_server, servers_in};
-use crate::postgres::PgError;
+use crate::PgError;
 
 /// How much the start time in the pid file may differ from that of the process. The file is written a little later.
 const START_TOLERANCE_SECONDS: i64 = 3;
@@ -74,7 +74,7 @@ impl Postmaster {
 
     /// Kills a suspended postmaster with its children, because it would not handle SIGQUIT. It must not continue: it
     /// may be frozen because another member leads.
-    pub(in crate::postgres) fn kill_if_suspended(self) {
+    pub(crate) fn kill_if_suspended(self) {
         if self.is_alive() && process_tree::is_stopped(self.pid) == Some(true) {
             let killed = process_tree::kill_with_children(self.pid);
             tracing::warn!("PostgreSQL has to quit, but is frozen or suspended: {killed} processes were killed");
@@ -97,14 +97,14 @@ impl Postmaster {
 }
 
 /// Waits until the process has exited. `false`: it cannot be watched, or had already exited.
-pub(in crate::postgres) async fn process_ended(pid: i32) -> bool {
+pub(crate) async fn process_ended(pid: i32) -> bool {
     let Some(fd) = pidfd(pid).and_then(readable) else { return false };
     fd.readable().await.is_ok()
 }
 
 /// Registers a descriptor with the runtime.
 #[allow(deprecated, reason = "the replacement is unsafe, and an owned descriptor is not closed while it is registered")]
-pub(crate) fn readable(fd: OwnedFd) -> Option<AsyncFd<OwnedFd>> {
+pub fn readable(fd: OwnedFd) -> Option<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(fd, tokio::io::Interest::READABLE).ok()
 }
 

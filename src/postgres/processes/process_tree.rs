@@ -132,19 +132,19 @@ fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// How often a process has begun to run, as its number of context switches. 0 if `/proc` does not show it.
-pub(in crate::postgres) fn times_run(pid: i32) -> u64 {
+pub(crate) fn times_run(pid: i32) -> u64 {
     context_switches(&fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default()).unwrap_or(0)
 }
 
 /// The bytes that a process has written to files and pipes. What it sends to a socket does not count.
-pub(in crate::postgres) fn written(pid: i32) -> Option<u64> {
+pub(crate) fn written(pid: i32) -> Option<u64> {
     let text = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
     text.lines().find_map(|line| line.strip_prefix("wchar:"))?.trim().parse().ok()
 }
 
 /// The bytes that a process and its descendants have written, if all of them sleep. `None`: one of them is running or
 /// waits for a disk, or `/proc` does not show it.
-pub(in crate::postgres) fn written_if_asleep(ancestor: i32) -> Option<u64> {
+pub(crate) fn written_if_asleep(ancestor: i32) -> Option<u64> {
     let written_by = |pid: i32| {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         field(&status, "State:")?.starts_with('S').then(|| written(pid)).flatten()
@@ -161,7 +161,7 @@ fn has_pending(status: &str, signal: Signal) -> bool {
 }
 
 /// Sends a signal to a process group.
-pub(in crate::postgres) fn signal_group(leader: i32, signal: Signal) {
+pub(crate) fn signal_group(leader: i32, signal: Signal) {
     if leader > 1 {
         let _ = killpg(Pid::from_raw(leader), signal);
     }
@@ -192,7 +192,7 @@ pub fn kill_with_children(pid: i32) -> usize {
 
 /// Kills what remains after the first process of a tree has exited: the members of its group, and the processes in
 /// `known`.
-pub(in crate::postgres) fn kill_remaining(leader: i32, known: &[Process]) {
+pub(crate) fn kill_remaining(leader: i32, known: &[Process]) {
     for process in known {
         kill_if_same(process);
     }

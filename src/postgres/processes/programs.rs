@@ -16,20 +16,20 @@ use tokio::process::{Child, Command};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cluster::redact;
-use crate::cluster::tags::is_truthy;
-pub use crate::config::command_line::split;
-use crate::io::spawn;
+use pgherd_cluster::redact;
+use pgherd_cluster::tags::is_truthy;
+pub use pgherd_config::command_line::split;
+use pgherd_io::spawn;
 
 use super::{process_tree, supervisor};
-use crate::postgres::PgError;
-use crate::postgres::client::libpq;
-use crate::postgres::create::copy_meter::CopyMeter;
-use crate::postgres::version;
+use crate::PgError;
+use crate::client::libpq;
+use crate::create::copy_meter::CopyMeter;
+use crate::version;
 
 /// The environment variable that marks a program as working in a data directory, see `leftovers`. Its value is the
 /// directory.
-pub(in crate::postgres) const MARK: &str = "PGHERD_FILLS";
+pub(crate) const MARK: &str = "PGHERD_FILLS";
 
 /// How long a program may take to exit after SIGTERM.
 const GRACE: Duration = Duration::from_secs(10);
@@ -175,12 +175,12 @@ impl Program {
     }
 
     /// Sets the working directory.
-    pub(in crate::postgres) fn in_directory(self, directory: &Path) -> Self {
+    pub(crate) fn in_directory(self, directory: &Path) -> Self {
         Self { directory: Some(directory.to_owned()), ..self }
     }
 
     /// Makes the program end with the agent.
-    pub(in crate::postgres) fn supervised(mut self) -> Self {
+    pub(crate) fn supervised(mut self) -> Self {
         self.is_supervised = true;
         self
     }
@@ -192,7 +192,7 @@ impl Program {
 
     /// Lets `meter` observe the program and read its output. Lines that only report progress are not part of the
     /// captured output.
-    pub(in crate::postgres) fn measured_by(mut self, meter: Arc<CopyMeter>) -> Self {
+    pub(crate) fn measured_by(mut self, meter: Arc<CopyMeter>) -> Self {
         self.meter = Some(meter);
         self
     }
@@ -223,7 +223,7 @@ impl Program {
     }
 
     /// The command to run. It gets its own process group, so that the program and its children can be stopped together.
-    pub(in crate::postgres) fn command(&self) -> Command {
+    pub(crate) fn command(&self) -> Command {
         let supervised = if self.is_supervised { supervisor::command(&self.path) } else { None };
         let mut command = supervised.unwrap_or_else(|| Command::new(&self.path));
         command.args(&self.args).stdin(Stdio::null()).process_group(0);
@@ -303,7 +303,7 @@ impl Program {
 /// Whether child processes must not inherit this environment variable. The agent's own variables may contain passwords.
 /// Those of libpq override the files with the configured passwords: with a `PGPASSWORD`, `pg_rewind` and the WAL
 /// receiver could never connect.
-pub(in crate::postgres) fn is_for_agent_only(name: &str) -> bool {
+pub(crate) fn is_for_agent_only(name: &str) -> bool {
     name.starts_with("PATRONI_") || name == "NOTIFY_SOCKET" || libpq::is_variable(name)
 }
 

@@ -68,7 +68,7 @@ impl Directory {
 }
 
 /// Whether the process belongs to the server of this data directory.
-pub(in crate::postgres) fn is_server(pid: i32, data_dir: &Path, program: Option<FileId>) -> bool {
+pub(crate) fn is_server(pid: i32, data_dir: &Path, program: Option<FileId>) -> bool {
     let runs = program.is_some() && FileId::of_program(pid) == program;
     Directory::find(data_dir).is_some_and(|directory| directory.is_cwd_of(pid)) && (runs || is_attached(pid))
 }
@@ -96,7 +96,7 @@ pub fn servers_in(data_dir: &Path, program: Option<FileId>) -> Vec<Process> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::processes::orphans::kill_orphans;
+    use crate::processes::orphans::kill_orphans;
     use std::process::{Child, Command};
 
     /// A child process that is killed at the end of the test.

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 /// For each peer of this host whose packets are overdue, how many attempts in a row it has not acknowledged. Blocks,
 /// for some milliseconds on a host with much memory.
-pub(in crate::postgres) fn retransmissions() -> BTreeMap<SocketAddr, u32> {
+pub(crate) fn retransmissions() -> BTreeMap<SocketAddr, u32> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| std::fs::read_to_string(path).unwrap_or_default());
     tables.iter().flat_map(|table| table.lines().filter_map(connection)).filter(|(_, count)| *count > 0).collect()
 }

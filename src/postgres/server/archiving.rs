@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::archiving::{ConsecutiveFailures, WalRate};
-use crate::cluster::{Archiving, as_ms};
-use crate::io::clock::{Clock, SystemClock};
-use crate::postgres::client::connection::ConnectionFailure;
-use crate::postgres::client::query;
-use crate::postgres::wal::wal_files::is_segment;
+use crate::client::connection::ConnectionFailure;
+use crate::client::query;
+use crate::wal::wal_files::is_segment;
+use pgherd_cluster::archiving::{ConsecutiveFailures, WalRate};
+use pgherd_cluster::{Archiving, as_ms};
+use pgherd_io::clock::{Clock, SystemClock};
 
 use super::{QUERY_LIMIT, ServerInner, blocking};
 

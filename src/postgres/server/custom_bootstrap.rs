@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Recovery, Role};
-use crate::config::PostgresConfig;
-use crate::config::parameters::units;
-use crate::postgres::citus::restore::detach_new;
-use crate::postgres::conf::write::BOOTSTRAP_MARKER;
-use crate::postgres::conf::{access_files, recovery, write};
-use crate::postgres::create::bootstrap::RestoreRecovery;
-use crate::postgres::create::bootstrap::subscriptions::{self, SlotOwner};
-use crate::postgres::data::data_dir;
-use crate::postgres::{PgError, StartPlan, version};
+use crate::citus::restore::detach_new;
+use crate::conf::write::BOOTSTRAP_MARKER;
+use crate::conf::{access_files, recovery, write};
+use crate::create::bootstrap::RestoreRecovery;
+use crate::create::bootstrap::subscriptions::{self, SlotOwner};
+use crate::data::data_dir;
+use crate::{PgError, StartPlan, version};
+use pgherd_cluster::{Recovery, Role};
+use pgherd_config::PostgresConfig;
+use pgherd_config::parameters::units;
 
 use super::{ServerInner, blocking, start};
 
@@ -131,7 +131,7 @@ pub(super) async fn end(inner: &Arc<ServerInner>, cancel: &CancellationToken) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::conf::parameters::tests::config;
+    use pgherd_config::fixtures::config;
 
     #[test]
     fn a_long_path_is_no_place_for_a_socket() {

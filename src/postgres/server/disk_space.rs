@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::postgres::data::data_dir_removal::{free_bytes, tablespace_links};
+use crate::data::data_dir_removal::{free_bytes, tablespace_links};
 
 use super::{ServerInner, blocking};
 

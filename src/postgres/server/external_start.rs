@@ -9,7 +9,7 @@ use std::time::Duration;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::io::unix::AsyncFd;
 
-use crate::postgres::processes::process::{PidFile, Postmaster, readable};
+use crate::processes::process::{PidFile, Postmaster, readable};
 
 use super::{ServerInner, blocking};
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::faulty_setting::{FaultySetting, is_named};
-use crate::config::PostgresConfig;
-use crate::config::places::base_file_name;
-use crate::io::clock::{Clock as _, SystemClock};
-use crate::io::spawn;
-use crate::postgres::conf::postgresql;
-use crate::postgres::server_log::LogFiles;
+use crate::conf::postgresql;
+use crate::server_log::LogFiles;
+use pgherd_cluster::faulty_setting::{FaultySetting, is_named};
+use pgherd_config::PostgresConfig;
+use pgherd_config::places::base_file_name;
+use pgherd_io::clock::{Clock as _, SystemClock};
+use pgherd_io::spawn;
 
 use super::{Server, ServerInner, blocking, disk_space, file_check};
 

@@ -12,11 +12,11 @@ use std::time::Duration;
 use tempfile::{NamedTempFile, TempDir};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::PostgresConfig;
-use crate::postgres::client::query;
-use crate::postgres::conf::parameters;
-use crate::postgres::data::data_dir;
-use crate::postgres::{PgError, version};
+use crate::client::query;
+use crate::conf::parameters;
+use crate::data::data_dir;
+use crate::{PgError, version};
+use pgherd_config::PostgresConfig;
 
 use super::files::SignalFile;
 use super::{ServerInner, blocking, settings};

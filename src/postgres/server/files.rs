@@ -6,12 +6,12 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::config::places::{ACCESS_FILES, HOSTS_FILE, base_file_name};
-use crate::config::{PostgresConfig, access_rules};
-use crate::postgres::backup::backup_engine;
-use crate::postgres::conf::postgresql::{self, PostgresqlConf};
-use crate::postgres::conf::{access_files, parameters, write};
-use crate::postgres::{PgError, version};
+use crate::backup::backup_engine;
+use crate::conf::postgresql::{self, PostgresqlConf};
+use crate::conf::{access_files, parameters, write};
+use crate::{PgError, version};
+use pgherd_config::places::{ACCESS_FILES, HOSTS_FILE, base_file_name};
+use pgherd_config::{PostgresConfig, access_rules};
 
 /// What to do with the signal files (`standby.signal`, `recovery.signal`), which make PostgreSQL start in recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -211,7 +211,7 @@ pub(super) fn recovery_on_disk(config_file: &Path) -> BTreeMap<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::conf::parameters::tests::config;
+    use pgherd_config::fixtures::config;
 
     fn files(root: &Path, signal: SignalFile) -> ConfigFiles {
         let directory = root.display().to_string();

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal::{SIGHUP, SIGTERM};
 
-use crate::cluster::{FollowChange, Upstream};
-use crate::io::spawn;
-use crate::postgres::client::query;
-use crate::postgres::client::replication::{ConnectionTarget, Replication};
-use crate::postgres::conf::recovery::{self, CurrentRecovery, RecoverySetting};
-use crate::postgres::processes::process_tree;
-use crate::postgres::{PgError, version};
+use crate::client::query;
+use crate::client::replication::{ConnectionTarget, Replication};
+use crate::conf::recovery::{self, CurrentRecovery, RecoverySetting};
+use crate::processes::process_tree;
+use crate::{PgError, version};
+use pgherd_cluster::{FollowChange, Upstream};
+use pgherd_io::spawn;
 
 use super::files::SignalFile;
 use super::{QUERY_LIMIT, ServerInner, blocking, role, settings, skipped_wal};
@@ -63,7 +63,7 @@ pub(super) async fn compare(inner: &Arc<ServerInner>, upstream: Option<&Upstream
     }
 }
 
-type StandbyConfig = (BTreeMap<String, RecoverySetting>, Option<crate::cluster::WalReceiver>);
+type StandbyConfig = (BTreeMap<String, RecoverySetting>, Option<pgherd_cluster::WalReceiver>);
 
 async fn current(inner: &ServerInner, major: u32) -> Result<StandbyConfig, PgError> {
     let names = Arc::new(recovery::names(major));

@@ -14,9 +14,9 @@ use serde_json::Value;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::types::Type;
 
-use crate::cluster::hot_pages::{HotFile, HotPages, MAX_CHUNK_BYTES, MAX_CHUNKS};
-use crate::postgres::PgError;
-use crate::postgres::client::connection::describe;
+use crate::PgError;
+use crate::client::connection::describe;
+use pgherd_cluster::hot_pages::{HotFile, HotPages, MAX_CHUNK_BYTES, MAX_CHUNKS};
 
 use super::{QUERY_LIMIT, Server, blocking};
 

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::PostgresState;
-use crate::postgres::client::connection::{CONNECT_LIMIT, ConnectionFailure};
-use crate::postgres::client::pgpass::ConnParams;
+use crate::client::connection::{CONNECT_LIMIT, ConnectionFailure};
+use crate::client::pgpass::ConnParams;
+use pgherd_cluster::PostgresState;
 
 use super::ServerInner;
 

@@ -12,19 +12,19 @@ use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::faulty_setting::FaultySetting;
-use crate::cluster::{
+use crate::client::connection::ConnectionFailure;
+use crate::client::query::{self, MonitorResult, MonitorScope};
+use crate::client::replication::{ConnectionTarget, Replication};
+use crate::data::{control_data, data_dir, mounts, promotion, unfinished};
+use crate::processes::process::{PidFile, PidFileOwner, Postmaster};
+use crate::processes::programs::Program;
+use crate::processes::{orphans, process_tree, sockets};
+use crate::{Probe, version};
+use pgherd_cluster::faulty_setting::FaultySetting;
+use pgherd_cluster::{
     ControlData, DataDir, InstanceState, Lsn, PostgresState, SystemId, Timeline, UnfinishedJob, WalSender, as_ms,
 };
-use crate::io::spawn;
-use crate::postgres::client::connection::ConnectionFailure;
-use crate::postgres::client::query::{self, MonitorResult, MonitorScope};
-use crate::postgres::client::replication::{ConnectionTarget, Replication};
-use crate::postgres::data::{control_data, data_dir, mounts, promotion, unfinished};
-use crate::postgres::processes::process::{PidFile, PidFileOwner, Postmaster};
-use crate::postgres::processes::programs::Program;
-use crate::postgres::processes::{orphans, process_tree, sockets};
-use crate::postgres::{Probe, version};
+use pgherd_io::spawn;
 
 use super::{ServerInner, failure, readiness, settings, wal_on_disk};
 

@@ -8,19 +8,19 @@ use jiff::Timestamp;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{HistoryLine, Role, Timeline};
-use crate::io::clock::{Clock, SystemClock, local_zone};
-use crate::io::files;
-use crate::io::spawn;
-use crate::postgres::client::query;
-use crate::postgres::client::replication::parse_history;
-use crate::postgres::conf::write;
-use crate::postgres::data::control_data::{ClusterState, read_control_head};
-use crate::postgres::data::promotion;
-use crate::postgres::processes::process::{PidFileOwner, Postmaster};
-use crate::postgres::processes::programs::Program;
-use crate::postgres::wal::{unused_segments, wal_fetch};
-use crate::postgres::{PgError, blocking};
+use crate::client::query;
+use crate::client::replication::parse_history;
+use crate::conf::write;
+use crate::data::control_data::{ClusterState, read_control_head};
+use crate::data::promotion;
+use crate::processes::process::{PidFileOwner, Postmaster};
+use crate::processes::programs::Program;
+use crate::wal::{unused_segments, wal_fetch};
+use crate::{PgError, blocking};
+use pgherd_cluster::{HistoryLine, Role, Timeline};
+use pgherd_io::clock::{Clock, SystemClock, local_zone};
+use pgherd_io::files;
+use pgherd_io::spawn;
 
 use super::{ServerInner, failure, file_check, settings};
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::PostgresState;
-use crate::postgres::client::connection::ConnectionFailure;
-use crate::postgres::client::query;
-use crate::postgres::conf::write;
-use crate::postgres::processes::process::{PidFile, Postmaster};
+use crate::client::connection::ConnectionFailure;
+use crate::client::query;
+use crate::conf::write;
+use crate::processes::process::{PidFile, Postmaster};
+use pgherd_cluster::PostgresState;
 
 use super::{ServerInner, blocking, external_start, settings};
 

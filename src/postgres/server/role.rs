@@ -3,10 +3,10 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::cluster::Role;
-use crate::config::by_role::SettingsRole;
-use crate::postgres::data::{data_dir, promotion};
-use crate::postgres::{Recovery, StartPlan};
+use crate::data::{data_dir, promotion};
+use crate::{Recovery, StartPlan};
+use pgherd_cluster::Role;
+use pgherd_config::by_role::SettingsRole;
 
 use super::{ServerFacts, ServerInner};
 

@@ -11,15 +11,15 @@ use tokio::time::Instant;
 use tokio_postgres::Client;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{PendingValue, PostgresState, Role};
-use crate::config::PostgresConfig;
-use crate::config::parameters::{is_recovery_parameter, units};
-use crate::io::clock::{Clock, SystemClock};
-use crate::postgres::client::query;
-use crate::postgres::conf::reload::{self, ServerParameter};
-use crate::postgres::conf::{access_files, parameters, postgresql, write};
-use crate::postgres::data::data_dir;
-use crate::postgres::{Callback, PgError, configured, version};
+use crate::client::query;
+use crate::conf::reload::{self, ServerParameter};
+use crate::conf::{access_files, parameters, postgresql, write};
+use crate::data::data_dir;
+use crate::{Callback, PgError, configured, version};
+use pgherd_cluster::{PendingValue, PostgresState, Role};
+use pgherd_config::PostgresConfig;
+use pgherd_config::parameters::{is_recovery_parameter, units};
+use pgherd_io::clock::{Clock, SystemClock};
 
 use super::files::{ChangedFiles, ConfigFiles, SignalFile, recovery_on_disk};
 use super::{QUERY_LIMIT, ServerInner, blocking, role};

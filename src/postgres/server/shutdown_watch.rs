@@ -10,10 +10,10 @@ use nix::sys::signal::Signal;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::Lsn;
-use crate::postgres::data::control_data::{ClusterState, read_control_head};
-use crate::postgres::processes::process::Postmaster;
-use crate::postgres::processes::process_tree;
+use crate::data::control_data::{ClusterState, read_control_head};
+use crate::processes::process::Postmaster;
+use crate::processes::process_tree;
+use pgherd_cluster::Lsn;
 
 /// How often the server's processes are checked. Each check lists all processes of the machine.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -14,11 +14,11 @@ use std::path::Path;
 
 use tokio_postgres::types::ToSql;
 
-use crate::cluster::{HistoryLine, Lsn, Timeline, Upstream};
-use crate::postgres::client::connection::{PgSession, in_time};
-use crate::postgres::client::replication::{Replication, SystemIdentity};
-use crate::postgres::wal::wal_files::{segment_name, segment_size};
-use crate::postgres::{PgError, blocking};
+use crate::client::connection::{PgSession, in_time};
+use crate::client::replication::{Replication, SystemIdentity};
+use crate::wal::wal_files::{segment_name, segment_size};
+use crate::{PgError, blocking};
+use pgherd_cluster::{HistoryLine, Lsn, Timeline, Upstream};
 
 use super::ServerInner;
 

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cluster::{Lsn, Role, SlotCopyUpdate, Upstream, WantedSlot};
-use crate::io::spawn;
-use crate::postgres::client::query;
-use crate::postgres::slots::copy::{self, PrimarySlot};
-use crate::postgres::{PgError, Recovery, StartOutcome, StartPlan};
+use crate::client::query;
+use crate::slots::copy::{self, PrimarySlot};
+use crate::{PgError, Recovery, StartOutcome, StartPlan};
+use pgherd_cluster::{Lsn, Role, SlotCopyUpdate, Upstream, WantedSlot};
+use pgherd_io::spawn;
 
 use super::{QUERY_LIMIT, ServerInner, blocking, settings, start};
 

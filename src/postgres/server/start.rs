@@ -9,15 +9,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{PendingValue, PostgresState};
-use crate::io::spawn;
-use crate::postgres::citus::restore::without_library;
-use crate::postgres::conf::{parameters, recovery};
-use crate::postgres::create::bootstrap::subscriptions::NO_SUBSCRIPTIONS;
-use crate::postgres::data::{data_dir, data_dir_removal, mounts, promotion, unfinished};
-use crate::postgres::processes::process::{self, PidFile, PidFileOwner, Postmaster, PostmasterCommand};
-use crate::postgres::processes::process_tree;
-use crate::postgres::{PgError, Recovery, StartOutcome, StartPlan, StopMode, StopPlan, version};
+use crate::citus::restore::without_library;
+use crate::conf::{parameters, recovery};
+use crate::create::bootstrap::subscriptions::NO_SUBSCRIPTIONS;
+use crate::data::{data_dir, data_dir_removal, mounts, promotion, unfinished};
+use crate::processes::process::{self, PidFile, PidFileOwner, Postmaster, PostmasterCommand};
+use crate::processes::process_tree;
+use crate::{PgError, Recovery, StartOutcome, StartPlan, StopMode, StopPlan, version};
+use pgherd_cluster::{PendingValue, PostgresState};
+use pgherd_io::spawn;
 
 use super::files::{ConfigFiles, SignalFile, recovery_on_disk};
 use super::readiness::{self, POLL_INTERVAL, Readiness};

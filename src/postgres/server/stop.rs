@@ -9,16 +9,16 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Lsn, PostgresState};
-use crate::postgres::client::connection::ConnectionFailure;
-use crate::postgres::client::query;
-use crate::postgres::data::control_data::{ClusterState, read_control_head};
-use crate::postgres::installation::BeforeStop;
-use crate::postgres::processes::process::{PidFileOwner, Postmaster};
-use crate::postgres::processes::programs::Program;
-use crate::postgres::processes::{leftovers, orphans, process_tree};
-use crate::postgres::wal::waldump;
-use crate::postgres::{PgError, StopMode, StopPlan, StopProgress};
+use crate::client::connection::ConnectionFailure;
+use crate::client::query;
+use crate::data::control_data::{ClusterState, read_control_head};
+use crate::installation::BeforeStop;
+use crate::processes::process::{PidFileOwner, Postmaster};
+use crate::processes::programs::Program;
+use crate::processes::{leftovers, orphans, process_tree};
+use crate::wal::waldump;
+use crate::{PgError, StopMode, StopPlan, StopProgress};
+use pgherd_cluster::{Lsn, PostgresState};
 
 use super::shutdown_watch::{ShutdownWatch, until_checkpoint_stalls};
 use super::{CHECKPOINT_LIMIT, QUERY_LIMIT, ServerInner, blocking, shutdown_slot};
@@ -196,8 +196,8 @@ async fn stop_named(
         let began = Instant::now();
         shutdown_slot::create(inner).await;
         // This query runs shortly before the signal, because a standby that connects in between confirms the commits.
-        let waited = inner
-            .run_query(COMMIT_WAIT_LIMIT, |client| Box::pin(crate::postgres::client::query::commit_wait_ms(client)));
+        let waited =
+            inner.run_query(COMMIT_WAIT_LIMIT, |client| Box::pin(crate::client::query::commit_wait_ms(client)));
         let waited = waited.await;
         let is_silent = matches!(waited, Err(ConnectionFailure::NoResponse(_))) && began.elapsed() >= SILENCE;
         *inner.installation.before_stop.lock() = BeforeStop { commit_wait_ms: waited.ok().flatten(), is_silent };
@@ -503,9 +503,9 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::config::PostgresConfig;
-    use crate::postgres::Server;
-    use crate::postgres::conf::parameters::tests::config;
+    use crate::Server;
+    use pgherd_config::PostgresConfig;
+    use pgherd_config::fixtures::config;
 
     /// Otherwise the leader key would be released beside a server that may still run.
     #[tokio::test(start_paused = true)]

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use crate::cluster::{ControlData, Lsn, WalOnDisk};
-use crate::postgres::wal::waldump;
+use crate::wal::waldump;
+use pgherd_cluster::{ControlData, Lsn, WalOnDisk};
 
 use super::ServerInner;
 

@@ -10,8 +10,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::io::spawn;
-use crate::postgres::processes::process::process_ended;
+use crate::processes::process::process_ended;
+use pgherd_io::spawn;
 
 /// If these processes exit repeatedly, the notifications are spaced out: by the first value, then doubled up to the
 /// second, until there was no exit for as long as the third. A standby that reconnects all the time must not keep the

@@ -8,10 +8,10 @@ use std::path::Path;
 
 use tokio_postgres::Client;
 
-use crate::cluster::{Lsn, WantedSlot};
-use crate::postgres::PgError;
-use crate::postgres::client::connection::in_time;
-use crate::postgres::wal::wal_files::segment_start;
+use crate::PgError;
+use crate::client::connection::in_time;
+use crate::wal::wal_files::segment_start;
+use pgherd_cluster::{Lsn, WantedSlot};
 
 /// A logical slot of the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,12 +9,12 @@ use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cluster::slots::is_safe;
-use crate::cluster::{Monitor, SlotAdvance, SlotCopyUpdate};
-use crate::postgres::PgError;
-use crate::postgres::client::connection::{CONNECT_LIMIT, in_time};
-use crate::postgres::installation::{Installation, PgSession, describe};
-use crate::postgres::processes::process::Postmaster;
+use crate::PgError;
+use crate::client::connection::{CONNECT_LIMIT, in_time};
+use crate::installation::{Installation, PgSession, describe};
+use crate::processes::process::Postmaster;
+use pgherd_cluster::slots::is_safe;
+use pgherd_cluster::{Monitor, SlotAdvance, SlotCopyUpdate};
 
 /// Time limit for advancing one slot, which reads all the WAL in between.
 const ADVANCE_LIMIT: Duration = Duration::from_secs(600);
@@ -179,7 +179,7 @@ async fn warn_without_feedback(local: &PgSession) -> Result<(), PgError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::SlotState;
+    use pgherd_cluster::SlotState;
 
     #[test]
     fn slot_copies_are_unready_until_checked() {

@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::config::PostgresConfig;
-use crate::config::backup::BackupConfig;
+use pgherd_config::PostgresConfig;
+use pgherd_config::backup::BackupConfig;
 
 use super::shared_tablespaces;
-use crate::postgres::backup::backup_job::create_own_directory;
-use crate::postgres::client::connection::{self, CONNECT_LIMIT, ConnectionFailure, PgSession};
-use crate::postgres::client::pgpass::ConnParams;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::leftovers::marked;
-use crate::postgres::processes::programs::{Program, ProgramOutput};
-use crate::postgres::{PgError, blocking, conf, version};
+use crate::backup::backup_job::create_own_directory;
+use crate::client::connection::{self, CONNECT_LIMIT, ConnectionFailure, PgSession};
+use crate::client::pgpass::ConnParams;
+use crate::installation::Installation;
+use crate::processes::leftovers::marked;
+use crate::processes::programs::{Program, ProgramOutput};
+use crate::{PgError, blocking, conf, version};
 
 const PORT: u16 = 5432;
 
@@ -42,7 +42,7 @@ const UNKNOWN_RECORD: &str = "resource manager with ID";
 /// A server on data beside the cluster's.
 pub(crate) struct IsolatedServer<'a> {
     installation: &'a Installation,
-    pub(crate) data_dir: PathBuf,
+    pub data_dir: PathBuf,
     /// The directory of its socket and configuration.
     pub(crate) runtime_dir: PathBuf,
     /// The programs of another major version than the cluster's.
@@ -351,7 +351,7 @@ fn exit_error(ended: &ProgramOutput) -> PgError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::conf::parameters::tests::config;
+    use pgherd_config::fixtures::config;
 
     #[test]
     fn the_copys_server_is_isolated() {

@@ -13,18 +13,18 @@ use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::SystemId;
-use crate::cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
-use crate::io::files::{replace, sync_parent};
+use pgherd_cluster::SystemId;
+use pgherd_cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
+use pgherd_io::files::{replace, sync_parent};
 
 use super::isolated_server::{remove_runtime_files, write_runtime_files};
 use super::staged_copy;
-use crate::postgres::client::connection::{CONNECT_LIMIT, PgSession, describe};
-use crate::postgres::data::control_data::read_control_head;
-use crate::postgres::data::data_dir_removal;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::leftovers;
-use crate::postgres::{PgError, blocking};
+use crate::client::connection::{CONNECT_LIMIT, PgSession, describe};
+use crate::data::control_data::read_control_head;
+use crate::data::data_dir_removal;
+use crate::installation::Installation;
+use crate::processes::leftovers;
+use crate::{PgError, blocking};
 
 mod completion;
 mod configuration;
@@ -44,8 +44,8 @@ use conversion::{ClusterProperties, Conversion, missing_library};
 pub use inventory::Inventory;
 pub use losses::{losses_of_server, subscriptions};
 pub use old_data::{delete_old_data, find_old_data};
-pub(in crate::postgres) use old_data::{keep as keep_old_data, put_back as put_back_old_data, take_own_files_along};
-pub(in crate::postgres) use own_files::follow;
+pub(crate) use old_data::{keep as keep_old_data, put_back as put_back_old_data, take_own_files_along};
+pub(crate) use own_files::follow;
 pub use own_files::last_old_checkpoint;
 pub use own_start::obstacles_of_member;
 pub use programs::find_programs;
@@ -192,7 +192,7 @@ async fn conversion<'a>(installation: &'a Installation, programs: &Path, to: u32
 /// # Errors
 ///
 /// Fails if `pg_upgrade` does. The old data can be used again then.
-pub(in crate::postgres) async fn fill(installation: &Installation) -> Result<(), PgError> {
+pub(crate) async fn fill(installation: &Installation) -> Result<(), PgError> {
     let data_dir = installation.data_dir();
     let new = staged_copy::directory(&data_dir);
     let Some(plan) = UpgradePlan::read(&new) else { return Ok(()) };

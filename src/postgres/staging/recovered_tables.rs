@@ -9,14 +9,14 @@ use std::sync::OnceLock;
 use tokio_postgres::Row;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::backup::RestorePhase;
-use crate::cluster::lost_tables::{RecoveredTables, TableSelection};
+use pgherd_cluster::backup::RestorePhase;
+use pgherd_cluster::lost_tables::{RecoveredTables, TableSelection};
 
 use super::isolated_server::IsolatedServer;
 use super::staged_copy::{RestoreRequest, copy_files, discard, free_bytes, while_there_is_room};
-use crate::postgres::PgError;
-use crate::postgres::client::connection::{CONNECT_LIMIT, PgSession, describe};
-use crate::postgres::installation::Installation;
+use crate::PgError;
+use crate::client::connection::{CONNECT_LIMIT, PgSession, describe};
+use crate::installation::Installation;
 
 mod contents;
 mod gone_roles;

@@ -15,13 +15,13 @@ use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::cluster::SystemId;
+use pgherd_cluster::SystemId;
 
-use crate::postgres::PgError;
-use crate::postgres::data::control_data::read_control_head;
-use crate::postgres::data::data_dir_removal;
-use crate::postgres::processes::process_tree;
-use crate::postgres::processes::server_processes::program_of_server;
+use crate::PgError;
+use crate::data::control_data::read_control_head;
+use crate::data::data_dir_removal;
+use crate::processes::process_tree;
+use crate::processes::server_processes::program_of_server;
 
 /// The directory with the links to the tablespaces.
 const LINKS: &str = "pg_tblspc";

@@ -10,27 +10,27 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::backup::RestorePhase;
-use crate::cluster::{HistoryLine, UnfinishedJob};
-use crate::config::dynamic::CACHE_FILE;
-use crate::io::files::sync_parent;
+use pgherd_cluster::backup::RestorePhase;
+use pgherd_cluster::{HistoryLine, UnfinishedJob};
+use pgherd_config::dynamic::CACHE_FILE;
+use pgherd_io::files::sync_parent;
 
 use super::isolated_server::{IsolatedServer, remove_runtime_files};
 use super::shared_tablespaces;
-use crate::postgres::backup::backup_engine;
-use crate::postgres::backup::backup_job::{NICENESS, RestoreJob, RestorePlace, RestorePurpose};
-use crate::postgres::citus::restore::{IDLE_LIBRARY, detach_part, renew_login};
-use crate::postgres::client::connection::{self, PgSession};
-use crate::postgres::client::replication::parse_history;
-use crate::postgres::create::bootstrap::renew_passwords;
-use crate::postgres::create::bootstrap::subscriptions::{self, SlotOwner};
-use crate::postgres::data::control_data::ControlReport;
-use crate::postgres::data::data_dir_removal::{self, RetentionLimits, link_target};
-use crate::postgres::data::unfinished;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::leftovers::{self, marked};
-use crate::postgres::processes::programs::Program;
-use crate::postgres::{PgError, blocking, conf};
+use crate::backup::backup_engine;
+use crate::backup::backup_job::{NICENESS, RestoreJob, RestorePlace, RestorePurpose};
+use crate::citus::restore::{IDLE_LIBRARY, detach_part, renew_login};
+use crate::client::connection::{self, PgSession};
+use crate::client::replication::parse_history;
+use crate::create::bootstrap::renew_passwords;
+use crate::create::bootstrap::subscriptions::{self, SlotOwner};
+use crate::data::control_data::ControlReport;
+use crate::data::data_dir_removal::{self, RetentionLimits, link_target};
+use crate::data::unfinished;
+use crate::installation::Installation;
+use crate::processes::leftovers::{self, marked};
+use crate::processes::programs::Program;
+use crate::{PgError, blocking, conf};
 
 mod request;
 mod tablespaces;
@@ -43,7 +43,7 @@ pub use tablespaces::{RoomShortage, check_room, missing_room};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The test query that runs in each database of the copy.
-pub(in crate::postgres) const CHECK_QUERY: &str = "SET statement_timeout = '60s'; SELECT count(*) FROM pg_class";
+pub(crate) const CHECK_QUERY: &str = "SET statement_timeout = '60s'; SELECT count(*) FROM pg_class";
 
 /// The free space of the copy's file system, in bytes. `None`: it cannot be determined.
 pub fn free_bytes(data_dir: &Path) -> Option<u64> {
@@ -84,7 +84,7 @@ pub async fn restore(
 /// # Errors
 ///
 /// Fails as the work does, or because the disk is nearly full.
-pub(in crate::postgres) async fn while_there_is_room<T>(
+pub(crate) async fn while_there_is_room<T>(
     installation: &Installation,
     replaces_data_dir: bool,
     work: impl AsyncFnOnce(&CancellationToken) -> Result<T, PgError>,
@@ -141,7 +141,7 @@ async fn restore_all(
 }
 
 /// Restores the files of a backup beside the data directory. Returns the server that replays WAL on them when it runs.
-pub(in crate::postgres) async fn copy_files<'a>(
+pub(crate) async fn copy_files<'a>(
     installation: &'a Installation,
     wanted: &RestoreRequest,
     report: &(impl Fn(RestorePhase) + Send + Sync),
@@ -235,7 +235,7 @@ pub async fn discard(installation: &Installation) -> Result<(), PgError> {
 
 /// Makes the old data usable again after `pg_upgrade` has linked them. Must not be called when a server of the new
 /// version has written. Blocks.
-pub(in crate::postgres) fn undo_upgrade(data_dir: &Path) -> Result<(), PgError> {
+pub(crate) fn undo_upgrade(data_dir: &Path) -> Result<(), PgError> {
     let control = data_dir.join("global/pg_control");
     if control.exists() {
         return Ok(());
@@ -254,7 +254,7 @@ pub fn is_replacing_data_dir(data_dir: &Path) -> bool {
 }
 
 /// Replaces the data directory by the copy, and keeps the old data beside it. Can be repeated after an interruption.
-pub(in crate::postgres) fn replace(data_dir: &Path, keep: RetentionLimits) -> Result<(), PgError> {
+pub(crate) fn replace(data_dir: &Path, keep: RetentionLimits) -> Result<(), PgError> {
     let copy = directory(data_dir);
     if !copy.is_dir() {
         return Ok(());

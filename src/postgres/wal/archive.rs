@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::wal_files::is_segment;
-use crate::postgres::PgError;
-use crate::postgres::configured;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::leftovers::marked;
-use crate::postgres::processes::programs::Program;
+use crate::PgError;
+use crate::configured;
+use crate::installation::Installation;
+use crate::processes::leftovers::marked;
+use crate::processes::programs::Program;
 
 /// Time limit for one segment. An archive that hangs must not keep a member out of its cluster.
 const SEGMENT_LIMIT: Duration = Duration::from_secs(300);

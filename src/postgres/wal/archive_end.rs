@@ -8,16 +8,16 @@ use std::path::Path;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::backup::Backup;
-use crate::cluster::restore::RestoreTarget;
-use crate::cluster::{Lsn, Timeline};
+use pgherd_cluster::backup::Backup;
+use pgherd_cluster::restore::RestoreTarget;
+use pgherd_cluster::{Lsn, Timeline};
 
 use super::restore_wal::{needed_segments, segment_number};
-use crate::postgres::backup::pgbackrest::Archive;
-use crate::postgres::client::replication::parse_history;
-use crate::postgres::data::data_dir;
-use crate::postgres::installation::Installation;
-use crate::postgres::{PgError, conf};
+use crate::backup::pgbackrest::Archive;
+use crate::client::replication::parse_history;
+use crate::data::data_dir;
+use crate::installation::Installation;
+use crate::{PgError, conf};
 
 /// The length of the name of a directory with segments: timeline and upper half of the position.
 const DIRECTORY_DIGITS: usize = 16;
@@ -26,9 +26,9 @@ const DIRECTORY_DIGITS: usize = 16;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ArchiveEnd {
     /// The last timeline that a recovery reaches.
-    pub(crate) timeline: Timeline,
+    pub timeline: Timeline,
     /// The first file that is missing although later WAL was written.
-    pub(crate) gap: Option<String>,
+    pub gap: Option<String>,
 }
 
 /// Lists the archive from this backup on. `None`: the WAL of the backup is unknown. If the archive has the timeline
@@ -119,8 +119,8 @@ pub(crate) fn fail_at_damage(data_dir: &Path) -> Result<(), PgError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::backup::BackupKind;
-    use crate::postgres::wal::wal_files::segment_name;
+    use crate::wal::wal_files::segment_name;
+    use pgherd_cluster::backup::BackupKind;
 
     /// The backup is in segment 3. Timeline 2 begins in segment 5, and timeline 4 in segment 7.
     #[test]
@@ -130,7 +130,7 @@ mod tests {
                 let (timeline, number) = short.split_once('/').unwrap();
                 segment_name(Timeline(timeline.parse().unwrap()), number.parse().unwrap(), size)
             };
-            let plain = crate::cluster::backup::tests::backup(BackupKind::Full, 1);
+            let plain = pgherd_cluster::fixtures::backup(BackupKind::Full, 1);
             let backup = Backup { wal: (name("1/3"), name("1/3")), end_lsn: Lsn(3 * size + 9), ..plain };
             let earlier = [(Timeline(1), Lsn(5 * size + 9)), (Timeline(2), Lsn(7 * size + 9))];
             for (archived, timeline, gap) in [

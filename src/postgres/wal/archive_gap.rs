@@ -13,13 +13,13 @@ use std::path::Path;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::restore::Branch;
-use crate::cluster::{HistoryLine, Lsn, Timeline};
+use pgherd_cluster::restore::Branch;
+use pgherd_cluster::{HistoryLine, Lsn, Timeline};
 
 use super::wal_files::{segment_name, segment_size};
-use crate::postgres::backup::pgbackrest;
-use crate::postgres::installation::Installation;
-use crate::postgres::{PgError, blocking};
+use crate::backup::pgbackrest;
+use crate::installation::Installation;
+use crate::{PgError, blocking};
 
 /// The files that the archive lacked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct ArchiveGap {
 
 /// Archives the missing files of the timelines before that of the branch, from the position `since` on. Does nothing if
 /// the operator has an `archive_command` of his own: only the archive of the backups is known.
-pub(in crate::postgres) async fn close(
+pub(crate) async fn close(
     installation: &Installation,
     since: Lsn,
     branch: &Branch,
@@ -57,7 +57,7 @@ pub(in crate::postgres) async fn close(
 }
 
 /// Whether this file is marked as ready: then PostgreSQL archives it without help.
-pub(in crate::postgres) fn is_ready(wal_dir: &Path, name: &str) -> bool {
+pub(crate) fn is_ready(wal_dir: &Path, name: &str) -> bool {
     wal_dir.join(format!("archive_status/{name}.ready")).exists()
 }
 

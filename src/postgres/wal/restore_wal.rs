@@ -8,15 +8,15 @@ use std::ops::Range;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::backup::Backup;
-use crate::cluster::restore::RestoreTarget;
-use crate::cluster::{Lsn, Timeline};
+use pgherd_cluster::backup::Backup;
+use pgherd_cluster::restore::RestoreTarget;
+use pgherd_cluster::{Lsn, Timeline};
 
 use super::archive_gap::is_ready;
 use super::wal_files::{segment_name, segment_size};
-use crate::postgres::backup::pgbackrest;
-use crate::postgres::installation::Installation;
-use crate::postgres::{PgError, blocking};
+use crate::backup::pgbackrest;
+use crate::installation::Installation;
+use crate::{PgError, blocking};
 
 /// The missing segments, in the order of the WAL. `timelines` lead to the target, each with its end. The last one ends
 /// at the server's present position.
@@ -95,7 +95,7 @@ fn missing_segments(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::backup::BackupKind;
+    use pgherd_cluster::backup::BackupKind;
 
     const SEGMENT: u64 = 16 << 20;
 
@@ -103,7 +103,7 @@ mod tests {
     /// segment 6, and the server writes to segment 9 of the second one. `archived`: short names with their times.
     fn missing(target: &RestoreTarget, archived: &[(&str, i64)]) -> Vec<String> {
         let wal = ["000000010000000000000003", "000000010000000000000004"].map(str::to_owned);
-        let backup = Backup { wal: wal.into(), ..crate::cluster::backup::tests::backup(BackupKind::Full, 40) };
+        let backup = Backup { wal: wal.into(), ..pgherd_cluster::fixtures::backup(BackupKind::Full, 40) };
         let timelines = [(Timeline(1), Lsn(6 * SEGMENT + 100)), (Timeline(2), Lsn(9 * SEGMENT + 100))];
         let needed = needed_segments(&backup, target, &timelines, SEGMENT).unwrap();
         let found = archived.iter().map(|(name, at)| (format!("{}00000000{}", &name[..8], &name[8..]), *at)).collect();

@@ -13,7 +13,7 @@ const KEPT: usize = 3;
 const PREFIX: &str = "xlogtemp.pgherd.";
 
 /// Renames the unused segments after the last used one. The server must receive no WAL. Blocks.
-pub(in crate::postgres) fn set_aside(wal_dir: &Path) {
+pub(crate) fn set_aside(wal_dir: &Path) {
     let mut segments = Vec::from_iter(names(wal_dir).filter(|name| is_segment(name)));
     segments.sort();
     let unused = segments.iter().rev().take_while(|name| is_unused(wal_dir, name) == Some(true)).count();
@@ -24,7 +24,7 @@ pub(in crate::postgres) fn set_aside(wal_dir: &Path) {
 }
 
 /// Deletes what was set aside. Blocks.
-pub(in crate::postgres) fn delete(wal_dir: &Path) {
+pub(crate) fn delete(wal_dir: &Path) {
     names(wal_dir)
         .filter(|name| name.starts_with(PREFIX))
         .for_each(|name| drop(std::fs::remove_file(wal_dir.join(name))));
@@ -45,8 +45,8 @@ fn is_unused(wal_dir: &Path, name: &str) -> Option<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Timeline;
-    use crate::postgres::wal::wal_files::segment_name;
+    use crate::wal::wal_files::segment_name;
+    use pgherd_cluster::Timeline;
 
     const SIZE: u64 = 1 << 20;
 

@@ -18,18 +18,18 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{HistoryLine, Timeline};
-use crate::config::PostgresConfig;
-use crate::config::backup::{BackupConfig, shell_quote};
-use crate::io::spawn;
+use pgherd_cluster::{HistoryLine, Timeline};
+use pgherd_config::PostgresConfig;
+use pgherd_config::backup::{BackupConfig, shell_quote};
+use pgherd_io::spawn;
 
-use crate::postgres::client::replication::parse_history;
-use crate::postgres::data::promotion;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::process::Postmaster;
-use crate::postgres::processes::process_tree;
-use crate::postgres::processes::programs::Program;
-use crate::postgres::{PgError, blocking, conf};
+use crate::client::replication::parse_history;
+use crate::data::promotion;
+use crate::installation::Installation;
+use crate::processes::process::Postmaster;
+use crate::processes::process_tree;
+use crate::processes::programs::Program;
+use crate::{PgError, blocking, conf};
 
 /// Time limit for one WAL file (usually 16 MB) on a standby, and for the answer to a check.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -195,8 +195,8 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::config::backup::{BackupEngine, PgBackRestConfig};
-    use crate::postgres::conf::parameters::tests::config;
+    use pgherd_config::backup::{BackupEngine, PgBackRestConfig};
+    use pgherd_config::fixtures::config;
 
     /// The settings of a server whose engine is this program in place of pgBackRest.
     fn settings(root: &Path, program: &str) -> PostgresConfig {

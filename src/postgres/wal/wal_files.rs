@@ -1,9 +1,9 @@
 //! The names of the files in `pg_wal`.
 
-use crate::cluster::{Lsn, Timeline};
+use pgherd_cluster::{Lsn, Timeline};
 
-use crate::postgres::PgError;
-use crate::postgres::installation::Installation;
+use crate::PgError;
+use crate::installation::Installation;
 
 /// The size of a WAL segment in bytes.
 pub(crate) async fn segment_size(installation: &Installation) -> Result<u64, PgError> {

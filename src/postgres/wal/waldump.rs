@@ -8,14 +8,14 @@ use std::time::Duration;
 use regex_lite::Regex;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{ControlData, Lsn, Timeline};
+use pgherd_cluster::{ControlData, Lsn, Timeline};
 
 use super::archive_gap::is_ready;
 use super::wal_files::{segment_name, segment_size};
-use crate::config::PostgresConfig;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::programs::ProgramOutput;
-use crate::postgres::{PgError, blocking};
+use crate::installation::Installation;
+use crate::processes::programs::ProgramOutput;
+use crate::{PgError, blocking};
+use pgherd_config::PostgresConfig;
 
 /// Time limit for `pg_waldump`. Reading one or two records takes milliseconds, unless the disk hangs.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -25,11 +25,11 @@ const COUNT_LIMIT: Duration = Duration::from_secs(60);
 
 /// The transactions in a part of the WAL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::postgres) struct Transactions {
+pub(crate) struct Transactions {
     /// `COMMIT` and `COMMIT PREPARED`.
-    pub(in crate::postgres) commits: u64,
+    pub(crate) commits: u64,
     /// `PREPARE TRANSACTION`: a coordinator relies on these.
-    pub(in crate::postgres) prepared: u64,
+    pub(crate) prepared: u64,
 }
 
 /// The fields of a WAL record that are used here.
@@ -150,7 +150,7 @@ pub async fn wal_end(installation: &Installation, control: &ControlData) -> Opti
 /// # Errors
 ///
 /// Fails if the WAL cannot be read at least up to `range.end`, because the count would be too low.
-pub(in crate::postgres) async fn transactions(
+pub(crate) async fn transactions(
     installation: &Installation,
     segments: &BTreeMap<u64, PathBuf>,
     segment_size: u64,

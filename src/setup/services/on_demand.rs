@@ -9,12 +9,12 @@ use nix::sys::signal::Signal;
 use tokio::time::sleep;
 
 use super::{ETCD_UNIT, POLL_INTERVAL, RESTART_PAUSE, children, lock, next_end, start_etcd, stop_all};
-use crate::config::LocalConfig;
-use crate::io::child::{Child, describe_exit, send};
-use crate::io::failure::{Failure, chain};
-use crate::io::stop_request::StopRequest;
 use crate::setup::places::Places;
 use crate::setup::{mounts, output, say};
+use pgherd_config::LocalConfig;
+use pgherd_io::child::{Child, describe_exit, send};
+use pgherd_io::failure::{Failure, chain};
+use pgherd_io::stop_request::StopRequest;
 
 /// Units of systemd, or with `--dir` child processes.
 pub(in crate::setup) struct OnDemand {

@@ -12,10 +12,10 @@ use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::io::spawn;
-use crate::io::tls::authority::SigningAuthority;
-use crate::io::tls::{self, ClientAuth, Identity};
 use crate::setup::host::listen_address;
+use pgherd_io::spawn;
+use pgherd_io::tls::authority::SigningAuthority;
+use pgherd_io::tls::{self, ClientAuth, Identity};
 
 /// How many connections are served at once, and for how long each.
 const CONNECTIONS: usize = 32;

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Lsn, Timeline};
-use crate::io::failure::Failure;
-use crate::io::files;
+use pgherd_cluster::{Lsn, Timeline};
+use pgherd_io::failure::Failure;
+use pgherd_io::files;
 
 /// The content of `host.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

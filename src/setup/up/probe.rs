@@ -11,20 +11,20 @@ use futures::future::OptionFuture;
 use nix::fcntl::OFlag;
 use tokio::time::timeout;
 
-use crate::agent::service::departure;
-use crate::api::NodeStatus;
-use crate::cluster::fleet::{FleetState, HostPhase, HostReport};
-use crate::cluster::wal_on_disk::WalOnDisk;
-use crate::cluster::{ClusterView, Lsn, Timeline};
-use crate::config::LocalConfig;
-use crate::config::new_member::PASSWORDS;
-use crate::etcd::OwnEtcd;
-use crate::io::record::FleetKey;
-use crate::io::tls::host_files::{CA, CA_KEY, CROSS, STAGED};
 use crate::setup::files::Writer;
 use crate::setup::host::{self, MAJOR};
 use crate::setup::places::Places;
 use crate::setup::{client, external_dcs};
+use pgherd_agent::service::departure;
+use pgherd_api::NodeStatus;
+use pgherd_cluster::fleet::{FleetState, HostPhase, HostReport};
+use pgherd_cluster::wal_on_disk::WalOnDisk;
+use pgherd_cluster::{ClusterView, Lsn, Timeline};
+use pgherd_config::LocalConfig;
+use pgherd_config::new_member::PASSWORDS;
+use pgherd_etcd::OwnEtcd;
+use pgherd_io::record::FleetKey;
+use pgherd_io::tls::host_files::{CA, CA_KEY, CROSS, STAGED};
 
 /// How long the member and the DCS may take to answer. A lost etcd server that is asked first needs some of it.
 const LIMIT: Duration = Duration::from_secs(6);

@@ -10,15 +10,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::api::Client;
-use crate::cluster::fleet::{FleetRecord, HostPhase, HostReport};
-use crate::config::CtlConfig;
-use crate::config::fleet::FleetConfig;
-use crate::ha::fleet::Silences;
-use crate::io::clock::{Clock as _, SystemClock};
-use crate::io::failure::Failure;
-use crate::io::record::{FleetKey, RecordStore};
-use crate::io::spawn;
+use pgherd_api::Client;
+use pgherd_cluster::fleet::{FleetRecord, HostPhase, HostReport};
+use pgherd_config::CtlConfig;
+use pgherd_config::fleet::FleetConfig;
+use pgherd_ha::fleet::Silences;
+use pgherd_io::clock::{Clock as _, SystemClock};
+use pgherd_io::failure::Failure;
+use pgherd_io::record::{FleetKey, RecordStore};
+use pgherd_io::spawn;
 
 /// How long a host whose counter stands still may take to answer, unless the beat is shorter.
 const ANSWER_LIMIT: Duration = Duration::from_secs(3);

@@ -7,14 +7,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::steps::pgherdctl;
 use super::{Machine, SHORT_PAUSE, probe};
-use crate::cluster::fleet::{FleetRecord, HostPhase, HostReport};
-use crate::cluster::{ClusterView, MemberName};
-use crate::config::{Dynamic, LocalConfig};
-use crate::ctl::Exit;
-use crate::etcd::OwnEtcd;
-use crate::ha::fleet::{ShutdownStep, Silences, at_shutdown, keeps_server};
-use crate::io::failure::{Failure, chain};
 use crate::setup::{existing, external_dcs, host, reset, say};
+use pgherd_cluster::fleet::{FleetRecord, HostPhase, HostReport};
+use pgherd_cluster::{ClusterView, MemberName};
+use pgherd_config::{Dynamic, LocalConfig};
+use pgherd_ctl::Exit;
+use pgherd_etcd::OwnEtcd;
+use pgherd_ha::fleet::{ShutdownStep, Silences, at_shutdown, keeps_server};
+use pgherd_io::failure::{Failure, chain};
 
 /// How long a machine waits for another leader, and then until it is forgotten.
 const LIMIT: Duration = Duration::from_secs(30);

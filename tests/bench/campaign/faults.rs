@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::clients::{Clients, connect};
 use crate::hosts::{Hosts, signal};
 use crate::support::network::{self, Cut};
-use crate::support::rng::SeededRng;
+use pgherd_testing::rng::SeededRng;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fault {

@@ -9,7 +9,7 @@ use pgherd::dcs::{Leadership, Timing};
 use serde_json::json;
 
 use crate::dcs_contract::backend::{Backend, MemoryBackend, TestCluster, object};
-use crate::support::rng::SeededRng;
+use pgherd_testing::rng::SeededRng;
 
 const STEPS: u32 = 400;
 

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::embedded_store::support::{LIMIT, StoreProcess, connect, within};
 use crate::support::prerequisites::free_port;
-use crate::support::rng::SeededRng;
+use pgherd_testing::rng::SeededRng;
 
 /// How often the store is killed.
 const ROUNDS: usize = 25;

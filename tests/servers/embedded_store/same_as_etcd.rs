@@ -11,7 +11,7 @@ use tempfile::tempdir;
 
 use crate::embedded_store::support::{InProcessStore, connect, within};
 use crate::support::etcd::{Server, is_etcd_installed};
-use crate::support::rng::SeededRng;
+use pgherd_testing::rng::SeededRng;
 
 const REQUESTS: usize = 1500;
 const KEYS: [&str; 5] = ["a", "ab", "b", "c", "d"];

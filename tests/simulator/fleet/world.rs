@@ -11,7 +11,7 @@ use pgherd::config::fleet::FleetPolicy;
 use pgherd::ha::fleet::{FleetSight, FleetStep, OwnFacts, Silences, decide};
 use pgherd::operations::generation::{FounderState, GenerationPhase, GenerationPlan};
 
-use crate::rng::SeededRng;
+use pgherd_testing::rng::SeededRng;
 
 /// What an invariant must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,9 +4,9 @@ use serde_json::Value;
 
 use super::{configure, pick_target, synchronous};
 use crate::events::{Defect, MemberIndex, Network, Operator, Process};
-use crate::rng::SeededRng;
 use crate::schedule::Step;
 use crate::simulation::Simulation;
+use pgherd_testing::rng::SeededRng;
 
 pub(super) fn event(rng: &mut SeededRng, sim: &Simulation) -> Vec<Step> {
     let member = pick_target(rng, sim, 40);

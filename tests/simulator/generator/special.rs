@@ -5,10 +5,10 @@ use serde_json::{Value, json};
 use super::{Generator, configure, pick_target, synchronous};
 use crate::commits::{CommitLevel, Delay};
 use crate::events::{Defect, MemberIndex, Network, Operator, OutageKind, Process, Standby};
-use crate::rng::SeededRng;
 use crate::schedule::Step;
 use crate::server::HalfOpen;
 use crate::simulation::Simulation;
+use pgherd_testing::rng::SeededRng;
 
 /// A group of events.
 pub(super) struct FaultSet {

@@ -6,11 +6,11 @@ use pgherd::cluster::Tags;
 use super::{common, configure, pick_target, wait};
 use crate::events::{MemberIndex, Operator, Process, Remote};
 use crate::remote::{SECTION, section};
-use crate::rng::SeededRng;
 use crate::sabotage::Sabotage;
 use crate::schedule::Step;
 use crate::servers::MemberSetup;
 use crate::simulation::{ClusterSetup, SimResult, Simulation};
+use pgherd_testing::rng::SeededRng;
 
 /// Runs one seed.
 pub(crate) async fn play(seed: u64, sabotage: Option<Sabotage>) -> SimResult<Simulation> {

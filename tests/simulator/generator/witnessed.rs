@@ -6,9 +6,9 @@ use serde_json::json;
 
 use super::{common, config, handover_fault, members, pick_target, recovery_bytes};
 use crate::events::{MemberIndex, Network, Operator, Process};
-use crate::rng::SeededRng;
 use crate::schedule::Step;
 use crate::simulation::{ClusterSetup, SimResult, Simulation};
+use pgherd_testing::rng::SeededRng;
 
 /// Runs one seed.
 pub(crate) async fn play(seed: u64) -> SimResult<Simulation> {

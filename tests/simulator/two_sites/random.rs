@@ -6,9 +6,9 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::{Pair, PairResult, TTL};
-use crate::rng::SeededRng;
 use crate::seeds::{chosen, in_paused_time};
 use crate::servers::PendingKill;
+use pgherd_testing::rng::SeededRng;
 
 fn up_to(rng: &mut SeededRng, most: Duration) -> Duration {
     Duration::from_millis(rng.below(u64::try_from(most.as_millis()).unwrap()))

@@ -5,17 +5,17 @@ use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
-use crate::config::address::split_host_port;
-use crate::config::generate::{FILL_IN, map_at};
-use crate::config::overlay::EnvVars;
-use crate::config::parameters::CONTROLLED;
-use crate::config::{Credentials, Keepalive, Secret};
-use crate::io::terminal::read_password;
-use crate::postgres::client::connection::{self, CONNECT_LIMIT, PgSession};
-use crate::postgres::client::dsn;
-use crate::postgres::client::libpq::SOCKETS;
-use crate::postgres::client::pgpass::ConnParams;
-use crate::postgres::conf::recovery::CONNINFO_DEFAULTS;
+use pgherd_config::address::split_host_port;
+use pgherd_config::generate::{FILL_IN, map_at};
+use pgherd_config::overlay::EnvVars;
+use pgherd_config::parameters::CONTROLLED;
+use pgherd_config::{Credentials, Keepalive, Secret};
+use pgherd_io::terminal::read_password;
+use pgherd_postgres::client::connection::{self, CONNECT_LIMIT, PgSession};
+use pgherd_postgres::client::dsn;
+use pgherd_postgres::client::libpq::SOCKETS;
+use pgherd_postgres::client::pgpass::ConnParams;
+use pgherd_postgres::conf::recovery::CONNINFO_DEFAULTS;
 
 /// Connection keywords for the superuser's section: name, libpq's environment variable, and the first server version
 /// that has it.

@@ -1,7 +1,7 @@
 //! Reads, changes and breaks configuration files, and reads them again.
 
 use super::*;
-use crate::config::DcsConfig;
+use pgherd_config::DcsConfig;
 
 const NODE: &str = "
 scope: demo
@@ -184,7 +184,7 @@ fn the_next_agent_knows_the_promises_unless_another_program_has_begun_since() {
     fs::write(&path, NODE.replace("/nowhere/data", &data.display().to_string())).unwrap();
     let Value::Object(document) = serde_json::json!({"ttl": 20}) else { panic!("a map") };
     let mut addresses = MemberUrls::default();
-    addresses.update(&crate::cluster::builder::ClusterBuilder::new(&["n1", "b"]).build(), None);
+    addresses.update(&pgherd_cluster::builder::ClusterBuilder::new(&["n1", "b"]).build(), None);
     let begin = || {
         let files = read(&path);
         let known = files.take_over_promises().last;
@@ -192,7 +192,7 @@ fn the_next_agent_knows_the_promises_unless_another_program_has_begun_since() {
         (files, known.map(|(leader, _)| leader))
     };
     let promise = |files: &ConfigFiles| {
-        let until = crate::io::clock::since_boot() + Duration::from_secs(300);
+        let until = pgherd_io::clock::since_boot() + Duration::from_secs(300);
         files.record_promise("b".into(), until).unwrap();
     };
     promise(&begin().0);
@@ -213,7 +213,7 @@ fn the_next_agent_knows_the_promises_unless_another_program_has_begun_since() {
 fn what_is_stored_beside_the_data_counts_only_in_its_own_cluster() {
     let members = ["n1", "b"].map(|name| (MemberName::from(name), format!("http://{name}")));
     let mut addresses = MemberUrls::default();
-    addresses.update(&crate::cluster::builder::ClusterBuilder::new(&["n1", "b"]).build(), None);
+    addresses.update(&pgherd_cluster::builder::ClusterBuilder::new(&["n1", "b"]).build(), None);
     for (before, after, counts) in [
         ("scope: one", "scope: one", true),
         ("scope: one", "scope: one\nnamespace: /service/", true),
@@ -231,8 +231,8 @@ fn what_is_stored_beside_the_data_counts_only_in_its_own_cluster() {
         let first = start(before);
         first.take_over_promises();
         assert!(first.cache_dynamic(&Map::new()) && first.store_member_urls(&addresses));
-        first.record_promise("b".into(), crate::io::clock::since_boot() + Duration::from_secs(300)).unwrap();
-        let requested_at = crate::agent::fencing::lease::RequestInstant::now();
+        first.record_promise("b".into(), pgherd_io::clock::since_boot() + Duration::from_secs(300)).unwrap();
+        let requested_at = crate::fencing::lease::RequestInstant::now();
         let term = FailsafeTerm { members: members.clone().into(), requested_at, ttl: Duration::from_secs(300) };
         term.write(dir.path(), &"n1".into()).unwrap();
 

@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::{ClusterView, Member, MemberName, PeerAnswer};
-use crate::ha::Observation;
-use crate::io::spawn;
+use pgherd_cluster::{ClusterView, Member, MemberName, PeerAnswer};
+use pgherd_ha::Observation;
+use pgherd_io::spawn;
 
 use super::Executor;
 
@@ -35,7 +35,7 @@ pub(super) struct LeaderProbe {
 
 impl Executor {
     /// Asks the leader whether it answers, because this standby receives nothing from it.
-    pub(in crate::agent) fn probe_leader(&mut self, leader: &Member) {
+    pub(crate) fn probe_leader(&mut self, leader: &Member) {
         let Some(api_url) = leader.api_url().map(str::to_owned) else { return };
         if self.leader_probe.running.as_ref().is_some_and(|running| !running.is_finished()) {
             return;

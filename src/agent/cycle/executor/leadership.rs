@@ -7,13 +7,13 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use crate::agent::cycle::task::{chain, field};
-use crate::agent::fencing::failsafe_term::FailsafeTerm;
-use crate::agent::fencing::lease::RequestInstant;
-use crate::cluster::StopMode;
-use crate::ha::Observation;
-use crate::io::spawn;
-use crate::postgres::StopPlan;
+use crate::cycle::task::{chain, field};
+use crate::fencing::failsafe_term::FailsafeTerm;
+use crate::fencing::lease::RequestInstant;
+use pgherd_cluster::StopMode;
+use pgherd_ha::Observation;
+use pgherd_io::spawn;
+use pgherd_postgres::StopPlan;
 
 use super::{Executor, ExitReason};
 
@@ -81,7 +81,7 @@ impl Executor {
 
     /// Disarms the deadline, and the watchdog if no client can be served. For a server that is no primary, and in
     /// maintenance mode.
-    pub(in crate::agent) async fn disarm(&self, seen: &Observation) {
+    pub(crate) async fn disarm(&self, seen: &Observation) {
         self.lease.disarm();
         if self.watchdog.is_active()
             && (self.settings.dynamic.pause
@@ -93,7 +93,7 @@ impl Executor {
     }
 
     /// Ends the agent: stops a server that must not outlive it, and ends the deadline thread.
-    pub(in crate::agent) async fn shut_down(&self, reason: ExitReason) -> ExitReason {
+    pub(crate) async fn shut_down(&self, reason: ExitReason) -> ExitReason {
         if let ExitReason::Fatal { keep_server: false, .. } = reason {
             let plan = StopPlan { mode: StopMode::Fast, checkpoint: false, timeout: None };
             if let Err(error) = self.ports.postgres.stop(&plan, None, &CancellationToken::new()).await {

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::agent::cycle::task::chain;
-use crate::agent::shared_state::AgentState;
-use crate::cluster::{ClusterView, InstanceState, MemberName, Role, as_ms};
-use crate::config::dynamic::lease_margin;
-use crate::dcs::DcsError;
-use crate::ha::Snapshot;
-use crate::postgres::Probe;
+use crate::cycle::task::chain;
+use crate::shared_state::AgentState;
+use pgherd_cluster::{ClusterView, InstanceState, MemberName, Role, as_ms};
+use pgherd_config::dynamic::lease_margin;
+use pgherd_dcs::DcsError;
+use pgherd_ha::Snapshot;
+use pgherd_postgres::Probe;
 
 use super::Executor;
 
@@ -58,7 +58,7 @@ struct Reading {
 
 impl Executor {
     /// Reads the DCS and probes the server at the same time.
-    pub(in crate::agent) async fn observe(&mut self) -> (Snapshot, InstanceState) {
+    pub(crate) async fn observe(&mut self) -> (Snapshot, InstanceState) {
         self.is_dcs_unresponsive = false;
         let senders = self.settings.dynamic.is_synchronous();
         let probe = Probe { slots: true, senders, standby_timeline: true, budget: PROBE_TIMEOUT };
@@ -152,7 +152,7 @@ impl Executor {
 
     /// Stores changed addresses of the members for the next agent. While a task runs, the data directory may be
     /// incomplete.
-    pub(in crate::agent) fn store_member_urls(&mut self) {
+    pub(crate) fn store_member_urls(&mut self) {
         if self.jobs.task().is_some() {
             return;
         }
@@ -167,7 +167,7 @@ impl Executor {
 
     /// Returns the members that a primary must ask while the DCS is unreachable: the failsafe topology as last read,
     /// and that of an unconfirmed write, because either may be in force. Empty if there is no topology.
-    pub(in crate::agent) fn failsafe_members(&self) -> BTreeMap<MemberName, String> {
+    pub(crate) fn failsafe_members(&self) -> BTreeMap<MemberName, String> {
         let mut members = self.shared.read(|state| state.failsafe.clone()).unwrap_or_default();
         if !members.is_empty() {
             members.extend(self.unconfirmed_members.clone());
@@ -194,7 +194,7 @@ impl Executor {
 
     /// Returns the longest time between two renewals of the leader key. It leaves time for a slow DCS, and in failsafe
     /// mode for asking the members, before the deadline of the lease. A `loop_wait` near `ttl` would not.
-    pub(in crate::agent) fn renewal_period(&self) -> Duration {
+    pub(crate) fn renewal_period(&self) -> Duration {
         let settings = &self.settings.dynamic;
         let for_members =
             if settings.failsafe_mode { self.failsafe_timeout() + FAILSAFE_MARGIN } else { Duration::ZERO };

@@ -1,14 +1,14 @@
-//! What the loop does for [fast failover](crate::ha::witness).
+//! What the loop does for [fast failover](pgherd_ha::witness).
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use crate::cluster::{Cause, FollowChange};
-use crate::ha::witness::Epoch;
-use crate::ha::{Observation, Task};
-use crate::io::spawn;
+use pgherd_cluster::{Cause, FollowChange};
+use pgherd_ha::witness::Epoch;
+use pgherd_ha::{Observation, Task};
+use pgherd_io::spawn;
 
 use super::{Executor, with_time_limit};
 
@@ -20,11 +20,11 @@ const KILLED_LIMIT: Duration = Duration::from_secs(2);
 
 impl Executor {
     /// The epoch whose leader this member must not follow.
-    pub(in crate::agent) fn fence(&self) -> Option<Epoch> {
+    pub(crate) fn fence(&self) -> Option<Epoch> {
         self.witnesses.as_ref()?.fence()
     }
 
-    /// See [`crate::agent::Witnesses::kill_deposed`].
+    /// See [`crate::Witnesses::kill_deposed`].
     pub(super) async fn kill_deposed(&self, is_key_lost: bool) -> bool {
         match &self.witnesses {
             Some(witnesses) => witnesses.kill_deposed(is_key_lost).await,
@@ -63,11 +63,7 @@ impl Executor {
 
     /// Ends a cycle: tells the witness if the server receives nothing from the leader any more, and kills a frozen one
     /// that has to stop. `fence`: the one that this cycle has respected. Returns when to look again.
-    pub(in crate::agent) async fn report_detachment(
-        &mut self,
-        seen: &Observation,
-        fence: Option<Epoch>,
-    ) -> Option<Duration> {
+    pub(crate) async fn report_detachment(&mut self, seen: &Observation, fence: Option<Epoch>) -> Option<Duration> {
         self.kill_frozen().await;
         let witnesses = self.witnesses.as_ref().filter(|witnesses| witnesses.is_detaching())?;
         let (epoch, instance) = (fence.filter(|_| self.jobs.task().is_none())?, &seen.instance);

@@ -8,13 +8,13 @@ use serde_json::{Map, Value};
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
-use crate::agent::cycle::task::chain;
-use crate::agent::fencing::guard;
-use crate::agent::fencing::lease::RequestInstant;
-use crate::cluster::{FailoverKey, LeaderChange, MemberName, MemberReport, Status, SyncState, Version};
-use crate::dcs::{DcsError, update_operations};
-use crate::ha::{LockOutcome, Observation, Step};
-use crate::io::spawn;
+use crate::cycle::task::chain;
+use crate::fencing::guard;
+use crate::fencing::lease::RequestInstant;
+use pgherd_cluster::{FailoverKey, LeaderChange, MemberName, MemberReport, Status, SyncState, Version};
+use pgherd_dcs::{DcsError, update_operations};
+use pgherd_ha::{LockOutcome, Observation, Step};
+use pgherd_io::spawn;
 
 use super::Executor;
 use super::observe::second_chance;

@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::agent::ports::Ports;
-use crate::agent::shared_state::{AgentState, SharedState};
-use crate::cluster::{Commits, Monitor, PostgresState, Role, StandbyNames, as_ms};
-use crate::ha::{CommitWatch, Look};
-use crate::postgres::Probe;
+use crate::ports::Ports;
+use crate::shared_state::{AgentState, SharedState};
+use pgherd_cluster::{Commits, Monitor, PostgresState, Role, StandbyNames, as_ms};
+use pgherd_ha::{CommitWatch, Look};
+use pgherd_postgres::Probe;
 
 /// Time between two looks. Each costs the server one query.
 const PERIOD: Duration = Duration::from_secs(1);

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use rustix::fs::{OFlags, fcntl_setfl};
 
-use crate::cluster::{SessionDigest, Version, as_ms};
-use crate::ha::witness::{Freezer, Renumbered};
-use crate::io::clock::since_boot;
-use crate::postgres::processes::freeze::{freeze, keep_frozen, thaw};
-use crate::postgres::processes::process::{KnownServer, Postmaster};
+use pgherd_cluster::{SessionDigest, Version, as_ms};
+use pgherd_ha::witness::{Freezer, Renumbered};
+use pgherd_io::clock::since_boot;
+use pgherd_postgres::processes::freeze::{freeze, keep_frozen, thaw};
+use pgherd_postgres::processes::process::{KnownServer, Postmaster};
 
 use super::log::{log, log_as};
 use super::{HeldKey, RELEASE_TIMEOUT, key_command};

@@ -13,11 +13,11 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::agent::fencing::lease::{DeadlineState, LeaderLease};
-use crate::cluster::{Version, as_ms};
-use crate::config::GuardMode;
-use crate::io::clock::since_boot;
-use crate::io::priority;
+use crate::fencing::lease::{DeadlineState, LeaderLease};
+use pgherd_cluster::{Version, as_ms};
+use pgherd_config::GuardMode;
+use pgherd_io::clock::since_boot;
+use pgherd_io::priority;
 
 use super::previous::PreviousGuards;
 use super::{GuardCommand, GuardContext, GuardState, HeldKey, MAX_LINE, own_program, take_line};
@@ -43,7 +43,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_MISSES: u32 = 3;
 
 /// Starts the thread. It ends after the lease is closed and the last command was sent.
-pub(in crate::agent) fn keep(
+pub(crate) fn keep(
     lease: Arc<LeaderLease>,
     context: GuardContext,
     previous_guards: PreviousGuards,
@@ -392,7 +392,7 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::agent::fencing::lease::FreezeDeadline;
+    use crate::fencing::lease::FreezeDeadline;
 
     /// A keeper with the other end of its guard's connection, and the letters of what it has done to the server.
     fn keeper() -> (GuardKeeper, UnixStream, Arc<Mutex<String>>) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::io::clock::local_zone;
+use pgherd_io::clock::local_zone;
 
 /// How long the guard waits at its end until the lines are written.
 const FLUSH_LIMIT: Duration = Duration::from_secs(2);

@@ -21,8 +21,8 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, get
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-use crate::postgres::processes::process_tree;
-use crate::postgres::processes::server_processes::FileId;
+use pgherd_postgres::processes::process_tree;
+use pgherd_postgres::processes::server_processes::FileId;
 
 use super::{MAX_LINE, RELEASE_TIMEOUT, take_line};
 
@@ -34,7 +34,7 @@ const ANSWER_LIMIT: Duration = RELEASE_TIMEOUT.saturating_add(Duration::from_sec
 
 /// The guards of earlier agents.
 #[derive(Debug, Default)]
-pub(in crate::agent) struct PreviousGuards {
+pub(crate) struct PreviousGuards {
     /// The connection to a guard of version 0.1. That guard deletes the leader key when its connection closes, even if
     /// another member holds the key by then; so the connection stays open.
     connection: Option<UnixStream>,
@@ -43,7 +43,7 @@ pub(in crate::agent) struct PreviousGuards {
 impl PreviousGuards {
     /// Connects to a guard of version 0.1 and keeps the connection, so that it does not delete the leader key. The call
     /// blocks for a few seconds at most, even if another process listens at that guard's address.
-    pub(in crate::agent) fn connect(data_dir: &Path) -> Self {
+    pub(crate) fn connect(data_dir: &Path) -> Self {
         let uid = nix::unistd::geteuid().as_raw();
         let Ok(name) = legacy_address(data_dir, uid) else { return Self::default() };
         let stream = match connect_to(&name, CONNECT_LIMIT) {

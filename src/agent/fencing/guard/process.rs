@@ -11,13 +11,13 @@ use std::time::Duration;
 use nix::sys::socket::{getsockopt, sockopt};
 use rustix::mm::{MlockAllFlags, mlockall};
 
-use crate::cluster::Version;
-use crate::io::alarm::Alarm;
-use crate::io::child::GUARD_NAME;
-use crate::io::clock::since_boot;
-use crate::io::priority;
-use crate::postgres::processes::orphans::kill_orphans;
-use crate::postgres::processes::process::{
+use pgherd_cluster::Version;
+use pgherd_io::alarm::Alarm;
+use pgherd_io::child::GUARD_NAME;
+use pgherd_io::clock::since_boot;
+use pgherd_io::priority;
+use pgherd_postgres::processes::orphans::kill_orphans;
+use pgherd_postgres::processes::process::{
     KnownServer, PidFileOwner, Postmaster, is_fully_stopped, pid_file_owner, stop_immediately, ticks,
 };
 
@@ -366,7 +366,7 @@ fn release_leader_key(setup: &GuardSetup, key: Option<Version>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::fencing::guard::HeldKey;
+    use crate::fencing::guard::HeldKey;
 
     const T0: Duration = Duration::from_secs(1000);
 

@@ -25,7 +25,7 @@ fn fixture(mode: WatchdogMode) -> Fixture {
         device: path.display().to_string(),
         safety_margin: 5,
         driver: "testing".into(),
-        guard: crate::config::GuardMode::On,
+        guard: pgherd_config::GuardMode::On,
     }));
     let shared = Arc::clone(&config);
     let watchdog = Watchdog::new(move || shared.lock().clone());

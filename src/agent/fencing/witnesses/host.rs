@@ -13,17 +13,17 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::agent::config::configuration::ConfigFiles;
-use crate::cluster::MemberName;
-use crate::config::etcd_servers::ServerList;
-use crate::config::{DcsConfig, GuardMode, WatchdogMode};
-use crate::ha::witness::{DcsServers, Epoch, Message, Surroundings};
-use crate::io::clock::since_boot;
-use crate::io::{files, priority, random, spawn};
-use crate::postgres::client::primary_check;
-use crate::postgres::processes::freeze;
-use crate::postgres::processes::process::{stop_immediately, ticks};
-use crate::postgres::{Postgres as _, Server};
+use crate::config::configuration::ConfigFiles;
+use pgherd_cluster::MemberName;
+use pgherd_config::etcd_servers::ServerList;
+use pgherd_config::{DcsConfig, GuardMode, WatchdogMode};
+use pgherd_ha::witness::{DcsServers, Epoch, Message, Surroundings};
+use pgherd_io::clock::since_boot;
+use pgherd_io::{files, priority, random, spawn};
+use pgherd_postgres::client::primary_check;
+use pgherd_postgres::processes::freeze;
+use pgherd_postgres::processes::process::{stop_immediately, ticks};
+use pgherd_postgres::{Postgres as _, Server};
 
 use super::udp::{DatagramKey, Udp};
 use super::{WitnessHost, Witnesses};
@@ -49,7 +49,7 @@ enum Port {
 }
 
 /// This host.
-pub(in crate::agent) struct OwnHost {
+pub(crate) struct OwnHost {
     files: Arc<ConfigFiles>,
     server: Arc<Server>,
     port: watch::Sender<Port>,
@@ -62,7 +62,7 @@ pub(in crate::agent) struct OwnHost {
 
 impl OwnHost {
     /// The host, a random number for this agent, and the fence that the previous one has stored.
-    pub(in crate::agent) fn open(files: &Arc<ConfigFiles>, server: &Arc<Server>) -> (Arc<Self>, u64, Option<Epoch>) {
+    pub(crate) fn open(files: &Arc<ConfigFiles>, server: &Arc<Server>) -> (Arc<Self>, u64, Option<Epoch>) {
         let host = Self {
             files: Arc::clone(files),
             server: Arc::clone(server),
@@ -78,7 +78,7 @@ impl OwnHost {
 
     /// Waits until the witnesses are needed, and then runs them on a thread of their own until `stop`: other work of
     /// the agent must not delay a heartbeat.
-    pub(in crate::agent) async fn serve(self: Arc<Self>, witnesses: Arc<Witnesses>, stop: CancellationToken) {
+    pub(crate) async fn serve(self: Arc<Self>, witnesses: Arc<Witnesses>, stop: CancellationToken) {
         witnesses.needed().await;
         let run = move || -> std::io::Result<()> {
             priority::raise_unless_limited();

@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
-use crate::cluster::MemberName;
-use crate::cluster::member::parse_conn_url;
-use crate::ha::witness::Message;
-use crate::io::spawn;
+use pgherd_cluster::MemberName;
+use pgherd_cluster::member::parse_conn_url;
+use pgherd_ha::witness::Message;
+use pgherd_io::spawn;
 
 /// The length of the HMAC in bytes.
 const MAC: usize = 32;

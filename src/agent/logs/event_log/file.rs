@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 
 use super::MAX_BYTES;
-use crate::cluster::{Event, MemberName};
-use crate::io::files;
+use pgherd_cluster::{Event, MemberName};
+use pgherd_io::files;
 
 /// Number of events that are kept while the file cannot be written.
 const MAX_WAITING: usize = 256;
@@ -121,7 +121,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
-    use crate::cluster::EventKind;
+    use pgherd_cluster::EventKind;
 
     fn line(text: &str) -> String {
         serde_json::to_string(&Event::new(1, EventKind::Agent, None, text)).unwrap()

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::config::LogConfig;
+use pgherd_config::LogConfig;
 
 /// File name below `log.dir`. It is Patroni's, because other programs watch this file.
 const FILE: &str = "patroni.log";

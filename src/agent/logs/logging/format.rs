@@ -11,10 +11,10 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 use tracing_subscriber::filter::Targets;
 
-use crate::agent::cycle::task::{causes, chain};
-use crate::cluster::printable;
-use crate::config::LogConfig;
-use crate::io::clock::local_now;
+use crate::cycle::task::{causes, chain};
+use pgherd_cluster::printable;
+use pgherd_config::LogConfig;
+use pgherd_io::clock::local_now;
 
 use super::names::{logger, targets};
 
@@ -100,7 +100,7 @@ impl LogRecord {
     }
 
     fn module(&self) -> &str {
-        self.target.rsplit("::").next().unwrap_or_default()
+        self.target.trim_start_matches("pgherd_").rsplit("::").next().unwrap_or_default()
     }
 
     /// Returns the message with all further fields appended, for plain lines.
@@ -434,13 +434,13 @@ mod tests {
             "scope: a\nname: b\nrestapi: {{listen: 'a:1'}}\npostgresql: {{listen: 'a:1', data_dir: d}}\nlog: {log}\n"
         );
         let files = [("node.yml".to_owned(), text)];
-        let (local, _) = crate::config::LocalConfig::build(&files, &std::collections::BTreeMap::new()).unwrap();
+        let (local, _) = pgherd_config::LocalConfig::build(&files, &std::collections::BTreeMap::new()).unwrap();
         Format::new(&local.log)
     }
 
     fn line(log: &str) -> String {
         let now: Zoned = "2026-01-31T12:00:00.123+01:00[+01:00]".parse().unwrap();
-        let mut record = LogRecord::warning("pgherd::api::server", "it's \"so\"".to_owned());
+        let mut record = LogRecord::warning("pgherd_api::server", "it's \"so\"".to_owned());
         record.fields.insert("rule".to_owned(), json!(7));
         format(log).0.line(&now, &record)
     }
@@ -455,7 +455,7 @@ mod tests {
     #[test]
     fn an_error_that_ends_the_agent_is_critical() {
         let now: Zoned = "2026-01-31T12:00:00.123+01:00[+01:00]".parse().unwrap();
-        let mut record = LogRecord::warning("pgherd::agent::lifecycle", "the end".to_owned());
+        let mut record = LogRecord::warning("pgherd_agent::lifecycle", "the end".to_owned());
         record.level = Level::ERROR;
         let written = |record: &LogRecord, log: &str| format(log).0.line(&now, record);
         assert_eq!(written(&record, "{}"), "2026-01-31 12:00:00,123 ERROR: the end");
@@ -500,13 +500,13 @@ mod tests {
         let line = "2026-01-31 12:00:00,123 ERROR: it stays as it was: cannot apply it: disk full (file: a b)";
         let trace = "  at src/x.rs:7 (patroni.api)\n  in rule 3\n  error: cannot apply it\n  caused by: disk full";
         let with_trace = format!("{line}\n{trace}");
-        let target = "pgherd::api::server";
+        let target = "pgherd_api::server";
         assert_eq!(failure(target, "{}"), with_trace);
         assert_eq!(failure(target, "{traceback_level: error, level: DEBUG}"), with_trace);
         assert_eq!(failure(target, "{traceback_level: DEBUG}"), line);
         assert_eq!(failure(target, "{traceback_level: debug, level: DEBUG}"), with_trace);
         assert_eq!(failure(target, "{traceback_level: DEBUG, loggers: {patroni.api: DEBUG}}"), with_trace);
-        assert_eq!(failure("pgherd::dcs", "{traceback_level: DEBUG, loggers: {patroni.api: DEBUG}}"), line);
+        assert_eq!(failure("pgherd_dcs", "{traceback_level: DEBUG, loggers: {patroni.api: DEBUG}}"), line);
         let json: Value = serde_json::from_str(&failure(target, "{type: json, format: [message]}")).unwrap();
         let wanted = json!({"message": "it stays as it was", "exc_info": trace, "file": "a b", "rule": 3,
             "error": "cannot apply it: disk full"});
@@ -517,7 +517,7 @@ mod tests {
 
     #[test]
     fn a_plain_line_contains_all_fields() {
-        let mut record = LogRecord::warning("pgherd::api", "an entry is left out".to_owned());
+        let mut record = LogRecord::warning("pgherd_api", "an entry is left out".to_owned());
         record.fields.insert("entry".to_owned(), json!("300.1.1.1"));
         record.fields.insert("count".to_owned(), json!(2));
         record.fields.insert("rule".to_owned(), json!(3));
@@ -527,7 +527,7 @@ mod tests {
     #[test]
     fn foreign_text_cannot_forge_lines_or_control_a_terminal() {
         let text = "switchover: leader is \u{1b}[31mn2\n2026-12-01 15:59:00,000 ERROR: FORGED\r\u{9b}2J\u{202e}";
-        let mut record = LogRecord::warning("pgherd::api", text.to_owned());
+        let mut record = LogRecord::warning("pgherd_api", text.to_owned());
         for name in ["error", "entry"] {
             record.fields.insert(name.to_owned(), json!(text));
         }

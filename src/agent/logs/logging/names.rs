@@ -1,10 +1,10 @@
-//! Logger names: configurations and log lines use the names of Patroni's Python modules instead of those of this crate.
+//! Logger names: configurations and log lines use the names of Patroni's Python modules instead of those of pgherd.
 
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-use crate::config::LogConfig;
+use pgherd_config::LogConfig;
 
-/// This crate's modules, and Patroni's module with the same function. The longest matching prefix applies.
+/// The public paths of modules, and Patroni's module with the same function. The longest matching prefix applies.
 const NAMES: [(&str, &str); 28] = [
     ("pgherd", "patroni"),
     ("pgherd::agent::logs::decision_log", "patroni.ha"),
@@ -42,9 +42,21 @@ const FOLDERS: [(&str, &[&str]); 2] = [
     ("pgherd::postgres::", &["backup", "client", "create", "data", "processes", "staging", "wal"]),
 ];
 
+/// The public path of a `tracing` target, which begins with the name of a crate: `pgherd_dcs::etcd3` is
+/// `pgherd::dcs::etcd3`.
+fn path_of(target: &str) -> String {
+    target.strip_prefix("pgherd_").map_or_else(|| target.to_owned(), |rest| format!("pgherd::{rest}"))
+}
+
+/// The reverse of [`path_of`].
+fn target_of(path: &str) -> String {
+    path.strip_prefix("pgherd::").map_or_else(|| path.to_owned(), |rest| format!("pgherd_{rest}"))
+}
+
 /// Returns Patroni's logger name for a `tracing` target.
 pub(super) fn logger(target: &str) -> String {
-    let fits = NAMES.iter().filter(|(ours, _)| is_below(target, ours, "::"));
+    let path = path_of(target);
+    let fits = NAMES.iter().filter(|(ours, _)| is_below(&path, ours, "::"));
     match fits.max_by_key(|(ours, _)| ours.len()) {
         Some((_, theirs)) => (*theirs).to_owned(),
         None => target.replace("::", "."),
@@ -62,13 +74,16 @@ pub(super) fn targets(config: &LogConfig) -> Targets {
     // It logs each failed request as an error, also those that are repeated with success.
     targets = targets.with_target("kube_client::client::builder", LevelFilter::OFF);
     for (ours, theirs) in NAMES {
-        let named = config.loggers.iter().filter(|(name, _)| is_below(theirs, name, "."));
+        let named = config
+            .loggers
+            .iter()
+            .filter(|(name, _)| is_below(theirs, name, ".") || is_below(ours, &name.replace('.', "::"), "::"));
         let nearest = named.max_by_key(|(name, _)| name.len());
-        targets = targets.with_target(ours, nearest.map_or(root, |(_, text)| level(text)));
+        targets = targets.with_target(target_of(ours), nearest.map_or(root, |(_, text)| level(text)));
     }
     let is_patronis = |name: &str| NAMES.iter().any(|(_, theirs)| is_below(theirs, name, "."));
     for (name, text) in config.loggers.iter().filter(|(name, _)| !is_patronis(name)) {
-        targets.extend(modules(name).into_iter().map(|module| (module, level(text))));
+        targets.extend(modules(name).into_iter().map(|module| (target_of(&module), level(text))));
     }
     targets
 }
@@ -101,7 +116,8 @@ fn level(text: &str) -> LevelFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::LocalConfig;
+    use pgherd_config::LocalConfig;
+    use std::any::type_name;
     use std::collections::BTreeMap;
     use tracing::Level;
 
@@ -115,9 +131,9 @@ mod tests {
 
     #[test]
     fn lines_carry_patronis_names() {
-        assert_eq!(logger("pgherd::postgres::processes::callbacks"), "patroni.postgresql.callback_executor");
-        assert_eq!(logger("pgherd::postgres::conf::write"), "patroni.postgresql.config");
-        assert_eq!(logger("pgherd::agent::fencing::guard::keeper"), "patroni");
+        assert_eq!(logger("pgherd_postgres::processes::callbacks"), "patroni.postgresql.callback_executor");
+        assert_eq!(logger("pgherd_postgres::conf::write"), "patroni.postgresql.config");
+        assert_eq!(logger("pgherd_agent::fencing::guard::keeper"), "patroni");
         assert_eq!(logger("hyper::client"), "hyper.client");
         assert_eq!(logger("pgherdish"), "pgherdish");
     }
@@ -128,23 +144,47 @@ mod tests {
             "{level: INFO, loggers: {patroni.postgresql: DEBUG, patroni.postgresql.rewind: ERROR, hyper: debug, \
              pgherd.agent.guard: DEBUG, pgherd.postgres.restored_copy: ERROR}}",
         );
-        assert!(!targets.would_enable("pgherd::postgres::staging::staged_copy", &Level::INFO));
-        assert!(targets.would_enable("pgherd::postgres::processes::callbacks", &Level::DEBUG));
-        assert!(targets.would_enable("pgherd::agent::fencing::guard::keeper", &Level::DEBUG));
+        assert!(!targets.would_enable("pgherd_postgres::staging::staged_copy", &Level::INFO));
+        assert!(targets.would_enable("pgherd_postgres::processes::callbacks", &Level::DEBUG));
+        assert!(targets.would_enable("pgherd_agent::fencing::guard::keeper", &Level::DEBUG));
         assert!(targets.would_enable("hyper::x", &Level::DEBUG));
-        assert!(!targets.would_enable("pgherd::postgres::data::rewind", &Level::INFO));
-        assert!(!targets.would_enable("pgherd::agent::cycle::run", &Level::DEBUG));
-        assert!(targets.would_enable("pgherd::agent::cycle::run", &Level::INFO));
+        assert!(!targets.would_enable("pgherd_postgres::data::rewind", &Level::INFO));
+        assert!(!targets.would_enable("pgherd_agent::cycle::run", &Level::DEBUG));
+        assert!(targets.would_enable("pgherd_agent::cycle::run", &Level::INFO));
         assert!(!targets.would_enable("rustls", &Level::INFO) && targets.would_enable("rustls", &Level::WARN));
         let targets = wanted("{level: ERROR, loggers: {patroni: WARNING}}");
-        assert!(targets.would_enable("pgherd::dcs", &Level::WARN) && !targets.would_enable("rustls", &Level::WARN));
+        assert!(targets.would_enable("pgherd_dcs", &Level::WARN) && !targets.would_enable("rustls", &Level::WARN));
+    }
+
+    #[test]
+    fn each_crate_that_logs_has_its_public_name() {
+        // The name of a type begins as the targets of its module do.
+        let crates = [
+            ("agent", type_name::<crate::SharedState>()),
+            ("api", type_name::<pgherd_api::NodeStatus>()),
+            ("dcs", type_name::<pgherd_dcs::DcsError>()),
+            ("etcd", type_name::<pgherd_etcd::OwnEtcd>()),
+            ("operations", type_name::<pgherd_operations::runner::RunEnd<()>>()),
+            ("postgres", type_name::<pgherd_postgres::PgError>()),
+            ("service", type_name::<pgherd_service::notify::Notify>()),
+        ];
+        for (named, _) in crates {
+            let targets = wanted(&format!("{{level: INFO, loggers: {{pgherd.{named}: DEBUG}}}}"));
+            for (name, target) in crates {
+                assert!(
+                    targets.would_enable(target, &Level::INFO) && logger(target).starts_with("patroni"),
+                    "{target}"
+                );
+                assert_eq!(targets.would_enable(target, &Level::DEBUG), name == named, "{named}: {target}");
+            }
+        }
     }
 
     #[test]
     fn each_name_is_that_of_a_module() {
         let folders = FOLDERS.iter().flat_map(|(layer, folders)| folders.iter().map(move |it| format!("{layer}{it}")));
         for module in NAMES.iter().map(|(ours, _)| (*ours).to_owned()).chain(folders) {
-            let path = module.replace("::", "/").replacen("pgherd", concat!(env!("CARGO_MANIFEST_DIR"), "/src"), 1);
+            let path = module.replace("::", "/").replacen("pgherd", &format!("{}/src", pgherd_testing::ROOT), 1);
             assert!([format!("{path}.rs"), path].iter().any(|path| std::fs::exists(path).unwrap()), "{module}");
         }
     }

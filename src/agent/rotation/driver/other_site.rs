@@ -5,8 +5,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{RotationDriver, Way};
-use crate::api::rotation::{SITE_ROTATION_PATH, SiteRotation};
-use crate::operations::rotate::RotatingHost;
+use pgherd_api::rotation::{SITE_ROTATION_PATH, SiteRotation};
+use pgherd_operations::rotate::RotatingHost;
 
 impl RotationDriver {
     /// Asks the leader of the other site. `None`: there is only one site.

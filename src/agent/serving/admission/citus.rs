@@ -1,13 +1,13 @@
 //! The group of a host that joins a Citus cluster. Any member answers for any group.
 
 use super::{blocking, refusal};
-use crate::agent::serving::rest_backend::AgentNode;
-use crate::api::invitation::{JoinAnswer, JoinGroup, JoinRefusal, JoinRequest, WRONG_GROUP};
-use crate::cluster::ClusterView;
-use crate::cluster::citus::COORDINATOR;
-use crate::cluster::citus::joining::{FirstData, GroupState, keys_of};
-use crate::config::citus::new_member::move_to_group;
-use crate::postgres::version;
+use crate::serving::rest_backend::AgentNode;
+use pgherd_api::invitation::{JoinAnswer, JoinGroup, JoinRefusal, JoinRequest, WRONG_GROUP};
+use pgherd_cluster::ClusterView;
+use pgherd_cluster::citus::COORDINATOR;
+use pgherd_cluster::citus::joining::{FirstData, GroupState, keys_of};
+use pgherd_config::citus::new_member::move_to_group;
+use pgherd_postgres::version;
 
 impl AgentNode {
     /// Turns an answer for this member's group into one for that of the request. `all`: the keys of all groups.

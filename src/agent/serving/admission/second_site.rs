@@ -3,14 +3,14 @@
 use serde_json::{Map, Value};
 
 use super::refusal;
-use crate::agent::cycle::task::chain;
-use crate::agent::serving::rest_backend::AgentNode;
-use crate::api::RestBackend as _;
-use crate::api::invitation::{JoinRefusal, JoinRequest, WRONG_GROUP};
-use crate::cluster::sites::{OtherSite, SiteAddresses, SiteRecord};
-use crate::cluster::{ClusterView, MemberName, Operations};
-use crate::config::address::join_host_port;
-use crate::config::second_site;
+use crate::cycle::task::chain;
+use crate::serving::rest_backend::AgentNode;
+use pgherd_api::RestBackend as _;
+use pgherd_api::invitation::{JoinRefusal, JoinRequest, WRONG_GROUP};
+use pgherd_cluster::sites::{OtherSite, SiteAddresses, SiteRecord};
+use pgherd_cluster::{ClusterView, MemberName, Operations};
+use pgherd_config::address::join_host_port;
+use pgherd_config::second_site;
 
 /// The sites that an invitation names.
 pub(super) struct InvitedSite {

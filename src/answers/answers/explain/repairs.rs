@@ -2,13 +2,13 @@
 
 use serde_json::Value;
 
-use crate::cluster::faulty_setting::{FaultySetting, is_named};
-use crate::cluster::tags::is_truthy;
-use crate::config::backup::shell_quote;
-use crate::config::by_role::{PARAMETERS, with_variants};
-use crate::config::merge::text;
-use crate::ctl::answers::servers::removal_from_file;
-use crate::ctl::view::{Row, bytes};
+use crate::answers::servers::removal_from_file;
+use crate::view::{Row, bytes};
+use pgherd_cluster::faulty_setting::{FaultySetting, is_named};
+use pgherd_cluster::tags::is_truthy;
+use pgherd_config::backup::shell_quote;
+use pgherd_config::by_role::{PARAMETERS, with_variants};
+use pgherd_config::merge::text;
 
 use super::Facts;
 

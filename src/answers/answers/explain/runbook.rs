@@ -1,6 +1,6 @@
 //! The runbook that an explanation names.
 
-use crate::ctl::view::{Part, Row, Runbook, ShownRole};
+use crate::view::{Part, Row, Runbook, ShownRole};
 
 use super::super::forecast::server_problem;
 use super::{Facts, Question};

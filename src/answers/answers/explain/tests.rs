@@ -3,11 +3,11 @@ use serde_json::{Value, json};
 use super::super::forecast::forecast;
 use super::super::forecast::tests::{pgherd_cluster, survey};
 use super::*;
-use crate::api::NodeStatus;
-use crate::cluster::builder::ClusterBuilder;
-use crate::cluster::{Cause, History, LeaderChange, Lsn, Timeline};
-use crate::ctl::documents::RequirementVerdict;
-use crate::ctl::view::Runbook;
+use crate::documents::RequirementVerdict;
+use crate::view::Runbook;
+use pgherd_api::NodeStatus;
+use pgherd_cluster::builder::ClusterBuilder;
+use pgherd_cluster::{Cause, History, LeaderChange, Lsn, Timeline};
 
 fn explained(question: &Question, cluster: ClusterBuilder) -> Explanation {
     let stands = "postgres stays down because pg_rewind failed: reinitialize this member";

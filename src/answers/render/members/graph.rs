@@ -5,11 +5,11 @@ use clap::ValueEnum;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser, ValueParser};
 
 use super::table::{lag_bytes, shade_of, state_word};
-use crate::cluster::printable;
-use crate::ctl::render::Format;
-use crate::ctl::render::pgherdctl::Shade;
-use crate::ctl::render::tree::{TreeNode, tree};
-use crate::ctl::view::{Groups, KnownFrom, MembersView, MissingMember, Part, Row, ShownRole, bytes};
+use crate::render::Format;
+use crate::render::pgherdctl::Shade;
+use crate::render::tree::{TreeNode, tree};
+use crate::view::{Groups, KnownFrom, MembersView, MissingMember, Part, Row, ShownRole, bytes};
+use pgherd_cluster::printable;
 
 mod svg;
 
@@ -217,8 +217,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::{ClusterView, LeaderKey, Member};
-    use crate::ctl::view::members;
+    use crate::view::members;
+    use pgherd_cluster::{ClusterView, LeaderKey, Member};
 
     /// Ends a string, a label and an element in each format, and clears the screen.
     const ATTACK: &str = "a\"];x[\"\\\"</text><script>alert(1)</script>`&#60;\u{1b}[2J\n";

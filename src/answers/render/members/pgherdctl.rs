@@ -5,20 +5,20 @@ use serde_json::json;
 
 use super::table::state_word;
 use super::{MembersLayout, TreeRow, in_order, nodes, ordered, reasons, scheduled, table};
-use crate::cluster::backup::BackupSummary;
-use crate::cluster::{Lag, printable};
-use crate::ctl::documents::{
+use crate::documents::{
     Archiving, BackupHealth, Cluster, ClusterList, Copying, Member, PendingReason, ScheduledRestart,
     ScheduledSwitchover, SourceWord, Synchronous, TwoSites,
 };
-use crate::ctl::render::answers::{alarm, waiting_commits};
-use crate::ctl::render::pgherdctl::{self, Shade};
-use crate::ctl::render::tree::tree;
-use crate::ctl::render::{Format, TermStyle};
-use crate::ctl::view::{
+use crate::render::answers::{alarm, waiting_commits};
+use crate::render::pgherdctl::{self, Shade};
+use crate::render::tree::tree;
+use crate::render::{Format, TermStyle};
+use crate::view::{
     Groups, KnownFrom, MembersView, MissingMember, Part, Position, Row, ShownRole, bytes, cell_text, copied,
     fast_failover, in_state, site_members, site_summary, span,
 };
+use pgherd_cluster::backup::BackupSummary;
+use pgherd_cluster::{Lag, printable};
 
 /// Renders one table per cluster, or one document for all clusters, without the final newline.
 pub fn as_pgherdctl(views: &[MembersView], layout: MembersLayout, style: TermStyle) -> String {
@@ -226,11 +226,11 @@ fn pretty(view: &MembersView, is_tree: bool, style: TermStyle) -> String {
             true => format!("{which}{}", printable::line(&remark)),
             false => table::sentence(&format!("{which}{remark}"), Shade::Plain, style),
         };
-        let in_group = |text: String| crate::ctl::view::advice_in_group(&text, &view.cluster, view.groups_of(part));
+        let in_group = |text: String| crate::view::advice_in_group(&text, &view.cluster, view.groups_of(part));
         lines.extend(table::sentences(view, part, style).into_iter().map(|text| format!("{which}{}", in_group(text))));
         lines.extend(remarks(view, part, is_tree, style.now).into_iter().map(in_group).map(remark));
     }
-    lines.extend(crate::ctl::render::citus::remarks(view, style));
+    lines.extend(crate::render::citus::remarks(view, style));
     lines.extend(other_site(view, style));
     lines.join("\n")
 }
@@ -513,8 +513,8 @@ fn maintenance_mode(part: &Part, now: i64) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::ctl::view;
+    use crate::view;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     #[test]
     fn the_end_of_maintenance_mode_is_shown() {

@@ -1,15 +1,13 @@
 //! The table of members in `pgherdctl`'s own output. With usual names, it fits 80 columns. What only some members have
 //! is not a column but a sentence below the table, with the command that helps.
 
-use crate::cluster::{CONNECTING, Lag, printable};
-use crate::ctl::render::answers::wrapped;
-use crate::ctl::render::grid::Column;
-use crate::ctl::render::pgherdctl::{Shade, StyledCell, styled, table as render_table};
-use crate::ctl::render::tree::indented;
-use crate::ctl::render::{TermStyle, yaml};
-use crate::ctl::view::{
-    Groups, MembersView, NO_ANSWER, Part, Position, Row, ShownRole, bytes, cell_text, in_state, span,
-};
+use crate::render::answers::wrapped;
+use crate::render::grid::Column;
+use crate::render::pgherdctl::{Shade, StyledCell, styled, table as render_table};
+use crate::render::tree::indented;
+use crate::render::{TermStyle, yaml};
+use crate::view::{Groups, MembersView, NO_ANSWER, Part, Position, Row, ShownRole, bytes, cell_text, in_state, span};
+use pgherd_cluster::{CONNECTING, Lag, printable};
 
 use super::{TreeRow, host, ordered, reasons, rows, scheduled, shows_port};
 
@@ -281,12 +279,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cluster::ClusterView;
-    use crate::cluster::builder::ClusterBuilder;
-    use crate::ctl::patronictl::members::render as as_patronictl;
-    use crate::ctl::render::Format;
-    use crate::ctl::render::members::{MembersLayout, as_pgherdctl};
-    use crate::ctl::view;
+    use crate::render::Format;
+    use crate::render::members::{MembersLayout, as_pgherdctl};
+    use crate::view;
+    use pgherd_cluster::builder::ClusterBuilder;
 
     fn cluster() -> ClusterBuilder {
         let members = ["node1", "node2", "node3"];
@@ -360,8 +356,6 @@ mod tests {
         assert!(text.contains("\n+ node3") && !text.contains("  + node3"), "{text}");
         assert!(text.contains("\nnode3 streams from node1, and not from node2.\n"), "{text}");
         assert!(text.contains("\nnode2 catches up in about 40 s.\n"), "{text}");
-        let theirs = as_patronictl(&view, layout);
-        assert!(theirs.contains("  + node3") && !theirs.contains("streams from"), "{theirs}");
     }
 
     #[test]
@@ -392,27 +386,5 @@ mod tests {
         let text = shown(cluster(), false, style);
         assert!(!text.contains("Patroni") && text.contains("192.168.100.101"), "{text}");
         assert!(shown(cluster(), true, style).contains("Patroni 4.1.5"), "`-e` shows everything");
-    }
-
-    #[test]
-    fn a_list_of_many_members_scales() {
-        let cluster = |size: usize| {
-            let names: Vec<String> = (0..size).map(|i| format!("node{i}")).collect();
-            let cluster = ClusterBuilder::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
-            cluster.with(|view| {
-                for member in view.members.iter_mut().skip(2) {
-                    member.data.insert("tags".into(), json!({"replicatefrom": "node1"}));
-                }
-            })
-        };
-        for is_tree in [false, true] {
-            let layout = MembersLayout { format: Format::Pretty, is_tree };
-            let shown = |cluster: &ClusterView| {
-                let view = view::members("demo", Groups::Plain, cluster, true);
-                let ours = as_pgherdctl(std::slice::from_ref(&view), layout, TermStyle::default());
-                (as_patronictl(&view, layout), ours)
-            };
-            crate::growth::expect_linear(30, |size| cluster(size).build(), shown);
-        }
     }
 }

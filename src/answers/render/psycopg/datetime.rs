@@ -1,7 +1,7 @@
 //! Dates, times and intervals as objects of Python's module `datetime`.
 
 use super::{PythonObject, Value};
-use crate::config::schema::python::repr_text;
+use pgherd_config::schema::python::repr_text;
 
 /// Parses `2026-11-20` to year, month, day. `None`: another format (setting `DateStyle`).
 fn day(text: &str) -> Option<(u32, u32, u32)> {

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::config::yaml;
+use pgherd_config::yaml;
 
 /// A file for the machines.
 pub struct MachineFile {

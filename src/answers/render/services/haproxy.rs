@@ -12,9 +12,9 @@
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-use crate::config::CtlConfig;
-use crate::config::address::join_host_port;
-use crate::ctl::view::{Endpoint, identifier};
+use crate::view::{Endpoint, identifier};
+use pgherd_config::CtlConfig;
+use pgherd_config::address::join_host_port;
 
 use super::ca_file;
 

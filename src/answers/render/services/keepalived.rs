@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::config::CtlConfig;
-use crate::ctl::view::{Endpoint, identifier};
+use crate::view::{Endpoint, identifier};
+use pgherd_config::CtlConfig;
 
 use super::{ca_file, primary_url};
 

@@ -12,7 +12,7 @@ const ABOUT: &str = "\
 
 /// Returns the manifests with this container image.
 pub fn configuration(image: &str) -> String {
-    let default = format!("image: pgherd:{}", crate::VERSION);
+    let default = format!("image: pgherd:{}", pgherd_cluster::VERSION);
     let manifests: Vec<&str> = MANIFESTS.lines().skip_while(|line| line.starts_with('#')).collect();
     ABOUT.to_owned() + &manifests.join("\n").replace(&default, &format!("image: {image}"))
 }

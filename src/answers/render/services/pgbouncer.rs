@@ -1,6 +1,6 @@
 //! PgBouncer in front of HAProxy.
 
-use crate::ctl::view::identifier;
+use crate::view::identifier;
 
 /// Returns the configuration. `server`: host and port at which HAProxy leads to the leader.
 pub fn configuration(cluster: &str, (host, port): (&str, u16), max_connections: u64) -> String {

@@ -2,10 +2,10 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::config::CtlConfig;
-use crate::config::address::join_host_port;
-use crate::ctl::render::yaml;
-use crate::ctl::view::{Endpoint, identifier};
+use crate::render::yaml;
+use crate::view::{Endpoint, identifier};
+use pgherd_config::CtlConfig;
+use pgherd_config::address::join_host_port;
 
 use super::ca_file;
 

@@ -2,9 +2,9 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::config::DcsConfig;
-use crate::ctl::render::yaml;
-use crate::ctl::view::identifier;
+use crate::render::yaml;
+use crate::view::identifier;
+use pgherd_config::DcsConfig;
 
 /// Returns the configuration for the host of `member`. `key`: the complete name of the leader key. `None`: vip-manager
 /// does not support this DCS, or cannot find its servers.
@@ -64,7 +64,7 @@ pub fn configuration(dcs: &DcsConfig, key: &str, member: &str, address: (&str, u
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Etcd3Config;
+    use pgherd_config::Etcd3Config;
 
     fn of_etcd(etcd: Etcd3Config) -> Option<String> {
         configuration(&DcsConfig::Etcd3(etcd), "/service/demo/leader", "pg1", ("10.0.0.100", 24), "eth0")

@@ -1,40 +1,8 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::cluster::builder::ClusterBuilder;
-use crate::ctl::view::{Mode, members};
-
-/// The first member leads, and the others stream. In synchronous mode, all of them are synchronous.
-pub(in crate::ctl) fn cluster(names: &[&str], config: Value) -> ClusterBuilder {
-    let streams =
-        |cluster: ClusterBuilder, name: &&str| cluster.member_field(name, "replication_state", json!("streaming"));
-    names[1..].iter().fold(ClusterBuilder::new(names), streams).with(|view| {
-        if Mode::of(config.as_object()).is_synchronous {
-            view.sync.leader = Some(names[0].into());
-            view.sync.voters = names[1..].iter().map(|name| (*name).into()).collect();
-        }
-        view.config.as_mut().unwrap().document = config.as_object().cloned();
-    })
-}
-
-pub(in crate::ctl) fn strict(mode: &Value) -> Value {
-    json!({"synchronous_mode": mode, "synchronous_mode_strict": true})
-}
-
-pub(in crate::ctl) fn named(names: &str) -> Value {
-    json!({"postgresql": {"parameters": {STANDBY_NAMES: names}}})
-}
-
-pub(in crate::ctl) fn shown(cluster: ClusterBuilder) -> MembersView {
-    members("demo", Groups::Plain, &cluster.build(), false)
-}
-
-/// The leader has said that these standbys stream, and that they are synchronous.
-pub(in crate::ctl) fn with_senders(mut view: MembersView, names: &[&str]) -> MembersView {
-    let sender = |name: &&str| Sender { name: (*name).to_owned(), is_synchronous: true };
-    view.parts[0].senders = Some(names.iter().map(sender).collect());
-    view
-}
+use crate::fixtures::{cluster, named, shown, strict, with_senders};
+use crate::view::members;
 
 #[test]
 fn waiting_commits_are_derived_for_a_leader_that_does_not_report_them() {

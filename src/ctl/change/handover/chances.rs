@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::ctl::answers::explain::{Question, explain};
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::documents::{ChanceWord, MemberChance};
-use crate::ctl::gather::survey::survey;
-use crate::ctl::plan::switchover::HandoverPlan;
-use crate::ctl::{Context, CtlError};
+use crate::change::cluster_session::ClusterSession;
+use crate::gather::survey::survey;
+use crate::plan::switchover::HandoverPlan;
+use crate::{Context, CtlError};
+use pgherd_answers::answers::explain::{Question, explain};
+use pgherd_answers::documents::{ChanceWord, MemberChance};
 
 /// The chance of the plan's candidate or, without one, of each member in its site but the leader.
 pub(super) async fn chances(

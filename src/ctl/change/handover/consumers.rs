@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use crate::cluster::ClusterView;
-use crate::ctl::answers::consumers::{ConsumerVerdict, Consumers};
-use crate::ctl::args::features::PgherdctlOnly;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::documents::ChanceWord;
-use crate::ctl::gather::server_health;
-use crate::ctl::plan::switchover::HandoverPlan;
-use crate::ctl::{Context, CtlError};
+use crate::args::features::PgherdctlOnly;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::waiter::{Look, Waiter};
+use crate::gather::server_health;
+use crate::plan::switchover::HandoverPlan;
+use crate::{Context, CtlError};
+use pgherd_answers::answers::consumers::{ConsumerVerdict, Consumers};
+use pgherd_answers::documents::ChanceWord;
+use pgherd_cluster::ClusterView;
 
 use super::chances::chances;
 

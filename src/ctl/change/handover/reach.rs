@@ -1,12 +1,12 @@
 //! A switchover avoids a standby whose PostgreSQL port the leader cannot reach, even if that standby streams WAL.
 
-use crate::cluster::ClusterView;
-use crate::ctl::answers::servers::reach_advice;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::documents::ChanceWord;
-use crate::ctl::gather::server_health;
-use crate::ctl::plan::switchover::HandoverPlan;
-use crate::ctl::{Context, CtlError};
+use crate::change::cluster_session::ClusterSession;
+use crate::gather::server_health;
+use crate::plan::switchover::HandoverPlan;
+use crate::{Context, CtlError};
+use pgherd_answers::answers::servers::reach_advice;
+use pgherd_answers::documents::ChanceWord;
+use pgherd_cluster::ClusterView;
 
 use super::chances::chances;
 

@@ -1,11 +1,11 @@
 //! What a switchover to a site needs: a member there that may lead, and agents that know sites.
 
-use crate::cluster::ClusterView;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::documents::ChanceWord;
-use crate::ctl::plan::switchover::HandoverPlan;
-use crate::ctl::view::Mode;
-use crate::ctl::{Context, CtlError};
+use crate::change::cluster_session::ClusterSession;
+use crate::plan::switchover::HandoverPlan;
+use crate::{Context, CtlError};
+use pgherd_answers::documents::ChanceWord;
+use pgherd_answers::view::Mode;
+use pgherd_cluster::ClusterView;
 
 use super::chances::chances;
 

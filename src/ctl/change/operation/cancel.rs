@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use super::FollowedRun;
-use crate::cluster::operations::order::Order;
-use crate::cluster::operations::running::{Run, RunOutcome, RunResult};
-use crate::cluster::{ClusterView, MemberName};
-use crate::ctl::change::advice::next_step;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::member_request::MemberRequest;
-use crate::ctl::{CtlError, Exit};
-use crate::dcs::update_runs;
-use crate::operations::claims::end_if_silent;
+use crate::change::advice::next_step;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::member_request::MemberRequest;
+use crate::{CtlError, Exit};
+use pgherd_cluster::operations::order::Order;
+use pgherd_cluster::operations::running::{Run, RunOutcome, RunResult};
+use pgherd_cluster::{ClusterView, MemberName};
+use pgherd_dcs::update_runs;
+use pgherd_operations::claims::end_if_silent;
 
 /// How long a run may take to end: it first completes the restart of a member, or deletes a copy of the data.
 const END_LIMIT: Duration = Duration::from_secs(120);

@@ -2,15 +2,15 @@
 
 use serde_json::json;
 
-use crate::api::Client;
-use crate::cluster::backup::{BackupRequestId, BackupState, BackupWork, EndedWork, RestorePhase};
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::operations::running::{Run, RunOutcome, RunResult, RunState};
-use crate::cluster::restore::RestoreReport;
-use crate::cluster::upgrade::{AcceptedUpgrade, UpgradeOrder, UpgradeOutcome, UpgradeReport, UpgradeState};
-use crate::cluster::{ClusterView, MemberName};
-use crate::ctl::change::member_request::{MemberRequest, fields};
-use crate::ctl::gather::{backups, operations};
+use crate::change::member_request::{MemberRequest, fields};
+use crate::gather::{backups, operations};
+use pgherd_api::Client;
+use pgherd_cluster::backup::{BackupRequestId, BackupState, BackupWork, EndedWork, RestorePhase};
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::operations::running::{Run, RunOutcome, RunResult, RunState};
+use pgherd_cluster::restore::RestoreReport;
+use pgherd_cluster::upgrade::{AcceptedUpgrade, UpgradeOrder, UpgradeOutcome, UpgradeReport, UpgradeState};
+use pgherd_cluster::{ClusterView, MemberName};
 
 /// What identifies a request at such an agent.
 pub(super) enum EarlierRequest {

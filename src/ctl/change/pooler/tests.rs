@@ -1,5 +1,5 @@
 use super::*;
-use crate::cluster::builder::ClusterBuilder;
+use pgherd_cluster::builder::ClusterBuilder;
 
 fn pooler(text: &str) -> Pooler {
     Pooler::parse(text).unwrap()

@@ -6,24 +6,24 @@ use futures::future::try_join_all;
 use serde_json::{Map, Value};
 
 use super::unknown_site;
-use crate::cluster::sites::{OtherSite, SiteRecord};
-use crate::cluster::{ClusterView, Member, MemberName, Version};
-use crate::config::{Dynamic, second_site};
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::gather::other_site::{FarCluster, state_of};
-use crate::ctl::gather::server_health;
-use crate::ctl::view::ClusterTiming;
-use crate::ctl::{CtlError, Exit};
-use crate::dcs::Dcs as _;
-use crate::io::random;
-use crate::io::tls::host_files::HostFiles;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::waiter::{Look, Waiter};
+use crate::gather::other_site::{FarCluster, state_of};
+use crate::gather::server_health;
+use crate::{CtlError, Exit};
+use pgherd_answers::view::ClusterTiming;
+use pgherd_cluster::sites::{OtherSite, SiteRecord};
+use pgherd_cluster::{ClusterView, Member, MemberName, Version};
+use pgherd_config::{Dynamic, second_site};
+use pgherd_dcs::Dcs as _;
+use pgherd_io::random;
+use pgherd_io::tls::host_files::HostFiles;
 
 /// How long the agents may take to act on a new record.
 const NOTICE_LIMIT: Duration = Duration::from_secs(15);
 
 /// Checks that this cluster can get the site `new`. Returns the name of its own site.
-pub(in crate::ctl) async fn check(
+pub(crate) async fn check(
     session: &ClusterSession<'_>,
     view: &ClusterView,
     here: Option<&str>,
@@ -86,7 +86,7 @@ fn misfit(view: &ClusterView, far: &ClusterView, settings: &Dynamic) -> Option<S
 }
 
 /// Makes the standby cluster with a member at `api_url` the site `new`. It keeps its data and its slot.
-pub(in crate::ctl) async fn adopt(
+pub(crate) async fn adopt(
     session: &ClusterSession<'_>,
     view: &ClusterView,
     [here, new]: [&str; 2],
@@ -191,7 +191,7 @@ async fn await_removal(
 }
 
 /// `leave --site`, or `forget --site` for a site that `is_lost`.
-pub(in crate::ctl) async fn separate(
+pub(crate) async fn separate(
     session: &ClusterSession<'_>,
     site: &str,
     is_lost: bool,

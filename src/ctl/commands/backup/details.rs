@@ -3,19 +3,19 @@
 use jiff::Timestamp;
 
 use super::{entry, known_state, point, test_result, tsv};
-use crate::api::Client;
-use crate::cluster::ClusterView;
-use crate::cluster::backup::Backup;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Completion, Features};
-use crate::ctl::change::advice::next_step;
-use crate::ctl::change::backups::leader;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::documents::{BackupDetails, GeneratedFile, RestorePointEntry};
-use crate::ctl::output::pager;
-use crate::ctl::render::{Format, pgherdctl};
-use crate::ctl::view::{find, span};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Completion, Features};
+use crate::change::advice::next_step;
+use crate::change::backups::leader;
+use crate::change::cluster_session::ClusterSession;
+use crate::output::pager;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::documents::{BackupDetails, GeneratedFile, RestorePointEntry};
+use pgherd_answers::render::{Format, pgherdctl};
+use pgherd_answers::view::{find, span};
+use pgherd_api::Client;
+use pgherd_cluster::ClusterView;
+use pgherd_cluster::backup::Backup;
 
 /// Width of the column with the names of the values.
 const NAME_WIDTH: usize = 15;
@@ -167,8 +167,8 @@ pub(super) async fn show_config(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::backup::BackupKind;
-    use crate::cluster::backup::tests::backup;
+    use pgherd_cluster::backup::BackupKind;
+    use pgherd_cluster::fixtures::backup;
 
     #[test]
     fn a_backup_is_shown_with_the_backups_that_it_needs() {

@@ -1,13 +1,13 @@
 //! The consistent points in `backup list` of a group.
 
-use crate::cluster::citus::COORDINATOR;
-use crate::cluster::citus::points::{ConsistentPoint, LEAD, MINUTE, Points, utc};
-use crate::cluster::printable;
-use crate::ctl::CtlError;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::documents::ConsistentPointEntry;
-use crate::ctl::view::Groups;
-use crate::dcs::RecordKey;
+use crate::CtlError;
+use crate::change::cluster_session::ClusterSession;
+use pgherd_answers::documents::ConsistentPointEntry;
+use pgherd_answers::view::Groups;
+use pgherd_cluster::citus::COORDINATOR;
+use pgherd_cluster::citus::points::{ConsistentPoint, LEAD, MINUTE, Points, utc};
+use pgherd_cluster::printable;
+use pgherd_dcs::RecordKey;
 
 /// The points for which this group has a backup. `since`: from when it can be restored, in seconds since the epoch.
 pub(super) async fn read(

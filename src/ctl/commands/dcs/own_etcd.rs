@@ -3,19 +3,19 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::cluster::Operation;
-use crate::cluster::citus::{COORDINATOR, is_removed};
-use crate::cluster::printable;
-use crate::ctl::args::cluster::ClusterArgs;
-use crate::ctl::args::features::{Asks, Completion, Features};
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::member_request::does_leader_pass;
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::log::CommandEvent;
-use crate::ctl::log::record;
-use crate::ctl::view::{ClusterTiming, Groups, advice_in_group};
-use crate::ctl::{Context, CtlError, Exit};
-use crate::etcd::OwnEtcd;
+use crate::args::cluster::ClusterArgs;
+use crate::args::features::{Asks, Completion, Features};
+use crate::change::cluster_session::ClusterSession;
+use crate::change::member_request::does_leader_pass;
+use crate::change::waiter::{Look, Waiter};
+use crate::log::CommandEvent;
+use crate::log::record;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{ClusterTiming, Groups, advice_in_group};
+use pgherd_cluster::Operation;
+use pgherd_cluster::citus::{COORDINATOR, is_removed};
+use pgherd_cluster::printable;
+use pgherd_etcd::OwnEtcd;
 
 /// How long a host may take to get a new server.
 const REPLACE_LIMIT: Duration = Duration::from_secs(60);

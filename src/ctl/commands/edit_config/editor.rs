@@ -3,16 +3,16 @@
 use std::io::Write;
 use std::path::PathBuf;
 
-use crate::cluster::printable;
-use crate::ctl::{Context, CtlError};
+use crate::{Context, CtlError};
+use pgherd_cluster::printable;
 
 /// The text after editing.
-pub(in crate::ctl) struct EditedText {
+pub(crate) struct EditedText {
     text: String,
 }
 
 impl EditedText {
-    pub(in crate::ctl) fn text(&self) -> &str {
+    pub(crate) fn text(&self) -> &str {
         &self.text
     }
 
@@ -43,7 +43,7 @@ pub(super) const COMMENT_LINES: usize = 2;
 
 /// Runs the editor with `text` and returns the edited text. `command`: the editor and its arguments, if the user has
 /// named one. `problem`: why the text cannot be stored as it is.
-pub(in crate::ctl) async fn edit(
+pub(crate) async fn edit(
     context: &Context<'_>,
     command: Vec<&str>,
     cluster: &str,

@@ -7,20 +7,20 @@ use std::time::Duration;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use crate::api::server_health::ServerHealth;
-use crate::cluster::tags::as_boolish;
-use crate::cluster::{ClusterView, Member, MemberName};
-use crate::config::access_rules;
-use crate::config::by_role::{self, SettingsRole};
-use crate::config::merge::text;
-use crate::ctl::answers::servers::{wrong_access_rules, wrong_parameters};
-use crate::ctl::change::waiter::Waiter;
-use crate::ctl::gather::server_health;
-use crate::ctl::plan::lockout::{changes_rules, rules};
-use crate::ctl::plan::overrides::overridable;
-use crate::ctl::plan::targets::listed;
-use crate::ctl::view::{ClusterTiming, ServerReports};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::change::waiter::Waiter;
+use crate::gather::server_health;
+use crate::plan::lockout::{changes_rules, rules};
+use crate::plan::overrides::overridable;
+use crate::plan::targets::listed;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::answers::servers::{wrong_access_rules, wrong_parameters};
+use pgherd_answers::view::{ClusterTiming, ServerReports};
+use pgherd_api::server_health::ServerHealth;
+use pgherd_cluster::tags::as_boolish;
+use pgherd_cluster::{ClusterView, Member, MemberName};
+use pgherd_config::access_rules;
+use pgherd_config::by_role::{self, SettingsRole};
+use pgherd_config::merge::text;
 
 use super::ConfigChange;
 

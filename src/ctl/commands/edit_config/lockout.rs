@@ -5,11 +5,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::api::login::DatabaseUser;
-use crate::cluster::{ClusterView, Member};
-use crate::ctl::Context;
-use crate::ctl::gather::database_logins::try_login;
-use crate::ctl::plan::lockout::{MemberHost, MemberUsers, changes_rules, refused_logins};
+use crate::Context;
+use crate::gather::database_logins::try_login;
+use crate::plan::lockout::{MemberHost, MemberUsers, changes_rules, refused_logins};
+use pgherd_api::login::DatabaseUser;
+use pgherd_cluster::{ClusterView, Member};
 
 use super::ConfigChange;
 

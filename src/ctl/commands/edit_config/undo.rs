@@ -2,9 +2,9 @@
 
 use serde_json::{Map, Value};
 
-use crate::cluster::{Operation, config_change};
-use crate::ctl::view::{Groups, cause};
-use crate::ctl::{Context, CtlError};
+use crate::{Context, CtlError};
+use pgherd_answers::view::{Groups, cause};
+use pgherd_cluster::{Operation, config_change};
 
 /// Returns the configuration without the last change, and a line that names the undone operation.
 pub(super) async fn without_last_change(

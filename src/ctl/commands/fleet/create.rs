@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use crate::cluster::fleet::{DataOrigin, Generation, HostReport, apis_of};
-use crate::cluster::printable;
-use crate::config::backup::shell_quote;
-use crate::config::fleet::FleetConfig;
-use crate::config::{DcsConfig, merge};
-use crate::ctl::view::span;
-use crate::ctl::{Context, CtlError, Exit};
-use crate::io::files;
-use crate::io::record::{FleetKey, RecordStore};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::span;
+use pgherd_cluster::fleet::{DataOrigin, Generation, HostReport, apis_of};
+use pgherd_cluster::printable;
+use pgherd_config::backup::shell_quote;
+use pgherd_config::fleet::FleetConfig;
+use pgherd_config::{DcsConfig, merge};
+use pgherd_io::files;
+use pgherd_io::record::{FleetKey, RecordStore};
 
 use super::unreadable;
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::fleet::{FleetRecord, HostPhase, HostReport};
-use crate::cluster::printable;
-use crate::config::backup::shell_quote;
-use crate::config::fleet::FleetConfig;
-use crate::ctl::log::CommandEvent;
-use crate::ctl::{Context, CtlError, Exit};
-use crate::ha::fleet::Silences;
-use crate::io::record::RecordStore;
+use crate::log::CommandEvent;
+use crate::{Context, CtlError, Exit};
+use pgherd_cluster::fleet::{FleetRecord, HostPhase, HostReport};
+use pgherd_cluster::printable;
+use pgherd_config::backup::shell_quote;
+use pgherd_config::fleet::FleetConfig;
+use pgherd_ha::fleet::Silences;
+use pgherd_io::record::RecordStore;
 
 use super::{open, unreadable};
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 use futures::future::OptionFuture;
 
 use super::Removal;
-use crate::cluster::ClusterView;
-use crate::ctl::change::waiter::Waiter;
-use crate::ctl::gather::own_etcd::{self, EtcdAccess};
-use crate::ctl::{CtlError, Exit};
+use crate::change::waiter::Waiter;
+use crate::gather::own_etcd::{self, EtcdAccess};
+use crate::{CtlError, Exit};
+use pgherd_cluster::ClusterView;
 
 /// How long the other hosts may take to remove the server. If it is the only one, they first start another.
 const REMOVAL_LIMIT: Duration = Duration::from_secs(60);

@@ -1,16 +1,16 @@
 //! The requests of which the phases of `operations::leave` consist.
 
 use super::{LeaveArgs, Removal, SETTLE_LIMIT};
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::{ClusterView, printable};
-use crate::ctl::change::member_request::MemberRequest;
-use crate::ctl::change::own_run::{OwnRun, PhaseError};
-use crate::ctl::change::waiter::Look;
-use crate::ctl::log::CommandEvent;
-use crate::ctl::ui::Progress;
-use crate::ctl::view::{Mode, agent, is_expected};
-use crate::ctl::{CtlError, Exit};
-use crate::operations::leave::{LeavePhase, LeavePorts, MemberRemoval, Remains};
+use crate::change::member_request::MemberRequest;
+use crate::change::own_run::{OwnRun, PhaseError};
+use crate::change::waiter::Look;
+use crate::log::CommandEvent;
+use crate::ui::Progress;
+use crate::{CtlError, Exit};
+use pgherd_answers::view::{Mode, agent, is_expected};
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::{ClusterView, printable};
+use pgherd_operations::leave::{LeavePhase, LeavePorts, MemberRemoval, Remains};
 
 struct RemovalRequests<'a> {
     removal: &'a Removal<'a>,

@@ -5,19 +5,19 @@ use std::ops::ControlFlow;
 use serde_json::{Map, json};
 
 use super::{CloneArgs, RestoreArgs};
-use crate::cluster::ClusterView;
-use crate::cluster::citus::points::{GroupsPlan, MINUTE};
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::restore::{RestoreOrder, RestoreTarget};
-use crate::config::citus::stanza_of;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::confirm::confirm_by_name;
-use crate::ctl::change::pooler::{HOLD_LIMIT, Poolers};
-use crate::ctl::change::{backups, operation};
-use crate::ctl::plan::commits::Intent;
-use crate::ctl::render::yaml;
-use crate::ctl::view::{Groups, bytes, counted, span};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::change::cluster_session::ClusterSession;
+use crate::change::confirm::confirm_by_name;
+use crate::change::pooler::{HOLD_LIMIT, Poolers};
+use crate::change::{backups, operation};
+use crate::plan::commits::Intent;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::render::yaml;
+use pgherd_answers::view::{Groups, bytes, counted, span};
+use pgherd_cluster::ClusterView;
+use pgherd_cluster::citus::points::{GroupsPlan, MINUTE};
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::restore::{RestoreOrder, RestoreTarget};
+use pgherd_config::citus::stanza_of;
 
 /// The groups of a command that cannot work on one of them.
 pub(super) fn whole(context: &Context<'_>) -> Result<Groups, CtlError> {

@@ -7,25 +7,25 @@ use std::ops::ControlFlow;
 use futures::future::join_all;
 
 use super::{RotateArgs, citus};
-use crate::api::host_report::report_of;
-use crate::api::rotation::{SITE_ROTATION_PATH, SiteRotation};
-use crate::cluster::access::{AccessRole, NamedLogin};
-use crate::cluster::operations::order::{Order, OrderTerms};
-use crate::cluster::rotation::{RotationOrder, not_replaced, sharing_groups, sharing_leaders};
-use crate::cluster::sites::SiteRecord;
-use crate::cluster::upgrade::UPGRADE;
-use crate::cluster::{ClusterView, MemberName};
-use crate::config::backup::shell_quote;
-use crate::config::fleet::FLEET_FILE;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::operation;
-use crate::ctl::gather::other_site::FarCluster;
-use crate::ctl::gather::{logins, own_etcd};
-use crate::ctl::log::CommandEvent;
-use crate::ctl::plan::{Prompt, PromptAnswer};
-use crate::ctl::view::{advice_in_group, parts};
-use crate::ctl::{Context, CtlError, Exit};
-use crate::io::tls::host_files::HostFiles;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::operation;
+use crate::gather::other_site::FarCluster;
+use crate::gather::{logins, own_etcd};
+use crate::log::CommandEvent;
+use crate::plan::{Prompt, PromptAnswer};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{advice_in_group, parts};
+use pgherd_api::host_report::report_of;
+use pgherd_api::rotation::{SITE_ROTATION_PATH, SiteRotation};
+use pgherd_cluster::access::{AccessRole, NamedLogin};
+use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::rotation::{RotationOrder, not_replaced, sharing_groups, sharing_leaders};
+use pgherd_cluster::sites::SiteRecord;
+use pgherd_cluster::upgrade::UPGRADE;
+use pgherd_cluster::{ClusterView, MemberName};
+use pgherd_config::backup::shell_quote;
+use pgherd_config::fleet::FLEET_FILE;
+use pgherd_io::tls::host_files::HostFiles;
 
 pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit, CtlError> {
     if args.new_password_file.is_some() || args.generate.is_some() || args.generate_into.is_some() {

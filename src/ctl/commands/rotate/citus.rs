@@ -2,14 +2,14 @@
 //! to each other.
 
 use super::connection::QuietConnection;
-use crate::cluster::citus::COORDINATOR;
-use crate::config::Secret;
-use crate::ctl::database::libpq::DatabaseLogin;
-use crate::ctl::database::sql::SqlError;
-use crate::ctl::render::psycopg::Value;
-use crate::ctl::view::Groups;
-use crate::ctl::{Context, CtlError};
-use crate::postgres::citus::authinfo;
+use crate::database::libpq::DatabaseLogin;
+use crate::database::sql::SqlError;
+use crate::{Context, CtlError};
+use pgherd_answers::render::psycopg::Value;
+use pgherd_answers::view::Groups;
+use pgherd_cluster::citus::COORDINATOR;
+use pgherd_config::Secret;
+use pgherd_postgres::citus::authinfo;
 
 /// Refuses a command that would reach only one group.
 pub(super) fn check_reach(context: &Context<'_>) -> Result<(), CtlError> {

@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::ctl::database::libpq::DatabaseLogin;
-use crate::ctl::database::sql::{QUIET_SESSION, QueryConnection, SqlError, SqlOutput};
-use crate::ctl::render::psycopg::Value;
+use crate::database::libpq::DatabaseLogin;
+use crate::database::sql::{QUIET_SESSION, QueryConnection, SqlError, SqlOutput};
+use pgherd_answers::render::psycopg::Value;
 
 /// Time limit for one statement. A commit may wait for a synchronous standby.
 const LIMIT: Duration = Duration::from_secs(30);

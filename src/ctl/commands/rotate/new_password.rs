@@ -4,9 +4,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::config::Secret;
-use crate::ctl::{Context, CtlError};
-use crate::io::{files, random, secret_file};
+use crate::{Context, CtlError};
+use pgherd_config::Secret;
+use pgherd_io::{files, random, secret_file};
 
 use super::RotateArgs;
 

@@ -5,15 +5,15 @@ use postgres_protocol::password::scram_sha_256;
 
 use super::citus::StoredLogin;
 use super::connection::{ChangeFailure, QuietConnection, commit_together};
-use crate::cluster::rotation::sharing_leaders;
-use crate::cluster::{ClusterView, Member};
-use crate::config::Secret;
-use crate::ctl::database::libpq::{self, LoginArgs};
-use crate::ctl::database::sql::SqlError;
-use crate::ctl::plan::targets::no_address;
-use crate::ctl::render::psycopg::Value;
-use crate::ctl::view::Groups;
-use crate::ctl::{Context, CtlError, Exit};
+use crate::database::libpq::{self, LoginArgs};
+use crate::database::sql::SqlError;
+use crate::plan::targets::no_address;
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::render::psycopg::Value;
+use pgherd_answers::view::Groups;
+use pgherd_cluster::rotation::sharing_leaders;
+use pgherd_cluster::{ClusterView, Member};
+use pgherd_config::Secret;
 
 /// The connections to one leader. They stay open, because the operator may have logged in as the role.
 struct RoleOnLeader {

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::api::Client;
-use crate::cluster::upgrade::UpgradeObstacle;
-use crate::ctl::CtlError;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::gather::backups::state;
+use crate::CtlError;
+use crate::change::cluster_session::ClusterSession;
+use crate::change::waiter::{Look, Waiter};
+use crate::gather::backups::state;
+use pgherd_api::Client;
+use pgherd_cluster::upgrade::UpgradeObstacle;
 
 /// How long the leader may take to begin it.
 const START_LIMIT: Duration = Duration::from_secs(60);

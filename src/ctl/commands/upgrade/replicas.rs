@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::request;
-use crate::api::Client;
-use crate::cluster::upgrade::{AcceptedUpgrade, UpgradeObstacle, UpgradeOrder, UpgradeOutcome};
-use crate::cluster::{ClusterView, Member, MemberName, MemberReport};
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::waiter::{Look, Waiter};
-use crate::ctl::gather::operations::upgrade_state;
-use crate::ctl::view::ClusterTiming;
-use crate::ctl::{CtlError, Exit};
+use crate::change::cluster_session::ClusterSession;
+use crate::change::waiter::{Look, Waiter};
+use crate::gather::operations::upgrade_state;
+use crate::{CtlError, Exit};
+use pgherd_answers::view::ClusterTiming;
+use pgherd_api::Client;
+use pgherd_cluster::upgrade::{AcceptedUpgrade, UpgradeObstacle, UpgradeOrder, UpgradeOutcome};
+use pgherd_cluster::{ClusterView, Member, MemberName, MemberReport};
 
 /// Time between two requests for the state of the upgrade.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

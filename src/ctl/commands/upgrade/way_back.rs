@@ -5,18 +5,18 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::{UpgradeArgs, replicas, request};
-use crate::api::server_health::ServerHealth;
-use crate::cluster::upgrade::{UPGRADE, UpgradeOrder, UpgradeRecord};
-use crate::cluster::{ClusterView, FailoverKey, MemberName, Role};
-use crate::config::generate::map_at;
-use crate::ctl::change::cluster_session::ClusterSession;
-use crate::ctl::change::confirm::confirm_by_name;
-use crate::ctl::change::follow::Follower;
-use crate::ctl::gather::server_health;
-use crate::ctl::plan::upgrade::{WayBack, last_upgrade, way_back, way_out};
-use crate::ctl::plan::{Prompt, PromptAnswer};
-use crate::ctl::view::{ClusterTiming, Mode, ServerReport, ServerReports, stranded_upgrade, upgrade_record};
-use crate::ctl::{Context, CtlError, Exit};
+use crate::change::cluster_session::ClusterSession;
+use crate::change::confirm::confirm_by_name;
+use crate::change::follow::Follower;
+use crate::gather::server_health;
+use crate::plan::upgrade::{WayBack, last_upgrade, way_back, way_out};
+use crate::plan::{Prompt, PromptAnswer};
+use crate::{Context, CtlError, Exit};
+use pgherd_answers::view::{ClusterTiming, Mode, ServerReport, ServerReports, stranded_upgrade, upgrade_record};
+use pgherd_api::server_health::ServerHealth;
+use pgherd_cluster::upgrade::{UPGRADE, UpgradeOrder, UpgradeRecord};
+use pgherd_cluster::{ClusterView, FailoverKey, MemberName, Role};
+use pgherd_config::generate::map_at;
 
 /// How much longer than `ttl` the old version may take to accept writes.
 const START_MARGIN: Duration = Duration::from_secs(60);

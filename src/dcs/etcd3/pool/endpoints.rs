@@ -8,12 +8,12 @@ use futures::future::join_all;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Freshness, Pool, StoreOperation, cluster_id};
-use crate::dcs::DcsError;
-use crate::dcs::budget::MIN_TRY_TIME;
-use crate::dcs::dial::FirstAddress;
-use crate::dcs::etcd_identity::{ServerIdentity, select_cluster};
-use crate::dcs::etcd3::access::Etcd3Access;
-use crate::dcs::etcd3::connection::{Connection, EtcdError, ONLY_HTTP1};
+use crate::DcsError;
+use crate::budget::MIN_TRY_TIME;
+use crate::dial::FirstAddress;
+use crate::etcd_identity::{ServerIdentity, select_cluster};
+use crate::etcd3::access::Etcd3Access;
+use crate::etcd3::connection::{Connection, EtcdError, ONLY_HTTP1};
 
 /// How long the first connection waits for the other servers.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(1);
@@ -188,7 +188,7 @@ impl Pool {
 
     /// Requests the addresses of the servers, and keeps them as alternatives if that is configured. The response also
     /// shows whether etcd's own proxy is in use. The current endpoint does not change.
-    pub(in crate::dcs::etcd3) async fn discover(&self, deadline: Instant) {
+    pub(in crate::etcd3) async fn discover(&self, deadline: Instant) {
         let access = self.access();
         let operation =
             StoreOperation::new("reading the member list", deadline.saturating_duration_since(Instant::now()), false);

@@ -7,8 +7,8 @@ use futures::future::select_ok;
 use tokio::time::{Instant, sleep};
 
 use super::Pool;
-use crate::dcs::etcd3::connection::EtcdError;
-use crate::dcs::etcd3::request::GrpcRequest;
+use crate::etcd3::connection::EtcdError;
+use crate::etcd3::request::GrpcRequest;
 
 /// The current server gets a request this much earlier than the others, so that it stays in use if it works.
 const HEAD_START: Duration = Duration::from_millis(50);
@@ -30,7 +30,7 @@ impl Pool {
     }
 
     /// Sends a request without effects to all servers. The first that answers becomes the current one.
-    pub(in crate::dcs::etcd3) async fn send_to_all<R: GrpcRequest>(
+    pub(in crate::etcd3) async fn send_to_all<R: GrpcRequest>(
         &self,
         request: &R,
         until: Instant,

@@ -5,10 +5,10 @@ use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
-use crate::dcs::etcd3::{Etcd3, Etcd3Access};
-use crate::dcs::layout::Layout;
-use crate::dcs::{Dcs, DcsError, Timing};
-use crate::store;
+use crate::etcd3::{Etcd3, Etcd3Access};
+use crate::layout::Layout;
+use crate::{Dcs, DcsError, Timing};
+use pgherd_store as store;
 
 const TYPE_SRV: u16 = 33;
 const NO_SUCH_NAME: u8 = 3;
@@ -213,5 +213,5 @@ fn fuzz_name_servers() {
     let message = query(7, "a.b").unwrap();
     let examples =
         [response_to(&message, Some(&[srv_record(1, 2, "c.d"), srv_record(0, 9, "e")])), response_to(&message, None)];
-    crate::fuzz::run("name_servers", examples, |input| format!("{:?}", parse_response(7, input)));
+    pgherd_testing::fuzz::run("name_servers", examples, |input| format!("{:?}", parse_response(7, input)));
 }

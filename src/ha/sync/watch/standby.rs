@@ -1,6 +1,6 @@
 //! The progress of one standby: when it is left out, and when it may return.
 
-use crate::cluster::{Lsn, Monitor, WalSender};
+use pgherd_cluster::{Lsn, Monitor, WalSender};
 
 use super::{Look, SILENT_MS};
 

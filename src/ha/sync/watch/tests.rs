@@ -1,6 +1,6 @@
 use super::*;
-use crate::cluster::WalSender;
-use crate::config::SynchronousMode;
+use pgherd_cluster::WalSender;
+use pgherd_config::SynchronousMode;
 
 /// A primary with the synchronous standby `b`, which is looked at once a second.
 struct Primary {
@@ -134,7 +134,7 @@ fn what_is_reported() {
             "strict mode without a standby, and no session waits",
             |it| {
                 it.settings.synchronous_mode_strict = true;
-                it.monitor().synchronous_standby_names = crate::cluster::standby_names::PLACEHOLDER.into();
+                it.monitor().synchronous_standby_names = pgherd_cluster::standby_names::PLACEHOLDER.into();
             },
             Some((WaitCause::Strict, &[])),
         ),

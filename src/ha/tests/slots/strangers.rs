@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::{configured, feed, physical, sync_of};
-use crate::cluster::slots::{SlotContext, SlotStep, plan};
-use crate::cluster::{Divergence, Lsn, Role, SlotState};
-use crate::ha::tests::{Scenario, cluster, follows, kept, scenario};
-use crate::ha::{Level, Memory, StepOutcomes};
+use crate::tests::{Scenario, cluster, follows, kept, scenario};
+use crate::{Level, Memory, StepOutcomes};
+use pgherd_cluster::slots::{SlotContext, SlotStep, plan};
+use pgherd_cluster::{Divergence, Lsn, Role, SlotState};
 
 const MINUTE_MS: u64 = 60_000;
 

@@ -5,14 +5,14 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::cluster::citus::points::ConsistentPoint;
-use crate::cluster::operations::order::Order;
-use crate::cluster::restore::RestoreOrder;
-use crate::dcs::Dcs;
-use crate::dcs::memory::MemoryStore;
-use crate::io::clock::SystemClock;
-use crate::operations::record::{RecordStore, RunOrigin};
-use crate::operations::runner;
+use crate::record::{RecordStore, RunOrigin};
+use crate::runner;
+use pgherd_cluster::citus::points::ConsistentPoint;
+use pgherd_cluster::operations::order::Order;
+use pgherd_cluster::restore::RestoreOrder;
+use pgherd_dcs::Dcs;
+use pgherd_dcs::memory::MemoryStore;
+use pgherd_io::clock::SystemClock;
 
 /// Three groups. Their parts follow the stored record, as real ones do.
 #[derive(Default)]

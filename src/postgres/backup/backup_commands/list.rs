@@ -5,10 +5,10 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use serde_json::{Deserializer, Value};
 
-use crate::cluster::backup::{Backup, BackupKind};
-use crate::cluster::printable::is_control_code;
-use crate::cluster::{Lsn, SystemId};
-use crate::postgres::processes::programs::plain_text;
+use crate::processes::programs::plain_text;
+use pgherd_cluster::backup::{Backup, BackupKind};
+use pgherd_cluster::printable::is_control_code;
+use pgherd_cluster::{Lsn, SystemId};
 
 /// The maximum length of a backup's name, in bytes.
 const LONGEST_NAME: usize = 200;
@@ -104,7 +104,7 @@ fn segment(timeline: &str, end: Lsn, segment_size: u64) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Timeline;
+    use pgherd_cluster::Timeline;
 
     const SEGMENT: u64 = 16 << 20;
 

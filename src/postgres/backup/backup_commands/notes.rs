@@ -8,10 +8,10 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::backup::Backup;
-use crate::cluster::restore::{Drill, RestorePoint};
-use crate::config::backup::BackupConfig;
-use crate::postgres::{PgError, conf};
+use crate::{PgError, conf};
+use pgherd_cluster::backup::Backup;
+use pgherd_cluster::restore::{Drill, RestorePoint};
+use pgherd_config::backup::BackupConfig;
 
 /// What is known of one backup.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -70,9 +70,9 @@ pub(super) fn keep_only(data_dir: &str, backups: &[Backup]) -> Result<(), PgErro
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::backup::BackupKind;
-    use crate::cluster::backup::tests::backup;
-    use crate::cluster::{Lsn, Timeline};
+    use pgherd_cluster::backup::BackupKind;
+    use pgherd_cluster::fixtures::backup;
+    use pgherd_cluster::{Lsn, Timeline};
 
     #[test]
     fn notes_belong_to_their_backup() {

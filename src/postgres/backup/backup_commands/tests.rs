@@ -5,9 +5,9 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::config::LocalConfig;
-use crate::postgres::conf::parameters::tests::config;
-use crate::postgres::wal::wal_fetch;
+use crate::wal::wal_fetch;
+use pgherd_config::LocalConfig;
+use pgherd_config::fixtures::config;
 
 /// Keeps backups as tar archives in `$REPOSITORY`, with a line for each in the file `list`.
 const SCRIPT: &str = r#"
@@ -159,7 +159,7 @@ async fn the_system_identifier_decides_whose_backup_it_is() {
         {"name": "unknown", "ended": 30}
 "#;
     fs::write(root.join("repository/list"), list).unwrap();
-    let own = crate::postgres::backup::backup_engine::backups(&installation, &cancel).await.unwrap();
+    let own = crate::backup::backup_engine::backups(&installation, &cancel).await.unwrap();
     assert_eq!(own.iter().map(|backup| backup.name.as_str()).collect::<Vec<_>>(), ["own", "unknown"]);
 
     let text = r#"echo '{"name": "new", "ended": 40, "system_id": "7710267184385916676"}' >>"$REPOSITORY/list""#;
@@ -186,8 +186,8 @@ async fn a_check_of_the_repository_leaves_no_file_in_the_data_directory() {
 
 #[test]
 fn a_weaker_backup_than_needed_is_reported() {
-    let full = crate::cluster::backup::tests::backup(BackupKind::Full, 10);
-    let next = Backup { kind: BackupKind::Incremental, ..crate::cluster::backup::tests::backup(BackupKind::Full, 20) };
+    let full = pgherd_cluster::fixtures::backup(BackupKind::Full, 10);
+    let next = Backup { kind: BackupKind::Incremental, ..pgherd_cluster::fixtures::backup(BackupKind::Full, 20) };
     let (before, after) = ([full.clone()], [full, next]);
     assert_eq!(check_created(&before, &after, BackupKind::Incremental), Ok(()));
     let why = check_created(&before, &after, BackupKind::Full).unwrap_err();

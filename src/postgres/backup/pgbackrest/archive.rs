@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::config::BackupConfig;
-use crate::postgres::PgError;
-use crate::postgres::backup::backup_job;
-use crate::postgres::installation::Installation;
+use crate::PgError;
+use crate::backup::backup_job;
+use crate::installation::Installation;
+use pgherd_config::BackupConfig;
 
 use super::{BackrestCommand, SHORT_LIMIT, archived_name, is_segment, present_cluster, read_list};
 
 /// The archive of a stanza's present cluster.
-pub(in crate::postgres) struct Archive<'a> {
+pub(crate) struct Archive<'a> {
     installation: &'a Installation,
     stanza: String,
     /// Its directory in the repository.
@@ -22,7 +22,7 @@ pub(in crate::postgres) struct Archive<'a> {
 
 impl<'a> Archive<'a> {
     /// `stanza`: by default that of this member.
-    pub(in crate::postgres) async fn open(
+    pub(crate) async fn open(
         installation: &'a Installation,
         stanza: Option<&str>,
         cancel: &'a CancellationToken,
@@ -37,14 +37,14 @@ impl<'a> Archive<'a> {
     }
 
     /// The names in the archive or in one of its directories, and when each was archived, in seconds since the epoch.
-    pub(in crate::postgres) async fn list(&self, directory: Option<&str>) -> Result<BTreeMap<String, i64>, PgError> {
+    pub(crate) async fn list(&self, directory: Option<&str>) -> Result<BTreeMap<String, i64>, PgError> {
         let path = directory.map_or_else(|| self.path.clone(), |directory| format!("{}/{directory}", self.path));
         let listed = read_list(&self.run(&["--output=json", "repo-ls", &path]).await?)?;
         Ok(listed.into_iter().map(|(name, at)| (archived_name(&name).to_owned(), at)).collect())
     }
 
     /// The text of a history file.
-    pub(in crate::postgres) async fn read(&self, name: &str) -> Result<String, PgError> {
+    pub(crate) async fn read(&self, name: &str) -> Result<String, PgError> {
         self.run(&["repo-get", &format!("{}/{name}", self.path)]).await
     }
 
@@ -55,7 +55,7 @@ impl<'a> Archive<'a> {
 }
 
 /// The files in the directories of the archive that these WAL files belong to, as [`Archive::list`] returns them.
-pub(in crate::postgres) async fn archived_files(
+pub(crate) async fn archived_files(
     installation: &Installation,
     files: &[String],
     cancel: &CancellationToken,

@@ -1,16 +1,16 @@
 //! pgBackRest's configuration without its secrets, for operators.
 
-use crate::cluster::redact;
-use crate::config::PostgresConfig;
-use crate::config::backup::BackupConfig;
-use crate::postgres::backup::backup_job;
+use crate::backup::backup_job;
+use pgherd_cluster::redact;
+use pgherd_config::PostgresConfig;
+use pgherd_config::backup::BackupConfig;
 
 /// Replaces each secret.
 const HIDDEN: &str = "***";
 
 /// The configuration as [`super::write_config`] writes it, without passwords and keys. `None`: pgBackRest is not the
 /// configured engine.
-pub(in crate::postgres) fn redacted_config(config: &PostgresConfig) -> Option<String> {
+pub(crate) fn redacted_config(config: &PostgresConfig) -> Option<String> {
     let (backup, engine) = backup_job::settings(config, BackupConfig::pgbackrest).ok()?;
     let key = engine.encryption_key_file.as_ref().map(|_| HIDDEN);
     let line = |line: &str| match line.split_once('=') {
@@ -30,9 +30,9 @@ fn is_secret(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Secret;
-    use crate::config::backup::{BackupEngine, PgBackRestConfig};
-    use crate::postgres::conf::parameters::tests::config;
+    use pgherd_config::Secret;
+    use pgherd_config::backup::{BackupEngine, PgBackRestConfig};
+    use pgherd_config::fixtures::config;
 
     #[test]
     fn secrets_are_hidden() {

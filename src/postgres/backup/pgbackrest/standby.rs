@@ -17,13 +17,13 @@ use std::path::PathBuf;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::backup::BackupStandby;
-use crate::config::backup::{BackupConfig, BackupServerConfig};
-use crate::io::tls;
-use crate::postgres::backup::backup_job;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::leftovers;
-use crate::postgres::{PgError, blocking};
+use crate::backup::backup_job;
+use crate::installation::Installation;
+use crate::processes::leftovers;
+use crate::{PgError, blocking};
+use pgherd_cluster::backup::BackupStandby;
+use pgherd_config::backup::{BackupConfig, BackupServerConfig};
+use pgherd_io::tls;
 
 use super::{BackrestCommand, SOURCE};
 
@@ -32,7 +32,7 @@ fn no_server() -> PgError {
 }
 
 /// Runs the server until it ends or is cancelled. It also ends with the agent.
-pub(in crate::postgres) async fn serve(installation: &Installation, cancel: &CancellationToken) -> Result<(), PgError> {
+pub(crate) async fn serve(installation: &Installation, cancel: &CancellationToken) -> Result<(), PgError> {
     let config = installation.config();
     let (backup, engine) = backup_job::settings(&config, BackupConfig::pgbackrest)?;
     let mut server = engine.server.clone().ok_or_else(no_server)?;
@@ -99,7 +99,7 @@ pub(super) fn backup_options(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::backup::BackupServer;
+    use pgherd_cluster::backup::BackupServer;
 
     #[test]
     fn options_of_both_sides() {

@@ -4,17 +4,14 @@ use std::path::Path;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::postgres::PgError;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::programs::Program;
+use crate::PgError;
+use crate::installation::Installation;
+use crate::processes::programs::Program;
 
 use super::{BackrestCommand, SHORT_LIMIT, backups};
 
 /// Prepares the repository for this cluster. Does nothing if that was done before.
-pub(in crate::postgres) async fn create_stanza(
-    installation: &Installation,
-    cancel: &CancellationToken,
-) -> Result<(), PgError> {
+pub(crate) async fn create_stanza(installation: &Installation, cancel: &CancellationToken) -> Result<(), PgError> {
     let call = BackrestCommand::new(installation).await?;
     let created = call.args(["stanza-create"]).limit(SHORT_LIMIT).run(cancel).await.map(drop);
     if created.is_ok() || !was_upgraded(installation, cancel).await {
@@ -27,7 +24,7 @@ pub(in crate::postgres) async fn create_stanza(
 
 /// Whether this pgBackRest knows the version of these data. It is asked to prepare an empty repository for them, in
 /// `scratch`.
-pub(in crate::postgres) async fn knows_version(
+pub(crate) async fn knows_version(
     program: &str,
     data_dir: &Path,
     scratch: &Path,

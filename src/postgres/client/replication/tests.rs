@@ -1,7 +1,7 @@
 use super::*;
-use crate::config::Secret;
-use crate::postgres::client::auth_methods::AuthMethods;
-use crate::postgres::client::wire::stream::ServerStream;
+use crate::client::auth_methods::AuthMethods;
+use crate::client::wire::stream::ServerStream;
+use pgherd_config::Secret;
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, duplex};
 
@@ -197,7 +197,7 @@ fn fuzz_server_messages() {
     let login = message(b'R', b"\0\0\0\x0aSCRAM-SHA-256\0\0");
     let examples =
         [[identity, ready()], [history, ready()], [error, ready()], [login, ready()]].map(|two| two.concat());
-    crate::fuzz::run("server_messages", examples, |input| {
+    pgherd_testing::fuzz::run("server_messages", examples, |input| {
         runtime.block_on(async {
             let login = scripted(input).wire.start(&target(Some("x")), &PARAMETERS).await.map(drop);
             let identity = scripted(input).identify_system().await;

@@ -18,9 +18,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
-use crate::config::Keepalive;
-use crate::io::tls::certificate;
-use crate::postgres::client::tls::TlsMode;
+use crate::client::tls::TlsMode;
+use pgherd_config::Keepalive;
+use pgherd_io::tls::certificate;
 
 use super::{ConnectionTarget, WireError, broken};
 
@@ -48,7 +48,7 @@ impl Transport {
 }
 
 /// Whether the host is the directory of a Unix socket.
-pub(in crate::postgres) fn is_socket(host: &str) -> bool {
+pub(crate) fn is_socket(host: &str) -> bool {
     host.starts_with(['/', '@'])
 }
 
@@ -76,7 +76,7 @@ pub struct ServerStream {
 }
 
 impl ServerStream {
-    pub(in crate::postgres) fn plain(bytes: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> Self {
+    pub(crate) fn plain(bytes: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> Self {
         Self { bytes: Box::new(bytes), is_encrypted: false, end_point: None, awaited: &[] }
     }
 
@@ -95,21 +95,17 @@ impl ServerStream {
         Ok(())
     }
 
-    pub(in crate::postgres) fn is_encrypted(&self) -> bool {
+    pub(crate) fn is_encrypted(&self) -> bool {
         self.is_encrypted
     }
 
     /// The data for channel binding (`tls-server-end-point`, RFC 5929): the hash of the server's certificate.
-    pub(in crate::postgres) fn end_point(&self) -> Option<&[u8]> {
+    pub(crate) fn end_point(&self) -> Option<&[u8]> {
         self.end_point.as_deref()
     }
 
     /// Connects to one host.
-    pub(in crate::postgres) async fn open(
-        host: &str,
-        target: &ConnectionTarget,
-        transport: Transport,
-    ) -> Result<Self, WireError> {
+    pub(crate) async fn open(host: &str, target: &ConnectionTarget, transport: Transport) -> Result<Self, WireError> {
         let awaited: &'static [u8] = if target.never_in_clear { CLEARTEXT_REQUEST } else { &[] };
         Ok(Self { awaited, ..Self::connect(host, target, transport).await? })
     }
@@ -252,7 +248,7 @@ impl TlsStream for ServerStream {
 }
 
 /// Tells the ordinary client library that TLS has been negotiated already.
-pub(in crate::postgres) struct NegotiatedTls;
+pub(crate) struct NegotiatedTls;
 
 impl TlsConnect<ServerStream> for NegotiatedTls {
     type Stream = ServerStream;

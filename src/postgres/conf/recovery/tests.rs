@@ -1,8 +1,8 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::config::{Keepalive, Secret};
-use crate::postgres::conf::parameters::tests::config;
+use pgherd_config::fixtures::config;
+use pgherd_config::{Keepalive, Secret};
 
 const VERSION: u32 = 150_000;
 

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::config::PostgresConfig;
-use crate::config::parameters::units;
-use crate::config::places::base_file_name;
-use crate::postgres::PgError;
-use crate::postgres::citus::restore::check_section;
-use crate::postgres::conf::{postgresql, write};
+use crate::PgError;
+use crate::citus::restore::check_section;
+use crate::conf::{postgresql, write};
+use pgherd_config::PostgresConfig;
+use pgherd_config::parameters::units;
+use pgherd_config::places::base_file_name;
 
 /// Settings that write to an archive.
 const ARCHIVING: [&str; 2] = ["archive_command", "archive_library"];
@@ -67,7 +67,7 @@ pub(super) fn disable(config: &PostgresConfig, keeps_recovery: bool) -> Result<(
             changed.extend(line);
         }
         if changed != bytes {
-            let replaced = crate::io::files::replace(&path, &changed, write::mode_for(&path, &data_dir));
+            let replaced = pgherd_io::files::replace(&path, &changed, write::mode_for(&path, &data_dir));
             replaced.map_err(|source| PgError::Io { path: path.display().to_string(), source })?;
         }
     }
@@ -111,8 +111,8 @@ pub(super) fn check_stanza(config: &PostgresConfig, source: Option<&str>) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::backup::{BackupConfig, BackupEngine, PgBackRestConfig};
-    use crate::postgres::conf::parameters::tests::config;
+    use pgherd_config::backup::{BackupConfig, BackupEngine, PgBackRestConfig};
+    use pgherd_config::fixtures::config;
 
     const MAIN: &str = "data/postgresql.conf";
     const BASE: &str = "data/postgresql.base.conf";
@@ -122,7 +122,7 @@ mod tests {
         fs::create_dir_all(root.join("data/conf.d")).unwrap();
         let includes = b"# caf\xe9\ninclude_dir 'conf.d'\ninclude = '../host.conf'\ninclude 'postgresql.conf'\n";
         fs::write(root.join(BASE), includes).unwrap();
-        fs::write(root.join(MAIN), format!("{}cluster_name = 'original'\n", crate::config::places::HEADER)).unwrap();
+        fs::write(root.join(MAIN), format!("{}cluster_name = 'original'\n", pgherd_config::places::HEADER)).unwrap();
         let data_dir = root.join("data").display().to_string();
         PostgresConfig { config_dir: data_dir.clone(), data_dir, ..config(parameters) }
     }
@@ -166,7 +166,7 @@ mod tests {
         for (parameters, is_refused) in [(&[][..], true), (&[("citus.local_hostname", "b")], false)] {
             let root = tempfile::tempdir().unwrap();
             let config = restored(root.path(), parameters);
-            fs::write(root.path().join(MAIN), format!("{}citus.local_hostname = 'a'\n", crate::config::places::HEADER))
+            fs::write(root.path().join(MAIN), format!("{}citus.local_hostname = 'a'\n", pgherd_config::places::HEADER))
                 .unwrap();
             assert_eq!(check_stanza(&config, Some("demo-0")).is_err(), is_refused, "{parameters:?}");
         }

@@ -4,18 +4,18 @@
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::Client;
 
-use crate::postgres::PgError;
-use crate::postgres::client::connection::in_time;
+use crate::PgError;
+use crate::client::connection::in_time;
 
 /// An argument of a server until its subscriptions are disabled. No file in the data can override it.
-pub(in crate::postgres) const NO_SUBSCRIPTIONS: &str = "--max_logical_replication_workers=0";
+pub(crate) const NO_SUBSCRIPTIONS: &str = "--max_logical_replication_workers=0";
 
 const LIST: &str = "SELECT s.subname::text, d.datname::text, s.subslotname::text, s.subenabled \
      FROM pg_catalog.pg_subscription s JOIN pg_catalog.pg_database d ON d.oid = s.subdbid ORDER BY 2, 1";
 
 /// Who uses the publishers' slots from now on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::postgres) enum SlotOwner {
+pub(crate) enum SlotOwner {
     /// The restored data replace the cluster's.
     ThisCluster,
     /// The restored data are a new cluster. Its subscriptions lose their slots, which `DROP SUBSCRIPTION` would drop.
@@ -24,7 +24,7 @@ pub(in crate::postgres) enum SlotOwner {
 
 /// Disables all subscriptions, and logs how to enable them. `client` must be a superuser, on a server that runs no
 /// logical replication workers.
-pub(in crate::postgres) async fn disable(client: &Client, owner: SlotOwner) -> Result<(), PgError> {
+pub(crate) async fn disable(client: &Client, owner: SlotOwner) -> Result<(), PgError> {
     let rows = in_time("list of subscriptions", client.query(LIST, &[])).await?;
     if rows.is_empty() {
         return Ok(());

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::io::files::sync_parent;
-use crate::postgres::PgError;
+use crate::PgError;
+use pgherd_io::files::sync_parent;
 
 use super::failed_copies::{self, disk_usage, free_bytes, new_suffix};
 use super::{RetentionLimits, failed, link_target, links, rename_obstacle, with_suffix};
@@ -24,7 +24,7 @@ const PARTIAL: &str = ".partial";
 
 /// Copies the data directory of a stopped server, with the directories that it links to, to `….failed-TIME`. Returns
 /// the path of the copy, or why there is none.
-pub(in crate::postgres) fn copy_aside(
+pub(crate) fn copy_aside(
     data_dir: &Path,
     keep: RetentionLimits,
     cancel: &CancellationToken,

@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use crate::postgres::conf::{postgresql, write};
-use crate::postgres::version;
+use crate::conf::{postgresql, write};
+use crate::version;
 
 const SETTINGS: &str = "
 # This is a kept copy. An agent that gets these data back writes this file anew.

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::io::clock::local_now;
+use pgherd_io::clock::local_now;
 
 use super::{RetentionLimits, link_target, linked_directories, lost_wal, normalized, with_suffix};
 
@@ -112,7 +112,7 @@ fn delete(copy: &Path) {
 }
 
 /// The disk space that a directory uses, in bytes: a data directory with what it links to, or a tablespace.
-pub(in crate::postgres) fn disk_usage(directory: &Path) -> u64 {
+pub(crate) fn disk_usage(directory: &Path) -> u64 {
     let linked = linked_directories(directory).into_iter().flatten().map(|linked| linked.target);
     let mut queue: Vec<PathBuf> = linked.chain([directory.to_owned()]).collect();
     let mut total = 0;
@@ -129,7 +129,7 @@ pub(in crate::postgres) fn disk_usage(directory: &Path) -> u64 {
 }
 
 /// The free space of the file system, in bytes.
-pub(in crate::postgres) fn free_bytes(path: &Path) -> Option<u64> {
+pub(crate) fn free_bytes(path: &Path) -> Option<u64> {
     let found = nix::sys::statvfs::statvfs(path).ok()?;
     Some(found.blocks_available() * found.fragment_size())
 }

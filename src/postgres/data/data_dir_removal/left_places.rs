@@ -7,13 +7,13 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::cluster::DataDir;
-use crate::io::files;
+use pgherd_cluster::DataDir;
+use pgherd_io::files;
 
 use super::super::data_dir;
 use super::{failed_copies, linked_directories, make_directory, rename_obstacle, with_suffix};
-use crate::postgres::processes::process_tree;
-use crate::postgres::processes::server_processes::program_of_server;
+use crate::processes::process_tree;
+use crate::processes::server_processes::program_of_server;
 
 /// The suffix of the note.
 const SUFFIX: &str = ".links";
@@ -23,7 +23,7 @@ const WAL: &str = "wal: ";
 const TABLESPACE: &str = "tablespace: ";
 
 /// Notes which directories outside of the data directory its server uses. Called before each start.
-pub(in crate::postgres) fn note(data_dir: &Path) {
+pub(crate) fn note(data_dir: &Path) {
     let path = with_suffix(data_dir, SUFFIX);
     let linked = linked_directories(data_dir).unwrap_or_default().into_iter();
     let line = |linked: super::LinkedDirectory| {
@@ -50,7 +50,7 @@ fn read(data_dir: &Path, prefixes: &[&str]) -> Vec<PathBuf> {
 }
 
 /// Where the last server had its WAL and its tablespaces, outside of the data directory.
-pub(in crate::postgres) fn noted_places(data_dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn noted_places(data_dir: &Path) -> Vec<PathBuf> {
     read(data_dir, &[WAL, TABLESPACE])
 }
 

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::io::clock::local_now;
-use crate::io::files::{directory_of, free_bytes, read_own, replace, sync_parent};
-use crate::postgres::PgError;
+use crate::PgError;
+use pgherd_io::clock::local_now;
+use pgherd_io::files::{directory_of, free_bytes, read_own, replace, sync_parent};
 
 /// The name of the note. Its first line identifies the data.
 const NOTE: &str = "pgherd.lost";
@@ -19,7 +19,7 @@ const NOTE: &str = "pgherd.lost";
 const ONLY_COPY: &str = "This is the only copy of them, so the agent never deletes it.";
 
 /// Writes the note into a directory that contains the commits of the data `id`.
-pub(in crate::postgres) fn mark(directory: &Path, id: &str, is_only_copy: bool) -> Result<(), PgError> {
+pub(crate) fn mark(directory: &Path, id: &str, is_only_copy: bool) -> Result<(), PgError> {
     write_note(directory, id, is_only_copy)
         .map_err(|source| PgError::Io { path: directory.display().to_string(), source })
 }
@@ -40,7 +40,7 @@ fn note(directory: &Path) -> String {
 }
 
 /// Whether this directory contains the commits of the data `id`.
-pub(in crate::postgres) fn is_of(directory: &Path, id: &str) -> bool {
+pub(crate) fn is_of(directory: &Path, id: &str) -> bool {
     note(directory).lines().next() == Some(id)
 }
 
@@ -55,7 +55,7 @@ pub(super) fn is_only_copy(copy: &Path) -> bool {
 }
 
 /// Copies these segments, and the history files beside them, unless that was done before. Returns the directory.
-pub(in crate::postgres) fn save(
+pub(crate) fn save(
     data_dir: &Path,
     id: &str,
     segments: &[PathBuf],

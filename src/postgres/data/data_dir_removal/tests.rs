@@ -70,7 +70,7 @@ fn removal_includes_wal_and_tablespaces_only() {
 fn only_tablespaces_may_be_outside_of_a_directory_that_is_replaced() {
     let fixture = DataDirFixture::new();
     let data_dir = fixture.path("data");
-    let why = crate::postgres::staging::staged_copy::check_replaceable(&data_dir).unwrap_err().to_string();
+    let why = crate::staging::staged_copy::check_replaceable(&data_dir).unwrap_err().to_string();
     let wal = fixture.path("wal").display().to_string();
     assert!(why.contains(&format!("the WAL is outside of this directory, in {wal}; begin a new")), "{why}");
     fs::remove_file(fixture.path("data/pg_wal")).unwrap();

@@ -1,7 +1,7 @@
 //! The timelines through which a server's WAL leads, and where the WAL of two servers parts. Pure.
 
-use crate::cluster::{HistoryLine, Lsn, Timeline};
-use crate::postgres::wal::wal_files::segment_name;
+use crate::wal::wal_files::segment_name;
+use pgherd_cluster::{HistoryLine, Lsn, Timeline};
 
 /// Each timeline with the position at which it begins, the oldest first. Never empty.
 #[derive(Clone, Debug, PartialEq, Eq)]

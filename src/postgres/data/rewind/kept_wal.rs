@@ -13,12 +13,12 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Lsn, Timeline};
-use crate::io::files::sync_parent;
-use crate::postgres::conf::write;
-use crate::postgres::installation::Installation;
-use crate::postgres::wal::wal_files::{is_segment, segment_name, segment_size, segment_start, segment_timeline};
-use crate::postgres::{PgError, blocking};
+use crate::conf::write;
+use crate::installation::Installation;
+use crate::wal::wal_files::{is_segment, segment_name, segment_size, segment_start, segment_timeline};
+use crate::{PgError, blocking};
+use pgherd_cluster::{Lsn, Timeline};
+use pgherd_io::files::sync_parent;
 
 use super::{missing, own_history};
 

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{LostCommits, RewindOutcome, Upstream};
-use crate::config::PostgresConfig;
-use crate::config::backup::shell_quote;
-use crate::postgres::data::data_dir_removal::{self, RetentionLimits, copy_aside, lost_wal};
-use crate::postgres::data::unfinished;
-use crate::postgres::installation::Installation;
-use crate::postgres::wal::waldump::Transactions;
-use crate::postgres::{PgError, blocking};
+use crate::data::data_dir_removal::{self, RetentionLimits, copy_aside, lost_wal};
+use crate::data::unfinished;
+use crate::installation::Installation;
+use crate::wal::waldump::Transactions;
+use crate::{PgError, blocking};
+use pgherd_cluster::{LostCommits, RewindOutcome, Upstream};
+use pgherd_config::PostgresConfig;
+use pgherd_config::backup::shell_quote;
 
 use super::missing;
 use super::own_wal::{self, OwnWal};
@@ -71,7 +71,7 @@ pub(super) async fn before_rewind(
 
 /// Counts and keeps what a new clone replaces: data that the agent has set aside, or data that `reinit` is about to
 /// delete. That is an order, so it goes on even if nothing can be kept. `may_move`: no method needs the old data.
-pub(in crate::postgres) async fn before_clone(
+pub(crate) async fn before_clone(
     installation: &Installation,
     source: &Upstream,
     may_move: bool,

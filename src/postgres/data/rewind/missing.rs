@@ -11,13 +11,13 @@ use std::time::Duration;
 use regex_lite::Regex;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::Upstream;
-use crate::postgres::PgError;
-use crate::postgres::configured;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::leftovers::marked;
-use crate::postgres::processes::programs::Program;
-use crate::postgres::wal::archive::expand_placeholders;
+use crate::PgError;
+use crate::configured;
+use crate::installation::Installation;
+use crate::processes::leftovers::marked;
+use crate::processes::programs::Program;
+use crate::wal::archive::expand_placeholders;
+use pgherd_cluster::Upstream;
 
 /// Time limit for one segment.
 const SEGMENT_LIMIT: Duration = Duration::from_secs(300);

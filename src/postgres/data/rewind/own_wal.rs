@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{ControlData, HistoryLine, Lsn, PROMOTED, Timeline, Upstream};
-use crate::postgres::client::connection::in_time;
-use crate::postgres::client::replication::{ConnectionTarget, Replication};
-use crate::postgres::installation::{Installation, PgSession};
-use crate::postgres::wal::wal_files::{segment_size, segment_timeline};
-use crate::postgres::wal::waldump::{self, Transactions};
-use crate::postgres::{PgError, blocking};
+use crate::client::connection::in_time;
+use crate::client::replication::{ConnectionTarget, Replication};
+use crate::installation::{Installation, PgSession};
+use crate::wal::wal_files::{segment_size, segment_timeline};
+use crate::wal::waldump::{self, Transactions};
+use crate::{PgError, blocking};
+use pgherd_cluster::{ControlData, HistoryLine, Lsn, PROMOTED, Timeline, Upstream};
 
 use super::branch::{Branch, Relation};
 use super::{missing, own_history};

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::upgrade::{FaultyIndex, LaterWork, OldDatabase, OutdatedIndex, UpgradeObstacle};
-use crate::postgres::installation::Installation;
-use crate::postgres::staging::isolated_server::{remove_runtime_files, write_runtime_files};
-use crate::postgres::{PgError, version};
+use crate::installation::Installation;
+use crate::staging::isolated_server::{remove_runtime_files, write_runtime_files};
+use crate::{PgError, version};
+use pgherd_cluster::upgrade::{FaultyIndex, LaterWork, OldDatabase, OutdatedIndex, UpgradeObstacle};
 
 use super::refresh::{Completion, Refresh, old_database};
 use super::{KEEPS_STATISTICS, SESSION, connect, databases_of, failed};

@@ -7,9 +7,9 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, symlink};
 use std::path::Path;
 
-use crate::config::dynamic::CACHE_FILE;
-use crate::config::parameters;
-use crate::postgres::{PgError, conf, version};
+use crate::{PgError, conf, version};
+use pgherd_config::dynamic::CACHE_FILE;
+use pgherd_config::parameters;
 
 use super::PLAN_FILE;
 

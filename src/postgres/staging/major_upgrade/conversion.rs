@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::postgres::client::connection::PgSession;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::leftovers::marked;
-use crate::postgres::processes::programs::{Program, ProgramOutput};
-use crate::postgres::staging::isolated_server::KEPT_PARAMETERS;
-use crate::postgres::{PgError, version};
+use crate::client::connection::PgSession;
+use crate::installation::Installation;
+use crate::processes::leftovers::marked;
+use crate::processes::programs::{Program, ProgramOutput};
+use crate::staging::isolated_server::KEPT_PARAMETERS;
+use crate::{PgError, version};
 
 use super::obstacles::report_files;
 use super::{failed, programs};

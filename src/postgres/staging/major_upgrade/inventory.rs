@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use postgres_protocol::escape::escape_identifier;
 
-use crate::cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
-use crate::config::backup::shell_quote;
-use crate::postgres::PgError;
-use crate::postgres::client::connection::PgSession;
-use crate::postgres::installation::Installation;
-use crate::postgres::staging::isolated_server::IsolatedServer;
+use crate::PgError;
+use crate::client::connection::PgSession;
+use crate::installation::Installation;
+use crate::staging::isolated_server::IsolatedServer;
+use pgherd_cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
+use pgherd_config::backup::shell_quote;
 
 use super::{SESSION, connect, databases, databases_of, failed};
 

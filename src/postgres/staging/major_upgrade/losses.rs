@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
-use crate::config::backup::shell_quote;
-use crate::postgres::installation::Installation;
-use crate::postgres::processes::programs::Program;
-use crate::postgres::{PgError, blocking, version};
+use crate::installation::Installation;
+use crate::processes::programs::Program;
+use crate::{PgError, blocking, version};
+use pgherd_cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
+use pgherd_config::backup::shell_quote;
 
 use super::failed;
 

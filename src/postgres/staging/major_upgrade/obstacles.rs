@@ -6,9 +6,9 @@
 use std::fs;
 use std::path::Path;
 
-use crate::cluster::upgrade::UpgradeObstacle;
-use crate::postgres::client::connection::{PgSession, describe};
-use crate::postgres::{PgError, version};
+use crate::client::connection::{PgSession, describe};
+use crate::{PgError, version};
+use pgherd_cluster::upgrade::UpgradeObstacle;
 
 use super::failed;
 

@@ -4,14 +4,14 @@ use std::fs;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use crate::cluster::upgrade::{OldData, UpgradeRecord};
-use crate::cluster::{Lsn, SystemId, UnfinishedJob};
-use crate::config::dynamic::CACHE_FILE;
-use crate::io::files::sync_parent;
-use crate::postgres::PgError;
-use crate::postgres::data::control_data::read_control_head;
-use crate::postgres::data::data_dir_removal::{self, RetentionLimits, link_target, with_suffix};
-use crate::postgres::data::unfinished;
+use crate::PgError;
+use crate::data::control_data::read_control_head;
+use crate::data::data_dir_removal::{self, RetentionLimits, link_target, with_suffix};
+use crate::data::unfinished;
+use pgherd_cluster::upgrade::{OldData, UpgradeRecord};
+use pgherd_cluster::{Lsn, SystemId, UnfinishedJob};
+use pgherd_config::dynamic::CACHE_FILE;
+use pgherd_io::files::sync_parent;
 
 /// The position of the last checkpoint in `global/pg_control`, which is the same in all supported versions.
 const CHECKPOINT_AT: usize = 32;
@@ -26,7 +26,7 @@ fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> PgError + '_ {
 }
 
 /// Renames the data of a stopped server.
-pub(in crate::postgres) fn keep(data_dir: &Path, limits: RetentionLimits) -> Result<(), PgError> {
+pub(crate) fn keep(data_dir: &Path, limits: RetentionLimits) -> Result<(), PgError> {
     let (real, kept) = (link_target(data_dir), directory(data_dir));
     if kept.exists() || data_dir_removal::check_movable(data_dir).is_err() {
         return data_dir_removal::set_aside(data_dir, limits);
@@ -46,7 +46,7 @@ fn find(data_dir: &Path, id: &SystemId) -> Option<PathBuf> {
 }
 
 /// After a replica has copied the data of the other version, gives it its own files from the data that it had. Blocks.
-pub(in crate::postgres) fn take_own_files_along(data_dir: &Path, upgrade: &UpgradeRecord) -> Result<(), PgError> {
+pub(crate) fn take_own_files_along(data_dir: &Path, upgrade: &UpgradeRecord) -> Result<(), PgError> {
     let (before, now) = match upgrade.back_to {
         Some(_) => (&upgrade.to_id, &upgrade.from_id),
         None => (&upgrade.from_id, &upgrade.to_id),
@@ -72,7 +72,7 @@ fn checkpoint(control_file: &Path) -> Option<Lsn> {
 
 /// Puts the data of this system in the place of the stopped server's, which are kept beside them. They then count as
 /// restored ones. Can be repeated after an interruption.
-pub(in crate::postgres) fn put_back(data_dir: &Path, id: &SystemId, limits: RetentionLimits) -> Result<(), PgError> {
+pub(crate) fn put_back(data_dir: &Path, id: &SystemId, limits: RetentionLimits) -> Result<(), PgError> {
     let missing = || PgError::Refused("the data from before the upgrade are not on this host any more".to_owned());
     let (mut old, real) = (find(data_dir, id).ok_or_else(missing)?, link_target(data_dir));
     if old != real && !directory(data_dir).exists() {

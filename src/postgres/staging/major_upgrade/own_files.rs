@@ -14,14 +14,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{ControlData, Lsn, SystemId, UnfinishedJob, Upstream};
-use crate::postgres::client::connection::{PgSession, in_time};
-use crate::postgres::create::clone;
-use crate::postgres::data::data_dir_removal::{check_movable, link_target, remove_data_dir};
-use crate::postgres::data::unfinished;
-use crate::postgres::installation::Installation;
-use crate::postgres::staging::staged_copy;
-use crate::postgres::{PgError, blocking};
+use crate::client::connection::{PgSession, in_time};
+use crate::create::clone;
+use crate::data::data_dir_removal::{check_movable, link_target, remove_data_dir};
+use crate::data::unfinished;
+use crate::installation::Installation;
+use crate::staging::staged_copy;
+use crate::{PgError, blocking};
+use pgherd_cluster::{ControlData, Lsn, SystemId, UnfinishedJob, Upstream};
 
 use super::{PLAN_FILE, configuration};
 
@@ -160,7 +160,7 @@ pub(super) fn remove_package(data_dir: &Path) -> bool {
 ///
 /// Fails if the leader has no package, or if the replica lacks a file or WAL. The old data are unchanged then, unless a
 /// file cannot be renamed at the end.
-pub(in crate::postgres) async fn follow(
+pub(crate) async fn follow(
     installation: &Installation,
     leader: &Upstream,
     cancel: &CancellationToken,

@@ -8,12 +8,12 @@ use std::time::Duration;
 use postgres_protocol::escape::escape_literal;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
-use crate::postgres::client::connection::{CONNECT_LIMIT, PgSession, describe};
-use crate::postgres::installation::Installation;
-use crate::postgres::staging::isolated_server::IsolatedServer;
-use crate::postgres::staging::staged_copy;
-use crate::postgres::{PgError, blocking, version};
+use crate::client::connection::{CONNECT_LIMIT, PgSession, describe};
+use crate::installation::Installation;
+use crate::staging::isolated_server::IsolatedServer;
+use crate::staging::staged_copy;
+use crate::{PgError, blocking, version};
+use pgherd_cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
 
 use super::conversion::{ClusterProperties, Conversion};
 use super::{SESSION, configuration, conversion, databases, failed, losses};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::postgres::installation::Installation;
+use crate::installation::Installation;
 
 /// The directory with the programs of this major version (`180000`). `None`: they are not installed, or an agent would
 /// not find them after the upgrade.

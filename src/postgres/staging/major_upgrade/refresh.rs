@@ -5,9 +5,9 @@ use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::upgrade::{OldDatabase, OutdatedIndex, UpgradeChange, UpgradeObstacle};
-use crate::postgres::PgError;
-use crate::postgres::client::connection::{PgSession, describe};
+use crate::PgError;
+use crate::client::connection::{PgSession, describe};
+use pgherd_cluster::upgrade::{OldDatabase, OutdatedIndex, UpgradeChange, UpgradeObstacle};
 
 use super::{SESSION, failed};
 

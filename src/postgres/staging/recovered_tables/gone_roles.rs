@@ -3,8 +3,8 @@
 //! What such a role has owned goes to a stand-in that cannot log in and has no other rights: a function that runs as
 //! its owner must not gain any. Its permissions are dropped. Everything else keeps its owner and its permissions.
 
-use crate::postgres::PgError;
-use crate::postgres::client::connection::PgSession;
+use crate::PgError;
+use crate::client::connection::PgSession;
 
 use super::{failed, quoted};
 

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use postgres_protocol::escape::escape_literal;
 use postgres_protocol::password::scram_sha_256;
 
-use crate::config::Secret;
-use crate::config::postgresql::local_host;
-use crate::postgres::PgError;
-use crate::postgres::client::connection::PgSession;
-use crate::postgres::client::pgpass::ConnParams;
-use crate::postgres::installation::Installation;
+use crate::PgError;
+use crate::client::connection::PgSession;
+use crate::client::pgpass::ConnParams;
+use crate::installation::Installation;
+use pgherd_config::Secret;
+use pgherd_config::postgresql::local_host;
 
 use super::{connect, failed, quoted, refused, texts};
 
@@ -37,7 +37,7 @@ pub(super) async fn create(
     owner: Option<&str>,
     grants: &BTreeSet<String>,
 ) -> Result<ConnParams, PgError> {
-    let password = crate::io::random::password().map_err(|error| refused(format!("no random password: {error}")))?;
+    let password = pgherd_io::random::password().map_err(|error| refused(format!("no random password: {error}")))?;
     let verifier = escape_literal(&scram_sha_256(password.as_bytes()));
     let member = owner.map(|owner| format!("IN ROLE {}", quoted(owner))).unwrap_or_default();
     let end: String = session.query_one(END_OF_LOGINS, &[]).await.map_err(failed)?.get(0);

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 
-use crate::postgres::client::connection::PgSession;
-use crate::postgres::client::pgpass::ConnParams;
-use crate::postgres::processes::leftovers::marked;
-use crate::postgres::processes::programs::Program;
-use crate::postgres::{PgError, blocking};
+use crate::client::connection::PgSession;
+use crate::client::pgpass::ConnParams;
+use crate::processes::leftovers::marked;
+use crate::processes::programs::Program;
+use crate::{PgError, blocking};
 
 use super::contents::{self, Delegation, Run, TocEntry};
 use super::user_code::Distrust;

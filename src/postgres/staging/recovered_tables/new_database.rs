@@ -3,10 +3,10 @@
 //! No transaction can contain that. So the new database has a comment until it is complete: after a failure it is
 //! dropped, and after a crash the next attempt replaces it.
 
-use crate::cluster::lost_tables::{RecoveredDatabase, RecoveredTables};
-use crate::postgres::PgError;
-use crate::postgres::client::connection::PgSession;
-use crate::postgres::queries::CREATE_DATABASE;
+use crate::PgError;
+use crate::client::connection::PgSession;
+use crate::queries::CREATE_DATABASE;
+use pgherd_cluster::lost_tables::{RecoveredDatabase, RecoveredTables};
 
 use super::gone_roles::{self, GoneRole, STAND_IN};
 use super::separation::{Separated, separate};

@@ -1,8 +1,8 @@
 //! The statements with which the operator uses recovered tables. They are read from the restored copy while the tables
 //! still have their own names.
 
-use crate::postgres::PgError;
-use crate::postgres::client::connection::PgSession;
+use crate::PgError;
+use crate::client::connection::PgSession;
 
 use super::{HAS_SCHEMA, exists, failed, texts};
 

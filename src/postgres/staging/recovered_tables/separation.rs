@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::lost_tables::{RecoveredTable, RecoveredTables, TableSelection};
-use crate::postgres::PgError;
-use crate::postgres::client::connection::PgSession;
+use crate::PgError;
+use crate::client::connection::PgSession;
+use pgherd_cluster::lost_tables::{RecoveredTable, RecoveredTables, TableSelection};
 
 use super::{HAS_SCHEMA, Transfer, exists, failed, put_back, quoted, refused, run_each, texts};
 

@@ -3,8 +3,8 @@
 
 use tokio_postgres::Row;
 
-use crate::postgres::PgError;
-use crate::postgres::client::connection::PgSession;
+use crate::PgError;
+use crate::client::connection::PgSession;
 
 use super::{failed, refused, run_each, texts};
 

@@ -3,10 +3,10 @@
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use crate::cluster::Timeline;
-use crate::cluster::citus::origin::RestorePart;
-use crate::cluster::restore::RestoreTarget;
-use crate::postgres::data::data_dir_removal::{link_target, with_suffix};
+use crate::data::data_dir_removal::{link_target, with_suffix};
+use pgherd_cluster::Timeline;
+use pgherd_cluster::citus::origin::RestorePart;
+use pgherd_cluster::restore::RestoreTarget;
 
 /// Suffix of the copy's directory.
 const SUFFIX: &str = ".restored";

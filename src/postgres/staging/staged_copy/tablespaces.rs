@@ -8,11 +8,9 @@ use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::io::files::sync_parent;
-use crate::postgres::PgError;
-use crate::postgres::data::data_dir_removal::{
-    change_link, disk_usage, free_bytes, link_target, tablespace_links, with_suffix,
-};
+use crate::PgError;
+use crate::data::data_dir_removal::{change_link, disk_usage, free_bytes, link_target, tablespace_links, with_suffix};
+use pgherd_io::files::sync_parent;
 
 use super::request::other_tablespaces;
 

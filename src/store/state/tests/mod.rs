@@ -292,7 +292,7 @@ fn fuzz_requests() {
     let range = PbRangeRequest { key: b"a".to_vec(), range_end: b"c".to_vec(), limit: 1, ..PbRangeRequest::default() };
     let txn = PbTxnRequest { success: vec![put_op("a", "1")], ..PbTxnRequest::default() };
     let examples = [put("b", "2").encode_to_vec(), range.encode_to_vec(), txn.encode_to_vec()];
-    crate::fuzz::run("store_requests", examples, |input| {
+    pgherd_testing::fuzz::run("store_requests", examples, |input| {
         let mut state = empty();
         state.put(put("a", "0")).unwrap();
         let mut outcome = String::new();

@@ -3,7 +3,7 @@
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use super::{Graph, Node};
-use crate::ctl::render::pgherdctl::Shade;
+use crate::render::pgherdctl::Shade;
 
 /// Lengths in pixels. `CHARACTER` is the width of a character, rounded up.
 const CHARACTER: usize = 8;
