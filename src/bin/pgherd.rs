@@ -3,7 +3,7 @@
 
 use std::error::Error;
 use std::fs::File;
-use std::io::{BufRead, BufReader, IsTerminal as _, Write as _};
+use std::io::{BufRead, BufReader, IsTerminal as _};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use pgherd::demo;
 use pgherd::etcd;
 use pgherd::ha::rules;
 use pgherd::io::failure;
+use pgherd::io::terminal::print_result;
 use pgherd::postgres::processes::supervisor;
 use pgherd::setup;
 use tokio::runtime::Builder;
@@ -59,10 +60,10 @@ fn run(cli: Cli) -> Result<ExitCode, Box<dyn Error>> {
     }
     setup::hide_token(token(&cli));
     if cli.validate_config {
-        return Ok(report(&validate::validate_for(&cli), cli.print));
+        return Ok(report(&validate::validate_for(&cli), cli.print)?);
     }
     if cli.spilo_config {
-        return Ok(print_spilo_config());
+        return Ok(print_spilo_config()?);
     }
     let is_generating = cli.generate_config || cli.generate_sample_config;
     let is_agent = matches!(cli.command, None | Some(Command::Container)) && !is_generating;
@@ -97,7 +98,7 @@ fn run(cli: Cli) -> Result<ExitCode, Box<dyn Error>> {
             Ok(ExitCode::SUCCESS)
         }
         Some(Command::Rules(args)) => {
-            print!("{}", if args.diagram { rules::diagram() } else { rules::table_text() });
+            print_result(&if args.diagram { rules::diagram() } else { rules::table_text() })?;
             Ok(ExitCode::SUCCESS)
         }
         Some(Command::Replay(args)) => {
@@ -105,7 +106,7 @@ fn run(cli: Cli) -> Result<ExitCode, Box<dyn Error>> {
                 Some(path) => Box::new(BufReader::new(File::open(path)?)),
                 None => Box::new(std::io::stdin().lock()),
             };
-            print!("{}", replay::replay(journal)?);
+            print_result(&replay::replay(journal)?)?;
             Ok(ExitCode::SUCCESS)
         }
         Some(Command::Demo(args)) => Ok(runtime()?.block_on(demo::run(&args))?),
@@ -161,23 +162,22 @@ fn agent(config: Option<&Path>) -> Result<ExitCode, Box<dyn Error>> {
 }
 
 /// Prints the configuration of `pgherd container` to stdout, and the reasons why it cannot be used to stderr.
-fn print_spilo_config() -> ExitCode {
+fn print_spilo_config() -> std::io::Result<ExitCode> {
     let config = container::configuration();
-    // Ignore errors: the reader may have closed the pipe.
-    let _ = std::io::stdout().write_all(config.describe().as_bytes());
+    print_result(&config.describe())?;
     config.problems.iter().for_each(|line| eprintln!("{}", printable::lines(line)));
-    if config.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    Ok(if config.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Prints the result of `--validate-config`: errors and warnings to stderr, the merged configuration to stdout.
-fn report(verdict: &ValidationReport, print: bool) -> ExitCode {
+fn report(verdict: &ValidationReport, print: bool) -> std::io::Result<ExitCode> {
     verdict.errors.iter().for_each(|line| eprintln!("{}", printable::lines(line)));
     verdict.warnings.iter().for_each(|line| eprintln!("warning: {}", printable::lines(line)));
     if !verdict.errors.is_empty() {
-        return ExitCode::FAILURE;
+        return Ok(ExitCode::FAILURE);
     }
     if print {
-        print!("{}", verdict.merged);
+        print_result(&verdict.merged)?;
     }
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }

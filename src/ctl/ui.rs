@@ -6,6 +6,9 @@
 //! Names, states and error texts come from the DCS, from members and from PostgreSQL. Every method here escapes their
 //! control characters (see [`printable`]); only those named `…_styled` let colours pass, and their callers escape the
 //! text before they colour it.
+//!
+//! Output for a pipe whose reader has ended is dropped, so that it changes neither what a command does nor its exit
+//! code. Only a question fails then, and a command without an end asks [`Ui::check_reader`].
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,7 +24,7 @@ use pgherd_cluster::printable;
 use pgherd_io::clock::{Clock, SystemClock};
 
 use super::Personality;
-use super::error::CtlError;
+use super::error::{CtlError, ErrorKind};
 use super::output::colour::{self, ColorChoice};
 
 mod fold;
@@ -91,6 +94,8 @@ pub struct Ui {
     is_real: bool,
     /// Whether another program has the terminal now, so that Ctrl-C is meant for that one.
     is_lent: AtomicBool,
+    /// Whether stdout is a pipe whose reader has ended.
+    is_unread: AtomicBool,
     /// The spinner that is shown now.
     spinner: Mutex<Option<indicatif::WeakProgressBar>>,
     /// What a repeated command writes, if it uses the terminal's second screen.
@@ -114,6 +119,7 @@ impl Ui {
             asking: AtomicBool::new(false),
             is_real: true,
             is_lent: AtomicBool::new(false),
+            is_unread: AtomicBool::new(false),
             spinner: Mutex::new(None),
             page_output: Mutex::new(None),
         }
@@ -336,8 +342,27 @@ impl Ui {
         Progress(Some(bar))
     }
 
-    /// Writes escaped text, and hides the spinner while it does. With a second screen, keeps it for the next page.
+    /// Ends a command that would print for ever, once the reader of stdout has ended.
+    pub(crate) fn check_reader(&self) -> Result<(), CtlError> {
+        match self.is_unread.load(Ordering::Relaxed) {
+            true => Err(CtlError::output(std::io::ErrorKind::BrokenPipe.into())),
+            false => Ok(()),
+        }
+    }
+
+    /// Writes escaped text, or drops it if the reader has ended.
     fn put(&self, output: &Output, parts: &[&str]) -> Result<(), CtlError> {
+        match self.deliver(output, parts) {
+            Err(error) if error.kind == ErrorKind::ClosedPipe => {
+                self.is_unread.fetch_or(Arc::ptr_eq(output, &self.out), Ordering::Relaxed);
+                Ok(())
+            }
+            written => written,
+        }
+    }
+
+    /// Writes escaped text, and hides the spinner while it does. With a second screen, keeps it for the next page.
+    fn deliver(&self, output: &Output, parts: &[&str]) -> Result<(), CtlError> {
         if self.keep_for_page(output, parts) {
             return Ok(());
         }

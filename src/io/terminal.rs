@@ -60,3 +60,14 @@ pub fn print_line(text: &str) {
     let _ = writeln!(out, "{}", printable::lines(text));
     let _ = out.flush();
 }
+
+/// Prints the result of a command to stdout. A reader that has ended is no error, but a full disk is.
+pub fn print_result(text: &str) -> std::io::Result<()> {
+    let mut out = std::io::stdout().lock();
+    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
+            Err(std::io::Error::new(error.kind(), format!("the output cannot be written: {error}")))
+        }
+        Ok(()) | Err(_) => Ok(()),
+    }
+}

@@ -586,7 +586,7 @@ fn other_version(member: &str) -> Option<PathBuf> {
 }
 
 /// `PGHERD_TEST_PROGRAMS` names a directory with another build of the programs.
-fn program_path(program: &str) -> String {
+pub fn program_path(program: &str) -> String {
     let own = match program {
         "pgherd" => env!("CARGO_BIN_EXE_pgherd"),
         _ => env!("CARGO_BIN_EXE_pgherdctl"),

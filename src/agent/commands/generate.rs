@@ -107,10 +107,7 @@ fn for_others(
 
 fn write(text: &str, path: Option<&Path>) -> Result<(), GenerateError> {
     let Some(path) = path else {
-        let mut out = io::stdout().lock();
-        // Ignore errors: the reader may have closed the pipe.
-        let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-        return Ok(());
+        return pgherd_io::terminal::print_result(text).map_err(|error| GenerateError(error.to_string()));
     };
     let failed = |error: io::Error| GenerateError(format!("{} cannot be written: {error}", path.display()));
     files::create_directory(files::directory_of(path)).map_err(failed)?;

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::cluster_session::ClusterSession;
 use super::waiter::Look;
-use crate::{CtlError, ErrorKind};
+use crate::CtlError;
 use pgherd_answers::view::{ClusterProgress, ClusterTiming, pause};
 use pgherd_cluster::{ClusterView, LeaderChange, Operation, Timeline};
 
@@ -78,12 +78,7 @@ impl Follower {
     ///
     /// The output cannot be written. An error of the DCS is only a warning, because the change itself is complete.
     pub(crate) async fn until_whole(self, session: &ClusterSession<'_>) -> Result<(), CtlError> {
-        match self.wait(session).await {
-            Err(error) if error.kind != ErrorKind::ClosedPipe => {
-                session.warn(&format!("{error}; the cluster cannot be followed"))
-            }
-            followed => followed,
-        }
+        self.wait(session).await.or_else(|error| session.warn(&format!("{error}; the cluster cannot be followed")))
     }
 
     async fn wait(mut self, session: &ClusterSession<'_>) -> Result<(), CtlError> {

@@ -67,6 +67,7 @@ impl WatchArgs {
         round().await?;
         let mut next = Instant::now() + period;
         loop {
+            ui.check_reader()?;
             sleep_until(next).await;
             match round().await {
                 Err(error) if continues && is_temporary(&error) => {

@@ -62,7 +62,7 @@ impl Ui {
                 return Err(CtlError::cannot_ask(text, option));
             }
             // patronictl asks for a secret on stderr, too.
-            self.put(&self.err, &[&self.escape(text), ": "])?;
+            self.deliver(&self.err, &[&self.escape(text), ": "]).map_err(|_| CtlError::cannot_ask(text, option))?;
             let answer = self.answer().await;
             if echo_off.is_some() {
                 drop(echo_off);
@@ -122,7 +122,8 @@ impl Ui {
         if !self.can_ask() {
             return Err(CtlError::cannot_ask(question, option));
         }
-        self.put(self.messages(), &[&self.folded(&self.escape(question), self.message_width())])?;
+        self.deliver(self.messages(), &[&self.folded(&self.escape(question), self.message_width())])
+            .map_err(|_| CtlError::cannot_ask(question, option))?;
         self.answer().await
     }
 

@@ -1,9 +1,8 @@
 //! The compiled program: only what a test inside the process cannot check.
 
-use std::io::Read;
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_pgherdctl");
 
@@ -27,15 +26,4 @@ fn the_program_name_selects_pgherdctl_or_patronictl() {
     }
     let wrong = Command::new(&link).arg("nosuch").env_clear().output().unwrap();
     assert_eq!(wrong.status.code(), Some(2), "{wrong:?}");
-}
-
-#[test]
-fn a_closed_pipe_is_no_error() {
-    let mut child =
-        Command::new(PROGRAM).arg("version").env_clear().stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    drop(child.stdout.take());
-    let mut stderr = String::new();
-    child.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
-    let status = child.wait().unwrap();
-    assert_eq!((stderr.as_str(), status.code()), ("", Some(0)));
 }

@@ -1,6 +1,7 @@
 //! Commands that change a cluster, run against an in-memory DCS and members with scripted responses.
 
 mod binary;
+mod closed_pipe;
 mod commits;
 mod completions;
 mod doctor;
