@@ -18,9 +18,12 @@ use pgherd_cluster::Upstream;
 use pgherd_cluster::citus::{COORDINATOR, CitusMetadata, DistNode, NodeAddress, NodeAnswer};
 
 pub mod authinfo;
+mod carried;
 pub mod logins;
 pub(super) mod restore;
 mod shards;
+
+use carried::{Carried, DIGEST};
 
 const APPLICATION: &str = "pgherd citus";
 
@@ -50,23 +53,6 @@ const SESSION_SETTINGS: &str = "SET client_min_messages = error; SET citus.node_
 
 /// A change that the rules would make again does not wait for standbys.
 const BEGIN: &str = "BEGIN; SET LOCAL synchronous_commit = local";
-
-const DIGEST: &str = "(SELECT md5(coalesce(string_agg(concat_ws(' ', nodeid, groupid, nodename, nodeport, noderole), \
-    ',' ORDER BY nodeid), '')) FROM pg_catalog.pg_dist_node)";
-
-/// The query for a [`NodeAnswer`]. Citus names a transaction after the group that has begun it.
-fn question(group: u32) -> String {
-    let shards = format!("SELECT count(*) FROM {} WHERE groupid = {group}", shards::PLACEMENTS);
-    let prepared = "SELECT count(*) FROM pg_catalog.pg_prepared_xacts WHERE database = current_database()";
-    format!(
-        "SELECT json_build_object('accepts_writes', NOT pg_is_in_recovery(), 'started', \
-         extract(epoch FROM pg_postmaster_start_time())::text, 'digest', {DIGEST}, \
-         'has_tables', EXISTS (SELECT FROM pg_catalog.pg_dist_partition), 'shards', ({shards}), 'position', \
-         coalesce(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END, '0/0') \
-         - '0/0', 'prepared', ({prepared}), 'overdue', \
-         ({prepared} AND starts_with(gid, 'citus_{COORDINATOR}_') AND prepared < now() - interval '1 s'))"
-    )
-}
 
 /// Host and port as two arguments of a function.
 fn arguments(address: &NodeAddress) -> String {
@@ -181,11 +167,12 @@ impl CitusSession {
 
     /// Asks the primary of a group, or another of its servers. For the coordinator, this server answers.
     pub async fn ask(&self, group: u32, address: &NodeAddress) -> Result<NodeAnswer, PgError> {
-        parse(&self.run_on(group, address, &question(group)).await?)
+        parse(&self.run_on(group, address, Carried::Question(group)).await?)
     }
 
     /// Runs one statement there. Returns its only value.
-    async fn run_on(&self, group: u32, address: &NodeAddress, statement: &str) -> Result<String, PgError> {
+    async fn run_on(&self, group: u32, address: &NodeAddress, statement: Carried<'_>) -> Result<String, PgError> {
+        let statement = &statement.text();
         if group == COORDINATOR {
             return Ok(self.value(STATEMENT_LIMIT, statement).await?.unwrap_or_default());
         }
@@ -336,7 +323,7 @@ impl CitusSession {
 
     /// The number of shards in each group that has any.
     pub async fn shard_counts(&self) -> Result<BTreeMap<u32, u64>, PgError> {
-        let counts = format!("SELECT groupid, count(*) FROM {} GROUP BY 1", shards::PLACEMENTS);
+        let counts = format!("SELECT groupid, count(*) FROM {} GROUP BY 1", carried::PLACEMENTS);
         self.json(
             STATEMENT_LIMIT,
             &format!("SELECT coalesce(json_object_agg(groupid, count), '{{}}') FROM ({counts}) c"),

@@ -199,7 +199,8 @@ impl QueryConnection {
     }
 
     async fn is_read_only(&mut self) -> Result<bool, SqlError> {
-        let answers = self.run("SELECT pg_catalog.current_setting('default_transaction_read_only') = 'on'").await?;
+        let answers =
+            self.run("SELECT pg_catalog.current_setting('default_transaction_read_only')::pg_catalog.bool").await?;
         Ok(matches!(answers.first(), Some(SqlOutput::Rows { rows, .. }) if rows == &[vec![Value::Bool(true)]]))
     }
 

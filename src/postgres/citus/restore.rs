@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use postgres_protocol::escape::escape_literal;
 
 use super::authinfo::{DATABASES, EXTENSION, store_password};
+use super::carried::{Carried, ORIGIN_HOLDER};
 use super::{APPLICATION, BEGIN, CitusSession, REGISTERING, STATEMENT_LIMIT, WORKERS_LIMIT};
 use crate::PgError;
 use crate::client::connection::{self, CONNECT_LIMIT};
@@ -21,13 +22,10 @@ use pgherd_config::{BootstrapConfig, PostgresConfig};
 /// How long a point waits for a lock, in milliseconds. Commits over several groups wait behind it.
 const POINT_LOCK_MS: u32 = 500;
 
-/// The origin is the comment on this tablespace: all databases share it, and Citus does not send it to other groups.
-const ORIGIN_HOLDER: &str = "pg_global";
-
 const ORIGIN_PREFIX: &str = "pgherd: ";
 
 /// A write that changes nothing, and whose commit waits for the synchronous standbys. A point is not even flushed.
-const DURABLE_WRITE: &str = "UPDATE pg_catalog.pg_dist_node_metadata SET metadata = metadata";
+const DURABLE_WRITE: &str = "UPDATE pg_catalog.pg_dist_node_metadata SET metadata = metadata;";
 
 /// The settings of an isolated server that has Citus, without its background work.
 pub(crate) const IDLE_LIBRARY: [&str; 2] = ["shared_preload_libraries=citus", "max_worker_processes=0"];
@@ -151,25 +149,26 @@ impl CitusSession {
 
     /// Returns when the points of a group would survive its failover.
     pub async fn secure_points(&self, group: u32, primary: &NodeAddress) -> Result<(), PgError> {
-        self.run_on(group, primary, DURABLE_WRITE).await.map(drop)
+        self.run_on(group, primary, Carried::Block(DURABLE_WRITE)).await.map(drop)
     }
 
     /// Creates a restore point in one group, and lets it be archived. Returns its timeline.
     pub async fn create_own_point(&self, group: u32, primary: &NodeAddress, name: &str) -> Result<Timeline, PgError> {
-        self.run_on(group, primary, &format!("SELECT pg_create_restore_point({})", escape_literal(name))).await?;
-        let segment = self.run_on(group, primary, "SELECT pg_walfile_name(pg_switch_wal())").await?;
+        let create = format!("PERFORM pg_create_restore_point({});", escape_literal(name));
+        self.run_on(group, primary, Carried::Block(&create)).await?;
+        let segment = self.run_on(group, primary, Carried::SwitchWal).await?;
         let timeline = u32::from_str_radix(segment.get(..8).unwrap_or_default(), 16);
         timeline.map(Timeline).map_err(|_| PgError::Query(format!("unexpected name of a WAL segment: {segment}")))
     }
 
     /// The origin of a group's data. Fails if the server is no primary.
     pub async fn origin(&self, group: u32, primary: &NodeAddress) -> Result<Option<String>, PgError> {
-        read_origin(&self.run_on(group, primary, &origin_query()).await?)
+        read_origin(&self.run_on(group, primary, Carried::Origin).await?)
     }
 
     /// The same for this server.
     pub async fn own_origin(&self) -> Result<Option<String>, PgError> {
-        read_origin(&self.value(STATEMENT_LIMIT, &origin_query()).await?.unwrap_or_default())
+        read_origin(&self.value(STATEMENT_LIMIT, &Carried::Origin.text()).await?.unwrap_or_default())
     }
 
     /// Notes the origin of this server's data, also on its synchronous standbys.
@@ -188,16 +187,15 @@ impl CitusSession {
     pub async fn detach(&self, group: u32, primary: &NodeAddress) -> Result<(), PgError> {
         let end_clients = |wait_ms: u32| {
             format!(
-                "SELECT count(pg_terminate_backend(pid, {wait_ms})) FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
+                "PERFORM pg_terminate_backend(pid, {wait_ms}) FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
                  AND datname = current_database() AND backend_type = 'client backend' \
-                 AND application_name <> '{APPLICATION}'"
+                 AND application_name <> '{APPLICATION}';"
             )
         };
-        let rename =
-            format!("DO $$ BEGIN LOCK pg_catalog.pg_dist_node IN SHARE ROW EXCLUSIVE MODE; {} END $$", detachment());
+        let rename = format!("LOCK pg_dist_node IN SHARE ROW EXCLUSIVE MODE; {}", detachment());
         // The function waits for one session after the other, so all are told first.
         for statement in [end_clients(0), rename, end_clients(0), end_clients(2000)] {
-            self.run_on(group, primary, &statement).await?;
+            self.run_on(group, primary, Carried::Block(&statement)).await?;
         }
         Ok(())
     }
@@ -208,13 +206,6 @@ pub(super) fn unless_detached() -> String {
     format!(
         "DO $$ BEGIN IF EXISTS (SELECT FROM pg_dist_node WHERE noderole = 'primary' AND nodename LIKE '%{DETACHED}') \
          THEN RAISE 'the coordinator is detached from the groups'; END IF; END $$"
-    )
-}
-
-fn origin_query() -> String {
-    format!(
-        "SELECT json_build_array(pg_is_in_recovery(), shobj_description(oid, 'pg_tablespace')) FROM pg_tablespace \
-         WHERE spcname = '{ORIGIN_HOLDER}'"
     )
 }
 

@@ -1,14 +1,10 @@
 //! The statements with which Citus shows and moves shards.
 
+use super::carried::PLACEMENTS;
 use super::{CitusSession, STATEMENT_LIMIT, WORKERS_LIMIT, arguments};
 use crate::PgError;
 use pgherd_cluster::citus::NodeAddress;
 use pgherd_cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
-
-/// The placements of distributed tables: neither of reference tables, nor of the coordinator's local tables.
-pub(super) const PLACEMENTS: &str = "(SELECT groupid, shardid, logicalrelid FROM pg_dist_placement \
-    JOIN pg_dist_shard USING (shardid) JOIN pg_dist_partition USING (logicalrelid) \
-    WHERE repmodel <> 't' AND colocationid <> 0) placements";
 
 /// Asks all workers. The shards of one that does not answer are missing.
 const SIZES: &str = "(SELECT shard_id::bigint AS shardid, max(size) AS size FROM citus_shard_sizes() GROUP BY 1) sizes";

@@ -17,6 +17,8 @@ pub(super) struct QuietConnection(QueryConnection);
 impl QuietConnection {
     pub(super) async fn open(login: &DatabaseLogin) -> Result<Self, SqlError> {
         let mut connection = Self(QueryConnection::open(login).await?);
+        // Users can put functions and operators into the schemas of the database's own search path.
+        connection.run("SET search_path = pg_catalog").await?;
         for setting in QUIET_SESSION {
             connection.run(setting).await?;
         }

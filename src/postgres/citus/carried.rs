@@ -1,0 +1,101 @@
+//! The statements that Citus carries to another server.
+//!
+//! They run there as the superuser, with the database's own `search_path`, in which users can put functions and
+//! operators. Citus returns only the first result, so no `SET` can come before a query. Each query therefore names the
+//! schema of every table, function, type and operator.
+
+use pgherd_cluster::citus::COORDINATOR;
+use postgres_protocol::escape::escape_literal;
+
+/// A hash of the addresses and roles in `pg_dist_node`.
+pub(super) const DIGEST: &str = "(SELECT pg_catalog.md5(COALESCE(pg_catalog.string_agg(\
+    pg_catalog.concat_ws(' ', nodeid, groupid, nodename, nodeport, noderole), ',' ORDER BY nodeid), '')) \
+    FROM pg_catalog.pg_dist_node)";
+
+/// The placements of distributed tables: neither of reference tables, nor of the coordinator's local tables.
+pub(super) const PLACEMENTS: &str = "(SELECT groupid, s.shardid, s.logicalrelid FROM pg_catalog.pg_dist_placement p \
+    JOIN pg_catalog.pg_dist_shard s ON s.shardid OPERATOR(pg_catalog.=) p.shardid \
+    JOIN pg_catalog.pg_dist_partition t ON t.logicalrelid OPERATOR(pg_catalog.=) s.logicalrelid \
+    WHERE repmodel OPERATOR(pg_catalog.<>) 't' AND colocationid OPERATOR(pg_catalog.<>) 0) placements";
+
+/// The origin is the comment on this tablespace: all databases share it, and Citus does not send it to other groups.
+pub(super) const ORIGIN_HOLDER: &str = "pg_global";
+
+const IS_STANDBY: &str = "pg_catalog.pg_is_in_recovery()";
+
+/// When the postmaster was started, in seconds since the epoch.
+const STARTED: &str = "EXTRACT(epoch FROM pg_catalog.pg_postmaster_start_time())::pg_catalog.text";
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Carried<'a> {
+    /// Asks a server of this group for its [`NodeAnswer`](pgherd_cluster::citus::NodeAnswer).
+    Question(u32),
+    /// Asks whether the server is a standby, and for the origin of its data.
+    Origin,
+    /// Ends the WAL segment, and returns its name.
+    SwitchWal,
+    /// Statements of PL/pgSQL, without a result. Their names need no schema.
+    Block(&'a str),
+}
+
+impl Carried<'_> {
+    pub(super) fn text(self) -> String {
+        match self {
+            Self::Question(group) => question(group),
+            Self::Origin => format!(
+                "SELECT pg_catalog.json_build_array({IS_STANDBY}, pg_catalog.shobj_description(oid, 'pg_tablespace')) \
+                 FROM pg_catalog.pg_tablespace WHERE spcname OPERATOR(pg_catalog.=) '{ORIGIN_HOLDER}'"
+            ),
+            Self::SwitchWal => "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal())".to_owned(),
+            Self::Block(statements) => {
+                format!("DO {}", escape_literal(&format!("BEGIN SET LOCAL search_path = pg_catalog; {statements} END")))
+            }
+        }
+    }
+}
+
+/// Citus names a transaction after the group that has begun it.
+fn question(group: u32) -> String {
+    let shards = format!("SELECT pg_catalog.count(*) FROM {PLACEMENTS} WHERE groupid OPERATOR(pg_catalog.=) {group}");
+    let position = format!(
+        "pg_catalog.pg_wal_lsn_diff(COALESCE(CASE WHEN {IS_STANDBY} THEN pg_catalog.pg_last_wal_replay_lsn() \
+         ELSE pg_catalog.pg_current_wal_flush_lsn() END, '0/0'), '0/0')"
+    );
+    let prepared = "SELECT pg_catalog.count(*) FROM pg_catalog.pg_prepared_xacts \
+                    WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database()";
+    let overdue = format!(
+        "{prepared} AND pg_catalog.starts_with(gid, 'citus_{COORDINATOR}_') \
+         AND (pg_catalog.now() OPERATOR(pg_catalog.-) prepared) OPERATOR(pg_catalog.>) '1 s'"
+    );
+    format!(
+        "SELECT pg_catalog.json_build_object('accepts_writes', NOT {IS_STANDBY}, 'started', {STARTED}, \
+         'digest', {DIGEST}, 'has_tables', EXISTS (SELECT FROM pg_catalog.pg_dist_partition), 'shards', ({shards}), \
+         'position', {position}, 'prepared', ({prepared}), 'overdue', ({overdue}))"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use regex_lite::Regex;
+
+    use super::*;
+
+    /// The first place at which PostgreSQL would use the search path. Some key words stand for an operator.
+    fn unqualified(query: &str) -> Option<String> {
+        let safe =
+            Regex::new(r"'[^']*'|OPERATOR\(pg_catalog\.[^)]+\)|pg_catalog\.\w+|\(\*\)|COALESCE|EXTRACT").unwrap();
+        let searched = r"\w\(|(::|FROM |JOIN )\w|[-+*/<>=~!@#%^&|]|\b(LIKE|IN|USING|NATURAL|BETWEEN|DISTINCT)\b";
+        let rest = safe.replace_all(query, "?");
+        Regex::new(searched).unwrap().find(&rest).map(|found| rest[found.start()..].to_owned())
+    }
+
+    #[test]
+    fn no_query_uses_the_search_path() {
+        for query in [Carried::Question(1), Carried::Origin, Carried::SwitchWal] {
+            assert_eq!(unqualified(&query.text()), None, "{query:?}");
+        }
+        for query in ["SELECT now()", "SELECT a = 1", "SELECT a::text", "SELECT FROM pg_class", "SELECT a IN (1)"] {
+            assert!(unqualified(query).is_some(), "{query}");
+        }
+    }
+}
