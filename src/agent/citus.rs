@@ -1,8 +1,9 @@
 //! The work of a member of a Citus cluster. It runs beside the loop, which never waits for it.
 //!
-//! Every leader creates the databases. A [`worker`]'s leader tells the coordinator when it stops and starts. The
-//! [`coordinator`]'s leader keeps a [`route`] to each group, does the [`upkeep`], and moves [`shards`]. It
-//! creates [`points`] for a [`restore`], which ends with the [`attachment`] of the groups.
+//! Every leader creates the databases, and runs the [`recovery`] of its prepared transactions. A [`worker`]'s leader
+//! tells the coordinator when it stops and starts. The [`coordinator`]'s leader keeps a [`route`] to each group, does
+//! the [`upkeep`], and moves [`shards`]. It creates [`points`] for a [`restore`], which ends with the [`attachment`] of
+//! the groups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ mod coordinator;
 mod database;
 mod hosts;
 mod points;
+mod recovery;
 mod restore;
 mod route;
 mod shards;
@@ -89,7 +91,8 @@ impl CitusMember {
     pub(super) async fn run(self: Arc<Self>) {
         let coordinator = futures::future::OptionFuture::from(self.coordinator.as_ref().map(Coordinator::run));
         let worker = futures::future::OptionFuture::from(self.worker.as_deref().map(WorkerEvents::run));
-        tokio::join!(self.create_databases(), coordinator, worker);
+        let recovery = recovery::run(self.server.installation(), &self.shared);
+        tokio::join!(self.create_databases(), recovery, coordinator, worker);
     }
 
     /// A bootstrap creates them, too. This is for those that are configured later.

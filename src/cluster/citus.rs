@@ -15,6 +15,7 @@ use super::view::ClusterView;
 pub mod joining;
 pub mod origin;
 pub mod points;
+pub mod recovery;
 pub mod shards;
 
 /// The group that clients connect to.

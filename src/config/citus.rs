@@ -15,6 +15,10 @@ const LIBRARY: &str = "citus";
 const LIBRARIES: &str = "shared_preload_libraries";
 const PREPARED: &str = "max_prepared_transactions";
 
+/// The timer with which Citus recovers prepared transactions. It is off, and the agents recover them: Citus would also
+/// ask a standby, which shows none, and then forget which of them are to be committed.
+pub const RECOVERY_INTERVAL: &str = "citus.recover_2pc_interval";
+
 /// The place of a member in a Citus cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CitusConfig {
@@ -72,13 +76,14 @@ pub(super) fn set_first_settings(dynamic: &mut Map<String, Value>) {
     dynamic.entry("synchronous_mode").or_insert_with(|| "quorum".into());
 }
 
-/// Sets the parameters that Citus needs, to Patroni's values. `own_host`: where the agent reaches its server.
+/// Sets the parameters that Citus needs. `own_host`: where the agent reaches its server.
 pub(super) fn set_parameters(parameters: &mut BTreeMap<String, String>, own_host: &str) {
     let mut take = |name: &str| {
         let spelling = parameters.keys().find(|known| known.eq_ignore_ascii_case(name))?.clone();
         parameters.remove(&spelling)
     };
     take("citus.local_hostname");
+    take(RECOVERY_INTERVAL);
     let others = take(LIBRARIES).unwrap_or_default();
     let others = others.split(',').map(str::trim).filter(|name| !name.is_empty() && name.trim_matches('"') != LIBRARY);
     // Citus refuses to be loaded after another library.
@@ -90,6 +95,7 @@ pub(super) fn set_parameters(parameters: &mut BTreeMap<String, String>, own_host
     // Shards move by logical replication.
     parameters.insert("wal_level".to_owned(), "logical".to_owned());
     parameters.insert("citus.local_hostname".to_owned(), own_host.to_owned());
+    parameters.insert(RECOVERY_INTERVAL.to_owned(), "-1".to_owned());
 }
 
 #[cfg(test)]
@@ -143,7 +149,10 @@ mod tests {
                 json!({"Shared_Preload_Libraries": "pg_cron, citus", "max_connections": 30, "wal_level": "replica"}),
                 ["citus,pg_cron", "60", "logical", "10.0.0.1"],
             ),
-            (json!({"max_prepared_transactions": 7}), ["citus", "7", "logical", "10.0.0.1"]),
+            (
+                json!({"max_prepared_transactions": 7, "Citus.Recover_2PC_Interval": 5}),
+                ["citus", "7", "logical", "10.0.0.1"],
+            ),
         ];
         for (parameters, expected) in cases {
             let of_role = json!({"work_mem": "8MB"});
@@ -151,6 +160,8 @@ mod tests {
             let config = PostgresConfig::build(&local, dynamic.as_object().unwrap()).unwrap().0;
             let names = [LIBRARIES, PREPARED, "wal_level", "citus.local_hostname"];
             assert_eq!(names.map(|name| config.parameters[name].as_str()), expected, "{parameters}");
+            let timers = config.parameters.iter().filter(|(name, _)| name.eq_ignore_ascii_case(RECOVERY_INTERVAL));
+            assert_eq!(Vec::from_iter(timers.map(|(_, value)| value)), ["-1"], "{parameters}");
         }
         let plain = PostgresConfig::build(&read(&json!({})).0, &Map::new()).unwrap().0;
         assert_eq!((plain.parameters.get(LIBRARIES), plain.parameters[PREPARED].as_str()), (None, "0"));

@@ -156,8 +156,7 @@ impl RoutingFacts<'_> {
 
     /// The steps to take now, in order. `is_sync_overdue`: Citus has had enough time to update the workers by itself.
     pub fn upkeep(&self, is_sync_overdue: bool) -> Vec<Upkeep> {
-        // The workers must not learn of a standby as a primary, and it shows no prepared transactions: Citus would
-        // forget that they are to be committed.
+        // The workers must not learn of a standby as a primary, and it shows no prepared transactions.
         let is_standby = |row: &DistNode| matches!(self.answers.get(&row.group), Some(Ok(it)) if !it.accepts_writes);
         if !self.paused.is_empty() || self.primaries().any(is_standby) {
             return Vec::new();

@@ -20,6 +20,7 @@ use pgherd_cluster::citus::{COORDINATOR, CitusMetadata, DistNode, NodeAddress, N
 pub mod authinfo;
 mod carried;
 pub mod logins;
+pub mod recovery;
 pub(super) mod restore;
 mod shards;
 
@@ -75,7 +76,7 @@ pub async fn create_databases(installation: &Installation) -> Result<(), PgError
             session.value(SETUP_LIMIT, &format!("CREATE DATABASE {}", escape_identifier(name))).await?;
         }
         let session = CitusSession::open(installation, name).await?;
-        if session.value(STATEMENT_LIMIT, "SELECT 1 FROM pg_extension WHERE extname = 'citus'").await?.is_some() {
+        if session.has_extension().await? {
             continue;
         }
         let superuser = &config.superuser;
@@ -150,6 +151,15 @@ impl CitusSession {
 
     async fn json<T: DeserializeOwned>(&self, limit: Duration, query: &str) -> Result<T, PgError> {
         parse(self.value(limit, query).await?.as_deref().unwrap_or("null"))
+    }
+
+    /// The databases of this server that may have the extension, also those that the section `citus` does not name.
+    pub async fn databases(&self) -> Result<Vec<String>, PgError> {
+        self.json(STATEMENT_LIMIT, &format!("SELECT json_agg(datname) FROM ({}) names", authinfo::DATABASES)).await
+    }
+
+    async fn has_extension(&self) -> Result<bool, PgError> {
+        Ok(self.value(STATEMENT_LIMIT, authinfo::EXTENSION).await?.is_some())
     }
 
     /// Reads `pg_dist_node`.
@@ -241,11 +251,6 @@ impl CitusSession {
         self.value(STATEMENT_LIMIT, &statements).await.map(drop)
     }
 
-    /// Ends the prepared transactions that the coordinator has left on the workers. Citus does so once a minute.
-    pub async fn recover(&self, limit: Duration) -> Result<(), PgError> {
-        self.value(limit, "SELECT recover_prepared_transactions()").await.map(drop)
-    }
-
     async fn change_rows(&self, limit: Duration, call: &str) -> Result<(), PgError> {
         self.execute(&format!("SET application_name = '{REGISTERING}'; SET lock_timeout = 1000")).await?;
         self.value(limit, &format!("SELECT {call}")).await?;
@@ -288,20 +293,9 @@ impl CitusSession {
         self.value(left + STATEMENT_LIMIT, &format!("{begin}; SELECT {call}")).await.map(drop)
     }
 
-    /// Within a pause: recovers prepared transactions, and so keeps Citus from doing that until the pause ends. A
-    /// standby shows none, so Citus would forget which of them are to be committed. The pause outlasts a failure.
-    pub async fn hold_recovery(&self, limit: Duration) -> Result<(), PgError> {
-        self.execute("SAVEPOINT recovery").await?;
-        let held = self.recover(limit).await;
-        if held.is_err() {
-            self.execute("ROLLBACK TO recovery").await?;
-        }
-        held
-    }
-
-    /// Ends a pause, or [`Self::hold_commits`].
+    /// Ends a pause. A commit would make the deletions of [`Self::hold_recovery`] last.
     pub async fn resume(&self) -> Result<(), PgError> {
-        self.execute("COMMIT").await
+        self.execute("ROLLBACK").await
     }
 
     /// Waits at most `limit` for the statements that run now, except for those that wait for a lock.

@@ -30,6 +30,8 @@ const STARTED: &str = "EXTRACT(epoch FROM pg_catalog.pg_postmaster_start_time())
 pub(super) enum Carried<'a> {
     /// Asks a server of this group for its [`NodeAnswer`](pgherd_cluster::citus::NodeAnswer).
     Question(u32),
+    /// Asks a primary when it was started. A standby returns no value.
+    PrimarySince,
     /// Asks whether the server is a standby, and for the origin of its data.
     Origin,
     /// Ends the WAL segment, and returns its name.
@@ -42,6 +44,7 @@ impl Carried<'_> {
     pub(super) fn text(self) -> String {
         match self {
             Self::Question(group) => question(group),
+            Self::PrimarySince => format!("SELECT CASE WHEN NOT {IS_STANDBY} THEN {STARTED} END"),
             Self::Origin => format!(
                 "SELECT pg_catalog.json_build_array({IS_STANDBY}, pg_catalog.shobj_description(oid, 'pg_tablespace')) \
                  FROM pg_catalog.pg_tablespace WHERE spcname OPERATOR(pg_catalog.=) '{ORIGIN_HOLDER}'"
@@ -91,7 +94,7 @@ mod tests {
 
     #[test]
     fn no_query_uses_the_search_path() {
-        for query in [Carried::Question(1), Carried::Origin, Carried::SwitchWal] {
+        for query in [Carried::Question(1), Carried::PrimarySince, Carried::Origin, Carried::SwitchWal] {
             assert_eq!(unqualified(&query.text()), None, "{query:?}");
         }
         for query in ["SELECT now()", "SELECT a = 1", "SELECT a::text", "SELECT FROM pg_class", "SELECT a IN (1)"] {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use postgres_protocol::escape::escape_literal;
 
-use super::authinfo::{DATABASES, EXTENSION, store_password};
+use super::authinfo::store_password;
 use super::carried::{Carried, ORIGIN_HOLDER};
 use super::{APPLICATION, BEGIN, CitusSession, REGISTERING, STATEMENT_LIMIT, WORKERS_LIMIT};
 use crate::PgError;
@@ -114,11 +114,10 @@ pub(crate) async fn renew_login(
 }
 
 async fn sessions_with_citus(server: &ConnParams) -> Result<Vec<CitusSession>, PgError> {
-    let names = format!("SELECT json_agg(datname) FROM ({DATABASES}) names");
     let mut sessions = Vec::new();
-    for name in CitusSession::open_with(server).await?.json::<Vec<String>>(STATEMENT_LIMIT, &names).await? {
+    for name in CitusSession::open_with(server).await?.databases().await? {
         let session = CitusSession::open_with(&ConnParams { dbname: Some(name), ..server.clone() }).await?;
-        if session.value(STATEMENT_LIMIT, EXTENSION).await?.is_some() {
+        if session.has_extension().await? {
             sessions.push(session);
         }
     }

@@ -10,6 +10,7 @@ use crate::backup::backup_engine;
 use crate::conf::postgresql::{self, PostgresqlConf};
 use crate::conf::{access_files, parameters, write};
 use crate::{PgError, version};
+use pgherd_config::citus::RECOVERY_INTERVAL;
 use pgherd_config::places::{ACCESS_FILES, HOSTS_FILE, base_file_name};
 use pgherd_config::{PostgresConfig, access_rules};
 
@@ -157,13 +158,11 @@ impl ConfigFiles {
 
     fn clean_auto_conf(&self) -> Result<(), PgError> {
         let path = self.data_dir().join("postgresql.auto.conf");
-        match fs::read_to_string(&path) {
-            Ok(text) => match postgresql::without_recovery(&text) {
-                Some(clean) => self.replace(&path, &clean).map(drop),
-                None => Ok(()),
-            },
-            Err(_) => Ok(()),
-        }
+        let Ok(text) = fs::read_to_string(&path) else { return Ok(()) };
+        let clean = postgresql::without_recovery(&text);
+        let is_citus_timer = |name: &str| self.config.citus.is_some() && name == RECOVERY_INTERVAL;
+        let clean = postgresql::without(clean.as_ref().unwrap_or(&text), is_citus_timer).or(clean);
+        clean.map_or(Ok(()), |clean| self.replace(&path, &clean).map(drop))
     }
 
     /// Writes `pg_hba.conf`, `pg_ident.conf` and `pg_hosts.conf` if their lines are configured and no parameter names

@@ -13,6 +13,7 @@ mod clients;
 mod fixture;
 mod lost_host;
 mod passwords;
+mod recovery;
 mod restore;
 mod shards;
 

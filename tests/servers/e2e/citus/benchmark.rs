@@ -13,9 +13,6 @@ const MEMBERS: [u32; 5] = [0, 0, 1, 1, 2];
 /// When a lost host returns at the latest, which ends every wait for it.
 const ABSENCE: Duration = Duration::from_secs(50);
 
-/// The default of `citus.recover_2pc_interval`, on which Patroni relies.
-const RECOVERY_MS: i32 = 60_000;
-
 /// One measured value. Times are in seconds.
 #[derive(Clone, Copy)]
 enum Figure {
@@ -80,7 +77,7 @@ async fn round(hosted: &mut Hosted) -> Vec<Row> {
 }
 
 async fn medians(kind: AgentKind) -> Vec<Row> {
-    let (mut hosted, mut all) = (Hosted::start(kind, &MEMBERS, RECOVERY_MS).await, Vec::new());
+    let (mut hosted, mut all) = (Hosted::start(kind, &MEMBERS).await, Vec::new());
     for number in 0..rounds(3) {
         let found = round(&mut hosted).await;
         println!("{kind:?}, round {number}: {}", Vec::from_iter(found.iter().map(|row| row.2.text())).join(", "));

@@ -24,8 +24,7 @@ pub struct Groups {
 impl Groups {
     /// Configured members; none runs yet. Patroni knows only one database.
     pub fn new(members: &[(u32, AgentKind)], databases: &[&'static str]) -> Self {
-        // Only the agents recover prepared transactions.
-        let parameters = json!({"citus.recover_2pc_interval": -1, "max_worker_processes": 16, "fsync": "off"});
+        let parameters = json!({"max_worker_processes": 16});
         let postgresql =
             json!({"parameters": parameters, "use_pg_rewind": true, "basebackup": [{"checkpoint": "fast"}]});
         let dynamic = json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 8, "postgresql": postgresql});

@@ -42,9 +42,8 @@ pub struct Hosted {
 }
 
 impl Hosted {
-    /// With the time limits of the guide's example. `members`: their groups. `recovery_ms`: how often Citus recovers
-    /// prepared transactions by itself, or -1.
-    pub async fn start(kind: AgentKind, members: &[u32], recovery_ms: i32) -> Self {
+    /// With the time limits of the guide's example. `members`: their groups.
+    pub async fn start(kind: AgentKind, members: &[u32]) -> Self {
         let mut groups = Groups::new(&Vec::from_iter(members.iter().map(|group| (*group, kind))), &[DATABASE]);
         groups.cluster.move_to_hosts(0);
         for i in 0..members.len() {
@@ -58,7 +57,6 @@ impl Hosted {
                 parameters["citus.node_conninfo"] =
                     json!("sslmode=prefer tcp_user_timeout=10000 keepalives_idle=5 keepalives_interval=2");
                 parameters["citus.node_connection_timeout"] = json!(3000);
-                parameters["citus.recover_2pc_interval"] = json!(recovery_ms);
             });
         }
         groups.start(0..members.len()).await;
@@ -109,7 +107,7 @@ impl Hosted {
 fn nothing_is_lost_and_nothing_stays_after_losses_of_a_host() {
     let members = [0, 1, 1, 2];
     with_hosts(members.len(), async {
-        let mut hosted = Hosted::start(AgentKind::Pgherd, &members, -1).await;
+        let mut hosted = Hosted::start(AgentKind::Pgherd, &members).await;
         let mut figures = [("first new write", 4), ("longest statement", 25), ("end of prepared transactions", 25)]
             .map(|(what, aim)| (what, Duration::from_secs(aim), Vec::new()));
         for round in 0..rounds(20) {

@@ -177,7 +177,6 @@ async fn a_clone_opens_no_connection_to_the_original() {
             document["backup"] = json!({"engine": "pgbackrest", "repository": repository, "stanza": stanza});
             document["bootstrap"]["method"] = json!("backup");
             document["bootstrap"]["backup"] = Value::from_iter(fields);
-            document["bootstrap"]["dcs"]["postgresql"]["parameters"]["citus.recover_2pc_interval"] = json!(100);
         });
     }
     (0..2).for_each(|i| copy.cluster.start(i));

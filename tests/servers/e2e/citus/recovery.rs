@@ -1,0 +1,71 @@
+//! Committed transactions whose parts in group 1 are still prepared, while its registered server is a standby.
+
+use serde_json::json;
+use tokio_postgres::NoTls;
+
+use super::fixture::{DATABASE, Groups, LIMIT};
+use crate::support::harness::AgentKind::Pgherd;
+
+/// The groups that have begun a transaction: the coordinator and a worker.
+const ORIGINS: [u32; 2] = [0, 2];
+
+/// The only member of group 1.
+const WORKER: usize = 1;
+
+/// Leaves the transactions as a crash of the worker between their two phases would.
+async fn interrupt_commits(groups: &mut Groups) {
+    groups.sql(WORKER, DATABASE, "CREATE TABLE parts (origin int)").await.unwrap();
+    let mut sessions = Vec::new();
+    for origin in ORIGINS {
+        let dsn = groups.dsn(groups.leader(origin).await.unwrap(), DATABASE);
+        let (session, connection) = tokio_postgres::connect(&dsn, NoTls).await.unwrap();
+        tokio::spawn(connection);
+        let gid = format!("'citus_{origin}_1_999999_0'");
+        // The lock of this recovery keeps the agent's recoveries out.
+        session.batch_execute("BEGIN; SELECT recover_prepared_transactions()").await.unwrap();
+        session.batch_execute(&format!("INSERT INTO pg_dist_transaction VALUES (1, {gid})")).await.unwrap();
+        let part = format!("BEGIN; INSERT INTO parts VALUES ({origin}); PREPARE TRANSACTION {gid}");
+        groups.sql(WORKER, DATABASE, &part).await.unwrap();
+        sessions.push(session);
+    }
+    groups.kill(WORKER);
+    for session in sessions {
+        session.batch_execute("COMMIT").await.unwrap();
+    }
+}
+
+async fn has_record(groups: &Groups, i: usize) -> bool {
+    !groups.sql(i, DATABASE, "SELECT gid FROM pg_dist_transaction WHERE gid LIKE '%999999%'").await.unwrap().is_empty()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_recovery_forgets_a_commit_because_of_a_standby() {
+    let mut groups = Groups::new(&[(0, Pgherd), (1, Pgherd), (2, Pgherd), (2, Pgherd)], &[DATABASE]);
+    groups.start(0..4).await;
+    interrupt_commits(&mut groups).await;
+    groups.cluster.until("a free leader key", LIMIT, async || groups.cluster.key_in_etcd("1/leader").is_none()).await;
+    groups.cluster.reconfigure(WORKER, |document| document["tags"] = json!({"nofailover": true}));
+    groups.cluster.start(WORKER);
+    let cluster = &groups.cluster;
+    cluster.until("a standby", LIMIT, async || cluster.is_standby(WORKER).await == Some(true)).await;
+
+    // The coordinator recovers for a pause, and each server when it begins to lead.
+    let leaders = [0, groups.replica(2).await];
+    groups.expect("switchover --group 2 --force", 0, "").await;
+    assert!(has_record(&groups, 0).await, "the pause has deleted the record\n{}", cluster.dump());
+    cluster.write("data-n0/postgresql.auto.conf", "citus.recover_2pc_interval = 100\n");
+    groups.expect("restart e2e n0 --group 0 --force", 0, "").await;
+    for i in leaders {
+        cluster.wait_log(i, "group 1 may have had no primary", LIMIT).await;
+        assert_eq!(groups.sql(i, DATABASE, "SHOW citus.recover_2pc_interval").await.unwrap(), ["-1"]);
+        assert!(has_record(&groups, i).await, "{} has deleted its record\n{}", groups.name(i), cluster.dump());
+    }
+
+    groups.expect("pause --group 0 --wait", 0, "").await;
+    cluster.reconfigure(WORKER, |document| document["tags"] = json!({}));
+    cluster.signal_agent(WORKER, "HUP");
+    for i in leaders {
+        cluster.until("the record is deleted", LIMIT, async || !has_record(&groups, i).await).await;
+    }
+    cluster.assert_rows(groups.sql(WORKER, DATABASE, "SELECT origin FROM parts ORDER BY 1").await.unwrap(), ["0", "2"]);
+}
