@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::signal::Signal;
@@ -13,6 +13,8 @@ use pgherd::agent::fencing::guard::GuardCommand;
 use pgherd::io::clock::since_boot;
 use pgherd::postgres::processes::process::Postmaster;
 use pgherd::postgres::processes::process_tree;
+
+use crate::support::wait::Wait;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -56,10 +58,9 @@ impl ChildProcess {
 
 /// Waits until a condition is true. `what` names it in the panic message.
 fn wait(what: &str, mut is_so: impl FnMut() -> bool) {
-    let give_up = Instant::now() + LONG;
+    let mut wait = Wait::at_most(LONG).every(Duration::from_millis(5));
     while !is_so() {
-        assert!(Instant::now() < give_up, "not within {LONG:?}: {what}");
-        std::thread::sleep(Duration::from_millis(5));
+        assert!(wait.pause_thread(), "not within {LONG:?}: {what}");
     }
 }
 

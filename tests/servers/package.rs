@@ -8,9 +8,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::support::prerequisites::{found_or_skip, free_port, postgres_programs, program};
+use crate::support::wait::Wait;
 use boon::{Compiler, Schemas};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
@@ -150,11 +151,10 @@ impl Root {
 
     /// Waits until a condition is true. `what` names it in the panic message.
     fn until(&self, what: &str, mut is_so: impl FnMut() -> bool) {
-        let give_up = Instant::now() + LIMIT;
+        let mut wait = Wait::at_most(LIMIT);
         while !is_so() {
             let log = || fs::read_to_string(self.path("log")).unwrap_or_default();
-            assert!(Instant::now() < give_up, "not within {LIMIT:?}: {what}\n{}", log());
-            sleep(Duration::from_millis(50));
+            assert!(wait.pause_thread(), "not within {LIMIT:?}: {what}\n{}", log());
         }
     }
 }

@@ -10,6 +10,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use crate::support::processes::{kill_processes_of, processes_of};
+use crate::support::wait::Wait;
 use crate::support::{prerequisites, unprivileged};
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -45,21 +46,19 @@ impl Member {
     }
 
     fn wait_for(&mut self, text: &str) {
-        let began = Instant::now();
+        let mut wait = Wait::at_most(LIMIT);
         while !self.output().contains(text) {
             let ended = self.process.try_wait().unwrap();
-            assert!(ended.is_none() && began.elapsed() < LIMIT, "no {text:?}: {ended:?}\n{}", self.report());
-            std::thread::sleep(Duration::from_millis(50));
+            assert!(ended.is_none() && wait.pause_thread(), "no {text:?}: {ended:?}\n{}", self.report());
         }
     }
 
     /// Ctrl-C.
     fn stop(&mut self) {
         send(self.process.id(), Signal::SIGINT);
-        let began = Instant::now();
+        let mut wait = Wait::at_most(LIMIT);
         while self.process.try_wait().unwrap().is_none() {
-            assert!(began.elapsed() < LIMIT, "the member does not stop:\n{}", self.output());
-            std::thread::sleep(Duration::from_millis(20));
+            assert!(wait.pause_thread(), "the member does not stop:\n{}", self.output());
         }
     }
 }
@@ -144,10 +143,9 @@ fn an_interrupted_start_leaves_nothing_running() {
         let member = machine.start(1, &with_ports(&["init", "demo"], &ports()));
         member.wait_for("PostgreSQL");
         let dir = member.dir.clone();
-        let began = Instant::now();
+        let mut wait = Wait::at_most(LIMIT).every(Duration::from_millis(5));
         while !processes_of(&dir).iter().any(|(_, line)| line.contains("-D ") || line.starts_with("postgres")) {
-            assert!(began.elapsed() < LIMIT, "PostgreSQL does not start:\n{}", machine.members[0].report());
-            std::thread::sleep(Duration::from_millis(5));
+            assert!(wait.pause_thread(), "PostgreSQL does not start:\n{}", machine.members[0].report());
         }
         machine.members[0].stop();
         assert!(machine.members[0].output().contains("interrupted"), "{}", machine.members[0].output());

@@ -4,9 +4,11 @@
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
+
+use super::wait::Wait;
 
 /// A process that is killed at the end of the test, with the first line of its output that contains a text.
 pub struct Process(Child);
@@ -72,14 +74,13 @@ impl Browser {
 
     /// Waits until the text of the page contains this.
     pub async fn wait_for(&self, text: &str) -> String {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let mut wait = Wait::at_most(Duration::from_secs(60));
         loop {
             let page = self.value("document.body.innerText").await.as_str().unwrap().to_owned();
             if page.contains(text) {
                 return page;
             }
-            assert!(Instant::now() < deadline, "`{text}` does not appear:\n{page}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            assert!(wait.pause().await, "`{text}` does not appear:\n{page}");
         }
     }
 }

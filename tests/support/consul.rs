@@ -4,10 +4,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::etcd::{Server, sum};
 use super::prerequisites::{found_or_skip, free_port};
+use super::wait::Wait;
 
 /// Whether Consul is installed. If not, prints that the test is skipped.
 pub fn is_installed() -> bool {
@@ -75,22 +76,20 @@ impl Consul {
 
     /// Waits until the server has a leader and answers consistent reads.
     fn wait(&self) {
-        let deadline = now() + Duration::from_secs(60);
+        let mut wait = Wait::at_most(Duration::from_secs(60));
         while !self.has_majority() {
-            assert!(now() < deadline, "Consul finds no leader");
-            std::thread::sleep(Duration::from_millis(50));
+            assert!(wait.pause_thread(), "Consul finds no leader");
         }
     }
 
     /// The server that leads. Waits until there is one.
     pub fn leading(servers: &[Self; 3]) -> &Self {
-        let deadline = now() + Duration::from_secs(60);
+        let mut wait = Wait::at_most(Duration::from_secs(60));
         loop {
             if let Some(leader) = servers.iter().find(|server| server.is_leading()) {
                 return leader;
             }
-            assert!(now() < deadline, "no server leads");
-            std::thread::sleep(Duration::from_millis(50));
+            assert!(wait.pause_thread(), "no server leads");
         }
     }
 
@@ -168,8 +167,3 @@ pub const TELEMETRY: &str = r#"telemetry { prometheus_retention_time = "1h" disa
 
 /// The token that [`Consul::ask`] sends, for servers with ACLs.
 pub const ROOT: &str = "11111111-2222-3333-4444-555555555555";
-
-#[allow(clippy::disallowed_methods, reason = "processes do not follow a paused clock")]
-fn now() -> Instant {
-    Instant::now()
-}

@@ -6,13 +6,14 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
 use super::prerequisites::{cache, found_or_skip, free_port, program};
+use super::wait::Wait;
 
 /// Whether etcd is installed. If not, prints that the test is skipped.
 pub fn is_etcd_installed() -> bool {
@@ -182,14 +183,13 @@ impl Server {
 
     /// Waits until the server accepts connections.
     pub fn wait(&mut self) {
-        let deadline = now() + Duration::from_secs(60);
+        let mut wait = Wait::at_most(Duration::from_secs(60));
         while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
             let child = self.child.as_mut().expect("it was started");
             if let Ok(Some(status)) = child.try_wait() {
                 panic!("{:?} ended: {status}\n{}", (self.command)(), self.log());
             }
-            assert!(now() < deadline, "{:?} does not listen:\n{}", (self.command)(), self.log());
-            std::thread::sleep(Duration::from_millis(20));
+            assert!(wait.pause_thread(), "{:?} does not listen:\n{}", (self.command)(), self.log());
         }
     }
 
@@ -239,10 +239,9 @@ impl Server {
     pub fn freeze(&self) {
         kill(self.pid(), Signal::SIGSTOP).expect("it is a child process");
         // Threads stop only when they are scheduled next, and could still send a response until then.
-        let give_up = now() + Duration::from_secs(60);
+        let mut wait = Wait::at_most(Duration::from_secs(60)).every(Duration::from_millis(1));
         while !self.is_frozen() {
-            assert!(now() < give_up, "the server does not stop");
-            std::thread::sleep(Duration::from_millis(1));
+            assert!(wait.pause_thread(), "the server does not stop");
         }
     }
 
@@ -316,9 +315,4 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.kill();
     }
-}
-
-#[allow(clippy::disallowed_methods, reason = "processes do not follow a paused clock")]
-fn now() -> Instant {
-    Instant::now()
 }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::etcd::Server;
-use super::{network, violations};
+use super::network;
 
 mod hosts;
 mod requests;
@@ -113,7 +113,6 @@ impl Cluster {
         if !dynamic["synchronous_mode"].is_null() && dynamic["fast_failover"].is_null() {
             dynamic["fast_failover"] = json!(std::env::var("PGHERD_TEST_FAST_FAILOVER").as_deref().unwrap_or("off"));
         }
-        violations::assert_first_attempt_was_safe();
         let dir = tempfile::Builder::new().prefix("pgherd-test-").tempdir_in(parent).unwrap();
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         set_owner(dir.path());

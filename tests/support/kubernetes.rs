@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kube::config::Kubeconfig;
 use kube::core::Request;
@@ -17,6 +17,7 @@ use tempfile::TempDir;
 
 use super::etcd;
 use super::prerequisites::{cache, found_or_skip, free_port};
+use super::wait::Wait;
 
 /// The version of most tests. `.ci/conda.py` installs it.
 const VERSION: &str = "1.34";
@@ -208,7 +209,7 @@ impl Server {
         let user = format!("system:serviceaccount:{namespace}:pgherd");
         let api = "authorization.k8s.io/v1";
         let review = json!({"apiVersion": api, "kind": "SubjectAccessReview", "spec": {"user": user, "resourceAttributes": what}});
-        let deadline = now() + Duration::from_secs(60);
+        let mut wait = Wait::at_most(Duration::from_secs(60));
         loop {
             let request = Request::new(format!("/apis/{api}/subjectaccessreviews"))
                 .create(&PostParams::default(), review.to_string().into_bytes())
@@ -217,8 +218,7 @@ impl Server {
             if answer["status"]["allowed"] == true {
                 return;
             }
-            assert!(now() < deadline, "members in namespace {namespace} lack a permission: {review}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            assert!(wait.pause().await, "members in namespace {namespace} lack a permission: {review}");
         }
     }
 
@@ -314,12 +314,11 @@ fn signal(child: &Child, signal: Signal) {
 
 /// Waits until the server of this client is ready.
 async fn wait(admin: &Client) {
-    let deadline = now() + Duration::from_secs(60);
+    let mut wait = Wait::at_most(Duration::from_secs(60));
     // The first server of an etcd creates the namespace `default` last.
     let request = Request::new("/api/v1/namespaces").get("default", &GetParams::default()).expect("a request");
     while admin.request::<Value>(request.clone()).await.is_err() {
-        assert!(now() < deadline, "the API server is not ready");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause().await, "the API server is not ready");
     }
 }
 
@@ -371,14 +370,8 @@ fn kubeconfig(dir: &TempDir, address: &str, acts_as: Option<&str>) -> Value {
 }
 
 async fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = now() + Duration::from_secs(60);
+    let mut wait = Wait::at_most(Duration::from_secs(60));
     while !condition() {
-        assert!(now() < deadline, "not in time: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        assert!(wait.pause().await, "not in time: {what}");
     }
-}
-
-#[allow(clippy::disallowed_methods, reason = "processes do not follow a paused clock")]
-fn now() -> Instant {
-    Instant::now()
 }

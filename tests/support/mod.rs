@@ -24,6 +24,6 @@ pub mod services;
 pub mod small_disk;
 pub mod stores;
 pub mod unprivileged;
-pub mod violations;
+pub mod wait;
 pub mod writer;
 pub mod zookeeper;

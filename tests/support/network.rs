@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::prerequisites::found_or_skip;
 use super::processes::test_name;
-use super::violations;
 
 /// The first three bytes of every address. The network exists only in this program's network namespace.
 const SUBNET: &str = "10.213.9";
@@ -83,7 +82,6 @@ pub fn run_test(test: impl FnOnce()) {
     if std::env::var_os(INSIDE).is_some() {
         return test();
     }
-    violations::assert_first_attempt_was_safe();
     let is_root = nix::unistd::geteuid().is_root();
     if found_or_skip(is_root.then_some(()), "the right to create network namespaces: run as root", "sudo").is_none() {
         return;

@@ -4,11 +4,13 @@ use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
+
+use super::wait::Wait;
 
 const ROWS: u16 = 24;
 const COLUMNS: u16 = 80;
@@ -74,14 +76,13 @@ impl Terminal {
 
     /// Waits until the screen contains this text at least `count` times.
     pub fn wait_for_count(&self, text: &str, count: usize) -> String {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let mut wait = Wait::at_most(Duration::from_secs(60));
         loop {
             let screen = self.screen();
             if screen.matches(text).count() >= count {
                 return screen;
             }
-            assert!(Instant::now() < deadline, "`{text}` does not appear:\n{screen}");
-            std::thread::sleep(Duration::from_millis(20));
+            assert!(wait.pause_thread(), "`{text}` does not appear:\n{screen}");
         }
     }
 }

@@ -1,28 +1,61 @@
-//! A client that writes one row every 20 ms to the current primary, and records which rows were acknowledged and when.
+//! Clients that write one row every 20 ms, the record of the rows that were acknowledged, and the judge of those rows.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
-use tokio_postgres::NoTls;
 
 use super::harness::{Cluster, PASSWORD};
+use super::wait::Wait;
 
-const STEP: Duration = Duration::from_millis(20);
+pub mod clients;
 
-/// How long the client waits for the acknowledgement of a row. Other tests use the same disk, which may stand still for
+/// How long a client waits for the acknowledgement of a row. Other tests use the same disk, which may stand still for
 /// five seconds.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// The running client.
+/// A row of the table `written` that a server has acknowledged.
+#[derive(Clone, Copy, Debug)]
+pub struct Row {
+    pub id: u64,
+    /// The host of that server; 0 in a cluster without hosts.
+    pub host: usize,
+    /// When the client has sent it.
+    pub sent: Instant,
+    /// When it was acknowledged.
+    pub at: Instant,
+}
+
+/// What the clients share.
+#[derive(Default)]
+struct Log {
+    is_over: AtomicBool,
+    last_id: AtomicU64,
+    interruptions: AtomicUsize,
+    acknowledged: Mutex<Vec<Row>>,
+}
+
+impl Log {
+    fn is_over(&self) -> bool {
+        self.is_over.load(Ordering::Relaxed)
+    }
+
+    fn next_id(&self) -> u64 {
+        self.last_id.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    fn note_interruption(&self) {
+        self.interruptions.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// The running clients. Each has a thread, so that a test that blocks does not hold it up.
 pub struct Writer {
-    stop: Arc<AtomicBool>,
-    acknowledged: Arc<Mutex<Vec<(u64, Instant)>>>,
-    interruptions: Arc<AtomicUsize>,
-    task: JoinHandle<()>,
+    log: Arc<Log>,
+    clients: Vec<JoinHandle<()>>,
 }
 
 impl Writer {
@@ -47,102 +80,121 @@ impl Writer {
 
     fn connect_by(server: &str, last_id: u64, limit: Duration) -> Self {
         let dsn = format!("{server} user=postgres password={PASSWORD} dbname=postgres connect_timeout=1");
-        let stop = Arc::new(AtomicBool::new(false));
-        let acknowledged = Arc::new(Mutex::new(Vec::new()));
-        let interruptions = Arc::new(AtomicUsize::new(0));
-        let write =
-            write((dsn, last_id, limit), Arc::clone(&stop), Arc::clone(&acknowledged), Arc::clone(&interruptions));
-        Self { stop, acknowledged, interruptions, task: tokio::spawn(write) }
+        let log = Arc::new(Log { last_id: last_id.into(), ..Log::default() });
+        let shared = Arc::clone(&log);
+        let client = std::thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(clients::write_by_driver(&dsn, limit, &shared));
+        });
+        Self { log, clients: vec![client] }
+    }
+
+    /// Creates the table on host 0, and starts a client for each of so many hosts.
+    pub fn on_hosts(hosts: usize, password: &str) -> Self {
+        Self::on_hosts_as(hosts, "postgres", password)
+    }
+
+    /// Like [`Writer::on_hosts`], as another user.
+    pub fn on_hosts_as(hosts: usize, user: &'static str, password: &str) -> Self {
+        let created = clients::psql_as(0, user, password).args(["-c", "CREATE TABLE written (id bigint)"]).status();
+        assert!(created.unwrap().success());
+        let log = Arc::new(Log::default());
+        let client = |host: usize| {
+            let (log, password) = (Arc::clone(&log), password.to_owned());
+            std::thread::spawn(move || clients::write_to_host(host, user, &password, &log))
+        };
+        Self { clients: (0..hosts).map(client).collect(), log }
+    }
+
+    /// The rows that were acknowledged.
+    pub fn rows(&self) -> Vec<Row> {
+        self.log.acknowledged.lock().clone()
+    }
+
+    /// The rows that were acknowledged after this time.
+    pub fn rows_since(&self, since: Instant) -> Vec<Row> {
+        let rows = self.log.acknowledged.lock();
+        rows[rows.partition_point(|row| row.at <= since)..].to_vec()
+    }
+
+    /// The IDs of the rows that were acknowledged.
+    pub fn acknowledged(&self) -> Vec<u64> {
+        self.rows().iter().map(|row| row.id).collect()
     }
 
     /// Waits until a row is acknowledged after `since`. Returns the time of that acknowledgement.
     pub async fn wait_acknowledged_after(&self, since: Instant, limit: Duration) -> Instant {
+        let mut wait = Wait::at_most(limit.saturating_sub(since.elapsed()));
         loop {
-            let last = self.acknowledged.lock().iter().map(|(_, at)| *at).find(|at| *at > since);
-            if let Some(at) = last {
-                return at;
+            if let Some(row) = self.rows_since(since).first() {
+                return row.at;
             }
-            assert!(since.elapsed() < limit, "no write was acknowledged within {limit:?}");
-            tokio::time::sleep(STEP).await;
+            assert!(wait.pause().await, "no write was acknowledged within {limit:?}");
         }
     }
 
-    /// The longest time without an acknowledged write between `since` and the last acknowledged write.
+    /// The longest time between two acknowledgements of which the second came after `since`.
     pub fn longest_gap_since(&self, since: Instant) -> Duration {
-        let acknowledged = self.acknowledged.lock();
-        let first = acknowledged.partition_point(|(_, at)| *at < since).saturating_sub(1);
-        let times: Vec<Instant> = acknowledged[first..].iter().map(|(_, at)| *at).collect();
-        times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+        self.gaps().into_iter().filter(|(_, to)| *to >= since).map(|(from, to)| to - from).max().unwrap_or_default()
     }
 
     /// The acknowledgements before and after the longest time without one that overlaps the time from `since` to
     /// `until`.
     pub fn gap_around(&self, since: Instant, until: Instant) -> (Instant, Instant) {
-        let acknowledged = self.acknowledged.lock();
-        let gaps = acknowledged.windows(2).map(|pair| (pair[0].1, pair[1].1));
-        let overlapping = gaps.filter(|(from, to)| *to >= since && *from <= until);
+        let overlapping = self.gaps().into_iter().filter(|(from, to)| *to >= since && *from <= until);
         overlapping.max_by_key(|(from, to)| *to - *from).expect("rows were acknowledged before and after")
+    }
+
+    fn gaps(&self) -> Vec<(Instant, Instant)> {
+        self.rows().windows(2).map(|pair| (pair[0].at, pair[1].at)).collect()
+    }
+
+    /// The longest time from `since` until now in which no row was acknowledged.
+    pub fn longest_pause_since(&self, since: Instant) -> Duration {
+        let later = self.rows_since(since).into_iter().map(|row| row.at);
+        let times: Vec<Instant> = [since].into_iter().chain(later).chain([Instant::now()]).collect();
+        times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     }
 
     /// The number of connections that accepted writes and were lost, or did not acknowledge a write in time.
     pub fn interruptions(&self) -> usize {
-        self.interruptions.load(Ordering::SeqCst)
+        self.log.interruptions.load(Ordering::Relaxed)
     }
 
-    /// The IDs of the rows that are acknowledged so far.
-    pub fn acknowledged(&self) -> Vec<u64> {
-        self.acknowledged.lock().iter().map(|(id, _)| *id).collect()
+    /// Stops the clients and returns the IDs of the acknowledged rows.
+    pub fn stop(&mut self) -> Vec<u64> {
+        self.log.is_over.store(true, Ordering::Relaxed);
+        self.clients.drain(..).for_each(|client| client.join().unwrap());
+        self.acknowledged()
     }
 
-    /// Stops the client and returns the IDs of the acknowledged rows.
-    pub async fn finish(self) -> Vec<u64> {
-        self.stop.store(true, Ordering::SeqCst);
-        let acknowledged = Arc::clone(&self.acknowledged);
-        self.task.await.unwrap();
-        acknowledged.lock().iter().map(|(id, _)| *id).collect()
+    /// Like [`Writer::stop`], within a runtime.
+    pub async fn finish(mut self) -> Vec<u64> {
+        tokio::task::spawn_blocking(move || self.stop()).await.unwrap()
     }
 }
 
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.log.is_over.store(true, Ordering::Relaxed);
+    }
+}
+
+/// The acknowledged IDs that are not in `table`, which is what a client has printed for `TABLE written`.
+pub fn missing(acknowledged: impl IntoIterator<Item = u64>, table: &str) -> BTreeSet<u64> {
+    let kept: BTreeSet<u64> = table.lines().filter_map(|line| line.trim().parse().ok()).collect();
+    acknowledged.into_iter().filter(|id| !kept.contains(id)).collect()
+}
+
 /// The acknowledged rows that the current leader does not have.
-pub async fn lost(cluster: &Cluster, acknowledged: Vec<u64>) -> Vec<u64> {
+pub async fn lost(cluster: &Cluster, acknowledged: Vec<u64>) -> BTreeSet<u64> {
     let leader = cluster.wait_leader(Duration::from_secs(60), |_| true).await;
-    let rows = cluster.sql(leader, "SELECT id FROM written").await.unwrap();
-    let present: BTreeSet<u64> = rows.iter().map(|row| row[0].as_deref().unwrap().parse().unwrap()).collect();
-    acknowledged.into_iter().filter(|id| !present.contains(id)).collect()
+    let rows = cluster.sql(leader, "TABLE written").await.unwrap();
+    missing(acknowledged, &Vec::from_iter(rows.into_iter().flatten().flatten()).join("\n"))
 }
 
 /// Asserts that the current leader has every acknowledged row.
 pub async fn assert_nothing_lost(cluster: &Cluster, acknowledged: Vec<u64>) {
     let lost = lost(cluster, acknowledged).await;
     cluster.assert_safe(lost.is_empty(), &format!("acknowledged rows are gone: {lost:?}"));
-}
-
-async fn write(
-    (dsn, mut id, limit): (String, u64, Duration),
-    stop: Arc<AtomicBool>,
-    acknowledged: Arc<Mutex<Vec<(u64, Instant)>>>,
-    interruptions: Arc<AtomicUsize>,
-) {
-    let mut client = None;
-    while !stop.load(Ordering::SeqCst) {
-        if client.is_none() {
-            let connect = tokio::time::timeout(Duration::from_secs(2), tokio_postgres::connect(&dsn, NoTls)).await;
-            if let Ok(Ok((fresh, connection))) = connect {
-                tokio::spawn(connection);
-                client = Some(fresh);
-            }
-        }
-        if let Some(connected) = &client {
-            id += 1;
-            let query = format!("INSERT INTO written VALUES ({id})");
-            match tokio::time::timeout(limit, connected.batch_execute(&query)).await {
-                Ok(Ok(())) => acknowledged.lock().push((id, Instant::now())),
-                _ => {
-                    interruptions.fetch_add(1, Ordering::SeqCst);
-                    client = None;
-                }
-            }
-        }
-        tokio::time::sleep(STEP).await;
-    }
 }

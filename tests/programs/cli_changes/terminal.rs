@@ -2,7 +2,7 @@
 
 use std::io::{BufRead as _, BufReader, Read};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::cli_changes::fake_member::{FakeMember, FakeResponse};
 use crate::support::etcd::Server;
 use crate::support::screen::Terminal;
+use crate::support::wait::Wait;
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_pgherdctl");
 
@@ -156,10 +157,9 @@ async fn an_interrupted_command_names_the_request_that_continues() {
         command.args(["-d", &format!("etcd3://{}", fixture.store.address())]).args(words.split(' '));
         command.args(["-f", format]).env_clear().stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let child = command.spawn().unwrap();
-        let deadline = now() + Duration::from_secs(60);
+        let mut wait = Wait::at_most(Duration::from_secs(60));
         while member.requests().len() == asked {
-            assert!(now() < deadline, "{words}: no request came");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            assert!(wait.pause().await, "{words}: no request came");
         }
         kill(Pid::from_raw(child.id().try_into().unwrap()), Signal::SIGINT).unwrap();
         let output = child.wait_with_output().unwrap();
@@ -215,9 +215,4 @@ async fn an_interrupted_wait_names_the_request_that_continues() {
             );
         }
     }
-}
-
-#[allow(clippy::disallowed_methods, reason = "a process runs on the real clock")]
-pub(crate) fn now() -> Instant {
-    Instant::now()
 }

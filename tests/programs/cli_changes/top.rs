@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::cli_changes::terminal::{TerminalFixture, now};
+use crate::cli_changes::terminal::TerminalFixture;
+use crate::support::wait::Wait;
 
 /// The members are those that an earlier `list` has found.
 #[tokio::test(flavor = "multi_thread")]
@@ -28,10 +29,9 @@ async fn keys_run_commands_with_their_questions_and_the_screen_comes_back() {
     // Only the clock changes, so little is written, and nothing is cleared.
     let before = terminal.written();
     let clock = screen.lines().next().unwrap().to_owned();
-    let deadline = now() + Duration::from_secs(60);
+    let mut wait = Wait::at_most(Duration::from_secs(60));
     while terminal.screen().lines().next() == Some(&clock) {
-        assert!(now() < deadline, "the clock stands still:\n{}", terminal.screen());
-        std::thread::sleep(Duration::from_millis(20));
+        assert!(wait.pause_thread(), "the clock stands still:\n{}", terminal.screen());
     }
     let after = terminal.written();
     assert!(after.0 - before.0 < 2000 && after.1 == before.1, "{before:?} {after:?}");

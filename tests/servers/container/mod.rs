@@ -15,10 +15,10 @@ mod podman;
 mod statefulset;
 
 use std::fs;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::support::prerequisites::free_port;
+use crate::support::wait::Wait;
 use podman::{IMAGE, Network, build_image, end_of_log, in_namespaces, limited, log, podman, print_time, run, state};
 use serde_json::{Value, json};
 
@@ -130,16 +130,13 @@ impl Cluster {
 
     /// Waits until `attempt` has a result. `what` names it in the panic message.
     fn until<T>(&self, what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-        let give_up = Instant::now() + LIMIT;
+        let mut wait = Wait::at_most(LIMIT);
         loop {
             if let Some(result) = attempt() {
                 return result;
             }
-            if Instant::now() > give_up {
-                let logs: String = [STORE].iter().chain(&MEMBERS).map(|name| end_of_log(name)).collect();
-                panic!("not within {LIMIT:?}: {what}\n{logs}{:#?}", self.members());
-            }
-            sleep(Duration::from_millis(100));
+            let logs = || [STORE].iter().chain(&MEMBERS).map(|name| end_of_log(name)).collect::<String>();
+            assert!(wait.pause_thread(), "not within {LIMIT:?}: {what}\n{}{:#?}", logs(), self.members());
         }
     }
 

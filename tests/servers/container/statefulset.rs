@@ -12,11 +12,11 @@ use kube::core::Request;
 use kube::core::params::{DeleteParams, ListParams};
 use pgherd::config::yaml;
 use serde_json::{Value, json};
-use tokio::time::sleep;
 
 use crate::container::kubelet::{create_network, run_nodes};
 use crate::container::podman::{IMAGE, build_image, end_of_log, limited, log, path, print_time, run, state};
 use crate::support::kubernetes::{Server, WITH_TOKENS, program};
+use crate::support::wait::Wait;
 
 const NAMESPACE: &str = "databases";
 const CORE: &str = "/api/v1/namespaces/databases";
@@ -117,15 +117,12 @@ impl Lab {
 
     /// Waits until `attempt` has a result. `what` names it in the panic message.
     async fn until<T>(&self, what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-        let give_up = Instant::now() + LIMIT;
+        let mut wait = Wait::at_most(LIMIT);
         loop {
             if let Some(result) = attempt().await {
                 return result;
             }
-            if Instant::now() > give_up {
-                panic!("not within {LIMIT:?}: {what}\n{}", self.describe().await);
-            }
-            sleep(Duration::from_millis(100)).await;
+            assert!(wait.pause().await, "not within {LIMIT:?}: {what}\n{}", self.describe().await);
         }
     }
 

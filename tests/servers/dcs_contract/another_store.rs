@@ -10,7 +10,7 @@ use pgherd::config::{ConsulConfig, DcsConfig, Etcd3Config, KubernetesConfig, Zoo
 use pgherd::dcs::{ClusterLocation, DcsError, Leadership, Timing, connect_as_member};
 use serde_json::json;
 use tokio::net::TcpListener;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::service::Routes;
 
@@ -22,6 +22,7 @@ use crate::support::etcd::{Server, is_etcd_installed};
 use crate::support::kubernetes as kubernetes_server;
 use crate::support::prerequisites::{found_or_skip, free_port};
 use crate::support::proxy::{Mode, Proxy};
+use crate::support::wait::Wait;
 use crate::support::zookeeper::{self as zookeeper_server, is_zookeeper_installed};
 
 const TIMING: Timing =
@@ -120,10 +121,9 @@ async fn a_leader_continues_when_its_only_server_has_lost_its_data() {
     server.kill();
     server.remove_data();
     server.restart();
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-        assert!(Instant::now() < deadline, "the leader does not continue");
-        sleep(Duration::from_millis(100)).await;
+        assert!(wait.pause().await, "the leader does not continue");
     }
     assert!(dcs.load().await.unwrap().has_lock("a"));
 }

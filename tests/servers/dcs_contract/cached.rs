@@ -18,6 +18,7 @@ use crate::dcs_contract::backend::{DEMO, config, object};
 use crate::dcs_contract::cases_notifications::{SOON, Watcher};
 use crate::support::etcd::{Server, is_etcd_installed};
 use crate::support::proxy::{Mode, Proxy};
+use crate::support::wait::Wait;
 
 /// No lease expires during the tests.
 const TIMING: Timing =
@@ -49,7 +50,7 @@ async fn ranges(server: &Server) -> u64 {
 
 /// Reads until one read is served from the cache, and returns it.
 async fn until_cached(dcs: &dyn Leadership, server: &Server) -> Arc<ClusterView> {
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     loop {
         let before = ranges(server).await;
         let view = dcs.load().await;
@@ -58,8 +59,7 @@ async fn until_cached(dcs: &dyn Leadership, server: &Server) -> Arc<ClusterView>
         {
             return view;
         }
-        assert!(Instant::now() < deadline, "every read goes to the server");
-        sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause().await, "every read goes to the server");
     }
 }
 
@@ -275,12 +275,11 @@ async fn until_initialize(dcs: &dyn Leadership, value: &str) -> Arc<ClusterView>
 
 /// A signal reaches the threads of a process one after another.
 async fn until_suspended(server: &Server) {
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     let is_running = |stat: &str| !stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T'));
     let mut running = true;
     while running {
-        assert!(Instant::now() < deadline, "the server is not suspended");
-        sleep(Duration::from_millis(10)).await;
+        assert!(wait.pause().await, "the server is not suspended");
         let tasks = std::fs::read_dir(format!("/proc/{}/task", server.pid())).unwrap();
         let stat =
             |task: std::io::Result<std::fs::DirEntry>| std::fs::read_to_string(task.unwrap().path().join("stat"));

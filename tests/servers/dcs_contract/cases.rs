@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::dcs_contract::backend::{TestCluster, object};
 use crate::dcs_contract::cases_notifications::SOON;
+use crate::support::wait::Wait;
 
 async fn leader(dcs: &dyn Leadership) -> LeaderKey {
     dcs.load().await.unwrap().leader.clone().expect("a leader key")
@@ -26,14 +27,13 @@ async fn until(
     dcs: &dyn Leadership,
     condition: impl Fn(&ClusterView) -> bool,
 ) -> Arc<ClusterView> {
-    let deadline = Instant::now() + 20 * cluster.timing().ttl;
+    let mut wait = Wait::at_most(20 * cluster.timing().ttl);
     loop {
         let view = dcs.load().await.unwrap();
         if condition(&view) {
             return view;
         }
-        assert!(Instant::now() < deadline, "the condition is not met: {view:#?}");
-        sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause().await, "the condition is not met: {view:#?}");
     }
 }
 

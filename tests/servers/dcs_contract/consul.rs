@@ -26,6 +26,7 @@ use crate::dcs_contract::patroni;
 use crate::dcs_contract::secured::Files;
 use crate::support::consul::{Consul, ROOT, is_installed};
 use crate::support::proxy::{Proxy, counting};
+use crate::support::wait::Wait;
 
 /// Nothing expires during a test.
 const LONG: Timing = Timing { ttl: Duration::from_secs(60), loop_wait: Duration::from_secs(10), ..TIMING };
@@ -137,10 +138,9 @@ async fn a_consul_agent_is_used_again_after_a_suspension_or_restart() {
 
     // For some time a snapshot may come from the watch.
     let until_noticed = async || {
-        let deadline = Instant::now() + SOON;
+        let mut wait = Wait::at_most(SOON).every(timing.loop_wait);
         while dcs.load().await.is_ok() {
-            assert!(Instant::now() < deadline, "the failure is not noticed");
-            sleep(timing.loop_wait).await;
+            assert!(wait.pause().await, "the failure is not noticed");
         }
     };
 
@@ -346,10 +346,9 @@ async fn consul_tokens_are_required_and_can_change_at_runtime() {
     }
     let acl = format!(r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" }} }}"#);
     let consul = Consul::single(&acl);
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !consul.ask("GET", "acl/policies", "").starts_with("HTTP/1.1 200") {
-        assert!(Instant::now() < deadline, "the ACLs are not ready");
-        sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause().await, "the ACLs are not ready");
     }
     consul.body("PUT", "acl/policy", &json!({"Name": "demo", "Rules": RULES}).to_string());
     let token =

@@ -13,6 +13,7 @@ use crate::dcs_contract::cases_notifications::SOON;
 use crate::dcs_contract::consul::{member, section};
 use crate::support::consul::{Consul, is_installed};
 use crate::support::proxy::{Mode, Proxy};
+use crate::support::wait::Wait;
 
 /// Nothing expires during a test.
 const LONG: Timing =
@@ -95,10 +96,9 @@ async fn a_service_that_consul_has_removed_is_registered_again() {
     assert!(is_listed());
     remove();
     assert!(!is_listed());
-    let removed_at = Instant::now();
+    let mut wait = Wait::at_most(SOON);
     while !is_listed() {
-        assert!(removed_at.elapsed() < SOON, "the service is missing");
-        sleep(Duration::from_millis(100)).await;
+        assert!(wait.pause().await, "the service is missing");
         touch("running").await;
     }
     // PostgreSQL was restarted.
@@ -153,10 +153,9 @@ async fn a_service_with_an_outdated_role_is_registered_again() {
         dcs.touch_member(&value).await.unwrap();
     }
     arrive(outdated);
-    let arrived_at = Instant::now();
+    let mut wait = Wait::at_most(SOON);
     while tags() != correct {
-        assert!(arrived_at.elapsed() < SOON, "the role is outdated");
-        sleep(Duration::from_millis(100)).await;
+        assert!(wait.pause().await, "the role is outdated");
         dcs.touch_member(&value).await.unwrap();
     }
     // Another program has added a tag.
@@ -177,10 +176,9 @@ async fn a_session_in_another_data_centre_is_explained() {
         return;
     }
     let consul = Consul::single("");
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !consul.body("GET", "catalog/nodes", "").contains("Node") {
-        assert!(Instant::now() < deadline, "the agent does not register its node");
-        sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause().await, "the agent does not register its node");
     }
     let node = node(&consul);
     for (dc, words) in [(Some("dc1"), "`consul.dc` must name the agent's own data centre"), (None, "(yet)")] {

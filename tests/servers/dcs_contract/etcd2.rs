@@ -24,6 +24,7 @@ use crate::dcs_contract::patroni;
 use crate::dcs_contract::secured::Files;
 use crate::support::etcd::{Server, is_etcd_installed};
 use crate::support::proxy::{Proxy, counting};
+use crate::support::wait::Wait;
 
 /// Nothing expires during a test.
 const LONG: Timing = Timing { ttl: Duration::from_secs(60), loop_wait: Duration::from_secs(10), ..TIMING };
@@ -165,15 +166,14 @@ async fn all_members_of_an_etcd_v2_cluster_are_used() {
         return;
     }
     let servers = Server::etcd_cluster_with(&[V2]);
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     let leading = loop {
         let leads =
             |server: &Server| server.ask_v2("GET", "stats/self", "json", "").contains(r#""state":"StateLeader""#);
         match servers.iter().position(leads) {
             Some(leading) => break leading,
-            None => assert!(Instant::now() < deadline, "the servers found no leader"),
+            None => assert!(wait.pause().await, "the servers found no leader"),
         }
-        sleep(Duration::from_millis(50)).await;
     };
     let dcs = member(section(&[servers[leading].address()]), "a", BRIEF);
     let fixed = Etcd3Config { use_proxies: true, ..section(&[servers[(leading + 1) % 3].address()]) };

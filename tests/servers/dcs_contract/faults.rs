@@ -15,6 +15,7 @@ use crate::dcs_contract::cases_notifications::{SOON, Watcher};
 use crate::support::etcd::{Server, is_etcd_installed};
 use crate::support::prerequisites::free_port;
 use crate::support::proxy::{Mode, Proxy};
+use crate::support::wait::Wait;
 
 const TIMING: Timing =
     Timing { ttl: Duration::from_secs(120), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(3) };
@@ -314,10 +315,9 @@ async fn dropping_a_connection_ends_its_watch() {
         drop(Watcher::new(dcs.clone(), writer).await);
         drop(dcs);
         // The channel closes when the watch task ends.
-        let deadline = Instant::now() + SOON;
+        let mut wait = Wait::at_most(SOON);
         while changes.has_changed().is_ok() {
-            assert!(Instant::now() < deadline, "the watch is still running");
-            sleep(Duration::from_millis(20)).await;
+            assert!(wait.pause().await, "the watch is still running");
         }
     })
     .await;
@@ -325,7 +325,7 @@ async fn dropping_a_connection_ends_its_watch() {
 
 /// Waits until the members have elected a leader, and returns its index.
 async fn raft_leader(members: &[Server]) -> usize {
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     loop {
         for (i, member) in members.iter().enumerate() {
             let mut client = Client::connect([member.address()], None).await.unwrap();
@@ -335,8 +335,7 @@ async fn raft_leader(members: &[Server]) -> usize {
                 return i;
             }
         }
-        assert!(Instant::now() < deadline, "the members found no leader");
-        sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause().await, "the members found no leader");
     }
 }
 

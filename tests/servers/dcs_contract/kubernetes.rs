@@ -26,6 +26,7 @@ use crate::dcs_contract::kubernetes_servers::{
 use crate::dcs_contract::run_all;
 use crate::support::kubernetes::{Server, is_installed, own_address};
 use crate::support::proxy::{Mode, Proxy};
+use crate::support::wait::Wait;
 
 pub(crate) const TIMING: Timing =
     Timing { ttl: Duration::from_secs(3), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(8) };
@@ -411,10 +412,9 @@ async fn patronis_members_share_the_cluster(server: &Server, use_endpoints: bool
     assert_eq!((view.last_lsn(), view.failsafe.as_ref().map(BTreeMap::len)), (Lsn(77), Some(1)));
     assert!(!a.renew_leader(None).await.unwrap());
     // The process of this member has exited, so its key expires.
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !a.acquire_leader(None).await.unwrap() {
-        assert!(Instant::now() < deadline, "the key of Patroni's member does not expire");
-        sleep(Duration::from_millis(200)).await;
+        assert!(wait.pause().await, "the key of Patroni's member does not expire");
     }
 }
 
@@ -462,10 +462,9 @@ async fn expect_failures(dcs: &dyn Leadership) {
 }
 
 async fn until_renewed(dcs: &dyn Leadership) {
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-        assert!(Instant::now() < deadline, "the server is not used again");
-        sleep(Duration::from_millis(100)).await;
+        assert!(wait.pause().await, "the server is not used again");
     }
 }
 
@@ -540,11 +539,10 @@ async fn a_restored_store_is_read_again(
     until_renewed(leader).await;
     writer.set_initialize("restored").await.unwrap();
     proxy.set(Mode::Open);
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     let found = async || cut_off.load().await.ok().and_then(|view| view.initialize.clone());
     while found().await.as_deref() != Some("restored") {
-        assert!(Instant::now() < deadline, "the member does not see the restored store");
-        sleep(Duration::from_millis(100)).await;
+        assert!(wait.pause().await, "the member does not see the restored store");
     }
     expect_notifications(&*writer, &mut watcher, "the restore").await;
 }

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
 use kube::core::Request;
 use kube::core::params::ListParams;
@@ -12,7 +11,7 @@ use pgherd::config::{DcsConfig, Dynamic, Etcd3Config, KubernetesConfig, LocalCon
 use pgherd::dcs::{ClusterLocation, connect_as_member, open_health_check};
 use serde_json::{Value, json};
 use tokio::process::Command;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::dcs_contract::backend::object;
 use crate::dcs_contract::cases_notifications::SOON;
@@ -20,6 +19,7 @@ use crate::dcs_contract::kubernetes::TIMING;
 use crate::dcs_contract::kubernetes_servers::create_token;
 use crate::support::helm;
 use crate::support::kubernetes::{Server, own_address};
+use crate::support::wait::Wait;
 
 /// The first pod of the StatefulSet, and its address.
 const POD: &str = "pgherd-0";
@@ -136,10 +136,9 @@ async fn create_service_monitors(server: &Server) {
     let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
     server.post(definitions, definition.to_string(), "json").await;
     let list = Request::new("/apis/monitoring.coreos.com/v1/servicemonitors").list(&ListParams::default()).unwrap();
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while let Err(error) = server.admin.request::<Value>(list.clone()).await {
-        assert!(Instant::now() < deadline, "the server does not serve the new resource: {error}");
-        sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause().await, "the server does not serve the new resource: {error}");
     }
 }
 
@@ -221,7 +220,7 @@ async fn lead(server: &Server, namespace: &str, local: &LocalConfig) {
     let config = DcsConfig::Kubernetes(Box::new(KubernetesConfig { kubeconfig, ..KubernetesConfig::clone(config) }));
     let place = ClusterLocation { namespace: &local.namespace, scope: &local.scope, citus_group: None };
     let health = open_health_check(&config, &place, TIMING).unwrap();
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     loop {
         let missing: Vec<String> = match health.check_health().await {
             Ok(health) => health.permissions.into_iter().filter(|it| !it.is_granted).map(|it| it.what).collect(),
@@ -231,8 +230,7 @@ async fn lead(server: &Server, namespace: &str, local: &LocalConfig) {
             break;
         }
         // The server applies new permissions with a delay.
-        assert!(Instant::now() < deadline, "the role of the chart lacks permissions: {missing:?}");
-        sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause().await, "the role of the chart lacks permissions: {missing:?}");
     }
     let member = connect_as_member(&config, &place, local.name.clone(), TIMING).unwrap();
     assert!(member.acquire_leader(None).await.unwrap());

@@ -26,6 +26,7 @@ use crate::dcs_contract::kubernetes::{TIMING, config, member};
 use crate::support::kubernetes::{Server, is_installed, own_address};
 use crate::support::prerequisites::found_or_skip;
 use crate::support::proxy::{Mode, Proxy};
+use crate::support::wait::Wait;
 
 /// A leader that never expires in a test.
 const LONG: Timing = Timing { ttl: Duration::from_secs(600), ..TIMING };
@@ -105,10 +106,9 @@ async fn until_renewed(reader: &dyn Leadership, times: u64) {
         view.last_lsn().0
     };
     let end = position().await + times;
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while position().await < end {
-        assert!(Instant::now() < deadline, "the leader does not renew its key");
-        sleep(Duration::from_millis(100)).await;
+        assert!(wait.pause().await, "the leader does not renew its key");
     }
 }
 
@@ -242,13 +242,12 @@ pub(crate) async fn a_replaced_token_is_used_at_once(server: &Server) {
     let outdated = with_credentials(&config, &dir.path().join("outdated"), json!({ "token": old }));
     let outdated = connect_as_operator(&DcsConfig::Kubernetes(Box::new(outdated)), &DEMO, TIMING).unwrap();
     // The server accepts a token for up to ten seconds after it has checked it.
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     let error = loop {
         match outdated.load().await {
             Err(error @ DcsError::Denied { .. }) => break format!("{error:?}"),
-            outcome => assert!(Instant::now() < deadline, "the old token is still valid: {outcome:?}"),
+            outcome => assert!(wait.pause().await, "the old token is still valid: {outcome:?}"),
         }
-        sleep(Duration::from_millis(200)).await;
     };
     assert!(error.contains("the credentials in the kubeconfig have expired or were revoked"), "{error}");
     // This write is never repeated after other failures.

@@ -5,12 +5,13 @@ use std::fs::{self, File, Permissions};
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
 use crate::e2e::tls::{make_certificate, text};
 use crate::support::harness::{AgentKind, Cluster, Store, as_user, pg_bin, signal, stderr, stdout};
+use crate::support::wait::Wait;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -48,7 +49,7 @@ fn missing<'a>(diagnosis: &Value, expected: &[Finding<'a>]) -> Vec<Finding<'a>> 
 
 /// Waits until `doctor` reports all of these findings.
 pub async fn wait_findings(cluster: &Cluster, expected: &[Finding<'_>]) {
-    let give_up = Instant::now() + LONG;
+    let mut wait = Wait::at_most(LONG);
     loop {
         let output = cluster.ctl(&["doctor", "-f", "json"]);
         let missing = missing(&serde_json::from_str(&stdout(&output)).unwrap_or_default(), expected);
@@ -56,8 +57,7 @@ pub async fn wait_findings(cluster: &Cluster, expected: &[Finding<'_>]) {
             return;
         }
         let (out, err) = (stdout(&output), stderr(&output));
-        assert!(Instant::now() < give_up, "not reported: {missing:?}\n{out}\n{err}\n{}", cluster.dump());
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert!(wait.pause().await, "not reported: {missing:?}\n{out}\n{err}\n{}", cluster.dump());
     }
 }
 

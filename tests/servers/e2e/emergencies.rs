@@ -1,11 +1,12 @@
 //! In an emergency, `list`, `check`, `doctor` and `explain` say the same truth and its cause, and name the next step.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
 
 use crate::support::harness::{AgentKind, Cluster, Store, signal, stderr, stdout};
+use crate::support::wait::Wait;
 
 const LONG: Duration = Duration::from_secs(90);
 
@@ -23,7 +24,7 @@ fn first_screen(text: &str) -> String {
 
 /// Waits until each command says each of these texts, and a next step, on its first screen.
 pub async fn wait_told(cluster: &Cluster, texts: &[&str]) {
-    let began = Instant::now();
+    let mut wait = Wait::at_most(LONG);
     for command in COMMANDS {
         loop {
             let output = cluster.ctl(&[command]);
@@ -33,8 +34,7 @@ pub async fn wait_told(cluster: &Cluster, texts: &[&str]) {
             if is_told {
                 break;
             }
-            assert!(began.elapsed() < LONG, "`{command}` does not say {texts:?}: {said}\n{}", cluster.dump());
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            assert!(wait.pause().await, "`{command}` does not say {texts:?}: {said}\n{}", cluster.dump());
         }
     }
 }

@@ -9,6 +9,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::support::harness::{free_port, signal, stderr, stdout};
+use crate::support::wait::Wait;
 
 /// Limit of every wait.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -127,22 +128,20 @@ impl EtcdNodes {
 
     /// Like [`EtcdNodes::try_ctl`], repeated until it succeeds: an election may be in progress.
     pub fn ctl(&self, args: &[&str]) -> String {
-        let give_up = Instant::now() + LIMIT;
+        let mut wait = Wait::at_most(LIMIT);
         loop {
             match self.try_ctl(args) {
                 Ok(answer) => return answer,
-                Err(problem) => assert!(Instant::now() < give_up, "etcdctl {args:?}: {problem}\n{}", self.logs()),
+                Err(problem) => assert!(wait.pause_thread(), "etcdctl {args:?}: {problem}\n{}", self.logs()),
             }
-            std::thread::sleep(Duration::from_millis(100));
         }
     }
 
     /// Changes the password of an etcd user. Repeated until it succeeds: an election may be in progress.
     pub fn set_password(&self, user: &str, password: &str) {
-        let give_up = Instant::now() + LIMIT;
+        let mut wait = Wait::at_most(LIMIT);
         while let Err(problem) = self.try_set_password(user, password) {
-            assert!(Instant::now() < give_up, "{problem}\n{}", self.logs());
-            std::thread::sleep(Duration::from_millis(100));
+            assert!(wait.pause_thread(), "{problem}\n{}", self.logs());
         }
     }
 
@@ -187,13 +186,12 @@ impl EtcdNodes {
 
     /// Waits until the servers agree on a leader.
     pub fn wait_leader(&self) -> usize {
-        let give_up = Instant::now() + LIMIT;
+        let mut wait = Wait::at_most(LIMIT);
         loop {
             if let Some(leader) = self.leader() {
                 return leader;
             }
-            assert!(Instant::now() < give_up, "etcd has no leader\n{}", self.logs());
-            std::thread::sleep(Duration::from_millis(50));
+            assert!(wait.pause_thread(), "etcd has no leader\n{}", self.logs());
         }
     }
 

@@ -11,6 +11,7 @@ use tokio::task::JoinHandle;
 
 use crate::e2e::forecast::Prediction;
 use crate::support::harness::{AgentKind, Cluster, Store, is_running, signal};
+use crate::support::wait::Wait;
 
 const OURS: [AgentKind; 2] = [AgentKind::Pgherd; 2];
 const LONG: Duration = Duration::from_secs(60);
@@ -55,10 +56,9 @@ impl PinnedClient {
             }
         });
         let client = Self { stop, acknowledged, task };
-        let give_up = Instant::now() + LONG;
+        let mut wait = Wait::at_most(LONG).every(Duration::from_millis(20));
         while client.acknowledged.lock().len() < 10 {
-            assert!(Instant::now() < give_up, "nothing was acknowledged\n{}", cluster.dump());
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            assert!(wait.pause().await, "nothing was acknowledged\n{}", cluster.dump());
         }
         client
     }
@@ -70,10 +70,9 @@ impl PinnedClient {
 
     /// Waits until a write is acknowledged after `time`.
     async fn wait_acknowledged_after(&self, time: Instant, cluster: &Cluster) {
-        let give_up = Instant::now() + LONG;
+        let mut wait = Wait::at_most(LONG).every(Duration::from_millis(20));
         while self.last() < time {
-            assert!(Instant::now() < give_up, "nothing was acknowledged any more\n{}", cluster.dump());
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            assert!(wait.pause().await, "nothing was acknowledged any more\n{}", cluster.dump());
         }
     }
 
@@ -86,23 +85,21 @@ impl PinnedClient {
 
     async fn end(&self) {
         self.stop.store(true, Ordering::SeqCst);
-        let give_up = Instant::now() + LONG;
+        let mut wait = Wait::at_most(LONG).every(Duration::from_millis(20));
         while !self.task.is_finished() {
-            assert!(Instant::now() < give_up, "the client did not end");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            assert!(wait.pause().await, "the client did not end");
         }
     }
 }
 
 /// Waits until this member is a primary, and returns the time.
 async fn wait_promoted(cluster: &Cluster, i: usize) -> Instant {
-    let give_up = Instant::now() + LONG;
+    let mut wait = Wait::at_most(LONG).every(Duration::from_millis(20));
     loop {
         if cluster.is_standby(i).await == Some(false) {
             return Instant::now();
         }
-        assert!(Instant::now() < give_up, "no promotion\n{}", cluster.dump());
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        assert!(wait.pause().await, "no promotion\n{}", cluster.dump());
     }
 }
 
@@ -195,10 +192,9 @@ async fn acknowledged_after_resume(cluster: &Cluster) -> (Duration, Duration) {
     let delay = SchedulingDelay::start();
     let resumed = Instant::now();
     all.iter().for_each(|pid| signal(*pid, "CONT"));
-    let give_up = Instant::now() + LONG;
+    let mut wait = Wait::at_most(LONG).every(Duration::from_millis(5));
     while all[..all.len() - 1].iter().any(|pid| is_running(*pid)) {
-        assert!(Instant::now() < give_up, "the guard does not act\n{}", cluster.dump());
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        assert!(wait.pause().await, "the guard does not act\n{}", cluster.dump());
     }
     let delay = delay.end();
     assert_refuses(cluster, leader).await;
@@ -297,6 +293,8 @@ async fn guard_accepts_a_restarted_agent_and_does_not_stop_a_server_in_maintenan
 
     cluster.patch_config(leader, &json!({"pause": true})).await;
     cluster.wait_log(leader, "PAUSE: ", LONG).await;
+    // The line comes with the decision. Only the next cycle shows that the agent has carried it out.
+    cluster.wait_dcs_read(&[leader], LONG).await;
     cluster.kill_agent(leader);
     tokio::time::sleep(Duration::from_secs(TTL + 1)).await;
     assert_eq!(cluster.postmaster(leader), before, "the server was stopped\n{}", cluster.dump());

@@ -6,11 +6,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::support::harness::{AgentKind, Cluster, Store, as_user, free_port, http, pg_bin, stderr};
+use crate::support::wait::Wait;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -266,10 +267,9 @@ impl FirstProcess {
 
     /// Waits until the log is complete.
     async fn wait_for(&mut self, log: impl Fn() -> String, is_complete: impl Fn(&str) -> bool) {
-        let give_up = Instant::now() + LONG;
+        let mut wait = Wait::at_most(LONG);
         while !is_complete(&log()) {
-            assert!(Instant::now() < give_up && self.0.try_wait().unwrap().is_none(), "{}", log());
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            assert!(wait.pause().await && self.0.try_wait().unwrap().is_none(), "{}", log());
         }
     }
 
@@ -278,14 +278,13 @@ impl FirstProcess {
         let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.0.id())).unwrap();
         let first = nix::unistd::Pid::from_raw(children.trim().parse().unwrap());
         nix::sys::signal::kill(first, nix::sys::signal::Signal::SIGTERM).unwrap();
-        let give_up = Instant::now() + LONG;
+        let mut wait = Wait::at_most(LONG);
         loop {
             if let Some(status) = self.0.try_wait().unwrap() {
                 assert!(status.success(), "{status}: {}", log());
                 return;
             }
-            assert!(Instant::now() < give_up, "it did not end: {}", log());
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            assert!(wait.pause().await, "it did not end: {}", log());
         }
     }
 }

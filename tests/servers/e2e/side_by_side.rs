@@ -3,12 +3,13 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use regex_lite::Regex;
 use serde_json::{Value, json};
 
 use crate::support::harness::{Cluster, PASSWORD, stderr, stdout, venv};
+use crate::support::wait::Wait;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -335,14 +336,13 @@ pub async fn flush(cluster: &Cluster) {
 }
 
 async fn wait(cluster: &Cluster, holds: impl Fn(&str) -> bool) {
-    let give_up = Instant::now() + LONG;
+    let mut wait = Wait::at_most(LONG);
     loop {
         let list = stdout(&cluster.as_patronictl(&["list"]));
         if holds(&list) {
             return;
         }
-        assert!(Instant::now() < give_up, "the events did not change:\n{list}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert!(wait.pause().await, "the events did not change:\n{list}");
     }
 }
 

@@ -2,7 +2,7 @@
 //! throughout.
 
 use std::cell::Cell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pgherd::config::{Credentials, Secret};
 use pgherd::postgres::client::connection;
@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::e2e::slots::wait_true;
 use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, as_user, pg_bin, stderr, stdout};
+use crate::support::wait::Wait;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -28,13 +29,10 @@ fn settings(more: Value) -> Value {
 
 /// Waits until a condition is true. The panic message names it and contains the logs of all clusters.
 async fn until<F: Future<Output = bool>>(clusters: &[&Cluster], what: &str, mut holds: impl FnMut() -> F) {
-    let give_up = Instant::now() + LONG;
+    let mut wait = Wait::at_most(LONG);
     while !holds().await {
-        if Instant::now() > give_up {
-            let dumps: Vec<String> = clusters.iter().map(|cluster| cluster.dump()).collect();
-            panic!("{what}: not within {LONG:?}\n{}", dumps.join("\n######## the other cluster\n"));
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        let dumps = || Vec::from_iter(clusters.iter().map(|cluster| cluster.dump()));
+        assert!(wait.pause().await, "{what}: not within {LONG:?}\n{}", dumps().join("\n######## the other cluster\n"));
     }
 }
 

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::e2e::forecast::Prediction;
 use crate::support::harness::{AgentKind, Cluster, Store};
+use crate::support::wait::Wait;
 use crate::support::writer::{Writer, assert_nothing_lost};
 
 mod waits;
@@ -27,7 +28,7 @@ fn settings(mode: &Value) -> Value {
 /// Waits until the leader lists a synchronous standby and commits wait for it, so that an election loses no
 /// acknowledged row. Both must be true in four checks in a row: right after a restart they may be left from before.
 pub async fn wait_synchronous(cluster: &Cluster) {
-    let give_up = Instant::now() + LONG;
+    let mut wait = Wait::at_most(LONG).every(Duration::from_millis(50));
     let mut successes = 0;
     while successes < 4 {
         let leader = cluster.wait_leader(LONG, |_| true).await;
@@ -36,8 +37,7 @@ pub async fn wait_synchronous(cluster: &Cluster) {
         let waits = cluster.sql(leader, waits).await.is_ok_and(|rows| rows[0][0].as_deref() != Some("0"));
         let is_listed = view.contains("sync_standby") || view.contains("quorum_standby");
         successes = if waits && is_listed { successes + 1 } else { 0 };
-        assert!(Instant::now() < give_up, "no synchronous standby\n{}", cluster.dump());
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause().await, "no synchronous standby\n{}", cluster.dump());
     }
 }
 
@@ -84,14 +84,13 @@ async fn agent_is_replaced(cluster: &mut Cluster) {
     let names = [[Some(names)]];
     cluster.kill_agent(leader);
     cluster.start(leader);
-    let give_up = Instant::now() + LONG;
+    let mut wait = Wait::at_most(LONG).every(Duration::from_millis(20));
     while !cluster.is_healthy().await {
-        assert!(Instant::now() < give_up, "{}", cluster.dump());
+        assert!(wait.pause().await, "{}", cluster.dump());
         // A busy server may be late to accept a connection.
         if let Ok(now) = cluster.sql(leader, shown).await {
             assert_eq!(now, names, "{}", cluster.dump());
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(cluster.wait_leader(LONG, |_| true).await, leader);
     assert_eq!(cluster.sql(leader, shown).await.unwrap(), names);

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pgherd::io::tls::{Identity, Trust, client_config};
 use serde_json::{Value, json};
@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use crate::e2e::etcd_nodes::EtcdNodes;
 use crate::e2e::rewind::crash_with_extra_wal;
 use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, stderr, stdout};
+use crate::support::wait::Wait;
 
 const LONG: Duration = Duration::from_secs(60);
 const KEY_PASSWORD: &str = "open sesame";
@@ -245,14 +246,13 @@ async fn status_of(client: &reqwest::Client, cluster: &Cluster, method: &str, i:
 }
 
 async fn wait_for<T: PartialEq + std::fmt::Debug>(cluster: &Cluster, wanted: T, ask: impl AsyncFn() -> T) {
-    let give_up = Instant::now() + LONG;
+    let mut wait = Wait::at_most(LONG);
     loop {
         let found = ask().await;
         if found == wanted {
             return;
         }
-        assert!(Instant::now() < give_up, "{found:?} instead of {wanted:?}\n{}", cluster.dump());
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert!(wait.pause().await, "{found:?} instead of {wanted:?}\n{}", cluster.dump());
     }
 }
 

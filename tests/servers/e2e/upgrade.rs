@@ -10,6 +10,7 @@ use crate::e2e::pgbench::Pgbench;
 use crate::e2e::pooler_chain::PoolerChain;
 use crate::e2e::versions::programs;
 use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, stderr, stdout};
+use crate::support::wait::Wait;
 use crate::support::writer::{Writer, assert_nothing_lost, lost};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -277,10 +278,9 @@ async fn interrupt(cluster: &mut Cluster, at: &Interruption) {
         hold(cluster, leader);
     }
     let mut command = cluster.ctl_command(&args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    let began = Instant::now();
+    let mut wait = Wait::at_most(LONG).every(Duration::from_millis(2));
     while found().iter().all(|name| earlier.contains(name)) {
-        assert!(began.elapsed() < LONG, "no {}\n{}", path.display(), cluster.dump());
-        tokio::time::sleep(Duration::from_millis(2)).await;
+        assert!(wait.pause().await, "no {}\n{}", path.display(), cluster.dump());
     }
     cluster.kill_agent(victim);
     command.kill().unwrap();

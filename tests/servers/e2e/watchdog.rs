@@ -13,6 +13,7 @@ use serde_json::json;
 
 use crate::e2e::doctor::wait_findings;
 use crate::support::harness::{AgentKind, Cluster, Store, stdout};
+use crate::support::wait::Wait;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -58,14 +59,13 @@ impl FakeWatchdog {
 
     /// Waits until the bytes after position `from` contain `needle`. Returns the number of bytes received so far.
     async fn wait_for(&self, from: usize, needle: &str, cluster: &Cluster) -> usize {
-        let give_up = Instant::now() + LONG;
+        let mut wait = Wait::at_most(LONG);
         loop {
             let text = self.text();
             if text[from..].contains(needle) {
                 return text.len();
             }
-            assert!(Instant::now() < give_up, "no {needle:?} in {:?}\n{}", &text[from..], cluster.dump());
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            assert!(wait.pause().await, "no {needle:?} in {:?}\n{}", &text[from..], cluster.dump());
         }
     }
 

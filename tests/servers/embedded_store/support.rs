@@ -12,7 +12,9 @@ use pgherd::store::{self, StoreError};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
+
+use crate::support::wait::Wait;
 
 /// Limit of every wait.
 pub(crate) const LIMIT: Duration = Duration::from_secs(20);
@@ -24,15 +26,14 @@ pub(crate) async fn within<T>(future: impl Future<Output = T>) -> T {
 
 /// Connects a client and waits until the store responds.
 pub(crate) async fn connect(address: SocketAddr) -> Client {
-    let deadline = Instant::now() + LIMIT;
+    let mut wait = Wait::at_most(LIMIT);
     loop {
         if let Ok(mut client) = Client::connect([address.to_string()], None).await
             && client.get("ready?", None).await.is_ok()
         {
             return client;
         }
-        assert!(Instant::now() < deadline, "no response from {address}");
-        sleep(Duration::from_millis(5)).await;
+        assert!(wait.pause().await, "no response from {address}");
     }
 }
 

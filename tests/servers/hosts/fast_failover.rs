@@ -11,10 +11,11 @@ use serde_json::Value;
 
 use crate::hosts::faults::{raft_leader, signal_etcd, wait_for_servers};
 use crate::hosts::lab::{self, CLUSTER, Lab, name, text};
-use crate::hosts::writer::{Writer, psql};
 use crate::hosts::{assert_nothing_lost, create};
 use crate::support::network::{self, Cut, address, namespace};
 use crate::support::processes::processes_of;
+use crate::support::writer::Writer;
+use crate::support::writer::clients::psql;
 
 /// A cluster with clients.
 struct Witnessed<'a> {
@@ -42,7 +43,7 @@ impl<'a> Witnessed<'a> {
         let settings = "--set=ttl=20 --pg=max_wal_size=64MB --pg=min_wal_size=32MB --pg=wal_keep_size=64MB \
                         --set=postgresql.keep_failed_copies=1";
         lab.succeeds(0, &Vec::from_iter(["edit-config", CLUSTER, "--yes"].into_iter().chain(settings.split(' '))));
-        let writer = Writer::start(3, &lab.password(0));
+        let writer = Writer::on_hosts(3, &lab.password(0));
         Self { lab, writer, untruths: Vec::new(), counts: (0, 0), is_client_slow: false }
     }
 
@@ -93,10 +94,7 @@ impl<'a> Witnessed<'a> {
             let answer = lab.ctl(0, &["list", CLUSTER, "--check"]);
             let list = text(&answer);
             let is_whole = answer.status.success() && list.matches("Quorum Standby").count() == 2;
-            let is_settled = is_whole && list.contains("Fast failover is on");
-            // Commands without a pause would keep a core busy.
-            sleep(if is_settled { Duration::ZERO } else { ms(300) });
-            is_settled
+            is_whole && list.contains("Fast failover is on")
         });
         let now = Instant::now();
         self.lab.wait("write", |_| !self.writer.rows_since(now).is_empty());

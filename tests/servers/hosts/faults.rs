@@ -8,11 +8,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::hosts::lab::{self, CLUSTER, Lab, name, text};
-use crate::hosts::writer::Writer;
 use crate::hosts::{assert_nothing_lost, create, lose_etcd_data};
 use crate::support::network::{self, Cut, address};
 use crate::support::processes::processes_of;
 use crate::support::small_disk::SmallDisk;
+use crate::support::writer::Writer;
 
 fn etcd_log(lab: &Lab, host: usize) -> String {
     fs::read_to_string(lab.dir(host).join("etcd.log")).unwrap_or_default()
@@ -58,7 +58,7 @@ fn the_leader_leads_through_faults_of_etcd() {
         network::shell(&format!("install -d -o postgres {0} {0}/etcd", lab.dir(2).display()));
         let disk = SmallDisk::new(&lab.dir(2).join("etcd"), 400).unwrap();
         create(lab);
-        let writer = Writer::start(3, &lab.password(0));
+        let writer = Writer::on_hosts(3, &lab.password(0));
         without_pause(lab, &writer, "etcd's leader is stopped for 30 s", |lab| {
             let (host, until) = (raft_leader(lab), Instant::now() + Duration::from_secs(30));
             signal_etcd(lab, host, Signal::SIGSTOP);
@@ -93,7 +93,7 @@ fn only_a_stalled_etcd_server_is_restarted() {
     const RESTART: &str = "has answered no read";
     lab::run(|lab| {
         create(lab);
-        let writer = Writer::start(3, &lab.password(0));
+        let writer = Writer::on_hosts(3, &lab.password(0));
         let restarts = |lab: &Lab| [0, 1, 2].map(|host| etcd_log(lab, host).matches(RESTART).count());
         let mut expected = [0; 3];
         for distance in [0, 1] {
@@ -124,20 +124,20 @@ fn a_host_dies_while_it_joins() {
     lab::run(|lab| {
         lab.start(0, &["init", CLUSTER, "--address", &address(0)]);
         lab.join(1, 0, &[]);
-        let writer = Writer::start(2, &lab.password(0));
+        let writer = Writer::on_hosts(2, &lab.password(0));
         let invitation = lab.invitation(0, &[]);
         let invitation: Vec<&str> = invitation.iter().map(String::as_str).collect();
         let count = |lab: &Lab, line: &str| (0..2).map(|host| etcd_log(lab, host).matches(line).count()).sum::<usize>();
         without_pause(lab, &writer, "a host dies with its certificate", |lab| {
             lab.begin(2, &invitation);
-            lab.wait("certificate", |lab| lab.dir(2).join("tls/node.pem").exists());
+            lab.catch("certificate", |lab| lab.dir(2).join("tls/node.pem").exists());
             lab.power_off(2);
         });
         for line in ["gets an etcd server", "has a vote"] {
             without_pause(lab, &writer, &format!("a host dies when another one {line}"), |lab| {
                 let (before, removed) = (count(lab, line), count(lab, "is removed"));
                 lab.begin(2, &invitation);
-                lab.wait(line, |lab| count(lab, line) > before);
+                lab.catch(line, |lab| count(lab, line) > before);
                 lab.power_off(2);
                 lab.wait("one server", |lab| count(lab, "is removed") > removed && lab.etcd_servers(0) == 1);
             });
@@ -155,7 +155,7 @@ fn a_host_dies_while_it_joins() {
 fn leaders_leave_with_interruptions() {
     lab::run(|lab| {
         create(lab);
-        let writer = Writer::start(3, &lab.password(0));
+        let writer = Writer::on_hosts(3, &lab.password(0));
         for (what, leads, leads_etcd) in [("both", true, true), ("etcd", false, true), ("PostgreSQL", true, false)] {
             let raft = raft_leader(lab);
             let host = if leads_etcd { raft } else { (raft + 1) % 3 };

@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use super::assert_nothing_lost;
 use super::lab::{self, CLUSTER, Lab, text};
-use super::writer::psql;
 use crate::support::network::{self, Cut, address};
+use crate::support::writer::clients::psql;
 use balancer::Balancer;
 use platform::{OFFICE, Platform, WAITING};
 
@@ -195,7 +195,7 @@ fn machines_that_start_at_once_make_one_cluster() {
             // In three of four rounds the founder is lost: after its claim, with its files, or when it leads.
             if let Some(line) = ["begins generation", "starts its member", "leads cluster"].get((round + 3) % 4) {
                 let founder = |lab: &Lab| all.into_iter().find(|host| lab.output(*host).contains(line));
-                platform.lab.wait(line, |lab| founder(lab).is_some());
+                platform.lab.catch(line, |lab| founder(lab).is_some());
                 let founder = founder(platform.lab).unwrap();
                 platform.cut_power(&[founder]);
                 platform.launch(&[founder]);

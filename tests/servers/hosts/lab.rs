@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::support::network::{self, address, namespace};
 use crate::support::processes::{kill_processes_of, processes_of};
-use crate::support::violations;
+use crate::support::wait::Wait;
 
 /// The name of the cluster.
 pub const CLUSTER: &str = "demo";
@@ -174,7 +174,7 @@ impl Lab {
 
     /// Waits until the command of this host has printed a text.
     pub fn wait_for(&mut self, host: usize, text: &str) {
-        self.wait(&format!("{text:?} on {}", name(host)), |lab| {
+        self.catch(&format!("{text:?} on {}", name(host)), |lab| {
             let ended = lab.commands.get_mut(&host).and_then(|command| command.try_wait().unwrap());
             let output = lab.output(host);
             let is_there = output.contains(text);
@@ -183,20 +183,24 @@ impl Lab {
         });
     }
 
-    pub fn wait(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) {
-        let began = Instant::now();
+    pub fn wait(&mut self, what: &str, is_done: impl FnMut(&mut Self) -> bool) {
+        self.wait_by(Wait::at_most(LIMIT), what, is_done);
+    }
+
+    /// Waits for the moment at which a fault is to strike. The check must be cheap.
+    pub fn catch(&mut self, what: &str, is_done: impl FnMut(&mut Self) -> bool) {
+        self.wait_by(Wait::at_most(LIMIT).every(Duration::from_millis(5)), what, is_done);
+    }
+
+    fn wait_by(&mut self, mut wait: Wait, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) {
         while !is_done(self) {
-            assert!(began.elapsed() < LIMIT, "no {what}{}", self.logs());
-            std::thread::sleep(Duration::from_millis(5));
+            assert!(wait.pause_thread(), "no {what}{}", self.logs());
         }
     }
 
-    /// For lost rows and two primaries: if this fails, a second attempt of the test fails, too.
+    /// For lost rows and two primaries: fails with the logs of all hosts.
     pub fn assert_safe(&self, is_safe: bool, what: &str) {
-        if !is_safe {
-            violations::note(what);
-            panic!("safety: FAILED: {what}{}", self.logs());
-        }
+        assert!(is_safe, "safety: FAILED: {what}{}", self.logs());
     }
 
     /// The end of each log, for failures.
@@ -231,7 +235,7 @@ impl Lab {
     pub fn succeeds_within(&mut self, host: usize, args: &[&str], limit: Duration) -> bool {
         let (mut command, began) =
             (self.ctl_command(host, args).stdout(Stdio::null()).spawn().unwrap(), Instant::now());
-        self.wait("end of a command", |_| began.elapsed() > limit || command.try_wait().unwrap().is_some());
+        self.catch("end of a command", |_| began.elapsed() > limit || command.try_wait().unwrap().is_some());
         let _ = command.kill();
         command.wait().unwrap().success()
     }
@@ -302,7 +306,7 @@ impl Lab {
     pub fn power_off(&mut self, host: usize) {
         let dir = self.dir(host);
         // A process that is just being started does not have its command line yet, so a single look can miss it.
-        self.wait(&format!("end of everything on {}", name(host)), |lab| {
+        self.catch(&format!("end of everything on {}", name(host)), |lab| {
             kill_processes_of(&dir);
             let has_ended = lab.commands.get_mut(&host).unwrap().try_wait().unwrap().is_some();
             has_ended && processes_of(&dir).is_empty()
@@ -315,7 +319,7 @@ impl Lab {
     pub fn start_with_interruptions(&mut self, host: usize, args: &[&str]) {
         for count in 1.. {
             self.begin(host, args);
-            self.wait(&format!("file {count} on {}", name(host)), |lab| {
+            self.catch(&format!("file {count} on {}", name(host)), |lab| {
                 let ended = lab.commands.get_mut(&host).unwrap().try_wait().unwrap();
                 let what =
                     || format!("{} with {count} files: {ended:?}\n{}{}", name(host), lab.output(host), lab.logs());

@@ -14,17 +14,15 @@ mod rotation;
 mod services;
 mod systemd;
 mod two_sites;
-mod writer;
 
-use std::collections::HashSet;
 use std::fs;
 use std::process::Output;
 use std::time::Instant;
 
 use crate::support::network::{Cut, address};
+use crate::support::writer::{Writer, missing};
 use crate::support::{network, processes};
 use lab::{CLUSTER, Lab, name, text};
-use writer::Writer;
 
 /// How long writes may pause after the loss of the leader's host, in seconds: the leader key lives for the `ttl` of
 /// 10 s after etcd has elected a new leader, which takes up to 3 s, and etcd adds a second.
@@ -49,18 +47,15 @@ fn create(lab: &mut Lab) {
 /// Every acknowledged row is there: `init` has chosen quorum mode.
 fn assert_nothing_lost(lab: &mut Lab, writer: &Writer, seen_by: usize, after: &str) {
     let rows = writer.rows();
-    let sql = "SELECT number FROM written";
-    let mut kept = HashSet::<u32>::new();
+    let mut table = String::new();
     lab.wait("answer of the leader", |lab| {
-        let answer = lab.ctl(seen_by, &["query", CLUSTER, "-U", "postgres", "-c", sql]);
-        kept = text(&answer).split_whitespace().filter_map(|word| word.parse().ok()).collect();
+        let answer = lab.ctl(seen_by, &["query", CLUSTER, "-U", "postgres", "-c", "TABLE written"]);
+        table = text(&answer);
         answer.status.success()
     });
-    let lost: Vec<String> = rows
-        .into_iter()
-        .filter(|row| !kept.contains(&row.number))
-        .map(|row| format!("{} by {}, {:?} ago", row.number, name(row.host), row.at.elapsed()))
-        .collect();
+    let lost = missing(rows.iter().map(|row| row.id), &table);
+    let lost = rows.iter().filter(|row| lost.contains(&row.id));
+    let lost = Vec::from_iter(lost.map(|row| format!("{} by {}, {:?} ago", row.id, name(row.host), row.at.elapsed())));
     lab.assert_safe(lost.is_empty(), &format!("lost rows after {after}: {lost:#?}"));
 }
 
@@ -127,7 +122,7 @@ fn a_lost_host_is_replaced() {
     lab::run(|lab| {
         create(lab);
         refuse_blocked_ports(lab, 0, 3);
-        let mut writer = Writer::start(4, &lab.password(0));
+        let mut writer = Writer::on_hosts(4, &lab.password(0));
         replace_lost_host(lab, 0, 1, 3);
         writer.stop();
         lab.wait("3 etcd servers", |lab| lab.etcd_servers(1) == 3);
@@ -278,7 +273,7 @@ fn interrupted_commands_continue() {
 fn all_steps() {
     lab::run(|lab| {
         create(lab);
-        let mut writer = Writer::start(7, &lab.password(0));
+        let mut writer = Writer::on_hosts(7, &lab.password(0));
         for host in 0..3 {
             cut_off(lab, &writer, host);
         }

@@ -13,10 +13,10 @@ use sha2::{Digest as _, Sha256};
 
 use super::lab::{self, CLUSTER, Lab, name, text};
 use super::logins::{as_login, issue};
-use super::writer::Writer;
 use super::{assert_nothing_lost, create};
 use crate::support::network::address;
 use crate::support::processes::processes_of;
+use crate::support::writer::Writer;
 
 /// The host that is lost with all its files.
 const STOLEN: usize = 2;
@@ -96,7 +96,7 @@ fn lose_a_host(lab: &mut Lab) -> Writer {
     lab.wait_healthy(0);
     assert_eq!(Vec::from_iter(doors(lab).into_iter().filter(|(_, is_open)| !is_open)), []);
     send_datagrams(lab);
-    Writer::start_as(MEMBERS.len(), "app", APP_PASSWORD)
+    Writer::on_hosts_as(MEMBERS.len(), "app", APP_PASSWORD)
 }
 
 fn assert_shut_out(lab: &mut Lab) {
@@ -188,7 +188,7 @@ fn a_rotation_goes_on_after_the_death_of_agents() {
         let order = ["rotate", "authority", CLUSTER, "--keep-login", "kept", "--yes", "--no-wait", "-f", "json"];
         let accepted: Value = serde_json::from_str(&lab.succeeds(1, &order)).unwrap();
         for phase in PHASES {
-            lab.wait(phase, |lab| fs::read_to_string(lab.dir(0).join("pgherd.log")).unwrap().contains(phase));
+            lab.catch(phase, |lab| fs::read_to_string(lab.dir(0).join("pgherd.log")).unwrap().contains(phase));
             MEMBERS.into_iter().for_each(|host| kill_agent(lab, host));
         }
         let said = lab.succeeds(1, &["op", "attach", accepted["operation"].as_str().unwrap()]);

@@ -6,10 +6,8 @@ mod kinds;
 pub mod machines;
 pub mod reader;
 
-use std::collections::HashSet;
-
 use crate::hosts::lab::{self, Lab, name, text};
-use crate::hosts::writer::Writer;
+use crate::support::writer::{Writer, missing};
 use machines::Machines;
 
 const ALL: [usize; 3] = [0, 1, 2];
@@ -37,16 +35,14 @@ fn connect_application(hosts: &Machines, said: &str) -> String {
 }
 
 fn start_writer(hosts: &Machines) -> Writer {
-    Writer::start(3, hosts.succeeds(0, "cat /etc/pgherd/secrets/demo/superuser").trim())
+    Writer::on_hosts(3, hosts.succeeds(0, "cat /etc/pgherd/secrets/demo/superuser").trim())
 }
 
 /// Waits until the cluster is whole, and looks for every row that it has acknowledged.
 fn assert_nothing_lost(lab: &Lab, hosts: &Machines, writer: &Writer, after: &str) {
     hosts.wait_healthy(0);
     let rows = writer.rows();
-    let kept = hosts.sql(0, "TABLE written");
-    let kept: HashSet<u32> = kept.lines().map(|line| line.parse().unwrap()).collect();
-    let lost: Vec<u32> = rows.iter().map(|row| row.number).filter(|number| !kept.contains(number)).collect();
+    let lost = missing(rows.iter().map(|row| row.id), &hosts.sql(0, "TABLE written"));
     lab.assert_safe(lost.is_empty(), &format!("lost rows after {after}: {lost:?}"));
     println!("{after}: all {} rows are there", rows.len());
 }

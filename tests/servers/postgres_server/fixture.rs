@@ -11,10 +11,10 @@ use pgherd::postgres::processes::process_tree;
 use pgherd::postgres::server::Server;
 use pgherd::postgres::{ClonePlan, Postgres, Probe, Recovery, StartOutcome, StartPlan};
 use serde_json::json;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::support::postgres;
+use crate::support::wait::Wait;
 
 /// Limit of every wait.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -171,14 +171,13 @@ impl PostgresFixture {
 
     /// Probes the server until `is_so` is true. Returns the last state.
     pub(crate) async fn until(&self, what: &str, is_so: impl Fn(&InstanceState) -> bool) -> InstanceState {
-        let give_up = Instant::now() + TIMEOUT;
+        let mut wait = Wait::at_most(TIMEOUT);
         loop {
             let seen = self.probe().await;
             if is_so(&seen) {
                 return seen;
             }
-            assert!(Instant::now() < give_up, "{what}: not within {TIMEOUT:?}; last state: {seen:#?}");
-            tokio::time::sleep(Duration::from_millis(25)).await;
+            assert!(wait.pause().await, "{what}: not within {TIMEOUT:?}; last state: {seen:#?}");
         }
     }
 

@@ -14,6 +14,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use crate::support::unprivileged::run;
+use crate::support::wait::Wait;
 use fixture::{PostgresFixture, TIMEOUT, full_probe, no_cancel};
 use nix::sys::signal::Signal;
 use pgherd::cluster::{
@@ -266,10 +267,9 @@ fn a_new_segment_lets_a_server_with_an_incomplete_record_stream() {
         b.execute("SELECT pg_create_physical_replication_slot('a')").await;
 
         assert_eq!(a.start(Recovery::Standby(Some(b.upstream()))).await, StartOutcome::Running);
-        let give_up = Instant::now() + TIMEOUT;
+        let mut wait = Wait::at_most(TIMEOUT);
         while !a.read("log/server.log").contains("is ahead of the WAL flush position") {
-            assert!(Instant::now() < give_up, "it does not wait for the segment:\n{}", a.read("log/server.log"));
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            assert!(wait.pause().await, "it does not wait for the segment:\n{}", a.read("log/server.log"));
         }
         b.server.switch_wal().await.unwrap();
         let end = b.monitor().await.flush_lsn;
@@ -524,10 +524,9 @@ fn a_stop_that_takes_too_long_is_enforced() {
         timeout(TIMEOUT, node.server.stop(&plan, None, &no_cancel())).await.expect("the stop is enforced").unwrap();
         assert_eq!(node.probe().await.state, Some(PostgresState::Stopped));
         // The backend was killed, but the kernel may still be removing it.
-        let give_up = Instant::now() + TIMEOUT;
+        let mut wait = Wait::at_most(TIMEOUT).every(Duration::from_millis(5));
         while process_tree::process(backend).is_some_and(|process| !process.is_zombie) {
-            assert!(Instant::now() < give_up, "the backend is alive");
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            assert!(wait.pause().await, "the backend is alive");
         }
     });
 }
@@ -631,15 +630,14 @@ async fn check_skipped_segment(fails_over: bool) {
     assert!(!leader.data("pg_wal").join(&first).exists(), "the primary still has {first}");
     b.start(Recovery::Standby(Some(leader.upstream()))).await;
     let expected = format!("it has removed segment {first}, which this server has; the WAL after it was copied");
-    let give_up = Instant::now() + TIMEOUT;
+    let mut wait = Wait::at_most(TIMEOUT);
     // The server must have requested the segment.
     loop {
         let found = b.server.repair_stream(&leader.upstream()).await;
         if found == expected {
             break;
         }
-        assert!(Instant::now() < give_up, "{found}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert!(wait.pause().await, "{found}");
     }
     b.server.retry_stream().await.unwrap();
     b.until("a stream", |seen| seen.monitor.as_ref().is_some_and(Monitor::is_streaming)).await;
@@ -771,10 +769,9 @@ fn a_slow_start_continues_after_its_timeout() {
         let seen = node.probe().await;
         assert_eq!((seen.state, seen.accepts_connections), (Some(PostgresState::Running), true));
         assert!(seen.monitor.unwrap().in_recovery);
-        let give_up = Instant::now() + TIMEOUT;
+        let mut wait = Wait::at_most(TIMEOUT).every(Duration::from_millis(5));
         while node.text("SHOW work_mem").await != "7MB" {
-            assert!(Instant::now() < give_up, "a change during the start was never applied");
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            assert!(wait.pause().await, "a change during the start was never applied");
         }
         // Without a WAL receiver the timeline comes from the replication protocol.
         assert_eq!(node.monitor().await.timeline, Some(Timeline(1)));
@@ -805,7 +802,7 @@ fn scripts_run_at_their_events() {
         assert!(node.server.pre_promote(&no_cancel()).await);
         node.server.wait_for_callbacks(TIMEOUT).await;
         node.server.stop(&fast(), None, &no_cancel()).await.unwrap();
-        let give_up = Instant::now() + TIMEOUT;
+        let mut wait = Wait::at_most(TIMEOUT);
         loop {
             let text = std::fs::read_to_string(&log).unwrap_or_default();
             let mut lines: Vec<&str> = text.lines().collect();
@@ -813,8 +810,7 @@ fn scripts_run_at_their_events() {
             if lines == ["before", "callback on_reload primary demo", "fail"] {
                 break;
             }
-            assert!(Instant::now() < give_up, "{text}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            assert!(wait.pause().await, "{text}");
         }
     });
 }

@@ -3,14 +3,13 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use pgherd::config::PostgresConfig;
 use pgherd::postgres::Postgres;
-use tokio::time::Instant;
 
 use crate::postgres_server::fixture::{PostgresFixture, TIMEOUT, user};
 use crate::support::unprivileged::run;
+use crate::support::wait::Wait;
 
 fn set(name: &str, value: &str) -> impl FnOnce(&mut PostgresConfig) + use<> {
     let (name, value) = (name.to_owned(), value.to_owned());
@@ -203,10 +202,9 @@ fn settings_that_cannot_be_written_are_applied_later() {
         set("work_mem", "7MB")(&mut config);
         assert!(node.server.configure(Arc::new(config), false).await.is_err());
         set_modes(0o755, 0o644);
-        let give_up = Instant::now() + TIMEOUT;
+        let mut wait = Wait::at_most(TIMEOUT);
         while node.client_text("SHOW work_mem").await != "7MB" {
-            assert!(Instant::now() < give_up, "there was no further attempt");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            assert!(wait.pause().await, "there was no further attempt");
         }
     });
 }

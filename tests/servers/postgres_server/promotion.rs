@@ -2,21 +2,19 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::Duration;
 
 use pgherd::cluster::{InstanceState, StopMode, Timeline};
 use pgherd::postgres::{Postgres, Recovery, StartOutcome, StopPlan};
-use tokio::time::{Instant, sleep};
 
 use crate::postgres_server::fixture::{PostgresFixture, TIMEOUT, no_cancel};
 use crate::support::prerequisites::postgres_programs;
 use crate::support::unprivileged::run;
+use crate::support::wait::Wait;
 
 async fn wait_until(what: &str, is_so: impl Fn() -> bool) {
-    let give_up = Instant::now() + TIMEOUT;
+    let mut wait = Wait::at_most(TIMEOUT);
     while !is_so() {
-        assert!(Instant::now() < give_up, "{what}: not within {TIMEOUT:?}");
-        sleep(Duration::from_millis(10)).await;
+        assert!(wait.pause().await, "{what}: not within {TIMEOUT:?}");
     }
 }
 

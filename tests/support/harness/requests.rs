@@ -1,11 +1,12 @@
 //! REST requests to a cluster's members, and functions that wait until the cluster has reached a state.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pgherd::ha::{decide, replay};
 use serde_json::Value;
 
 use super::{AgentKind, Cluster, http_to, is_running, stderr, stdout};
+use crate::support::wait::Wait;
 
 /// How long a member may take to answer. Its machine may be busy.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
@@ -155,10 +156,9 @@ impl Cluster {
 
     /// Waits until an agent has ended without being asked to.
     pub async fn wait_agent_ended(&mut self, i: usize, limit: Duration) {
-        let give_up = Instant::now() + limit;
+        let mut wait = Wait::at_most(limit);
         while !self.agent_has_ended(i) {
-            assert!(Instant::now() < give_up, "{} did not end within {limit:?}\n{}", self.members[i].name, self.dump());
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            assert!(wait.pause().await, "{} did not end within {limit:?}\n{}", self.members[i].name, self.dump());
         }
     }
 
@@ -169,22 +169,20 @@ impl Cluster {
 
     /// Waits for a leader for which `wanted` is true, and returns its index.
     pub async fn wait_leader(&self, limit: Duration, wanted: impl Fn(usize) -> bool) -> usize {
-        let began = Instant::now();
+        let mut wait = Wait::at_most(limit);
         loop {
             if let Some(leader) = self.leader().await.filter(|leader| wanted(*leader)) {
                 return leader;
             }
-            assert!(began.elapsed() < limit, "no such leader within {limit:?}\n{}", self.dump());
-            pause(began).await;
+            assert!(wait.pause().await, "no such leader within {limit:?}\n{}", self.dump());
         }
     }
 
     /// Waits until the condition `holds` is true. `what` names it in the panic message.
     pub async fn until(&self, what: &str, limit: Duration, mut holds: impl AsyncFnMut() -> bool) {
-        let began = Instant::now();
+        let mut wait = Wait::at_most(limit);
         while !holds().await {
-            assert!(began.elapsed() < limit, "{what}: not within {limit:?}\n{}", self.dump());
-            pause(began).await;
+            assert!(wait.pause().await, "{what}: not within {limit:?}\n{}", self.dump());
         }
     }
 
@@ -221,11 +219,6 @@ impl Cluster {
             }
         }
     }
-}
-
-/// The pause between two checks of a wait. It grows with the wait, because the checks keep the members busy.
-async fn pause(began: Instant) {
-    tokio::time::sleep((began.elapsed() / 20).clamp(Duration::from_millis(50), Duration::from_millis(250))).await;
 }
 
 fn is_running_primary(status: &str) -> bool {

@@ -89,7 +89,7 @@ fn rotate_with_deaths(lab: &mut Lab) {
     let old = copy_secrets(lab);
     let changes = |lab: &Lab| fs::read_to_string(lab.dir(0).join("pgherd.log")).unwrap().matches(PHASES[4]).count();
     let (before, order) = (changes(lab), lab.succeeds(1, &words("rotate authority --yes --no-wait -f json")));
-    lab.wait(PHASES[4], |lab| changes(lab) > before);
+    lab.catch(PHASES[4], |lab| changes(lab) > before);
     [2, 0].into_iter().for_each(|host| kill_agent(lab, host));
     let order: Value = serde_json::from_str(&order).unwrap();
     ctl(lab, 1, &format!("op attach {} --group 0", order["operation"].as_str().unwrap()));

@@ -3,14 +3,14 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::Output;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde_json::Value;
 
 use crate::hosts::lab::{self, CLUSTER, Lab, text};
 use crate::hosts::query;
-use crate::hosts::writer::Writer;
 use crate::support::network::{self, Cut, address};
+use crate::support::writer::Writer;
 
 /// The waiting times of these fleets, in seconds.
 pub const WAITING: u64 = 10;
@@ -95,10 +95,7 @@ impl<'a> Platform<'a> {
 
     pub fn until(&mut self, what: &str, mut is_done: impl FnMut(&mut Platform<'_>) -> bool) {
         let dir = self.dir.clone();
-        self.lab.wait(what, |lab| {
-            std::thread::sleep(Duration::from_millis(300));
-            is_done(&mut Platform { lab, dir: dir.clone() })
-        });
+        self.lab.wait(what, |lab| is_done(&mut Platform { lab, dir: dir.clone() }));
     }
 
     /// Waits until exactly these hosts are in the record and in the cluster, and all is well.
@@ -118,7 +115,7 @@ impl<'a> Platform<'a> {
     pub fn start_writing(&mut self, hosts: &[usize]) -> Writer {
         self.launch(&[0]);
         self.lab.wait_for(0, "leads cluster");
-        let writer = Writer::start(OFFICE, &self.lab.password(0));
+        let writer = Writer::on_hosts(OFFICE, &self.lab.password(0));
         self.launch(&hosts[1..]);
         self.wait_whole(hosts);
         writer

@@ -9,9 +9,9 @@ use pgherd::config::{merge, yaml};
 
 use super::{ALL, Machines, assert_nothing_lost, boot_id, start_writer, wait_for_boot};
 use crate::hosts::lab::{self, Lab};
-use crate::hosts::writer::Writer;
 use crate::support::network;
 use crate::support::pages::section;
+use crate::support::writer::Writer;
 
 /// What cloud-init does with the user data.
 fn boot_script(user_data: &str) -> String {

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::hosts::lab::{Lab, name, text};
 use crate::support::network::{self, Cut, namespace};
+use crate::support::wait::Wait;
 
 /// No step may take longer, also on a busy machine.
 const LIMIT: Duration = Duration::from_secs(150);
@@ -144,14 +145,13 @@ impl Machines {
 
     /// Repeats a line until its output is the expected one.
     pub fn until_seen(&self, host: usize, line: &str, is_expected: impl Fn(&Output) -> bool) -> String {
-        let began = Instant::now();
+        let mut wait = Wait::at_most(LIMIT).every(Duration::from_millis(500));
         loop {
             let output = self.run(host, line);
             if is_expected(&output) {
                 return text(&output);
             }
-            assert!(began.elapsed() < LIMIT, "{}: {line}\n{}{}", name(host), text(&output), self.logs());
-            std::thread::sleep(Duration::from_millis(500));
+            assert!(wait.pause_thread(), "{}: {line}\n{}{}", name(host), text(&output), self.logs());
         }
     }
 

@@ -11,9 +11,11 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::hosts::lab::{self, CLUSTER, Lab, name, text};
-use crate::hosts::writer::{Writer, psql};
 use crate::support::harness::pg_bin;
 use crate::support::long_line::LongLine;
+use crate::support::wait::Wait;
+use crate::support::writer::clients::psql;
+use crate::support::writer::{self, Writer};
 use crate::support::{network, pages};
 
 pub const EAST: usize = 0;
@@ -48,7 +50,7 @@ pub fn with_sites(size: usize, has_backups: bool, test: impl FnOnce(&mut Sites<'
             (first + 1..first + size).for_each(|host| lab.join(host, first, &[]));
         };
         create(lab, EAST, &["init", CLUSTER, "--address", &network::address(0)].map(str::to_owned));
-        let (checked_at, writer) = (Instant::now(), Writer::start(HOSTS + size, lab.password(0).trim()));
+        let (checked_at, writer) = (Instant::now(), Writer::on_hosts(HOSTS + size, lab.password(0).trim()));
         let invitation = lab.invitation(0, &["--site", "west", "--here", "east"]);
         lab.step("create the second site", 120, |lab| create(lab, WEST, &invitation));
         let mut sites = Sites { lab, line, writer, size, down: BTreeSet::new(), checked_at };
@@ -99,11 +101,10 @@ impl Sites<'_> {
     }
 
     pub fn until(&self, what: &str, pause: Duration, mut is_so: impl FnMut() -> bool) {
-        let began = Instant::now();
+        let mut wait = Wait::at_most(Duration::from_secs(150)).every(pause);
         while !is_so() {
             let list = |site| text(&self.lab.ctl(site * HOSTS, &["list"]));
-            assert!(began.elapsed().as_secs() < 150, "no {what}\n{}{}{}", list(EAST), list(WEST), self.lab.logs());
-            std::thread::sleep(pause);
+            assert!(wait.pause_thread(), "no {what}\n{}{}{}", list(EAST), list(WEST), self.lab.logs());
         }
     }
 
@@ -111,18 +112,18 @@ impl Sites<'_> {
         self.until(wanted, PAUSE, || text(&self.lab.ctl(self.host(site), args)).contains(wanted));
     }
 
-    /// Waits until a host of the site has acknowledged a new row, and returns its number.
-    pub fn wait_for_write(&self, site: usize) -> u32 {
+    /// Waits until a host of the site has acknowledged a new row, and returns its ID.
+    pub fn wait_for_write(&self, site: usize) -> u64 {
         let since = Instant::now();
         let find =
             || self.writer.rows_since(since).into_iter().find(|row| row.host / HOSTS == site && row.sent > since);
         self.until("write", PAUSE / 10, || find().is_some());
-        find().unwrap().number
+        find().unwrap().id
     }
 
     /// Waits until all running members have a row that the site writes from now on.
     pub fn wait_for_replication(&self, site: usize) {
-        let statement = format!("SELECT count(*) FROM written WHERE number = {}", self.wait_for_write(site));
+        let statement = format!("SELECT count(*) FROM written WHERE id = {}", self.wait_for_write(site));
         for host in self.hosts(EAST).chain(self.hosts(WEST)).filter(|host| !self.down.contains(host)) {
             self.until(&format!("new row on {}", name(host)), PAUSE, || self.query(host, &statement).trim() == "1");
         }
@@ -191,11 +192,11 @@ impl Sites<'_> {
     }
 
     /// The acknowledged rows since the last check that a member lacks. All members must lack the same.
-    fn missing_rows(&mut self) -> BTreeSet<u32> {
+    fn missing_rows(&mut self) -> BTreeSet<u64> {
         let since = std::mem::replace(&mut self.checked_at, Instant::now());
-        let written = BTreeSet::from_iter(self.writer.rows_since(since).iter().map(|row| row.number));
+        let written = BTreeSet::from_iter(self.writer.rows_since(since).iter().map(|row| row.id));
         self.settle();
-        let missing = |host| &written - &numbers(&self.query(host, "TABLE written"));
+        let missing = |host| writer::missing(written.clone(), &self.query(host, "TABLE written"));
         let mut all = BTreeSet::from_iter(self.hosts(EAST).chain(self.hosts(WEST)).map(missing));
         self.lab.assert_safe(all.len() == 1, "the members have different rows");
         all.pop_first().unwrap()
@@ -221,11 +222,7 @@ impl Sites<'_> {
         );
         let output = self.lab.on(0, "/bin/bash").args(["-ec", &script]).output().unwrap();
         assert!(output.status.success() && !missing.is_empty(), "{}", text(&output));
-        self.lab.assert_safe(missing.is_subset(&numbers(&text(&output))), "the kept copy lacks rows");
+        self.lab.assert_safe(writer::missing(missing.clone(), &text(&output)).is_empty(), "the kept copy lacks rows");
         println!("{} rows were lost, and {} commits are kept", missing.len(), change["left_commits"]);
     }
-}
-
-fn numbers(lines: &str) -> BTreeSet<u32> {
-    lines.lines().filter_map(|line| line.parse().ok()).collect()
 }

@@ -99,7 +99,7 @@ fn a_site_that_had_no_power_follows_and_the_new_writer_has_backups() {
         sites.until("full backup after each takeover", TTL / 10, full_backups);
         sites.writer.stop();
         let leader = sites.leader(WEST);
-        let all = "SELECT count(*), sum(number) FROM written";
+        let all = "SELECT count(*), sum(id) FROM written";
         let before = sites.query(leader, all);
         sites.succeeds(WEST, &["restore-point", "whole"]);
         sites.query(leader, "DELETE FROM written");

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use super::fixture::{EAST, Sites, WEST, with_sites};
 use crate::hosts::lab::text;
-use crate::hosts::writer::Writer;
 use crate::support::network::{address, shell};
+use crate::support::writer::Writer;
 
 const PAUSE: Duration = Duration::from_millis(300);
 
@@ -53,7 +53,7 @@ fn a_rotation_covers_both_sites_and_a_standby_cluster_becomes_a_site_again() {
         sites.query(0, "DROP TABLE written");
         sites.succeeds(EAST, &["rotate", "authority", "--yes"]);
         assert!([0, 1, 3, 4, 6].iter().all(|host| authority(sites, *host) != old.0) && sites.lab.password(4) != old.1);
-        sites.writer = Writer::start(5, sites.lab.password(0).trim());
+        sites.writer = Writer::on_hosts(5, sites.lab.password(0).trim());
         sites.settle();
 
         sites.succeeds(EAST, &["leave", "demo", "--site", "west", "--yes"]);
