@@ -258,6 +258,7 @@ impl Pool {
         let (mut is_ambiguous, mut reported) = (false, None);
         self.resolve_srv(operation).await.map_err(PoolError::Dcs)?;
         for round in 1.. {
+            let is_short = Instant::now() + operation.min_try_time > operation.deadline;
             let outcome = tokio::select! {
                 biased;
                 outcome = self.round(request, operation, &mut is_ambiguous) => Some(outcome),
@@ -274,6 +275,8 @@ impl Pool {
             let (url, failure) = match outcome {
                 RoundOutcome::Response(response) => return Ok(PoolResponse { response, is_ambiguous }),
                 RoundOutcome::Stop(url, failure) => return Err(self.to_error(operation, &url, failure)),
+                // That a round has had too little time must not hide the cause of the earlier failures.
+                RoundOutcome::Retry(url, failure) if is_short => reported.take().unwrap_or((url, failure)),
                 RoundOutcome::Retry(url, failure) => more_telling(reported.take(), (url, failure)),
             };
             let pause = budget::backoff(round);

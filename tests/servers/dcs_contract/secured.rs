@@ -57,8 +57,9 @@ async fn passwords_and_permissions_of_etcd_are_checked() {
     if !is_etcd_installed() {
         return;
     }
-    // Tokens expire after a second, and therefore during the test.
-    let server = Server::etcd(&["--auth-token-ttl", "1"]);
+    // Tokens expire after a second, and therefore during the test. At the usual cost of the hash, the logins for new
+    // ones would take most of a request's time on a busy machine.
+    let server = Server::etcd(&["--auth-token-ttl", "1", "--bcrypt-cost", "4"]);
     let before = agent(login(&server, "patroni", "word")).await;
     before.load().await.expect("authentication is not enabled yet");
     enable_authentication(&server).await;
