@@ -22,7 +22,8 @@ from pathlib import Path
 import rattler
 
 CHANNEL = rattler.Channel("conda-forge").base_url.rstrip("/")
-LOCK = Path(__file__).with_name("conda.txt")
+# `make test-newest` has its own list and directory.
+LOCK = Path(os.environ.get("PGHERD_CONDA_LOCK") or Path(__file__).with_name("conda.txt"))
 
 # The directory of each version, and the command that must succeed after the installation.
 PROGRAMS = {
@@ -49,6 +50,8 @@ def say(text):
 
 
 def cache():
+    if "PGHERD_TEST_CACHE" in os.environ:
+        return Path(os.environ["PGHERD_TEST_CACHE"])
     if os.geteuid() == 0:
         return Path("/var/cache/pgherd")
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pgherd"

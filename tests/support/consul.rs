@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::etcd::{Server, sum};
-use super::prerequisites::{found_or_skip, free_port};
+use super::prerequisites::{cache, found_or_skip, free_port};
 use super::wait::Wait;
 
 /// Whether Consul is installed. If not, prints that the test is skipped.
@@ -15,14 +15,9 @@ pub fn is_installed() -> bool {
     program().is_some()
 }
 
-/// The program that `.ci/setup` has installed, else the one on `PATH`.
+/// The program that `.ci/setup` has installed.
 fn program() -> Option<PathBuf> {
-    let home = std::env::var_os("HOME").map(PathBuf::from).unwrap_or_default();
-    let cache = std::env::var_os("XDG_CACHE_HOME").map_or_else(|| home.join(".cache"), PathBuf::from);
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut places = vec![PathBuf::from("/var/cache/pgherd/consul"), cache.join("pgherd/consul")];
-    places.extend(std::env::split_paths(&path).map(|dir| dir.join("consul")));
-    found_or_skip(places.into_iter().find(|file| file.is_file()), "consul", "consul, or run .ci/setup test")
+    found_or_skip(Some(cache().join("consul")).filter(|file| file.is_file()), "consul", "nothing; run .ci/setup test")
 }
 
 /// A Consul server.

@@ -7,12 +7,15 @@ use std::net::TcpListener;
 use std::ops::RangeInclusive;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use parking_lot::Mutex;
 
 /// Set by `make test`: a missing program makes a test fail instead of skipping it.
 pub const NO_SKIP: &str = "PGHERD_TEST_NO_SKIP";
+
+/// The variable that replaces the result of [`cache`].
+pub const CACHE: &str = "PGHERD_TEST_CACHE";
 
 /// The directory for tests that need a disk: `make test` has `/tmp` in memory.
 pub const ON_DISK: &str = "/var/tmp";
@@ -32,8 +35,11 @@ pub fn program(name: &str, package: &str) -> Option<PathBuf> {
     found_or_skip(std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file()), name, package)
 }
 
-/// The directory into which `.ci/setup test` installs programs that this version of Debian does not have.
+/// The directory into which `.ci/setup test` installs programs. `make test-newest` names another one.
 pub fn cache() -> PathBuf {
+    if let Some(named) = std::env::var_os(CACHE) {
+        return named.into();
+    }
     let cache = if nix::unistd::geteuid().is_root() {
         PathBuf::from("/var/cache")
     } else {
@@ -43,16 +49,15 @@ pub fn cache() -> PathBuf {
     cache.join("pgherd")
 }
 
-/// The program directory of the newest PostgreSQL from Debian's packages.
+/// The program directory of a version of PostgreSQL that `.ci/setup test` has installed.
+pub fn postgres_version(major: u32) -> Option<PathBuf> {
+    let found = cache().join(format!("postgresql/{major}/bin")).canonicalize().ok();
+    found_or_skip(found, &format!("PostgreSQL {major}"), "nothing; run .ci/setup test")
+}
+
+/// The program directory of the PostgreSQL that tests use unless they name a version.
 pub fn postgres_programs() -> Option<PathBuf> {
-    let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    let number = |dir: &Path| dir.file_name()?.to_str()?.parse::<u32>().ok();
-    let newest = versions
-        .map(|entry| entry.path())
-        .filter(|dir| dir.join("bin/postgres").exists())
-        .max_by_key(|dir| number(dir))
-        .map(|dir| dir.join("bin"));
-    found_or_skip(newest, "PostgreSQL", "postgresql")
+    postgres_version(15)
 }
 
 /// Below the ephemeral ports, which the system could assign to an outgoing connection before the server listens, and

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use super::prerequisites::postgres_programs;
+use super::prerequisites::{CACHE, cache, postgres_programs};
 use super::processes::test_name;
 
 /// The unprivileged user.
@@ -34,10 +34,13 @@ fn again(name: &str) {
     let user = nix::unistd::User::from_name(USER).unwrap().expect("there is a user postgres");
     nix::unistd::chown(home.path(), Some(user.uid), Some(user.gid)).unwrap();
     let (_copy, program) = reachable_program(&std::env::current_exe().unwrap());
+    let path = format!("{}:{}", postgres_programs().unwrap().display(), std::env::var("PATH").unwrap());
     let status = as_user()
         .arg(&program)
         .args([name, "--exact", "--nocapture"])
         .current_dir(home.path())
+        .env(CACHE, cache())
+        .env("PATH", path)
         .env("HOME", home.path())
         .env("TMPDIR", home.path())
         .status()

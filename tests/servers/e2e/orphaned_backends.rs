@@ -30,8 +30,10 @@ const BUSY: &str = "CREATE TABLE busy (at timestamptz);
 /// Configures the members to run a copy of PostgreSQL's program with another name.
 fn rename_server(cluster: &Cluster) {
     // The number looks like another major version.
-    let programs = cluster.path("programs-39");
-    std::fs::create_dir(&programs).unwrap();
+    let programs = cluster.path("programs-39/bin");
+    std::fs::create_dir_all(&programs).unwrap();
+    // The copy looks for its libraries beside its own directory.
+    symlink(pg_bin().with_file_name("lib"), programs.with_file_name("lib")).unwrap();
     for entry in std::fs::read_dir(pg_bin()).unwrap() {
         let path = entry.unwrap().path();
         symlink(&path, programs.join(path.file_name().unwrap())).unwrap();

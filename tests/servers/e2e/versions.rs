@@ -1,7 +1,6 @@
 //! The same scenario on every major version of PostgreSQL: a cluster is created, its leader fails with diverged WAL and
 //! is rewound, a replica is reinitialised, and logical slots survive, copied by us or by the server.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use pgherd::config::parameters::{self, ParameterCheck, ParameterEffect};
@@ -9,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::e2e::slots::wait_true;
 use crate::support::harness::{AgentKind, Cluster, Store, signal};
-use crate::support::prerequisites::{cache, found_or_skip};
+pub use crate::support::prerequisites::postgres_version as programs;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -18,14 +17,6 @@ const FAILOVER_SLOTS: u32 = 17;
 
 /// The first version that can create a logical slot on a standby.
 const SLOTS_ON_STANDBYS: u32 = 16;
-
-/// The directory of a version's programs: from Debian's packages, or where `.ci/setup test` has installed them.
-pub fn programs(major: u32) -> Option<PathBuf> {
-    let directories = [PathBuf::from("/usr/lib/postgresql"), cache().join("postgresql")];
-    let found = directories.iter().map(|directory| directory.join(major.to_string()).join("bin"));
-    let found = found.into_iter().find(|bin| bin.join("pg_rewind").is_file());
-    found_or_skip(found, &format!("PostgreSQL {major}"), "postgresql-15; for others run .ci/setup test")
-}
 
 fn settings(major: u32) -> Value {
     let mut settings = json!({
@@ -377,7 +368,7 @@ async fn postgresql_18() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-postgresql-19` runs it"]
+#[ignore = "release: needs a PostgreSQL that is not released"]
 async fn postgresql_19() {
     run_scenario(19).await;
 }

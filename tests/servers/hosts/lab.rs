@@ -12,6 +12,7 @@ use nix::unistd::{Pid, User};
 use pgherd::config::etcd_servers::ServerList;
 use serde_json::Value;
 
+use crate::support::harness::pg_bin;
 use crate::support::network::{self, address, namespace};
 use crate::support::processes::{kill_processes_of, processes_of};
 use crate::support::wait::Wait;
@@ -47,7 +48,7 @@ pub struct Lab {
     dir: tempfile::TempDir,
     /// The directory with `pgherd` and `pgherdctl`.
     pub programs: PathBuf,
-    /// PostgreSQL's programs, unless they are the usual ones.
+    /// PostgreSQL's programs. `None`: those of Debian's package.
     pub postgres: Option<PathBuf>,
     /// Other programs that run on the hosts.
     others: Vec<Child>,
@@ -102,7 +103,7 @@ impl Lab {
         Self {
             dir,
             programs,
-            postgres: None,
+            postgres: Some(pg_bin()),
             others: Vec::new(),
             commands: BTreeMap::new(),
             steps: Vec::new(),
@@ -364,9 +365,11 @@ impl Lab {
         self.steps.iter().filter(|step| step.took > step.limit).map(|step| step.name.as_str()).collect()
     }
 
-    /// Fails if a step took longer than its limit, which only holds on a machine that does nothing else.
+    /// Names the steps that took longer than their limits. Those hold only on a machine that does nothing else, so only
+    /// the targets that run one test at a time fail for them.
     pub fn check_limits(&self) {
         let late = self.late_steps();
-        assert!(late.is_empty(), "too late: {}", late.join("; "));
+        println!("later than their limits: {late:?}");
+        assert!(late.is_empty() || std::env::var_os("PGHERD_TEST_ALONE").is_none(), "too late: {}", late.join("; "));
     }
 }

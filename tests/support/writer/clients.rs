@@ -8,6 +8,7 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::NoTls;
 
 use super::{Log, Row};
+use crate::support::harness::pg_bin;
 use crate::support::network::address;
 
 /// The pause of a client between two rows.
@@ -59,7 +60,7 @@ pub(super) fn psql_as(host: usize, user: &str, password: &str) -> Command {
          keepalives_idle=1 keepalives_interval=1",
         address(host)
     );
-    let mut psql = Command::new("psql");
+    let mut psql = Command::new(pg_bin().join("psql"));
     psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-d", &target]).env("PGPASSWORD", password).stderr(Stdio::null());
     psql
 }
