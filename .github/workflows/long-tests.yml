@@ -13,17 +13,15 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # Not here: test-large needs 50 GB, and the tests of containers run podman themselves.
+        # The whole second tier in four parts, and what a release needs apart from Citus, podman and 50 GB.
         target:
-          - test-series
+          - test-slice SLICES=4 SLICE=1
+          - test-slice SLICES=4 SLICE=2
+          - test-slice SLICES=4 SLICE=3
+          - test-slice SLICES=4 SLICE=4
+          - test-newest
           - test-seeds
-          - test-hosts
-          - test-fleet
-          - test-sites
-          - test-systemd
-          - test-witnesses ROUNDS=5
           - test-upgrade
-          - test-consumers
           - test-postgresql-19
           - test-install
           - campaign PGHERD_CAMPAIGN_FAULTS=150

@@ -23,5 +23,8 @@ jobs:
     steps:
       - run: apt-get update -qq && apt-get install -y -qq --no-install-recommends ca-certificates git
       - uses: actions/checkout@v4
+        with:
+          # The number of commits chooses the slice of the second tier.
+          fetch-depth: 0
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run

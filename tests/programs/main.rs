@@ -13,3 +13,4 @@ mod guard;
 mod schemas;
 #[path = "../support/mod.rs"]
 mod support;
+mod tiers;

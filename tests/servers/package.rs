@@ -403,7 +403,7 @@ fn a_member_runs_from_the_package_and_a_purge_leaves_its_data() {
 
 /// Installs the last commit with cargo, makes a package of these programs, and runs the demo with both.
 #[test]
-#[ignore = "`make test-install` runs it"]
+#[ignore = "release: builds the last commit from nothing"]
 fn the_demo_runs_after_cargo_install_and_from_the_package() {
     let root = Root::new();
     // The clone and the build are deleted before the programs run. Only the downloaded crates are shared.

@@ -1,6 +1,6 @@
 //! The rules of a fleet on machines that a platform starts and ends, with partitions and outages of the repository.
 //! PostgreSQL and etcd are a few lines here: a cluster has a leader while a majority of its voters is together.
-//! `FLEETS=0..100000 cargo test --test simulator fleet::` runs other seeds.
+//! `FLEETS=0..100000 cargo test -p pgherd-simulator fleet::` runs other seeds.
 
 mod world;
 

@@ -176,7 +176,6 @@ fn the_protocol_is_safe() {
 }
 
 #[test]
-#[ignore = "`make test-witnesses` runs it"]
 fn the_protocol_is_safe_with_drifting_clocks_and_suspended_machines() {
     assert_safe(Setup { freeze: 3, promise: 4, stop: 6, ttl: 7, ..TWO });
     assert_safe(Setup { promise: 3, ttl: 5, drift: 4, ..TWO });

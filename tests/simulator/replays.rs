@@ -1,7 +1,7 @@
 //! Runs the recorded schedules in `replays`. Each of them must pass. If it names a deliberate fault (`sabotage`), it
 //! must fail with that fault.
 //!
-//! `REPLAY=FILE cargo test --test simulator replays` runs one schedule and prints its log.
+//! `REPLAY=FILE cargo test -p pgherd-simulator replays` runs one schedule and prints its log.
 
 use std::path::{Path, PathBuf};
 

@@ -1,6 +1,6 @@
 //! Simulations with random fault schedules.
 //!
-//! `SEED=123 cargo test --test simulator seeds` runs one seed and prints its log; `SEEDS=0..2000` runs a range.
+//! `SEED=123 cargo test -p pgherd-simulator seeds` runs one seed and prints its log; `SEEDS=0..2000` runs a range.
 //! `STANDBY` and `STANDBYS` do the same for standby clusters, `WITNESS` and `WITNESSES` for fast failover, `SITE`
 //! and `SITES` for members in several sites. The schedule of a seed that fails is written to a file (see
 //! `replays`).

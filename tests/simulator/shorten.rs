@@ -1,4 +1,4 @@
-//! Tools for schedules, to be run by hand (`cargo test --test simulator NAME -- --ignored --nocapture`):
+//! Tools for schedules, to be run by hand (`cargo test -p pgherd-simulator NAME -- --ignored --nocapture`):
 //!
 //! * `SHORTEN=FILE … shorten` removes from a schedule everything that it does not need to fail, and overwrites the
 //!   file;
@@ -83,14 +83,14 @@ impl Schedule {
 }
 
 #[test]
-#[ignore = "a tool, not a test"]
+#[ignore = "tool: works on fault schedules"]
 fn shorten() {
     let path = std::path::PathBuf::from(std::env::var("SHORTEN").expect("SHORTEN names a schedule"));
     std::fs::write(&path, Schedule::read(&path).shorten().to_string()).unwrap();
 }
 
 #[test]
-#[ignore = "a tool, not a test"]
+#[ignore = "tool: works on fault schedules"]
 #[allow(clippy::print_stderr, reason = "the path of the schedule is the result")]
 fn search() {
     let name = std::env::var("SABOTAGE").expect("SABOTAGE names a deliberate fault");

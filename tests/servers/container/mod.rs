@@ -239,13 +239,13 @@ fn story() {
 }
 
 #[test]
-#[ignore = "`make test-container` runs it: it needs root, podman and two minutes"]
+#[ignore = "release: needs podman and an optimized build"]
 fn members_run_in_containers() {
     in_namespaces(Network::Host, story);
 }
 
 #[test]
-#[ignore = "`make test-statefulset` runs it: it needs root, podman and four minutes"]
+#[ignore = "release: needs podman and an optimized build"]
 fn a_statefulset_replaces_its_pods() {
     in_namespaces(Network::Own, statefulset::story);
 }

@@ -17,7 +17,7 @@ const LONG: Duration = Duration::from_secs(120);
 const CHECKSUM: &str = "SELECT sum(hashtext(o::text)) FROM orders o";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-large` runs it"]
+#[ignore = "release: needs 50 GB in /tmp"]
 async fn a_large_cluster_is_maintained_without_a_failed_transaction() {
     let Some(cluster) = create(LARGE).await else { return };
     let pooler = PoolerChain::start(&cluster).await.unwrap();

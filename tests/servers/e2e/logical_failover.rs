@@ -120,7 +120,6 @@ async fn a_subscriber_is_exact_after_a_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-consumers` runs it"]
 async fn a_subscriber_is_exact_after_twenty_failovers() {
     consume_through(20).await;
 }

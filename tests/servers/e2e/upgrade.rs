@@ -328,7 +328,6 @@ async fn an_interrupted_upgrade_ends_with_one_version_and_all_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-upgrade` runs it"]
 async fn an_agent_is_killed_at_each_step() {
     let Some(mut cluster) = two_members_with_rows().await else { return };
     let replica = |args, file, ends_with| Interruption { args, is_leader: false, file, ends_with };

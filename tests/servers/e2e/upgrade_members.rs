@@ -66,7 +66,7 @@ async fn each_member_keeps_its_files_and_gives_the_same_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-upgrade` runs it"]
+#[ignore = "release: upgrades many pairs of versions, which is too long for a slice"]
 async fn each_pair_of_versions_gives_the_same_answers() {
     for (from, to) in (13..18).flat_map(|from| (from + 1..=18).map(move |to| (from, to))) {
         if is_selected(from, to) {

@@ -56,7 +56,7 @@ const KEEPS_SLOTS: u32 = 17;
 const AMCHECK: &str = "SELECT count(bt_index_check(indexrelid, true)) FROM pg_index WHERE indrelid = 'words'::regclass";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-postgresql-19` runs it"]
+#[ignore = "release: needs a PostgreSQL that is not released"]
 async fn an_upgrade_to_postgresql_19_is_taken_back() {
     let case = Case { from: 18, to: 19, ..USUAL };
     let Some(cluster) = create(case).await else { return };
@@ -68,7 +68,7 @@ async fn an_upgrade_to_postgresql_19_is_taken_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-upgrade` runs it"]
+#[ignore = "release: upgrades many pairs of versions, which is too long for a slice"]
 async fn each_version_is_upgraded_and_taken_back() {
     for case in CASES.into_iter().filter(|it| is_selected(it.from, it.to)) {
         let Some(cluster) = create(case).await else { return };

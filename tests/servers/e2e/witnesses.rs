@@ -119,7 +119,6 @@ async fn lose_witnessed_host(cluster: &mut Cluster, writer: &Writer) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-witnesses` runs it"]
 async fn on_every_version() {
     for major in 13..=18 {
         let Some(programs) = programs(major) else { continue };
@@ -141,7 +140,6 @@ async fn on_every_version() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-witnesses` runs it"]
 async fn on_every_dcs() {
     for section in ["consul", "zookeeper", "kubernetes"] {
         let Some(store) = DcsServer::start(section).await else { continue };
@@ -185,7 +183,6 @@ async fn lose_hosts_with(mut cluster: Cluster, servers: [&etcd::Server; 3], dcs_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-witnesses` runs it"]
 async fn with_a_lost_server_of_consul() {
     let Some(servers) = consul::is_installed().then(consul::Consul::cluster) else { return };
     let cluster = Cluster::new(Store::External, &[AgentKind::Pgherd; 3], settings());
@@ -198,7 +195,6 @@ async fn with_a_lost_server_of_consul() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-witnesses` runs it"]
 async fn with_a_lost_server_of_zookeeper() {
     let Some(servers) = zookeeper::is_zookeeper_installed().then(zookeeper::ensemble) else { return };
     let cluster = Cluster::new(Store::External, &[AgentKind::Pgherd; 3], settings());
@@ -213,7 +209,6 @@ async fn with_a_lost_server_of_zookeeper() {
 /// The standbys confirm a commit while the leader's host is suspended. When it resumes, the server can answer before
 /// its guard or agent runs, and the new leader already accepts writes. That answer is late, but true.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-witnesses` runs it"]
 async fn a_resumed_server_acknowledges_only_what_the_new_leader_has() {
     let cluster = Cluster::healthy(Store::Etcd, &[AgentKind::Pgherd; 3], settings()).await;
     let old = cluster.settled_leader(LONG).await;
@@ -253,7 +248,6 @@ async fn a_resumed_server_acknowledges_only_what_the_new_leader_has() {
 
 /// The second member runs Patroni, or the program in `PGHERD_TEST_OTHER_VERSION`.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-witnesses` runs it"]
 async fn beside_a_member_that_is_no_witness() {
     let other = std::env::var_os("PGHERD_TEST_OTHER_VERSION").map_or(AgentKind::Patroni, |_| AgentKind::Pgherd);
     let mut cluster = Cluster::healthy(Store::Etcd, &[AgentKind::Pgherd, other, AgentKind::Pgherd], settings()).await;

@@ -168,7 +168,7 @@ async fn sigterm_stops_the_store_cleanly() {
 
 /// A measurement: `cargo test --release --test servers -- --ignored --nocapture measure_put_latency`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a measurement"]
+#[ignore = "tool: a measurement"]
 async fn measure_put_latency() {
     let dir = tempfile::tempdir_in(std::env::var_os("DIR").unwrap_or_else(|| "/tmp".into())).unwrap();
     let store = StoreProcess::store(dir.path(), free_port());

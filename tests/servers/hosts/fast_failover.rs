@@ -326,7 +326,6 @@ fn run(test: impl FnOnce(&mut Witnessed)) {
 }
 
 #[test]
-#[ignore = "`make test-witnesses` runs it"]
 fn lost_hosts() {
     run(|cluster| {
         cluster.measure("the leader's host is lost", 100, 2_500, |it, _| {
@@ -341,7 +340,6 @@ fn lost_hosts() {
 }
 
 #[test]
-#[ignore = "`make test-witnesses` runs it"]
 fn suspended_hosts() {
     run(|cluster| {
         cluster.measure("the leader's host is suspended", 200, 2_500, |it, round| {
@@ -363,7 +361,6 @@ fn suspended_hosts() {
 }
 
 #[test]
-#[ignore = "`make test-witnesses` runs it"]
 fn elections_of_etcd() {
     run(|cluster| {
         cluster.measure_pauses("etcd's leadership is moved", 500, |it, _| it.move_etcd_leader());
@@ -374,7 +371,6 @@ fn elections_of_etcd() {
 /// By default, TCP repeats the packets of replication later and later: after 0.2, 0.4, 0.8 and 1.6 s. With the setting
 /// that the guide recommends, it does so every 0.2 s at first. With BBR, that has no effect.
 #[test]
-#[ignore = "`make test-witnesses` runs it"]
 fn short_cuts() {
     lab::run(|lab| {
         let route = format!("ip route replace {} dev eth0 congctl cubic", network::network());
@@ -388,7 +384,6 @@ fn short_cuts() {
 
 /// TCP has its default settings. During the longer cuts, the server is frozen.
 #[test]
-#[ignore = "`make test-witnesses` runs it"]
 fn cuts_with_default_tcp() {
     run(|cluster| {
         cluster.measure("after a cut of 0.2 to 1.0 s", 200, 900, |it, n| it.cut_off_for(ms(200 + n % 9 * 100)));
@@ -397,7 +392,6 @@ fn cuts_with_default_tcp() {
 }
 
 #[test]
-#[ignore = "`make test-witnesses` runs it"]
 fn faults_of_links_and_agents() {
     run(|cluster| {
         cluster.measure("only clients reach the leader's host", 5, 2_500, |it, _| it.isolate());
@@ -424,7 +418,6 @@ fn a_leader_whose_replication_is_cut_hands_over() {
 }
 
 #[test]
-#[ignore = "`make test-witnesses` runs it"]
 fn half_broken_networks() {
     run(|cluster| {
         cluster.measure("only the leader's replication is cut", 5, 4_000, |it, _| it.break_half(Cut::Postgres));
@@ -435,7 +428,6 @@ fn half_broken_networks() {
 }
 
 #[test]
-#[ignore = "`make test-witnesses` runs it"]
 fn slow_machines() {
     lab::run(|lab| {
         let dirs = [0, 1, 2].map(|host| lab.dir(host).display().to_string());
@@ -455,7 +447,6 @@ fn slow_machines() {
 
 /// After a switchover, the replica's host has the only server of etcd.
 #[test]
-#[ignore = "`make test-witnesses` runs it"]
 fn two_hosts() {
     lab::run(|lab| {
         lab.start(0, &["init", CLUSTER, "--address", &address(0)]);

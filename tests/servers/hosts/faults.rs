@@ -52,7 +52,6 @@ fn without_pause(lab: &mut Lab, writer: &Writer, what: &str, step: impl FnOnce(&
 }
 
 #[test]
-#[ignore = "`make test-hosts` runs it"]
 fn the_leader_leads_through_faults_of_etcd() {
     lab::run(|lab| {
         network::shell(&format!("install -d -o postgres {0} {0}/etcd", lab.dir(2).display()));
@@ -88,7 +87,6 @@ fn the_leader_leads_through_faults_of_etcd() {
 
 /// A write to the log that never ends stalls etcd's loop for Raft, while its other threads go on.
 #[test]
-#[ignore = "`make test-hosts` runs it"]
 fn only_a_stalled_etcd_server_is_restarted() {
     const RESTART: &str = "has answered no read";
     lab::run(|lab| {
@@ -119,7 +117,6 @@ fn only_a_stalled_etcd_server_is_restarted() {
 
 /// The third host dies when it has its certificate, and when the first new server is a learner. Then it is replaced.
 #[test]
-#[ignore = "`make test-hosts` runs it"]
 fn a_host_dies_while_it_joins() {
     lab::run(|lab| {
         lab.start(0, &["init", CLUSTER, "--address", &address(0)]);
@@ -151,7 +148,6 @@ fn a_host_dies_while_it_joins() {
 
 /// Each `leave` is killed later and later, until it is complete.
 #[test]
-#[ignore = "`make test-hosts` runs it"]
 fn leaders_leave_with_interruptions() {
     lab::run(|lab| {
         create(lab);
@@ -183,7 +179,6 @@ fn leaders_leave_with_interruptions() {
 
 /// A host was forgotten while it only had no network.
 #[test]
-#[ignore = "`make test-hosts` runs it"]
 fn a_forgotten_host_that_still_runs_ends() {
     lab::run(|lab| {
         create(lab);
@@ -199,7 +194,6 @@ fn a_forgotten_host_that_still_runs_ends() {
 
 /// A cluster with an external DCS gets etcd servers of its own.
 #[test]
-#[ignore = "`make test-hosts` runs it"]
 fn a_cluster_moves_to_its_own_etcd() {
     lab::run(|lab| {
         let (listen, data) = (format!("{}:2379", address(6)), lab.dir(6).display().to_string());

@@ -111,7 +111,6 @@ fn rotate(platform: &mut Platform<'_>, hosts: &[usize]) {
 }
 
 #[test]
-#[ignore = "`make test-fleet` runs it"]
 fn a_rotation_shuts_a_former_machine_out_of_the_record() {
     lab::run(|lab| {
         let mut platform = Platform::create(lab, 3, "never");
@@ -141,7 +140,6 @@ fn a_rotation_shuts_a_former_machine_out_of_the_record() {
 }
 
 #[test]
-#[ignore = "`make test-fleet` runs it"]
 fn a_lost_host_can_be_forgotten_by_the_name_of_its_slot() {
     lab::run(|lab| {
         let mut platform = Platform::create(lab, 2, "never");
@@ -183,7 +181,6 @@ fn a_lost_cluster_returns_from_its_backups_on_request() {
 }
 
 #[test]
-#[ignore = "`make test-fleet` runs it"]
 fn machines_that_start_at_once_make_one_cluster() {
     lab::run(|lab| {
         let all = [0, 1, 2, 3, 4];
@@ -211,7 +208,6 @@ fn machines_that_start_at_once_make_one_cluster() {
 }
 
 #[test]
-#[ignore = "`make test-fleet` runs it"]
 fn machines_are_replaced_and_removed_without_a_lost_row() {
     lab::run(|lab| {
         let mut platform = Platform::create(lab, 3, "never");
@@ -261,7 +257,6 @@ fn machines_are_replaced_and_removed_without_a_lost_row() {
 }
 
 #[test]
-#[ignore = "`make test-fleet` runs it"]
 fn two_of_four_machines_shut_down_and_leave_a_majority() {
     lab::run(|lab| {
         let (mut platform, all) = (Platform::create(lab, 3, "never"), [0, 1, 2, 3]);
@@ -280,7 +275,6 @@ fn two_of_four_machines_shut_down_and_leave_a_majority() {
 }
 
 #[test]
-#[ignore = "`make test-fleet` runs it"]
 fn partitions_cause_no_forgetting_and_no_generation() {
     lab::run(|lab| {
         let (mut platform, all) = (Platform::create(lab, 3, "10s"), [0, 1, 2, 3]);
@@ -299,7 +293,6 @@ fn partitions_cause_no_forgetting_and_no_generation() {
 }
 
 #[test]
-#[ignore = "`make test-fleet` runs it"]
 fn writes_return_after_the_loss_of_most_or_all_machines() {
     lab::run(|lab| {
         let mut platform = Platform::create(lab, 3, "10s");
@@ -338,7 +331,6 @@ fn writes_return_after_the_loss_of_most_or_all_machines() {
 }
 
 #[test]
-#[ignore = "`make test-fleet` runs it"]
 fn a_running_cluster_becomes_a_fleet() {
     lab::run(|lab| {
         let mut platform = Platform::describe(lab, "fleet", "size: 2, forget_after: 10s");

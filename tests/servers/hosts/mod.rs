@@ -197,7 +197,6 @@ fn recover_and_let_return(lab: &mut Lab, hosts: [usize; 3]) {
 
 /// The key of a lost leader is in the recovered data, although its host is not among those with a server.
 #[test]
-#[ignore = "`make test-hosts` runs it"]
 fn a_lost_leader_without_an_etcd_server_is_not_taken_for_alive() {
     lab::run(|lab| {
         create(lab);
@@ -269,7 +268,6 @@ fn interrupted_commands_continue() {
 
 /// All steps, one after the other, on one cluster.
 #[test]
-#[ignore = "`make test-hosts` runs it"]
 fn all_steps() {
     lab::run(|lab| {
         create(lab);

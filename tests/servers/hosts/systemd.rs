@@ -125,7 +125,6 @@ fn restore(hosts: &mut Machines) {
 }
 
 #[test]
-#[ignore = "`make test-systemd` runs it"]
 fn the_life_of_three_hosts() {
     lab::run(|lab| {
         let mut hosts = Machines::new(lab, 3);

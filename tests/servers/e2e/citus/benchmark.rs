@@ -93,7 +93,7 @@ async fn medians(kind: AgentKind) -> Vec<Row> {
 }
 
 #[test]
-#[ignore = "`make bench-citus` runs it"]
+#[ignore = "tool: a measurement"]
 fn beside_patroni() {
     with_hosts(MEMBERS.len(), async {
         let (ours, theirs) = (medians(AgentKind::Pgherd).await, medians(AgentKind::Patroni).await);

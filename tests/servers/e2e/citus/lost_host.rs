@@ -103,7 +103,7 @@ impl Hosted {
 }
 
 #[test]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 fn nothing_is_lost_and_nothing_stays_after_losses_of_a_host() {
     let members = [0, 1, 1, 2];
     with_hosts(members.len(), async {

@@ -78,7 +78,7 @@ async fn no_function_of_a_user_runs_as_the_superuser() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 async fn each_password_changes_in_all_groups() {
     let mut groups = configured();
     groups.start(0..4).await;

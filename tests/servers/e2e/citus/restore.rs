@@ -119,7 +119,7 @@ async fn assert_sum(groups: &Groups) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 async fn the_sum_holds_after_a_restore_under_load_and_after_its_undoing() {
     let groups = backed_up(&[0, 1, 2, 1]).await;
     let clients = Clients::start(&groups).await;
@@ -150,7 +150,7 @@ async fn the_sum_holds_after_a_restore_under_load_and_after_its_undoing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 async fn a_clone_opens_no_connection_to_the_original() {
     let mut original = backed_up(&[0, 1, 2]).await;
     let clients = Clients::start(&original).await;

@@ -17,7 +17,7 @@ fn configured(kind: AgentKind, members: &[u32]) -> Groups {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 async fn no_statement_fails_in_switchovers_of_a_worker() {
     let mut groups = configured(Pgherd, &[0, 1, 1, 2]);
     groups.start(0..4).await;
@@ -31,7 +31,7 @@ async fn no_statement_fails_in_switchovers_of_a_worker() {
 
 /// Sessions that wait for the frozen server hold the locks of its shards, so `citus_update_node` would wait, too.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 async fn new_statements_succeed_while_old_ones_wait_for_a_frozen_worker() {
     let mut groups = configured(Pgherd, &[0, 1, 1, 2]);
     groups.start(0..4).await;
@@ -65,7 +65,7 @@ async fn new_statements_succeed_while_old_ones_wait_for_a_frozen_worker() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 async fn shards_move_without_an_error() {
     let mut groups = configured(Pgherd, &[0, 1, 0, 2]);
     groups.start(0..3).await;
@@ -102,7 +102,7 @@ async fn shards_move_without_an_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 async fn a_cluster_moves_from_patroni_and_back_under_load() {
     let mut groups = configured(Patroni, &[0, 0, 1, 1]);
     groups.start(0..4).await;
@@ -127,7 +127,7 @@ async fn a_cluster_moves_from_patroni_and_back_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 async fn a_lost_group_returns_from_its_backup() {
     let mut groups = configured(Pgherd, &[0, 1, 2]);
     groups.cluster.make_dir("backups");
@@ -160,7 +160,7 @@ async fn a_lost_group_returns_from_its_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 async fn a_lost_group_without_shards_is_removed() {
     let mut groups = configured(Pgherd, &[0, 1, 2]);
     groups.start(0..3).await;

@@ -39,7 +39,6 @@ async fn concurrently(demo: &Cluster, sides: &[Database; 2], statements: [&str; 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-links` runs it"]
 async fn a_repair_keeps_one_side_and_the_other_rows_of_both_transactions() {
     let (Some(west), Some(demo)) = (configure("west", 2, 17), configure("demo", 2, 18)) else { return };
     let mut clusters = [west, demo];
@@ -104,7 +103,6 @@ async fn add_tables(demo: &Cluster, sides: &[Database; 2]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-links` runs it"]
 async fn older_clusters_get_permanent_slots() {
     let (Some(west), Some(demo)) = (configure("west", 2, 15), configure("demo", 2, 15)) else { return };
     let mut clusters = [west, demo];
@@ -220,13 +218,11 @@ fn on_hosts(test: impl Future<Output = ()>) {
 }
 
 #[test]
-#[ignore = "`make test-links` runs it"]
 fn lost_leaders_leave_a_one_way_link_exact() {
     on_hosts(lose_leaders(false));
 }
 
 #[test]
-#[ignore = "`make test-links` runs it"]
 fn lost_leaders_leave_a_two_way_link_exact() {
     on_hosts(lose_leaders(true));
 }

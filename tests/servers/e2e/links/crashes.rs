@@ -52,7 +52,6 @@ fn messages(usual: usize) -> impl Iterator<Item = usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-links` runs it"]
 async fn no_kill_of_a_cutover_opens_both_sides() {
     let Some(it) = Move::start(17, 1, "SUPERUSER", ORDERS).await else { return };
     it.link("create shop SOURCE --yes", 0, &[]);
@@ -81,7 +80,6 @@ async fn no_kill_of_a_cutover_opens_both_sides() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-links` runs it"]
 async fn a_killed_creation_can_be_repeated() {
     let Some(it) = Move::start(17, 1, "SUPERUSER", ORDERS).await else { return };
     let words = format!("create shop {} --yes", it.source());

@@ -44,7 +44,6 @@ async fn start_pooler(it: &Move, port: u16) -> (Service, Database) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-links` runs it"]
 async fn no_transaction_fails_in_a_move_through_pgbouncer() {
     let sequences = String::from_iter((0..1000).map(|i| format!("CREATE SEQUENCE s{i};")));
     for major in [13, 15] {
@@ -88,7 +87,6 @@ async fn measured(it: &Move, what: &str, words: &str) -> (String, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-links` runs it"]
 async fn one_changed_row_among_millions_is_found_in_bounded_memory() {
     let mut peaks = Vec::new();
     for millions in [1, 10] {

@@ -106,7 +106,6 @@ async fn each_object_arrives_or_was_named_and_no_superuser_runs_its_code() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-links` runs it"]
 async fn the_objects_of_other_versions_arrive_too() {
     for major in [13, 18] {
         move_many_objects(major).await;
@@ -114,7 +113,6 @@ async fn the_objects_of_other_versions_arrive_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-links` runs it"]
 async fn the_advised_rights_suffice_in_each_version() {
     for major in [13, 14, 15, 17, 18] {
         let Some(it) = Move::start(major, 1, "", ORDERS).await else { return };

@@ -150,7 +150,6 @@ async fn refuse_cutover(it: &Move) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-links` runs it"]
 async fn each_refusal_and_trap_names_its_object_and_the_next_step() {
     let Some(mut it) = Move::start(15, 1, "SUPERUSER", ORDERS).await else { return };
     refuse_creation(&it);
@@ -168,7 +167,6 @@ async fn each_refusal_and_trap_names_its_object_and_the_next_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-links` runs it"]
 async fn a_copy_that_fails_can_be_completed_or_dropped() {
     let objects = format!(
         "{ORDERS}; CREATE TABLE old AS SELECT 0 AS i; ALTER TABLE old ADD PRIMARY KEY (i), ADD CHECK (i > 0 OR version() ~ '^PostgreSQL 17')"

@@ -176,7 +176,6 @@ impl Drop for HalfCore {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "`make test-witnesses` runs it"]
 async fn under_a_cpu_limit() {
     const BUSY: usize = 400;
     let settings = json!({

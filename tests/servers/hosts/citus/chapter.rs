@@ -7,7 +7,7 @@ use crate::support::citus::real_citus;
 use crate::support::pages::section;
 
 #[test]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 fn the_chapter_leads_to_shards_in_a_third_group() {
     run(|lab| {
         let (programs, hosts) = (real_citus().expect("PGHERD_TEST_CITUS is set"), Machines::new(lab, 4));

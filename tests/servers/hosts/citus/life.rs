@@ -53,7 +53,7 @@ fn create(lab: &mut Lab, options: &[&str]) {
 }
 
 #[test]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 fn hosts_move_leave_and_are_drained() {
     run(|lab| {
         create(lab, &[]);
@@ -94,7 +94,7 @@ fn hosts_move_leave_and_are_drained() {
 }
 
 #[test]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 fn a_lost_group_returns_from_its_backups() {
     run(|lab| {
         let backups = lab.programs.with_file_name("backups");
@@ -137,7 +137,7 @@ fn a_lost_group_returns_from_its_backups() {
 }
 
 #[test]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 fn all_groups_return_on_new_hosts() {
     run(|lab| {
         let backups = lab.programs.with_file_name("backups").display().to_string();
@@ -164,7 +164,7 @@ fn all_groups_return_on_new_hosts() {
 }
 
 #[test]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 fn groups_share_an_external_dcs_and_only_logins_of_the_coordinator_invite() {
     run(|lab| {
         let (url, mut etcd) = (format!("http://{}:2379", address(6)), lab.on(6, "/usr/bin/env"));

@@ -97,7 +97,7 @@ fn rotate_with_deaths(lab: &mut Lab) {
 }
 
 #[test]
-#[ignore = "needs Citus"]
+#[ignore = "release: needs Citus"]
 fn all_groups_get_the_new_authority() {
     run(|lab| {
         create(lab);

@@ -12,7 +12,6 @@ use crate::hosts::lab::{self, Lab, text};
 use crate::support::network::{self, address};
 
 #[test]
-#[ignore = "`make test-fleet` runs it"]
 fn a_fleet_lives_in_an_object_store() {
     lab::run(|lab| {
         let settings = format!("size: 2, forget_after: {WAITING}s, recover_after: {WAITING}s");
@@ -47,7 +46,6 @@ fn a_fleet_lives_in_an_object_store() {
 }
 
 #[test]
-#[ignore = "`make test-fleet` runs it"]
 fn a_fleet_uses_an_external_dcs() {
     lab::run(|lab| {
         let (listen, data) = (format!("{}:2379", address(OFFICE)), lab.dir(OFFICE).display().to_string());

@@ -353,7 +353,7 @@ fn every_repair_of_a_runbook_has_its_emergency() {
 }
 
 #[test]
-#[ignore = "`make test-systemd` runs it"]
+#[ignore = "release: causes every emergency in turn, which is too long for a slice"]
 fn the_first_screen_and_the_runbook_lead_to_the_repair() {
     lab::run(|lab| {
         let only = std::env::var("ONLY").unwrap_or_default();

@@ -109,7 +109,6 @@ fn a_new_machine_takes_the_place_of_the_leaders() {
 }
 
 #[test]
-#[ignore = "`make test-fleet` runs it"]
 fn a_fleet_outlasts_reboots_and_the_loss_of_most_machines() {
     lab::run(|lab| {
         let (mut hosts, script, mut writer) = create(lab);

@@ -17,7 +17,6 @@ usermod --home /var/lib/pgsql postgres
 "#;
 
 #[test]
-#[ignore = "`make test-systemd` runs it"]
 fn three_distributions_form_a_cluster_that_every_operator_reaches() {
     lab::run(|lab| {
         let hosts = Machines::new(lab, 3);

@@ -60,7 +60,6 @@ pub fn prove(hosts: &Machines, runbook: &str) {
 }
 
 #[test]
-#[ignore = "`make test-systemd` runs it"]
 fn the_first_chapter_leads_to_a_failover_under_an_application() {
     lab::run(|lab| {
         let mut hosts = Machines::new(lab, 3);

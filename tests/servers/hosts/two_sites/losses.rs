@@ -30,7 +30,6 @@ impl Sites<'_> {
 }
 
 #[test]
-#[ignore = "make test-sites"]
 fn each_site_fails_over_within_itself() {
     with_sites(3, false, |sites| {
         for site in [WEST, EAST] {
@@ -71,7 +70,6 @@ fn each_site_fails_over_within_itself() {
 }
 
 #[test]
-#[ignore = "make test-sites"]
 fn a_site_that_had_no_power_follows_and_the_new_writer_has_backups() {
     with_sites(3, true, |sites| {
         for stays_cut in [false, true] {
@@ -109,7 +107,6 @@ fn a_site_that_had_no_power_follows_and_the_new_writer_has_backups() {
 }
 
 #[test]
-#[ignore = "make test-sites"]
 fn a_site_that_was_cut_off_stops_and_keeps_its_commits() {
     with_sites(3, false, |sites| {
         sites.line.cut(true);

@@ -89,7 +89,6 @@ fn kill(mut command: Child) {
 }
 
 #[test]
-#[ignore = "make test-sites"]
 fn no_transaction_fails_through_pgbouncer() {
     with_sites(3, false, |sites| {
         [EAST, WEST].into_iter().for_each(|site| sites.start_pooler(site));
@@ -127,7 +126,6 @@ fn no_transaction_fails_through_pgbouncer() {
 }
 
 #[test]
-#[ignore = "make test-sites"]
 fn no_crash_or_cut_loses_a_row() {
     with_sites(3, false, |sites| {
         for loses_leader in [false, true] {

@@ -39,7 +39,6 @@ pub fn refusals_change_nothing(sites: &Sites<'_>) {
 }
 
 #[test]
-#[ignore = "make test-sites"]
 fn a_rotation_covers_both_sites_and_a_standby_cluster_becomes_a_site_again() {
     with_sites(2, false, |sites| {
         sites.lab.join(6, 3, &["--arbiter"]);
@@ -72,7 +71,6 @@ fn a_rotation_covers_both_sites_and_a_standby_cluster_becomes_a_site_again() {
 }
 
 #[test]
-#[ignore = "make test-sites"]
 fn the_wal_for_a_silent_site_does_not_fill_the_disk() {
     with_sites(1, false, |sites| {
         let wal = sites.data_dir(0).join("pg_wal").display().to_string();
@@ -98,7 +96,6 @@ fn the_wal_for_a_silent_site_does_not_fill_the_disk() {
 }
 
 #[test]
-#[ignore = "make test-sites"]
 fn only_the_backups_since_the_last_change_of_the_writer_count() {
     with_sites(1, true, |sites| {
         const PROMISE: &str = "can be restored to any moment";
@@ -120,7 +117,6 @@ fn only_the_backups_since_the_last_change_of_the_writer_count() {
 }
 
 #[test]
-#[ignore = "make test-sites"]
 fn no_takeover_follows_an_interrupt_or_the_removal_of_the_site() {
     with_sites(1, false, |sites| {
         let (take_over, began) = (["failover", "--site", "west", "--yes"], Instant::now());
