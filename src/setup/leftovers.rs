@@ -1,5 +1,7 @@
 //! Files of an earlier cluster on this host. A new cluster must not mix with them.
 
+use std::path::Path;
+
 use pgherd_api::invitation::Invitation;
 use pgherd_io::failure::Failure;
 use pgherd_io::tls;
@@ -24,7 +26,7 @@ pub(super) fn check_invitation(places: &Places, invitation: &Invitation) -> Resu
 /// Refuses files that belong to an authority which is gone: neither etcd nor the others would accept a new one.
 pub(super) fn check_without_ca(places: &Places) -> Result<(), Failure> {
     let paths = [places.etcd_data(), places.servers(), places.etcd(), places.tls().join("node.pem")];
-    let Some(path) = paths.iter().find(|path| has_content(path)).filter(|_| !has_content(&places.ca())) else {
+    let Some(path) = paths.iter().find(|path| is_used(path)).filter(|_| !has_content(&places.ca())) else {
         return Ok(());
     };
     Err(Failure::new(format!(
@@ -32,6 +34,14 @@ pub(super) fn check_without_ca(places: &Places) -> Result<(), Failure> {
         path.display(),
         places.reset_command()
     )))
+}
+
+/// An empty directory is not used: the operator may have mounted a new disk there.
+fn is_used(path: &Path) -> bool {
+    match path.read_dir() {
+        Ok(mut entries) => !entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")),
+        Err(_) => has_content(path),
+    }
 }
 
 #[cfg(test)]
@@ -48,6 +58,10 @@ mod tests {
                 std::fs::write(dir.path().join(name), "x").unwrap();
             };
             assert!(check_without_ca(&places).is_ok());
+            for empty in ["etcd", "etcd/lost+found"] {
+                std::fs::create_dir(dir.path().join(empty)).unwrap();
+                assert!(check_without_ca(&places).is_ok(), "{empty}");
+            }
             write(file);
             assert!(check_without_ca(&places).unwrap_err().to_string().contains("pgherd reset --dir /"), "{file}");
             write("tls/ca.pem");
