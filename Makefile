@@ -46,7 +46,7 @@ help:
 
 # Incremental compilation would make the first build longer.
 demo: setup-demo
-	@[ -e target/debug/pgherd ] || echo 'Building pgherd. This takes 5 to 10 minutes on two cores, but only the first time.'
+	@[ -e target/debug/pgherd ] || echo 'Building pgherd. This takes 5 to 12 minutes on two cores, but only the first time.'
 	CARGO_INCREMENTAL=0 $(CARGO) build --locked --bins
 	./target/debug/pgherd demo $(DEMO)
 
