@@ -27,6 +27,7 @@ pub(super) async fn run(installation: &Installation, shared: &SharedState) {
         }
         let period = if problems.is_empty() { PERIOD } else { RETRY_PERIOD };
         earlier = problems;
+        // The end of the period and a change of the role both begin the next recovery.
         let _ = timeout(period, roles.changed()).await;
     }
 }

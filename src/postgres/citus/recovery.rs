@@ -54,8 +54,8 @@ impl CitusSession {
         recovered.and(self.execute("ROLLBACK").await)
     }
 
-    /// The same within a pause. No other recovery begins until the pause ends, so a row may name a standby meanwhile.
-    /// The pause outlasts a failure.
+    /// Recovers prepared transactions within a pause. No other recovery begins until the pause ends, so a row may name
+    /// a standby meanwhile. The pause outlasts a failure.
     pub async fn hold_recovery(&self, limit: Duration) -> Result<(), PgError> {
         self.execute("SAVEPOINT recovery").await?;
         let held = self.value(limit, RECOVER).await.map(drop);
