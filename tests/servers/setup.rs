@@ -4,7 +4,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -191,9 +191,9 @@ fn three_members() {
     kill_processes_of(&machine.dir(1));
     let _ = machine.members.remove(0).process.wait();
     let insert = ["query", "demo", "-U", "postgres", "-c", "INSERT INTO kept VALUES (2)"];
-    let began = Instant::now();
+    let mut wait = Wait::at_most(LIMIT);
     while !machine.ctl(2, &insert).status.success() {
-        assert!(began.elapsed() < LIMIT, "{}", text(&machine.ctl(2, &insert)));
+        assert!(wait.pause_thread(), "{}", text(&machine.ctl(2, &insert)));
     }
 
     let mut psql = Command::new(prerequisites::postgres_programs().unwrap().join("psql"));
@@ -229,10 +229,8 @@ fn the_certificate_of_the_authority_proves_nothing(machine: &Machine, token: &st
     let mut server = Command::new("openssl");
     server.args(["s_server", "-quiet", "-www", "-accept", &address, "-cert"]).arg(&file);
     let mut server = server.arg("-cert_chain").arg(machine.dir(1).join("tls/ca.pem")).spawn().unwrap();
-    let began = Instant::now();
-    while std::net::TcpStream::connect(&address).is_err() && began.elapsed() < LIMIT {
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let mut wait = Wait::at_most(LIMIT);
+    while std::net::TcpStream::connect(&address).is_err() && wait.pause_thread() {}
     let mut join = command(&with_ports(&["join", &address], &ports()));
     let refused = join.arg("--dir").arg(machine.dir(9)).env("PGHERD_TOKEN", token).output().unwrap();
     server.kill().and_then(|()| server.wait()).unwrap();
@@ -386,9 +384,9 @@ fn what_would_stay_open_stops_a_rotation(machine: &Machine) {
     let reload = |document: &str, is_applied: &dyn Fn(&Output) -> bool| {
         fs::write(&file, document).unwrap();
         machine.succeeds(1, &["reload", "demo", "node2", "--yes"]);
-        let (began, plan) = (Instant::now(), || machine.ctl(1, &["rotate", "authority", "--dry-run"]));
+        let (mut wait, plan) = (Wait::at_most(LIMIT), || machine.ctl(1, &["rotate", "authority", "--dry-run"]));
         while !is_applied(&plan()) {
-            assert!(began.elapsed() < LIMIT, "{document}: {}", text(&plan()));
+            assert!(wait.pause_thread(), "{document}: {}", text(&plan()));
         }
     };
     for (path, value) in [

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -15,6 +15,7 @@ use tempfile::TempDir;
 
 use super::etcd::Server;
 use super::network;
+use super::wait::Wait;
 
 mod hosts;
 mod requests;
@@ -374,13 +375,12 @@ impl Cluster {
     pub fn terminate_agent(&mut self, i: usize, limit: Duration) {
         if let Some(mut agent) = self.members[i].agent.take() {
             signal(agent.id(), "TERM");
-            let give_up = Instant::now() + limit;
+            let mut wait = Wait::at_most(limit);
             while agent.try_wait().unwrap().is_none() {
-                if Instant::now() > give_up {
+                if !wait.pause_thread() {
                     let _ = agent.kill();
                     panic!("{} did not end within {limit:?}:\n{}", self.members[i].name, self.log(i));
                 }
-                std::thread::sleep(Duration::from_millis(10));
             }
         }
     }
@@ -548,21 +548,18 @@ impl Drop for Cluster {
             self.server_processes(i).into_iter().for_each(|pid| signal(pid, "CONT"));
         }
         servers.iter().for_each(|pid| signal(*pid, "QUIT"));
-        let give_up = Instant::now() + Duration::from_secs(3);
-        while servers.iter().any(|pid| is_running(*pid)) && Instant::now() < give_up {
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        let mut wait = Wait::at_most(Duration::from_secs(3));
+        while servers.iter().any(|pid| is_running(*pid)) && wait.pause_thread() {}
         drop(self.store.take());
         // Processes that still use the directory (a running base backup, an orphaned backend) are killed as well. While
         // one of them writes there, the directory cannot be removed.
-        let give_up = Instant::now() + Duration::from_secs(10);
-        while Instant::now() < give_up {
+        let mut wait = Wait::at_most(Duration::from_secs(10));
+        while wait.pause_thread() {
             let left = processes_in(self.dir.path());
             if left.is_empty() {
                 break;
             }
             left.into_iter().for_each(|pid| signal(pid, "KILL"));
-            std::thread::sleep(Duration::from_millis(10));
         }
     }
 }

@@ -1,13 +1,25 @@
-//! Configuration of the PostgreSQL servers that tests run in temporary directories.
+//! Single PostgreSQL servers in temporary directories: what is the same whether `pg_ctl` or the agent's code runs them.
 
 use std::path::Path;
 use std::time::Duration;
 
 use pgherd::cluster::Upstream;
 use pgherd::config::{Credentials, FailedCopies, PostgresConfig, Secret};
+use pgherd::postgres::installation::{Installation, PgSession};
+use pgherd::postgres::processes::process_tree;
 use serde_json::json;
+use tokio_util::sync::CancellationToken;
 
 use super::prerequisites::{free_port, postgres_programs};
+use super::wait::Wait;
+
+/// Limit of every wait.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A token that is not cancelled.
+pub(crate) fn no_cancel() -> CancellationToken {
+    CancellationToken::new()
+}
 
 pub(crate) fn user(name: &str, password: &str) -> Credentials {
     Credentials { username: Some(name.to_owned()), password: Some(Secret::new(password)), options: Default::default() }
@@ -77,4 +89,28 @@ pub(crate) fn upstream(config: &PostgresConfig) -> Upstream {
         port: Some(config.port),
         ..Upstream::default()
     }
+}
+
+/// A session without the agent's limit of two seconds: on a busy machine, a checkpoint or a new database takes longer.
+pub(crate) async fn client(installation: &Installation) -> PgSession {
+    let session = installation.connect(&installation.superuser_params()).await.unwrap();
+    session.batch_execute("SET statement_timeout = 0; SET search_path = public").await.unwrap();
+    session
+}
+
+/// The process ID of the postmaster.
+pub(crate) fn postmaster(installation: &Installation) -> Option<i32> {
+    let text = std::fs::read_to_string(installation.data_dir().join("postmaster.pid")).ok()?;
+    text.lines().next()?.parse().ok()
+}
+
+/// Kills all processes of the server at once, as in a crash, and waits for their end: no other server can start as long
+/// as one of them uses the shared memory.
+pub(crate) fn kill(installation: &Installation) {
+    let Some(pid) = postmaster(installation) else { return };
+    let mut processes = process_tree::descendants(pid);
+    processes.extend(process_tree::process(pid));
+    process_tree::kill_tree(pid);
+    let mut wait = Wait::at_most(TIMEOUT);
+    while processes.iter().any(|it| process_tree::is_running(it.pid, it.start_ticks)) && wait.pause_thread() {}
 }

@@ -10,7 +10,7 @@ use pgherd::config::{ConsulConfig, DcsConfig, Etcd3Config, KubernetesConfig, Zoo
 use pgherd::dcs::{ClusterLocation, DcsError, Leadership, Timing, connect_as_member};
 use serde_json::json;
 use tokio::net::TcpListener;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::service::Routes;
 
@@ -68,9 +68,9 @@ async fn a_leader_does_not_continue_in_another_etcd_cluster() {
     ours.kill();
     expect_foreign(&*dcs, &theirs).await;
     ours.restart();
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-        assert!(Instant::now() < deadline, "the right server is not used again");
+        assert!(wait.pause().await, "the right server is not used again");
     }
     assert_eq!(dcs.load().await.unwrap().leader, seen);
 }
@@ -146,9 +146,9 @@ async fn a_leader_does_not_continue_in_another_zookeeper_ensemble() {
     let dcs = open(vec![theirs.address(), ours.address()], "demo");
     // The ensemble that answers first becomes the member's, and a server that has just started answers late.
     theirs.freeze();
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while dcs.load().await.is_err() {
-        assert!(Instant::now() < deadline, "the server does not answer");
+        assert!(wait.pause().await, "the server does not answer");
     }
     assert!(dcs.acquire_leader(None).await.unwrap() && dcs.renew_leader(None).await.unwrap());
     theirs.thaw();
@@ -164,9 +164,9 @@ async fn a_leader_does_not_continue_in_another_zookeeper_ensemble() {
     let found = open(vec![theirs.address()], "demo").load().await.unwrap();
     assert!(found.is_unlocked() && found.members.is_empty(), "the leader has written to another ensemble");
     ours.restart();
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-        assert!(Instant::now() < deadline, "the right server is not used again");
+        assert!(wait.pause().await, "the right server is not used again");
     }
     assert_eq!(dcs.load().await.unwrap().leader, seen, "the session continues");
 }
@@ -213,9 +213,9 @@ async fn a_leader_does_not_continue_in_another_consul() {
 
     ours.restart();
     front.redirect(address(&ours));
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !matches!(leader.renew_leader(None).await, Ok(true)) {
-        assert!(Instant::now() < deadline, "the right server is not used again");
+        assert!(wait.pause().await, "the right server is not used again");
     }
     let now = leader.load().await.unwrap().leader.clone().unwrap();
     assert_eq!(now.name, seen.name);
@@ -265,9 +265,9 @@ async fn a_leader_does_not_continue_in_another_kubernetes_cluster() {
     let found = theirs.get("/api/v1/namespaces/same/configmaps", "demo-leader").await;
     assert_eq!(found, None, "the leader has written to another cluster");
     front.redirect(ours.address());
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-        assert!(Instant::now() < deadline, "the right server is not used again");
+        assert!(wait.pause().await, "the right server is not used again");
     }
 }
 

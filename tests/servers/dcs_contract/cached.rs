@@ -86,13 +86,13 @@ async fn sees_own_writes(dcs: &dyn Leadership) {
 }
 
 async fn same_as_direct(dcs: &dyn Leadership, direct: &dyn Leadership) {
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     loop {
         let (ours, theirs) = (dcs.load().await.unwrap(), direct.load().await.unwrap());
         if ours == theirs {
             return;
         }
-        assert!(Instant::now() < deadline, "{ours:#?} is not {theirs:#?}");
+        assert!(wait.pause().await, "{ours:#?} is not {theirs:#?}");
     }
 }
 
@@ -107,7 +107,7 @@ async fn cached_reads_include_own_writes() {
     }
     let server = Server::etcd(&[]);
     let (a, direct, _sleeper) = pair(&server.address(), &server).await;
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     loop {
         until_cached(&*a, &server).await;
         let before = ranges(&server).await;
@@ -116,7 +116,7 @@ async fn cached_reads_include_own_writes() {
             break;
         }
         // If the machine stands still for a second, the watch is restarted, and some reads reach the server.
-        assert!(Instant::now() < deadline, "reads reach the server");
+        assert!(wait.pause().await, "reads reach the server");
     }
     same_as_direct(&*a, &*direct).await;
     // A member that may acquire the leader key reads from the server.
@@ -181,7 +181,8 @@ async fn an_idle_leader_sends_one_request_to_etcd_and_a_replica_none() {
     assert!(leader.acquire_leader(None).await.unwrap());
     let (_leader_changes, _replica_changes) = (leader.changes(), replica.changes());
     let value = object(json!({"state": "running"}));
-    let deadline = Instant::now() + SOON;
+    // A pause would lengthen a cycle, which then needs another request.
+    let mut wait = Wait::at_most(SOON).every(Duration::ZERO);
     loop {
         let before = server.counted("grpc_server_started_total");
         for _ in 0..CYCLES {
@@ -197,7 +198,7 @@ async fn an_idle_leader_sends_one_request_to_etcd_and_a_replica_none() {
             return;
         }
         // The first cycles open the streams.
-        assert!(Instant::now() < deadline, "{sent} requests in {CYCLES} cycles");
+        assert!(wait.pause().await, "{sent} requests in {CYCLES} cycles");
     }
 }
 
@@ -252,24 +253,24 @@ async fn a_member_behind_etcds_proxy_sees_changes_by_others() {
 }
 
 async fn until_loaded(dcs: &dyn Leadership) -> Arc<ClusterView> {
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     loop {
         match dcs.load().await {
             Ok(view) => return view,
-            Err(error) => assert!(Instant::now() < deadline, "{error:?}"),
+            Err(error) => assert!(wait.pause().await, "{error:?}"),
         }
     }
 }
 
 /// Reads until another member's value of `initialize` is visible. The event that brings it may come a little later.
 async fn until_initialize(dcs: &dyn Leadership, value: &str) -> Arc<ClusterView> {
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     loop {
         let view = until_loaded(dcs).await;
         if view.initialize.as_deref() == Some(value) {
             return view;
         }
-        assert!(Instant::now() < deadline, "{value} is not visible: {view:?}");
+        assert!(wait.pause().await, "{value} is not visible: {view:?}");
     }
 }
 
@@ -302,9 +303,9 @@ async fn the_cache_is_not_used_while_the_server_does_not_respond() {
         assert!(matches!(answer, Err(DcsError::Unavailable { .. })), "{answer:?}");
         server.thaw();
         let word = format!("after suspension {round}");
-        let deadline = Instant::now() + SOON;
+        let mut wait = Wait::at_most(SOON);
         while direct.set_initialize(&word).await.is_err() {
-            assert!(Instant::now() < deadline, "the server is not used again");
+            assert!(wait.pause().await, "the server is not used again");
         }
         assert_eq!(until_initialize(&*a, &word).await.leader.as_ref(), Some(&before));
         until_cached(&*a, &server).await;
@@ -323,9 +324,9 @@ async fn a_restarted_server_is_read_again() {
     let answer = a.load().await;
     assert!(matches!(answer, Err(DcsError::Unavailable { .. })), "{answer:?}");
     server.restart();
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while direct.set_initialize("after the restart").await.is_err() {
-        assert!(Instant::now() < deadline, "the server is not used again");
+        assert!(wait.pause().await, "the server is not used again");
     }
     until_initialize(&*a, "after the restart").await;
     let view = until_cached(&*a, &server).await;

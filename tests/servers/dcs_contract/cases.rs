@@ -215,10 +215,9 @@ pub(crate) async fn the_lifetime_of_a_session_counts_from_its_renewal(cluster: &
         assert_eq!(lifetime.age + lifetime.left, ttl);
         kept.compare(session, requested, ttl);
     }
-    let (ended, deadline) = (BTreeSet::from([kept.value]), Instant::now() + 20 * ttl);
+    let (ended, mut wait) = (BTreeSet::from([kept.value]), Wait::at_most(20 * ttl));
     while !operator.session_lifetimes(&ended).await.unwrap().is_empty() {
-        assert!(Instant::now() < deadline, "nothing renews the session any more");
-        sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause().await, "nothing renews the session any more");
     }
 }
 

@@ -8,9 +8,10 @@ use pgherd::cluster::{FailoverKey, Lsn, Status, SyncState};
 use pgherd::dcs::Dcs;
 use serde_json::json;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::dcs_contract::backend::{TestCluster, object};
+use crate::support::wait::Wait;
 
 /// Limit for everything that may take some time on a busy machine.
 pub(crate) const SOON: Duration = Duration::from_secs(60);
@@ -33,12 +34,12 @@ impl Watcher {
         let changes = watcher.changes();
         let mut this = Self { changes, _connection: watcher, writer };
         // Probes before the watch is established are not notified.
-        let deadline = Instant::now() + SOON;
+        let mut wait = Wait::at_most(SOON);
         loop {
             this.write_probe().await;
             match timeout(PAUSE, this.changes.changed()).await {
                 Ok(changed) => break changed.unwrap(),
-                Err(_) => assert!(Instant::now() < deadline, "no notification arrives"),
+                Err(_) => assert!(wait.pause().await, "no notification arrives"),
             }
         }
         this
@@ -48,9 +49,9 @@ impl Watcher {
     /// seconds.
     async fn write_probe(&self) {
         let probe = object(json!({"probe": PROBES.fetch_add(1, Ordering::Relaxed)}));
-        let deadline = Instant::now() + SOON;
+        let mut wait = Wait::at_most(SOON);
         while let Err(error) = self.writer.write_config(&probe, None).await {
-            assert!(Instant::now() < deadline, "{error:?}");
+            assert!(wait.pause().await, "{error:?}");
         }
     }
 

@@ -129,9 +129,9 @@ async fn a_consul_agent_is_used_again_after_a_suspension_or_restart() {
     watcher.expect_change("a new leader").await;
     let seen = dcs.load().await.unwrap().leader.clone().unwrap();
     let is_used_again = async || {
-        let deadline = Instant::now() + SOON;
+        let mut wait = Wait::at_most(SOON);
         while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-            assert!(Instant::now() < deadline, "the server is not used again");
+            assert!(wait.pause().await, "the server is not used again");
         }
         assert_eq!(dcs.load().await.unwrap().leader.clone().unwrap(), seen, "the leader key must be unchanged");
     };
@@ -179,9 +179,9 @@ async fn a_former_raft_leader_of_consul_does_not_extend_a_session() {
         assert!(dcs.renew_leader(None).await.unwrap());
 
         former.process().freeze();
-        let deadline = Instant::now() + SOON;
+        let mut wait = Wait::at_most(SOON);
         while observer.set_initialize("x").await.is_err() {
-            assert!(Instant::now() < deadline, "the others found no leader");
+            assert!(wait.pause().await, "the others found no leader");
         }
         // After this time an outdated confirmation would promise too much.
         sleep(Duration::from_secs(2)).await;
@@ -218,9 +218,9 @@ async fn an_isolated_consul_server_does_not_confirm_the_leader() {
     let dcs = member(ConsulConfig { consistency: Consistency::Stale, ..section(&servers[0]) }, "a", BRIEF);
     assert!(dcs.acquire_leader(None).await.unwrap());
     assert!(dcs.renew_leader(None).await.unwrap());
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !dcs.load().await.unwrap().has_lock("a") {
-        assert!(Instant::now() < deadline, "the server does not follow the others");
+        assert!(wait.pause().await, "the server does not follow the others");
     }
     servers[1..].iter().for_each(|other| other.process().freeze());
     let renewed = dcs.renew_leader(None).await;
@@ -229,9 +229,9 @@ async fn an_isolated_consul_server_does_not_confirm_the_leader() {
     let operator = connect_as_operator(&config(section(&servers[0])), &DEMO, BRIEF).unwrap();
     assert!(matches!(operator.load().await, Err(DcsError::Unavailable { .. })), "an operator needs consistent reads");
     servers[1..].iter().for_each(|other| other.process().thaw());
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-        assert!(Instant::now() < deadline, "the session is not renewed again");
+        assert!(wait.pause().await, "the session is not renewed again");
     }
 }
 
@@ -279,10 +279,10 @@ async fn a_leader_keeps_its_key_while_consul_limits_requests() {
     let limits = format!("limits {{ rpc_rate = 20 rpc_max_burst = 20 http_max_conns_per_client = {CONNECTIONS} }}");
     let consul = Arc::new(Consul::single(&limits));
     let dcs = member(section(&consul), "a", BRIEF);
-    let deadline = Instant::now() + SOON;
     let until_renewed = async || {
+        let mut wait = Wait::at_most(SOON);
         while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-            assert!(Instant::now() < deadline, "the leader key is not renewed");
+            assert!(wait.pause().await, "the leader key is not renewed");
         }
         dcs.load().await.unwrap().leader.clone().unwrap()
     };
@@ -296,13 +296,14 @@ async fn a_leader_keeps_its_key_while_consul_limits_requests() {
             tokio::task::spawn_blocking(move || client.ask("GET", "kv/x", "")).await.unwrap();
         }
     });
+    let mut wait = Wait::at_most(SOON).every(Duration::ZERO);
     loop {
         match dcs.renew_leader(None).await {
             Ok(true) => {}
             Err(error @ DcsError::Unavailable { .. }) if format!("{error:?}").contains("Consul answered 429") => break,
             other => assert!(matches!(other, Err(DcsError::Unavailable { .. })), "{other:?}"),
         }
-        assert!(Instant::now() < deadline, "Consul does not limit the requests");
+        assert!(wait.pause().await, "Consul does not limit the requests");
     }
     flood.abort();
     assert_eq!(until_renewed().await, seen);
@@ -413,14 +414,14 @@ async fn a_running_member_is_registered_as_a_consul_service() {
     let services = || serde_json::from_str::<Value>(&consul.body("GET", "agent/services", "")).unwrap();
     // A registration that fails is logged, and repeated with the next update of the member.
     let publish = async |value: &Map<String, Value>, tags: Value| {
-        let deadline = Instant::now() + SOON;
+        let mut wait = Wait::at_most(SOON);
         loop {
             dcs.touch_member(value).await.unwrap();
             let found = services()["demo/a"]["Tags"].clone();
             if found == tags {
                 break;
             }
-            assert!(Instant::now() < deadline, "{found} instead of {tags}");
+            assert!(wait.pause().await, "{found} instead of {tags}");
         }
     };
     dcs.touch_member(&value("starting", "replica")).await.unwrap();
@@ -455,9 +456,9 @@ async fn certificates_are_checked_on_both_sides_of_consul() {
     let consul = Consul::single(&tls);
     let known = ConsulConfig { cacert: Some(ca), cert: Some(files.path("client.pem")), ..section(&consul) };
     let dcs = member(known.clone(), "a", LONG);
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !matches!(dcs.acquire_leader(None).await, Ok(true)) {
-        assert!(Instant::now() < deadline, "Consul finds no leader");
+        assert!(wait.pause().await, "Consul finds no leader");
     }
     // The client certificate is replaced while the member is the leader.
     std::fs::copy(files.path("next.pem"), files.path("client.pem")).unwrap();

@@ -182,7 +182,7 @@ async fn a_session_in_another_data_centre_is_explained() {
     }
     let node = node(&consul);
     for (dc, words) in [(Some("dc1"), "`consul.dc` must name the agent's own data centre"), (None, "(yet)")] {
-        let deadline = Instant::now() + SOON;
+        let mut wait = Wait::at_most(SOON);
         // The agent restores its node, so that a session may be created. On a busy machine, the last try may time out.
         loop {
             remove_node(&consul, &node);
@@ -191,7 +191,7 @@ async fn a_session_in_another_data_centre_is_explained() {
             if matches!(answer, Err(DcsError::Unavailable { .. })) && format!("{answer:?}").contains(words) {
                 break;
             }
-            assert!(Instant::now() < deadline, "no error with '{words}', at last {answer:?}");
+            assert!(wait.pause().await, "no error with '{words}', at last {answer:?}");
         }
     }
 }

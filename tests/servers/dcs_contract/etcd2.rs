@@ -14,7 +14,7 @@ use pgherd::dcs::{
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::dcs_contract::backend::{self, DEMO, TIMING, object};
 use crate::dcs_contract::cases_notifications::{SOON, Watcher};
@@ -137,9 +137,9 @@ async fn an_etcd_v2_server_is_used_again_after_a_suspension_or_restart() {
     watcher.expect_change("a new leader").await;
     let seen = dcs.load().await.unwrap().leader.clone().unwrap();
     let is_used_again = async || {
-        let deadline = Instant::now() + SOON;
+        let mut wait = Wait::at_most(SOON);
         while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-            assert!(Instant::now() < deadline, "the server is not used again");
+            assert!(wait.pause().await, "the server is not used again");
         }
         assert_eq!(dcs.load().await.unwrap().leader.clone().unwrap(), seen, "the leader key must be unchanged");
     };
@@ -182,13 +182,13 @@ async fn all_members_of_an_etcd_v2_cluster_are_used() {
     assert!(dcs.acquire_leader(None).await.unwrap());
     let seen = dcs.load().await.unwrap().leader.clone().unwrap();
     servers[leading].freeze();
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-        assert!(Instant::now() < deadline, "no other server was found");
+        assert!(wait.pause().await, "no other server was found");
     }
     watcher.expect_change("the switch to another server").await;
     while observer.set_initialize("news").await.is_err() {
-        assert!(Instant::now() < deadline, "the other two have no leader");
+        assert!(wait.pause().await, "the other two have no leader");
     }
     watcher.expect_change("a change through another server").await;
 

@@ -114,9 +114,9 @@ async fn calls_to_a_suspended_server_end_within_the_deadline() {
         // The kernel accepts connections to a suspended server.
         expect_all_calls_to_fail_in_time(&*agent_at(&server.address(), "fresh").await).await;
         server.thaw();
-        let deadline = Instant::now() + SOON;
+        let mut wait = Wait::at_most(SOON);
         while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-            assert!(Instant::now() < deadline, "the server is not used again");
+            assert!(wait.pause().await, "the server is not used again");
         }
         writer.set_initialize("something new").await.unwrap();
         watcher.expect_change("a change after the suspension").await;
@@ -138,13 +138,13 @@ async fn a_restarted_server_is_used_again() {
         dcs.load().await.unwrap_err();
         server.restart();
         watcher.expect_change("the server's return").await;
-        let deadline = Instant::now() + SOON;
+        let mut wait = Wait::at_most(SOON);
         while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-            assert!(Instant::now() < deadline, "the server is not used again");
+            assert!(wait.pause().await, "the server is not used again");
         }
         assert_eq!(dcs.load().await.unwrap().leader, Some(seen));
         while writer.set_initialize("something new").await.is_err() {
-            assert!(Instant::now() < deadline, "the server is not used again");
+            assert!(wait.pause().await, "the server is not used again");
         }
         watcher.expect_change("a change after the restart").await;
     })
@@ -266,21 +266,21 @@ async fn all_members_of_an_etcd_cluster_are_used_although_one_is_configured() {
     let mut members = Server::etcd_cluster();
     let dcs = agent_at(&members[0].address(), "a").await;
     let observer = agent_at(&members[1].address(), "b").await;
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while observer.set_initialize("x").await.is_err() {
-        assert!(Instant::now() < deadline, "the members found no leader");
+        assert!(wait.pause().await, "the members found no leader");
     }
     let mut watcher = Watcher::new(dcs.clone(), observer.clone()).await;
     assert!(dcs.acquire_leader(None).await.unwrap());
     let seen = dcs.load().await.unwrap().leader.clone().unwrap();
     // The server lists the other members. The watch reads the list when it starts.
     members[0].kill();
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-        assert!(Instant::now() < deadline, "no other member was found");
+        assert!(wait.pause().await, "no other member was found");
     }
     while observer.set_initialize("news").await.is_err() {
-        assert!(Instant::now() < deadline, "the other two have no quorum");
+        assert!(wait.pause().await, "the other two have no quorum");
     }
     watcher.expect_change("a change through another member").await;
     assert_eq!(dcs.load().await.unwrap().leader, Some(seen));
@@ -360,9 +360,9 @@ async fn an_isolated_raft_leader_renews_no_lease() {
     let renewed = dcs.renew_leader(Some(&Status::default())).await;
     assert!(matches!(renewed, Err(DcsError::Unavailable { .. })), "{renewed:?}");
     others.iter().for_each(|other| other.thaw());
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-        assert!(Instant::now() < deadline, "the lease is not renewed again");
+        assert!(wait.pause().await, "the lease is not renewed again");
     }
 }
 
@@ -381,9 +381,9 @@ async fn outdated_responses_are_rejected() {
     let dcs = agent(&fixed(hosts), "a").await;
     dcs.set_initialize("past").await.unwrap();
     members[leading].freeze();
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while dcs.set_initialize("present").await.is_err() {
-        assert!(Instant::now() < deadline, "the others found no leader");
+        assert!(wait.pause().await, "the others found no leader");
     }
     let others: Vec<&Server> = members.iter().enumerate().filter(|(i, _)| *i != leading).map(|(_, it)| it).collect();
     others.iter().for_each(|other| other.freeze());
@@ -402,11 +402,11 @@ async fn outdated_responses_are_rejected() {
         assert!(matches!(renewed, Err(DcsError::Unavailable { .. })), "{renewed:?}");
     }
     others.iter().for_each(|other| other.thaw());
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     loop {
         match dcs.load().await {
             Ok(view) => break assert_eq!(view.initialize.as_deref(), Some("present")),
-            Err(error) => assert!(Instant::now() < deadline, "the server is not used again: {error:?}"),
+            Err(error) => assert!(wait.pause().await, "the server is not used again: {error:?}"),
         }
     }
 }
@@ -430,9 +430,9 @@ async fn an_earlier_state_is_not_returned() {
     for i in 0..24 {
         client.put(format!("/other/{i}"), vec![b'x'; 1 << 20], None).await.unwrap();
     }
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while dcs.set_initialize("present").await.is_err() {
-        assert!(Instant::now() < deadline, "the others do not answer");
+        assert!(wait.pause().await, "the others do not answer");
     }
     let others: Vec<&Server> = members.iter().enumerate().filter(|(i, _)| *i != lagging).map(|(_, it)| it).collect();
     others.iter().for_each(|other| other.freeze());
@@ -442,9 +442,9 @@ async fn an_earlier_state_is_not_returned() {
         assert!(matches!(answer, Err(DcsError::Unavailable { .. })), "{answer:?}");
     }
     others.iter().for_each(|other| other.thaw());
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while !matches!(dcs.load().await, Ok(view) if view.initialize.as_deref() == Some("present")) {
-        assert!(Instant::now() < deadline, "the present state is not returned");
+        assert!(wait.pause().await, "the present state is not returned");
     }
 }
 

@@ -11,7 +11,6 @@ use pgherd::dcs::{ClusterLocation, DcsError, Leadership, Timing, connect_as_memb
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
-use tokio::time::Instant;
 
 use crate::dcs_contract::cases_notifications::SOON;
 use crate::dcs_contract::etcd2::V2;
@@ -19,6 +18,7 @@ use crate::dcs_contract::faults::expect_all_calls_to_fail_in_time;
 use crate::dcs_contract::secured::Files;
 use crate::support::etcd::{Server, is_etcd_installed};
 use crate::support::proxy::{Mode, Proxy};
+use crate::support::wait::Wait;
 
 const TIMING: Timing =
     Timing { ttl: Duration::from_secs(120), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(3) };
@@ -95,9 +95,9 @@ async fn a_leader_in_etcd_keeps_its_key_while_a_proxy_answers() {
             proxy.set(Mode::Answer(page));
             expect_all_calls_to_fail_in_time(&*dcs).await;
             proxy.set(Mode::Open);
-            let deadline = Instant::now() + SOON;
+            let mut wait = Wait::at_most(SOON);
             while !matches!(dcs.renew_leader(None).await, Ok(true)) {
-                assert!(Instant::now() < deadline, "the server is not used again");
+                assert!(wait.pause().await, "the server is not used again");
             }
             assert_eq!(dcs.load().await.unwrap().leader, seen);
         }

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use pgherd::dcs::Leadership;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::dcs_contract::backend::object;
 use crate::dcs_contract::cases_notifications::SOON;
+use crate::support::wait::Wait;
 
 const CYCLES: u32 = 5;
 
@@ -21,7 +22,8 @@ pub(crate) async fn expect_few_requests(
     count: impl AsyncFn() -> f64,
 ) {
     let member = |role: &str| object(json!({"state": "running", "role": role}));
-    let deadline = Instant::now() + SOON;
+    // A pause would lengthen a cycle, which then needs another request.
+    let mut wait = Wait::at_most(SOON).every(Duration::ZERO);
     loop {
         let before = count().await;
         for _ in 0..CYCLES {
@@ -41,6 +43,6 @@ pub(crate) async fn expect_few_requests(
             return;
         }
         // The first cycles write the members and open the watches.
-        assert!(Instant::now() < deadline, "{sent} requests in {CYCLES} cycles");
+        assert!(wait.pause().await, "{sent} requests in {CYCLES} cycles");
     }
 }

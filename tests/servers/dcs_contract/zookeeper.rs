@@ -24,6 +24,7 @@ use crate::dcs_contract::idle::expect_few_requests;
 use crate::support::etcd::Server;
 use crate::support::prerequisites::free_port;
 use crate::support::proxy::{Mode, Proxy};
+use crate::support::wait::Wait;
 use crate::support::zookeeper::{SASL, end_session, ensemble, is_zookeeper_installed, mode, requests, server};
 
 pub(crate) struct ZooKeeperBackend(Server);
@@ -110,33 +111,32 @@ impl Backend for ZooKeeperBackend {
 }
 
 async fn until_renewed(dcs: &dyn Leadership) {
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     loop {
         match dcs.renew_leader(None).await {
             Ok(true) => return,
-            other => assert!(Instant::now() < deadline, "the lock is not renewed: {other:?}"),
+            other => assert!(wait.pause().await, "the lock is not renewed: {other:?}"),
         }
     }
 }
 
 async fn until_written(dcs: &dyn Dcs, text: &str) {
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     while let Err(error) = dcs.set_initialize(text).await {
-        assert!(Instant::now() < deadline, "nothing can be written: {error:?}");
+        assert!(wait.pause().await, "nothing can be written: {error:?}");
     }
 }
 
 /// Waits for a leader, and returns it and the other servers.
 async fn leading(servers: &mut [Server; 3]) -> (&mut Server, Vec<&mut Server>) {
-    let deadline = Instant::now() + SOON;
+    let mut wait = Wait::at_most(SOON);
     let leader = 'found: loop {
         for (i, server) in servers.iter().enumerate() {
             if mode(server).await.as_deref() == Some("leader") {
                 break 'found i;
             }
         }
-        assert!(Instant::now() < deadline, "no server leads");
-        sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause().await, "no server leads");
     };
     let mut others: Vec<&mut Server> = servers.iter_mut().collect();
     let leader = others.remove(leader);

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::e2e::{operations, side_by_side};
 use crate::support::harness::{AgentKind, Cluster, Store, stderr, stdout};
+use crate::support::wait::Wait;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -114,7 +115,7 @@ fn dead_dcs(cluster: &mut Cluster) {
 
 /// `list` still works: it reads the state from the members' REST APIs.
 fn list_falls_back_to_the_members(cluster: &Cluster) {
-    let give_up = Instant::now() + Duration::from_secs(60);
+    let mut wait = Wait::at_most(Duration::from_secs(60));
     // A busy member may answer too late.
     let (list, err) = loop {
         let output = cluster.ctl(&["list", "-f", "json"]);
@@ -123,7 +124,7 @@ fn list_falls_back_to_the_members(cluster: &Cluster) {
         if output.status.success() && list["clusters"][0]["members"].as_array().is_some_and(|all| all.len() == 3) {
             break (list, err);
         }
-        assert!(Instant::now() < give_up, "{out}\n{err}");
+        assert!(wait.pause_thread(), "{out}\n{err}");
     };
     assert!(err.contains("the DCS does not answer"), "{err}");
     assert_eq!(list["clusters"][0]["source"], "members", "{list}");

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -197,9 +197,9 @@ impl EtcdNodes {
 
     /// Transfers the leadership to another server. Repeated until that server leads: an election may be in progress.
     pub fn move_leader(&self, to: usize) {
-        let give_up = Instant::now() + LIMIT;
+        let mut wait = Wait::at_most(LIMIT);
         while self.wait_leader() != to {
-            assert!(Instant::now() < give_up, "e{to} does not lead\n{}", self.logs());
+            assert!(wait.pause_thread(), "e{to} does not lead\n{}", self.logs());
             let members = self.members().unwrap_or_default();
             if let Some((_, id, _)) = members.iter().find(|(address, ..)| *address == self.address(to)) {
                 let _ = self.try_ctl(&["move-leader", &format!("{id:x}")]);

@@ -1,11 +1,12 @@
 //! Our CLI on a cluster of Patroni, and Patroni's CLI on ours.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
 
 use crate::e2e::side_by_side;
 use crate::support::harness::{AgentKind, Cluster, Store, stdout};
+use crate::support::wait::Wait;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -40,13 +41,13 @@ fn prints_the_same(cluster: &Cluster) {
         &["version", "e2e"],
     ] {
         let outputs = || (stdout(&cluster.as_patronictl(args)), stdout(&cluster.patronictl(args)));
-        let give_up = Instant::now() + LONG;
+        let mut wait = Wait::at_most(LONG);
         loop {
             let (ours, theirs) = outputs();
             if ours == theirs && !ours.is_empty() {
                 break;
             }
-            assert!(Instant::now() < give_up, "{args:?}\n{ours}\n{theirs}");
+            assert!(wait.pause_thread(), "{args:?}\n{ours}\n{theirs}");
         }
     }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::support::harness::{AgentKind, Cluster, Store, as_user, signal, stderr, stdout};
+use crate::support::wait::Wait;
 
 const OURS: [AgentKind; 2] = [AgentKind::Pgherd; 2];
 const LONG: Duration = Duration::from_secs(60);
@@ -66,10 +67,10 @@ async fn candidate_without_wal_is_refused(cluster: &Cluster) {
     let receiver = suspend_receiver(cluster, 1 - leader).await;
     write(cluster, leader, 859).await;
     // A busy machine may delay the candidate's answer to its leader.
-    let began = Instant::now();
+    let mut wait = Wait::at_most(LONG);
     let (is_done, printed) = loop {
         let (is_done, printed, _) = switch(cluster, leader);
-        if !printed.contains("no good candidates") || began.elapsed() > LONG {
+        if !printed.contains("no good candidates") || !wait.pause().await {
             break (is_done, printed);
         }
     };

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::embedded_store::support::{InProcessStore, LIMIT, within};
 use crate::support::prerequisites::ON_DISK;
+use crate::support::wait::Wait;
 
 async fn start() -> (TempDir, InProcessStore, Client) {
     let dir = tempdir_in(ON_DISK).unwrap();
@@ -51,9 +52,9 @@ async fn watch(client: &mut Client, key: &str, options: WatchOptions) -> WatchSt
 #[tokio::test]
 async fn a_leader_key_is_acquired_renewed_and_expires() {
     let (_dir, _store, mut client) = start().await;
-    let deadline = Instant::now() + 3 * LIMIT;
+    let mut wait = Wait::at_most(3 * LIMIT);
     while !is_leader_key_kept_and_expires(&mut client).await {
-        assert!(Instant::now() < deadline, "the lease always expires between two renewals");
+        assert!(wait.pause().await, "the lease always expires between two renewals");
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use pgherd::cluster::Upstream;
@@ -13,9 +12,10 @@ use pgherd::postgres::create::{bootstrap, clone};
 use pgherd::postgres::installation::{Installation, PgSession};
 use pgherd::postgres::processes::process_tree;
 use serde_json::json;
-use tokio_util::sync::CancellationToken;
 
 use crate::support::postgres;
+pub(crate) use crate::support::postgres::{TIMEOUT, no_cancel};
+use crate::support::wait::Wait;
 
 /// A password with every character that could break quoting.
 const PASSWORD: &str = "p'a$$s\\w\"o:rd";
@@ -23,15 +23,10 @@ const PASSWORD: &str = "p'a$$s\\w\"o:rd";
 /// A part of the password that stays the same in quotes.
 pub(crate) const PASSWORD_PART: &str = "a$$s";
 
-/// One server. Dropping this kills it.
+/// One server, which `pg_ctl` runs, so that only the job under test changes its files. Dropping this kills it.
 pub(crate) struct PostgresFixture {
     pub(crate) installation: Installation,
     pub(crate) root: tempfile::TempDir,
-}
-
-/// A token that is not cancelled.
-pub(crate) fn no_cancel() -> CancellationToken {
-    CancellationToken::new()
 }
 
 fn user(name: &str) -> Credentials {
@@ -148,12 +143,8 @@ impl PostgresFixture {
         std::fs::read_to_string(self.path("log")).unwrap_or_default()
     }
 
-    /// A session without the agent's limit of two seconds: on a busy machine, a checkpoint or a new database takes
-    /// longer.
     pub(crate) async fn client(&self) -> PgSession {
-        let client = self.installation.connect(&self.installation.superuser_params()).await.unwrap();
-        client.batch_execute("SET statement_timeout = 0; SET search_path = public").await.unwrap();
-        client
+        postgres::client(&self.installation).await
     }
 
     pub(crate) async fn execute(&self, statements: &str) {
@@ -166,7 +157,8 @@ impl PostgresFixture {
 
     /// Waits until a query returns this number.
     pub(crate) async fn wait_for(&self, query: &str, number: i64) {
-        for _ in 0..600 {
+        let mut wait = Wait::at_most(TIMEOUT);
+        loop {
             if let Ok(client) = self.installation.connect(&self.installation.superuser_params()).await
                 && client.batch_execute("SET search_path = public").await.is_ok()
                 && let Ok(row) = client.query_one(query, &[]).await
@@ -174,40 +166,21 @@ impl PostgresFixture {
             {
                 return;
             }
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            assert!(wait.pause().await, "`{query}` never returned {number}\n{}", self.log());
         }
-        panic!("`{query}` never returned {number}\n{}", self.log());
-    }
-
-    /// The process ID of the postmaster.
-    fn postmaster(&self) -> Option<i32> {
-        let text = std::fs::read_to_string(self.installation.data_dir().join("postmaster.pid")).ok()?;
-        text.lines().next()?.parse().ok()
     }
 
     /// Suspends all processes of the server. The kernel keeps their connections open.
     pub(crate) fn suspend(&self) {
-        let pid = self.postmaster().unwrap();
+        let pid = postgres::postmaster(&self.installation).unwrap();
         assert!(process_tree::signal(pid, Signal::SIGSTOP));
         for process in process_tree::descendants(pid) {
             process_tree::signal(process.pid, Signal::SIGSTOP);
         }
     }
 
-    /// Kills all processes of the server at once, as in a crash, and waits for their end: no other server can start as
-    /// long as one of them uses the shared memory.
     pub(crate) fn kill(&self) {
-        if let Some(pid) = self.postmaster() {
-            let mut processes = process_tree::descendants(pid);
-            processes.extend(process_tree::process(pid));
-            process_tree::kill_tree(pid);
-            for _ in 0..2400 {
-                if !processes.iter().any(|process| process_tree::is_running(process.pid, process.start_ticks)) {
-                    return;
-                }
-                std::thread::sleep(Duration::from_millis(25));
-            }
-        }
+        postgres::kill(&self.installation);
     }
 }
 

@@ -9,7 +9,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::support::postgres::TIMEOUT;
 use crate::support::unprivileged::run;
+use crate::support::wait::Wait;
 use fixture::{PASSWORD_PART, PostgresFixture, bootstrap_config, no_cancel};
 use pgherd::cluster::{Divergence, Lsn, RewindOutcome, SlotSync, Timeline, Upstream, WantedSlot};
 use pgherd::config::{BootstrapConfig, PostgresConfig, Secret};
@@ -464,23 +466,13 @@ fn a_clone_from_a_suspended_server_is_idle_and_leaves_nothing_when_cancelled() {
         let plan = ClonePlan { source: Some(a.upstream()), basebackup_only: true };
         let token = tokio_util::sync::CancellationToken::new();
         let (result, (progress, idle)) = tokio::join!(clone::clone_from(&b.installation, &plan, &token), async {
-            let mut progress = None;
-            for _ in 0..2400 {
-                progress = b.installation.copy_progress();
-                if progress.is_some() && b.installation.data_dir().join("backup_label").exists() {
-                    break;
-                }
-                tokio::time::sleep(Duration::from_millis(25)).await;
-            }
+            let (copy, mut wait) = (&b.installation, Wait::at_most(2 * TIMEOUT));
+            let has_begun = || copy.copy_progress().is_some() && copy.data_dir().join("backup_label").exists();
+            while !has_begun() && wait.pause().await {}
+            let progress = copy.copy_progress();
             a.suspend();
-            let mut idle = b.installation.copy_idle();
-            for _ in 0..2400 {
-                if idle >= Some(Duration::from_secs(1)) {
-                    break;
-                }
-                tokio::time::sleep(Duration::from_millis(25)).await;
-                idle = b.installation.copy_idle();
-            }
+            while copy.copy_idle() < Some(Duration::from_secs(1)) && wait.pause().await {}
+            let idle = copy.copy_idle();
             token.cancel();
             (progress, idle)
         });

@@ -2,34 +2,24 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use pgherd::cluster::{InstanceState, Monitor, Role, Upstream};
 use pgherd::config::{BootstrapConfig, Credentials, PostgresConfig};
 use pgherd::postgres::installation::PgSession;
-use pgherd::postgres::processes::process_tree;
 use pgherd::postgres::server::Server;
 use pgherd::postgres::{ClonePlan, Postgres, Probe, Recovery, StartOutcome, StartPlan};
 use serde_json::json;
-use tokio_util::sync::CancellationToken;
 
 use crate::support::postgres;
+pub(crate) use crate::support::postgres::{TIMEOUT, no_cancel};
 use crate::support::wait::Wait;
-
-/// Limit of every wait.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A token that is not cancelled.
-pub(crate) fn no_cancel() -> CancellationToken {
-    CancellationToken::new()
-}
 
 /// A request for all details.
 pub(crate) fn full_probe() -> Probe {
     Probe { slots: true, senders: true, standby_timeline: true, budget: TIMEOUT }
 }
 
-/// One server. Dropping this kills it.
+/// One server, which the agent's code runs. Dropping this kills it.
 pub(crate) struct PostgresFixture {
     pub(crate) server: Server,
     pub(crate) config: PostgresConfig,
@@ -156,7 +146,7 @@ impl PostgresFixture {
     }
 
     pub(crate) fn pid(&self) -> i32 {
-        self.read("postmaster.pid").lines().next().unwrap().parse().unwrap()
+        postgres::postmaster(self.server.installation()).unwrap()
     }
 
     pub(crate) async fn probe(&self) -> InstanceState {
@@ -182,10 +172,7 @@ impl PostgresFixture {
     }
 
     pub(crate) async fn client(&self) -> PgSession {
-        let installation = self.server.installation();
-        let session = installation.connect(&installation.superuser_params()).await.unwrap();
-        session.batch_execute("SET statement_timeout = 0; SET search_path = public, pg_catalog").await.unwrap();
-        session
+        postgres::client(self.server.installation()).await
     }
 
     pub(crate) async fn execute(&self, statements: &str) {
@@ -214,10 +201,8 @@ impl PostgresFixture {
 
 impl Drop for PostgresFixture {
     fn drop(&mut self) {
-        let text = std::fs::read_to_string(self.data("postmaster.pid")).unwrap_or_default();
-        let pid = text.lines().next().and_then(|line| line.parse().ok()).filter(|_| self.is_owner);
-        if let Some(pid) = pid {
-            process_tree::kill_tree(pid);
+        if self.is_owner {
+            postgres::kill(self.server.installation());
         }
     }
 }

@@ -114,9 +114,9 @@ fn a_killed_postmaster_is_detected_and_replaced_at_once() {
         let query = tokio::spawn(async move {
             let _ = busy.batch_execute("SELECT count(*) FROM generate_series(1, 100000000000)").await;
         });
-        let give_up = Instant::now() + TIMEOUT;
+        let mut wait = Wait::at_most(TIMEOUT);
         while node.text("SELECT count(*)::text FROM pg_stat_activity WHERE query LIKE 'SELECT count%series%' AND state = 'active' AND pid <> pg_backend_pid()").await == "0" {
-            assert!(Instant::now() < give_up, "the query never ran");
+            assert!(wait.pause().await, "the query never ran");
         }
         let events = node.server.events();
         // Discard the notification about earlier events.
@@ -273,13 +273,13 @@ fn a_new_segment_lets_a_server_with_an_incomplete_record_stream() {
         }
         b.server.switch_wal().await.unwrap();
         let end = b.monitor().await.flush_lsn;
-        let give_up = Instant::now() + TIMEOUT;
+        let mut wait = Wait::at_most(TIMEOUT);
         loop {
             let seen = a.probe().await;
             if seen.monitor.is_some_and(|monitor| monitor.replay_lsn >= end) {
                 break;
             }
-            assert!(Instant::now() < give_up, "it does not stream:\n{}", a.read("log/server.log"));
+            assert!(wait.pause().await, "it does not stream:\n{}", a.read("log/server.log"));
             // PostgreSQL 15 panics when it sees that the record does not continue. The agent starts it again, too.
             if !seen.is_postmaster_alive {
                 assert_eq!(a.start(Recovery::Standby(Some(b.upstream()))).await, StartOutcome::Running);
@@ -312,9 +312,9 @@ fn a_standby_reconnects_to_its_upstream_on_request() {
         a.server.stop(&fast(), None, &no_cancel()).await.unwrap();
         b.until("the end of the stream", |seen| !streams(seen)).await;
         assert_eq!(a.start(Recovery::None).await, StartOutcome::Running);
-        let give_up = Instant::now() + TIMEOUT;
+        let mut wait = Wait::at_most(TIMEOUT);
         while !streams(&b.probe().await) {
-            assert!(Instant::now() < give_up, "it never reconnected");
+            assert!(wait.pause().await, "it never reconnected");
             b.server.retry_stream().await.unwrap();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -373,7 +373,7 @@ fn settings_are_applied_at_once_or_reported_as_pending_restart() {
 /// Gives up a change when the file is written and the server does not know it yet, as the agent's loop does with a busy
 /// server. Tries again if the server was reloaded before the change had to wait, which happens on a busy machine.
 async fn interrupt_change_of_names(node: &PostgresFixture) {
-    let give_up = Instant::now() + TIMEOUT;
+    let mut wait = Wait::at_most(TIMEOUT);
     loop {
         assert_eq!(node.monitor().await.synchronous_standby_names, "");
         // Checked each time the change has to wait: the first wait after the write mostly comes before the reload.
@@ -391,7 +391,7 @@ async fn interrupt_change_of_names(node: &PostgresFixture) {
         if node.monitor().await.synchronous_standby_names.is_empty() {
             return;
         }
-        assert!(Instant::now() < give_up, "the change was never interrupted before the reload");
+        assert!(wait.pause().await, "the change was never interrupted before the reload");
         node.server.set_synchronous_standby_names(None).await.unwrap();
     }
 }
@@ -419,9 +419,9 @@ fn a_new_agent_keeps_synchronous_standby_names_of_a_running_server() {
             config.parameters.insert("shared_buffers".into(), "20MB".into());
             config.parameters.insert("work_mem".into(), "9MB".into());
         });
-        let give_up = Instant::now() + TIMEOUT;
+        let mut wait = Wait::at_most(TIMEOUT);
         while third.probe().await.state != Some(PostgresState::Running) || third.text("SHOW work_mem").await != "9MB" {
-            assert!(Instant::now() < give_up, "the changed setting was never applied");
+            assert!(wait.pause().await, "the changed setting was never applied");
         }
         assert_eq!(third.monitor().await.synchronous_standby_names, "\"b\"");
         third.configure(false, |config| drop(config.parameters.insert("no_such_thing".into(), "1".into()))).await;
