@@ -57,6 +57,13 @@ impl Etcd3Access {
         Ok(Self { urls, srv, is_discovering: !config.use_proxies, tls, credentials, snapshot })
     }
 
+    /// The endpoints that `hosts_file` names now. There are none without a usable file.
+    pub(super) fn listed_urls(&self) -> Vec<String> {
+        let Etcd3Config { hosts_file, is_https, .. } = &self.snapshot.config;
+        let file = Etcd3Config { hosts_file: hosts_file.clone(), is_https: *is_https, ..Etcd3Config::default() };
+        with_hosts_file(&file, "etcd3").and_then(|config| urls(&config)).unwrap_or_default()
+    }
+
     /// Whether the endpoints are proxies.
     pub(super) fn is_proxied(&self) -> bool {
         self.snapshot.config.use_proxies

@@ -110,6 +110,8 @@ struct PoolState {
     /// The address of each endpoint that has failed last. If its host has several, the next one follows.
     failed: BTreeMap<String, SocketAddr>,
     discovered: Vec<String>,
+    /// For a command: the endpoints in `hosts_file` at its last request.
+    listed: Vec<String>,
     /// The endpoints from DNS, and whether they are current.
     srv_urls: Vec<String>,
     is_srv_current: bool,
@@ -189,7 +191,7 @@ impl PoolState {
 
     /// The endpoints that the servers, DNS and the configuration name.
     fn alternatives(&self) -> impl Iterator<Item = &String> {
-        rotated(&self.discovered, self.start_offset).chain(&self.srv_urls).chain(self.configured())
+        rotated(&self.discovered, self.start_offset).chain(&self.srv_urls).chain(&self.listed).chain(self.configured())
     }
 }
 
@@ -258,6 +260,7 @@ impl Pool {
         let (mut is_ambiguous, mut reported) = (false, None);
         self.resolve_srv(operation).await.map_err(PoolError::Dcs)?;
         for round in 1.. {
+            self.follow_hosts_file();
             let is_short = Instant::now() + operation.min_try_time > operation.deadline;
             let outcome = tokio::select! {
                 biased;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::Router;
 use etcd_client::{Client, GetOptions, MemberAddOptions};
 use pgherd::config::{ConsulConfig, DcsConfig, Etcd3Config, KubernetesConfig, ZooKeeperConfig};
-use pgherd::dcs::{ClusterLocation, DcsError, Leadership, Timing, connect_as_member};
+use pgherd::dcs::{ClusterLocation, DcsError, Leadership, Timing, connect_as_member, connect_as_operator};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
@@ -30,8 +30,12 @@ const TIMING: Timing =
 
 /// A member that uses the second server first.
 fn member(hosts: Vec<String>) -> Arc<dyn Leadership> {
+    member_with(hosts, TIMING)
+}
+
+fn member_with(hosts: Vec<String>, timing: Timing) -> Arc<dyn Leadership> {
     let config = DcsConfig::Etcd3(Etcd3Config { hosts, ..Etcd3Config::default() });
-    connect_as_member(&config, &DEMO, "a".into(), TIMING).unwrap()
+    connect_as_member(&config, &DEMO, "a".into(), timing).unwrap()
 }
 
 async fn expect_no_keys(server: &Server) {
@@ -75,16 +79,46 @@ async fn a_leader_does_not_continue_in_another_etcd_cluster() {
     assert_eq!(dcs.load().await.unwrap().leader, seen);
 }
 
-/// The agent starts after its first server has lost its data.
+/// As when `leave` moves the only server to another host.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_follows_its_hosts_file_but_not_to_another_cluster() {
+    if !is_etcd_installed() {
+        return;
+    }
+    let (mut ours, theirs) = (Server::etcd_cluster(), Server::etcd(&[]));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, ours[0].address()).unwrap();
+    let section = Etcd3Config { hosts_file: Some(file.path().display().to_string()), ..Etcd3Config::default() };
+    let command = connect_as_operator(&DcsConfig::Etcd3(section), &DEMO, TIMING).unwrap();
+    let write = async |value: &str| {
+        let mut wait = Wait::at_most(SOON);
+        while let Err(error) = command.set_initialize(value).await {
+            assert!(wait.pause().await, "{error:?}");
+        }
+    };
+    write("7").await;
+    ours[0].kill();
+    std::fs::write(&file, format!("{}\n{}", theirs.address(), ours[1].address())).unwrap();
+    write("8").await;
+    expect_no_keys(&theirs).await;
+}
+
+/// The agent starts after its first server has lost its data, and while the other one is slow.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_agent_uses_the_etcd_cluster_with_its_keys() {
     if !is_etcd_installed() {
         return;
     }
     let (ours, theirs) = (Server::etcd(&[]), Server::etcd(&[]));
-    member(vec![ours.address()]).set_initialize("7").await.unwrap();
-    let restarted = member(vec![ours.address(), theirs.address()]);
-    assert_eq!(restarted.load().await.unwrap().initialize.as_deref(), Some("7"));
+    let patient = Timing { retry_timeout: Duration::from_secs(50), ..TIMING };
+    member_with(vec![ours.address()], patient).set_initialize("7").await.unwrap();
+    let restarted = member_with(vec![ours.address(), theirs.address()], patient);
+    ours.freeze();
+    let (view, ()) = tokio::join!(restarted.load(), async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        ours.thaw();
+    });
+    assert_eq!(view.unwrap().initialize.as_deref(), Some("7"));
     assert!(restarted.acquire_leader(None).await.unwrap());
     expect_no_keys(&theirs).await;
 

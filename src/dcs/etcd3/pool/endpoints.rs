@@ -15,7 +15,7 @@ use crate::etcd_identity::{ServerIdentity, select_cluster};
 use crate::etcd3::access::Etcd3Access;
 use crate::etcd3::connection::{Connection, EtcdError, ONLY_HTTP1};
 
-/// How long the first connection waits for the other servers.
+/// How long the first connection waits for the other servers, unless a member has found no keys.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Pool {
@@ -50,6 +50,15 @@ impl Pool {
             Err(problem) => tracing::debug!(problem, "the known servers are used"),
         }
         Ok(())
+    }
+
+    /// Adds the servers that `hosts_file` names by now. An agent reloads the file, but a command may outlast all
+    /// servers that it has begun with.
+    pub(super) fn follow_hosts_file(&self) {
+        if !self.is_member {
+            let listed = self.access().listed_urls();
+            self.state.lock().listed = listed;
+        }
     }
 
     /// Returns the connection to an endpoint, and connects if necessary. Half of the remaining time is for connecting,
@@ -126,8 +135,10 @@ impl Pool {
     async fn join_cluster(&self, first: ServerIdentity, until: Instant) -> Result<(), EtcdError> {
         let mut servers = vec![first];
         if self.is_member || !servers[0].has_keys {
-            let left = until.saturating_duration_since(Instant::now());
-            let until = Instant::now() + (left / 2).min(COMPARISON_TIMEOUT);
+            let half = until.saturating_duration_since(Instant::now()) / 2;
+            // This server may have lost its data, and the member would stay with it.
+            let is_doubtful = self.is_member && !servers[0].has_keys;
+            let until = Instant::now() + if is_doubtful { half } else { half.min(COMPARISON_TIMEOUT) };
             let others = self.candidate_urls().into_iter().filter(|url| *url != servers[0].url);
             let others = join_all(others.map(|url| self.identify(url, until))).await;
             servers.extend(others.into_iter().flatten());
