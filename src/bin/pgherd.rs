@@ -1,5 +1,4 @@
 //! The program `pgherd`: the agent, the embedded store, the demo and several tools.
-#![allow(clippy::print_stderr, clippy::print_stdout, reason = "a program reports its own failure")]
 
 use std::error::Error;
 use std::fs::File;
@@ -19,7 +18,7 @@ use pgherd::demo;
 use pgherd::etcd;
 use pgherd::ha::rules;
 use pgherd::io::failure;
-use pgherd::io::terminal::print_result;
+use pgherd::io::terminal::{print_message, print_result};
 use pgherd::postgres::processes::supervisor;
 use pgherd::setup;
 use tokio::runtime::Builder;
@@ -38,9 +37,9 @@ fn main() -> ExitCode {
     match run(Cli::read()) {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("pgherd: {}", printable::message(&error.to_string()));
+            print_message(&format!("pgherd: {}", printable::message(&error.to_string())));
             for cause in error.source().map(failure::causes).unwrap_or_default() {
-                eprintln!("  caused by: {}", printable::message(&cause));
+                print_message(&format!("  caused by: {}", printable::message(&cause)));
             }
             error.downcast_ref::<failure::Failure>().map_or(ExitCode::FAILURE, |failure| failure.code().into())
         }
@@ -131,7 +130,7 @@ fn token(cli: &Cli) -> Option<&str> {
 async fn write_for_guard(args: &GuardArgs) -> Result<ExitCode, Box<dyn Error>> {
     let config = args.config.as_deref();
     if let Some(revision) = args.renumber {
-        println!("{}", guard::freezing::outcome_line(lifecycle::renumber_leader_key(config, revision).await?));
+        print_result(&(guard::freezing::outcome_line(lifecycle::renumber_leader_key(config, revision).await?) + "\n"))?;
         return Ok(ExitCode::SUCCESS);
     }
     Ok(lifecycle::release_leader_key(config, args.release.unwrap_or_default()).await?)
@@ -140,7 +139,8 @@ async fn write_for_guard(args: &GuardArgs) -> Result<ExitCode, Box<dyn Error>> {
 /// The log of a service that is not an agent.
 fn log_to_stderr() {
     let colour = std::io::stderr().is_terminal();
-    tracing_subscriber::fmt().with_ansi(colour).with_writer(std::io::stderr).init();
+    // The library would report a failed write on stderr, too, and panic.
+    tracing_subscriber::fmt().log_internal_errors(false).with_ansi(colour).with_writer(std::io::stderr).init();
 }
 
 /// Runs the agent. Its loop and everything that an idle cycle needs run on this thread, so that an idle cycle wakes no
@@ -165,14 +165,14 @@ fn agent(config: Option<&Path>) -> Result<ExitCode, Box<dyn Error>> {
 fn print_spilo_config() -> std::io::Result<ExitCode> {
     let config = container::configuration();
     print_result(&config.describe())?;
-    config.problems.iter().for_each(|line| eprintln!("{}", printable::lines(line)));
+    config.problems.iter().for_each(|line| print_message(line));
     Ok(if config.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Prints the result of `--validate-config`: errors and warnings to stderr, the merged configuration to stdout.
 fn report(verdict: &ValidationReport, print: bool) -> std::io::Result<ExitCode> {
-    verdict.errors.iter().for_each(|line| eprintln!("{}", printable::lines(line)));
-    verdict.warnings.iter().for_each(|line| eprintln!("warning: {}", printable::lines(line)));
+    verdict.errors.iter().for_each(|line| print_message(line));
+    verdict.warnings.iter().for_each(|line| print_message(&format!("warning: {line}")));
     if !verdict.errors.is_empty() {
         return Ok(ExitCode::FAILURE);
     }

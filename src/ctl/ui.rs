@@ -8,7 +8,7 @@
 //! text before they colour it.
 //!
 //! Output for a pipe whose reader has ended is dropped, so that it changes neither what a command does nor its exit
-//! code. Only a question fails then, and a command without an end asks [`Ui::check_reader`].
+//! code. Only a question fails then, and a command without an end asks [`Ui::has_reader`].
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -342,12 +342,9 @@ impl Ui {
         Progress(Some(bar))
     }
 
-    /// Ends a command that would print for ever, once the reader of stdout has ended.
-    pub(crate) fn check_reader(&self) -> Result<(), CtlError> {
-        match self.is_unread.load(Ordering::Relaxed) {
-            true => Err(CtlError::output(std::io::ErrorKind::BrokenPipe.into())),
-            false => Ok(()),
-        }
+    /// `false`: the reader of stdout has ended, and so should a command that would print for ever.
+    pub(crate) fn has_reader(&self) -> bool {
+        !self.is_unread.load(Ordering::Relaxed)
     }
 
     /// Writes escaped text, or drops it if the reader has ended.

@@ -61,6 +61,11 @@ pub fn print_line(text: &str) {
     let _ = out.flush();
 }
 
+/// Like [`print_line`], to stderr.
+pub fn print_message(text: &str) {
+    let _ = eprint_now(&format!("{}\n", printable::lines(text)));
+}
+
 /// Prints the result of a command to stdout. A reader that has ended is no error, but a full disk is.
 pub fn print_result(text: &str) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();

@@ -67,8 +67,7 @@ pub(super) async fn run(context: &Context<'_>, args: &EventsArgs) -> Result<Exit
     }
     text.iter().try_for_each(|line| context.ui.data_styled(line))?;
     let mut waiter = reader.waiter(POLL_INTERVAL);
-    loop {
-        context.ui.check_reader()?;
+    while context.ui.has_reader() {
         waiter.pause().await;
         // A member that answers for the first time also returns old events.
         for event in reader.read().await?.iter().filter(|event| is_shown(event) && event.at_ms >= since) {
@@ -76,4 +75,5 @@ pub(super) async fn run(context: &Context<'_>, args: &EventsArgs) -> Result<Exit
         }
         reader.report_problems()?;
     }
+    Ok(Exit::Done)
 }

@@ -42,11 +42,11 @@ impl WatchArgs {
 
     /// Runs the command once or periodically. patronictl stops at the first error. pgherdctl stops only if the first
     /// run fails, and reports later errors. On a terminal, pgherdctl shows the output on the second screen, with the
-    /// time and what has changed.
+    /// time and what has changed. When the reader of stdout ends, the last run gives the exit code.
     ///
     /// # Errors
     ///
-    /// The first run fails; a later one fails in patronictl, or because of a closed output or Ctrl-C.
+    /// The first run fails; a later one fails in patronictl, or because of Ctrl-C.
     pub async fn repeat(
         self,
         context: &Context<'_>,
@@ -64,19 +64,20 @@ impl WatchArgs {
             }
             round().await
         };
-        round().await?;
+        let mut end = round().await?;
         let mut next = Instant::now() + period;
-        loop {
-            ui.check_reader()?;
+        while ui.has_reader() {
             sleep_until(next).await;
-            match round().await {
+            end = match round().await {
                 Err(error) if continues && is_temporary(&error) => {
                     report(ui, &error);
+                    Exit::Failed
                 }
-                round => drop(round?),
-            }
+                round => round?,
+            };
             next = after(next, period);
         }
+        Ok(end)
     }
 }
 

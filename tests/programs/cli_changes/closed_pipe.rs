@@ -8,6 +8,8 @@ use tokio::process::Command;
 use super::terminal::TerminalFixture;
 use super::unreachable::TIME_LIMIT;
 use crate::support::harness::program_path;
+use crate::support::prerequisites::free_port;
+use crate::support::wait::Wait;
 
 fn closed_pipe() -> Stdio {
     std::io::pipe().unwrap().1.into()
@@ -77,7 +79,12 @@ async fn a_command_does_the_same_without_a_reader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_command_ends_and_an_unseen_question_fails() {
-    for (line, code) in [("pgherdctl list demo -W", 0), ("patronictl list demo -W", 0), ("patronictl reload demo", 1)] {
+    for (line, code) in [
+        ("pgherdctl list demo -W", 0),
+        ("pgherdctl list tiny -W --check", 1),
+        ("patronictl list demo -W", 0),
+        ("patronictl reload demo", 1),
+    ] {
         let found = effect(line, closed_pipe(), Stdio::null()).await;
         assert!(found.exit_code == code && found.requests.is_empty(), "{line}: {found:?}");
     }
@@ -90,5 +97,25 @@ async fn a_result_that_a_full_disk_has_lost_is_a_failure() {
             let mut command = Command::new(program_path(program));
             assert_eq!(exit_code(command.arg(argument).stdout(stdout)).await, code, "{program} {argument}");
         }
+    }
+}
+
+#[tokio::test]
+async fn pgherd_needs_no_reader_of_its_messages() {
+    let dir = tempfile::tempdir().unwrap();
+    let pgherd = |line: &str| {
+        let mut command = Command::new(program_path("pgherd"));
+        command.args(line.split(' ')).current_dir(&dir).env_clear().stdout(Stdio::null()).stderr(closed_pipe());
+        command
+    };
+    for line in ["replay missing", "--validate-config missing.yml"] {
+        assert_eq!(exit_code(&mut pgherd(line)).await, 1, "{line}");
+    }
+    let address = format!("127.0.0.1:{}", free_port());
+    let mut store = pgherd(&format!("dcs --data-dir store --listen {address}")).kill_on_drop(true).spawn().unwrap();
+    let write = async || etcd_client::Client::connect([&address], None).await?.put("a", "b", None).await;
+    let mut wait = Wait::at_most(TIME_LIMIT);
+    while let Err(error) = write().await {
+        assert!(wait.pause().await, "{error}: {:?}", store.try_wait());
     }
 }
