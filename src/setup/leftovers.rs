@@ -1,6 +1,6 @@
 //! Files of an earlier cluster on this host. A new cluster must not mix with them.
 
-use std::path::Path;
+use std::path::PathBuf;
 
 use pgherd_api::invitation::Invitation;
 use pgherd_io::failure::Failure;
@@ -8,6 +8,9 @@ use pgherd_io::tls;
 
 use super::files::has_content;
 use super::places::Places;
+
+/// What `reset` puts between the name of a file and the time.
+pub(super) const SET_ASIDE: &str = ".reset-";
 
 /// Refuses an invitation of another authority than the one that this host has.
 pub(super) fn check_invitation(places: &Places, invitation: &Invitation) -> Result<(), Failure> {
@@ -25,10 +28,10 @@ pub(super) fn check_invitation(places: &Places, invitation: &Invitation) -> Resu
 
 /// Refuses files that belong to an authority which is gone: neither etcd nor the others would accept a new one.
 pub(super) fn check_without_ca(places: &Places) -> Result<(), Failure> {
-    let paths = [places.etcd_data(), places.servers(), places.etcd(), places.tls().join("node.pem")];
-    let Some(path) = paths.iter().find(|path| is_used(path)).filter(|_| !has_content(&places.ca())) else {
-        return Ok(());
-    };
+    let data = (!etcd_files(places).is_empty()).then(|| places.etcd_data());
+    let files = [places.servers(), places.etcd(), places.tls().join("node.pem")];
+    let left = data.or_else(|| files.into_iter().find(|path| has_content(path)));
+    let Some(path) = left.filter(|_| !has_content(&places.ca())) else { return Ok(()) };
     Err(Failure::new(format!(
         "{} is left of an earlier cluster. To set its files aside, run this, and then repeat the command: {}",
         path.display(),
@@ -36,17 +39,18 @@ pub(super) fn check_without_ca(places: &Places) -> Result<(), Failure> {
     )))
 }
 
-/// An empty directory is not used: the operator may have mounted a new disk there.
-fn is_used(path: &Path) -> bool {
-    match path.read_dir() {
-        Ok(mut entries) => !entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")),
-        Err(_) => has_content(path),
-    }
+/// What is in use in the directory of etcd. The directory itself says nothing: it may be a mounted disk.
+pub(super) fn etcd_files(places: &Places) -> Vec<PathBuf> {
+    let is_used = |name: &str| name != "lost+found" && !name.contains(SET_ASIDE);
+    let entries = places.etcd_data().read_dir().into_iter().flatten().flatten();
+    entries.filter(|entry| is_used(&entry.file_name().to_string_lossy())).map(|entry| entry.path()).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::setup::files::Writer;
+    use crate::setup::reset::Belongings;
 
     #[test]
     fn each_file_of_a_lost_authority_is_refused() {
@@ -67,5 +71,18 @@ mod tests {
             write("tls/ca.pem");
             assert!(check_without_ca(&places).is_ok(), "{file}: an interrupted call continues");
         }
+    }
+
+    /// A link stands for a mount point, which only root could make.
+    #[test]
+    fn a_reset_frees_the_disk_of_etcd_and_leaves_it_in_place() {
+        let (dir, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let places = Places::new(Some(dir.path())).unwrap();
+        std::os::unix::fs::symlink(&disk, places.etcd_data()).unwrap();
+        std::fs::create_dir(disk.path().join("data")).unwrap();
+        assert!(check_without_ca(&places).is_err());
+        Belongings::find(&places, &[]).set_aside(".reset-1", &Writer { user: None, is_dry_run: false }).unwrap();
+        assert!(places.etcd_data().join("data.reset-1").exists() && check_without_ca(&places).is_ok());
+        assert!(Belongings::find(&places, &[]).paths.is_empty());
     }
 }

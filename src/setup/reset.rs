@@ -17,6 +17,7 @@ use pgherd_postgres::version;
 
 use super::files::Writer;
 use super::host::{self, MAJOR, Programs};
+use super::leftovers::{SET_ASIDE, etcd_files};
 use super::places::Places;
 use super::{citus, client, confirm, external_dcs, mounts, output, say, services, written};
 
@@ -64,7 +65,7 @@ pub async fn reset(args: &ResetArgs) -> Result<(), Failure> {
 
 /// What a renamed file gets after its name.
 pub(super) fn ending() -> String {
-    Zoned::now().strftime(".reset-%Y%m%d-%H%M%S").to_string()
+    format!("{SET_ASIDE}{}", Zoned::now().strftime("%Y%m%d-%H%M%S"))
 }
 
 /// What `init` or `join` has put on this host.
@@ -116,7 +117,8 @@ fn own_files(places: &Places) -> Vec<PathBuf> {
         let drop_in = places.dir.is_none().then(|| mounts::drop_in_file(cluster));
         drop_in.into_iter().chain([places.member(cluster), places.config.join(Places::secrets(cluster))])
     };
-    let of_etcd = [places.arbiter(), places.etcd(), places.etcd_data(), places.servers()];
+    let data = if can_move(&places.etcd_data()) { vec![places.etcd_data()] } else { etcd_files(places) };
+    let of_etcd = [places.arbiter(), places.etcd()].into_iter().chain(data).chain([places.servers()]);
     let certificates = host_files::ALL.map(|name| places.tls().join(name));
     let members = places.members();
     members.iter().flat_map(of_member).chain(of_etcd).chain(certificates).filter(|path| path.exists()).collect()
