@@ -79,8 +79,9 @@ impl ScriptStep {
         Duration::from_secs(match self {
             Self::Start => 180,
             Self::Write | Self::Count => 30,
-            Self::Switchover | Self::KillPostmaster | Self::Rejoin | Self::Backup => 60,
-            Self::Restore => 120,
+            Self::Switchover | Self::KillPostmaster | Self::Rejoin => 60,
+            // pgBackRest gets the processor only after other programs, and a scheduled backup may come first.
+            Self::Backup | Self::Restore => 300,
             Self::KillMember => TTL_SECONDS + 60,
         })
     }

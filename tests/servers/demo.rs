@@ -5,7 +5,6 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
 use crate::support::processes::{kill_processes_of, processes_of};
 
@@ -51,7 +50,6 @@ fn steps(output: &Output) -> Vec<String> {
 #[test]
 fn the_script_passes_resumes_and_leaves_nothing_running() {
     let dir = DemoDirectory::new();
-    let began = Instant::now();
     let first = demo(dir.path(), &["--script"]).output().unwrap();
     assert!(first.status.success(), "{}", text(&first));
     println!("{}", text(&first));
@@ -67,7 +65,6 @@ fn the_script_passes_resumes_and_leaves_nothing_running() {
         "count rows",
     ];
     assert_eq!(steps(&first), expected, "{}", text(&first));
-    assert!(began.elapsed() < Duration::from_secs(240), "the script took {:?}", began.elapsed());
     assert_eq!(processes_of(dir.path()), []);
 
     resumes_and_stops_after_sigterm(dir.path());
