@@ -409,16 +409,15 @@ fn a_new_agent_keeps_synchronous_standby_names_of_a_running_server() {
         successor
             .configure(true, |config| drop(config.parameters.insert("shared_buffers".into(), "20MB".into())))
             .await;
-        let seen = successor.probe().await;
-        assert_eq!(seen.monitor.unwrap().synchronous_standby_names, "\"b\"");
-        assert!(seen.pending_restart.contains_key("shared_buffers"));
-        // The next agent also reports the pending restart.
-        assert!(node.second_agent().probe().await.pending_restart.contains_key("shared_buffers"));
+        assert_eq!(successor.monitor().await.synchronous_standby_names, "\"b\"");
+        assert!(successor.probe().await.pending_restart.contains_key("shared_buffers"));
         // Settings that were changed while no agent ran are applied.
         let mut third = node.second_agent_with(|config| {
             config.parameters.insert("shared_buffers".into(), "20MB".into());
             config.parameters.insert("work_mem".into(), "9MB".into());
         });
+        // No further agent may be asked for this: each one writes its own settings after its first probe.
+        assert!(third.probe().await.pending_restart.contains_key("shared_buffers"));
         let mut wait = Wait::at_most(TIMEOUT);
         while third.probe().await.state != Some(PostgresState::Running) || third.text("SHOW work_mem").await != "9MB" {
             assert!(wait.pause().await, "the changed setting was never applied");
