@@ -17,7 +17,7 @@ pub(super) fn min_try_time(time_limit: Duration) -> Duration {
 /// One round of requests to the endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Round {
-    /// Number of endpoints that are tried.
+    /// Number of endpoints that share the time.
     pub(super) endpoints: usize,
     /// Number of tries for each endpoint if no connection can be made. A request that was sent is not repeated on the
     /// same endpoint.

@@ -303,7 +303,11 @@ impl Pool {
         let left = operation.deadline.saturating_duration_since(Instant::now());
         let shares = budget::round(left, urls.len(), operation.min_try_time);
         let mut last = (self.state.lock().current.clone(), EtcdError::NotConnected("no time left".to_owned()));
-        for url in urls.into_iter().take(shares.endpoints) {
+        for (index, url) in urls.into_iter().enumerate() {
+            // Endpoints that fail at once leave their time to further ones.
+            if index >= shares.endpoints && operation.require_time().is_err() {
+                break;
+            }
             for _ in 0..shares.tries {
                 let until = operation.deadline.min(Instant::now() + shares.per_try);
                 let failure = match self.send_to(&url, request, until).await {
