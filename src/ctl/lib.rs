@@ -223,6 +223,9 @@ pub async fn run(invocation: &Invocation, ui: &Ui, dcs_factory: DcsFactory) -> u
         Err(output) => return usage::print(ui, &invocation.args, output),
     };
     ui.choose_color(cli.global.extended.color, &invocation.environment);
+    if cli.invoked.features.reports && !cli.global.extended.dry_run {
+        ui.begin_change();
+    }
     let result = match Context::new(ui, &cli.global, &invocation.environment, dcs_factory) {
         Ok(context) => {
             let log = Arc::clone(&context.log);

@@ -8,7 +8,8 @@
 //! text before they colour it.
 //!
 //! Output for a pipe whose reader has ended is dropped, so that it changes neither what a command does nor its exit
-//! code. Only a question fails then, and a command without an end asks [`Ui::has_reader`].
+//! code. Only a question fails then, and a command without an end asks [`Ui::has_reader`]. The same holds for a full
+//! disk, except for stdout of a command whose output is its purpose.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -94,8 +95,10 @@ pub struct Ui {
     is_real: bool,
     /// Whether another program has the terminal now, so that Ctrl-C is meant for that one.
     is_lent: AtomicBool,
-    /// Whether stdout is a pipe whose reader has ended.
+    /// Whether a write to stdout has failed.
     is_unread: AtomicBool,
+    /// Whether the command changes something, which matters more than its output.
+    is_changing: AtomicBool,
     /// The spinner that is shown now.
     spinner: Mutex<Option<indicatif::WeakProgressBar>>,
     /// What a repeated command writes, if it uses the terminal's second screen.
@@ -120,6 +123,7 @@ impl Ui {
             is_real: true,
             is_lent: AtomicBool::new(false),
             is_unread: AtomicBool::new(false),
+            is_changing: AtomicBool::new(false),
             spinner: Mutex::new(None),
             page_output: Mutex::new(None),
         }
@@ -347,14 +351,21 @@ impl Ui {
         !self.is_unread.load(Ordering::Relaxed)
     }
 
-    /// Writes escaped text, or drops it if the reader has ended.
+    /// From now on, the command goes on if stdout cannot be written.
+    pub(crate) fn begin_change(&self) {
+        self.is_changing.store(true, Ordering::Relaxed);
+    }
+
+    /// Writes escaped text, or drops it.
     fn put(&self, output: &Output, parts: &[&str]) -> Result<(), CtlError> {
-        match self.deliver(output, parts) {
-            Err(error) if error.kind == ErrorKind::ClosedPipe => {
-                self.is_unread.fetch_or(Arc::ptr_eq(output, &self.out), Ordering::Relaxed);
-                Ok(())
-            }
-            written => written,
+        let Some(error) = self.deliver(output, parts).err().filter(|_| Arc::ptr_eq(output, &self.out)) else {
+            return Ok(());
+        };
+        let was_unread = self.is_unread.swap(true, Ordering::Relaxed);
+        match error.kind == ErrorKind::ClosedPipe {
+            false if !self.is_changing.load(Ordering::Relaxed) => Err(error),
+            false if !was_unread => self.warn(&format!("{}: {}", error.message, error.causes().join(": "))),
+            true | false => Ok(()),
         }
     }
 

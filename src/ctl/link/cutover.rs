@@ -16,7 +16,7 @@ use crate::change::cluster_session::ClusterSession;
 use crate::change::own_run::PhaseError;
 use crate::change::pooler::{PoolerArgs, Poolers};
 use crate::change::waiter::{Look, Waiter};
-use crate::{CtlError, Exit};
+use crate::{CtlError, Exit, Ui};
 use pgherd_answers::view::counted;
 use pgherd_cluster::as_ms;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
@@ -171,7 +171,7 @@ impl<'a> Switching<'a> {
         let late = |_| Err(CtlError::new(format!("the sides have not changed within {} s", DRAIN_LIMIT.as_secs())));
         let changed = timeout(DRAIN_LIMIT, Box::pin(self.change_sides(&turn))).await.unwrap_or_else(late);
         if changed.is_ok() {
-            self.then_failure = run_then(&self.then).await.err();
+            self.then_failure = run_then(link.session.context().ui, &self.then).await.err();
         } else {
             // If this fails, the second process keeps trying.
             let _ = timeout(DRAIN_LIMIT, turns::reopen(&link.pair, turn.number + 1)).await;
@@ -196,7 +196,7 @@ impl<'a> Switching<'a> {
             Ok(_) | Err(_) => {}
         }
         turns::open(&link.pair, &self.turn).await?;
-        self.then_failure = run_then(&self.then).await.err();
+        self.then_failure = run_then(link.session.context().ui, &self.then).await.err();
         Ok(())
     }
 
@@ -284,12 +284,19 @@ fn then_words(session: &ClusterSession<'_>, options: &CutoverOptions) -> Result<
     }
 }
 
-/// Its output goes to stderr. A pipe would stay open if it starts a daemon.
-async fn run_then(words: &[String]) -> Result<(), String> {
+/// Its output goes to stderr through a file. A daemon would keep a pipe open, and a closed pipe ends the program.
+async fn run_then(ui: &Ui, words: &[String]) -> Result<(), String> {
     let Some((program, args)) = words.split_first() else { return Ok(()) };
+    // The clients need the program more than the operator needs its output.
+    let file = tempfile::NamedTempFile::new().ok();
+    let output = || file.as_ref().and_then(|it| it.as_file().try_clone().ok()).map_or_else(Stdio::null, Stdio::from);
     let mut command = Command::new(program);
-    command.args(args).stdin(Stdio::null()).stdout(std::io::stderr()).kill_on_drop(true);
-    match timeout(THEN_LIMIT, command.status()).await {
+    command.args(args).stdin(Stdio::null()).stdout(output()).stderr(output()).kill_on_drop(true);
+    let ended = timeout(THEN_LIMIT, command.status()).await;
+    if let Some(printed) = file.and_then(|file| std::fs::read(file).ok()).filter(|printed| !printed.is_empty()) {
+        let _ = ui.verbatim(String::from_utf8_lossy(&printed).trim_end());
+    }
+    match ended {
         Ok(Ok(status)) if status.success() => Ok(()),
         Ok(Ok(status)) => Err(format!("{program} has ended with {status}")),
         Ok(Err(error)) => Err(format!("{program} cannot be run: {error}")),
@@ -395,5 +402,5 @@ pub(crate) async fn force_back(
     record::set_open(&source, &side.id, true, FORCED_TURN).await?;
     session.result(&format!("{label} accepts writes. The link has ended; drop it when {cluster} answers again."))?;
     let failed = |why| CtlError::new(format!("the clients may not reach {label}")).because(why).with_exit(Exit::Partly);
-    run_then(&then).await.map(|()| Exit::Done).map_err(failed)
+    run_then(session.context().ui, &then).await.map(|()| Exit::Done).map_err(failed)
 }

@@ -15,6 +15,10 @@ fn closed_pipe() -> Stdio {
     std::io::pipe().unwrap().1.into()
 }
 
+fn full_disk() -> Stdio {
+    File::create("/dev/full").unwrap().into()
+}
+
 async fn exit_code(command: &mut Command) -> i32 {
     let status = tokio::time::timeout(TIME_LIMIT, command.kill_on_drop(true).status()).await;
     status.unwrap_or_else(|_| panic!("{command:?} does not end")).unwrap().code().unwrap()
@@ -68,7 +72,9 @@ async fn a_command_does_the_same_without_a_reader() {
     for (line, is_expected) in cases {
         let usual = effect(line, Stdio::null(), Stdio::null()).await;
         assert!(is_expected(&usual), "{line}: {usual:?}");
-        let streams = [("stdout", closed_pipe(), Stdio::null()), ("stderr", Stdio::null(), closed_pipe())];
+        let mut streams = vec![("stdout", closed_pipe(), Stdio::null()), ("stderr", Stdio::null(), closed_pipe())];
+        let is_change = ["--yes", "--force", "--confirm"].iter().any(|option| line.contains(option));
+        streams.push(("space", if is_change { full_disk() } else { Stdio::null() }, full_disk()));
         for (closed, stdout, stderr) in streams {
             let found = effect(line, stdout, stderr).await;
             wrong.extend((found != usual).then(|| format!("{line}, without {closed}: {found:?} instead of {usual:?}")));
@@ -93,7 +99,7 @@ async fn a_repeated_command_ends_and_an_unseen_question_fails() {
 #[tokio::test]
 async fn a_result_that_a_full_disk_has_lost_is_a_failure() {
     for (program, argument) in [("pgherd", "--generate-sample-config"), ("pgherd", "rules"), ("pgherdctl", "version")] {
-        for (stdout, code) in [(closed_pipe(), 0), (File::create("/dev/full").unwrap().into(), 1)] {
+        for (stdout, code) in [(closed_pipe(), 0), (full_disk(), 1)] {
             let mut command = Command::new(program_path(program));
             assert_eq!(exit_code(command.arg(argument).stdout(stdout)).await, code, "{program} {argument}");
         }

@@ -24,7 +24,11 @@ async fn a_cutover_is_undone_before_its_decision_and_completed_after_it() {
     it.new.with("user=app").sql("INSERT INTO orders DEFAULT VALUES");
     it.link("list", 1, &["cut_over", "pgherdctl link cutover demo shop"]);
     it.link("drop shop --yes", 1, &["is not complete"]);
-    it.link("cutover shop --yes --then false", 9, &["127.0.0.1 is closed, and demo is open", "false has ended"]);
+    it.link(
+        "cutover shop --yes --then 'sh -c \"test -f /dev/stdout -a -f /dev/stderr && echo no$0pipe; false\" -'",
+        9,
+        &["127.0.0.1 is closed, and demo is open", "no-pipe", "sh has ended"],
+    );
     it.link("cutover shop --yes", 0, &[]);
     it.wait_equal("orders").await;
     it.cluster.terminate_agent(0, LONG);
