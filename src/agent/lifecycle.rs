@@ -94,9 +94,6 @@ const THREAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait at exit until the last callback has started.
 const CALLBACK_START_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A server that does not quit within this time after the lease deadline is killed.
-const QUIT_GRACE: Duration = Duration::from_millis(500);
-
 /// Why an agent could not start, with the next step for the operator.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -550,9 +547,7 @@ fn watch_deadline(runner: &Runner, server: Arc<Server>) -> Result<std::thread::J
             server.quit_now();
             error!("the leader lease was not renewed in time: PostgreSQL was told to quit");
             let data_dir = server.installation().data_dir();
-            // After a suspension the deadline may be long past, and another member may lead by now: shorten the grace
-            // period.
-            let grace = QUIT_GRACE.saturating_sub(since_boot().saturating_sub(deadline));
+            let grace = guard::process::quit_grace(deadline, since_boot());
             let (_, killed) = stop_immediately(&data_dir, server.known_server(), ticks(deadline), grace);
             if killed > 0 {
                 error!("PostgreSQL did not quit in time: {killed} of its processes were killed");

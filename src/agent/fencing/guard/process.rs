@@ -28,8 +28,7 @@ use super::{GuardCommand, MAX_LINE, RELEASE_TIMEOUT, key_command, take_line};
 /// How often to check the server after the agent has disconnected or the deadline has passed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time from the deadline until the server's processes are killed. It is counted from the deadline and not from now:
-/// after a suspension of the machine another member may lead already.
+/// Time from the deadline until the server's processes are killed.
 const QUIT_GRACE: Duration = Duration::from_millis(500);
 
 /// How long to go on checking after a stop: a server that was starting at the deadline may appear later.
@@ -321,9 +320,14 @@ fn is_gone(data_dir: &Path, known: KnownServer) -> bool {
     is_fully_stopped(data_dir, known)
 }
 
+/// How long a server still has to quit by itself. It is counted from the deadline and not from now: after a suspension
+/// of the machine, another member may lead already.
+pub(crate) fn quit_grace(deadline: Duration, now: Duration) -> Duration {
+    QUIT_GRACE.saturating_sub(now.saturating_sub(deadline))
+}
+
 fn stop_server(data_dir: &Path, stop: &StopOrder, known: KnownServer, why: &str) {
-    let late = since_boot().saturating_sub(stop.deadline);
-    let grace = QUIT_GRACE.saturating_sub(late);
+    let grace = quit_grace(stop.deadline, since_boot());
     let known = KnownServer { postmaster: stop.postmaster, ..known };
     let (signalled, killed) = stop_immediately(data_dir, known, ticks(stop.deadline), grace);
     if stop.is_repeated && signalled + killed == 0 {
@@ -376,6 +380,13 @@ mod tests {
 
     fn arm(ms: u64) -> GuardCommand {
         GuardCommand::arm(at(ms), None, Some(HeldKey { version: Version::new(7), session: None }))
+    }
+
+    #[test]
+    fn a_suspension_uses_up_the_time_to_quit() {
+        for (late_ms, left_ms) in [(0, 500), (200, 300), (60_000, 0)] {
+            assert_eq!(quit_grace(T0, at(late_ms)).as_millis(), left_ms);
+        }
     }
 
     #[test]
