@@ -282,7 +282,11 @@ fn client_config(target: &ConnectionTarget, params: &ConnParams, application: &s
         ChannelBindingMode::Require => ChannelBinding::Require,
     });
     let more = params.extra.iter().filter(|(name, _)| name == OPTIONS).map(|(_, value)| format!(" {value}"));
-    config.options(format!("-c statement_timeout=2000 -c search_path=pg_catalog{}", more.collect::<String>()));
+    // The owner of a database can set each of these.
+    config.options(format!(
+        "-c statement_timeout=2000 -c search_path=pg_catalog -c role=none{}",
+        more.collect::<String>()
+    ));
     config
 }
 

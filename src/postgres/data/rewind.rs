@@ -546,7 +546,7 @@ async fn command(
     let config = installation.config();
     let program = marked(installation.tool("pg_rewind"), &installation.data_dir());
     let secrets = params.write_secrets(&installation.pgpass())?;
-    let mut program = program.in_c_locale().env("PGOPTIONS", "-c statement_timeout=0").envs(&secrets);
+    let mut program = program.in_c_locale().env("PGOPTIONS", "-c statement_timeout=0 -c role=none").envs(&secrets);
     let is_config_elsewhere = installation.data_dir() != std::path::Path::new(&config.config_dir);
     let version = installation.tools_version().await?;
     let major = version / 10_000;

@@ -181,8 +181,8 @@ async fn analyze(installation: &Installation, to: u32, cancel: &CancellationToke
     let only_missing: &[&str] = if to >= KEEPS_STATISTICS { &["--missing-stats-only"] } else { &[] };
     let vacuumdb =
         installation.tool("vacuumdb").args(["--all", "--analyze-in-stages"]).args(only_missing.iter().copied());
-    let vacuumdb =
-        vacuumdb.env("PGOPTIONS", "-c statement_timeout=0 -c lock_timeout=0 -c default_transaction_read_only=off");
+    let vacuumdb = vacuumdb
+        .env("PGOPTIONS", "-c role=none -c statement_timeout=0 -c lock_timeout=0 -c default_transaction_read_only=off");
     let analysed = vacuumdb.arg(format!("--maintenance-db={}", params.text())).envs(&secrets).run_ok(cancel).await;
     remove_runtime_files(&installation.data_dir());
     analysed.map(drop)

@@ -49,7 +49,7 @@ const OUTER_SEQUENCES: &str = "
            format('ALTER SEQUENCE %s OWNER TO %s', s, relowner::regrole)]
         || ARRAY(SELECT format('GRANT %s ON SEQUENCE %s TO %s', privilege_type, s, coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'))
                    FROM aclexplode(relacl) WHERE grantee <> relowner)
-        || ARRAY(SELECT format('SELECT setval(%L, %s)', s, last)
+        || ARRAY(SELECT format('SELECT pg_catalog.setval(%L, %s)', s, last)
                    FROM coalesce(CASE relpersistence WHEN 'p' THEN pg_sequence_last_value(s) END) AS last WHERE last IS NOT NULL)
       FROM pg_attrdef d JOIN tree ON adrelid = part
       JOIN pg_depend ON (classid, objid, refclassid) = ('pg_attrdef'::regclass, d.oid, 'pg_class'::regclass)
@@ -73,9 +73,11 @@ const ADD_ROWS: &str = "
      WHERE c.oid = $1 AND (relkind = 'p' OR NOT relhassubclass) AND NOT relhasrules
        AND EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate) GROUP BY c.oid";
 
-/// The statements that move the ascending sequences of the table `$1` past its rows, as after `RESTART IDENTITY`.
+/// The statements that move the ascending sequences of the table `$1` past its rows, as after `RESTART IDENTITY`. A
+/// superuser runs them with the search path of the database.
 const SEQUENCES: &str = "
-    SELECT format('SELECT setval(%1$L, max(%2$I)) FROM %3$s HAVING max(%2$I) > coalesce(pg_sequence_last_value(%1$L), 0)',
+    SELECT format('SELECT pg_catalog.setval(%1$L, pg_catalog.max(%2$I)) FROM %3$s HAVING pg_catalog.max(%2$I) '
+                  'OPERATOR(pg_catalog.>) coalesce(pg_catalog.pg_sequence_last_value(%1$L), 0)',
                   seqrelid::regclass, attname, attrelid::regclass)
       FROM pg_sequence JOIN pg_depend ON (classid, objid) = ('pg_class'::regclass, seqrelid) AND deptype IN ('a', 'i')
       JOIN pg_attribute ON (attrelid, attnum) = (refobjid, refobjsubid)
