@@ -57,6 +57,9 @@ pub trait ShardHost: Send + Sync {
     /// Removes the rows of a group. Citus refuses that while it has shards.
     async fn unregister(&self, database: &str, group: u32) -> Result<(), String>;
 
+    /// Ends the transactions that the leader of a removed group has begun in other groups, and lets it begin no more.
+    async fn retire(&self, database: &str, group: u32, leader: &Member) -> Result<(), String>;
+
     /// Reads the keys of a group.
     async fn group(&self, group: u32) -> Result<ClusterView, String>;
 
@@ -78,7 +81,7 @@ pub(super) enum MovePhase {
     Move(String),
     /// Mark the group as removed, and remove its rows.
     Remove,
-    /// Let its members leave: they still have the addresses of the other groups.
+    /// End its transactions in the other groups, and let its members leave.
     Dismiss,
 }
 
@@ -236,6 +239,14 @@ impl ShardMove<'_> {
         Ok(())
     }
 
+    /// A lost group is removed all the same.
+    async fn retire(&self, database: &str, group: u32) -> Result<(), String> {
+        match self.host.group(group).await?.leader_member() {
+            Some(leader) => self.host.retire(database, group, leader).await,
+            None => Ok(()),
+        }
+    }
+
     async fn release_host(&self, group: u32, name: &str, record: &RunRecord) -> Result<bool, String> {
         let was_host = persist(CHANGE_LIMIT, record, || self.host.release_host(group, name)).await?;
         if was_host {
@@ -247,6 +258,9 @@ impl ShardMove<'_> {
     /// The leader leaves last, so that no other member takes over. Each host leaves etcd first: a repeated run would
     /// not find it without the key of its member.
     async fn dismiss(&self, group: u32, record: &RunRecord) -> Result<(), String> {
+        for database in self.host.databases() {
+            persist(CHANGE_LIMIT, record, || self.retire(&database, group)).await?;
+        }
         let (mut end, mut told) = (Instant::now() + LEAVE_LIMIT, BTreeSet::new());
         loop {
             let view = self.host.group(group).await?;

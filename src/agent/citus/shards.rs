@@ -11,7 +11,7 @@ use crate::cycle::task::chain;
 use crate::serving::gateway::Gateway;
 use crate::shared_state::SharedState;
 use pgherd_cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
-use pgherd_cluster::citus::{self, CitusMetadata};
+use pgherd_cluster::citus::{self, CitusMetadata, NodeAddress};
 use pgherd_cluster::{ClusterView, Member, Upstream};
 use pgherd_config::CitusConfig;
 use pgherd_operations::citus::ShardHost;
@@ -157,6 +157,11 @@ impl ShardHost for ShardMover {
             session.remove(&row.address).await?;
         }
         Ok(())
+    }
+
+    async fn retire(&self, database: &str, group: u32, leader: &Member) -> Result<(), String> {
+        let address = NodeAddress::of(leader).ok_or_else(|| format!("{} has published no address", leader.name))?;
+        Ok(self.connect(database).await?.retire(group, &address).await?)
     }
 
     async fn group(&self, group: u32) -> Result<ClusterView, String> {

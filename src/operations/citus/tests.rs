@@ -11,7 +11,7 @@ use pgherd_cluster::citus::REMOVED;
 use pgherd_cluster::citus::shards::GroupShards;
 use pgherd_cluster::operations::order::{Order, OrderTerms};
 use pgherd_cluster::operations::running::{CANCELLED, Run, RunOutcome, RunResult};
-use pgherd_cluster::{ConfigKey, SyncState, Version};
+use pgherd_cluster::{ConfigKey, LeaderKey, SyncState, Version};
 use pgherd_dcs::memory::MemoryStore;
 use pgherd_io::clock::SystemClock;
 
@@ -21,6 +21,7 @@ struct World {
     shards: u64,
     is_closed: bool,
     is_unregistered: bool,
+    is_retired: bool,
     is_marked: bool,
     members: Vec<&'static str>,
     /// The synchronous standby, which has no key.
@@ -92,13 +93,19 @@ impl ShardHost for FakeCoordinator {
         })
     }
 
+    async fn retire(&self, _: &str, _: u32, _: &Member) -> Result<(), String> {
+        self.call(|world| world.is_retired = world.is_unregistered)
+    }
+
     async fn group(&self, _: u32) -> Result<ClusterView, String> {
         let world = self.0.lock();
         let document = json!({REMOVED: world.is_marked}).as_object().cloned();
         let sync =
             SyncState { voters: world.absent.iter().map(|name| (*name).into()).collect(), ..SyncState::default() };
         let members = world.members.iter().map(|name| Member::unknown((*name).into())).collect();
+        let key = |name: &&str| LeaderKey { name: (*name).into(), version: Version::new(1), session: None };
         Ok(ClusterView {
+            leader: world.members.last().map(key),
             config: Some(ConfigKey { version: Version::new(1), document }),
             members,
             sync,
@@ -119,7 +126,7 @@ impl ShardHost for FakeCoordinator {
 
     async fn dismiss(&self, member: &Member) -> Result<(), String> {
         let mut world = self.0.lock();
-        assert!(world.is_unregistered && world.released.contains(&member.name.to_string()));
+        assert!(world.is_retired && world.released.contains(&member.name.to_string()));
         if member.name == "patroni" {
             return Err("it cannot leave".to_owned());
         }

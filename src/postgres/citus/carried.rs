@@ -23,6 +23,10 @@ pub(super) const ORIGIN_HOLDER: &str = "pg_global";
 
 const IS_STANDBY: &str = "pg_catalog.pg_is_in_recovery()";
 
+/// Counts the prepared transactions of this database.
+const PREPARED: &str = "SELECT pg_catalog.count(*) FROM pg_catalog.pg_prepared_xacts \
+    WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database()";
+
 /// When the postmaster was started, in seconds since the epoch.
 const STARTED: &str = "EXTRACT(epoch FROM pg_catalog.pg_postmaster_start_time())::pg_catalog.text";
 
@@ -32,6 +36,8 @@ pub(super) enum Carried<'a> {
     Question(u32),
     /// Asks a primary when it was started. A standby returns no value.
     PrimarySince,
+    /// Asks a primary for the number of prepared transactions that this group has begun. A standby returns no value.
+    PreparedBy(u32),
     /// Asks whether the server is a standby, and for the origin of its data.
     Origin,
     /// Ends the WAL segment, and returns its name.
@@ -45,35 +51,37 @@ impl Carried<'_> {
         match self {
             Self::Question(group) => question(group),
             Self::PrimarySince => format!("SELECT CASE WHEN NOT {IS_STANDBY} THEN {STARTED} END"),
+            Self::PreparedBy(group) => format!("SELECT CASE WHEN NOT {IS_STANDBY} THEN ({}) END", prepared_by(group)),
             Self::Origin => format!(
                 "SELECT pg_catalog.json_build_array({IS_STANDBY}, pg_catalog.shobj_description(oid, 'pg_tablespace')) \
                  FROM pg_catalog.pg_tablespace WHERE spcname OPERATOR(pg_catalog.=) '{ORIGIN_HOLDER}'"
             ),
             Self::SwitchWal => "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal())".to_owned(),
             Self::Block(statements) => {
-                format!("DO {}", escape_literal(&format!("BEGIN SET LOCAL search_path = pg_catalog; {statements} END")))
+                let block = format!("BEGIN SET LOCAL search_path = pg_catalog; SET LOCAL ROLE NONE; {statements} END");
+                format!("DO {}", escape_literal(&block))
             }
         }
     }
 }
 
 /// Citus names a transaction after the group that has begun it.
+fn prepared_by(group: u32) -> String {
+    format!("{PREPARED} AND pg_catalog.starts_with(gid, 'citus_{group}_')")
+}
+
 fn question(group: u32) -> String {
     let shards = format!("SELECT pg_catalog.count(*) FROM {PLACEMENTS} WHERE groupid OPERATOR(pg_catalog.=) {group}");
     let position = format!(
         "pg_catalog.pg_wal_lsn_diff(COALESCE(CASE WHEN {IS_STANDBY} THEN pg_catalog.pg_last_wal_replay_lsn() \
          ELSE pg_catalog.pg_current_wal_flush_lsn() END, '0/0'), '0/0')"
     );
-    let prepared = "SELECT pg_catalog.count(*) FROM pg_catalog.pg_prepared_xacts \
-                    WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database()";
-    let overdue = format!(
-        "{prepared} AND pg_catalog.starts_with(gid, 'citus_{COORDINATOR}_') \
-         AND (pg_catalog.now() OPERATOR(pg_catalog.-) prepared) OPERATOR(pg_catalog.>) '1 s'"
-    );
+    let overdue = prepared_by(COORDINATOR)
+        + " AND (pg_catalog.now() OPERATOR(pg_catalog.-) prepared) OPERATOR(pg_catalog.>) '1 s'";
     format!(
         "SELECT pg_catalog.json_build_object('accepts_writes', NOT {IS_STANDBY}, 'started', {STARTED}, \
          'digest', {DIGEST}, 'has_tables', EXISTS (SELECT FROM pg_catalog.pg_dist_partition), 'shards', ({shards}), \
-         'position', {position}, 'prepared', ({prepared}), 'overdue', ({overdue}))"
+         'position', {position}, 'prepared', ({PREPARED}), 'overdue', ({overdue}))"
     )
 }
 
@@ -94,7 +102,9 @@ mod tests {
 
     #[test]
     fn no_query_uses_the_search_path() {
-        for query in [Carried::Question(1), Carried::PrimarySince, Carried::Origin, Carried::SwitchWal] {
+        for query in
+            [Carried::Question(1), Carried::PreparedBy(1), Carried::PrimarySince, Carried::Origin, Carried::SwitchWal]
+        {
             assert_eq!(unqualified(&query.text()), None, "{query:?}");
         }
         for query in ["SELECT now()", "SELECT a = 1", "SELECT a::text", "SELECT FROM pg_class", "SELECT a IN (1)"] {

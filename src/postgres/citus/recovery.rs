@@ -1,12 +1,15 @@
-//! The recovery of the prepared transactions that this group has left in others. Only [`recover_and_forget`] commits
-//! it; [`pgherd_cluster::citus::recovery`] says why.
+//! The recovery of the prepared transactions that this group has left in others. It is only committed when their
+//! primaries have answered; [`pgherd_cluster::citus::recovery`] says why.
 
 use std::time::Duration;
 
+use pgherd_cluster::citus::NodeAddress;
+use pgherd_cluster::citus::origin::DETACHED;
 use pgherd_cluster::citus::recovery::{Sightings, doubtful_group};
 use postgres_protocol::escape::escape_literal;
 
 use super::carried::Carried;
+use super::restore::{detachment, end_clients};
 use super::{BEGIN, CitusSession, WORKERS_LIMIT};
 use crate::PgError;
 use crate::installation::Installation;
@@ -52,6 +55,26 @@ impl CitusSession {
     pub async fn recover(&self, limit: Duration) -> Result<(), PgError> {
         let recovered = self.value(limit, &format!("BEGIN; {RECOVER}")).await;
         recovered.and(self.execute("ROLLBACK").await)
+    }
+
+    /// Ends the transactions that a removed group has begun in others, and detaches it, so that its clients begin no
+    /// more. Only that group knows whether they are committed.
+    pub async fn retire(&self, group: u32, primary: &NodeAddress) -> Result<(), PgError> {
+        let (count, end_clients) = (escape_literal(&Carried::PreparedBy(group).text()), end_clients(0));
+        // The first lock waits for the commits that have begun, and holds up the others before their first phase. The
+        // second one holds up new sessions, which would read the addresses.
+        let block = format!(
+            "IF EXISTS (SELECT FROM pg_dist_node WHERE nodename LIKE '%{DETACHED}') THEN RETURN; END IF; \
+             SET LOCAL lock_timeout = 2000; LOCK pg_dist_transaction IN EXCLUSIVE MODE; \
+             PERFORM recover_prepared_transactions(); \
+             IF EXISTS (SELECT FROM pg_dist_node WHERE CASE WHEN noderole = 'primary' AND isactive AND groupid <> {group} \
+                THEN NOT EXISTS (SELECT FROM master_run_on_worker(ARRAY[nodename], ARRAY[nodeport], ARRAY[{count}], true) \
+                WHERE success AND result = '0') END) \
+             THEN RAISE 'another group may still have prepared transactions of group {group}'; END IF; \
+             {end_clients} LOCK pg_dist_node; PERFORM pg_stat_clear_snapshot(); {end_clients} {}",
+            detachment()
+        );
+        self.run_on(group, primary, Carried::Block(&block)).await.map(drop)
     }
 
     /// Recovers prepared transactions within a pause. No other recovery begins until the pause ends, so a row may name

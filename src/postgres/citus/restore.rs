@@ -31,12 +31,21 @@ const DURABLE_WRITE: &str = "UPDATE pg_catalog.pg_dist_node_metadata SET metadat
 pub(crate) const IDLE_LIBRARY: [&str; 2] = ["shared_preload_libraries=citus", "max_worker_processes=0"];
 
 /// A host in `pg_dist_poolinfo` would take the place of that in the row. Replicas are registered again.
-fn detachment() -> String {
+pub(super) fn detachment() -> String {
     format!(
         "DELETE FROM pg_catalog.pg_dist_poolinfo WHERE poolinfo LIKE '%host%' \
          OR nodeid IN (SELECT nodeid FROM pg_catalog.pg_dist_node WHERE noderole <> 'primary'); \
          DELETE FROM pg_catalog.pg_dist_node WHERE noderole <> 'primary'; \
          UPDATE pg_catalog.pg_dist_node SET nodename = nodename || '{DETACHED}' WHERE nodename NOT LIKE '%{DETACHED}';"
+    )
+}
+
+/// A statement of PL/pgSQL that ends the clients of this database, and waits so long for each.
+pub(super) fn end_clients(wait_ms: u32) -> String {
+    format!(
+        "PERFORM pg_terminate_backend(pid, {wait_ms}) FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
+         AND datname = current_database() AND backend_type = 'client backend' \
+         AND application_name <> '{APPLICATION}';"
     )
 }
 
@@ -184,13 +193,6 @@ impl CitusSession {
     /// Detaches this database in a running group. Its clients are ended before, because they may hold locks, and after,
     /// because they keep their connections to other groups.
     pub async fn detach(&self, group: u32, primary: &NodeAddress) -> Result<(), PgError> {
-        let end_clients = |wait_ms: u32| {
-            format!(
-                "PERFORM pg_terminate_backend(pid, {wait_ms}) FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
-                 AND datname = current_database() AND backend_type = 'client backend' \
-                 AND application_name <> '{APPLICATION}';"
-            )
-        };
         let rename = format!("LOCK pg_dist_node IN SHARE ROW EXCLUSIVE MODE; {}", detachment());
         // The function waits for one session after the other, so all are told first.
         for statement in [end_clients(0), rename, end_clients(0), end_clients(2000)] {

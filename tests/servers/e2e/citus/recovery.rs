@@ -1,4 +1,4 @@
-//! Committed transactions whose parts in group 1 are still prepared, while its registered server is a standby.
+//! Committed transactions whose parts in group 1 are still prepared.
 
 use serde_json::json;
 use tokio_postgres::NoTls;
@@ -68,4 +68,21 @@ async fn no_recovery_forgets_a_commit_because_of_a_standby() {
         cluster.until("the record is deleted", LIMIT, async || !has_record(&groups, i).await).await;
     }
     cluster.assert_rows(groups.sql(WORKER, DATABASE, "SELECT origin FROM parts ORDER BY 1").await.unwrap(), ["0", "2"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "release: needs Citus"]
+async fn a_drained_group_leaves_no_transaction_behind() {
+    let mut groups = Groups::new(&[(0, Pgherd), (1, Pgherd), (2, Pgherd)], &[DATABASE]);
+    groups.start(0..3).await;
+    groups.sql(WORKER, DATABASE, "CREATE TABLE parts (id int)").await.unwrap();
+    for id in [1, 2] {
+        let part = format!("BEGIN; INSERT INTO parts VALUES ({id}); PREPARE TRANSACTION 'citus_2_1_99999{id}_0'");
+        groups.sql(WORKER, DATABASE, &part).await.unwrap();
+    }
+    // Only the first one is committed.
+    groups.sql(2, DATABASE, "INSERT INTO pg_dist_transaction VALUES (1, 'citus_2_1_999991_0')").await.unwrap();
+    groups.expect("group drain --group 2 --yes", 0, "group 2 is removed").await;
+    let left = "SELECT id::text FROM parts UNION ALL SELECT gid FROM pg_prepared_xacts";
+    groups.cluster.assert_rows(groups.sql(WORKER, DATABASE, left).await.unwrap(), ["1"]);
 }
