@@ -26,6 +26,9 @@ use super::{CHECKPOINT_LIMIT, QUERY_LIMIT, ServerInner, blocking, shutdown_slot}
 /// How long the question for waiting commits, which belong to the outage, may delay an unplanned stop.
 const COMMIT_WAIT_LIMIT: Duration = Duration::from_millis(100);
 
+/// With Citus: how long the standbys may take to confirm the commits that wait when a fast shutdown is due.
+const CONFIRMATION_LIMIT: Duration = Duration::from_secs(2);
+
 /// A server that has not answered for this long before an unplanned stop may have hung before.
 const SILENCE: Duration = Duration::from_millis(500);
 
@@ -202,15 +205,36 @@ async fn stop_named(
         let is_silent = matches!(waited, Err(ConnectionFailure::NoResponse(_))) && began.elapsed() >= SILENCE;
         *inner.installation.before_stop.lock() = BeforeStop { commit_wait_ms: waited.ok().flatten(), is_silent };
     }
+    let mut plan = plan.clone();
+    if must_report && inner.installation.config().citus.is_some() && do_commits_hang(inner).await {
+        // A fast shutdown ends their wait, and Citus then commits in the groups that it reaches. The next leader would
+        // lack the record of that commit, and roll back the other parts.
+        tracing::warn!("Citus: the standbys may not confirm the last commits; shutting down immediately");
+        plan.mode = StopMode::Immediate;
+    }
     end_sessions(inner, plan.mode).await;
     let mut stopping = ServerStop { inner, postmaster, must_report, progress };
     stopping.signal(if plan.mode == StopMode::Fast { Signal::SIGINT } else { Signal::SIGQUIT })?;
-    stopping.wait(plan, cancel).await?;
+    stopping.wait(&plan, cancel).await?;
     end_orphans(inner).await;
     // An earlier stop, which was cancelled, may have created it.
     shutdown_slot::remove(inner).await;
     stopping.report_wal_end().await;
     Ok(())
+}
+
+/// Whether a commit that waits for standbys now still does so after [`CONFIRMATION_LIMIT`], or the server is silent.
+async fn do_commits_hang(inner: &ServerInner) -> bool {
+    let began = Instant::now();
+    while began.elapsed() < CONFIRMATION_LIMIT {
+        let waited = began.elapsed();
+        match inner.run_query(CONFIRMATION_LIMIT, |client| Box::pin(query::commit_wait_ms(client))).await {
+            Ok(Some(age_ms)) if Duration::from_millis(age_ms) >= waited => tokio::time::sleep(POLL_INTERVAL).await,
+            Ok(_) => return false,
+            Err(failure) => return matches!(failure, ConnectionFailure::NoResponse(_)),
+        }
+    }
+    true
 }
 
 /// Closes the agent's own connections and waits briefly until their backends have exited. A backend that gets SIGTERM

@@ -6,6 +6,7 @@ mod files;
 mod fixture;
 mod parameters;
 mod promotion;
+mod sessions;
 
 use std::process::Command;
 use std::sync::Arc;
