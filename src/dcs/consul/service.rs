@@ -56,6 +56,9 @@ pub(super) struct Service {
     known: Mutex<Option<KnownService>>,
     /// When the last request was sent that had no answer in time. Consul may apply it after later ones.
     unanswered: Mutex<Option<Instant>>,
+    /// When Consul last accepted a change. Because of `EnableTagOverride`, a Consul agent that is comparing its
+    /// services with the catalogue at that moment takes the former tags back.
+    changed: Mutex<Option<Instant>>,
     /// Why the last request failed; `None`: it succeeded.
     failure: Mutex<Option<String>>,
 }
@@ -67,6 +70,7 @@ impl Service {
             id: format!("{scope}/{member}"),
             known: Mutex::default(),
             unanswered: Mutex::default(),
+            changed: Mutex::default(),
             failure: Mutex::default(),
         }
     }
@@ -102,7 +106,7 @@ impl Service {
             // A member that has never registered a service need not deregister it.
             _ if !access.config.register_service && !may_be_outdated && self.known.lock().is_none() => return,
             Task::Nothing => return,
-            Task::Send => self.send(client, &desired).await,
+            Task::Send => self.send(client, &desired).await.inspect(|()| *self.changed.lock() = Some(Instant::now())),
             Task::Compare => match client.service(&self.id).await {
                 Ok(found) if is_registered(&desired, found.as_ref(), may_be_outdated) => Ok(()),
                 Ok(found) => {
@@ -129,9 +133,9 @@ impl Service {
         }
     }
 
-    /// Whether an earlier request may still arrive, or may have arrived after the last one.
+    /// Whether an earlier request, or its tags, may have replaced the last one.
     fn may_be_outdated(&self, ttl: Duration) -> bool {
-        self.unanswered.lock().is_some_and(|sent_at| sent_at.elapsed() < ttl)
+        [&self.unanswered, &self.changed].iter().any(|time| time.lock().is_some_and(|at| at.elapsed() < ttl))
     }
 
     fn task(&self, desired: &ServiceRegistration, session: Option<&Session>, state: &str, ttl: Duration) -> Task {

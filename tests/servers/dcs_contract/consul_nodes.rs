@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pgherd::cluster::{Lsn, Status};
 use pgherd::config::{ConsulConfig, DcsConfig};
-use pgherd::dcs::{DcsError, Timing, open_health_check};
+use pgherd::dcs::{DcsError, Leadership, Timing, open_health_check};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -109,7 +109,7 @@ async fn a_service_that_consul_has_removed_is_registered_again() {
     assert!(is_listed());
 }
 
-/// A request that the agent has given up may reach Consul after later ones.
+/// A request that the agent has given up may reach Consul after later ones, and Consul may undo a change of the tags.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_with_an_outdated_role_is_registered_again() {
     if !is_installed() {
@@ -127,6 +127,14 @@ async fn a_service_with_an_outdated_role_is_registered_again() {
     let value = object(json!({"conn_url": "postgres://127.0.0.1:5433/postgres", "role": "primary", "state": "running",
         "api_url": "http://127.0.0.1:8009/patroni"}));
     let (correct, outdated) = (json!(["primary", "master"]), json!(["replica"]));
+    // The limit is below the long `ttl`, after which the agent would look in any case.
+    let wait_correct = async |dcs: &dyn Leadership| {
+        let mut wait = Wait::at_most(LONG.ttl / 2);
+        while tags() != correct {
+            assert!(wait.pause().await, "{} is outdated", tags());
+            dcs.touch_member(&value).await.unwrap();
+        }
+    };
 
     // Consul loses the answer, so the agent looks at once.
     let listed =
@@ -143,29 +151,35 @@ async fn a_service_with_an_outdated_role_is_registered_again() {
     }
     assert_eq!(tags(), correct);
     arrive(outdated.clone());
-    dcs.touch_member(&value).await.unwrap();
-    assert_eq!(tags(), correct);
+    wait_correct(&*dcs).await;
 
-    // The agent knows of no such request, but looks once per `ttl`.
+    // Consul has answered, and then takes back the former role or the former `service_tags`.
+    let dcs = member(listed.clone(), "a", LONG);
+    for former in [outdated.clone(), json!(["green", "primary", "master"])] {
+        for _ in 0..2 {
+            dcs.touch_member(&value).await.unwrap();
+        }
+        arrive(former);
+        wait_correct(&*dcs).await;
+    }
+
+    // Long after its last change, the agent looks once per `ttl`.
     let often = Timing { ttl: Duration::from_secs(4), loop_wait: Duration::from_millis(200), ..LONG };
     let dcs = member(listed, "a", often);
-    for _ in 0..2 {
-        dcs.touch_member(&value).await.unwrap();
-    }
+    let run_for = async |time| {
+        let began = Instant::now();
+        while began.elapsed() < time {
+            sleep(Duration::from_millis(100)).await;
+            dcs.touch_member(&value).await.unwrap();
+        }
+    };
+    run_for(2 * often.ttl).await;
     arrive(outdated);
-    let mut wait = Wait::at_most(SOON);
-    while tags() != correct {
-        assert!(wait.pause().await, "the role is outdated");
-        dcs.touch_member(&value).await.unwrap();
-    }
+    wait_correct(&*dcs).await;
     // Another program has added a tag.
     let extended = json!(["primary", "master", "blue"]);
     arrive(extended.clone());
-    let arrived_at = Instant::now();
-    while arrived_at.elapsed() < 2 * often.ttl {
-        sleep(Duration::from_millis(100)).await;
-        dcs.touch_member(&value).await.unwrap();
-    }
+    run_for(2 * often.ttl).await;
     assert_eq!(tags(), extended);
 }
 
