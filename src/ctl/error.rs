@@ -17,7 +17,7 @@ pub enum ErrorKind {
     Aborted,
     /// The operator pressed Ctrl-C.
     Interrupted,
-    /// The reader of the output has closed the pipe (`| head`): no message, exit code 0.
+    /// The reader of the output has closed the pipe (`| head`). The output is dropped, and the command goes on.
     ClosedPipe,
 }
 

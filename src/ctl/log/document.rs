@@ -6,7 +6,7 @@
 
 use super::{CommandEvent, CommandLog, Told};
 use crate::Cli;
-use crate::error::{CtlError, ErrorKind};
+use crate::error::CtlError;
 use crate::ui::Ui;
 use pgherd_answers::documents::{CommandFailure, CommandOutcome, MemberOutcome};
 use pgherd_answers::exit::Exit;
@@ -78,7 +78,6 @@ pub(crate) fn write(
     let results = RecordedResults::of(log, done);
     match result.as_ref().map(|end| if *end == Exit::Done { done } else { *end }) {
         Ok(_) if !command.features.reports => Ok(()),
-        Err(error) if error.kind == ErrorKind::ClosedPipe => Ok(()),
         Ok(end) if format.is_document() => ui.data(&pgherdctl::document(&outcome(head, end, results), format)),
         Err(error) if format.is_document() => ui.data(&pgherdctl::document(&failure(head, results, error), format)),
         // The tables of these commands have no column for an error, so it is only on stderr.

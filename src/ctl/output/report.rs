@@ -8,9 +8,6 @@ use pgherd_cluster::printable;
 
 /// Prints an error to stderr and returns the exit code.
 pub(crate) fn report(ui: &Ui, error: &CtlError) -> u8 {
-    if error.kind == ErrorKind::ClosedPipe {
-        return Exit::Done.code();
-    }
     let (exit, text) = match ui.personality() {
         Personality::Patronictl => (Exit::Failed, as_patronictl(ui, error)),
         Personality::Pgherdctl => (error.exit(), as_pgherdctl(ui, error)),
@@ -98,11 +95,5 @@ mod tests {
         );
         assert_eq!(reported(Personality::Patronictl, &CtlError::aborted()).0, "Aborted!\n");
         assert_eq!(reported(Personality::Patronictl, &CtlError::interrupted()).0, "\nAborted!\n");
-    }
-
-    #[test]
-    fn a_closed_pipe_is_quiet() {
-        let pipe = CtlError::output(std::io::ErrorKind::BrokenPipe.into());
-        assert_eq!(reported(Personality::Pgherdctl, &pipe), (String::new(), 0));
     }
 }
