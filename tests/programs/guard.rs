@@ -1,5 +1,6 @@
 //! The guard as a process: what it does at its deadline, which commands it obeys, and when it ends.
 
+use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::signal::Signal;
 use pgherd::agent::fencing::guard::GuardCommand;
+use pgherd::cluster::{Version, as_ms};
 use pgherd::io::clock::since_boot;
 use pgherd::postgres::processes::process::Postmaster;
 use pgherd::postgres::processes::process_tree;
@@ -39,11 +41,12 @@ impl ChildProcess {
         Self(Command::new(program).args(args).stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
     }
 
-    /// Starts a guard. Returns it with the agent's end of the connection.
+    /// Starts a guard. Returns it with the agent's end of the connection. Its log is `guard.log` in the directory.
     fn guard(data_dir: &Path) -> (Self, UnixStream) {
         let (stream, theirs) = UnixStream::pair().unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_pgherd"));
-        command.arg("guard").arg("--data-dir").arg(data_dir).stdin(OwnedFd::from(theirs)).stderr(Stdio::null());
+        command.arg("guard").arg("--data-dir").arg(data_dir).stdin(OwnedFd::from(theirs));
+        command.stderr(File::create(data_dir.join("guard.log")).unwrap());
         (Self(command.spawn().unwrap()), stream)
     }
 
@@ -190,13 +193,28 @@ fn a_server_that_started_after_the_deadline_is_not_stopped() {
     assert!(server.postmaster().is_alive());
 }
 
+/// The guard has no configuration here, so its attempt to renumber the key shows as a warning.
+#[test]
+fn the_key_is_renumbered_for_a_server_that_the_agent_has_not_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_guard, stream) = ChildProcess::guard(dir.path());
+    let bind = GuardCommand::Bind(Some((Version::new(7), as_ms(since_boot() + 2 * LONG))));
+    assert_eq!(send(&stream, &bind.to_string()), format!("ok {bind}"));
+    let server = ChildProcess::start("/bin/sleep", &["66"]);
+    let pid_file = format!("{}\n\n{}\n", server.0.id(), jiff::Timestamp::now().as_second());
+    fs::write(dir.path().join("postmaster.pid"), pid_file).unwrap();
+    drop(stream);
+    let log = || fs::read_to_string(dir.path().join("guard.log")).unwrap();
+    wait("an attempt to renumber the key", || log().contains("the leader key could not be confirmed"));
+}
+
 /// Whether it may lock its memory depends on the user and the limits. It must work either way.
 #[test]
 fn a_guard_locks_its_memory_if_it_may() {
     let dir = tempfile::tempdir().unwrap();
     let (guard, stream) = ChildProcess::guard(dir.path());
     assert_eq!(send(&stream, "greet"), "ok greet");
-    let status = std::fs::read_to_string(format!("/proc/{}/status", guard.0.id())).unwrap();
+    let status = fs::read_to_string(format!("/proc/{}/status", guard.0.id())).unwrap();
     let field =
         |name: &str| status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()).unwrap();
     let kilobytes = |name: &str| field(name).parse::<u64>().unwrap();
