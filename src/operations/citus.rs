@@ -60,6 +60,9 @@ pub trait ShardHost: Send + Sync {
     /// Ends the transactions that the leader of a removed group has begun in other groups, and lets it begin no more.
     async fn retire(&self, database: &str, group: u32, leader: &Member) -> Result<(), String>;
 
+    /// Counts the prepared transactions that a group has begun in the others.
+    async fn prepared_by(&self, database: &str, group: u32) -> Result<u64, String>;
+
     /// Reads the keys of a group.
     async fn group(&self, group: u32) -> Result<ClusterView, String>;
 
@@ -101,6 +104,8 @@ pub(super) struct ShardsSeen {
     databases: Vec<DatabaseShards>,
     /// The keys of the group that is drained.
     group: ClusterView,
+    /// The prepared transactions that this group has left in the others, if it has no leader that could end them.
+    abandoned: u64,
 }
 
 impl ShardsSeen {
@@ -150,12 +155,17 @@ fn progress(job: &MoveJob, first: u64, elapsed: Duration) -> String {
 
 impl ShardMove<'_> {
     async fn look(&self) -> Result<ShardsSeen, String> {
-        let mut seen = ShardsSeen { databases: Vec::new(), group: ClusterView::default() };
+        let mut seen = ShardsSeen { databases: Vec::new(), group: ClusterView::default(), abandoned: 0 };
         for database in self.host.databases() {
             seen.databases.push(self.host.shards(&database).await?);
         }
         if let Some(group) = self.order.drain {
             seen.group = self.host.group(group).await?;
+            if seen.group.leader_member().is_none() {
+                for database in &seen.databases {
+                    seen.abandoned += self.host.prepared_by(&database.name, group).await?;
+                }
+            }
         }
         Ok(seen)
     }
@@ -239,11 +249,12 @@ impl ShardMove<'_> {
         Ok(())
     }
 
-    /// A lost group is removed all the same.
+    /// A group without a leader may leave if no transaction waits for it.
     async fn retire(&self, database: &str, group: u32) -> Result<(), String> {
         match self.host.group(group).await?.leader_member() {
             Some(leader) => self.host.retire(database, group, leader).await,
-            None => Ok(()),
+            None if self.host.prepared_by(database, group).await? == 0 => Ok(()),
+            None => Err(format!("group {group} has no leader that ends its transactions")),
         }
     }
 
@@ -306,6 +317,7 @@ impl Procedure for ShardMove<'_> {
         };
         match (seen.databases.iter().find(has_work), self.order.drain) {
             (Some(database), _) => Next::Do(MovePhase::Move(database.name.clone())),
+            (None, _) if seen.abandoned > 0 => Next::Conclude,
             (None, Some(group)) if seen.left_in(group) == 0 && !seen.is_removed(group) && !notes.is_removed => {
                 Next::Do(MovePhase::Remove)
             }
@@ -374,12 +386,24 @@ impl Procedure for ShardMove<'_> {
             left @ 1.. => {
                 Err(Shortfall::failed(format!("group {group} still has shards: {left}{running}")).next(again))
             }
+            0 if seen.abandoned > 0 => {
+                let what = format!(
+                    "group {group} has no leader, and prepared transactions in other groups: {}",
+                    seen.abandoned
+                );
+                let next = format!("start one of its members, or see: pgherdctl runbook group-lost; {again}");
+                Err(Shortfall::partly(what).next(next))
+            }
             0 if !seen.is_removed(group) => {
                 Err(Shortfall::partly(format!("group {group} has no shards, and is not removed")).next(again))
             }
             0 if !members.is_empty() => {
-                let next =
-                    format!("they still have the addresses of the other groups: stop Patroni and disable it; {again}");
+                let next = match seen.group.members.iter().all(Member::runs_pgherd) {
+                    true => again,
+                    false => format!(
+                        "they still have the addresses of the other groups: stop Patroni and disable it; {again}"
+                    ),
+                };
                 Err(Shortfall::partly(format!("group {group} is removed, and still has members: {members}")).next(next))
             }
             0 if !at.notes.absent.is_empty() => Ok(format!(

@@ -164,6 +164,10 @@ impl ShardHost for ShardMover {
         Ok(self.connect(database).await?.retire(group, &address).await?)
     }
 
+    async fn prepared_by(&self, database: &str, group: u32) -> Result<u64, String> {
+        Ok(self.connect(database).await?.prepared_by(group).await?)
+    }
+
     async fn group(&self, group: u32) -> Result<ClusterView, String> {
         let view = async { self.gateway.dcs().await?.load().await }.await.map_err(|error| chain(&error))?;
         Ok(view.workers.get(&group).cloned().unwrap_or_default())

@@ -23,6 +23,11 @@ struct World {
     is_unregistered: bool,
     is_retired: bool,
     is_marked: bool,
+    /// The prepared transactions that group 2 has begun.
+    prepared: u64,
+    /// Its members are lost when its rows are removed.
+    is_lost_at_removal: bool,
+    has_no_leader: bool,
     members: Vec<&'static str>,
     /// The synchronous standby, which has no key.
     absent: Option<&'static str>,
@@ -90,11 +95,16 @@ impl ShardHost for FakeCoordinator {
         self.call(|world| {
             assert!(world.shards == 0 && world.is_marked);
             world.is_unregistered = true;
+            world.members.retain(|_| !world.is_lost_at_removal);
         })
     }
 
     async fn retire(&self, _: &str, _: u32, _: &Member) -> Result<(), String> {
-        self.call(|world| world.is_retired = world.is_unregistered)
+        self.call(|world| (world.is_retired, world.prepared) = (world.is_unregistered, 0))
+    }
+
+    async fn prepared_by(&self, _: &str, _: u32) -> Result<u64, String> {
+        self.call(|world| world.prepared)
     }
 
     async fn group(&self, _: u32) -> Result<ClusterView, String> {
@@ -105,7 +115,7 @@ impl ShardHost for FakeCoordinator {
         let members = world.members.iter().map(|name| Member::unknown((*name).into())).collect();
         let key = |name: &&str| LeaderKey { name: (*name).into(), version: Version::new(1), session: None };
         Ok(ClusterView {
-            leader: world.members.last().map(key),
+            leader: world.members.last().filter(|_| !world.has_no_leader).map(key),
             config: Some(ConfigKey { version: Version::new(1), document }),
             members,
             sync,
@@ -178,6 +188,23 @@ async fn a_run_is_done_only_if_its_state_is_seen() {
     for (drain, world, result, words) in cases {
         let (outcome, _) = carry_out(drain, world, None).await;
         assert!(outcome.result == result && outcome.text().contains(words), "{words}: {outcome:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_is_not_done_while_transactions_wait_for_its_group() {
+    let busy = || World { prepared: 2, ..usual() };
+    let cases = [
+        ("with a leader", busy(), RunResult::Done, true),
+        ("lost, without transactions", World { members: vec![], ..usual() }, RunResult::Done, true),
+        ("lost", World { members: vec![], ..busy() }, RunResult::Partly, false),
+        ("only standbys", World { has_no_leader: true, ..busy() }, RunResult::Partly, false),
+        ("lost meanwhile", World { is_lost_at_removal: true, ..busy() }, RunResult::Partly, true),
+    ];
+    for (case, world, result, is_removed) in cases {
+        let (outcome, world) = carry_out(Some(2), world, None).await;
+        assert_eq!((outcome.result, world.is_marked), (result, is_removed), "{case}: {outcome:?}");
+        assert_eq!(outcome.text().contains("prepared transactions"), world.prepared > 0, "{case}: {outcome:?}");
     }
 }
 

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use pgherd_cluster::citus::NodeAddress;
 use pgherd_cluster::citus::origin::DETACHED;
 use pgherd_cluster::citus::recovery::{Sightings, doubtful_group};
+use pgherd_cluster::citus::{DistNode, NodeAddress};
 use postgres_protocol::escape::escape_literal;
 
 use super::carried::Carried;
-use super::restore::{detachment, end_clients};
+use super::restore::{ONLY_PRIMARIES, detachment, end_clients};
 use super::{BEGIN, CitusSession, WORKERS_LIMIT};
 use crate::PgError;
 use crate::installation::Installation;
@@ -36,6 +36,12 @@ pub async fn recover_and_forget(installation: &Installation, database: &str) -> 
     Ok(doubtful)
 }
 
+/// The statement that gives this address to the only row of its group.
+fn set_address(row: &DistNode) -> String {
+    let (host, port) = (escape_literal(&row.address.host), row.address.port);
+    format!("UPDATE pg_dist_node SET nodename = {host}, nodeport = {port} WHERE groupid = {};", row.group)
+}
+
 impl CitusSession {
     async fn sightings(&self) -> Result<Sightings, PgError> {
         let since = format!(
@@ -57,16 +63,30 @@ impl CitusSession {
         recovered.and(self.execute("ROLLBACK").await)
     }
 
+    /// Counts the prepared transactions that a group has begun in the others. Each of them needs a primary.
+    pub async fn prepared_by(&self, group: u32) -> Result<u64, PgError> {
+        let mut count = 0;
+        for row in self.metadata().await?.nodes.iter().filter(|row| row.is_primary && row.group != group) {
+            let answer = self.run_on(row.group, &row.address, Carried::PreparedBy(group)).await?;
+            count +=
+                answer.parse::<u64>().map_err(|_| PgError::Refused(format!("group {} has no primary", row.group)))?;
+        }
+        Ok(count)
+    }
+
     /// Ends the transactions that a removed group has begun in others, and detaches it, so that its clients begin no
     /// more. Only that group knows whether they are committed.
     pub async fn retire(&self, group: u32, primary: &NodeAddress) -> Result<(), PgError> {
         let (count, end_clients) = (escape_literal(&Carried::PreparedBy(group).text()), end_clients(0));
+        // A removed group gets no more metadata, so it has missed each failover since.
+        let rows = self.metadata().await?.nodes;
+        let follow: String = rows.iter().filter(|row| row.is_primary).map(set_address).collect();
         // The first lock waits for the commits that have begun, and holds up the others before their first phase. The
         // second one holds up new sessions, which would read the addresses.
         let block = format!(
             "IF EXISTS (SELECT FROM pg_dist_node WHERE nodename LIKE '%{DETACHED}') THEN RETURN; END IF; \
              SET LOCAL lock_timeout = 2000; LOCK pg_dist_transaction IN EXCLUSIVE MODE; \
-             PERFORM recover_prepared_transactions(); \
+             {ONLY_PRIMARIES} {follow} PERFORM recover_prepared_transactions(); \
              IF EXISTS (SELECT FROM pg_dist_node WHERE CASE WHEN noderole = 'primary' AND isactive AND groupid <> {group} \
                 THEN NOT EXISTS (SELECT FROM master_run_on_worker(ARRAY[nodename], ARRAY[nodeport], ARRAY[{count}], true) \
                 WHERE success AND result = '0') END) \

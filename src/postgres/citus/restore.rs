@@ -30,12 +30,15 @@ const DURABLE_WRITE: &str = "UPDATE pg_catalog.pg_dist_node_metadata SET metadat
 /// The settings of an isolated server that has Citus, without its background work.
 pub(crate) const IDLE_LIBRARY: [&str; 2] = ["shared_preload_libraries=citus", "max_worker_processes=0"];
 
-/// A host in `pg_dist_poolinfo` would take the place of that in the row. Replicas are registered again.
+/// Leaves one address for each group. A host in `pg_dist_poolinfo` would take the place of that in the row.
+pub(super) const ONLY_PRIMARIES: &str = "DELETE FROM pg_catalog.pg_dist_poolinfo WHERE poolinfo LIKE '%host%' \
+    OR nodeid IN (SELECT nodeid FROM pg_catalog.pg_dist_node WHERE noderole <> 'primary'); \
+    DELETE FROM pg_catalog.pg_dist_node WHERE noderole <> 'primary';";
+
+/// The agent registers the replicas again.
 pub(super) fn detachment() -> String {
     format!(
-        "DELETE FROM pg_catalog.pg_dist_poolinfo WHERE poolinfo LIKE '%host%' \
-         OR nodeid IN (SELECT nodeid FROM pg_catalog.pg_dist_node WHERE noderole <> 'primary'); \
-         DELETE FROM pg_catalog.pg_dist_node WHERE noderole <> 'primary'; \
+        "{ONLY_PRIMARIES} \
          UPDATE pg_catalog.pg_dist_node SET nodename = nodename || '{DETACHED}' WHERE nodename NOT LIKE '%{DETACHED}';"
     )
 }

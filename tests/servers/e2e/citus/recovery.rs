@@ -73,16 +73,21 @@ async fn no_recovery_forgets_a_commit_because_of_a_standby() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "release: needs Citus"]
 async fn a_drained_group_leaves_no_transaction_behind() {
-    let mut groups = Groups::new(&[(0, Pgherd), (1, Pgherd), (2, Pgherd)], &[DATABASE]);
-    groups.start(0..3).await;
-    groups.sql(WORKER, DATABASE, "CREATE TABLE parts (id int)").await.unwrap();
+    let mut groups = Groups::new(&[(0, Pgherd), (1, Pgherd), (2, Pgherd), (1, Pgherd)], &[DATABASE]);
+    groups.start(0..4).await;
+    // As after an interrupted drain: the group is removed, and then misses a switchover.
+    groups.cluster.request("PATCH", 2, "/config", &json!({"citus_removed": true})).await;
+    groups.run("SELECT citus_remove_node(nodename, nodeport) FROM pg_dist_node WHERE groupid = 2").await;
+    let worker = groups.replica(1).await;
+    groups.expect("switchover --group 1 --force", 0, "").await;
+    groups.sql(worker, DATABASE, "CREATE TABLE parts (id int)").await.unwrap();
     for id in [1, 2] {
         let part = format!("BEGIN; INSERT INTO parts VALUES ({id}); PREPARE TRANSACTION 'citus_2_1_99999{id}_0'");
-        groups.sql(WORKER, DATABASE, &part).await.unwrap();
+        groups.sql(worker, DATABASE, &part).await.unwrap();
     }
     // Only the first one is committed.
     groups.sql(2, DATABASE, "INSERT INTO pg_dist_transaction VALUES (1, 'citus_2_1_999991_0')").await.unwrap();
     groups.expect("group drain --group 2 --yes", 0, "group 2 is removed").await;
     let left = "SELECT id::text FROM parts UNION ALL SELECT gid FROM pg_prepared_xacts";
-    groups.cluster.assert_rows(groups.sql(WORKER, DATABASE, left).await.unwrap(), ["1"]);
+    groups.cluster.assert_rows(groups.sql(worker, DATABASE, left).await.unwrap(), ["1"]);
 }

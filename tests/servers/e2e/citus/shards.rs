@@ -168,6 +168,9 @@ async fn a_lost_group_without_shards_is_removed() {
     groups.kill(1);
     let has_no_key = async || groups.cluster.key_in_etcd("1/members/n1").is_none();
     groups.cluster.until("the member's key has ended", LIMIT, has_no_key).await;
+    groups.sql(2, DATABASE, "BEGIN; PREPARE TRANSACTION 'citus_1_1_999991_0'").await.unwrap();
+    groups.expect("group drain --group 1 --yes", 9, "prepared transactions in other groups: 1").await;
+    groups.sql(2, DATABASE, "ROLLBACK PREPARED 'citus_1_1_999991_0'").await.unwrap();
     groups.expect("group drain --group 1 --yes", 0, "group 1 is removed").await;
     groups.wait_whole().await;
     groups.run("INSERT INTO codes VALUES (1)").await;
