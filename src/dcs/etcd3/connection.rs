@@ -45,6 +45,9 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a server has to respond on a stream that is already open. After that it gets the request on a new one.
 const OPEN_STREAM_LIMIT: Duration = Duration::from_millis(500);
 
+/// How long the server then has to end that stream.
+const STREAM_END_LIMIT: Duration = Duration::from_millis(250);
+
 /// The authentication token that is sent with every request.
 pub(super) type Token = MetadataValue<Ascii>;
 
@@ -284,8 +287,15 @@ impl Connection {
                 }
                 // The server has ended the stream.
                 Ok(Err(_)) => {}
-                // This may be a proxy that the configuration does not mention.
-                Err(_) => self.disable_idle_stream(),
+                // This may be a proxy that the configuration does not mention. It would not answer a new stream
+                // either until it has ended this one.
+                Err(_) => {
+                    self.disable_idle_stream();
+                    open.requests.close_channel();
+                    if let Ok(Ok(response)) = timeout(STREAM_END_LIMIT, open.response()).await {
+                        return Ok(response);
+                    }
+                }
             }
         }
         let mut open = Box::new(self.open_stream(request, token).await?);

@@ -219,9 +219,8 @@ async fn a_proxy_answers_every_renewal_at_once() {
             let begin = Instant::now();
             assert!(member.renew_leader(None).await.unwrap());
             assert!(begin.elapsed() < Duration::from_secs(10), "{:?}, use_proxies: {use_proxies}", begin.elapsed());
-            // The proxy forgets the stream of the last renewal only some time after its end. On a busy machine, that is
-            // several seconds; the default `loop_wait` is 10.
-            sleep(Duration::from_secs(8)).await;
+            // The proxy must have seen the end of the last renewal's stream.
+            sleep(timing.loop_wait).await;
         }
         assert!(member.release_leader(None).await.unwrap());
     }
