@@ -9,6 +9,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
+use crate::support::harness::program_path;
 use crate::support::processes::{kill_processes_of, processes_of};
 use crate::support::wait::Wait;
 use crate::support::{prerequisites, unprivileged};
@@ -101,8 +102,7 @@ impl Machine {
 
     fn ctl(&self, member: usize, args: &[&str]) -> Output {
         let config = self.dir(member).join("demo.yml");
-        let ctl = Path::new(env!("CARGO_BIN_EXE_pgherdctl"));
-        let mut command = Command::new(ctl);
+        let mut command = Command::new(program_path("pgherdctl"));
         command.arg("-c").arg(config).args(args).stdin(Stdio::null()).output().unwrap()
     }
 
@@ -114,7 +114,7 @@ impl Machine {
 }
 
 fn command(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_pgherd"));
+    let mut command = Command::new(program_path("pgherd"));
     command.args(args).stdin(Stdio::null());
     command
 }
@@ -278,7 +278,7 @@ fn follow_steps_for_an_application(output: &str) -> String {
 
 /// Runs a script without a terminal, so that psql reads a password from its input.
 fn shell(script: &str) -> String {
-    let programs = Path::new(env!("CARGO_BIN_EXE_pgherdctl")).parent().unwrap();
+    let programs = Path::new(&program_path("pgherdctl")).with_file_name("");
     let script = format!("PATH={}:$PATH; {script}", programs.display());
     let ran = Command::new("setsid").args(["--wait", "sh", "-ec", &script]).stdin(Stdio::null()).output().unwrap();
     assert!(ran.status.success(), "{script}: {}", text(&ran));

@@ -90,10 +90,10 @@ fn set_owner(path: &Path) {
     }
 }
 
+/// A script of the Python environment, by a path that the user `postgres` can follow.
 pub fn venv(program: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/venv/bin").join(program);
-    assert!(path.exists(), "{} is missing: run .ci/setup test", path.display());
-    path
+    path.canonicalize().unwrap_or_else(|_| panic!("{} is missing: run .ci/setup test", path.display()))
 }
 
 pub fn pg_bin() -> PathBuf {

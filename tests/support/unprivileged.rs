@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use super::harness::program_path;
 use super::prerequisites::{CACHE, cache, postgres_programs};
 use super::processes::test_name;
 
@@ -33,13 +34,14 @@ fn again(name: &str) {
     let home = tempfile::tempdir().unwrap();
     let user = nix::unistd::User::from_name(USER).unwrap().expect("there is a user postgres");
     nix::unistd::chown(home.path(), Some(user.uid), Some(user.gid)).unwrap();
-    let (_copy, program) = reachable_program(&std::env::current_exe().unwrap());
+    let (copies, program) = reachable_program(&std::env::current_exe().unwrap());
     let path = format!("{}:{}", postgres_programs().unwrap().display(), std::env::var("PATH").unwrap());
     let status = as_user()
         .arg(&program)
         .args([name, "--exact", "--nocapture"])
         .current_dir(home.path())
         .env(CACHE, cache())
+        .envs(copies.as_ref().map(|directory| ("PGHERD_TEST_PROGRAMS", directory.path())))
         .env("PATH", path)
         .env("HOME", home.path())
         .env("TMPDIR", home.path())
@@ -54,7 +56,8 @@ fn as_user() -> Command {
     command
 }
 
-/// The test program, or a copy of it if the unprivileged user cannot read the original.
+/// The test program, or a copy of it if the unprivileged user cannot read the original. The directory of the copy
+/// also has `pgherd` and `pgherdctl`.
 fn reachable_program(program: &Path) -> (Option<tempfile::TempDir>, PathBuf) {
     if as_user().arg("test").arg("-x").arg(program).status().is_ok_and(|status| status.success()) {
         return (None, program.to_owned());
@@ -63,5 +66,8 @@ fn reachable_program(program: &Path) -> (Option<tempfile::TempDir>, PathBuf) {
     std::fs::set_permissions(directory.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
     let copy = directory.path().join("test");
     std::fs::copy(program, &copy).unwrap();
+    for name in ["pgherd", "pgherdctl"] {
+        std::fs::copy(program_path(name), directory.path().join(name)).unwrap();
+    }
     (Some(directory), copy)
 }

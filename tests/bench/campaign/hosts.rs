@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::plan::{AgentKind, Mode, Setup};
 use crate::support::network::{self, address, namespace};
-use crate::support::{etcd, prerequisites};
+use crate::support::{etcd, harness, prerequisites};
 
 const COUNT: usize = 3;
 const USER: &str = "postgres";
@@ -152,7 +152,7 @@ impl Hosts {
     pub fn start_agent(&mut self, i: usize) {
         let program = match self.kind {
             AgentKind::Pgherd => self.dir.join(BIN),
-            AgentKind::Patroni => Path::new(env!("CARGO_MANIFEST_DIR")).join("target/venv/bin/patroni"),
+            AgentKind::Patroni => harness::venv("patroni"),
         };
         let mut command = self.command_on(i, &program, "agent.log", 0);
         command.arg("member.yml");

@@ -137,7 +137,9 @@ impl<'a> PostgresServer<'a> {
         std::fs::write(fixture.path("password"), "secret").unwrap();
         std::fs::set_permissions(fixture.path("password"), std::fs::Permissions::from_mode(0o644)).unwrap();
         let password = fixture.path("password").display().to_string();
-        server.run("initdb", &["-D", &server.data(), "-U", "boss", "--pwfile", &password, "-A", "scram-sha-256", "-N"]);
+        let login = ["-U", "boss", "--pwfile", &password, "-A", "scram-sha-256"];
+        // Without a locale in the environment, the encoding would be SQL_ASCII, in which Patroni finds no settings.
+        server.run("initdb", &[login, ["-D", &server.data(), "-N", "-E", "UTF8", "--locale=C"]].concat());
         let more = format!(
             "cluster_name = found\nport = {}\nunix_socket_directories = '{}'\nwork_mem = 5MB\narchive_mode = on\n\
              archive_command = 'true'\nmax_connections = 33\nfsync = off\nlisten_addresses = '127.0.0.1'\n",
