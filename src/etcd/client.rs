@@ -351,6 +351,11 @@ impl Connections {
         .await
     }
 
+    /// Deletes the key of a host that waits, whichever lease it has.
+    pub(super) async fn end_waiting(&self, url: &str, name: &str) -> Result<(), String> {
+        self.ask(url, async |client| client.delete(format!("{WAITING}{name}"), None).await).await.map(drop)
+    }
+
     /// Frees the space of old revisions in these servers, and lets etcd accept writes again. `own` is the server that
     /// leads. It is the last, because a server answers nothing while it writes its data anew.
     pub(super) async fn free_space(&self, own: &str, mut urls: Vec<&String>) -> Result<(), String> {

@@ -228,6 +228,9 @@ impl Service {
             if let Some(view) = view.as_ref().filter(|_| !self.is_kept_out()) {
                 self.register(own, view).await?;
                 self.publish_problem(view).await;
+                if duty != Duty::Wait {
+                    self.end_waiting(view).await;
+                }
                 self.follow_rotation(view).await;
             }
             self.do_duty(duty, view.as_ref()).await?;
@@ -389,7 +392,6 @@ impl Service {
                 self.start(&StartAs::Founder(format!("{}-{}", self.settings.name, random::short_id()))).await
             }
             Duty::Join => {
-                self.waiting = None;
                 let own = self.settings.peer_url();
                 let name = |member: &EtcdMember, url: &String| match *url == own {
                     true => self.settings.name.clone(),
@@ -453,6 +455,17 @@ impl Service {
                 self.waiting = None;
                 self.report(format!("this host cannot announce that it waits for an etcd server: {problem}"));
             }
+        }
+    }
+
+    /// The key must not last until the end of its lease. If this host's server were removed meanwhile, the host would
+    /// get the next one while it still has the data of the last, and would take them for damaged.
+    async fn end_waiting(&mut self, view: &View) {
+        self.waiting = None;
+        if view.waiting.contains(&self.settings.name)
+            && let Err(problem) = self.servers.end_waiting(&view.source, &self.settings.name).await
+        {
+            self.report(format!("this host cannot announce that it no longer waits for an etcd server: {problem}"));
         }
     }
 

@@ -218,12 +218,9 @@ impl<'a> Witnessed<'a> {
 
     fn move_etcd_leader(&mut self) -> Duration {
         self.survive(|it, _| {
-            let (from, tls) = (raft_leader(it.lab), it.lab.dir(0).join("tls").display().to_string());
-            let (url, to) = (format!("https://{}:2379", address(from)), address((from + 1) % 3));
-            network::shell(&format!(
-                "ctl() {{ etcdctl --endpoints {url} --cacert {tls}/ca.pem --cert {tls}/node.pem --key {tls}/node.key $@; }}
-                 ctl move-leader $(ctl member list | grep -F {to}: | cut -d, -f1)"
-            ));
+            let from = raft_leader(it.lab);
+            let (ctl, to) = (it.lab.etcdctl(from), address((from + 1) % 3));
+            network::shell(&format!("{ctl} move-leader $({ctl} member list | grep -F {to}: | cut -d, -f1)"));
             it.lab.wait("other leader of etcd", |lab| raft_leader(lab) != from);
             sleep(ms(500));
         })

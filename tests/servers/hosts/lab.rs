@@ -274,6 +274,14 @@ impl Lab {
         (0..COUNT).find(|host| leader["host"] == address(*host))
     }
 
+    /// The beginning of a shell command that asks the etcd server of this host.
+    pub fn etcdctl(&self, host: usize) -> String {
+        let (server, tls) = (address(host), self.dir(host).join("tls").display().to_string());
+        format!(
+            "etcdctl --endpoints https://{server}:2379 --cacert {tls}/ca.pem --cert {tls}/node.pem --key {tls}/node.key"
+        )
+    }
+
     /// The number of etcd servers that a host knows.
     pub fn etcd_servers(&self, host: usize) -> usize {
         ServerList::read(&fs::read_to_string(self.dir(host).join("servers")).unwrap_or_default()).servers.len()

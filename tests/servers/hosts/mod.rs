@@ -133,6 +133,8 @@ fn a_lost_host_is_replaced() {
         leave_and_return(lab, 1, 2);
         lab.succeeds(1, &["dcs", "replace", CLUSTER, "--host", &name(3), "--yes"]);
         assert!(lab.dir(3).join("etcd/data.old").exists());
+        // A host that still seemed to wait would get its next server before it had put the data of this one aside.
+        network::shell(&format!(r#"keys=$({} get --prefix /pgherd/waiting/); [ -z "$keys" ]"#, lab.etcdctl(1)));
         lab.wait_healthy(1);
         recover_and_let_return(lab, [1, 2, 3]);
     });
