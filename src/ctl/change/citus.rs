@@ -83,30 +83,87 @@ pub(crate) async fn check_last_member(
     Err(CtlError::new(format!("{name} is the last member of group {group}, which {has}")).next(next))
 }
 
-/// After a change of a worker's leader: waits until the coordinator says that it sends the statements there. Patroni
-/// does not say that.
+/// Whether the coordinator sends the statements for a worker to its leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Route {
+    /// It does, or it has no statements for this worker.
+    Right,
+    Wrong,
+    /// The coordinator has no leader, or its leader has not read the rows.
+    Unknown,
+    /// Patroni leads the coordinator, and never says.
+    Unreported,
+}
+
+fn route(all: &ClusterView, group: u32) -> Route {
+    let Some(report) = groups_report(all) else {
+        return match all.leader_member() {
+            Some(leader) if !leader.runs_pgherd() => Route::Unreported,
+            None if all.initialize.is_none() => Route::Right,
+            Some(_) | None => Route::Unknown,
+        };
+    };
+    let Some(route) = report.route(group) else { return Route::Right };
+    let leader = all.workers.get(&group).and_then(ClusterView::leader_member).and_then(NodeAddress::of);
+    // During a pause, the row may name the next leader already.
+    let is_usable = report.problems.iter().all(|it| !it.is_outage || it.group != Some(group));
+    if is_usable && leader.is_some_and(|it| route.primary == Some(it.to_string())) {
+        Route::Right
+    } else {
+        Route::Wrong
+    }
+}
+
+/// After a change of a worker's leader: waits until the coordinator says that it sends the statements there.
 pub(crate) async fn wait_for_route(session: &ClusterSession<'_>) -> Result<Exit, CtlError> {
     let unknown = "the leader has changed, and it is not known whether the coordinator uses it";
     let [(group, _)] = workers(session, &ClusterView::default())[..] else { return Ok(Exit::Done) };
-    let is_routed = |all: &ClusterView| {
-        let leader = all.workers.get(&group).and_then(ClusterView::leader_member).and_then(NodeAddress::of);
-        let report = groups_report(all).unwrap_or_default();
-        // During a pause, the row may name the next leader already.
-        let is_usable = report.problems.iter().all(|it| !it.is_outage || it.group != Some(group));
-        report
-            .route(group)
-            .is_none_or(|route| is_usable && leader.is_some_and(|it| route.primary == Some(it.to_string())))
-    };
+    let is_final = |all: &ClusterView| matches!(route(all, group), Route::Right | Route::Unreported);
     let all = ClusterSession::new(session.context(), session.cluster, Groups::All)?;
-    let last = all.until(ROUTE_LIMIT, unknown, is_routed).await?;
-    if groups_report(&last).is_none() {
-        session
-            .warn("it is not known whether the coordinator uses the new leader: it has no leader that reports that")?;
+    let (text, to_explain, exit) = match route(&all.until(ROUTE_LIMIT, unknown, is_final).await?, group) {
+        Route::Right => return Ok(Exit::Done),
+        Route::Unreported => {
+            return session.warn(&format!("{unknown}: Patroni does not report that")).map(|()| Exit::Done);
+        }
+        Route::Wrong => (format!("the coordinator does not use the leader of group {group}"), group, Exit::Partly),
+        Route::Unknown => (format!("{unknown}: no leader of group 0 reports that"), COORDINATOR, Exit::Unknown),
+    };
+    session.problem(&text, Some(&format!("pgherdctl explain {} --group {to_explain}", session.cluster)))?;
+    Ok(exit)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use pgherd_cluster::member::PGHERD_VERSION;
+    use pgherd_cluster::{LeaderKey, Member, Version};
+
+    fn led_by(data: &Value) -> ClusterView {
+        let member = Member { data: data.as_object().unwrap().clone(), ..Member::unknown("a".into()) };
+        let leader = Some(LeaderKey { name: "a".into(), version: Version::new(1), session: None });
+        ClusterView { initialize: Some("1".into()), leader, members: vec![member], ..ClusterView::default() }
     }
-    if is_routed(&last) {
-        return Ok(Exit::Done);
+
+    #[test]
+    fn a_route_is_only_right_if_the_coordinator_says_so() {
+        let reporting = |group: u32, primary: &str| {
+            let routes = json!([{"group": group, "primary": primary, "shards": 1}]);
+            led_by(&json!({PGHERD_VERSION: "1", "groups": {"routes": routes, "problems": []}}))
+        };
+        for (mut all, expected) in [
+            (reporting(1, "new:5432"), Route::Right),
+            (reporting(1, "old:5432"), Route::Wrong),
+            (reporting(2, "other:5432"), Route::Right),
+            (ClusterView { leader: None, ..reporting(1, "new:5432") }, Route::Unknown),
+            (ClusterView { members: Vec::new(), ..reporting(1, "new:5432") }, Route::Unknown),
+            (led_by(&json!({PGHERD_VERSION: "1"})), Route::Unknown),
+            (led_by(&json!({"version": "4.1.0"})), Route::Unreported),
+            (ClusterView::default(), Route::Right),
+        ] {
+            all.workers.insert(1, led_by(&json!({"conn_url": "postgres://new:5432/postgres"})));
+            assert_eq!(route(&all, 1), expected, "{all:?}");
+        }
     }
-    let text = format!("the coordinator does not use the leader of group {group}");
-    session.problem(&text, Some(&format!("pgherdctl explain {} --group {group}", session.cluster)))?;
-    Ok(Exit::Partly)
 }
