@@ -12,7 +12,7 @@ use super::procedure::{Next, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
 use pgherd_cluster::citus::is_removed;
 use pgherd_cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
-use pgherd_cluster::{ClusterView, Member};
+use pgherd_cluster::{ClusterView, Member, MemberName};
 
 pub mod restore;
 #[cfg(test)]
@@ -94,10 +94,26 @@ pub(super) struct MoveNotes {
     moved: BTreeSet<String>,
     /// The shards that the jobs have moved.
     shards: u64,
-    /// The members of the drained group that were not running, and so cannot be told to leave.
+    /// The members of the drained group that have not been told to leave. At the end, those that did not run.
     absent: Vec<String>,
     is_removed: bool,
     is_dismissed: bool,
+}
+
+/// A member without a key may be known only by its replication slot.
+fn is_same_member(one: &str, other: &str) -> bool {
+    MemberName::from(one).slot_name() == MemberName::from(other).slot_name()
+}
+
+impl MoveNotes {
+    /// Remembers the members, because the key of a lost one may end before it is told to leave.
+    fn note_members(&mut self, group: &ClusterView) {
+        for name in group.members.iter().map(|member| member.name.to_string()).chain(group.expected_names()) {
+            if !self.absent.iter().any(|known| is_same_member(known, &name)) {
+                self.absent.push(name);
+            }
+        }
+    }
 }
 
 pub(super) struct ShardsSeen {
@@ -268,17 +284,24 @@ impl ShardMove<'_> {
 
     /// The leader leaves last, so that no other member takes over. Each host leaves etcd first: a repeated run would
     /// not find it without the key of its member.
-    async fn dismiss(&self, group: u32, record: &RunRecord) -> Result<(), String> {
+    async fn dismiss(&self, group: u32, notes: &mut MoveNotes, record: &RunRecord) -> Result<(), String> {
+        notes.note_members(&self.host.group(group).await?);
         for database in self.host.databases() {
             persist(CHANGE_LIMIT, record, || self.retire(&database, group)).await?;
         }
-        let (mut end, mut told) = (Instant::now() + LEAVE_LIMIT, BTreeSet::new());
+        let (mut end, mut told, mut lost) = (Instant::now() + LEAVE_LIMIT, BTreeSet::new(), BTreeSet::new());
         loop {
             let view = self.host.group(group).await?;
+            for name in &notes.absent {
+                if !view.members.iter().any(|it| is_same_member(&it.name, name)) && lost.insert(name.clone()) {
+                    self.release_host(group, name, record).await?;
+                }
+            }
             let Some(member) = view.members.iter().min_by_key(|it| view.has_lock(&it.name)) else { return Ok(()) };
             if told.insert(member.name.clone()) {
                 let ends_anyway = self.release_host(group, &member.name, record).await? && member.runs_pgherd();
                 self.host.dismiss(member).await.or_else(|why| if ends_anyway { Ok(()) } else { Err(why) })?;
+                notes.absent.retain(|name| !is_same_member(name, &member.name));
                 end = Instant::now() + LEAVE_LIMIT;
                 record.step(format!("{} leaves", member.name));
             }
@@ -321,9 +344,7 @@ impl Procedure for ShardMove<'_> {
             (None, Some(group)) if seen.left_in(group) == 0 && !seen.is_removed(group) && !notes.is_removed => {
                 Next::Do(MovePhase::Remove)
             }
-            (None, Some(group)) if seen.is_removed(group) && !seen.group.members.is_empty() && !notes.is_dismissed => {
-                Next::Do(MovePhase::Dismiss)
-            }
+            (None, Some(group)) if seen.is_removed(group) && !notes.is_dismissed => Next::Do(MovePhase::Dismiss),
             (None, _) => Next::Conclude,
         }
     }
@@ -348,15 +369,16 @@ impl Procedure for ShardMove<'_> {
                 notes.moved.insert(database.clone());
             }
             MovePhase::Remove => {
-                notes.absent = self.host.group(group()?).await?.expected_names();
-                for name in &notes.absent {
+                let keys = self.host.group(group()?).await?;
+                notes.note_members(&keys);
+                for name in &keys.expected_names() {
                     self.release_host(group()?, name, record).await?;
                 }
                 self.remove(group()?, record).await?;
                 notes.is_removed = true;
             }
             MovePhase::Dismiss => {
-                self.dismiss(group()?, record).await?;
+                self.dismiss(group()?, notes, record).await?;
                 notes.is_dismissed = true;
             }
         }
@@ -406,8 +428,11 @@ impl Procedure for ShardMove<'_> {
                 };
                 Err(Shortfall::partly(format!("group {group} is removed, and still has members: {members}")).next(next))
             }
+            0 if !at.notes.is_dismissed => {
+                Err(Shortfall::partly(format!("group {group} is removed, and its hosts may not be")).next(again))
+            }
             0 if !at.notes.absent.is_empty() => Ok(format!(
-                "group {group} is removed; {moved}; these members did not run, and must stay off: {}",
+                "group {group} is removed; {moved}; these members were not seen to leave, and must stay off: {}",
                 at.notes.absent.join(", ")
             )),
             0 => Ok(format!("group {group} is removed, and its members have left; {moved}")),

@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::serving::gateway::Gateway;
-use pgherd_cluster::MemberName;
+use pgherd_cluster::citus::is_removed;
+use pgherd_cluster::{ClusterView, MemberName};
 use pgherd_io::failure::chain;
 
 /// How long the other hosts may take to replace a server.
@@ -16,12 +17,19 @@ const REMOVAL_LIMIT: Duration = Duration::from_secs(60);
 pub(super) async fn release(gateway: &Gateway, group: u32, name: &str) -> Result<bool, String> {
     let Some(etcd) = gateway.own_etcd().await? else { return Ok(false) };
     let state = etcd.state().await?;
-    let host = state.host_with_slot(&MemberName::from(name).slot_name());
+    let slot = |name: &str| MemberName::from(name).slot_name();
+    let host = state.host_with_slot(&slot(name));
     if let Some(host) = host {
+        let all = async { gateway.dcs().await?.load().await }.await.map_err(|error| chain(&error))?;
+        // The host may have joined another group since an earlier drain, and be down for the moment.
+        let others = all.workers.iter().filter(|(number, keys)| **number != group && !is_removed(keys));
+        let mut expected = others.map(|(_, keys)| keys).chain([&*all]).flat_map(ClusterView::expected_names);
+        if expected.any(|name| slot(&name) == slot(host)) {
+            return Ok(false);
+        }
         if let Some(why) = state.need_of(host).filter(|_| !state.silent_voters().is_empty()) {
             return Err(format!("{host} cannot leave: {why}"));
         }
-        let all = async { gateway.dcs().await?.load().await }.await.map_err(|error| chain(&error))?;
         let runs = all.workers.get(&group).is_some_and(|keys| keys.member(host).is_some());
         if !etcd.remove_host_with(host, runs.into()).await? {
             return Ok(false);

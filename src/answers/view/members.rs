@@ -280,12 +280,12 @@ fn missing(cluster: &ClusterView) -> Vec<MissingMember> {
 }
 
 /// Whether the cluster itself expects this member although it has no member key: a replication slot is kept for it, or
-/// it is in the synchronization state.
+/// it is in the synchronization state. A drained group of Citus expects nobody.
 pub fn is_expected(cluster: &ClusterView, name: &MemberName) -> bool {
     let is_it = |missing: &MissingMember| {
         name.matches(&missing.name) || (missing.known_from == KnownFrom::Slot && missing.name == name.slot_name())
     };
-    missing(cluster).iter().any(is_it)
+    !citus::has_left(cluster) && missing(cluster).iter().any(is_it)
 }
 
 fn row(member: &Member, cluster: &ClusterView, mode: Mode) -> Row {

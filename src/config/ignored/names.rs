@@ -26,8 +26,8 @@ pub(super) enum Others {
 }
 
 /// The top-level settings of the dynamic configuration that Patroni or pgherd reads.
-pub const DYNAMIC_SETTINGS: &str = "backup check_timeline failsafe_mode fast_failover ignore_slots loop_wait \
-    manage_synchronized_standby_slots master_start_timeout master_stop_timeout max_timelines_history \
+pub const DYNAMIC_SETTINGS: &str = "backup check_timeline citus_removed failsafe_mode fast_failover ignore_slots \
+    loop_wait manage_synchronized_standby_slots master_start_timeout master_stop_timeout max_timelines_history \
     maximum_lag_on_failover maximum_lag_on_syncnode member_slots_ttl pause pause_until permanent_replication_slots \
     permanent_slots poolers postgresql prewarm primary_race_backoff primary_start_timeout primary_stop_timeout \
     retry_timeout slots standby_cluster stop_timeout synchronous_mode synchronous_mode_strict synchronous_node_count \

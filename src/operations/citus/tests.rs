@@ -209,6 +209,20 @@ async fn a_drain_is_not_done_while_transactions_wait_for_its_group() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_host_of_a_lost_member_leaves_etcd_and_is_named() {
+    let lost = |name| World { members: vec![], absent: Some(name), ..usual() };
+    let lost_meanwhile = |name| World { members: vec![name], is_lost_at_removal: true, ..usual() };
+    let repeated = |name| World { shards: 0, is_marked: true, is_unregistered: true, ..lost(name) };
+    for (name, result) in [("a", RunResult::Done), ("needed", RunResult::Partly)] {
+        for (case, world) in [("before", lost(name)), ("meanwhile", lost_meanwhile(name)), ("again", repeated(name))] {
+            let (outcome, world) = carry_out(Some(2), world, None).await;
+            let is_out = outcome.text().contains("must stay off: a") && world.released.contains(&name.to_owned());
+            assert_eq!((outcome.result, is_out), (result, result == RunResult::Done), "{case}: {outcome:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_drain_outlasts_a_change_of_the_leader_at_every_step() {
     for first in 1..16 {
         let (outcome, world) = carry_out(Some(2), World { outage: first..first + 5, ..usual() }, None).await;
