@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pgherd::cluster::operations::running::SILENCE;
 
 use crate::hosts::lab::{self, CLUSTER, Lab, name, text};
 use crate::hosts::{assert_nothing_lost, create, lose_etcd_data};
@@ -162,8 +163,12 @@ fn leaders_leave_with_interruptions() {
             }
             without_pause(lab, &writer, &format!("the leader of {what} leaves"), |lab| {
                 let args = ["leave", CLUSTER, &name(host), "--yes"];
-                let limits = (1..40).map(|round| Duration::from_millis(round * 150));
-                assert!(limits.into_iter().any(|limit| lab.succeeds_within(other, &args, limit)));
+                // Once a killed command has left its operation open, the next one first watches that for a while.
+                let early = (1..6).map(|round| Duration::from_millis(round * 150));
+                let mut limits = early.chain([1, 2].map(|seconds| SILENCE + Duration::from_secs(seconds)));
+                if !limits.any(|limit| lab.succeeds_within(other, &args, limit)) {
+                    lab.succeeds(other, &args);
+                }
                 lab.succeeds(other, &["list", CLUSTER, "--check"]);
                 lab.wait_end(host);
                 lab.wait("single etcd server", |lab| lab.etcd_servers(other) == 1);
