@@ -23,6 +23,7 @@ pub mod logins;
 pub mod recovery;
 pub(super) mod restore;
 mod shards;
+mod termination;
 
 use carried::{Carried, DIGEST};
 
@@ -42,6 +43,9 @@ const SETUP_LIMIT: Duration = Duration::from_secs(600);
 
 /// How much longer than the server the agent waits.
 const ANSWER_MARGIN: Duration = Duration::from_secs(1);
+
+/// How long `citus_update_node` waits for the sessions that write to the group, before they are ended.
+const ROUTE_COOLDOWN: Duration = Duration::from_secs(1);
 
 /// A pause first tries to get the locks within these times, in milliseconds. They are below the usual
 /// `deadlock_timeout`, so that no client is chosen as the victim of a deadlock with it.
@@ -101,12 +105,15 @@ pub async fn create_databases(installation: &Installation) -> Result<(), PgError
 /// caller drops it.
 pub struct CitusSession {
     connection: PgSession,
+    /// For a second connection to the same database.
+    params: ConnParams,
 }
 
 impl CitusSession {
     /// Connects to the local server.
     pub async fn open(installation: &Installation, database: &str) -> Result<Self, PgError> {
-        Self::prepare(installation.connect_local(Some(database), APPLICATION, CONNECT_LIMIT).await?).await
+        let params = ConnParams { dbname: Some(database.to_owned()), ..installation.superuser_params() };
+        Self::prepare(installation.connect_local(Some(database), APPLICATION, CONNECT_LIMIT).await?, params).await
     }
 
     /// Connects to another member of this group.
@@ -114,11 +121,15 @@ impl CitusSession {
         let config = installation.config();
         let params =
             ConnParams { dbname: Some(database.to_owned()), ..ConnParams::to(member, &config.superuser, &config) };
-        Self::prepare(connection::open(&params, APPLICATION, CONNECT_LIMIT).await?).await
+        Self::open_with(&params).await
     }
 
-    async fn prepare(connection: PgSession) -> Result<Self, PgError> {
-        let session = Self { connection };
+    async fn open_with(params: &ConnParams) -> Result<Self, PgError> {
+        Self::prepare(connection::open(params, APPLICATION, CONNECT_LIMIT).await?, params.clone()).await
+    }
+
+    async fn prepare(connection: PgSession, params: ConnParams) -> Result<Self, PgError> {
+        let session = Self { connection, params };
         session.execute(SESSION_SETTINGS).await?;
         Ok(session)
     }
@@ -227,11 +238,13 @@ impl CitusSession {
             true => {
                 format!("UPDATE pg_dist_node SET (nodename, nodeport) = ({}) WHERE nodeid = {id};", arguments(address))
             }
-            false => format!("SELECT citus_update_node({id}, {}, true, 1000);", arguments(address)),
+            false => format!("SELECT citus_update_node({id}, {});", arguments(address)),
         };
-        let statements: String = moves.iter().map(statement).collect();
-        let limit = if by_update { STATEMENT_LIMIT } else { WORKERS_LIMIT };
-        self.value(limit, &format!("{statements} COMMIT")).await.map(drop)
+        let statements = format!("{} COMMIT", String::from_iter(moves.iter().map(statement)));
+        match by_update {
+            true => self.value(STATEMENT_LIMIT, &statements).await.map(drop),
+            false => self.force(ROUTE_COOLDOWN, WORKERS_LIMIT, &statements).await,
+        }
     }
 
     /// Makes Citus send `pg_dist_node` to the workers. It does so only after a change of a row by its own function.
@@ -289,8 +302,7 @@ impl CitusSession {
             self.execute("ROLLBACK").await?;
         }
         let left = end.saturating_duration_since(Instant::now());
-        let call = format!("citus_pause_node_within_txn({row}, true, {})", left.as_millis().max(1));
-        self.value(left + STATEMENT_LIMIT, &format!("{begin}; SELECT {call}")).await.map(drop)
+        self.force(left, left + STATEMENT_LIMIT, &format!("{begin}; SELECT citus_pause_node_within_txn({row})")).await
     }
 
     /// Ends a pause. A commit would make the deletions of [`Self::hold_recovery`] last.

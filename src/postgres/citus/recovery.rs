@@ -9,7 +9,8 @@ use pgherd_cluster::citus::{DistNode, NodeAddress};
 use postgres_protocol::escape::escape_literal;
 
 use super::carried::Carried;
-use super::restore::{ONLY_PRIMARIES, detachment, end_clients};
+use super::restore::{ONLY_PRIMARIES, detachment};
+use super::termination::{end_clients, hold_commits};
 use super::{BEGIN, CitusSession, WORKERS_LIMIT};
 use crate::PgError;
 use crate::installation::Installation;
@@ -81,17 +82,16 @@ impl CitusSession {
         // A removed group gets no more metadata, so it has missed each failover since.
         let rows = self.metadata().await?.nodes;
         let follow: String = rows.iter().filter(|row| row.is_primary).map(set_address).collect();
-        // The first lock waits for the commits that have begun, and holds up the others before their first phase. The
-        // second one holds up new sessions, which would read the addresses.
+        // The lock on `pg_dist_node` holds up new sessions, which would read the addresses.
         let block = format!(
             "IF EXISTS (SELECT FROM pg_dist_node WHERE nodename LIKE '%{DETACHED}') THEN RETURN; END IF; \
-             SET LOCAL lock_timeout = 2000; LOCK pg_dist_transaction IN EXCLUSIVE MODE; \
-             {ONLY_PRIMARIES} {follow} PERFORM recover_prepared_transactions(); \
+             {} {ONLY_PRIMARIES} {follow} PERFORM recover_prepared_transactions(); \
              IF EXISTS (SELECT FROM pg_dist_node WHERE CASE WHEN noderole = 'primary' AND isactive AND groupid <> {group} \
                 THEN NOT EXISTS (SELECT FROM master_run_on_worker(ARRAY[nodename], ARRAY[nodeport], ARRAY[{count}], true) \
                 WHERE success AND result = '0') END) \
              THEN RAISE 'another group may still have prepared transactions of group {group}'; END IF; \
              {end_clients} LOCK pg_dist_node; PERFORM pg_stat_clear_snapshot(); {end_clients} {}",
+            hold_commits(2000),
             detachment()
         );
         self.run_on(group, primary, Carried::Block(&block)).await.map(drop)

@@ -7,9 +7,9 @@ use postgres_protocol::escape::escape_literal;
 
 use super::authinfo::store_password;
 use super::carried::{Carried, ORIGIN_HOLDER};
-use super::{APPLICATION, BEGIN, CitusSession, REGISTERING, STATEMENT_LIMIT, WORKERS_LIMIT};
+use super::termination::end_clients;
+use super::{BEGIN, CitusSession, REGISTERING, STATEMENT_LIMIT, WORKERS_LIMIT};
 use crate::PgError;
-use crate::client::connection::{self, CONNECT_LIMIT};
 use crate::client::pgpass::ConnParams;
 use crate::installation::Installation;
 use pgherd_cluster::Timeline;
@@ -40,15 +40,6 @@ pub(super) fn detachment() -> String {
     format!(
         "{ONLY_PRIMARIES} \
          UPDATE pg_catalog.pg_dist_node SET nodename = nodename || '{DETACHED}' WHERE nodename NOT LIKE '%{DETACHED}';"
-    )
-}
-
-/// A statement of PL/pgSQL that ends the clients of this database, and waits so long for each.
-pub(super) fn end_clients(wait_ms: u32) -> String {
-    format!(
-        "PERFORM pg_terminate_backend(pid, {wait_ms}) FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
-         AND datname = current_database() AND backend_type = 'client backend' \
-         AND application_name <> '{APPLICATION}';"
     )
 }
 
@@ -137,10 +128,6 @@ async fn sessions_with_citus(server: &ConnParams) -> Result<Vec<CitusSession>, P
 }
 
 impl CitusSession {
-    async fn open_with(params: &ConnParams) -> Result<Self, PgError> {
-        Self::prepare(connection::open(params, APPLICATION, CONNECT_LIMIT).await?).await
-    }
-
     /// Keeps transactions over several groups from committing in this database, until the session ends.
     pub async fn hold_commits(&self) -> Result<(), PgError> {
         let statements = format!(

@@ -16,6 +16,7 @@ mod passwords;
 mod recovery;
 mod restore;
 mod shards;
+mod termination;
 
 use clients::{Clients, Work};
 use fixture::{DATABASE, Groups, LIMIT, real_citus};
@@ -70,10 +71,7 @@ async fn the_coordinator_follows_its_workers() {
     groups.switch_over(0).await;
     clients.take(&groups).await;
 
-    // Other versions get the statements that Citus documents.
-    let other = "SET citus.enable_ddl_propagation = off; CREATE OR REPLACE FUNCTION pg_catalog.citus_version() \
-                 RETURNS text LANGUAGE sql AS $$ SELECT 'Citus 99.1.0' $$";
-    groups.run(other).await;
+    groups.pretend_untested_version().await;
     groups.switch_over(1).await;
     let seen = clients.take(&groups).await;
     assert!(seen.failures.iter().all(|(work, _)| *work != Work::Write), "{seen:?}\n{}", groups.cluster.dump());
@@ -197,6 +195,8 @@ async fn a_group_is_added_lost_and_drained() {
     groups.expect("group drain --group 2 --yes", 0, "group 2 is removed, and its members have left").await;
     groups.cluster.wait_agent_ended(2, LIMIT).await;
     groups.cluster.kill_agent(2);
+    let (code, text) = groups.ctl("forget --group 2 e2e n2 --yes").await;
+    assert!(matches!(code, 0 | 3), "a drained group still expects its member: {text}");
     groups.expect("edit-config --group all -p max_connections=90 --yes", 0, "Group 1:").await;
     groups.expect("roll --yes", 0, "Group 0:").await;
     groups.settle().await;

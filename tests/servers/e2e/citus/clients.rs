@@ -24,7 +24,7 @@ pub enum Work {
 }
 
 impl Work {
-    fn statement(self, number: u64) -> String {
+    pub fn statement(self, number: u64) -> String {
         let change =
             |id: u64, by: i32| format!("UPDATE accounts SET amount = amount + {by} WHERE id = {};", id % ACCOUNTS);
         match (self, real_citus().is_some()) {

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tokio_postgres::{NoTls, SimpleQueryMessage};
+use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
 pub use crate::support::citus::{install_stub, real_citus};
 use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, signal, stderr, stdout};
@@ -87,6 +87,21 @@ impl Groups {
     pub async fn run(&self, statements: &str) -> Vec<String> {
         let result = self.sql(self.leader(0).await.unwrap(), DATABASE, statements).await;
         result.unwrap_or_else(|why| panic!("{statements}: {why}\n{}", self.cluster.dump()))
+    }
+
+    /// A session on the leader of this group.
+    pub async fn session(&self, group: u32) -> Client {
+        let dsn = self.dsn(self.leader(group).await.unwrap(), DATABASE);
+        let (session, connection) = tokio_postgres::connect(&dsn, NoTls).await.unwrap();
+        tokio::spawn(connection);
+        session
+    }
+
+    /// Such a version gets only the statements that Citus documents.
+    pub async fn pretend_untested_version(&self) {
+        let other = "SET citus.enable_ddl_propagation = off; CREATE OR REPLACE FUNCTION pg_catalog.citus_version() \
+                     RETURNS text LANGUAGE sql AS $$ SELECT 'Citus 99.1.0' $$";
+        self.run(other).await;
     }
 
     fn members(&self, group: u32) -> impl Iterator<Item = usize> {

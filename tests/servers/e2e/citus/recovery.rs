@@ -1,7 +1,6 @@
 //! Committed transactions whose parts in group 1 are still prepared.
 
 use serde_json::json;
-use tokio_postgres::NoTls;
 
 use super::fixture::{DATABASE, Groups, LIMIT};
 use crate::support::harness::AgentKind::Pgherd;
@@ -17,9 +16,7 @@ async fn interrupt_commits(groups: &mut Groups) {
     groups.sql(WORKER, DATABASE, "CREATE TABLE parts (origin int)").await.unwrap();
     let mut sessions = Vec::new();
     for origin in ORIGINS {
-        let dsn = groups.dsn(groups.leader(origin).await.unwrap(), DATABASE);
-        let (session, connection) = tokio_postgres::connect(&dsn, NoTls).await.unwrap();
-        tokio::spawn(connection);
+        let session = groups.session(origin).await;
         let gid = format!("'citus_{origin}_1_999999_0'");
         // The lock of this recovery keeps the agent's recoveries out.
         session.batch_execute("BEGIN; SELECT recover_prepared_transactions()").await.unwrap();
