@@ -5,12 +5,15 @@ use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::{self, Signal};
+use nix::unistd::Pid;
 use serde_json::Value;
 
 use super::fixture::{EAST, NAMES, Sites, WEST, with_sites};
 use crate::hosts::lab::{CLUSTER, text};
 use crate::support::harness::pg_bin;
 use crate::support::network::{address, shell};
+use crate::support::processes::processes_of;
 
 /// Time between two looks for the moment of a fault. A message needs 15 ms to the other site.
 const MOMENT: Duration = Duration::from_millis(2);
@@ -69,6 +72,20 @@ impl Sites<'_> {
         let (before, command) = (term(), self.begin(at, command, to));
         self.until("decision", MOMENT, || term() > before);
         command
+    }
+
+    /// The same, and then the leader of the site `to` loses its power. It is frozen at once: half a second later it
+    /// could have been promoted, and have no synchronous standby yet that may succeed it.
+    fn lose_leader_at_decision(&mut self, at: usize, command: &[&str], to: usize) -> (Child, usize) {
+        let leader = self.leader(to);
+        let processes = processes_of(&self.lab.dir(leader));
+        let command = self.until_decision(self.leader(at), at, command, to);
+        for (pid, _) in processes {
+            // The process of a session may have ended.
+            let _ = signal::kill(Pid::from_raw(pid.cast_signed()), Signal::SIGSTOP);
+        }
+        self.power_off([leader]);
+        (command, leader)
     }
 
     /// Begins a switchover, and returns when the leader begins to stop its primary.
@@ -149,9 +166,7 @@ fn no_crash_or_cut_loses_a_row() {
         }
 
         println!("the new leader is lost after the decision");
-        let new = sites.leader(WEST);
-        let command = sites.until_decision(sites.leader(EAST), EAST, &["switchover", "--force"], WEST);
-        sites.power_off([new]);
+        let (command, new) = sites.lose_leader_at_decision(EAST, &["switchover", "--force"], WEST);
         let output = command.wait_with_output().unwrap();
         assert!(output.status.success(), "{}{}", text(&output), sites.lab.logs());
         sites.power_on([new]);
@@ -168,9 +183,8 @@ fn no_crash_or_cut_loses_a_row() {
 
         println!("the leader is lost during a takeover");
         sites.lose_east_with_rows();
-        let leader = sites.leader(WEST);
-        kill(sites.until_decision(leader, WEST, &["failover", "--force"], WEST));
-        sites.power_off([leader]);
+        let (command, leader) = sites.lose_leader_at_decision(WEST, &["failover", "--force"], WEST);
+        kill(command);
         sites.succeeds(WEST, &["failover", "--site", "west", "--yes"]);
         sites.line.cut(false);
         sites.power_on(sites.hosts(EAST).chain([leader]));
