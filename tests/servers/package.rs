@@ -413,7 +413,8 @@ fn the_demo_runs_after_cargo_install_and_from_the_package() {
     for shared in ["registry", "config.toml"].into_iter().filter(|name| home.join(name).exists()) {
         std::os::unix::fs::symlink(home.join(shared), build.path().join(shared)).unwrap();
     }
-    let mut install = Command::new(env!("CARGO"));
+    // Through rustup, if there is one. Otherwise a dependency's `rust-toolchain.toml` would choose the compiler.
+    let mut install = Command::new("cargo");
     install
         .args(["install", "--debug", "--locked", "--git", &format!("file://{REPOSITORY}"), "--root"])
         .arg(root.path("cargo"));
