@@ -18,7 +18,7 @@ WITH_ROUNDS = $(if $(ROUNDS),PGHERD_ROUNDS=$(ROUNDS))
 # One test at a time, with its output and its limits for durations. A filter follows.
 ALONE = $(WITH_ROUNDS) PGHERD_TEST_ALONE=1 $(NEXTEST) --workspace --profile release --no-capture --run-ignored all -E
 # The parts of the second tier. Each commit has the next one.
-SLICES := 24
+SLICES := 12
 SLICE ?= $(shell echo $$(($$(git rev-list --count HEAD) % $(SLICES) + 1)))
 SETUPS := $(addprefix setup-,demo book package quick test container statefulset)
 
