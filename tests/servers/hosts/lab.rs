@@ -125,7 +125,8 @@ impl Lab {
         if let Some(first) = &self.postgres {
             command.env("PATH", format!("{}:{}", first.display(), std::env::var("PATH").unwrap()));
         }
-        command.stdin(Stdio::null());
+        // PostgreSQL's programs complain if the user may not enter the working directory, as below /root.
+        command.current_dir("/").stdin(Stdio::null());
         command
     }
 
