@@ -2,6 +2,7 @@
 
 use super::cluster_session::ClusterSession;
 use crate::CtlError;
+use pgherd_cluster::ClusterView;
 use pgherd_cluster::operations::order::Claim;
 use pgherd_cluster::operations::running::Run;
 use pgherd_operations::claims::holder;
@@ -42,6 +43,13 @@ pub(crate) async fn check_leader(session: &ClusterSession<'_>, is_forced: bool) 
     check_members(session, is_forced).await?;
     let is_ended = |run: &Run| run.holds(&[Claim::Repository]) && !run.holds(&[Claim::Members]);
     warn_of(session, is_ended, "ends with the change of the leader").await
+}
+
+/// [`check_members`] for a command that continues a killed one. Returns the cluster as it is afterwards: the last
+/// request of the killed command may take effect while its claim is watched.
+pub(crate) async fn view_after_check(session: &ClusterSession<'_>, is_forced: bool) -> Result<ClusterView, CtlError> {
+    check_members(session, is_forced).await?;
+    session.load_known().await
 }
 
 async fn warn_of(session: &ClusterSession<'_>, is_wanted: fn(&Run) -> bool, effect: &str) -> Result<(), CtlError> {

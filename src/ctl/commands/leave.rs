@@ -119,14 +119,16 @@ pub(super) async fn run(context: &Context<'_>, args: &LeaveArgs) -> Result<Exit,
         .await;
     }
     let removal = Removal::new(context, args.cluster.given(), args.member.as_deref().unwrap_or_default())?;
-    let view = removal.session.load_known().await?;
+    let mut view = removal.session.load_known().await?;
     let removal = Removal { is_forced: args.force, ..removal.with_name_of_host(&view).await };
+    if view.member(&removal.name).is_some() {
+        view = claims::view_after_check(&removal.session, args.force).await?;
+    }
     citus::check_last_member(&removal.session, &view, &removal.name).await?;
     let Some(member) = view.member(&removal.name) else {
         // It has stopped during an earlier call, or is lost.
         return removal.forget_absent(&view).await;
     };
-    claims::check_members(&removal.session, args.force).await?;
     removal.check(&view)?;
     citus::check_coordinator(&removal.session, &view, |name| removal.name == name, args.force).await?;
     if !removal.answers(member.api_url()).await {

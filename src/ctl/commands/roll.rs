@@ -92,7 +92,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RollArgs) -> Result<Exit, 
         let error = CtlError::new("in maintenance mode, no other member takes over from the leader");
         return Err(error.next(format!("pgherdctl resume {cluster}")));
     }
-    claims::check_members(&session, args.force).await?;
+    let view = claims::view_after_check(&session, args.force).await?;
     context.log.add(CommandEvent::Repeatable);
     let wanted = MemberSelector::of(cluster, MemberAction::Restart, &args.members, RoleFilter::Any);
     let wanted = MemberSelector { is_strict: true, ..wanted };
