@@ -458,8 +458,8 @@ impl Service {
         }
     }
 
-    /// The key must not last until the end of its lease. If this host's server were removed meanwhile, the host would
-    /// get the next one while it still has the data of the last, and would take them for damaged.
+    /// Deletes this host's waiting key before its lease expires. With a stale key, etcd's leader would replace a
+    /// removed server at once, and this service would start the new learner with the removed server's data.
     async fn end_waiting(&mut self, view: &View) {
         self.waiting = None;
         if view.waiting.contains(&self.settings.name)

@@ -280,7 +280,7 @@ fn missing(cluster: &ClusterView) -> Vec<MissingMember> {
 }
 
 /// Whether the cluster itself expects this member although it has no member key: a replication slot is kept for it, or
-/// it is in the synchronization state. A drained group of Citus expects nobody.
+/// it is in the synchronization state. Returns `false` for a drained Citus group that has no members.
 pub fn is_expected(cluster: &ClusterView, name: &MemberName) -> bool {
     let is_it = |missing: &MissingMember| {
         name.matches(&missing.name) || (missing.known_from == KnownFrom::Slot && missing.name == name.slot_name())

@@ -74,8 +74,8 @@ impl Sites<'_> {
         command
     }
 
-    /// The same, and then the leader of the site `to` loses its power. It is frozen at once: half a second later it
-    /// could have been promoted, and have no synchronous standby yet that may succeed it.
+    /// Begins a command, and powers off the leader of the site `to` at the decision. SIGSTOP comes first, because no
+    /// member may succeed a leader that is promoted and has no synchronous standby yet.
     fn lose_leader_at_decision(&mut self, at: usize, command: &[&str], to: usize) -> (Child, usize) {
         let leader = self.leader(to);
         let processes = processes_of(&self.lab.dir(leader));
