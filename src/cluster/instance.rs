@@ -357,6 +357,9 @@ pub struct InstanceState {
     /// without its agent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_promoting: bool,
+    /// During a promotion: a number that grows whenever a call of `restore_command` ends, with or without a file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive_progress: Option<u64>,
     /// A `backup_label` file exists.
     pub has_backup_label: bool,
     /// The version as PostgreSQL numbers it (`150018`); that of the data directory's major version while the server is

@@ -46,7 +46,7 @@ pub struct LeaderHealth {
     pub stall: Option<ServerStall>,
     /// New connections fail: the server's WAL position, which shows whether the existing ones write.
     pub no_new_connections: Option<Progress>,
-    /// A promotion was ordered and is not complete: the replayed position.
+    /// A promotion was ordered and is not complete: the replayed position plus the archive's progress.
     pub promotion: Option<Progress>,
     /// The last cycle in which the server was a working primary.
     #[serde(default, skip_serializing_if = "Option::is_none")]

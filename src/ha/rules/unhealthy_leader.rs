@@ -141,22 +141,27 @@ fn failed(cx: &mut Context<'_>, least_ms: u64) {
 
 /// Records that a promotion, ordered this long ago, is not complete.
 pub(crate) fn promotion_goes_on(cx: &mut Context<'_>, ordered_before_ms: u64) {
-    let replayed = cx.monitor().map_or(0, |monitor| monitor.replay_lsn.0);
-    let begun = Progress::new(replayed, cx.now());
+    let begun = Progress::new(promotion_progress(cx).unwrap_or(0), cx.now());
     let begun = Progress { total_ms: ordered_before_ms, unchanged_ms: ordered_before_ms, ..begun };
     cx.memory.leader_health.promotion.get_or_insert(begun);
 }
 
-/// How long a promotion may take after the leader key was won, including the `pre_promote` script.
+/// A number that grows while a promotion replays WAL, or gets answers from the archive.
+fn promotion_progress(cx: &Context<'_>) -> Option<u64> {
+    Some(cx.monitor()?.replay_lsn.0.saturating_add(cx.instance().archive_progress.unwrap_or(0)))
+}
+
+/// How long the task of a promotion may take, including the `pre_promote` script. The server may go on after it.
 pub(crate) fn promotion_limit_ms(cx: &Context<'_>) -> u64 {
     if does_promotion_hang(cx) { 0 } else { start_timeout_ms(cx).max(ttl_ms(cx)) }
 }
 
+/// A promotion that advances has no limit: another member would lack the commits that it has not replayed yet.
 fn does_promotion_hang(cx: &Context<'_>) -> bool {
     let (ttl, patience) = (ttl_ms(cx), start_timeout_ms(cx).max(ttl_ms(cx)));
     let leader_health = &cx.memory.leader_health;
     let limit = ttl.saturating_mul(1 << leader_health.count.min(4)).min(patience);
-    leader_health.promotion.is_some_and(|promotion| promotion.unchanged_ms >= limit || promotion.total_ms >= patience)
+    leader_health.promotion.is_some_and(|promotion| promotion.unchanged_ms >= limit)
 }
 
 /// Releases the leadership because another member can do what this one cannot.
@@ -276,13 +281,13 @@ fn promotion(cx: &mut Context<'_>) {
         return;
     }
     let (now, most) = (cx.now(), max_sample_ms(cx));
-    let replayed = cx.monitor().map(|monitor| monitor.replay_lsn.0);
+    let progress = promotion_progress(cx);
     if cx.instance().is_promoting {
         // An earlier agent may have ordered the promotion.
-        cx.memory.leader_health.promotion.get_or_insert_with(|| Progress::new(replayed.unwrap_or(0), now));
+        cx.memory.leader_health.promotion.get_or_insert_with(|| Progress::new(progress.unwrap_or(0), now));
     }
     if let Some(promotion) = &mut cx.memory.leader_health.promotion {
-        let value = replayed.unwrap_or(promotion.value);
+        let value = progress.unwrap_or(promotion.value);
         promotion.measure(Some(value), now, most);
         cx.wake_within(RECHECK_MS);
     }

@@ -149,8 +149,10 @@ fn a_promotion_that_replays_no_more_wal_ends_in_a_failover() {
     // Otherwise two members with the same slow archive would take the key from each other forever.
     assert!(!gives_up(&hangs(59_000, 59_000, 1).play(&[kept])));
     assert!(gives_up(&hangs(60_000, 60_000, 1).play(&[kept, level_peers])));
-    assert!(!gives_up(&hangs(0, 299_000, 0).play(&[kept])), "it replays");
-    assert!(gives_up(&hangs(0, 300_000, 0).play(&[kept, level_peers])));
+    assert!(!gives_up(&hangs(0, 3_600_000, 0).play(&[kept])), "it replays");
+    let answered = hangs(30_000, 30_000, 0).with(|seen| seen.instance.archive_progress = Some(1)).play(&[kept]);
+    assert!(matches!(task_of(&answered), Some(Task::Promote { .. })), "{}", answered.reason);
+    assert!(gives_up(&hangs(300_000, 300_000, 9).play(&[kept, level_peers])));
 }
 
 #[test]

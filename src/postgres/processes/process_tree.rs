@@ -136,6 +136,12 @@ pub(crate) fn times_run(pid: i32) -> u64 {
     context_switches(&fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default()).unwrap_or(0)
 }
 
+/// The field `cminflt` of `/proc/PID/stat`. It grows with each program that the process has run and waited for.
+pub(crate) fn page_faults_of_ended_children(pid: i32) -> Option<u64> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(8)?.parse().ok()
+}
+
 /// The bytes that a process has written to files and pipes. What it sends to a socket does not count.
 pub(crate) fn written(pid: i32) -> Option<u64> {
     let text = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;

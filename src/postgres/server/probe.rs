@@ -19,6 +19,7 @@ use crate::data::{control_data, data_dir, mounts, promotion, unfinished};
 use crate::processes::process::{PidFile, PidFileOwner, Postmaster};
 use crate::processes::programs::Program;
 use crate::processes::{orphans, process_tree, sockets};
+use crate::wal::wal_fetch;
 use crate::{Probe, version};
 use pgherd_cluster::faulty_setting::FaultySetting;
 use pgherd_cluster::{
@@ -52,6 +53,7 @@ pub(super) struct DataDirFacts {
     major: Option<u32>,
     unfinished: Option<UnfinishedJob>,
     is_promotion_requested: bool,
+    archive_progress: Option<u64>,
     control_stamp: Option<(SystemTime, u64)>,
     rewind_program: PathBuf,
     copy_idle: Option<Duration>,
@@ -167,7 +169,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     (found.failure, found.faulty_setting) = present_failure(inner, &found);
     (found.data_dir, found.unfinished) = (files.data_dir, files.unfinished);
     found.is_recovery_configured = files.is_recovery_configured;
-    found.is_restored = files.is_restored;
+    (found.is_restored, found.archive_progress) = (files.is_restored, files.archive_progress);
     (found.has_backup_label, found.system_id) = (files.has_backup_label, files.system_id);
     (found.shortage, found.missing_volume) = (files.shortage, files.missing_volume);
     found.control_error = files.control_error;
@@ -216,6 +218,7 @@ async fn read_files(inner: &Arc<ServerInner>, limit: Duration) -> Option<DataDir
         let unfinished = unfinished::read_marker(&directory);
         let is_to_be_started = is_present && postmaster.is_none() && unfinished.is_none();
         let missing_volume = || mounts::MissingVolumes::read().obstacle_of_data(&directory);
+        let promoted = postmaster.filter(|server| promotion::is_requested(&directory, *server));
         DataDirFacts {
             missing_volume: postmaster.is_none().then(missing_volume).flatten(),
             missing_part: is_to_be_started.then(|| mounts::missing_part(&directory)).flatten(),
@@ -223,7 +226,8 @@ async fn read_files(inner: &Arc<ServerInner>, limit: Duration) -> Option<DataDir
             is_recovery_configured: is_present && data_dir::is_recovery_configured(&directory),
             has_backup_label: is_present && directory.join("backup_label").exists(),
             postmaster,
-            is_promotion_requested: postmaster.is_some_and(|server| promotion::is_requested(&directory, server)),
+            is_promotion_requested: promoted.is_some(),
+            archive_progress: promoted.and_then(wal_fetch::request_progress),
             pid_file: PidFile::read(&directory),
             shortage,
             control_error,

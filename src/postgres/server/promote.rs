@@ -171,8 +171,8 @@ async fn set_unused_segments_aside(inner: &ServerInner) {
     }
 }
 
-/// Waits for the end of the promotion, at most `limit`. At `fetch_until`, kills the programs that fetch WAL from the
-/// archive.
+/// Waits for the end of the promotion, at most `limit`. At `fetch_until`, kills a request to the archive that
+/// has run since before the promotion.
 async fn wait(
     inner: &Arc<ServerInner>,
     postmaster: Postmaster,
@@ -197,7 +197,8 @@ async fn wait(
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         if fetch_until.take_if(|until| *until <= Instant::now()).is_some() {
-            let _ = spawn::blocking(move || wal_fetch::kill_running(postmaster)).await;
+            let config = inner.installation.config();
+            let _ = spawn::blocking(move || wal_fetch::kill_overdue(&config.data_dir, postmaster)).await;
         }
     }
 }

@@ -21,20 +21,22 @@ use tokio_util::sync::CancellationToken;
 use pgherd_cluster::{HistoryLine, Timeline};
 use pgherd_config::PostgresConfig;
 use pgherd_config::backup::{BackupConfig, shell_quote};
+use pgherd_io::clock::since_boot;
 use pgherd_io::spawn;
 
 use crate::client::replication::parse_history;
 use crate::data::promotion;
 use crate::installation::Installation;
-use crate::processes::process::Postmaster;
-use crate::processes::process_tree;
+use crate::processes::process::{Postmaster, ticks};
+use crate::processes::process_tree::{self, Process};
 use crate::processes::programs::Program;
 use crate::{PgError, blocking, conf};
 
 /// Time limit for one WAL file (usually 16 MB) on a standby, and for the answer to a check.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Time limit for one WAL file while the server is being promoted. The cluster has no primary during that time.
+/// Time limit for one WAL file while the server is being promoted. The cluster has no primary during that time. A
+/// repository that has just delivered a segment gets [`LIMIT`]: it probably has more commits that this server lacks.
 pub(crate) const PROMOTION_LIMIT: Duration = Duration::from_secs(5);
 
 /// How long a promotion waits for the answer of a repository that did not answer the last request.
@@ -64,7 +66,13 @@ fn silent_file(data_dir: &str) -> String {
     format!("{}/archive-silent", BackupConfig::directory(data_dir))
 }
 
+/// Path of the file that exists while the last request for a segment has succeeded.
+fn delivering_file(data_dir: &str) -> String {
+    format!("{}/archive-delivers", BackupConfig::directory(data_dir))
+}
+
 fn text(data_dir: &str, backup: &BackupConfig) -> String {
+    let delivering = shell_quote(&delivering_file(data_dir));
     let silent = shell_quote(&silent_file(data_dir));
     let promotion = shell_quote(&promotion::marker_path(Path::new(data_dir)).display().to_string());
     let command = backup.command_line(data_dir);
@@ -92,8 +100,9 @@ fn text(data_dir: &str, backup: &BackupConfig) -> String {
          rm -f {silent}\n\
          fi\n\
          limit={limit}\n\
-         if [ -e {promotion} ]; then limit={promotion_limit}; fi\n\
+         if [ -e {promotion} ] && [ ! -e {delivering} ]; then limit={promotion_limit}; fi\n\
          fetch \"$limit\" \"$1\" \"$2\"\n\
+         case \"$status $1\" in *.history) ;; '0 '*) touch {delivering} ;; *) rm -f {delivering} ;; esac\n\
          exit \"$status\"\n"
     )
 }
@@ -172,19 +181,34 @@ pub(crate) async fn archived_history(
     .await
 }
 
-/// Kills requests of a server that is being promoted. They may have begun before the promotion, with the longer time
-/// limit. Blocks.
-pub(crate) fn kill_running(postmaster: Postmaster) {
-    let fetches = |pid: i32| {
-        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        line.split(|byte| *byte == 0).any(|word| word == b"archive-get")
+/// Kills a request that has run for [`PROMOTION_LIMIT`], for a server that is being promoted. The request may have
+/// begun before the promotion, with the longer time limit. Blocks.
+pub(crate) fn kill_overdue(data_dir: &str, postmaster: Postmaster) {
+    if Path::new(&delivering_file(data_dir)).exists() {
+        return;
+    }
+    let latest_start = ticks(since_boot().saturating_sub(PROMOTION_LIMIT));
+    let is_overdue = |process: &Process| {
+        process.start_ticks <= latest_start && command_line(process).split('\0').any(|word| word == "archive-get")
     };
-    let found = process_tree::descendants(postmaster.pid).into_iter().filter(|process| fetches(process.pid));
+    let found = process_tree::descendants(postmaster.pid).into_iter().filter(is_overdue);
     // With the operator's commands, only the parent of the program has this argument.
     let ended = found.filter(|process| process_tree::kill_tree(process.pid)).count();
     if ended > 0 {
         tracing::warn!("the backup repository does not answer: the promotion continues without it");
     }
+}
+
+/// A number that grows whenever a call of any `restore_command` ends. Blocks.
+pub(crate) fn request_progress(postmaster: Postmaster) -> Option<u64> {
+    let is_startup =
+        |process: &Process| process.parent == postmaster.pid && command_line(process).contains(": startup");
+    let found = process_tree::processes().into_iter().filter(is_startup);
+    found.filter_map(|process| process_tree::page_faults_of_ended_children(process.pid)).max()
+}
+
+fn command_line(process: &Process) -> String {
+    String::from_utf8_lossy(&fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default()).into_owned()
 }
 
 #[cfg(test)]

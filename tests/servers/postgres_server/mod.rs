@@ -2,6 +2,7 @@
 
 #![allow(clippy::print_stderr, reason = "progress and figures")]
 
+mod archive;
 mod files;
 mod fixture;
 mod parameters;

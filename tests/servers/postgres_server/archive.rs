@@ -1,0 +1,93 @@
+//! Standbys that read a WAL archive.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use pgherd::cluster::{StopMode, Timeline};
+use pgherd::config::PostgresConfig;
+use pgherd::config::backup::{BackupConfig, BackupEngine, PgBackRestConfig};
+use pgherd::postgres::{Postgres, Recovery, StopPlan};
+
+use super::fixture::{PostgresFixture, TIMEOUT, no_cancel};
+use crate::support::unprivileged::run;
+
+fn write_archive(config: &mut PostgresConfig, archive: &Path) {
+    config.parameters.insert("archive_mode".to_owned(), "on".to_owned());
+    config.parameters.insert("archive_command".to_owned(), format!("cp %p {}/%f", archive.display()));
+}
+
+fn restore_with(config: &mut PostgresConfig, command: String) {
+    config.recovery_conf = [("restore_command".to_owned(), command)].into();
+}
+
+async fn stop(node: &PostgresFixture, mode: StopMode) {
+    node.server.stop(&StopPlan { mode, checkpoint: false, timeout: None }, None, &no_cancel()).await.unwrap();
+}
+
+async fn promote(node: &PostgresFixture) {
+    assert!(node.server.promote(2 * TIMEOUT, &no_cancel()).await.unwrap());
+}
+
+/// Makes the server fetch WAL with the agent's script, from an engine that runs `before` ahead of each copy.
+fn read_repository(config: &mut PostgresConfig, archive: &Path, before: &str) {
+    let (program, archive) = (archive.join(config.name.as_str()), archive.display());
+    let script =
+        format!("#!/bin/sh\n[ -e {archive}/open ] && [ -e {archive}/$4 ] || exit 1\n{before}\ncp {archive}/$4 $5\n");
+    fs::write(&program, script).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    let engine = PgBackRestConfig { program: program.display().to_string(), ..PgBackRestConfig::default() };
+    config.backup = Some(BackupConfig { stanza: "demo".to_owned(), engine: BackupEngine::PgBackRest(engine) });
+    restore_with(config, format!("sh {} %f %p || false", BackupConfig::fetch_script(&config.data_dir)));
+}
+
+#[test]
+fn a_promotion_gets_all_commits_of_a_slow_archive() {
+    run(async {
+        let archive = tempfile::tempdir().unwrap();
+        let primary = PostgresFixture::primary("a", |config| write_archive(config, archive.path())).await;
+        let mut standbys = Vec::new();
+        for (name, before) in
+            [("each_is_slow", "sleep 2"), ("one_is_very_slow", "echo >>calls; [ $(wc -l <calls) != 2 ] || sleep 7")]
+        {
+            let standby =
+                PostgresFixture::standby(name, &primary, |it| read_repository(it, archive.path(), before)).await;
+            standby.server.follow(None).await.unwrap();
+            standby.until("no stream", |seen| seen.monitor.as_ref().is_some_and(|it| it.receiver.is_none())).await;
+            standbys.push(standby);
+        }
+        primary.execute("CREATE TABLE t (id int)").await;
+        for _ in 0..4 {
+            primary.execute("INSERT INTO t VALUES (1); SELECT pg_switch_wal()").await;
+        }
+        stop(&primary, StopMode::Fast).await;
+        fs::write(archive.path().join("open"), "").unwrap();
+        futures::future::join_all(standbys.iter().map(promote)).await;
+        for standby in standbys {
+            assert_eq!(standby.text("SELECT count(*)::text FROM public.t").await, "4", "{}", standby.config.name);
+        }
+    });
+}
+
+#[test]
+fn a_promotion_advances_only_while_the_archive_answers() {
+    run(async {
+        let mut node = PostgresFixture::primary("a", |_| {}).await;
+        stop(&node, StopMode::Fast).await;
+        let command = "while [ -e hang ]; do touch hangs; sleep 0.05; done; sleep 0.1; false";
+        node.configure(false, |config| restore_with(config, command.to_owned())).await;
+        node.start(Recovery::Standby(None)).await;
+        node.server.reserve_timelines(&Vec::from_iter((2..1000).map(Timeline))).await.unwrap();
+        assert!(!node.server.promote(std::time::Duration::ZERO, &no_cancel()).await.unwrap());
+        let first = node.until("the promotion", |seen| seen.archive_progress.is_some()).await.archive_progress;
+        node.until("an answer", |seen| seen.archive_progress > first).await;
+
+        fs::write(node.data("hang"), "").unwrap();
+        let mut seen = Vec::new();
+        for _ in 0..3 {
+            node.until("a request that hangs", |_| fs::remove_file(node.data("hangs")).is_ok()).await;
+            seen.push(node.probe().await.archive_progress);
+        }
+        assert_eq!(seen, [seen[0]; 3]);
+    });
+}
