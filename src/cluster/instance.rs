@@ -237,6 +237,9 @@ pub struct Monitor {
     /// Replay waits for that delay now. After a start, PostgreSQL asks for no WAL until it has replayed what it has.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_delaying: bool,
+    /// Replay waits for a client's transaction. Until that ends, the server cannot connect to an upstream either.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_replay_held: bool,
 }
 
 impl Monitor {

@@ -57,6 +57,7 @@ impl Observation {
             | Step::CheckDivergence(_)
             | Step::ReadHistory(_)
             | Step::ResumeReplay
+            | Step::ReleaseReplay
             | Step::SyncSlots(_)
             | Step::UpdateSlotCopies(_)
             | Step::ForceFeedback(_)

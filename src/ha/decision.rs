@@ -177,6 +177,8 @@ pub enum Step {
     ReadHistory(Timeline),
     /// Resume paused WAL replay.
     ResumeReplay,
+    /// Terminate the sessions for which WAL replay waits.
+    ReleaseReplay,
     /// Create, drop and advance slots.
     SyncSlots(SlotSync),
     /// Advance the copies of logical slots and check whether they are usable; runs in the background.
@@ -283,6 +285,7 @@ impl Step {
             | Self::CheckDivergence(_)
             | Self::ReadHistory(_)
             | Self::ResumeReplay
+            | Self::ReleaseReplay
             | Self::ForceFeedback(_)
             | Self::Checkpoint
             | Self::RemoveDataDir

@@ -92,6 +92,7 @@ impl Step {
             | Self::CheckDivergence(_)
             | Self::ReadHistory(_)
             | Self::ResumeReplay
+| Self::ReleaseReplay
             | Self::SyncSlots(_)
             | Self::UpdateSlotCopies(_)
             | Self::ForceFeedback(_)

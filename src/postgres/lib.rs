@@ -124,8 +124,7 @@ pub struct ClonePlan {
     pub basebackup_only: bool,
 }
 
-/// The server, as the agent controls it. No method has a default implementation: every adapter must decide what it
-/// does.
+/// The server, as the agent controls it.
 ///
 /// Operations with a [`CancellationToken`] are long. When cancelled, they stop their programs (SIGTERM, after 10 s
 /// SIGKILL to the process group) and return [`PgError::Cancelled`].
@@ -190,6 +189,11 @@ pub trait Postgres: Send + Sync {
 
     /// Resumes paused WAL replay.
     async fn resume_replay(&self) -> Result<(), PgError>;
+
+    /// Terminates the sessions for which WAL replay waits.
+    async fn release_replay(&self) -> Result<(), PgError> {
+        Err(PgError::Refused("this server cannot terminate sessions".to_owned()))
+    }
 
     /// Applies new settings: rewrites the configuration files and reloads them if something has changed or `force` is
     /// set. Parameters that need a restart appear in [`InstanceState::pending_restart`].

@@ -532,6 +532,10 @@ impl Postgres for Server {
         Ok(self.inner.run_query(QUERY_LIMIT, |client| Box::pin(query::resume_replay(client))).await?)
     }
 
+    async fn release_replay(&self) -> Result<(), PgError> {
+        follow::release_replay(&self.inner).await
+    }
+
     async fn configure(&self, config: Arc<PostgresConfig>, force: bool) -> Result<(), PgError> {
         self.inner.known.lock().obstacle = None;
         settings::configure(&self.inner, config, force).await

@@ -17,6 +17,9 @@ const MAX_REPAIR_INTERVAL_MS: u64 = 60_000;
 /// The minimum time for a receiver to connect, however short `ttl` is.
 const MIN_RECEIVER_TIMEOUT_MS: u64 = 3_000;
 
+/// How soon the agent looks whether other clients hold up a replay that it has released.
+const RELEASE_RECHECK_MS: u64 = 200;
+
 /// Polls until this standby streams: no event reports that, but commits may wait for this standby. On its own a standby
 /// waits for `wal_retrieve_retry_interval` after each attempt, while a crashed primary is back much sooner. A standby
 /// with a pending restart is not made to retry, because WAL of a primary with higher parameters would end it.
@@ -26,6 +29,7 @@ pub(super) fn await_stream(cx: &mut Context<'_>, upstream: Option<&Upstream>, ch
         return finish_wait(cx);
     };
     check_receiver(cx, upstream);
+    release_replay(cx, monitor.is_streaming());
     // A delayed standby asks for no WAL while it replays what it has.
     if monitor.is_streaming() || (monitor.is_delaying && monitor.receiver.is_none()) {
         return finish_wait(cx);
@@ -36,6 +40,19 @@ pub(super) fn await_stream(cx: &mut Context<'_>, upstream: Option<&Upstream>, ch
     }
     backoff::recheck(cx, Condition::Stream, &source);
     end_long_wait(cx, upstream, &source);
+}
+
+/// Ends the queries that hold up the replay if others wait for this server: commits or a whole standby cluster for its
+/// stream, or the other site for the replay of its last WAL. Otherwise `max_standby_streaming_delay` decides.
+fn release_replay(cx: &mut Context<'_>, is_streaming: bool) {
+    let is_stream_awaited = cx.has_lock() || (cx.is_sync_mode() && !cx.seen.node.tags.nosync());
+    let other_leader = cx.seen.sites().and_then(|sites| sites.contact.present_leader());
+    let is_next_writer = cx.has_lock() && other_leader.is_some_and(|leader| leader.is_changing);
+    let is_awaited = is_next_writer || (is_stream_awaited && !is_streaming);
+    if is_awaited && !cx.is_paused() && cx.monitor().is_some_and(|monitor| monitor.is_replay_held) {
+        cx.step(Step::ReleaseReplay);
+        cx.wake_within(RELEASE_RECHECK_MS);
+    }
 }
 
 fn address(upstream: &Upstream) -> Option<String> {

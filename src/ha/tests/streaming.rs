@@ -162,3 +162,23 @@ fn a_standby_publishes_an_upstream_that_its_tags_do_not_name() {
     assert_eq!(published("a", json!({"replicatefrom": "c"})), Some(json!("a")));
     assert_eq!(published("elsewhere", json!({})), None, "no member has this address");
 }
+
+#[test]
+fn queries_are_ended_only_if_commits_wait_for_the_stream_that_they_prevent() {
+    for (settings, nosync, status, is_held, is_released) in [
+        (json!({"synchronous_mode": true}), false, "waiting", true, true),
+        (json!({"synchronous_mode": "quorum"}), false, "waiting", true, true),
+        (json!({"synchronous_mode": true}), false, "waiting", false, false),
+        (json!({"synchronous_mode": true}), false, "streaming", true, false),
+        (json!({"synchronous_mode": true}), true, "waiting", true, false),
+        (json!({"synchronous_mode": true, "pause": true}), false, "waiting", true, false),
+        (json!({}), false, "waiting", true, false),
+    ] {
+        let mut scenario = standby(status, 1000);
+        scenario.seen.settings = Dynamic::from_document(settings.as_object().unwrap()).0;
+        scenario.seen.node.tags.0.insert("nosync".to_owned(), json!(nosync));
+        scenario.seen.instance.monitor.as_mut().unwrap().is_replay_held = is_held;
+        let steps = cycle(&mut scenario, 100_000).steps;
+        assert_eq!(steps.contains(&Step::ReleaseReplay), is_released, "{settings} {nosync} {status} {is_held}");
+    }
+}

@@ -96,6 +96,12 @@ const DELAY: &str = "CASE WHEN r.in_recovery AND pg_catalog.current_setting('rec
        (EXTRACT(epoch FROM pg_catalog.current_setting('recovery_min_apply_delay')::interval) * 1000)::int8, \
        'waits', EXISTS (SELECT FROM pg_catalog.pg_stat_activity a WHERE a.wait_event = 'RecoveryApplyDelay')) END";
 
+/// Selects the startup process if it waits for clients: for a lock, a snapshot, a tablespace or a pinned page. The
+/// view `pg_stat_activity` would read catalogues that the replay may have locked.
+const HELD_REPLAY: &str = "SELECT s.pid, s.wait_event_type FROM pg_catalog.pg_stat_get_activity(NULL) s \
+     WHERE s.backend_type = 'startup' AND (s.wait_event_type = 'Lock' OR s.wait_event \
+       IN ('RecoveryConflictSnapshot', 'RecoveryConflictTablespace', 'BufferPin', 'BufferCleanup'))";
+
 /// Selects all facts in one row. Functions that fail on a primary or on a standby are guarded by the same value of
 /// `pg_is_in_recovery()`, in case the server is being promoted.
 fn monitor_text(include: MonitorScope) -> String {
@@ -131,7 +137,8 @@ fn monitor_text(include: MonitorScope) -> String {
            AND (pg_catalog.current_setting('archive_command') NOT IN ('', '(disabled)') \
              OR COALESCE(pg_catalog.current_setting('archive_library', true), '') <> ''), \
          {RECEIVER}, \
-         {checkpointer}, {waiting}, {DELAY}, c.redo_lsn::text, {local_commits}, {overdue}, ({stopped})::oid \
+         {checkpointer}, {waiting}, {DELAY}, c.redo_lsn::text, {local_commits}, {overdue}, ({stopped})::oid, \
+         CASE WHEN r.in_recovery THEN EXISTS ({HELD_REPLAY}) ELSE false END \
          FROM (SELECT pg_catalog.pg_is_in_recovery() AS in_recovery) r, pg_catalog.pg_control_checkpoint() c"
     )
 }
@@ -183,6 +190,7 @@ pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorRe
             waiting_commits: row.try_get(19)?,
             apply_delay_ms: delay.as_ref().and_then(|delay| delay.get("ms")?.as_u64()),
             is_delaying: delay.is_some_and(|delay| flag_of(&delay, "waits")),
+            is_replay_held: row.try_get(25)?,
         },
         start_time: row.try_get(13)?,
         version: u32::try_from(version).unwrap_or_default(),
@@ -555,6 +563,21 @@ pub async fn is_receiving(client: &Client) -> Result<bool, Error> {
          WHERE v.status = 'streaming' AND a.pid = v.pid \
          AND pg_catalog.lower(a.wait_event) IS DISTINCT FROM 'libpqwalreceiverconnect'";
     Ok(!client.query_typed(QUERY, &[]).await?.is_empty())
+}
+
+/// Terminates the sessions for which WAL replay waits, and returns their process IDs. PostgreSQL names only the holders
+/// of a lock. For the other conflicts, all clients with an open transaction are terminated. `pg_blocking_pids` does
+/// not know the startup process.
+pub async fn end_replay_blockers(client: &Client) -> Result<Vec<i32>, Error> {
+    let query = format!(
+        "SELECT a.pid, pg_catalog.pg_terminate_backend(a.pid) \
+         FROM ({HELD_REPLAY}) held, pg_catalog.pg_stat_get_activity(NULL) a \
+         WHERE a.pid <> pg_catalog.pg_backend_pid() AND a.datid IS NOT NULL AND CASE held.wait_event_type \
+           WHEN 'Lock' THEN a.pid IN (SELECT l.pid FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_locks wanted \
+             USING (database, relation) WHERE l.granted AND wanted.pid = held.pid AND NOT wanted.granted) \
+           ELSE a.pid IN (SELECT l.pid FROM pg_catalog.pg_locks l WHERE l.locktype = 'virtualxid') END"
+    );
+    client.query_typed(&query, &[]).await?.iter().map(|row| row.try_get(0)).collect()
 }
 
 /// Resumes paused WAL replay.

@@ -130,6 +130,15 @@ pub(super) async fn retry_stream(inner: &Arc<ServerInner>) -> Result<(), PgError
     Ok(())
 }
 
+/// Terminates the sessions for which WAL replay waits.
+pub(super) async fn release_replay(inner: &ServerInner) -> Result<(), PgError> {
+    let pids = inner.run_query(QUERY_LIMIT, |client| Box::pin(query::end_replay_blockers(client))).await?;
+    if !pids.is_empty() {
+        tracing::warn!("terminated the sessions {pids:?}: they held up the replay of WAL, which the cluster waits for");
+    }
+    Ok(())
+}
+
 /// Terminates the WAL receiver, and PostgreSQL starts another one. `pg_terminate_backend` does not work for it. Does
 /// nothing if the receiver is no longer `pid`.
 pub(super) async fn end_receiver(inner: &ServerInner, pid: i32) -> Result<(), PgError> {

@@ -1,5 +1,6 @@
 //! Promotion, the `pre_promote` script, and timeline history files.
 
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -22,7 +23,7 @@ use pgherd_io::clock::{Clock, SystemClock, local_zone};
 use pgherd_io::files;
 use pgherd_io::spawn;
 
-use super::{ServerInner, failure, file_check, settings};
+use super::{ServerInner, failure, file_check, follow, settings};
 
 /// How often the control file is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -35,6 +36,9 @@ const ISSUE_LIMIT: Duration = Duration::from_secs(30);
 
 /// How long a question to the server may delay a promotion.
 const QUESTION_LIMIT: Duration = Duration::from_millis(200);
+
+/// How often a promotion that has not ended looks for clients that hold it up.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Unused WAL segments are deleted this long after a promotion, so that the first commits have the disk.
 const DELETE_PAUSE: Duration = Duration::from_secs(1);
@@ -109,7 +113,11 @@ pub(super) async fn promote(
         known.role = Some(Role::Promoted);
         *known.promoting_since.get_or_insert_with(Instant::now)
     };
-    let is_done = wait(inner, postmaster, limit, since + wal_fetch::PROMOTION_LIMIT).await;
+    let is_done = tokio::select! {
+        biased;
+        is_done = wait(inner, postmaster, limit, since + wal_fetch::PROMOTION_LIMIT) => is_done,
+        never = keep_releasing_replay(inner) => match never {},
+    };
     let wal_dir = inner.installation.wal_dir();
     spawn::task(async move {
         tokio::time::sleep(DELETE_PAUSE).await;
@@ -168,6 +176,16 @@ async fn set_unused_segments_aside(inner: &ServerInner) {
     if matches!(streams, Ok(false)) {
         let wal_dir = inner.installation.wal_dir();
         let _ = spawn::blocking(move || unused_segments::set_aside(&wal_dir)).await;
+    }
+}
+
+/// A promotion first replays all WAL, and clients that reconnect can hold that up again.
+async fn keep_releasing_replay(inner: &ServerInner) -> Infallible {
+    loop {
+        tokio::time::sleep(RELEASE_INTERVAL).await;
+        if let Err(error) = follow::release_replay(inner).await {
+            tracing::debug!("it is not known whether clients hold up the promotion: {error}");
+        }
     }
 }
 

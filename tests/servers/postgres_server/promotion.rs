@@ -1,4 +1,4 @@
-//! Promotions that another program has requested: `pg_ctl`, Patroni, or an earlier agent.
+//! Promotions that another program has requested, that were interrupted, or that clients hold up.
 
 use std::fs;
 use std::process::Command;
@@ -98,5 +98,48 @@ fn the_outage_begins_with_the_crash_of_a_backend_and_not_with_the_next_probe() {
         node.server.postmaster().unwrap().ended().await;
         tokio::time::sleep(std::time::Duration::from_millis(500)).await;
         assert!(node.probe().await.down_ms >= Some(500));
+    });
+}
+
+/// What a client of the standby does and leaves open, and what the primary does then. Each begins with a new table `t`.
+const CONFLICTS: [(&str, &[&str]); 5] = [
+    ("BEGIN; TABLE public.t", &["ALTER TABLE public.t ADD b int"]),
+    ("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT", &["DELETE FROM public.t", "VACUUM (TRUNCATE off) public.t"]),
+    ("BEGIN; DECLARE c CURSOR FOR TABLE public.t; FETCH c", &["VACUUM (TRUNCATE off) public.t"]),
+    ("SET track_activities = off; BEGIN; TABLE public.t", &["TRUNCATE public.t"]),
+    ("BEGIN; TABLE pg_description", &["VACUUM FULL pg_description"]),
+];
+
+#[test]
+fn no_client_holds_up_a_standby_that_is_needed() {
+    run(async {
+        let primary = PostgresFixture::primary("a", |_| {}).await;
+        let endless = ("max_standby_streaming_delay".to_owned(), "-1".to_owned());
+        let standby = PostgresFixture::standby("b", &primary, |config| config.parameters.extend([endless])).await;
+        let idle = standby.client().await;
+        let catch_up = async || {
+            let end = primary.monitor().await.flush_lsn;
+            standby.until("the replay", |seen| seen.monitor.as_ref().is_some_and(|it| it.replay_lsn >= end)).await
+        };
+        let hold = async |(query, changes): (&str, &[&str])| {
+            primary.execute("DROP TABLE IF EXISTS public.t; CREATE TABLE public.t AS VALUES (1), (2)").await;
+            primary.execute("DELETE FROM public.t WHERE column1 = 2").await;
+            catch_up().await;
+            let client = standby.client().await;
+            client.batch_execute(query).await.unwrap();
+            for change in changes.iter().chain(&["SELECT txid_current()"]) {
+                primary.execute(change).await;
+            }
+            standby.until(query, |seen| seen.monitor.as_ref().is_some_and(|it| it.is_replay_held)).await;
+            client
+        };
+        for conflict in CONFLICTS {
+            let _client = hold(conflict).await;
+            standby.server.release_replay().await.unwrap();
+            catch_up().await;
+        }
+        let _client = hold(CONFLICTS[0]).await;
+        assert!(standby.server.promote(TIMEOUT, &no_cancel()).await.unwrap());
+        idle.batch_execute("INSERT INTO public.t (b) VALUES (1)").await.expect("a session without a transaction stays");
     });
 }
