@@ -155,6 +155,16 @@ impl ClusterView {
         self.reported_timeline().or_else(|| self.timeline_by_history())
     }
 
+    /// The highest timeline that any key names. `None`: no leader has written to this DCS, or the last one has left no
+    /// word of its timeline.
+    pub fn highest_timeline(&self) -> Option<Timeline> {
+        self.status.optime?;
+        let published = self.members.iter().filter_map(Member::timeline).chain(self.reported_timeline()).max();
+        // `/history` does not show how many numbers the last promotion has skipped.
+        let ended = self.history.as_ref().and_then(|history| history.last_line()).map(|line| line.timeline);
+        published.or(Some(Timeline(1))).filter(|published| Some(*published) > ended)
+    }
+
     /// The timeline after the last one that `/history` lists. The cluster's is higher if its promotion has skipped the
     /// numbers of abandoned timelines.
     pub fn timeline_by_history(&self) -> Option<Timeline> {

@@ -299,6 +299,10 @@ pub trait Postgres: Send + Sync {
     /// `None`: no leader is known.
     fn note_leader(&self, _has_lock: Option<bool>) {}
 
+    /// Tells the server the cluster's highest timeline: without an upstream, a standby starts on no later one. `None`:
+    /// the DCS does not know it.
+    fn note_timeline(&self, _highest: Option<Timeline>) {}
+
     /// The connected standbys, as `GET /patroni` shows them.
     async fn replication(&self) -> Vec<serde_json::Value>;
 }

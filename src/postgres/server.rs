@@ -24,6 +24,7 @@ mod skipped_wal;
 mod slot_copies;
 mod start;
 mod stop;
+mod target_timeline;
 mod wal_on_disk;
 mod wal_processes;
 
@@ -99,6 +100,8 @@ struct ServerInner {
     slot_maintenance: SlotMaintenance,
     callbacks: Callbacks,
     known: Mutex<ServerFacts>,
+    /// See [`Postgres::note_timeline`].
+    cluster_timeline: Mutex<Option<Timeline>>,
     /// Held while files are written and the server reloads them, so that two writers cannot undo each other's changes.
     rewriting: tokio::sync::Mutex<()>,
     /// Held while the agent searches for the cause of a missing stream and repairs it.
@@ -163,6 +166,8 @@ struct ServerFacts {
     must_reload: bool,
     /// The recovery settings last written. `None`: read them from the file.
     recovery: Option<BTreeMap<String, String>>,
+    /// The upstream that the standby should follow, for a restart that keeps its settings.
+    upstream: Option<Upstream>,
     /// Whether `hot_standby_feedback` is forced to `on`. `None`: not decided yet.
     feedback: Option<bool>,
     /// The value of `synchronous_standby_names`, if the agent manages it.
@@ -238,6 +243,7 @@ impl Server {
             slot_maintenance: SlotMaintenance::default(),
             callbacks: Callbacks::new(),
             known: Mutex::default(),
+            cluster_timeline: Mutex::default(),
             rewriting: tokio::sync::Mutex::new(()),
             stream_repair: tokio::sync::Mutex::new(()),
             file_reads: Arc::new(Semaphore::new(1)),
@@ -725,6 +731,10 @@ impl Postgres for Server {
     async fn timeline_history(&self, timeline: Timeline) -> Result<(Vec<HistoryLine>, Option<String>), PgError> {
         let path = self.inner.installation.wal_dir().join(timeline.history_file());
         blocking(move || promote::history(&path, timeline)).await
+    }
+
+    fn note_timeline(&self, highest: Option<Timeline>) {
+        *self.inner.cluster_timeline.lock() = highest;
     }
 
     fn note_leader(&self, has_lock: Option<bool>) {

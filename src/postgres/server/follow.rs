@@ -11,11 +11,14 @@ use crate::client::replication::{ConnectionTarget, Replication};
 use crate::conf::recovery::{self, CurrentRecovery, RecoverySetting};
 use crate::processes::process_tree;
 use crate::{PgError, version};
-use pgherd_cluster::{FollowChange, Upstream};
+use pgherd_cluster::{FollowChange, Timeline, Upstream};
 use pgherd_io::spawn;
 
 use super::files::SignalFile;
 use super::{QUERY_LIMIT, ServerInner, blocking, role, settings, skipped_wal};
+
+/// It is `latest`, unless the start has fixed it because of a foreign timeline in the archive.
+const TARGET_TIMELINE: &str = "recovery_target_timeline";
 
 /// The recovery settings for an upstream, and the major version they are for.
 fn wanted(inner: &ServerInner, upstream: Option<&Upstream>) -> Result<(BTreeMap<String, String>, u32), PgError> {
@@ -27,17 +30,18 @@ fn wanted(inner: &ServerInner, upstream: Option<&Upstream>) -> Result<(BTreeMap<
 }
 
 pub(super) async fn compare(inner: &Arc<ServerInner>, upstream: Option<&Upstream>) -> FollowChange {
+    inner.known.lock().upstream = upstream.cloned();
     // The agent's loop limits the time for this call, which works only if no read of a file blocks its thread.
-    let (here, upstream, permit) =
+    let (here, source, permit) =
         (Arc::clone(inner), upstream.cloned(), Arc::clone(&inner.follow_reads).acquire_owned().await);
     let files = blocking(move || {
         let signals = ["standby.signal", "recovery.signal"].map(|it| here.installation.data_dir().join(it).exists());
-        let wanted = wanted(&here, upstream.as_ref());
-        let is_passfile_current = upstream.is_none_or(|upstream| has_password_lines(&here, &upstream));
+        let wanted = wanted(&here, source.as_ref());
+        let is_passfile_current = source.is_none_or(|source| has_password_lines(&here, &source));
         drop(permit);
         Ok((signals, wanted, is_passfile_current))
     });
-    let (wanted, major, is_passfile_current) = match files.await {
+    let (mut wanted, major, is_passfile_current) = match files.await {
         Ok(([false, false], ..)) => return FollowChange::Promoted,
         Ok(([false, true], ..)) => return FollowChange::Restart,
         Ok(([true, _], Ok((wanted, major)), is_passfile_current)) => (wanted, major, is_passfile_current),
@@ -53,6 +57,13 @@ pub(super) async fn compare(inner: &Arc<ServerInner>, upstream: Option<&Upstream
     }
     match current(inner, major).await {
         Ok((settings, receiver)) => {
+            let is_streaming = receiver.as_ref().is_some_and(|it| it.status.as_deref() == Some("streaming"));
+            let fixed = settings.get(TARGET_TIMELINE).and_then(|it| it.value.parse().ok().map(Timeline));
+            if let Some(fixed) = fixed
+                && (is_streaming || may_keep_timeline(inner, upstream, fixed).await)
+            {
+                wanted.insert(TARGET_TIMELINE.to_owned(), fixed.to_string());
+            }
             recovery::compare(&wanted, &CurrentRecovery { settings, receiver, is_passfile_current }, major)
         }
         Err(error) => {
@@ -61,6 +72,20 @@ pub(super) async fn compare(inner: &Arc<ServerInner>, upstream: Option<&Upstream
             FollowChange::None
         }
     }
+}
+
+/// Whether a running standby can keep its fixed timeline. One that only reads an archive must follow `latest`.
+async fn may_keep_timeline(inner: &ServerInner, upstream: Option<&Upstream>, fixed: Timeline) -> bool {
+    upstream.is_none_or(|upstream| upstream.host.is_some())
+        && timelines_of(inner, upstream).await.into_iter().flatten().all(|timeline| timeline <= fixed)
+}
+
+/// The timelines through which the upstream's WAL leads. `None`: no upstream answers.
+pub(super) async fn timelines_of(inner: &ServerInner, upstream: Option<&Upstream>) -> Option<Vec<Timeline>> {
+    let mut connection = connect_upstream(inner, upstream.filter(|upstream| upstream.host.is_some())?).await.ok()?;
+    let present = connection.identify_system().await.ok()?.timeline;
+    let earlier = if present == Timeline(1) { Vec::new() } else { connection.timeline_history(present).await.ok()? };
+    Some(earlier.iter().map(|line| line.timeline).chain([present]).collect())
 }
 
 type StandbyConfig = (BTreeMap<String, RecoverySetting>, Option<pgherd_cluster::WalReceiver>);

@@ -16,12 +16,12 @@ use crate::data::{data_dir, data_dir_removal, mounts, promotion, unfinished};
 use crate::processes::process::{self, PidFile, PidFileOwner, Postmaster, PostmasterCommand};
 use crate::processes::process_tree;
 use crate::{PgError, Recovery, StartOutcome, StartPlan, StopMode, StopPlan, version};
-use pgherd_cluster::{PendingValue, PostgresState};
+use pgherd_cluster::{PendingValue, PostgresState, Role};
 use pgherd_io::spawn;
 
 use super::files::{ConfigFiles, SignalFile, recovery_on_disk};
 use super::readiness::{self, POLL_INTERVAL, Readiness};
-use super::{ServerInner, blocking, failure, file_check, promote, role, settings, stop};
+use super::{ServerInner, blocking, failure, file_check, promote, role, settings, stop, target_timeline};
 
 /// If the pid file says `ready` but the server does not answer for this long, it counts as started.
 const ASSUME_READY_AFTER: Duration = Duration::from_secs(3);
@@ -149,6 +149,7 @@ async fn start_now(
 ) -> Result<StartOutcome, PgError> {
     inner.sessions.clear();
     let mut spawn = prepare_cancellable(inner, plan, cancel).await?;
+    spawn.args.extend(timeline_option(inner, plan, cancel).await);
     if let Some(pid) = unrelated_pid {
         tracing::info!("Telling pg_ctl that it is safe to ignore postmaster.pid for process {pid}");
         spawn.env.insert("PG_GRANDPARENT_PID".to_owned(), pid.to_string());
@@ -179,6 +180,20 @@ async fn start_now(
         quit_until_ended(postmaster).await;
     }
     wait(inner, postmaster, plan.timeout, cancel).await
+}
+
+/// The option that keeps a standby on its cluster's timeline. An archive that does not answer prevents no start.
+async fn timeline_option(inner: &ServerInner, plan: &StartPlan, cancel: &CancellationToken) -> Option<String> {
+    let upstream = match &plan.recovery {
+        Recovery::Standby(upstream) => upstream.clone(),
+        Recovery::Keep if matches!(plan.role, Role::Replica | Role::StandbyLeader) => {
+            inner.known.lock().upstream.clone()
+        }
+        Recovery::Keep | Recovery::None => return None,
+    };
+    let found = cancel.run_until_cancelled(target_timeline::for_start(inner, upstream.as_ref(), cancel)).await?;
+    let unknown = |error: &PgError| tracing::warn!("the archive was not checked for foreign timelines: {error}");
+    Some(format!("--recovery_target_timeline={}", found.inspect_err(unknown).ok()??))
 }
 
 /// Sends SIGQUIT to a server that has just been started until it exits, and kills it if it does not.

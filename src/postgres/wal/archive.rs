@@ -1,4 +1,5 @@
-//! Archives the remaining WAL segments of a stopped server, before its WAL is rewound or deleted.
+//! Runs a server's commands for the archive in its place: to archive its remaining WAL segments before they are
+//! rewound or deleted, and to look for a file.
 
 use std::fs;
 use std::path::Path;
@@ -7,14 +8,19 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::wal_files::is_segment;
-use crate::PgError;
-use crate::configured;
 use crate::installation::Installation;
 use crate::processes::leftovers::marked;
 use crate::processes::programs::Program;
+use crate::{PgError, blocking, configured};
 
 /// Time limit for one segment. An archive that hangs must not keep a member out of its cluster.
 const SEGMENT_LIMIT: Duration = Duration::from_secs(300);
+
+/// Time limit for a history file.
+const HISTORY_LIMIT: Duration = Duration::from_secs(60);
+
+/// Where `restore_command` puts a file. As PostgreSQL's, the path is relative to the data directory.
+const FETCHED: &str = "pgsql_tmp.pgherd-history";
 
 /// Archives all finished segments that are marked as ready, in order, with the server's own `archive_command`. Does
 /// nothing if archiving is off. Logs the first segment that cannot be archived, and stops there.
@@ -119,6 +125,22 @@ fn mark_done(wal_dir: &Path, segment: &str) {
     if let Err(error) = fs::rename(&from, &to) {
         tracing::warn!("Unable to rename {} to {}: {error}", from.display(), to.display());
     }
+}
+
+/// Whether this `restore_command` finds a history file.
+pub(crate) async fn is_archived(
+    command: &str,
+    name: &str,
+    data_dir: &Path,
+    cancel: &CancellationToken,
+) -> Result<bool, PgError> {
+    let fill = |part: &str| part.replace("%f", name).replace("%r", &"0".repeat(24)).replace("%p", FETCHED);
+    let program =
+        Program::new("/bin/sh").supervised().arg("-c").arg(command.split("%%").map(fill).collect::<Vec<_>>().join("%"));
+    let ended = program.in_directory(data_dir).limit(HISTORY_LIMIT).run(cancel).await;
+    let path = data_dir.join(FETCHED);
+    let was_there = blocking(move || Ok(fs::remove_file(path).is_ok())).await?;
+    Ok(ended?.is_success() && was_there)
 }
 
 /// Replaces `%p`, `%f`, `%r` and `%%`. Keeps any other character after a percent sign, as PostgreSQL does.

@@ -4,13 +4,14 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use pgherd::cluster::{StopMode, Timeline};
+use pgherd::cluster::{FollowChange, Role, StopMode, Timeline};
 use pgherd::config::PostgresConfig;
 use pgherd::config::backup::{BackupConfig, BackupEngine, PgBackRestConfig};
-use pgherd::postgres::{Postgres, Recovery, StopPlan};
+use pgherd::postgres::{Postgres, Recovery, StartPlan, StopPlan};
 
 use super::fixture::{PostgresFixture, TIMEOUT, no_cancel};
 use crate::support::unprivileged::run;
+use crate::support::wait::Wait;
 
 fn write_archive(config: &mut PostgresConfig, archive: &Path) {
     config.parameters.insert("archive_mode".to_owned(), "on".to_owned());
@@ -56,9 +57,9 @@ fn a_promotion_gets_all_commits_of_a_slow_archive() {
             standby.until("no stream", |seen| seen.monitor.as_ref().is_some_and(|it| it.receiver.is_none())).await;
             standbys.push(standby);
         }
-        primary.execute("CREATE TABLE t (id int)").await;
+        primary.execute("CREATE TABLE public.t (id int)").await;
         for _ in 0..4 {
-            primary.execute("INSERT INTO t VALUES (1); SELECT pg_switch_wal()").await;
+            primary.execute("INSERT INTO public.t VALUES (1); SELECT pg_switch_wal()").await;
         }
         stop(&primary, StopMode::Fast).await;
         fs::write(archive.path().join("open"), "").unwrap();
@@ -89,5 +90,70 @@ fn a_promotion_advances_only_while_the_archive_answers() {
             seen.push(node.probe().await.archive_progress);
         }
         assert_eq!(seen, [seen[0]; 3]);
+    });
+}
+
+/// Writes a row, and waits until the standby has exactly the rows of the primary.
+async fn assert_follows(standby: &PostgresFixture, primary: &PostgresFixture, case: &str) {
+    const ROWS: &str = "SELECT string_agg(what, ', ') FROM public.t";
+    primary.execute(&format!("INSERT INTO public.t VALUES ('{case}')")).await;
+    let (rows, mut wait) = (primary.text(ROWS).await, Wait::at_most(TIMEOUT));
+    while standby.text(ROWS).await != rows {
+        assert!(wait.pause().await, "{case}: the standby has {}", standby.text(ROWS).await);
+    }
+}
+
+#[test]
+fn no_start_follows_the_timeline_of_a_promoted_copy() {
+    run(async {
+        let archive = tempfile::tempdir().unwrap();
+        let command = format!("cp {}/%f %p", archive.path().display());
+        let with_archive = |config: &mut PostgresConfig| {
+            write_archive(config, archive.path());
+            restore_with(config, command.clone());
+        };
+        let a = PostgresFixture::primary("a", with_archive).await;
+        a.execute("CREATE TABLE public.t AS SELECT 'first' AS what").await;
+        let mut b = PostgresFixture::standby("b", &a, with_archive).await;
+        stop(&b, StopMode::Fast).await;
+        let copy = PostgresFixture::standby("copy", &a, with_archive).await;
+        promote(&copy).await;
+        copy.execute("INSERT INTO public.t VALUES ('foreign')").await;
+        stop(&copy, StopMode::Fast).await;
+        assert!(archive.path().join("00000002.history").exists());
+
+        let (upstream, follow_a) = (a.upstream(), Recovery::Standby(Some(a.upstream())));
+        b.start(follow_a.clone()).await;
+        assert_follows(&b, &a, "stopped before the fork").await;
+        assert_eq!(b.server.follow_change(Some(&upstream)).await, FollowChange::None);
+        let restart = StartPlan { recovery: Recovery::Keep, role: Role::Replica, timeout: None };
+        b.server.restart(&restart, &no_cancel()).await.unwrap();
+        assert_follows(&b, &a, "restarted after the fork").await;
+        assert_follows(&PostgresFixture::standby("c", &a, with_archive).await, &a, "cloned").await;
+
+        stop(&b, StopMode::Immediate).await;
+        b.configure(false, |config| config.recovery_conf.clear()).await;
+        fs::write(b.data("postgresql.base.conf"), format!("restore_command = '{command}'\n")).unwrap();
+        b.start(follow_a.clone()).await;
+        assert_follows(&b, &a, "crashed, with the command in a file of the operator").await;
+
+        // The leader crashes, and returns as a standby without an upstream.
+        stop(&a, StopMode::Immediate).await;
+        assert_eq!(b.server.follow_change(Some(&upstream)).await, FollowChange::None);
+        a.server.note_timeline(Some(Timeline(1)));
+        a.start(Recovery::Standby(None)).await;
+        promote(&a).await;
+        assert_eq!(a.monitor().await.timeline, Some(Timeline(3)));
+        a.until("its history in the archive", |_| archive.path().join("00000003.history").exists()).await;
+        let mut wait = Wait::at_most(TIMEOUT);
+        while b.server.follow_change(Some(&upstream)).await != FollowChange::Restart {
+            assert!(wait.pause().await, "the standby keeps its fixed timeline");
+        }
+        b.server.restart(&StartPlan { recovery: follow_a, ..restart }, &no_cancel()).await.unwrap();
+        assert_follows(&b, &a, "after a promotion").await;
+        assert_eq!(
+            b.text("SELECT count(*) || current_setting('recovery_target_timeline') FROM public.t").await,
+            "6latest"
+        );
     });
 }

@@ -2,15 +2,12 @@
 //! before it stops the server.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::Path;
-use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
 use crate::installation::Installation;
-use crate::processes::programs::Program;
-use crate::{PgError, blocking, version};
+use crate::wal::archive::is_archived;
+use crate::{PgError, version};
 use pgherd_cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
 use pgherd_config::backup::shell_quote;
 
@@ -29,11 +26,6 @@ const SLOTS: &str = "SELECT slot_name::text, active FROM pg_replication_slots \
 
 const SUBSCRIPTIONS: &str = "SELECT datname::text, quote_ident(subname), subenabled FROM pg_subscription \
      JOIN pg_database d ON d.oid = subdbid ORDER BY 1, 2";
-
-/// Where `restore_command` puts a file. As PostgreSQL's, the path is relative to the data directory.
-const FETCHED: &str = "pgsql_tmp.pgherd-history";
-
-const ARCHIVE_LIMIT: Duration = Duration::from_secs(60);
 
 /// What the upgrade cannot take along from the running server: logical slots, subscriptions, and room for locks.
 pub async fn losses_of_server(
@@ -125,15 +117,6 @@ pub(super) async fn shared_archive(
         what: format!("the WAL archive has {name}, which the replicas of the new version would try to follow"),
         solution: Some(solution.to_owned()),
     }))
-}
-
-async fn is_archived(command: &str, name: &str, data_dir: &Path, cancel: &CancellationToken) -> Result<bool, PgError> {
-    let fill = |part: &str| part.replace("%f", name).replace("%r", &"0".repeat(24)).replace("%p", FETCHED);
-    let program = Program::new("/bin/sh").arg("-c").arg(command.split("%%").map(fill).collect::<Vec<_>>().join("%"));
-    let ended = program.in_directory(data_dir).limit(ARCHIVE_LIMIT).run(cancel).await;
-    let path = data_dir.join(FETCHED);
-    let was_there = blocking(move || Ok(fs::remove_file(path).is_ok())).await?;
-    Ok(ended?.is_success() && was_there)
 }
 
 /// The subscriptions that are enabled, each as `database: name`.
