@@ -18,8 +18,8 @@ use pgherd_config::{self as config, Credentials, PostgresConfig};
 
 use super::client::connection::{self, CONNECT_LIMIT, ConnectionFailure, OPTIONS};
 pub use super::client::connection::{PgSession, describe};
-use super::client::libpq;
 use super::client::pgpass::ConnParams;
+use super::client::{libpq, limits};
 use super::conf::write;
 use super::create::copy_meter::CopyMeter;
 use super::data::control_data::ControlReport;
@@ -409,6 +409,11 @@ impl Installation {
         ConnParams::to(upstream, config.rewind.as_ref().unwrap_or(&config.superuser), &config)
     }
 
+    /// `PGOPTIONS` for a program that works in this server, or in one of the same version.
+    pub(crate) fn unlimited_options(&self) -> String {
+        limits::lifting_options(version::of_data_dir(&self.data_dir()))
+    }
+
     /// Opens a connection, with short time limits on both sides.
     pub async fn connect(&self, params: &ConnParams) -> Result<PgSession, PgError> {
         Ok(connection::open(params, "Patroni", CONNECT_LIMIT).await?)
@@ -425,6 +430,8 @@ impl Installation {
     ) -> Result<PgSession, ConnectionFailure> {
         let mut params = self.superuser_params();
         params.dbname = database.map(str::to_owned).or(params.dbname);
+        // A standby refuses serializable transactions.
+        params.extra.push((OPTIONS.to_owned(), r"-c default_transaction_isolation=read\ committed".to_owned()));
         if !self.is_tracked.load(Ordering::Relaxed) {
             let mut untracked = params.clone();
             untracked.extra.push((OPTIONS.to_owned(), format!("-c {TRACK}=none")));

@@ -53,7 +53,7 @@ use pgherd_config::{BootstrapConfig, PostgresConfig};
 use pgherd_io::spawn;
 
 use super::client::connection::{self, CONNECT_LIMIT, ConnectionFailure, PgSession, SessionPool};
-use super::client::{primary_check, query};
+use super::client::{limits, primary_check, query};
 use super::create::{bootstrap, clone, last_commit};
 use super::data::data_dir_removal::{self, RetentionLimits};
 use super::data::{crash_recovery, mounts, rewind, unfinished};
@@ -379,7 +379,8 @@ impl ServerInner {
     async fn execute_alone(&self, statements: &str, limit: Duration) -> Result<(), PgError> {
         let session = self.connect_local(None).await?;
         let run = async {
-            session.batch_execute("SET statement_timeout = 0; SET synchronous_commit = local").await?;
+            limits::lift(&session).await?;
+            session.batch_execute("SET synchronous_commit = local").await?;
             session.batch_execute(statements).await
         };
         match timeout(limit, run).await {

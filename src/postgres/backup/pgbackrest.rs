@@ -128,7 +128,8 @@ impl BackrestCommand {
         words: Vec<String>,
     ) -> Result<Self, PgError> {
         let passfile = backup_job::write_all(installation, write_config).await?;
-        let program = backup_job::program(installation, place).args(words);
+        let program =
+            backup_job::program(installation, place).args(words).env("PGOPTIONS", installation.unlimited_options());
         let program = match passfile {
             Some(passfile) => program.env("PGPASSFILE", passfile),
             None => program,

@@ -5,6 +5,7 @@ pub mod connection;
 pub mod dsn;
 mod keywords;
 pub mod libpq;
+pub mod limits;
 pub mod passwords;
 pub mod pgpass;
 pub mod primary_check;

@@ -16,6 +16,7 @@ use super::unfinished;
 use crate::PgError;
 use crate::blocking;
 use crate::client::connection::{CONNECT_LIMIT, in_time};
+use crate::client::limits;
 use crate::client::pgpass::ConnParams;
 use crate::client::replication::{ConnectionTarget, Replication, parse_history};
 use crate::configured;
@@ -475,7 +476,7 @@ async fn prepare(
     // to do.
     if leader.member.is_none() {
         let client = installation.connect(&rewind_params(installation, leader)).await?;
-        in_time("SET statement_timeout", client.batch_execute("SET statement_timeout = 0")).await?;
+        in_time("SET statement_timeout", limits::lift(&client)).await?;
         let checkpoint = client.batch_execute("CHECKPOINT");
         let done = timeout(CHECKPOINT_LIMIT, checkpoint).await;
         let done = done.map_err(|_| PgError::Timeout(CHECKPOINT_LIMIT, "CHECKPOINT on the leader".to_owned()))?;
@@ -546,7 +547,7 @@ async fn command(
     let config = installation.config();
     let program = marked(installation.tool("pg_rewind"), &installation.data_dir());
     let secrets = params.write_secrets(&installation.pgpass())?;
-    let mut program = program.in_c_locale().env("PGOPTIONS", "-c statement_timeout=0 -c role=none").envs(&secrets);
+    let mut program = program.in_c_locale().env("PGOPTIONS", installation.unlimited_options()).envs(&secrets);
     let is_config_elsewhere = installation.data_dir() != std::path::Path::new(&config.config_dir);
     let version = installation.tools_version().await?;
     let major = version / 10_000;

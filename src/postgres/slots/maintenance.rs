@@ -11,6 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::PgError;
 use crate::client::connection::{CONNECT_LIMIT, in_time};
+use crate::client::limits;
 use crate::installation::{Installation, PgSession, describe};
 use crate::processes::process::Postmaster;
 use pgherd_cluster::slots::is_safe;
@@ -103,7 +104,7 @@ impl SlotMaintenance {
         slots: &[&SlotAdvance],
     ) -> Result<bool, PgError> {
         let session = installation.connect_local(Some(database), "Patroni", CONNECT_LIMIT).await?;
-        in_time("SET statement_timeout", session.batch_execute("SET statement_timeout = 0")).await?;
+        in_time("SET statement_timeout", limits::lift(&session)).await?;
         let query = "SELECT pg_catalog.pg_replication_slot_advance($1, $2::text::pg_catalog.pg_lsn)";
         let mut is_broken = false;
         for SlotAdvance { name, to, .. } in slots {

@@ -17,6 +17,7 @@ use pgherd_config::backup::BackupConfig;
 use super::shared_tablespaces;
 use crate::backup::backup_job::create_own_directory;
 use crate::client::connection::{self, CONNECT_LIMIT, ConnectionFailure, PgSession};
+use crate::client::limits;
 use crate::client::pgpass::ConnParams;
 use crate::installation::Installation;
 use crate::processes::leftovers::marked;
@@ -201,7 +202,7 @@ impl<'a> IsolatedServer<'a> {
 
     /// Connects to a database; `None`: to the configured one.
     pub(crate) async fn connect(&self, database: Option<&str>) -> Result<PgSession, ConnectionFailure> {
-        connection::open(&self.params(database), "pgherd", CONNECT_LIMIT).await
+        open(&self.params(database)).await
     }
 
     /// The parameters of a connection to a database; `None`: to the configured one.
@@ -220,10 +221,16 @@ impl<'a> IsolatedServer<'a> {
     }
 }
 
+async fn open(params: &ConnParams) -> Result<PgSession, ConnectionFailure> {
+    let session = connection::open(params, "pgherd", CONNECT_LIMIT).await?;
+    limits::lift(&session).await.map_err(|error| ConnectionFailure::classify(&error))?;
+    Ok(session)
+}
+
 /// Waits until the recovery has finished and the server accepts connections.
 async fn connect_when_ready(params: &ConnParams) -> Result<PgSession, PgError> {
     loop {
-        match connection::open(params, "pgherd", CONNECT_LIMIT).await {
+        match open(params).await {
             Ok(session) => return Ok(session),
             Err(ConnectionFailure::Refused(why)) => return Err(PgError::Query(why)),
             Err(

@@ -20,6 +20,7 @@ use pgherd_io::files::{replace, sync_parent};
 use super::isolated_server::{remove_runtime_files, write_runtime_files};
 use super::staged_copy;
 use crate::client::connection::{CONNECT_LIMIT, PgSession, describe};
+use crate::client::limits;
 use crate::data::control_data::read_control_head;
 use crate::data::data_dir_removal;
 use crate::installation::Installation;
@@ -63,10 +64,6 @@ const DISCONNECT_LIMIT: Duration = Duration::from_secs(10);
 const DISCONNECT_POLL: Duration = Duration::from_millis(20);
 
 const DATABASES: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn ORDER BY 1";
-
-/// They override what the owner of a database or a role has set.
-const SESSION: &str =
-    "SET ROLE NONE; SET statement_timeout = 0; SET lock_timeout = 0; SET default_transaction_read_only = off";
 
 fn failed(error: tokio_postgres::Error) -> PgError {
     PgError::Query(describe(&error))
@@ -253,7 +250,7 @@ pub fn remove_linked_data(data_dir: &Path) -> Result<bool, PgError> {
 /// Connects to a database of the cluster's server, for long work.
 async fn connect(installation: &Installation, database: &str) -> Result<PgSession, PgError> {
     let session = installation.connect_local(Some(database), "pgherd", CONNECT_LIMIT).await?;
-    session.batch_execute(SESSION).await.map_err(failed)?;
+    limits::lift(&session).await.map_err(failed)?;
     Ok(session)
 }
 

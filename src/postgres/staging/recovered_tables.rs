@@ -16,6 +16,7 @@ use super::isolated_server::IsolatedServer;
 use super::staged_copy::{RestoreRequest, copy_files, discard, free_bytes, while_there_is_room};
 use crate::PgError;
 use crate::client::connection::{CONNECT_LIMIT, PgSession, describe};
+use crate::client::limits;
 use crate::installation::Installation;
 
 mod contents;
@@ -30,10 +31,9 @@ mod user_code;
 /// The schema that is filled. If the agent is killed, the next recovery in that database replaces it.
 const INCOMPLETE_SCHEMA: &str = "pgherd_incomplete";
 
-/// The settings of the connections to the copy and to the cluster. They override those that the owner of a database can
-/// make. Event triggers do not fire, and the planner evaluates no checks.
-const SESSION: &str = "SET ROLE NONE; SET statement_timeout = 0; SET default_transaction_read_only = off; \
-                       SET session_replication_role = replica; SET constraint_exclusion = off; SET jit = off";
+/// The settings of the connections to the copy and to the cluster. Event triggers do not fire, and the planner
+/// evaluates no checks.
+const SESSION: &str = "SET session_replication_role = replica; SET constraint_exclusion = off; SET jit = off";
 
 /// The number of locks that the server of the copy has at least: `pg_dump` locks every table.
 const COPY_LOCKS: u64 = 200_000;
@@ -83,6 +83,7 @@ async fn run_each(session: &PgSession, rows: &[Row]) -> Result<Vec<String>, PgEr
 /// Connects to a database of the cluster, for long work.
 async fn connect(installation: &Installation, dbname: &str) -> Result<PgSession, PgError> {
     let session = installation.connect_local(Some(dbname), "pgherd", CONNECT_LIMIT).await?;
+    limits::lift(&session).await.map_err(failed)?;
     session.batch_execute(SESSION).await.map_err(failed)?;
     Ok(session)
 }

@@ -35,6 +35,7 @@ mod hanging_start;
 mod images;
 mod interrupted_bootstrap;
 mod large;
+mod limits;
 mod links;
 mod load_balancers;
 mod local_access;

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use crate::client::limits;
 use crate::installation::Installation;
 use crate::staging::isolated_server::{remove_runtime_files, write_runtime_files};
 use crate::{PgError, version};
 use pgherd_cluster::upgrade::{FaultyIndex, LaterWork, OldDatabase, OutdatedIndex, UpgradeObstacle};
 
 use super::refresh::{Completion, Refresh, old_database};
-use super::{KEEPS_STATISTICS, SESSION, connect, databases_of, failed};
+use super::{KEEPS_STATISTICS, connect, databases_of, failed};
 
 /// So many of the indexes that wait for their rebuild are named in the DCS.
 const MAX_NAMED: usize = 20;
@@ -45,7 +46,7 @@ fn present_version(installation: &Installation) -> u32 {
 pub async fn commit(installation: &Installation) -> Result<(), PgError> {
     let session = installation.connect(&installation.superuser_params()).await?;
     let write = "SET session_replication_role = replica; CREATE TEMP TABLE pgherd_first_commit () ON COMMIT DROP";
-    session.batch_execute(SESSION).await.map_err(failed)?;
+    limits::lift(&session).await.map_err(failed)?;
     session.batch_execute(write).await.map_err(failed)
 }
 
@@ -181,8 +182,7 @@ async fn analyze(installation: &Installation, to: u32, cancel: &CancellationToke
     let only_missing: &[&str] = if to >= KEEPS_STATISTICS { &["--missing-stats-only"] } else { &[] };
     let vacuumdb =
         installation.tool("vacuumdb").args(["--all", "--analyze-in-stages"]).args(only_missing.iter().copied());
-    let vacuumdb = vacuumdb
-        .env("PGOPTIONS", "-c role=none -c statement_timeout=0 -c lock_timeout=0 -c default_transaction_read_only=off");
+    let vacuumdb = vacuumdb.env("PGOPTIONS", installation.unlimited_options());
     let analysed = vacuumdb.arg(format!("--maintenance-db={}", params.text())).envs(&secrets).run_ok(cancel).await;
     remove_runtime_files(&installation.data_dir());
     analysed.map(drop)

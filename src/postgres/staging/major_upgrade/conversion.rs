@@ -106,6 +106,7 @@ impl Conversion<'_> {
         marked(Program::new(self.programs.join("pg_upgrade")), &self.old)
             .in_c_locale()
             .in_directory(&self.runtime_dir)
+            .env("PGOPTIONS", self.installation.unlimited_options())
             .args(["-b", &old_programs, "-B", &programs, "-d", &old, "-D", &new])
             .args(["-s", &sockets, "-U", user, "-p", PORT, "-P", PORT, "-j", &jobs])
             .args(["-o", &settings, "-O", &new_settings])

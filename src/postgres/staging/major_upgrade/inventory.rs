@@ -11,7 +11,7 @@ use crate::staging::isolated_server::IsolatedServer;
 use pgherd_cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
 use pgherd_config::backup::shell_quote;
 
-use super::{SESSION, connect, databases, databases_of, failed};
+use super::{connect, databases, databases_of, failed};
 
 const INVENTORY: &str = include_str!("inventory.sql");
 
@@ -40,7 +40,6 @@ impl Inventory {
         let mut inventory = Self::default();
         for database in databases(session).await? {
             let here = server.connect(Some(&database)).await?;
-            here.batch_execute(SESSION).await.map_err(failed)?;
             inventory.add(&here, database, INVENTORY).await?;
         }
         Ok(inventory)

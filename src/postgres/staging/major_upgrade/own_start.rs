@@ -9,6 +9,7 @@ use postgres_protocol::escape::escape_literal;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::connection::{CONNECT_LIMIT, PgSession, describe};
+use crate::client::limits;
 use crate::installation::Installation;
 use crate::staging::isolated_server::IsolatedServer;
 use crate::staging::staged_copy;
@@ -16,7 +17,7 @@ use crate::{PgError, blocking, version};
 use pgherd_cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
 
 use super::conversion::{ClusterProperties, Conversion};
-use super::{SESSION, configuration, conversion, databases, failed, losses};
+use super::{configuration, conversion, databases, failed, losses};
 
 /// The libraries of a database's functions, except those of the extensions `$1`.
 const LIBRARIES: &str = "SELECT DISTINCT probin FROM pg_proc p WHERE oid >= 16384 AND probin IS NOT NULL AND NOT EXISTS ( \
@@ -77,6 +78,7 @@ async fn try_start(
     cancel: &CancellationToken,
 ) -> Result<Vec<UpgradeObstacle>, PgError> {
     let session = installation.connect(&installation.superuser_params()).await?;
+    limits::lift(&session).await.map_err(failed)?;
     let properties = ClusterProperties::read(&session).await?;
     let conversion = conversion(installation, programs, order.to * 10_000).await?;
     conversion.create(&properties, cancel).await?;
@@ -112,7 +114,6 @@ async fn try_start(
             Ok(session) => session,
             Err(error) => return Ok(Some(vec![obstacle("accepts no login", error.to_string())])),
         };
-        session.batch_execute(SESSION).await.map_err(failed)?;
         let mut found = missing_libraries(&session, libraries, to).await;
         let followed = standby.try_start(user, true, async |login| follow(&session, &login?).await, cancel).await?;
         found.extend(followed.err().map(|why| obstacle("does not follow as a standby", why)));

@@ -7,9 +7,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::PgError;
 use crate::client::connection::{PgSession, describe};
+use crate::client::limits;
 use pgherd_cluster::upgrade::{OldDatabase, OutdatedIndex, UpgradeChange, UpgradeObstacle};
 
-use super::{SESSION, failed};
+use super::failed;
 
 /// The first version with the version of a database's collation.
 const HAS_DATABASE_COLLATIONS: u32 = 150_000;
@@ -79,7 +80,7 @@ impl Refresh<'_> {
         completion: &mut Completion,
         cancel: &CancellationToken,
     ) -> Result<Vec<OutdatedIndex>, PgError> {
-        self.session.batch_execute(SESSION).await.map_err(failed)?;
+        limits::lift(self.session).await.map_err(failed)?;
         self.update_extensions(completion).await?;
         self.rebuild_indexes(completion, cancel).await
     }
@@ -204,7 +205,7 @@ impl Refresh<'_> {
 /// Compares the indexes of a copy's database with their tables. Returns the OIDs of those with faults; `None`:
 /// `amcheck` is not installed.
 pub(super) async fn faulty_indexes(session: &PgSession) -> Result<Option<Vec<u32>>, PgError> {
-    session.batch_execute(SESSION).await.map_err(failed)?;
+    limits::lift(session).await.map_err(failed)?;
     let create = "SET session_replication_role = replica; CREATE EXTENSION IF NOT EXISTS amcheck SCHEMA pg_catalog; \
                   RESET session_replication_role";
     if session.batch_execute(create).await.is_err() {

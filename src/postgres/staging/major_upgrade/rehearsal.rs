@@ -254,7 +254,7 @@ impl Trial<'_> {
 /// Connects to a database of the copy. Its event triggers do not fire: they may need libraries that are not loaded.
 async fn connect_to_change(server: &IsolatedServer<'_>, database: &str) -> Result<PgSession, PgError> {
     let session = server.connect(Some(database)).await?;
-    session.batch_execute("SET session_replication_role = replica; SET statement_timeout = 0").await.map_err(failed)?;
+    session.batch_execute("SET session_replication_role = replica").await.map_err(failed)?;
     Ok(session)
 }
 

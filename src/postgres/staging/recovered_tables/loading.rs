@@ -130,7 +130,10 @@ impl Loading<'_> {
         let program = marked(Program::new(installation.program_path(name)), &server.data_dir).in_c_locale();
         let Some(params) = params else { return Ok(program) };
         let secrets = params.write_secrets(&server.runtime_dir.join("pgpass"))?;
-        Ok(program.arg(format!("--dbname={}", params.text())).envs(&secrets))
+        Ok(program
+            .arg(format!("--dbname={}", params.text()))
+            .env("PGOPTIONS", installation.unlimited_options())
+            .envs(&secrets))
     }
 
     async fn dump(&self, schema: Option<&str>) -> Result<(), PgError> {
@@ -181,7 +184,8 @@ impl Loading<'_> {
             // PostGIS refuses to be created while pgaudit logs.
             let has_postgis = run.entries.iter().any(|entry| entry.name().starts_with("EXTENSION - postgis"));
             let audit = if has_postgis { " -c pgaudit.log=none" } else { "" };
-            let options = format!("-c session_replication_role=replica -c constraint_exclusion=off{audit}");
+            let unlimited = installation.unlimited_options();
+            let options = format!("{unlimited} -c session_replication_role=replica -c constraint_exclusion=off{audit}");
             return self.execute(run, program.env("PGOPTIONS", options)).await;
         };
         let loaded = async {

@@ -10,7 +10,7 @@ use pgherd_cluster::lost_tables::{RecoveredDatabase, RecoveredTables};
 
 use super::gone_roles::{self, GoneRole, STAND_IN};
 use super::separation::{Separated, separate};
-use super::{SESSION, Transfer, connect, failed, loading, quoted, refused, run_each, texts, unlogged, with_leftover};
+use super::{Transfer, connect, failed, loading, quoted, refused, run_each, texts, unlogged, with_leftover};
 
 const INCOMPLETE: &str = "incomplete: pgherdctl recover fills this database";
 
@@ -66,8 +66,7 @@ pub(super) async fn check_name(cluster: &PgSession, name: &str) -> Result<(), Pg
 /// Copies the selection into the new database `name`.
 pub(super) async fn copy(transfer: &Transfer<'_>, name: &str) -> Result<RecoveredTables, PgError> {
     let installation = transfer.installation;
-    let cluster = installation.connect(&installation.superuser_params()).await?;
-    cluster.batch_execute(SESSION).await.map_err(failed)?;
+    let cluster = connect(installation, &installation.config().database).await?;
     check_name(&cluster, name).await?;
     let gone = gone_roles::replace(transfer.copy, &cluster).await?;
     let filled = fill(transfer, &cluster, name, &gone).await;

@@ -1,0 +1,33 @@
+//! The settings with which a role or a database limits its sessions. None of them applies to the agent's work.
+
+use tokio_postgres::{Client, Error};
+
+/// Each setting, its value without a limit, and the first version that has it. Every user may set them.
+const UNLIMITED: [(&str, &str, u32); 7] = [
+    ("statement_timeout", "0", 0),
+    ("lock_timeout", "0", 0),
+    ("idle_in_transaction_session_timeout", "0", 0),
+    ("idle_session_timeout", "0", 140_000),
+    ("transaction_timeout", "0", 170_000),
+    ("default_transaction_read_only", "off", 0),
+    ("default_transaction_isolation", "read committed", 0),
+];
+
+/// Lifts the limits of a session that writes or works for long. A session that reads the server's settings keeps them,
+/// because its own values would hide those.
+pub async fn lift(client: &Client) -> Result<(), Error> {
+    let values = UNLIMITED.map(|(name, value, _)| format!("('{name}', '{value}')")).join(", ");
+    // A standby refuses serializable transactions.
+    let statements = format!(
+        "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_catalog.set_config(name, value, false) \
+         FROM (VALUES {values}) AS s (name, value) WHERE pg_catalog.current_setting(name, true) IS NOT NULL; COMMIT"
+    );
+    client.batch_execute(&statements).await
+}
+
+/// The same as `PGOPTIONS`, for a program that connects to a server of this major version.
+pub(crate) fn lifting_options(major: Option<u32>) -> String {
+    let known = UNLIMITED.iter().filter(|(_, _, since)| *since <= major.unwrap_or(0));
+    let options = known.map(|(name, value, _)| format!(" -c {name}={}", value.replace(' ', "\\ ")));
+    format!("-c role=none{}", String::from_iter(options))
+}
