@@ -231,7 +231,7 @@ async fn copy_schema(transfer: &Transfer<'_>) -> Result<RecoveredTables, PgError
         let loaded = loading::load(transfer, dbname, Some(INCOMPLETE_SCHEMA), reset()).await?;
         let mut found = separated.with_rows(&loaded.rows);
         found.left_out.extend(loaded.left_out.iter().map(|it| it.replace(INCOMPLETE_SCHEMA, &selection.into)));
-        found.warnings = gone_roles::drop_unused(&live, &gone).await?;
+        found.warnings.extend(gone_roles::drop_unused(&live, &gone).await?);
         run(format!("ALTER SCHEMA {INCOMPLETE_SCHEMA} RENAME TO {}", quoted(&selection.into))).await?;
         Ok::<_, PgError>(found)
     };

@@ -55,6 +55,7 @@ async fn dropped_tables_come_back_while_the_cluster_runs() {
     // `PGHERD_RECOVER_TABLES=3000` measures a larger database.
     let count = std::env::var("PGHERD_RECOVER_TABLES").map_or(20, |text| text.parse().unwrap());
     create_shop(&cluster, count).await;
+    cluster.sql(0, TRIGGERS).await.unwrap();
     cluster.run_ctl(&["restore-point", "before"]);
     cluster.sql(0, "DROP TABLE orders CASCADE; DROP TABLE events; INSERT INTO customers VALUES (101)").await.unwrap();
 
@@ -98,12 +99,44 @@ async fn dropped_tables_come_back_while_the_cluster_runs() {
     assert!(said.contains("INSERT INTO public.customers (id) SELECT id FROM old.customers"), "{said}");
     cluster.assert_rows(value(&cluster, "SELECT count(*) FROM old.orders").await, "100");
 
+    added_rows_are_those_of_the_backup(&cluster).await;
+
     cluster.sql(0, "CREATE PUBLICATION every FOR ALL TABLES").await.unwrap();
     let said = refusal(&cluster, &["--table", "orders", "--dbname", "postgres", "--into", "published"]);
     assert!(said.contains("publication every") && said.contains("--into-database postgres_recovered"), "{said}");
 
     types_and_databases_come_back(&cluster, count).await;
     a_killed_agent_leaves_nothing(&mut cluster).await;
+}
+
+/// Each kind of trigger adds its own amount to all sums.
+const TRIGGERS: &str = "
+    CREATE SCHEMA s; SET search_path = s;
+    CREATE TABLE sums (id int PRIMARY KEY, total int);
+    CREATE TABLE items (id int PRIMARY KEY REFERENCES sums INITIALLY DEFERRED) PARTITION BY LIST (id);
+    CREATE TABLE part PARTITION OF items DEFAULT;
+    INSERT INTO sums VALUES (1, 0); INSERT INTO items VALUES (1);
+    CREATE FUNCTION add() RETURNS trigger LANGUAGE plpgsql
+        AS $$ BEGIN UPDATE s.sums SET total = total + TG_ARGV[0]::int; RETURN NEW; END $$;
+    CREATE TRIGGER inherited BEFORE INSERT ON items FOR EACH ROW EXECUTE FUNCTION add(1);
+    CREATE TRIGGER of_partition AFTER INSERT ON part FOR EACH ROW EXECUTE FUNCTION add(10);
+    CREATE TRIGGER of_statement AFTER INSERT ON items EXECUTE FUNCTION add(100);
+    CREATE CONSTRAINT TRIGGER deferred AFTER INSERT ON sums INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION add(1000);
+    CREATE TRIGGER always AFTER INSERT ON sums EXECUTE FUNCTION add(10000);
+    CREATE TRIGGER never AFTER INSERT ON sums EXECUTE FUNCTION add(100000);
+    ALTER TABLE sums ENABLE ALWAYS TRIGGER always, DISABLE TRIGGER never";
+
+async fn added_rows_are_those_of_the_backup(cluster: &Cluster) {
+    const STATE: &str = "SELECT (SELECT total FROM s.sums JOIN s.items USING (id)) || ' ' || \
+        string_agg(tgenabled::text, '' ORDER BY oid) FROM pg_trigger WHERE tgrelid::regclass::text LIKE 's.%'";
+    cluster.sql(0, "CREATE TRIGGER later AFTER INSERT ON s.sums EXECUTE FUNCTION s.add(1000000)").await.unwrap();
+    let before = value(cluster, STATE).await;
+    cluster.sql(0, "TRUNCATE s.sums, s.items").await.unwrap();
+    let said = recover(cluster, &["--schema", "s", "--into", "old_s", "--dbname", "postgres"]);
+    let statements = said.split_once("BEGIN;").unwrap().1.split_once("COMMIT;").unwrap().0;
+    cluster.sql(0, statements).await.unwrap();
+    assert_eq!(value(cluster, STATE).await, before, "{said}");
+    assert!(said.contains("fire no trigger of s.sums, s.items"), "{said}");
 }
 
 /// The agent is killed while `pg_restore` creates the tables. An event trigger holds it there.

@@ -3,6 +3,7 @@
 
 use crate::PgError;
 use crate::client::connection::PgSession;
+use pgherd_cluster::lost_tables::{RecoveredTable, RecoveredTables};
 
 use super::{HAS_SCHEMA, exists, failed, texts};
 
@@ -83,13 +84,58 @@ const SEQUENCES: &str = "
       JOIN pg_attribute ON (attrelid, attnum) = (refobjid, refobjsubid)
      WHERE attrelid = $1 AND seqincrement > 0 AND atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype)";
 
-/// Adds the rows that the original lacks. `copy_name`: the name of the table's copy in the cluster.
-pub(super) async fn add_rows(copy: &PgSession, table: u32, copy_name: &str) -> Result<Vec<String>, PgError> {
-    let mut statements = texts(&copy.query(ADD_ROWS, &[&table, &copy_name]).await.map_err(failed)?);
-    if !statements.is_empty() {
-        statements.extend(texts(&copy.query(SEQUENCES, &[&table]).await.map_err(failed)?));
+/// The triggers that an insertion into the table named `$1` fires, in the cluster: the statements that disable each
+/// one, and that enable it as it was. Those that check foreign keys stay. Each partition has a row trigger of its own.
+const INSERT_TRIGGERS: &str = "
+    SELECT format('ALTER TABLE ONLY %s DISABLE TRIGGER %I', tgrelid::regclass, tgname),
+           format('ALTER TABLE ONLY %s ENABLE %sTRIGGER %I', tgrelid::regclass, CASE tgenabled WHEN 'A' THEN 'ALWAYS ' END, tgname)
+      FROM pg_trigger t JOIN pg_proc p ON p.oid = tgfoid
+     WHERE (tgrelid = to_regclass($1) OR tgrelid IN (SELECT relid FROM pg_partition_tree(to_regclass($1))))
+       AND tgtype & 4 <> 0 AND tgenabled IN ('O', 'A')
+       AND NOT (tgisinternal AND p.oid < 16384 AND proname ~ '^(RI_FKey_|unique_key_recheck)') ORDER BY t.oid";
+
+/// Adds the rows that the originals lack, as the backup has them. A trigger would change these rows, or count them a
+/// second time in another table.
+#[derive(Default)]
+pub(super) struct RowAdder {
+    /// The statements that enable the triggers again.
+    enabling: Vec<String>,
+    /// The tables that have such triggers.
+    with_triggers: Vec<String>,
+}
+
+impl RowAdder {
+    /// The statements for one table. `oid`: in the restored copy.
+    pub(super) async fn statements(
+        &mut self,
+        copy: &PgSession,
+        live: &PgSession,
+        oid: u32,
+        table: &RecoveredTable,
+    ) -> Result<Vec<String>, PgError> {
+        let insertion = texts(&copy.query(ADD_ROWS, &[&oid, &table.copy]).await.map_err(failed)?);
+        if insertion.is_empty() {
+            return Ok(insertion);
+        }
+        let triggers = live.query(INSERT_TRIGGERS, &[&table.original]).await.map_err(failed)?;
+        self.enabling.extend(triggers.iter().map(|row| row.get::<_, String>(1)));
+        self.with_triggers.extend(triggers.first().map(|_| table.original.clone()));
+        Ok([texts(&triggers), insertion, texts(&copy.query(SEQUENCES, &[&oid]).await.map_err(failed)?)].concat())
     }
-    Ok(statements)
+
+    /// Enables the triggers after the last insertion. A table with deferred checks cannot be altered, and these may
+    /// need the rows of all tables.
+    pub(super) fn finish(self, found: &mut RecoveredTables) {
+        let last = found.tables.iter_mut().rfind(|table| table.exists && !table.statements.is_empty());
+        let Some(last) = last.filter(|_| !self.enabling.is_empty()) else { return };
+        last.statements.push("SET CONSTRAINTS ALL IMMEDIATE".to_owned());
+        last.statements.extend(self.enabling);
+        found.warnings.push(format!(
+            "the statements fire no trigger of {}, and writes to these tables wait for the commit. If a trigger \
+             maintains rows that were not lost, such as a sum, correct those yourself",
+            self.with_triggers.join(", ")
+        ));
+    }
 }
 
 /// Puts a table of the schema `into` in the place of the original, which is gone.

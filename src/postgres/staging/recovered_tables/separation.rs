@@ -149,11 +149,14 @@ pub(super) async fn separate(
     }
     let (mut found, mut parts) =
         (RecoveredTables { dbname: transfer.dbname.to_owned(), ..Default::default() }, Vec::new());
+    let mut adder = put_back::RowAdder::default();
     for row in session.query(NAMES, &[into, &schema]).await.map_err(failed)? {
         let (oid, [original, copy, schema]) = (row.get(0), [1, 2, 3].map(|i| row.get::<_, String>(i)));
         let exists = exists(live, &original, None).await?;
+        let table =
+            RecoveredTable { original, copy, schema, rows: 0, bytes: row.get(4), exists, statements: Vec::new() };
         let statements = match live {
-            Some(_) if exists => put_back::add_rows(session, oid, &copy).await?,
+            Some(live) if exists => adder.statements(session, live, oid, &table).await?,
             Some(live) => {
                 let mut definitions = put_back::definitions(session, live, oid).await?;
                 // Tables may share a sequence.
@@ -163,9 +166,10 @@ pub(super) async fn separate(
             }
             None => Vec::new(),
         };
-        found.tables.push(RecoveredTable { original, copy, schema, rows: 0, bytes: row.get(4), exists, statements });
+        found.tables.push(RecoveredTable { statements, ..table });
         parts.push(row.get(5));
     }
+    adder.finish(&mut found);
     transfer.check_room(found.tables.iter().map(|table| table.bytes).sum())?;
     for row in session.query(DEPENDENTS, &[]).await.map_err(failed)? {
         if live.is_some() && !exists(live, row.get(1), row.get(2)).await? {
