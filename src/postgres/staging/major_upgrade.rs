@@ -39,6 +39,7 @@ mod own_start;
 mod programs;
 mod refresh;
 mod rehearsal;
+mod stored_rows;
 
 pub use completion::{collect_statistics, commit, find_outdated, later_work, refresh_databases};
 use conversion::{ClusterProperties, Conversion, missing_library};

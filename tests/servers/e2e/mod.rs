@@ -78,6 +78,7 @@ mod unusable_server;
 mod upgrade;
 mod upgrade_advice;
 mod upgrade_backups;
+mod upgrade_collations;
 mod upgrade_failures;
 mod upgrade_members;
 mod upgrade_versions;

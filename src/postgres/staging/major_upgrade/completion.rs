@@ -125,7 +125,7 @@ pub async fn refresh_databases(
             let pid = session.query_one("SELECT pg_backend_pid()", &[]).await.map_err(failed)?.get(0);
             let refresh = Refresh { session, database, old, versions, has_clients: true };
             tokio::select! {
-                left = refresh.run(completion, cancel) => left,
+                left = refresh.run(&[], completion, cancel) => left,
                 never = interrupt(installation, pid, cancel) => match never {},
             }
         };

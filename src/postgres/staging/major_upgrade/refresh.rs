@@ -9,8 +9,10 @@ use crate::PgError;
 use crate::client::connection::{PgSession, describe};
 use crate::client::limits;
 use pgherd_cluster::upgrade::{OldDatabase, OutdatedIndex, UpgradeChange, UpgradeObstacle};
+use pgherd_config::backup::shell_quote;
 
 use super::failed;
+use super::stored_rows::{RowCheck, StoredRows, TextChanges};
 
 /// The first version with the version of a database's collation.
 const HAS_DATABASE_COLLATIONS: u32 = 150_000;
@@ -24,6 +26,17 @@ const OLD_EXTENSIONS: &str = "SELECT format('ALTER EXTENSION %I UPDATE', name), 
 /// The predefined collations that something uses, with their versions.
 const USED_COLLATIONS: &str = "SELECT collname::text, collversion FROM pg_collation c WHERE oid < 16384 \
      AND collversion IS NOT NULL AND EXISTS (SELECT FROM pg_depend WHERE (refclassid, refobjid) = ('pg_collation'::regclass, c.oid))";
+
+/// The collations that have another version now, and whether the database does without libc. `$1`, `$2`: the names
+/// and old versions of the predefined ones, which `initdb` has created anew.
+const CHANGED_COLLATIONS: &str = "SELECT ARRAY(SELECT c.oid FROM pg_collation c \
+       LEFT JOIN unnest($1::text[], $2::text[]) AS old (name, version) ON name = collname AND c.oid < 16384 \
+       WHERE collprovider <> 'd' AND (c.oid >= 16384 OR name IS NOT NULL) \
+       AND coalesce(version, collversion) <> pg_collation_actual_version(c.oid)), \
+     (to_jsonb(d) ->> 'datlocprovider' <> 'c') IS TRUE FROM pg_database d WHERE datname = current_database()";
+
+/// The OID that stands for the collation of the database.
+const DEFAULT_COLLATION: u32 = 100;
 
 const OUTDATED_INDEXES: &str = include_str!("outdated.sql");
 
@@ -74,15 +87,27 @@ pub(super) struct Refresh<'a> {
 }
 
 impl Refresh<'_> {
-    /// Returns the indexes that could not be rebuilt. After `cancel`, no further one is tried.
+    /// Returns the indexes that could not be rebuilt. After `cancel`, no further one is tried. `accepted`: the objects
+    /// whose rows the operator will repair.
     pub(super) async fn run(
         &self,
+        accepted: &[String],
         completion: &mut Completion,
         cancel: &CancellationToken,
     ) -> Result<Vec<OutdatedIndex>, PgError> {
         limits::lift(self.session).await.map_err(failed)?;
         self.update_extensions(completion).await?;
-        self.rebuild_indexes(completion, cancel).await
+        let left = self.rebuild_indexes(completion, cancel).await?;
+        if self.name_misfits(accepted, completion, cancel).await? {
+            let statements = self.version_statements().await?.join("; ");
+            let what = "after these repairs, PostgreSQL still warns of the changed collations".to_owned();
+            completion
+                .remaining
+                .extend((self.has_clients && !statements.is_empty()).then(|| self.failure(what, &statements)));
+        } else if left.is_empty() {
+            self.record_collation_versions().await?;
+        }
+        Ok(left)
     }
 
     fn change(&self, what: String) -> UpgradeChange {
@@ -122,15 +147,53 @@ impl Refresh<'_> {
         if has_versions { self.statements(DATABASE_COLLATION).await } else { Ok(Vec::new()) }
     }
 
+    async fn text_changes(&self) -> Result<TextChanges, PgError> {
+        let (names, versions): (Vec<&String>, Vec<&String>) = self.old.collations.iter().unzip();
+        let row = self.session.query_one(CHANGED_COLLATIONS, &[&names, &versions]).await.map_err(failed)?;
+        let mut collations: Vec<u32> = row.get(0);
+        collations.extend(self.database_collation().await?.first().map(|_| DEFAULT_COLLATION));
+        let has_new_search = self.versions.0 < SEARCHES_BY_COLLATION && self.versions.1 >= SEARCHES_BY_COLLATION;
+        Ok(TextChanges { collations, is_search_changed: has_new_search && row.get(1) })
+    }
+
+    /// Names the rows that do not fit the new collations. Returns whether there are any.
+    async fn name_misfits(
+        &self,
+        accepted: &[String],
+        completion: &mut Completion,
+        cancel: &CancellationToken,
+    ) -> Result<bool, PgError> {
+        let known = completion.remaining.len();
+        for stored in StoredRows::list(self.session, &self.text_changes().await?).await? {
+            let StoredRows { name, fault, repair, .. } = &stored;
+            let checked = match cancel.is_cancelled() {
+                true => RowCheck::Failed("the upgrade was cancelled".to_owned()),
+                false => stored.check(self.session).await?,
+            };
+            let (what, is_obstacle) = match checked {
+                RowCheck::Counted(0) => continue,
+                RowCheck::Counted(rows) => (format!("rows of {name} {fault} ({rows})"), !accepted.contains(name)),
+                RowCheck::Impossible => (format!("rows of {name} {fault}"), false),
+                RowCheck::Failed(why) => (format!("it is not known whether rows of {name} {fault} ({why})"), false),
+            };
+            let solution = match self.has_clients {
+                true => repair.clone(),
+                false => format!("--accept-loss {}; the upgrade then prints the repair", shell_quote(name)),
+            };
+            if is_obstacle {
+                let database = Some(self.database.to_owned());
+                completion.remaining.push(UpgradeObstacle { database, what, solution: Some(solution) });
+            } else {
+                completion.changes.push(self.change(format!("{what}; after the upgrade: {repair}")));
+            }
+        }
+        Ok(completion.remaining.len() > known)
+    }
+
     /// The indexes that may give wrong answers, with their OIDs.
     pub(super) async fn outdated(&self) -> Result<Vec<(u32, OutdatedIndex)>, PgError> {
-        let (names, versions): (Vec<&String>, Vec<&String>) = self.old.collations.iter().unzip();
-        let is_search_changed = self.versions.0 < SEARCHES_BY_COLLATION && self.versions.1 >= SEARCHES_BY_COLLATION;
-        let is_default_changed = !self.database_collation().await?.is_empty();
-        let rows = self
-            .session
-            .query(OUTDATED_INDEXES, &[&names, &versions, &is_search_changed, &self.old.faulty, &is_default_changed])
-            .await;
+        let TextChanges { collations, is_search_changed } = self.text_changes().await?;
+        let rows = self.session.query(OUTDATED_INDEXES, &[&collations, &is_search_changed, &self.old.faulty]).await;
         let index = |row: &tokio_postgres::Row| {
             let (database, is_concurrent) = (self.database.to_owned(), self.has_clients && row.get(2));
             (row.get(0), OutdatedIndex { database, name: row.get(1), file: row.get(3), is_concurrent })
@@ -157,9 +220,6 @@ impl Refresh<'_> {
             let took = began.elapsed().as_secs_f64();
             let what = format!("indexes that the new version reads differently are rebuilt: {rebuilt}, in {took:.1} s");
             completion.changes.push(self.change(what));
-        }
-        if left.is_empty() {
-            self.record_collation_versions().await?;
         }
         Ok(left)
     }
@@ -193,9 +253,13 @@ impl Refresh<'_> {
         Ok(())
     }
 
+    async fn version_statements(&self) -> Result<Vec<String>, PgError> {
+        Ok([self.statements(COLLATIONS).await?, self.database_collation().await?].concat())
+    }
+
     /// Only when no index is outdated any more. Until then, PostgreSQL warns each client.
     pub(super) async fn record_collation_versions(&self) -> Result<(), PgError> {
-        for statement in self.statements(COLLATIONS).await?.into_iter().chain(self.database_collation().await?) {
+        for statement in self.version_statements().await? {
             self.session.batch_execute(&statement).await.map_err(failed)?;
         }
         Ok(())

@@ -231,7 +231,7 @@ impl Trial<'_> {
                 all_faulty.extend(old.faulty.iter().map(|oid| FaultyIndex { database: database.clone(), oid: *oid }));
                 let versions = (self.old.from_version, *to);
                 let refresh = Refresh { session, database, old: &old, versions, has_clients: false };
-                refresh.run(&mut completion, cancel).await?;
+                refresh.run(&self.order.accepted_losses, &mut completion, cancel).await?;
             }
             Ok((started, completion, all_faulty, is_checked))
         };
