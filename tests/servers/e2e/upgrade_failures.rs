@@ -170,3 +170,20 @@ async fn a_cancelled_rebuild_is_left_to_the_operator() {
     }
     cluster.until("no warning", LONG, async || !run(&cluster, &["list", "e2e"]).1.contains("wrong answers")).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unknown_option_of_a_column_is_named_before_the_stop() {
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], json!({}));
+    let Some(()) = install(&cluster, &[17, 18]) else { return };
+    cluster.start(0);
+    cluster.wait_leader(LONG, |_| true).await;
+    let option =
+        "CREATE TABLE t (id int); UPDATE pg_attribute SET attoptions = '{newer=1}' WHERE attrelid = 't'::regclass";
+    cluster.sql(0, option).await.unwrap();
+    for command in
+        [vec!["upgrade", "--to", "18", "--rehearse"], [UPGRADE.as_slice(), &["--without-rehearsal"]].concat()]
+    {
+        assert_says(&run(&cluster, &command), 1, &["newer", "install a minor release of 18"]);
+    }
+    assert_eq!(cluster.count_in_log(0, "postmaster pid="), 1);
+}

@@ -124,7 +124,8 @@ impl Conversion<'_> {
         let kept = KEPT_PARAMETERS.into_iter().chain(["max_replication_slots"]);
         let kept = kept.filter_map(|name| Some(format!("{name}={}", config.parameters.get(name)?)));
         // Before version 17, the servers of `pg_upgrade` run subscriptions. A copy would take the cluster's changes.
-        let isolated = ["archive_mode=off", "max_logical_replication_workers=0"].map(str::to_owned);
+        // It also lacks a certificate that is a link.
+        let isolated = ["archive_mode=off", "ssl=off", "max_logical_replication_workers=0"].map(str::to_owned);
         let all = files.into_iter().chain(kept).chain(isolated);
         let all = all.map(|setting| Ok(format!("-c {}", plain(&setting)?))).collect::<Result<Vec<_>, PgError>>()?;
         Ok(all.join(" "))
@@ -150,7 +151,13 @@ impl Conversion<'_> {
         let listed: Vec<&str> = files.iter().flat_map(|(_, text)| text.lines()).map(str::trim).collect();
         let listed = if listed.is_empty() { String::new() } else { format!(" ({})", listed.join(", ")) };
         let statement = || failed_statement(&programs::logs(&[&self.new, &self.runtime_dir], "pg_upgrade_"));
-        reason(&ended.stdout).or_else(statement).unwrap_or_else(|| ended.detail()) + &listed
+        // `pg_upgrade` only points to the log of a server that does not start, which is deleted with the new cluster.
+        let start = || {
+            let logs = programs::logs(&[&self.new, &self.runtime_dir], "pg_upgrade_server");
+            let why = logs.lines().rev().find_map(|line| line.split_once("FATAL:"))?.1.trim();
+            Some(format!("{}; its server says: {why}", ended.detail()))
+        };
+        reason(&ended.stdout).or_else(statement).or_else(start).unwrap_or_else(|| ended.detail()) + &listed
     }
 }
 

@@ -17,7 +17,7 @@ use crate::{PgError, blocking, version};
 use pgherd_cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
 
 use super::conversion::{ClusterProperties, Conversion};
-use super::{configuration, conversion, databases, failed, losses};
+use super::{configuration, connect, conversion, databases, failed, losses};
 
 /// The libraries of a database's functions, except those of the extensions `$1`.
 const LIBRARIES: &str = "SELECT DISTINCT probin FROM pg_proc p WHERE oid >= 16384 AND probin IS NOT NULL AND NOT EXISTS ( \
@@ -32,6 +32,12 @@ const SESSION_LIBRARIES: &str = "
       FROM pg_db_role_setting, unnest(setconfig) setting, split_part(setting, '=', 1) name,
            unnest(string_to_array(substr(setting, length(name) + 2), ',')) item, btrim(item, ' \"') library
      WHERE name IN ('session_preload_libraries', 'local_preload_libraries') AND library <> ''";
+
+/// One setting of each option that columns have. A minor release may give its own to every new column.
+const COLUMN_OPTIONS: &str = "SELECT format('%I = %L', option_name, min(option_value)) \
+     FROM pg_attribute JOIN pg_class c ON c.oid = attrelid, pg_options_to_table(attoptions) \
+     WHERE attrelid >= 16384 AND NOT attisdropped AND relkind IN ('r', 'p', 'm', 'f', 'v') AND relpersistence <> 't' \
+     GROUP BY option_name";
 
 const HAS_REPLAYED: &str = "SELECT WHERE pg_last_wal_replay_lsn() >= $1::text::pg_lsn";
 
@@ -109,12 +115,14 @@ async fn try_start(
     if with_libraries {
         libraries.extend(function_libraries(installation, &session, order).await?);
     }
+    let options = column_options(installation, &session).await?;
     let ask = async |login: Result<PgSession, PgError>| {
         let session = match login {
             Ok(session) => session,
             Err(error) => return Ok(Some(vec![obstacle("accepts no login", error.to_string())])),
         };
         let mut found = missing_libraries(&session, libraries, to).await;
+        found.extend(unknown_options(&session, options, to).await);
         let followed = standby.try_start(user, true, async |login| follow(&session, &login?).await, cancel).await?;
         found.extend(followed.err().map(|why| obstacle("does not follow as a standby", why)));
         Ok(Some(found))
@@ -157,6 +165,30 @@ async fn missing_libraries(session: &PgSession, libraries: BTreeSet<Library>, to
         }
     }
     missing
+}
+
+/// Each database with a setting of [`COLUMN_OPTIONS`].
+async fn column_options(installation: &Installation, session: &PgSession) -> Result<Vec<(String, String)>, PgError> {
+    let mut found = Vec::new();
+    for database in databases(session).await? {
+        let rows = connect(installation, &database).await?.query(COLUMN_OPTIONS, &[]).await.map_err(failed)?;
+        found.extend(rows.iter().map(|row| (database.clone(), row.get(0))));
+    }
+    Ok(found)
+}
+
+async fn unknown_options(session: &PgSession, options: Vec<(String, String)>, to: u32) -> Vec<UpgradeObstacle> {
+    let (mut unknown, version) = (Vec::new(), version::show(to));
+    for (database, option) in options {
+        let trial = format!("CREATE TEMP TABLE t (c int) ON COMMIT DROP; ALTER TABLE t ALTER c SET ({option})");
+        if let Err(error) = session.batch_execute(&trial).await {
+            let what = format!("PostgreSQL {version} refuses an option that columns have: {}", describe(&error));
+            let solution =
+                format!("install a minor release of {version} that is at least as recent as the running one");
+            unknown.push(UpgradeObstacle { database: Some(database), what, solution: Some(solution) });
+        }
+    }
+    unknown
 }
 
 async fn session_libraries(session: &PgSession) -> Result<BTreeSet<Library>, PgError> {

@@ -48,7 +48,8 @@ pub async fn rehearse(
     done: impl Fn(String) + Send + Sync,
     cancel: &CancellationToken,
 ) -> Result<Rehearsal, PgError> {
-    staged_copy::discard(installation).await?;
+    // These come first, because they may be the reason why `pg_upgrade` fails.
+    let obstacles = obstacles_of_member(installation, order, programs, false, cancel).await?;
     let work = async |cancel: &CancellationToken| {
         let copy = staged_copy::directory(&installation.data_dir());
         copy_server(installation, &copy, cancel).await?;
@@ -64,7 +65,13 @@ pub async fn rehearse(
             missing_libraries: Vec::new(),
         };
         let old = later_work(installation, &[]).await?;
-        let mut trial = Trial { order, server, conversion, old, found: Rehearsal::default() };
+        let mut trial = Trial {
+            order,
+            server,
+            conversion,
+            old,
+            found: Rehearsal { obstacles: obstacles.clone(), ..Rehearsal::default() },
+        };
         trial.run(&done, cancel).await?;
         Ok(trial.found)
     };
@@ -73,7 +80,6 @@ pub async fn rehearse(
     let mut rehearsal = rehearsed?;
     removed?;
     done("the copy is removed".to_owned());
-    rehearsal.obstacles.extend(obstacles_of_member(installation, order, programs, false, cancel).await?);
     rehearsal.obstacles.extend(losses::losses_of_server(installation, order).await?);
     rehearsal.changes.extend(unknown_parameters(installation, order.to * 10_000)?);
     rehearsal.obstacles.sort();
