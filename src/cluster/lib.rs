@@ -35,6 +35,7 @@ pub mod redact;
 mod report;
 mod requests;
 pub mod restore;
+pub mod retention;
 mod role;
 pub mod rotation;
 pub mod server;

@@ -52,6 +52,11 @@ impl UpgradeRecord {
         Self { from_id, to_id, version, keepers, prepared_ms, old_end, subscriptions, back_to: None, later: None }
     }
 
+    /// Whether a replica may still keep the old data. `upgrade --finish` empties the list.
+    pub fn has_way_back(&self) -> bool {
+        self.keepers.as_ref().is_none_or(|keepers| !keepers.is_empty())
+    }
+
     /// The latest time at which the old version is known to have run.
     pub fn old_until_ms(&self) -> Option<i64> {
         self.old_end.map(|end| end.at_ms).or(self.prepared_ms)

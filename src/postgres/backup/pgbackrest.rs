@@ -22,11 +22,14 @@ use crate::processes::programs::{Program, ProgramOutput};
 use crate::wal::wal_files::is_segment;
 
 mod archive;
+mod expiry;
 mod redacted;
 mod standby;
 mod stanza;
 
 pub(crate) use archive::{Archive, archived_files};
+pub(crate) use expiry::expire;
+use expiry::{expire_after_backup, retention};
 pub(crate) use redacted::redacted_config;
 pub(crate) use standby::serve;
 pub(crate) use stanza::{create_stanza, knows_version};
@@ -205,12 +208,26 @@ pub(crate) async fn backups(
     stanza: Option<&str>,
     cancel: &CancellationToken,
 ) -> Result<Vec<Backup>, PgError> {
-    let call = BackrestCommand::with(installation, stanza, None).await?.args(["--output=json", "info"]);
-    let output = call.limit(SHORT_LIMIT).run(cancel).await?;
+    let text = info(installation, stanza, cancel).await?;
     let config = installation.config();
     let own = config.backup.as_ref().map(|backup| backup.stanza.as_str());
-    read_info(&output.stdout, stanza.or(own).unwrap_or_default())
+    read_info(&text, stanza.or(own).unwrap_or_default())
         .map_err(|why| PgError::Refused(format!("the backup repository: {why}")))
+}
+
+/// The output of `info` for the cluster named `stanza`, or for the configured one.
+async fn info(
+    installation: &Installation,
+    stanza: Option<&str>,
+    cancel: &CancellationToken,
+) -> Result<String, PgError> {
+    let call = BackrestCommand::with(installation, stanza, None).await?.args(["--output=json", "info"]);
+    Ok(call.limit(SHORT_LIMIT).run(cancel).await?.stdout)
+}
+
+fn parse<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, PgError> {
+    serde_json::from_str(text)
+        .map_err(|error| PgError::Refused(format!("the output of pgbackrest cannot be parsed: {error}")))
 }
 
 /// Makes a backup of the running primary, or reads the files of a standby, and deletes old backups. When this returns,
@@ -242,26 +259,9 @@ pub(crate) async fn back_up(
     Ok(())
 }
 
-/// Deletes old backups, unless the newest full backup is damaged or the operator has set `expire-auto: n`. pgBackRest's
-/// own expiration after a backup does not consider damage.
-async fn expire_after_backup(
-    installation: &Installation,
-    policy: &BackupPolicy,
-    cancel: &CancellationToken,
-) -> Result<(), PgError> {
-    let config = installation.config();
-    let (_, engine) = backup_job::settings(&config, BackupConfig::pgbackrest)?;
-    if engine.options.get("expire-auto").is_some_and(|value| value.reveal() == "n") {
-        return Ok(());
-    }
-    backup_job::check_expiry(&backups(installation, None, cancel).await?)?;
-    expire(installation, policy, cancel).await
-}
-
 /// Parses the output of `repo-ls`: the names in a directory, and when each file was last changed.
 fn read_list(text: &str) -> Result<BTreeMap<String, i64>, PgError> {
-    let entries: BTreeMap<String, Value> = serde_json::from_str(text)
-        .map_err(|error| PgError::Refused(format!("the output of pgbackrest cannot be parsed: {error}")))?;
+    let entries: BTreeMap<String, Value> = parse(text)?;
     Ok(entries.into_iter().map(|(name, entry)| (name, entry["time"].as_i64().unwrap_or(i64::MAX))).collect())
 }
 
@@ -303,22 +303,6 @@ fn damage(report: &str) -> Option<String> {
         lines.filter(|line| (is_count(line) && has_count(line)) || line.contains("invalid,")).collect();
     let shown = found.iter().take(LONGEST).copied().collect::<Vec<_>>().join("; ");
     Some(if shown.is_empty() { "the repository is damaged".to_owned() } else { shown })
-}
-
-/// Deletes backups beyond the retention policy, with their WAL.
-pub(crate) async fn expire(
-    installation: &Installation,
-    policy: &BackupPolicy,
-    cancel: &CancellationToken,
-) -> Result<(), PgError> {
-    BackrestCommand::new(installation).await?.args(retention(policy)).args(["expire"]).run(cancel).await.map(drop)
-}
-
-fn retention(policy: &BackupPolicy) -> Vec<String> {
-    match policy.keep_days {
-        Some(days) => vec!["--repo1-retention-full-type=time".to_owned(), format!("--repo1-retention-full={days}")],
-        None => vec![format!("--repo1-retention-full={}", policy.keep_full)],
-    }
 }
 
 /// Restores a backup. For a standby, files that are already there and are equal stay.

@@ -1,4 +1,4 @@
-//! An upgrade with `engine: command`, whose archive does not keep the versions apart.
+//! The backups of both versions of an upgrade. The archive of `engine: command` does not keep them apart.
 
 use std::time::Duration;
 
@@ -104,4 +104,38 @@ async fn the_old_timelines_stay_out_of_the_archive_and_within_reach() {
     clone.start(0);
     clone.until("the clone", LONG, async || clone.get(0, "/primary").await.is_some_and(|(code, _)| code == 200)).await;
     clone.assert_rows(value_in(&clone, 0, "postgres", "SELECT count(*) FROM t").await, "1000");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_old_backups_last_as_long_as_the_way_back() {
+    let mut cluster = Cluster::new(Store::Etcd, &[AgentKind::Pgherd; 2], json!({}));
+    let Some(()) = install(&cluster, &[14, 15]) else { return };
+    cluster.make_dir("repository");
+    let backup = json!({"engine": "pgbackrest", "repository": cluster.path("repository")});
+    for i in 0..2 {
+        cluster.reconfigure(i, |config| config["backup"] = backup.clone());
+        cluster.start(i);
+        cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
+    }
+    cluster.wait_healthy(LONG).await;
+    let ctl = |command: &str| cluster.run_ctl(&Vec::from_iter(command.split(' ')));
+    let first = cluster.path("repository/backup/e2e").join(backups(&cluster, 0).await[0]["name"].as_str().unwrap());
+    cluster.sql(0, "CREATE TABLE t AS SELECT generate_series(1, 1000) AS id").await.unwrap();
+    ctl("restore-point before");
+    cluster.sql(0, "DELETE FROM t").await.unwrap();
+    let (upgrade, full) = ("upgrade --to 15 --without-rehearsal --confirm e2e", "backup create --type full");
+    for command in [upgrade, full, full, "upgrade --back --confirm e2e", "backup create"] {
+        ctl(command);
+        assert!(first.exists(), "{command}");
+    }
+    ctl("restore e2e --to-name before --confirm e2e");
+    cluster.wait_healthy(LONG).await;
+    cluster.assert_rows(value_in(&cluster, 1, "postgres", "SELECT count(*) FROM t").await, "1000");
+
+    for command in ["backup create", upgrade, "backup drill", "upgrade --finish --yes"] {
+        ctl(command);
+    }
+    cluster.wait_dcs_read(&[0, 1], LONG).await;
+    ctl("backup expire");
+    assert!(!first.exists());
 }

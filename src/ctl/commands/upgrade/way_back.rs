@@ -209,5 +209,25 @@ pub(super) async fn finish(
             end = session.report_refusal("removal of the old data", name, &answer)?;
         }
     }
+    if end == Exit::Done && !context.extended.dry_run {
+        release_old_backups(session, &last_upgrade(cluster, view)?).await?;
+    }
     Ok(end)
+}
+
+/// Records that no member keeps the old data. From then on, the backups of the old version expire.
+async fn release_old_backups(session: &ClusterSession<'_>, finished: &UpgradeRecord) -> Result<(), CtlError> {
+    let view = session.load().await?;
+    let upgrade =
+        upgrade_record(&view).filter(|it| it.to_id == finished.to_id && it.back_to.is_none() && it.has_way_back());
+    let config = view.config.and_then(|key| Some((key.version, key.document?)));
+    let Some((upgrade, (version, mut document))) = upgrade.zip(config) else { return Ok(()) };
+    document.insert(UPGRADE.to_owned(), json!(UpgradeRecord { keepers: Some(Vec::new()), ..upgrade }));
+    let what = "end of the upgrade";
+    if session.write_config(what, &document, version).await? {
+        session.completed(what);
+        return Ok(());
+    }
+    let error = CtlError::new("the old version's backups stay, because the configuration was changed at the same time");
+    Err(error.with_exit(Exit::Partly).next("repeat this command"))
 }

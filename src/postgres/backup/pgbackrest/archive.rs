@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use crate::PgError;
@@ -9,14 +10,14 @@ use crate::backup::backup_job;
 use crate::installation::Installation;
 use pgherd_config::BackupConfig;
 
-use super::{BackrestCommand, SHORT_LIMIT, archived_name, is_segment, present_cluster, read_list};
+use super::{BackrestCommand, SHORT_LIMIT, archived_name, info, is_segment, parse, present_cluster, read_list};
 
 /// The archive of a stanza's present cluster.
 pub(crate) struct Archive<'a> {
     installation: &'a Installation,
     stanza: String,
-    /// Its directory in the repository.
-    path: String,
+    /// Its directories in the repository. After `upgrade --back` there are several.
+    paths: Vec<String>,
     cancel: &'a CancellationToken,
 }
 
@@ -29,23 +30,50 @@ impl<'a> Archive<'a> {
     ) -> Result<Self, PgError> {
         let config = installation.config();
         let stanza = stanza.unwrap_or(&backup_job::settings(&config, BackupConfig::pgbackrest)?.0.stanza).to_owned();
-        let all = Self { installation, path: format!("archive/{stanza}"), stanza, cancel };
-        let listed = read_list(&all.run(&["--output=json", "repo-ls", &all.path]).await?)?;
+        let root = format!("archive/{stanza}");
+        let archive = Self { installation, paths: Vec::new(), stanza, cancel };
+        let listed = archive.list_path(&root).await?;
         // This is no error for `repo-ls`. The repository may be a disk that is not mounted.
         let missing = || PgError::Refused("the repository has no WAL archive".to_owned());
-        Ok(Self { path: format!("{}/{}", all.path, present_cluster(&listed).ok_or_else(missing)?), ..all })
+        let present = present_cluster(&listed).ok_or_else(missing)?;
+        let mut names =
+            Vec::from_iter(listed.keys().filter(|name| name.split('-').next() == present.split('-').next()));
+        if names.len() > 1 {
+            // Two attempts at the same upgrade have one version, and different system identifiers.
+            let info: Value = parse(&info(installation, Some(&archive.stanza), cancel).await?)?;
+            let system_id = |name: &str| {
+                let id: u64 = name.split_once('-')?.1.parse().ok()?;
+                info[0]["db"].as_array()?.iter().find(|database| database["id"] == id)?["system-id"].as_u64()
+            };
+            names.retain(|name| system_id(name) == system_id(present));
+        }
+        Ok(Self { paths: names.into_iter().map(|name| format!("{root}/{name}")).collect(), ..archive })
     }
 
     /// The names in the archive or in one of its directories, and when each was archived, in seconds since the epoch.
     pub(crate) async fn list(&self, directory: Option<&str>) -> Result<BTreeMap<String, i64>, PgError> {
-        let path = directory.map_or_else(|| self.path.clone(), |directory| format!("{}/{directory}", self.path));
-        let listed = read_list(&self.run(&["--output=json", "repo-ls", &path]).await?)?;
-        Ok(listed.into_iter().map(|(name, at)| (archived_name(&name).to_owned(), at)).collect())
+        let mut found = BTreeMap::new();
+        for path in &self.paths {
+            let path = directory.map_or_else(|| path.clone(), |directory| format!("{path}/{directory}"));
+            found.extend(
+                self.list_path(&path).await?.into_iter().map(|(name, at)| (archived_name(&name).to_owned(), at)),
+            );
+        }
+        Ok(found)
     }
 
     /// The text of a history file.
     pub(crate) async fn read(&self, name: &str) -> Result<String, PgError> {
-        self.run(&["repo-get", &format!("{}/{name}", self.path)]).await
+        for path in &self.paths {
+            if self.paths.len() == 1 || self.list_path(path).await?.contains_key(name) {
+                return self.run(&["repo-get", &format!("{path}/{name}")]).await;
+            }
+        }
+        Err(PgError::Refused(format!("the archive lacks {name}")))
+    }
+
+    async fn list_path(&self, path: &str) -> Result<BTreeMap<String, i64>, PgError> {
+        read_list(&self.run(&["--output=json", "repo-ls", path]).await?)
     }
 
     async fn run(&self, args: &[&str]) -> Result<String, PgError> {
