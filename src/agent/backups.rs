@@ -26,6 +26,7 @@ use pgherd_postgres::{PgError, Server};
 use super::shared_state::SharedState;
 
 mod archive;
+mod emptied;
 mod file_server;
 mod presence;
 mod restoring;
@@ -60,6 +61,8 @@ struct RepositoryState {
     /// When the repository was last read.
     read_at: Option<Instant>,
     checks: RepositoryChecks,
+    /// The fingerprint of the repository, if that has had backups.
+    known: Option<String>,
     /// A backup is due, because those made after the restored time do not belong to the new timeline.
     is_restored: bool,
     /// Restore points that were created during other work in the repository and are not recorded there yet, each with
@@ -251,8 +254,12 @@ impl Backups {
         let since = self.shared.role_changes().borrow().since;
         let has_led = self.state.lock().role_since.replace(since) == Some(since);
         self.state.lock().begin_round(leads && has_led, self.server.installation().config().backup.clone());
+        self.note_repository(false).await;
         if leads && !self.state.lock().checks.is_prepared {
-            let prepared = backup_engine::prepare(self.server.installation(), stop).await;
+            let prepared = match self.check_not_emptied(stop).await {
+                Ok(()) => backup_engine::prepare(self.server.installation(), stop).await,
+                emptied => emptied,
+            };
             self.state.lock().checks.is_prepared = prepared.is_ok();
             if stop.is_cancelled() || !self.record_repository_state(prepared, "the repository cannot be used") {
                 return false;
@@ -289,7 +296,12 @@ impl Backups {
 
     async fn read(&self, stop: &CancellationToken) {
         let leads = self.shared.leads_as_primary();
-        let found = backup_engine::backups(self.server.installation(), stop).await;
+        let mut found = backup_engine::backups(self.server.installation(), stop).await;
+        if found.as_ref().is_ok_and(|found| !found.is_empty()) {
+            self.note_repository(true).await;
+        } else if found.is_ok() {
+            found = self.check_not_emptied(stop).await.and(found);
+        }
         let mut state = self.state.lock();
         if stop.is_cancelled() {
             state.read_at = None;
@@ -324,6 +336,7 @@ impl Backups {
             let has_tests = !policy.tests.is_empty() && !policy.untested_after.is_zero();
             let untested_after = has_tests.then(|| seconds(policy.untested_after));
             let mut summary = state.summary(now(), seconds(policy.stale_after), untested_after);
+            summary.repository.clone_from(&self.state.lock().known);
             // What a replica has read may be older than the first backup.
             let may_lead = self.shared.read(|state| !state.settings.is_standby_cluster());
             let is_empty = summary.last.is_none() && summary.problem.is_none();

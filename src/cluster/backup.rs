@@ -380,6 +380,7 @@ impl BackupState {
             failures,
             problem,
             alarm,
+            repository: None,
         }
     }
 }
@@ -412,6 +413,9 @@ pub struct BackupSummary {
     /// is damaged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alarm: Option<String>,
+    /// Stands for the repository if that has had backups. No member with the same one creates it again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repository: Option<String>,
 }
 
 impl BackupSummary {

@@ -3,4 +3,5 @@
 pub(super) mod backup_commands;
 pub mod backup_engine;
 pub(super) mod backup_job;
+pub mod known_repository;
 pub(super) mod pgbackrest;

@@ -32,7 +32,7 @@ pub(crate) use expiry::expire;
 use expiry::{expire_after_backup, retention};
 pub(crate) use redacted::redacted_config;
 pub(crate) use standby::serve;
-pub(crate) use stanza::{create_stanza, knows_version};
+pub(crate) use stanza::{create_stanza, is_stanza_missing, knows_version};
 
 /// Time limit for calls that read the repository or prepare it. It may be an object store.
 const SHORT_LIMIT: Duration = Duration::from_secs(120);
@@ -226,8 +226,8 @@ async fn info(
 }
 
 fn parse<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, PgError> {
-    serde_json::from_str(text)
-        .map_err(|error| PgError::Refused(format!("the output of pgbackrest cannot be parsed: {error}")))
+    let why = |error| wrong_key(text).unwrap_or_else(|| format!("the output of pgbackrest cannot be parsed: {error}"));
+    serde_json::from_str(text).map_err(|error| PgError::Refused(why(error)))
 }
 
 /// Makes a backup of the running primary, or reads the files of a standby, and deletes old backups. When this returns,

@@ -1,11 +1,11 @@
-//! The WAL archive is down for two minutes, while a client writes and the leader is lost.
+//! The repository is down or empty, while a client writes and the leader changes.
 
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
 use crate::e2e::backup::backups;
-use crate::support::harness::{AgentKind, Cluster, Store, stderr, stdout};
+use crate::support::harness::{AgentKind, Cluster, Store, as_user, stderr, stdout};
 use crate::support::writer::{Writer, assert_nothing_lost};
 
 const LONG: Duration = Duration::from_secs(90);
@@ -111,4 +111,47 @@ async fn an_archive_that_is_down_for_two_minutes_loses_nothing() {
     assert!(cluster.count_in_log(1, "an earlier leader has not archived all its WAL; this server archives it") > 0);
     let is_over = async || !stderr(&cluster.ctl(&["list", "--check"])).contains("archiving is behind");
     cluster.until("the end of the warning", LONG, is_over).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repository_that_has_become_empty_is_not_created_again() {
+    let mut cluster = start().await;
+    let (repository, away) = (cluster.path("repository"), cluster.path("away"));
+    let list_says = async |cluster: &Cluster, words: &str| {
+        cluster.until(words, LONG, async || stdout(&cluster.ctl(&["list"])).contains(words)).await;
+    };
+    let assert_alarm = async |cluster: &Cluster| {
+        assert!(!cluster.ctl(&["backup", "create"]).status.success());
+        list_says(cluster, "is empty now").await;
+        assert!(!cluster.ctl(&["list", "--check"]).status.success() && !repository.join("archive").exists());
+    };
+    let unmount = |cluster: &Cluster| {
+        std::fs::rename(&repository, &away).unwrap();
+        cluster.make_dir("repository");
+    };
+    cluster
+        .until("the replica's note", LONG, async || cluster.path("data-n1.pgbackrest/known-repository").exists())
+        .await;
+    let writer = Writer::start(&cluster).await;
+    unmount(&cluster);
+    cluster.switch_to(1, LONG).await;
+    assert_alarm(&cluster).await;
+    (0..2).for_each(|i| cluster.terminate_agent(i, LONG));
+    (0..2).for_each(|i| cluster.start(i));
+    cluster.wait_healthy(LONG).await;
+    assert_alarm(&cluster).await;
+
+    let acknowledged = writer.finish().await;
+    std::fs::rename(&away, &repository).unwrap();
+    list_says(&cluster, "can be restored to").await;
+    cluster.run_ctl(&["restore", "e2e", "--to-end", "--confirm", "e2e"]);
+    assert_nothing_lost(&cluster, acknowledged).await;
+
+    cluster.run_ctl(&["backup", "create"]);
+    unmount(&cluster);
+    assert_alarm(&cluster).await;
+    let said = stdout(&cluster.ctl(&["list"]));
+    let advice = said.split_once("the server's user: ").unwrap().1.lines().next().unwrap();
+    assert!(as_user("sh".as_ref()).args(["-c", advice]).current_dir("/").status().unwrap().success(), "{advice}");
+    cluster.run_ctl(&["backup", "create"]);
 }

@@ -8,7 +8,7 @@ use crate::PgError;
 use crate::installation::Installation;
 use crate::processes::programs::Program;
 
-use super::{BackrestCommand, SHORT_LIMIT, backups};
+use super::{BackrestCommand, SHORT_LIMIT, backups, info, parse};
 
 /// Prepares the repository for this cluster. Does nothing if that was done before.
 pub(crate) async fn create_stanza(installation: &Installation, cancel: &CancellationToken) -> Result<(), PgError> {
@@ -20,6 +20,17 @@ pub(crate) async fn create_stanza(installation: &Installation, cancel: &Cancella
     tracing::info!("backups: the repository is prepared for the new version of PostgreSQL");
     let call = BackrestCommand::new(installation).await?;
     call.args(["stanza-upgrade"]).limit(SHORT_LIMIT).run(cancel).await.map(drop)
+}
+
+/// Whether the first repository answers, and knows nothing of this cluster.
+pub(crate) async fn is_stanza_missing(
+    installation: &Installation,
+    cancel: &CancellationToken,
+) -> Result<bool, PgError> {
+    /// The states "missing stanza path" and "missing stanza data".
+    const MISSING: [u64; 2] = [1, 3];
+    let info: serde_json::Value = parse(&info(installation, None, cancel).await?)?;
+    Ok(info[0]["repo"][0]["status"]["code"].as_u64().is_some_and(|code| MISSING.contains(&code)))
 }
 
 /// Whether this pgBackRest knows the version of these data. It is asked to prepare an empty repository for them, in
