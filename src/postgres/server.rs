@@ -193,6 +193,8 @@ struct ServerFacts {
     /// Why the server has ended, did not start, or receives no WAL.
     failure: Option<String>,
     faulty_setting: Option<FaultySetting>,
+    /// Why the last clone has failed. It stays during the next attempt.
+    clone_failure: Option<String>,
     /// Which of the server's file systems has no space left.
     full_disk: Option<String>,
     /// See [`InstanceState::is_wal_disk_low`].
@@ -210,7 +212,7 @@ impl ServerFacts {
         (self.has_archive, self.archiving) = (false, None);
         self.standby_timeline = None;
         self.must_reload = false;
-        self.new_connection_failure = None;
+        (self.new_connection_failure, self.clone_failure) = (None, None);
     }
 }
 
@@ -393,7 +395,8 @@ impl ServerInner {
     fn clear_data_dir_facts(&self) {
         let mut known = self.known.lock();
         let (role, managed, feedback) = (known.role, known.managed.clone(), known.feedback);
-        *known = ServerFacts { role, managed, feedback, ..ServerFacts::default() };
+        let clone_failure = known.clone_failure.take();
+        *known = ServerFacts { role, managed, feedback, clone_failure, ..ServerFacts::default() };
     }
 
     /// Kills the programs that an earlier agent has left working in the data directory, and waits for their end. Every
@@ -603,7 +606,10 @@ impl Postgres for Server {
         let _job = self.inner.start_job();
         self.inner.clear_data_dir_facts();
         self.inner.end_leftovers().await?;
-        clone::clone_from(&self.inner.installation, plan, cancel).await
+        let cloned = clone::clone_from(&self.inner.installation, plan, cancel).await;
+        let failure = cloned.as_ref().err().filter(|error| !matches!(error, PgError::Cancelled));
+        self.inner.known.lock().clone_failure = failure.map(|error| format!("the last copy has failed: {error}"));
+        cloned
     }
 
     async fn follow_upgrade(&self, leader: &Upstream, cancel: &CancellationToken) -> Result<(), PgError> {

@@ -18,7 +18,7 @@ use crate::plan::{Prompt, PromptAnswer};
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{ClusterTiming, Mode, RoleFilter, copied, in_state};
 use pgherd_api::{Client, NodeStatus};
-use pgherd_cluster::{ClusterView, CopyProgress, MemberName};
+use pgherd_cluster::{ClusterView, CopyProgress, MemberName, MemberReport, printable};
 
 /// Interval between two status requests during `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -192,7 +192,10 @@ impl NewServer {
         }
         let step = match replication_state(status) {
             Some(replication) => format!("{name} is {replication}"),
-            None => in_state(name, &status.state),
+            None => match MemberReport::of(&status.data).failure {
+                Some(why) => format!("{}; {}", in_state(name, &status.state), printable::line(&why)),
+                None => in_state(name, &status.state),
+            },
         };
         if step == self.step {
             return None;

@@ -17,7 +17,7 @@ use super::copy_meter::CopyMeter;
 use crate::backup::backup_engine;
 use crate::client::connection::in_time;
 use crate::conf::{postgresql, write};
-use crate::data::data_dir_removal::{self, remove_data_dir};
+use crate::data::data_dir_removal::{self, remove_data_dir, replaced};
 use crate::data::mounts::MissingVolumes;
 use crate::data::{rewind, unfinished};
 use crate::installation::Installation;
@@ -87,7 +87,7 @@ async fn try_methods(installation: &Installation, plan: &ClonePlan, cancel: &Can
     let mut last =
         PgError::Refused("no replica creation method can work without a source; wait for a leader".to_owned());
     let methods = methods(installation, plan);
-    let mut linked_wal = None;
+    let (mut linked_wal, mut old_data) = (None, None);
     if !methods.is_empty() {
         check_volumes(installation, plan.source.as_ref()).await?;
         if let Some(source) = plan.source.as_ref().filter(|source| source.host.is_some()) {
@@ -98,12 +98,15 @@ async fn try_methods(installation: &Installation, plan: &ClonePlan, cancel: &Can
             return Err(PgError::Cancelled);
         }
         let data_dir = installation.data_dir();
-        linked_wal = blocking(move || begin_clone(&data_dir)).await?;
+        (old_data, linked_wal) = blocking(move || Ok((OldData::find(&data_dir), begin_clone(&data_dir)?))).await?;
     }
     for method in &methods {
         if cancel.is_cancelled() {
             last = PgError::Cancelled;
             break;
+        }
+        if let Some(old_data) = old_data.take_if(|_| !reuses_files(installation, method)) {
+            old_data.keep(installation).await?;
         }
         let result = match method_section(installation, method) {
             None if method == BASEBACKUP => {
@@ -126,20 +129,16 @@ async fn try_methods(installation: &Installation, plan: &ClonePlan, cancel: &Can
         match result {
             Ok(()) => {
                 tracing::info!("replica has been created using {method}");
-                if let Some(wal) = linked_wal.filter(|_| !installation.wal_dir().is_symlink()) {
-                    tracing::warn!(
-                        "{method} has put the WAL into the data directory; before, pg_wal was a link to {}. If that is \
-                         not wanted, give the method its own option for the WAL directory and reinitialize this member",
-                        wal.display()
-                    );
-                }
-                return run_on_data_dir(installation, unfinished::remove_marker).await;
+                return finish_clone(installation, method, linked_wal).await;
             }
             Err(error) => last = error,
         }
         if matches!(last, PgError::Cancelled) {
             break;
         }
+    }
+    if let Some(old_data) = old_data {
+        old_data.keep(installation).await?;
     }
     if !methods.is_empty() {
         // `keep_data` keeps data for the next method. After the last one, incomplete data must not stay, because a
@@ -148,6 +147,51 @@ async fn try_methods(installation: &Installation, plan: &ClonePlan, cancel: &Can
         run_on_data_dir(installation, unfinished::remove_marker).await?;
     }
     Err(last)
+}
+
+/// Records that `method` has filled the data directory.
+async fn finish_clone(installation: &Installation, method: &str, linked_wal: Option<PathBuf>) -> Result<(), PgError> {
+    if let Some(wal) = linked_wal.filter(|_| !installation.wal_dir().is_symlink()) {
+        tracing::warn!(
+            "{method} has put the WAL into the data directory; before, pg_wal was a link to {}. If that is \
+                         not wanted, give the method its own option for the WAL directory and reinitialize this member",
+            wal.display()
+        );
+    }
+    let data_dir = installation.data_dir();
+    blocking(move || unfinished::remove_marker(&data_dir).map(|()| replaced::delete(&data_dir))).await
+}
+
+/// Complete data that a clone replaces, known by their control file. A restore removes or replaces that file.
+struct OldData(Vec<u8>);
+
+impl OldData {
+    const CONTROL_FILE: &str = "global/pg_control";
+
+    fn find(data_dir: &Path) -> Option<Self> {
+        fs::read(data_dir.join(Self::CONTROL_FILE))
+            .ok()
+            .filter(|_| unfinished::read_marker(data_dir).is_none())
+            .map(Self)
+    }
+
+    /// Sets them aside, unless an earlier method has changed them or the operator wants no copies.
+    async fn keep(self, installation: &Installation) -> Result<(), PgError> {
+        let (data_dir, is_wanted) = (installation.data_dir(), installation.config().failed_copies.count > 0);
+        blocking(move || {
+            if is_wanted && fs::read(data_dir.join(Self::CONTROL_FILE)).is_ok_and(|control| control == self.0) {
+                replaced::keep(&data_dir);
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+/// Whether a method copies only what differs from the old data.
+fn reuses_files(installation: &Installation, method: &str) -> bool {
+    let has_pgbackrest = installation.config().backup.as_ref().is_some_and(|backup| backup.pgbackrest().is_some());
+    method_section(installation, method).map_or(method == BACKUP_METHOD && has_pgbackrest, |it| keeps_data(Some(&it)))
 }
 
 /// Records that a clone begins. Returns the target of `pg_wal` if that was a link.

@@ -19,6 +19,7 @@ mod detached;
 mod failed_copies;
 mod left_places;
 pub(crate) mod lost_wal;
+pub(crate) mod replaced;
 
 pub(crate) use copy_aside::copy_aside;
 pub(crate) use failed_copies::{disk_usage, free_bytes};
@@ -177,9 +178,11 @@ pub fn set_aside(data_dir: &Path, keep: RetentionLimits) -> Result<(), PgError> 
 pub(crate) fn obstacle_to_keeping(data_dir: &Path) -> Option<String> {
     let real = link_target(data_dir);
     let targets = links(&real).into_iter().map(|link| link_target(&link));
-    targets.chain([real.clone()]).find_map(|path| rename_obstacle(&path)).or_else(|| {
-        let (size, free) = (disk_usage(&real), free_bytes(&real).unwrap_or(0));
-        (free < size.saturating_mul(2)).then(|| format!("they have {size} bytes, and {free} are free"))
+    targets.chain([real.clone()]).find_map(|path| {
+        rename_obstacle(&path).or_else(|| {
+            let (size, free) = (disk_usage(&path), free_bytes(&path).unwrap_or(0));
+            (free < size.saturating_mul(2)).then(|| format!("they have {size} bytes, and {free} are free"))
+        })
     })
 }
 

@@ -326,7 +326,8 @@ fn present_failure(inner: &ServerInner, found: &InstanceState) -> (Option<String
     if found.monitor.as_ref().is_some_and(|monitor| !monitor.in_recovery || monitor.is_streaming()) {
         (known.failure, known.faulty_setting) = (None, None);
     }
-    (known.failure.clone().or_else(|| known.full_disk.clone()), known.faulty_setting.clone())
+    let failure = known.clone_failure.as_ref().or(known.failure.as_ref()).or(known.full_disk.as_ref());
+    (failure.cloned(), known.faulty_setting.clone())
 }
 
 fn update_state(

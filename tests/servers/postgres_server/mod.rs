@@ -7,6 +7,7 @@ mod files;
 mod fixture;
 mod parameters;
 mod promotion;
+mod reinit;
 mod sessions;
 
 use std::process::Command;

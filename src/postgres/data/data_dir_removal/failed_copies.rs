@@ -103,7 +103,7 @@ fn directories(copy: &Path) -> Vec<PathBuf> {
 }
 
 /// Deletes a copy. Its own directory comes last, because its links name the others.
-fn delete(copy: &Path) {
+pub(super) fn delete(copy: &Path) {
     for directory in directories(copy) {
         if let Err(error) = fs::remove_dir_all(&directory) {
             tracing::warn!("Unable to remove {}: {error}", directory.display());
