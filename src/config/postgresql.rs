@@ -571,6 +571,8 @@ fn set_backup_defaults(config: &mut PostgresConfig, section: &Section<'_>) {
         section.warn("parameters", message);
     } else {
         parameters.insert("archive_command".to_owned(), backup.archive_command(&config.data_dir));
+        // In seconds. A quiet database would take days to fill a segment.
+        parameters.entry("archive_timeout".to_owned()).or_insert_with(|| "60".to_owned());
     }
     parameters.entry("archive_mode".to_owned()).or_insert_with(|| "on".to_owned());
     let script = shell_quote(&BackupConfig::fetch_script(&config.data_dir)).replace('%', "%%");

@@ -113,6 +113,7 @@ fn server_settings_are_defaults_that_the_operator_can_override() {
     assert_eq!(config.parameters["archive_mode"], "on");
     let fetch = r#"sh '/data/my cluster.pgbackrest/archive-get' %f "%p" || false"#;
     assert_eq!(config.recovery_conf["restore_command"], fetch);
+    assert_eq!(config.parameters["archive_timeout"], "60");
     assert_eq!(config.create_replica_methods, ["backup", "basebackup"]);
     assert!(!findings.iter().any(|finding| finding.message.contains("archive")));
 

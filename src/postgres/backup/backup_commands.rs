@@ -84,8 +84,7 @@ impl<'a> Commands<'a> {
             ))
         };
         let words = template.words(&values).map_err(no_value)?;
-        let passfile = backup_job::write_all(self.installation, write_config).await?;
-        let params = self.installation.superuser_params_on_socket();
+        let (params, passfile) = backup_job::write_all(self.installation, write_config).await?;
         let connection = [
             ("PGUSER", Some(params.user())),
             ("PGHOST", params.program_host().map(str::to_owned)),

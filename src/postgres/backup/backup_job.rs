@@ -14,6 +14,7 @@ use pgherd_cluster::restore::RestoreTarget;
 use pgherd_config::PostgresConfig;
 use pgherd_config::backup::BackupConfig;
 
+use crate::client::pgpass::ConnParams;
 use crate::data::control_data::read_control_head;
 use crate::installation::Installation;
 use crate::processes::leftovers::marked;
@@ -100,17 +101,26 @@ pub(crate) fn program(installation: &Installation, place: Option<&RestorePlace>)
 }
 
 /// Writes the files of the engine with `write_config`, and the password file for its connections to the server. Returns
-/// the path of the latter; `None`: there is no password.
+/// the parameters of these connections, and the path of that file; `None`: there is no password.
 pub(crate) async fn write_all(
     installation: &Installation,
     write_config: fn(&PostgresConfig) -> Result<(), PgError>,
-) -> Result<Option<String>, PgError> {
-    let (params, config) = (installation.superuser_params_on_socket(), installation.config());
+) -> Result<(ConnParams, Option<String>), PgError> {
+    let (mut params, config) = (installation.superuser_params_on_socket(), installation.config());
     blocking(move || {
+        params.host = socket_directory(&config).or(params.host);
         write_config(&config)?;
-        params.write_pgpass(&Path::new(&BackupConfig::directory(&config.data_dir)).join("pgpass"))
+        let passfile = params.write_pgpass(&Path::new(&BackupConfig::directory(&config.data_dir)).join("pgpass"))?;
+        Ok((params, passfile))
     })
     .await
+}
+
+/// The directory of the server's socket. The running server names it in its pid file: its default depends on the
+/// build, and any of its files may set another one. Blocks.
+pub(crate) fn socket_directory(config: &PostgresConfig) -> Option<String> {
+    let pid_file = fs::read_to_string(Path::new(&config.data_dir).join("postmaster.pid")).unwrap_or_default();
+    pid_file.lines().nth(4).filter(|line| line.starts_with('/')).or(config.socket_directory()).map(str::to_owned)
 }
 
 /// Writes the engine's own file at `path`, and the script with which PostgreSQL fetches WAL, if they have changed.

@@ -93,8 +93,8 @@ fn text(config: &PostgresConfig, stanza: &str, engine: &PgBackRestConfig, key: O
     if let Some(user) = &config.superuser.username {
         set("user", user);
     }
-    if let Some(directory) = config.socket_directory() {
-        set("socket-path", directory);
+    if let Some(directory) = backup_job::socket_directory(config) {
+        set("socket-path", &directory);
     }
     lines.join("\n") + "\n"
 }
@@ -130,7 +130,7 @@ impl BackrestCommand {
         place: Option<&RestorePlace>,
         words: Vec<String>,
     ) -> Result<Self, PgError> {
-        let passfile = backup_job::write_all(installation, write_config).await?;
+        let (_, passfile) = backup_job::write_all(installation, write_config).await?;
         let program =
             backup_job::program(installation, place).args(words).env("PGOPTIONS", installation.unlimited_options());
         let program = match passfile {
@@ -509,6 +509,17 @@ mod tests {
             assert!(text.lines().any(|it| it == line), "{line}\n{text}");
         }
         assert_eq!(text.matches("compress-type").count(), 1);
+    }
+
+    #[test]
+    fn the_running_server_tells_where_its_socket_is() {
+        let root = tempfile::tempdir().unwrap();
+        let config = PostgresConfig { data_dir: root.path().display().to_string(), ..config(&[]) };
+        for (pid_file, directory) in [("7\n/data\n0\n5432\n/tmp\n*\n", "/tmp"), ("7\n", "/var/run/postgresql")] {
+            fs::write(root.path().join("postmaster.pid"), pid_file).unwrap();
+            let text = text(&config, "demo", &PgBackRestConfig::default(), None);
+            assert!(text.contains(&format!("pg1-socket-path={directory}\n")), "{text}");
+        }
     }
 
     #[tokio::test]
