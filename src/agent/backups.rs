@@ -88,7 +88,7 @@ impl RepositoryState {
         if !leads || self.config != config {
             self.checks = RepositoryChecks::default();
             self.config = config;
-            self.published.archive_fault = None;
+            (self.published.archive_fault, self.published.last_gap) = (None, None);
         }
     }
 

@@ -289,6 +289,9 @@ pub struct BackupState {
     /// Why the archive does not lead from the last backup to the present, with the way out. Only the leader knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive_fault: Option<String>,
+    /// The last WAL segment that the archive lacks between the oldest backup and the present. Only the leader knows it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_gap: Option<String>,
     /// The running job.
     pub running: Option<RunningWork>,
     /// The last finished job.
@@ -309,6 +312,12 @@ impl BackupState {
     /// Whether the other site has not written since this backup.
     pub fn is_continued(&self, backup: &Backup) -> bool {
         backup.timeline().is_none_or(|timeline| self.last_foreign_timeline < Some(timeline))
+    }
+
+    /// Whether this backup is intact, and no gap in the archive is known to follow it.
+    pub fn leads_to_present(&self, backup: &Backup) -> bool {
+        // The names of segments begin with the timeline, which grows with the position.
+        backup.is_intact() && self.last_gap.as_ref().is_none_or(|gap| backup.wal.0 > *gap)
     }
 
     /// Records a result. Keeps this number of earlier ones.
@@ -375,7 +384,7 @@ impl BackupState {
             is_unread: self.backups.is_none(),
             last: last.map(|last| last.ended),
             kind: last.map(|last| last.kind),
-            oldest: self.backups.iter().flatten().filter(|backup| backup.is_intact()).map(|backup| backup.ended).min(),
+            oldest: self.backups.iter().flatten().filter(|it| self.leads_to_present(it)).map(|it| it.ended).min(),
             tested: drill.filter(|drill| drill.problem.is_none()).map(|drill| drill.at),
             failures,
             problem,
@@ -397,7 +406,7 @@ pub struct BackupSummary {
     /// Kind of the newest backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<BackupKind>,
-    /// End time of the oldest intact backup.
+    /// End time of the oldest intact backup after the archive's last gap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest: Option<i64>,
     /// When a backup was last tested successfully; `None` also when the last test failed.

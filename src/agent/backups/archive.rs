@@ -20,6 +20,9 @@ use super::restoring::refused;
 /// Time limit for listing the archive before a restore. The operator waits for the list.
 const LIST_LIMIT: Duration = Duration::from_secs(30);
 
+/// Time limit for listing the whole archive.
+const SURVEY_LIMIT: Duration = Duration::from_secs(600);
+
 impl Backups {
     /// Archives the WAL since the last backup that earlier leaders have not archived. If this server lacks some of it,
     /// a new backup is due. After a failure, the next round tries again.
@@ -43,6 +46,7 @@ impl Backups {
             );
         }
         self.state.lock().checks.is_wal_lost = Some(!gap.lost.is_empty());
+        stop.run_until_cancelled(self.find_last_gap()).await;
     }
 
     /// Looks whether the archive leads from the last backup to this leader's present, and publishes the result. If it
@@ -58,9 +62,23 @@ impl Backups {
         }
     }
 
+    /// Lists the whole archive, and publishes its last gap. That takes a request for each 4 GB of WAL, so it is done
+    /// only after a promotion and after work in the repository. If it fails, the last result stays.
+    pub(super) async fn find_last_gap(&self) {
+        let found = async {
+            let (backups, branch) = self.usable_backups().await?;
+            let (Some(oldest), Some(timeline)) = (backups.first(), branch.timeline) else { return Ok(None) };
+            Ok::<_, PgError>(self.missing_after(oldest, &RestoreTarget::End, timeline, SURVEY_LIMIT).await?.pop())
+        };
+        match found.await {
+            Ok(gap) => self.state.lock().published.last_gap = gap,
+            Err(error) => debug!("the archive was not searched for gaps: {error}"),
+        }
+    }
+
     async fn archive_fault(&self) -> Result<Option<String>, PgError> {
         let Some((last, Branch { timeline: Some(timeline), .. })) = self.last_usable().await? else { return Ok(None) };
-        let missing = self.missing_after(&last, &RestoreTarget::End, timeline).await?;
+        let missing = self.missing_after(&last, &RestoreTarget::End, timeline, LIST_LIMIT).await?;
         if !missing.is_empty() {
             return Ok(Some(format!(
                 "the archive lacks WAL after the last backup ({}), so nothing later can be restored; check \
@@ -85,6 +103,12 @@ impl Backups {
 
     /// The last backup from which this server's present can be restored, and the server's timelines.
     async fn last_usable(&self) -> Result<Option<(Backup, Branch)>, PgError> {
+        let (mut backups, branch) = self.usable_backups().await?;
+        Ok(backups.pop().map(|last| (last, branch)))
+    }
+
+    /// All such backups, oldest first.
+    async fn usable_backups(&self) -> Result<(Vec<Backup>, Branch), PgError> {
         let timeline = self.shared.read(|state| state.instance.monitor.as_ref().and_then(|monitor| monitor.timeline));
         let timeline = timeline.ok_or_else(|| refused("the server does not answer"))?;
         let (lines, _) = self.server.timeline_history(timeline).await?;
@@ -93,8 +117,7 @@ impl Backups {
         let backups = backups.ok_or_else(|| refused("the repository could not be read yet"))?;
         // Old versions of pgBackRest do not report the position of a backup.
         let is_usable = |backup: &&Backup| backup.is_intact() && backup.end_lsn > Lsn::ZERO && backup.is_on(&branch);
-        let last = backups.iter().filter(is_usable).max_by_key(|backup| backup.ended).cloned();
-        Ok(last.map(|last| (last, branch)))
+        Ok((backups.iter().filter(is_usable).cloned().collect(), branch))
     }
 
     /// The WAL segments that the archive lacks for this restore. An error says why that is not known.
@@ -111,7 +134,7 @@ impl Backups {
             RestoreTarget::End if order.timeline.is_some() => RestoreTarget::Immediate,
             target => target.clone(),
         };
-        self.missing_after(backup, &target, plan.timeline).await
+        self.missing_after(backup, &target, plan.timeline, LIST_LIMIT).await
     }
 
     async fn missing_after(
@@ -119,6 +142,7 @@ impl Backups {
         backup: &Backup,
         target: &RestoreTarget,
         timeline: Timeline,
+        limit: Duration,
     ) -> Result<Vec<String>, PgError> {
         if self.state.lock().checks.is_wal_lost.is_none() {
             return Err(refused("this leader has not completed the archive yet; try again"));
@@ -130,8 +154,8 @@ impl Backups {
         let timelines: Vec<_> = timelines.chain([(timeline, present)]).collect();
         let (installation, cancel) = (self.server.installation(), CancellationToken::new());
         let listed = backup_engine::missing_wal(installation, backup, target, &timelines, &cancel);
-        let late = |_| Err(PgError::Timeout(LIST_LIMIT, "the repository did not list the archive".to_owned()));
-        tokio::time::timeout(LIST_LIMIT, listed).await.unwrap_or_else(late)
+        let late = |_| Err(PgError::Timeout(limit, "the repository did not list the archive".to_owned()));
+        tokio::time::timeout(limit, listed).await.unwrap_or_else(late)
     }
 }
 

@@ -70,6 +70,9 @@ impl BackupHost for Backups {
             self.state.lock().published.damage = done.clone().err();
         }
         self.read(cancel).await;
+        if done.is_ok() {
+            cancel.run_until_cancelled(self.find_last_gap()).await;
+        }
         if work == BackupWork::Verify || self.state.lock().published.archive_fault.is_some() {
             cancel.run_until_cancelled(self.check_archive()).await.ok_or(PgError::Cancelled)?;
         }

@@ -17,6 +17,8 @@ pub struct BackupList {
     /// The cluster can be restored to any time after this one, in seconds since the epoch; null without an intact
     /// backup.
     pub restorable_since_epoch_seconds: Option<i64>,
+    /// The last WAL segment that the archive lacks since the oldest backup; null if no gap is known.
+    pub last_gap: Option<String>,
     /// The restore points that `restore-point` and `restore` have created.
     pub restore_points: Vec<RestorePointEntry>,
     /// The points at which all groups of a Citus cluster agree, oldest first; it can be restored to no other times.

@@ -284,7 +284,7 @@ fn point(point: &RestorePoint) -> RestorePointEntry {
 fn document(cluster: &str, member: &str, state: &BackupState, system_id: Option<&SystemId>) -> BackupList {
     let running = state.running.map(|running| running.work.as_str());
     let all = || state.backups.iter().flatten();
-    let usable = all().filter(|it| it.is_intact() && it.is_of(system_id) && state.is_continued(it));
+    let usable = all().filter(|it| state.leads_to_present(it) && it.is_of(system_id) && state.is_continued(it));
     let since = usable.map(|backup| backup.ended + 1);
     let failed = state.failed.as_ref().map(|failed| &failed.why);
     // If there is a later backup, another member has led since.
@@ -296,6 +296,7 @@ fn document(cluster: &str, member: &str, state: &BackupState, system_id: Option<
         member: member.to_owned(),
         backups: state.backups.as_ref().map(|backups| backups.iter().map(entry).collect()),
         restorable_since_epoch_seconds: since.min().filter(|_| state.archive_fault.is_none()),
+        last_gap: state.last_gap.clone(),
         restore_points: all().flat_map(|backup| &backup.points).map(point).collect(),
         consistent_points: None,
         running: running.map(str::to_owned),
@@ -376,6 +377,11 @@ fn pretty(list: &BackupList, style: TermStyle) -> String {
         Some(all) => lines.extend(points::lines(all)),
         None => lines.extend(since.map(|since| format!("The cluster can be restored to any moment since {since}."))),
     }
+    lines.extend(
+        list.last_gap.iter().map(|gap| {
+            format!("The archive lacks {}: no earlier backup leads past that segment.", pgherdctl::field(gap))
+        }),
+    );
     let point = |point: &RestorePointEntry| {
         let (name, at, timeline) = (pgherdctl::field(&point.name), timestamp(point.at_epoch_seconds), point.timeline);
         format!("Restore point {name}: {at}, timeline {timeline}.")

@@ -459,6 +459,9 @@ async fn an_archive_that_does_not_lead_to_the_present_raises_an_alarm() {
     cluster.run_ctl(&["edit-config", "--undo", "--yes"]);
     cluster.run_ctl(&["backup", "create"]);
     list_says(promise).await;
+    let listed: Value = serde_json::from_str(&cluster.run_ctl(&["backup", "list", "-f", "json"])).unwrap();
+    let after_gap = listed["backups"][1]["ended_epoch_seconds"].as_i64().unwrap() + 1;
+    assert!(listed["restorable_since_epoch_seconds"] == after_gap && listed["last_gap"].is_string(), "{listed}");
 
     let archives = std::fs::read_dir(repository.join("archive/e2e")).unwrap().flatten();
     let archive = archives.map(|entry| entry.path()).find(|path| path.is_dir()).unwrap();
