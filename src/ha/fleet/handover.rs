@@ -31,6 +31,8 @@ pub fn at_shutdown(name: &str, leader: Option<&str>, record: &FleetRecord, silen
     let successor = staying.max_by_key(|(_, report)| report.wal).map(|(other, _)| other.clone());
     match leader {
         None => ShutdownStep::Wait,
+        // Nobody could take over, and the last WAL must be archived before the lease ends with the DCS.
+        Some(_) if others().next().is_some() && others().all(|(_, report)| leaves(report)) => ShutdownStep::Stop,
         Some(leader) if leader == name => {
             ShutdownStep::SwitchOver(successor.filter(|_| others().any(|(_, it)| leaves(it))))
         }
@@ -112,7 +114,7 @@ mod tests {
             (Some("a"), "", ShutdownStep::SwitchOver(None)),
             (Some("a"), "b", to("d")),
             (Some("a"), "d", to("c")),
-            (Some("a"), "bcd", ShutdownStep::SwitchOver(None)),
+            (Some("a"), "bcd", ShutdownStep::Stop),
             (Some("b"), "", ShutdownStep::Stop),
             (Some("b"), "c", ShutdownStep::Stop),
             (Some("b"), "b", ShutdownStep::Wait),

@@ -101,14 +101,16 @@ impl Machine<'_> {
         Some((reading.record.as_ref().ok()?.content.clone(), reading.silences.clone()))
     }
 
-    /// Returns when another member has the leader key. The command would wait longer.
+    /// Returns when another member has the leader key, or none is left. The command would wait longer.
     async fn switch_over(&self, local: &LocalConfig, candidate: Option<String>) {
         let (file, candidate) = (self.places.member(&local.scope), candidate.map(|name| format!("--candidate={name}")));
         let args =
             Vec::from_iter(["switchover", "--leader", &local.name, "--yes"].into_iter().chain(candidate.as_deref()));
         let other_leads = async {
-            let is_other = |view: Arc<ClusterView>| view.leader_name().is_some_and(|leader| *leader != local.name);
-            while !probe::probe(&self.places, local, false).await.view.is_some_and(is_other) {
+            let is_over = |view: Arc<ClusterView>| {
+                view.members.len() < 2 || view.leader_name().is_some_and(|leader| *leader != local.name)
+            };
+            while !probe::probe(&self.places, local, false).await.view.is_some_and(is_over) {
                 sleep(GATHERING).await;
             }
         };
@@ -135,6 +137,7 @@ impl Machine<'_> {
             return Some(());
         }
         if others.count() < self.config.policy.size || record.is_paused() {
+            self.outlast_leader(record).await;
             self.keep_majority(record, &reading.silences).await;
             return Some(());
         }
@@ -149,6 +152,19 @@ impl Machine<'_> {
             }
         }
         Some(())
+    }
+
+    /// Keeps this host's etcd server while a leader that shuts down has its key. Without its lease, its guard would
+    /// stop the server before the last WAL is archived.
+    async fn outlast_leader(&mut self, record: &FleetRecord) -> Option<()> {
+        let local = existing(&self.places, &self.config.scope).ok()?.filter(|_| self.config.policy.has_own_etcd)?;
+        loop {
+            let view = probe::probe(&self.places, &local, false).await.view?;
+            let leader = view.leader_name().filter(|leader| **leader != local.name && !record.is_paused())?;
+            record.hosts.get(leader.as_str()).filter(|report| report.is_leaving)?;
+            self.tell(&format!("keeps its etcd server for up to {} s, until {leader} has stopped", LIMIT.as_secs()));
+            sleep(SHORT_PAUSE).await;
+        }
     }
 
     /// Returns when etcd can do without this host's server, or waiting is of no use. `None`: its state is not known.

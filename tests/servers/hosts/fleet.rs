@@ -275,6 +275,22 @@ fn two_of_four_machines_shut_down_and_leave_a_majority() {
 }
 
 #[test]
+fn all_machines_shut_down_and_the_archive_has_every_commit() {
+    lab::run(|lab| {
+        let (mut platform, all) = (Platform::create(lab, 3, "never"), [0, 1, 2]);
+        let writer = platform.start_writing(&all);
+        platform.until("whole fleet", |it| it.command(&["status", "--check"]).status.success());
+        all.iter().for_each(|host| platform.lab.terminate(*host));
+        all.iter().for_each(|host| platform.lab.wait_end(*host));
+        platform.launch(&[3]);
+        platform.lab.wait_for(3, "a new generation needs `pgherdctl fleet recover`");
+        platform.succeeds(&["recover", "--yes"]);
+        platform.wait_for_write(&writer);
+        assert_nothing_lost(platform.lab, &writer, 3, "the shutdown of all");
+    });
+}
+
+#[test]
 fn partitions_cause_no_forgetting_and_no_generation() {
     lab::run(|lab| {
         let (mut platform, all) = (Platform::create(lab, 3, "10s"), [0, 1, 2, 3]);
