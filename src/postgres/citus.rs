@@ -107,6 +107,8 @@ pub struct CitusSession {
     connection: PgSession,
     /// For a second connection to the same database.
     params: ConnParams,
+    /// Set when the standbys were seen to have the records of commits from before this session.
+    has_replicated_records: tokio::sync::OnceCell<()>,
 }
 
 impl CitusSession {
@@ -129,7 +131,7 @@ impl CitusSession {
     }
 
     async fn prepare(connection: PgSession, params: ConnParams) -> Result<Self, PgError> {
-        let session = Self { connection, params };
+        let session = Self { connection, params, has_replicated_records: tokio::sync::OnceCell::new() };
         session.execute(SESSION_SETTINGS).await?;
         Ok(session)
     }

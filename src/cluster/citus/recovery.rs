@@ -4,7 +4,11 @@
 //! commits the prepared transactions that have a record, rolls back the others, and deletes the records for which it
 //! finds none. A standby shows no prepared transaction, so after a recovery that has asked one, the next recovery would
 //! roll back a part of a committed transaction. Only the deletions belong to the recovery's own transaction, so a
-//! recovery that is rolled back is always safe.
+//! recovery that is rolled back forgets nothing.
+//!
+//! After a restart, a server shows the commits that were still waiting for its standbys, and a failover can lose them.
+//! So a recovery waits for the standbys of its own group before it acts on a record, and for those of the other groups
+//! before it deletes one.
 
 use std::collections::BTreeMap;
 

@@ -11,11 +11,23 @@ use postgres_protocol::escape::escape_literal;
 use super::carried::Carried;
 use super::restore::{ONLY_PRIMARIES, detachment};
 use super::termination::{end_clients, hold_commits};
-use super::{BEGIN, CitusSession, WORKERS_LIMIT};
+use super::{BEGIN, CitusSession, STATEMENT_LIMIT, WORKERS_LIMIT};
 use crate::PgError;
 use crate::installation::Installation;
 
 const RECOVER: &str = "SELECT recover_prepared_transactions()";
+
+/// Returns when the synchronous standbys have all that the server shows: the row lock writes WAL, for which the commit
+/// waits. No time limit of the server ends that wait, so a second call does not join the first.
+const AWAIT_STANDBYS: Carried<'_> = Carried::Block(
+    "IF EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query = current_query() \
+       AND query_start < now() - interval '2 s') THEN RAISE 'an earlier commit still waits'; END IF; \
+     SET LOCAL synchronous_commit = on; PERFORM FROM pg_am LIMIT 1 FOR KEY SHARE;",
+);
+
+/// The primaries of the groups for which there are records.
+const RECORDED: &str =
+    "pg_dist_node WHERE noderole = 'primary' AND isactive AND groupid IN (SELECT groupid FROM pg_dist_transaction)";
 
 /// Recovers in one database, and deletes the records that are no longer needed. Returns a group because of which all
 /// records were kept.
@@ -27,10 +39,14 @@ pub async fn recover_and_forget(installation: &Installation, database: &str) -> 
     }
     let before = observer.sightings().await?;
     let session = CitusSession::open(installation, database).await?;
+    session.await_own_standbys(STATEMENT_LIMIT).await?;
     session.value(WORKERS_LIMIT, &format!("{BEGIN}; {RECOVER}")).await?;
     // The recovery holds a lock that a pause needs, so a silent group is not asked again.
     let doubtful = match doubtful_group(&before, &before) {
-        None => doubtful_group(&before, &observer.sightings().await?),
+        None => {
+            observer.await_standbys_of_others().await?;
+            doubtful_group(&before, &observer.sightings().await?)
+        }
         group => group,
     };
     session.execute(if doubtful.is_none() { "COMMIT" } else { "ROLLBACK" }).await?;
@@ -44,6 +60,29 @@ fn set_address(row: &DistNode) -> String {
 }
 
 impl CitusSession {
+    /// Waits until no failover of this group can lose a record. Once is enough, because a restart ends this session.
+    async fn await_own_standbys(&self, limit: Duration) -> Result<(), PgError> {
+        let wait = async || {
+            if self.value(limit, "SELECT 1 FROM pg_dist_transaction LIMIT 1").await?.is_some() {
+                Self::open_with(&self.params).await?.value(limit, &AWAIT_STANDBYS.text()).await?;
+            }
+            Ok(())
+        };
+        let unconfirmed = |why: PgError| PgError::Refused(format!("this group's standbys may lack commits: {why}"));
+        self.has_replicated_records.get_or_try_init(wait).await.copied().map_err(unconfirmed)
+    }
+
+    /// Waits until no failover of another group can make a committed transaction a prepared one again.
+    async fn await_standbys_of_others(&self) -> Result<(), PgError> {
+        let query = format!(
+            "SELECT min((SELECT format('group %s: %s', groupid, result) FROM master_run_on_worker(ARRAY[nodename], \
+             ARRAY[nodeport], ARRAY[{}], true) WHERE NOT success)) FROM {RECORDED}",
+            escape_literal(&AWAIT_STANDBYS.text())
+        );
+        let failure = self.value(STATEMENT_LIMIT, &query).await.unwrap_or_else(|error| Some(error.to_string()));
+        failure.map_or(Ok(()), |why| Err(PgError::Refused(format!("another group's standbys may lack commits: {why}"))))
+    }
+
     async fn sightings(&self) -> Result<Sightings, PgError> {
         let since = format!(
             "SELECT nullif(result, '') FROM master_run_on_worker(ARRAY[nodename], ARRAY[nodeport], ARRAY[{}], true) \
@@ -52,14 +91,14 @@ impl CitusSession {
         );
         let query = format!(
             "SELECT coalesce(json_object_agg(groupid, json_build_object('row_version', xmin::text, 'primary_since', \
-             ({since}))), '{{}}') FROM pg_dist_node WHERE noderole = 'primary' AND isactive \
-             AND groupid IN (SELECT groupid FROM pg_dist_transaction)"
+             ({since}))), '{{}}') FROM {RECORDED}"
         );
         self.json(WORKERS_LIMIT, &query).await
     }
 
     /// Ends the prepared transactions, and keeps all records. The session stays usable after a failure.
     pub async fn recover(&self, limit: Duration) -> Result<(), PgError> {
+        self.await_own_standbys(limit).await?;
         let recovered = self.value(limit, &format!("BEGIN; {RECOVER}")).await;
         recovered.and(self.execute("ROLLBACK").await)
     }
@@ -94,12 +133,15 @@ impl CitusSession {
             hold_commits(2000),
             detachment()
         );
+        // This recovery acts on the group's records.
+        self.run_on(group, primary, AWAIT_STANDBYS).await?;
         self.run_on(group, primary, Carried::Block(&block)).await.map(drop)
     }
 
     /// Recovers prepared transactions within a pause. No other recovery begins until the pause ends, so a row may name
     /// a standby meanwhile. The pause outlasts a failure.
     pub async fn hold_recovery(&self, limit: Duration) -> Result<(), PgError> {
+        self.await_own_standbys(limit).await?;
         self.execute("SAVEPOINT recovery").await?;
         let held = self.value(limit, RECOVER).await.map(drop);
         if held.is_err() {

@@ -67,6 +67,43 @@ async fn no_recovery_forgets_a_commit_because_of_a_standby() {
     cluster.assert_rows(groups.sql(WORKER, DATABASE, "SELECT origin FROM parts ORDER BY 1").await.unwrap(), ["0", "2"]);
 }
 
+/// In strict mode without a standby, a local commit is what a restart leaves of a waiting one.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_recovery_relies_on_a_commit_that_a_failover_can_lose() {
+    const GID: &str = "'citus_0_1_999999_0'";
+    let mut groups = Groups::new(&[(0, Pgherd), (1, Pgherd)], &[DATABASE]);
+    groups.start(0..2).await;
+    let cluster = &groups.cluster;
+    let set_strict = async |i: usize, is_on: bool| {
+        cluster.request("PATCH", i, "/config", &json!({"synchronous_mode_strict": is_on})).await;
+        let is_set =
+            async || (groups.sql(i, DATABASE, "SHOW synchronous_standby_names").await.unwrap() != [""]) == is_on;
+        cluster.until("the mode", LIMIT, is_set).await;
+    };
+    let is_prepared = async || !groups.sql(WORKER, DATABASE, "TABLE pg_prepared_xacts").await.unwrap().is_empty();
+    let has_logged = |words: &str| cluster.count_in_log(0, words) > 0;
+    let record = format!("SET synchronous_commit = local; INSERT INTO pg_dist_transaction VALUES (1, {GID})");
+
+    set_strict(WORKER, true).await;
+    groups.run(&record).await;
+    groups.expect("restart e2e n0 --group 0 --force", 0, "").await;
+    let is_over = async || has_logged("another group's standbys may lack") || !has_record(&groups, 0).await;
+    cluster.until("a recovery", LIMIT, is_over).await;
+    assert!(has_record(&groups, 0).await, "{}", cluster.dump());
+
+    set_strict(0, true).await;
+    cluster.wait_log(0, "this group's standbys may lack", LIMIT).await;
+    set_strict(WORKER, false).await;
+    groups.sql(WORKER, DATABASE, &format!("BEGIN; CREATE TABLE part (); PREPARE TRANSACTION {GID}")).await.unwrap();
+    let is_over = async || has_logged("has failed, and is repeated: this group's standbys") || !is_prepared().await;
+    cluster.until("a recovery of the overdue transaction", LIMIT, is_over).await;
+    assert!(is_prepared().await, "{}", cluster.dump());
+
+    set_strict(0, false).await;
+    cluster.until("the record is deleted", LIMIT, async || !has_record(&groups, 0).await).await;
+    groups.sql(WORKER, DATABASE, "TABLE part").await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "release: needs Citus"]
 async fn a_drained_group_leaves_no_transaction_behind() {
