@@ -30,6 +30,12 @@ const PREPARED: &str = "SELECT pg_catalog.count(*) FROM pg_catalog.pg_prepared_x
 /// When the postmaster was started, in seconds since the epoch.
 const STARTED: &str = "EXTRACT(epoch FROM pg_catalog.pg_postmaster_start_time())::pg_catalog.text";
 
+/// Citus's own function for this follows the search path. `shard_name` leaves out the schema `public`.
+const SHARD_SIZES: &str = "SELECT pg_catalog.json_object_agg(shardid, pg_catalog.pg_total_relation_size(\
+    pg_catalog.to_regclass(pg_catalog.format('%s.%I', relnamespace::pg_catalog.regnamespace, COALESCE(part[2], part[1]))))) \
+    FROM pg_catalog.pg_dist_shard JOIN pg_catalog.pg_class c ON c.oid OPERATOR(pg_catalog.=) logicalrelid, \
+    pg_catalog.parse_ident(pg_catalog.shard_name(logicalrelid, shardid)) part";
+
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Carried<'a> {
     /// Asks a server of this group for its [`NodeAnswer`](pgherd_cluster::citus::NodeAnswer).
@@ -40,6 +46,8 @@ pub(super) enum Carried<'a> {
     PreparedBy(u32),
     /// Asks whether the server is a standby, and for the origin of its data.
     Origin,
+    /// Asks for the sizes of the shards that the server has, as a JSON object by their IDs.
+    ShardSizes,
     /// Ends the WAL segment, and returns its name.
     SwitchWal,
     /// Statements of PL/pgSQL, without a result. Their names need no schema.
@@ -56,6 +64,7 @@ impl Carried<'_> {
                 "SELECT pg_catalog.json_build_array({IS_STANDBY}, pg_catalog.shobj_description(oid, 'pg_tablespace')) \
                  FROM pg_catalog.pg_tablespace WHERE spcname OPERATOR(pg_catalog.=) '{ORIGIN_HOLDER}'"
             ),
+            Self::ShardSizes => SHARD_SIZES.to_owned(),
             Self::SwitchWal => "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal())".to_owned(),
             Self::Block(statements) => {
                 let block = format!("BEGIN SET LOCAL search_path = pg_catalog; SET LOCAL ROLE NONE; {statements} END");
@@ -102,9 +111,14 @@ mod tests {
 
     #[test]
     fn no_query_uses_the_search_path() {
-        for query in
-            [Carried::Question(1), Carried::PreparedBy(1), Carried::PrimarySince, Carried::Origin, Carried::SwitchWal]
-        {
+        for query in [
+            Carried::Question(1),
+            Carried::PreparedBy(1),
+            Carried::PrimarySince,
+            Carried::Origin,
+            Carried::ShardSizes,
+            Carried::SwitchWal,
+        ] {
             assert_eq!(unqualified(&query.text()), None, "{query:?}");
         }
         for query in ["SELECT now()", "SELECT a = 1", "SELECT a::text", "SELECT FROM pg_class", "SELECT a IN (1)"] {

@@ -1,13 +1,21 @@
 //! The statements with which Citus shows and moves shards.
 
-use super::carried::PLACEMENTS;
+use super::carried::{Carried, PLACEMENTS};
 use super::{CitusSession, STATEMENT_LIMIT, WORKERS_LIMIT, arguments};
 use crate::PgError;
 use pgherd_cluster::citus::NodeAddress;
 use pgherd_cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
+use postgres_protocol::escape::escape_literal;
 
 /// Asks all workers. The shards of one that does not answer are missing.
-const SIZES: &str = "(SELECT shard_id::bigint AS shardid, max(size) AS size FROM citus_shard_sizes() GROUP BY 1) sizes";
+fn sizes() -> String {
+    format!(
+        "(SELECT key::bigint AS shardid, max(value::bigint) AS size FROM pg_dist_node, master_run_on_worker(ARRAY[nodename], \
+         ARRAY[nodeport], ARRAY[{}], true), json_each_text(CASE WHEN success THEN nullif(result, '')::json END) \
+         WHERE noderole = 'primary' AND isactive GROUP BY 1) sizes",
+        escape_literal(&Carried::ShardSizes.text())
+    )
+}
 
 const NO_SIZES: &str = "(SELECT 0::bigint AS shardid, 0::bigint AS size WHERE false) sizes";
 
@@ -38,7 +46,7 @@ impl CitusSession {
                 keyless(is_incomplete),
             )
         };
-        let measured = if with_sizes { self.json(2 * STATEMENT_LIMIT, &query(SIZES)).await.ok() } else { None };
+        let measured = if with_sizes { self.json(2 * STATEMENT_LIMIT, &query(&sizes())).await.ok() } else { None };
         let shards: DatabaseShards = match measured {
             Some(shards) => shards,
             None => self.json(STATEMENT_LIMIT, &query(NO_SIZES)).await?,
@@ -50,12 +58,13 @@ impl CitusSession {
     pub async fn shards_with_plan(&self) -> Result<DatabaseShards, PgError> {
         let mut shards = self.shards(true).await?;
         if shards.job.is_none() {
+            let sizes = sizes();
             let query = format!(
                 "SELECT coalesce(json_agg(one), '[]') FROM (SELECT json_build_object('from', s.groupid, 'to', t.groupid, \
                  {SUMMARY}) AS one FROM (SELECT *, table_name AS logicalrelid FROM get_rebalance_table_shards_plan()) plan \
                  JOIN pg_dist_node s ON (s.nodename, s.nodeport) = (sourcename, sourceport) \
                  JOIN pg_dist_node t ON (t.nodename, t.nodeport) = (targetname, targetport) \
-                 LEFT JOIN {SIZES} USING (shardid) GROUP BY s.groupid, t.groupid ORDER BY s.groupid, t.groupid) moves"
+                 LEFT JOIN {sizes} USING (shardid) GROUP BY s.groupid, t.groupid ORDER BY s.groupid, t.groupid) moves"
             );
             shards.plan = self.json(WORKERS_LIMIT, &query).await?;
         }

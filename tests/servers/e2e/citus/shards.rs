@@ -29,6 +29,25 @@ async fn no_statement_fails_in_switchovers_of_a_worker() {
     clients.finish(&groups).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "release: needs Citus"]
+async fn the_sizes_of_shards_are_read_without_a_function_of_a_user() {
+    let mut groups = configured(Pgherd, &[0, 1]);
+    groups.start(0..2).await;
+    groups.run("CREATE SCHEMA \"A b\"").await;
+    // With several connections, Citus deadlocks when it creates shards with long names.
+    groups.run(&format!("ALTER DATABASE {DATABASE} SET citus.multi_shard_modify_mode = sequential")).await;
+    for table in ["t", "\"A b\".\"c.d\"", &"x".repeat(60)] {
+        groups.run(&format!("CREATE TABLE {table} (id int); SELECT create_distributed_table('{table}', 'id')")).await;
+        groups.run(&format!("INSERT INTO {table} VALUES (1)")).await;
+    }
+    let trap = "SET citus.enable_ddl_propagation = off; \
+                CREATE FUNCTION public.pg_total_relation_size(text) RETURNS int8 LANGUAGE sql AS 'SELECT 1'";
+    groups.sql(1, DATABASE, trap).await.unwrap();
+    let listed = groups.group_list().to_string();
+    assert!(listed.contains(&format!("bytes\":{}", 3 * 8192)), "{listed}");
+}
+
 /// Sessions that wait for the frozen server hold the locks of its shards, so `citus_update_node` would wait, too.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "release: needs Citus"]
