@@ -27,6 +27,14 @@ pub const REMOVED: &str = "citus_removed";
 /// The versions, without their patch level, that have passed `make test-citus`.
 const TESTED_VERSIONS: [&str; 1] = ["13.2"];
 
+/// The value of [`REMOVED`] when the hosts of the group's members have left, too. Earlier agents read it as `true`.
+pub const RELEASED: &str = "complete";
+
+/// Whether a drain has released all hosts of a group. Its keys still name them, but they may have other duties now.
+pub fn is_released(group: &ClusterView) -> bool {
+    group.config_document().and_then(|document| document.get(REMOVED)).is_some_and(|value| value == RELEASED)
+}
+
 /// Whether a group was drained.
 pub fn is_removed(group: &ClusterView) -> bool {
     group.config_document().and_then(|document| document.get(REMOVED)).is_some_and(is_truthy)

@@ -73,6 +73,12 @@ impl OwnEtcd {
         self.view().await.is_ok()
     }
 
+    /// Whether a majority says that this host was removed. If it was off at that time, its own files do not show it.
+    pub async fn has_removed_this_host(&self) -> bool {
+        let Some(own) = &self.list.own_host else { return false };
+        self.view().await.is_ok_and(|view| !view.hosts.contains_key(own))
+    }
+
     /// Asks each server for its own state, which needs no majority.
     ///
     /// # Errors

@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep};
 
 use super::procedure::{Next, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
-use pgherd_cluster::citus::is_removed;
 use pgherd_cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
+use pgherd_cluster::citus::{is_released, is_removed};
 use pgherd_cluster::{ClusterView, Member, MemberName};
 
 pub mod restore;
@@ -69,6 +69,11 @@ pub trait ShardHost: Send + Sync {
     /// Notes in the configuration of a group that it is not to be registered again.
     async fn mark_removed(&self, group: u32) -> Result<(), String>;
 
+    /// Notes there that the hosts of its members have left, too. Without that, a repeated drain releases them again.
+    async fn mark_released(&self, _group: u32) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Takes the host of a member out of the cluster's own etcd, after which its agent ends. `false`: it is not in one.
     async fn release_host(&self, group: u32, name: &str) -> Result<bool, String>;
 
@@ -98,6 +103,9 @@ pub(super) struct MoveNotes {
     absent: Vec<String>,
     is_removed: bool,
     is_dismissed: bool,
+    /// An earlier drain was complete.
+    #[serde(default)]
+    was_released: bool,
 }
 
 /// A member without a key may be known only by its replication slot.
@@ -108,7 +116,9 @@ fn is_same_member(one: &str, other: &str) -> bool {
 impl MoveNotes {
     /// Remembers the members, because the key of a lost one may end before it is told to leave.
     fn note_members(&mut self, group: &ClusterView) {
-        for name in group.members.iter().map(|member| member.name.to_string()).chain(group.expected_names()) {
+        self.was_released = is_released(group);
+        let lost = if self.was_released { Vec::new() } else { group.expected_names() };
+        for name in group.members.iter().map(|member| member.name.to_string()).chain(lost) {
             if !self.absent.iter().any(|known| is_same_member(known, &name)) {
                 self.absent.push(name);
             }
@@ -378,7 +388,9 @@ impl Procedure for ShardMove<'_> {
                 notes.is_removed = true;
             }
             MovePhase::Dismiss => {
-                self.dismiss(group()?, notes, record).await?;
+                let group = group()?;
+                self.dismiss(group, notes, record).await?;
+                persist(CHANGE_LIMIT, record, || self.host.mark_released(group)).await?;
                 notes.is_dismissed = true;
             }
         }
@@ -435,6 +447,7 @@ impl Procedure for ShardMove<'_> {
                 "group {group} is removed; {moved}; these members were not seen to leave, and must stay off: {}",
                 at.notes.absent.join(", ")
             )),
+            0 if at.notes.was_released => Ok(format!("group {group} was removed before")),
             0 => Ok(format!("group {group} is removed, and its members have left; {moved}")),
         }
     }

@@ -146,6 +146,7 @@ async fn check_others(places: &Places, members: &[LocalConfig]) -> Result<(), Fa
     // The hosts of a later cluster do not accept this one's certificate.
     if let Some(etcd) = config.and_then(|config| OwnEtcd::open(&config.dcs).ok()?)
         && let Ok(state) = etcd.state().await
+        && !(state.has_majority && etcd.has_removed_this_host().await)
     {
         let answering = state.hosts.into_iter().filter(|host| host.answers).map(|host| host.name);
         others.extend(answering.filter(|name| Some(name) != list.own_host.as_ref()));

@@ -54,6 +54,20 @@ impl ShardMover {
         Ok(CitusSession::open_at(installation, &leader, database).await?)
     }
 
+    /// Sets [`citus::REMOVED`] in the configuration of a group.
+    async fn mark(&self, group: u32, value: serde_json::Value) -> Result<(), String> {
+        let config = self.group(group).await?.config;
+        let mut document = config.as_ref().and_then(|key| key.document.clone()).unwrap_or_default();
+        document.insert(citus::REMOVED.to_owned(), value);
+        let write = async {
+            self.gateway.dcs_of_group(group).await?.write_config(&document, config.map(|it| it.version)).await
+        };
+        match write.await.map_err(|error| chain(&error))? {
+            true => Ok(()),
+            false => Err("its configuration was changed at the same time".to_owned()),
+        }
+    }
+
     /// `GET /groups`.
     pub(crate) async fn describe(&self, with_plan: bool) -> Result<Vec<DatabaseShards>, String> {
         let mut all = Vec::new();
@@ -174,16 +188,11 @@ impl ShardHost for ShardMover {
     }
 
     async fn mark_removed(&self, group: u32) -> Result<(), String> {
-        let config = self.group(group).await?.config;
-        let mut document = config.as_ref().and_then(|key| key.document.clone()).unwrap_or_default();
-        document.insert(citus::REMOVED.to_owned(), true.into());
-        let write = async {
-            self.gateway.dcs_of_group(group).await?.write_config(&document, config.map(|it| it.version)).await
-        };
-        match write.await.map_err(|error| chain(&error))? {
-            true => Ok(()),
-            false => Err("its configuration was changed at the same time".to_owned()),
-        }
+        self.mark(group, true.into()).await
+    }
+
+    async fn mark_released(&self, group: u32) -> Result<(), String> {
+        self.mark(group, citus::RELEASED.into()).await
     }
 
     async fn release_host(&self, group: u32, name: &str) -> Result<bool, String> {

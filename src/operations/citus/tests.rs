@@ -7,8 +7,8 @@ use tokio_util::sync::CancellationToken;
 use super::*;
 use crate::record::{RecordStore, RunOrigin};
 use crate::runner;
-use pgherd_cluster::citus::REMOVED;
 use pgherd_cluster::citus::shards::GroupShards;
+use pgherd_cluster::citus::{RELEASED, REMOVED};
 use pgherd_cluster::operations::order::{Order, OrderTerms};
 use pgherd_cluster::operations::running::{CANCELLED, Run, RunOutcome, RunResult};
 use pgherd_cluster::{ConfigKey, LeaderKey, SyncState, Version};
@@ -23,6 +23,7 @@ struct World {
     is_unregistered: bool,
     is_retired: bool,
     is_marked: bool,
+    is_released: bool,
     /// The prepared transactions that group 2 has begun.
     prepared: u64,
     /// Its members are lost when its rows are removed.
@@ -109,7 +110,8 @@ impl ShardHost for FakeCoordinator {
 
     async fn group(&self, _: u32) -> Result<ClusterView, String> {
         let world = self.0.lock();
-        let document = json!({REMOVED: world.is_marked}).as_object().cloned();
+        let mark = if world.is_released { json!(RELEASED) } else { json!(world.is_marked) };
+        let document = json!({REMOVED: mark}).as_object().cloned();
         let sync =
             SyncState { voters: world.absent.iter().map(|name| (*name).into()).collect(), ..SyncState::default() };
         let members = world.members.iter().map(|name| Member::unknown((*name).into())).collect();
@@ -125,6 +127,10 @@ impl ShardHost for FakeCoordinator {
 
     async fn mark_removed(&self, _: u32) -> Result<(), String> {
         self.call(|world| world.is_marked = true)
+    }
+
+    async fn mark_released(&self, _: u32) -> Result<(), String> {
+        self.call(|world| world.is_released = true)
     }
 
     async fn release_host(&self, _: u32, name: &str) -> Result<bool, String> {
@@ -235,4 +241,14 @@ async fn a_cancelled_drain_ends_its_job_and_lets_the_group_take_shards_again() {
     let (outcome, world) = carry_out(Some(2), World { shards: 30, ..usual() }, Some(3 * INTERVAL)).await;
     assert_eq!((outcome.result, world.job.unwrap().state.as_str()), (RunResult::Cancelled, "cancelled"));
     assert!(!world.is_closed && !world.is_marked && world.members.len() == 2);
+}
+
+/// The host may have joined again, as an arbiter or in another group.
+#[tokio::test(start_paused = true)]
+async fn a_drain_after_a_complete_one_touches_no_host() {
+    let (_, mut world) = carry_out(Some(2), World { absent: Some("lost"), ..usual() }, None).await;
+    assert!(!std::mem::take(&mut world.released).is_empty());
+    let (outcome, world) = carry_out(Some(2), world, None).await;
+    assert!(outcome.result == RunResult::Done && !outcome.text().contains("lost"), "{outcome:?}");
+    assert!(world.released.is_empty(), "{:?}", world.released);
 }

@@ -127,6 +127,8 @@ fn a_lost_host_is_replaced() {
         writer.stop();
         lab.wait("3 etcd servers", |lab| lab.etcd_servers(1) == 3);
         network::restore(0);
+        let reset = lab.set_up(0, &["reset", "--dry-run"]);
+        assert!(reset.status.success(), "{}", text(&reset));
         let booted = text(&lab.set_up(0, &["init", CLUSTER]));
         assert!(booted.contains("this host was removed from the cluster"), "{booted}");
         lab.succeeds(1, &["list", CLUSTER, "--check"]);
