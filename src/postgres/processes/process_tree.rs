@@ -177,11 +177,9 @@ pub(crate) fn signal_group(leader: i32, signal: Signal) {
 /// the agent may not kill it.
 pub fn kill_tree(pid: i32) -> bool {
     let suspended = signal(pid, Signal::SIGSTOP);
-    let family = descendants(pid);
+    // A backend that outlives its postmaster stops waiting for the standbys, and Citus then commits in other groups.
+    descendants(pid).iter().for_each(kill_if_same);
     let killed = signal(pid, Signal::SIGKILL);
-    for process in &family {
-        kill_if_same(process);
-    }
     suspended && killed
 }
 
