@@ -52,6 +52,33 @@ pub(crate) async fn view_after_check(session: &ClusterSession<'_>, is_forced: bo
     session.load_known().await
 }
 
+/// [`check_members`] for a command that has chosen members by their roles in `before`, perhaps long ago. Unless it is
+/// forced, it also fails if the leader of one of them has changed since, or is handing over.
+pub(crate) async fn check_roles(
+    session: &ClusterSession<'_>,
+    before: &ClusterView,
+    names: &[&str],
+    is_forced: bool,
+) -> Result<(), CtlError> {
+    check_members(session, is_forced).await?;
+    if is_forced {
+        return Ok(());
+    }
+    let now = session.load_known().await?;
+    let workers = before.workers.iter().filter_map(|(group, keys)| Some((keys, now.workers.get(group)?)));
+    let is_changing = |(before, now): (&ClusterView, &ClusterView)| {
+        let request = now.failover_request().filter(|request| request.scheduled_at.is_none());
+        let hands_over = request.is_some_and(|request| request.leader.as_ref().is_some_and(|it| now.has_lock(it)));
+        names.iter().any(|name| before.member(name).is_some())
+            && (hands_over || before.leader_name() != now.leader_name())
+    };
+    if workers.chain([(before, &now)]).any(is_changing) {
+        let error = CtlError::new("nothing was changed, because the leader is changing, or has just changed");
+        return Err(error.next(format!("see the new roles with `pgherdctl list {}`, then try again", session.cluster)));
+    }
+    Ok(())
+}
+
 async fn warn_of(session: &ClusterSession<'_>, is_wanted: fn(&Run) -> bool, effect: &str) -> Result<(), CtlError> {
     let now_ms = session.now().timestamp().as_millisecond();
     let runs = session.runs().await.unwrap_or_default();

@@ -83,7 +83,7 @@ pub(crate) async fn run_with(
     if is_strict {
         let names: Vec<&str> = members.iter().map(MemberName::as_str).collect();
         session.check_commits(&view, &[Intent::Absence(&names)], args.force).await?;
-        claims::check_members(&session, args.force).await?;
+        claims::check_roles(&session, &view, &names, args.force).await?;
     }
     if session.dry_run(&members, &build_request(args, args.force))? {
         return Ok(Exit::Done);

@@ -67,7 +67,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RestartArgs) -> Result<Exi
     let together = if plan.scheduled.is_some() { names.len().max(1) } else { 1 };
     session.check_commits(&view, &Vec::from_iter(names.chunks(together).map(Intent::Restart)), args.force).await?;
     if plan.scheduled.is_none() {
-        claims::check_members(&session, args.force).await?;
+        claims::check_roles(&session, &view, &names, args.force).await?;
         citus::check_coordinator(&session, &view, |name| names.contains(&name), args.force).await?;
     }
     let follower = Follower::new(&session, &view);

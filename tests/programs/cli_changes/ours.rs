@@ -579,6 +579,25 @@ async fn reinit_waits_for_a_running_server_that_is_not_the_old_one() {
 }
 
 #[tokio::test]
+async fn no_member_is_stopped_during_a_switchover() {
+    for command in ["reinit", "restart"] {
+        for (request, option, is_refused) in [
+            (json!({"leader": "pg1", "member": "pg2"}), "--yes", true),
+            (json!({"leader": "pg1"}), "--yes", true),
+            (json!({"leader": "pg1"}), "--force", false),
+            (json!({"leader": "pg1", "scheduled_at": "2999-01-01T00:00:00+00:00"}), "--yes", false),
+            (json!({"leader": "gone"}), "--yes", false),
+        ] {
+            let cluster = FakeCluster::healthy().await;
+            cluster.store.put("/service/demo/failover", request.to_string());
+            let output = run(&cluster, &format!("{command} demo pg2 {option} --dry-run")).await;
+            let found = (output.exit != 0, output.stderr.contains("the leader is changing"));
+            assert_eq!(found, (is_refused, is_refused), "{command} {request}: {output:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn check_reports_ok_only_for_what_it_has_checked() {
     let cluster = FakeCluster::healthy().await;
     for (command, exit, text) in [
