@@ -299,9 +299,9 @@ pub trait Postgres: Send + Sync {
     /// `None`: no leader is known.
     fn note_leader(&self, _has_lock: Option<bool>) {}
 
-    /// Tells the server the cluster's highest timeline: without an upstream, a standby starts on no later one. `None`:
-    /// the DCS does not know it.
-    fn note_timeline(&self, _highest: Option<Timeline>) {}
+    /// Tells the server how far the cluster has written, by the DCS. A standby without an upstream starts on no
+    /// timeline that branches off before. `None`: the DCS does not know it.
+    fn note_position(&self, _highest: Option<(Timeline, pgherd_cluster::Lsn)>) {}
 
     /// The connected standbys, as `GET /patroni` shows them.
     async fn replication(&self) -> Vec<serde_json::Value>;

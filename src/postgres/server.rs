@@ -100,8 +100,8 @@ struct ServerInner {
     slot_maintenance: SlotMaintenance,
     callbacks: Callbacks,
     known: Mutex<ServerFacts>,
-    /// See [`Postgres::note_timeline`].
-    cluster_timeline: Mutex<Option<Timeline>>,
+    /// See [`Postgres::note_position`].
+    cluster_position: Mutex<Option<(Timeline, Lsn)>>,
     /// Held while files are written and the server reloads them, so that two writers cannot undo each other's changes.
     rewriting: tokio::sync::Mutex<()>,
     /// Held while the agent searches for the cause of a missing stream and repairs it.
@@ -245,7 +245,7 @@ impl Server {
             slot_maintenance: SlotMaintenance::default(),
             callbacks: Callbacks::new(),
             known: Mutex::default(),
-            cluster_timeline: Mutex::default(),
+            cluster_position: Mutex::default(),
             rewriting: tokio::sync::Mutex::new(()),
             stream_repair: tokio::sync::Mutex::new(()),
             file_reads: Arc::new(Semaphore::new(1)),
@@ -740,8 +740,8 @@ impl Postgres for Server {
         blocking(move || promote::history(&path, timeline)).await
     }
 
-    fn note_timeline(&self, highest: Option<Timeline>) {
-        *self.inner.cluster_timeline.lock() = highest;
+    fn note_position(&self, highest: Option<(Timeline, Lsn)>) {
+        *self.inner.cluster_position.lock() = highest;
     }
 
     fn note_leader(&self, has_lock: Option<bool>) {

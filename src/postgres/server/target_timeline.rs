@@ -10,10 +10,11 @@ use std::path::Path;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::wal::archive::is_archived;
+use crate::client::replication::parse_history;
+use crate::wal::archive::archived_history;
 use crate::wal::wal_files::segment_timeline;
 use crate::{PgError, configured};
-use pgherd_cluster::{Timeline, Upstream};
+use pgherd_cluster::{HistoryLine, Lsn, Timeline, Upstream};
 
 use super::follow::timelines_of;
 use super::{ServerInner, blocking};
@@ -36,13 +37,13 @@ pub(super) async fn for_start(
     let Some(own) = control.checkpoint_timeline.max(control.min_recovery_timeline).max(received) else {
         return Ok(None);
     };
-    let latest = latest(inner, own, &command, cancel).await?;
+    let (latest, history) = latest(inner, own, &command, cancel).await?;
     if latest == own {
         return Ok(None);
     }
     let target = match timelines_of(inner, upstream).await {
         Some(timelines) => timelines.into_iter().filter(|timeline| *timeline <= latest).max(),
-        None => *inner.cluster_timeline.lock(),
+        None => inner.cluster_position.lock().filter(|known| !continues(&history, *known)).map(|known| known.0),
     };
     Ok(target.map(|target| target.max(own)).filter(|target| *target < latest).inspect(|target| {
         tracing::warn!(
@@ -52,28 +53,34 @@ pub(super) async fn for_start(
     }))
 }
 
+/// Whether a timeline with this history has all WAL up to this position. Then it may be the cluster's own, with commits
+/// that a DCS from an old copy does not know.
+fn continues(history: &[HistoryLine], (timeline, position): (Timeline, Lsn)) -> bool {
+    history.iter().any(|line| line.timeline == timeline && line.switch >= position)
+}
+
 /// The control file lags behind the WAL that a standby has received and confirmed. Blocks.
 fn highest_of_segments(wal_dir: &Path) -> Option<Timeline> {
     fs::read_dir(wal_dir).ok()?.flatten().filter_map(|entry| segment_timeline(entry.file_name().to_str()?)).max()
 }
 
-/// The timeline that PostgreSQL would choose: the last one before the first number without a history file.
+/// The timeline that PostgreSQL would choose, with its history: the last one before the first number without a file.
 async fn latest(
     inner: &ServerInner,
     own: Timeline,
     command: &str,
     cancel: &CancellationToken,
-) -> Result<Timeline, PgError> {
-    let mut latest = own;
+) -> Result<(Timeline, Vec<HistoryLine>), PgError> {
+    let (mut latest, mut history) = (own, String::new());
     for _ in 0..MAX_SEARCHED {
         let next = Timeline(latest.0.saturating_add(1));
         let path = inner.installation.wal_dir().join(next.history_file());
-        if !blocking(move || Ok(path.exists())).await?
-            && !is_archived(command, &next.history_file(), &inner.installation.data_dir(), cancel).await?
-        {
-            break;
-        }
-        latest = next;
+        let found = match blocking(move || Ok(fs::read_to_string(path).ok())).await? {
+            None => archived_history(command, &next.history_file(), &inner.installation.data_dir(), cancel).await?,
+            local => local,
+        };
+        let Some(text) = found else { break };
+        (latest, history) = (next, text);
     }
-    Ok(latest)
+    Ok((latest, parse_history(&history)))
 }

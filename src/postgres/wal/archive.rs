@@ -127,20 +127,21 @@ fn mark_done(wal_dir: &Path, segment: &str) {
     }
 }
 
-/// Whether this `restore_command` finds a history file.
-pub(crate) async fn is_archived(
+/// The text of a history file. `None`: this `restore_command` does not find it.
+pub(crate) async fn archived_history(
     command: &str,
     name: &str,
     data_dir: &Path,
     cancel: &CancellationToken,
-) -> Result<bool, PgError> {
+) -> Result<Option<String>, PgError> {
     let fill = |part: &str| part.replace("%f", name).replace("%r", &"0".repeat(24)).replace("%p", FETCHED);
     let program =
         Program::new("/bin/sh").supervised().arg("-c").arg(command.split("%%").map(fill).collect::<Vec<_>>().join("%"));
     let ended = program.in_directory(data_dir).limit(HISTORY_LIMIT).run(cancel).await;
     let path = data_dir.join(FETCHED);
-    let was_there = blocking(move || Ok(fs::remove_file(path).is_ok())).await?;
-    Ok(ended?.is_success() && was_there)
+    let bytes = blocking(move || Ok(fs::read(&path).ok().inspect(|_| drop(fs::remove_file(&path))))).await?;
+    let is_found = ended?.is_success();
+    Ok(bytes.filter(|_| is_found).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 /// Replaces `%p`, `%f`, `%r` and `%%`. Keeps any other character after a percent sign, as PostgreSQL does.

@@ -116,11 +116,19 @@ fn no_start_follows_the_timeline_of_a_promoted_copy() {
         a.execute("CREATE TABLE public.t AS SELECT 'first' AS what").await;
         let mut b = PostgresFixture::standby("b", &a, with_archive).await;
         stop(&b, StopMode::Fast).await;
+        let stale = PostgresFixture::standby("stale", &a, with_archive).await;
+        stop(&stale, StopMode::Fast).await;
+        stale.server.note_position(Some((Timeline(1), a.monitor().await.flush_lsn)));
         let copy = PostgresFixture::standby("copy", &a, with_archive).await;
         promote(&copy).await;
         copy.execute("INSERT INTO public.t VALUES ('foreign')").await;
         stop(&copy, StopMode::Fast).await;
         assert!(archive.path().join("00000002.history").exists());
+
+        // With a DCS from before the fork, that timeline may be the cluster's own.
+        stale.start(Recovery::Standby(None)).await;
+        assert_eq!(stale.text("SHOW recovery_target_timeline").await, "latest");
+        drop(stale);
 
         let (upstream, follow_a) = (a.upstream(), Recovery::Standby(Some(a.upstream())));
         b.start(follow_a.clone()).await;
@@ -138,9 +146,9 @@ fn no_start_follows_the_timeline_of_a_promoted_copy() {
         assert_follows(&b, &a, "crashed, with the command in a file of the operator").await;
 
         // The leader crashes, and returns as a standby without an upstream.
+        a.server.note_position(Some((Timeline(1), a.monitor().await.flush_lsn)));
         stop(&a, StopMode::Immediate).await;
         assert_eq!(b.server.follow_change(Some(&upstream)).await, FollowChange::None);
-        a.server.note_timeline(Some(Timeline(1)));
         a.start(Recovery::Standby(None)).await;
         promote(&a).await;
         assert_eq!(a.monitor().await.timeline, Some(Timeline(3)));

@@ -74,7 +74,8 @@ impl Executor {
             Ok(view) => {
                 // The timelines of a standby cluster begin elsewhere.
                 let has_own_timelines = !self.settings.dynamic.is_standby_cluster();
-                self.ports.postgres.note_timeline(view.highest_timeline().filter(|_| has_own_timelines));
+                let timeline = view.highest_timeline().filter(|_| has_own_timelines);
+                self.ports.postgres.note_position(timeline.zip(view.status.optime));
                 let has_lock = view.has_lock(&self.settings.node.name);
                 if let Some(witnesses) = self.witnesses.as_ref().filter(|_| view.is_unlocked() && self.lease.leads()) {
                     witnesses.ask_for_veto().await;

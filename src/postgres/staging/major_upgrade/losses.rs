@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::installation::Installation;
-use crate::wal::archive::is_archived;
+use crate::wal::archive::archived_history;
 use crate::{PgError, version};
 use pgherd_cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
 use pgherd_config::backup::shell_quote;
@@ -102,7 +102,7 @@ pub(super) async fn shared_archive(
     let timelines = BTreeSet::from([2, own.saturating_sub(1).max(2), own.max(2), own.saturating_add(1)]);
     let mut found = None;
     for name in timelines.iter().map(|timeline| format!("{timeline:08X}.history")) {
-        if found.is_none() && is_archived(command, &name, &installation.data_dir(), cancel).await? {
+        if found.is_none() && archived_history(command, &name, &installation.data_dir(), cancel).await?.is_some() {
             found = Some(name);
         }
     }
