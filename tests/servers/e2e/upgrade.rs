@@ -141,7 +141,8 @@ async fn versions(cluster: &Cluster) -> Option<Vec<u64>> {
 async fn a_cluster_is_upgraded_while_its_clients_write() {
     let settings = json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 5});
     let mut cluster = Cluster::new(Store::Etcd, &[AgentKind::Pgherd; 3], settings);
-    let (old, new, to) = (15, 18, "18");
+    // Both are from conda-forge, and so of the same age. Debian's 15 can be too recent for any release of 18.
+    let (old, new, to) = (16, 18, "18");
     if install_with_hold(&cluster, old, new).is_none() {
         return;
     }
