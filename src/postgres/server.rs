@@ -7,6 +7,7 @@ mod archiving;
 mod custom_bootstrap;
 mod disk_space;
 mod external_start;
+mod facts;
 mod failure;
 mod file_check;
 mod files;
@@ -28,25 +29,22 @@ mod target_timeline;
 mod wal_on_disk;
 mod wal_processes;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_postgres::Client;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use pgherd_cluster::faulty_setting::FaultySetting;
 use pgherd_cluster::{
-    Archiving, ControlData, HistoryLine, InstanceState, Lsn, PendingValue, PostgresState, Role, SlotCopyUpdate,
-    Timeline, UnfinishedJob, Upstream, WalOnDisk,
+    HistoryLine, InstanceState, Lsn, PostgresState, Role, SlotCopyUpdate, Timeline, UnfinishedJob, Upstream,
 };
 use pgherd_config::by_role::SettingsRole;
 use pgherd_config::{BootstrapConfig, PostgresConfig};
@@ -60,7 +58,7 @@ use super::data::{crash_recovery, mounts, rewind, unfinished};
 use super::installation::Installation;
 use super::processes::callbacks::Callbacks;
 use super::processes::client_backends::client_backends;
-use super::processes::leftovers::{self, UnkillablePrograms};
+use super::processes::leftovers;
 use super::processes::process::{KnownServer, Postmaster};
 use super::slots::maintenance::SlotMaintenance;
 use super::staging::{major_upgrade, shared_tablespaces, staged_copy};
@@ -69,6 +67,7 @@ use super::{
     Callback, ClonePlan, Divergence, FollowChange, PgError, Postgres, Probe, Recovery, RewindOutcome, SlotSync,
     StartOutcome, StartPlan, StopMode, StopPlan, StopProgress, WantedSlot, blocking, slots,
 };
+use facts::{Obstacle, ServerFacts};
 
 /// Time limit for one query to the local server, unless the probe has less time left.
 const QUERY_LIMIT: Duration = Duration::from_secs(5);
@@ -130,99 +129,6 @@ struct ServerInner {
 
 /// Tells others that the server is about to stop.
 pub type StopAnnouncement = Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
-
-/// Cached facts about the server and its files.
-#[derive(Default)]
-struct ServerFacts {
-    /// The role last set by the agent, for callbacks.
-    role: Option<Role>,
-    /// Whether this member leads a standby cluster. `None`: the DCS was not read yet.
-    is_standby_leader: Option<bool>,
-    /// The postmaster that the facts below are about.
-    postmaster: Option<Postmaster>,
-    /// The dead postmaster whose orphaned processes were killed already. Inner `None`: no postmaster was known.
-    orphans_killed_after: Option<Option<Postmaster>>,
-    /// The settings of the running server are known: the agent has started it, or has read them.
-    is_adopted: bool,
-    /// Whether the server was already being promoted when the agent first saw it. `None`: not known yet.
-    is_promoted_by_others: Option<bool>,
-    /// The standby has the settings of a primary, because its promotion follows.
-    is_to_be_promoted: bool,
-    /// When the agent first requested the promotion.
-    promoting_since: Option<Instant>,
-    /// When the promoted server began to accept writes.
-    writable_since: Option<Instant>,
-    /// The timeline that the standby replayed, and the position up to which it had replayed the WAL then.
-    standby_timeline: Option<(Lsn, Timeline)>,
-    start_time: Option<String>,
-    version: Option<u32>,
-    is_rewindable: Option<bool>,
-    pending: BTreeMap<String, PendingValue>,
-    /// The parameters last written.
-    wanted: BTreeMap<String, String>,
-    /// The text of `postgresql.conf` as the agent last wrote it.
-    main_file: Option<String>,
-    /// Files were written, and the server was not told to reload them yet.
-    must_reload: bool,
-    /// The recovery settings last written. `None`: read them from the file.
-    recovery: Option<BTreeMap<String, String>>,
-    /// The upstream that the standby should follow, for a restart that keeps its settings.
-    upstream: Option<Upstream>,
-    /// Whether `hot_standby_feedback` is forced to `on`. `None`: not decided yet.
-    feedback: Option<bool>,
-    /// The value of `synchronous_standby_names`, if the agent manages it.
-    managed: Option<String>,
-    /// The control data, with modification time and inode of the file they were read from.
-    control: Option<((SystemTime, u64), ControlData)>,
-    /// The WAL of the stopped server, with the control data at that time.
-    wal_on_disk: Option<(ControlData, WalOnDisk)>,
-    has_rewind_program: Option<(PathBuf, bool)>,
-    /// The server has an `archive_command`.
-    has_archive: bool,
-    /// The last measurement of WAL archiving.
-    archiving: Option<Archiving>,
-    /// The reason, last logged, why the server refused the agent's queries.
-    refusal: Option<String>,
-    /// Why the last new connection failed although the agent's open one works.
-    new_connection_failure: Option<ConnectionFailure>,
-    /// Set while the recovery of a custom bootstrap has not finished.
-    custom_bootstrap: Option<custom_bootstrap::CustomBootstrap>,
-    /// The result of the last successful read of the files.
-    files: Option<probe::DataDirFacts>,
-    obstacle: Option<Obstacle>,
-    /// Why the server has ended, did not start, or receives no WAL.
-    failure: Option<String>,
-    faulty_setting: Option<FaultySetting>,
-    /// Why the last clone has failed. It stays during the next attempt.
-    clone_failure: Option<String>,
-    /// Which of the server's file systems has no space left.
-    full_disk: Option<String>,
-    /// See [`InstanceState::is_wal_disk_low`].
-    is_wal_disk_low: bool,
-}
-
-impl ServerFacts {
-    /// Sets the postmaster, and forgets what was known about the previous one.
-    fn set_postmaster(&mut self, postmaster: Option<Postmaster>) {
-        self.postmaster = postmaster;
-        self.is_adopted = false;
-        (self.is_promoted_by_others, self.is_to_be_promoted) = (None, false);
-        (self.promoting_since, self.writable_since) = (None, None);
-        (self.start_time, self.version, self.is_rewindable) = (None, None, None);
-        (self.has_archive, self.archiving) = (false, None);
-        self.standby_timeline = None;
-        self.must_reload = false;
-        (self.new_connection_failure, self.clone_failure) = (None, None);
-    }
-}
-
-/// Why the server cannot be started and the data directory cannot be filled.
-enum Obstacle {
-    /// Programs of an earlier agent cannot be killed.
-    Unkillable(UnkillablePrograms),
-    /// The old data cannot be moved out of the way.
-    Removal(String),
-}
 
 /// Counts as a running job until it is dropped.
 struct JobGuard<'a>(&'a AtomicUsize);

@@ -6,19 +6,8 @@ use std::sync::atomic::Ordering;
 use crate::data::{data_dir, promotion};
 use crate::{Recovery, StartPlan};
 use pgherd_cluster::Role;
-use pgherd_config::by_role::SettingsRole;
 
-use super::{ServerFacts, ServerInner};
-
-/// `None`: this may be a standby leader, and the DCS was not read yet.
-fn role(known: &ServerFacts, is_standby: bool, in_standby_cluster: bool) -> Option<SettingsRole> {
-    match known.is_standby_leader {
-        _ if !is_standby || known.is_to_be_promoted || known.custom_bootstrap.is_some() => Some(SettingsRole::Primary),
-        Some(true) => Some(SettingsRole::StandbyLeader),
-        None if in_standby_cluster => None,
-        Some(false) | None => Some(SettingsRole::Replica),
-    }
-}
+use super::ServerInner;
 
 /// Settles the role of a server that is about to be started.
 pub(super) fn settle_for_start(inner: &ServerInner, plan: &StartPlan) {
@@ -29,7 +18,7 @@ pub(super) fn settle_for_start(inner: &ServerInner, plan: &StartPlan) {
     };
     let mut known = inner.known.lock();
     (known.is_standby_leader, known.is_to_be_promoted) = (Some(plan.role == Role::StandbyLeader), false);
-    role(&known, is_standby, false).into_iter().for_each(|role| inner.installation.set_role(role));
+    known.settings_role(is_standby, false).into_iter().for_each(|role| inner.installation.set_role(role));
 }
 
 /// Settles the role of the running server. `false`: it matters, and is not known yet.
@@ -41,7 +30,7 @@ pub(super) fn settle(inner: &ServerInner) -> bool {
     let postmaster = inner.installation.postmaster.living();
     let is_promoted = postmaster.is_some_and(|server| promotion::is_requested(&directory, server));
     let is_standby = !is_promoted && data_dir::is_recovery_configured(&directory);
-    let found = role(&inner.known.lock(), is_standby, config.standby_methods.is_some());
+    let found = inner.known.lock().settings_role(is_standby, config.standby_methods.is_some());
     found.map(|role| inner.installation.set_role(role)).is_some()
 }
 
@@ -56,7 +45,7 @@ pub(super) fn note_leader(inner: &ServerInner, has_lock: Option<bool>) {
     let Some(files) = known.files.as_ref().filter(|_| !config.roles.is_empty() && !inner.is_job_running()) else {
         return;
     };
-    let found = role(&known, files.is_standby(), in_standby_cluster);
+    let found = known.settings_role(files.is_standby(), in_standby_cluster);
     if found != inner.installation.role() && inner.installation.postmaster.living().is_some() {
         inner.must_apply_settings.store(true, Ordering::Release);
         inner.watcher.notify_one();

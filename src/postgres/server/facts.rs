@@ -1,0 +1,108 @@
+//! What is known of the server between two calls.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use tokio::time::Instant;
+
+use pgherd_cluster::faulty_setting::FaultySetting;
+use pgherd_cluster::{Archiving, ControlData, Lsn, PendingValue, Role, Timeline, Upstream, WalOnDisk};
+
+use super::{custom_bootstrap, probe};
+use crate::client::connection::ConnectionFailure;
+use crate::processes::leftovers::UnkillablePrograms;
+use crate::processes::process::Postmaster;
+
+/// Cached facts about the server and its files.
+#[derive(Default)]
+pub(super) struct ServerFacts {
+    /// The role last set by the agent, for callbacks.
+    pub(super) role: Option<Role>,
+    /// Whether this member leads a standby cluster. `None`: the DCS was not read yet.
+    pub(super) is_standby_leader: Option<bool>,
+    /// The postmaster that the facts below are about.
+    pub(super) postmaster: Option<Postmaster>,
+    /// The dead postmaster whose orphaned processes were killed already. Inner `None`: no postmaster was known.
+    pub(super) orphans_killed_after: Option<Option<Postmaster>>,
+    /// The settings of the running server are known: the agent has started it, or has read them.
+    pub(super) is_adopted: bool,
+    /// Whether the server was already being promoted when the agent first saw it. `None`: not known yet.
+    pub(super) is_promoted_by_others: Option<bool>,
+    /// The standby has the settings of a primary, because its promotion follows.
+    pub(super) is_to_be_promoted: bool,
+    /// When the agent first requested the promotion.
+    pub(super) promoting_since: Option<Instant>,
+    /// When the promoted server began to accept writes.
+    pub(super) writable_since: Option<Instant>,
+    /// The timeline that the standby replayed, and the position up to which it had replayed the WAL then.
+    pub(super) standby_timeline: Option<(Lsn, Timeline)>,
+    pub(super) start_time: Option<String>,
+    pub(super) version: Option<u32>,
+    pub(super) is_rewindable: Option<bool>,
+    pub(super) pending: BTreeMap<String, PendingValue>,
+    /// The parameters last written.
+    pub(super) wanted: BTreeMap<String, String>,
+    /// The text of `postgresql.conf` as the agent last wrote it.
+    pub(super) main_file: Option<String>,
+    /// Files were written, and the server was not told to reload them yet.
+    pub(super) must_reload: bool,
+    /// The recovery settings last written. `None`: read them from the file.
+    pub(super) recovery: Option<BTreeMap<String, String>>,
+    /// The upstream that the standby should follow, for a restart that keeps its settings.
+    pub(super) upstream: Option<Upstream>,
+    /// Whether `hot_standby_feedback` is forced to `on`. `None`: not decided yet.
+    pub(super) feedback: Option<bool>,
+    /// The value of `synchronous_standby_names`, if the agent manages it.
+    pub(super) managed: Option<String>,
+    /// The control data, with modification time and inode of the file they were read from.
+    pub(super) control: Option<((SystemTime, u64), ControlData)>,
+    /// The WAL of the stopped server, with the control data at that time.
+    pub(super) wal_on_disk: Option<(ControlData, WalOnDisk)>,
+    pub(super) has_rewind_program: Option<(PathBuf, bool)>,
+    /// The server has an `archive_command`.
+    pub(super) has_archive: bool,
+    /// The last measurement of WAL archiving.
+    pub(super) archiving: Option<Archiving>,
+    /// The reason, last logged, why the server refused the agent's queries.
+    pub(super) refusal: Option<String>,
+    /// Why the last new connection failed although the agent's open one works.
+    pub(super) new_connection_failure: Option<ConnectionFailure>,
+    /// Set while the recovery of a custom bootstrap has not finished.
+    pub(super) custom_bootstrap: Option<custom_bootstrap::CustomBootstrap>,
+    /// The result of the last successful read of the files.
+    pub(super) files: Option<probe::DataDirFacts>,
+    pub(super) obstacle: Option<Obstacle>,
+    /// Why the server has ended, did not start, or receives no WAL.
+    pub(super) failure: Option<String>,
+    pub(super) faulty_setting: Option<FaultySetting>,
+    /// Why the last clone has failed. It stays during the next attempt.
+    pub(super) clone_failure: Option<String>,
+    /// Which of the server's file systems has no space left.
+    pub(super) full_disk: Option<String>,
+    /// See [`InstanceState::is_wal_disk_low`].
+    pub(super) is_wal_disk_low: bool,
+}
+
+impl ServerFacts {
+    /// Sets the postmaster, and forgets what was known about the previous one.
+    pub(super) fn set_postmaster(&mut self, postmaster: Option<Postmaster>) {
+        self.postmaster = postmaster;
+        self.is_adopted = false;
+        (self.is_promoted_by_others, self.is_to_be_promoted) = (None, false);
+        (self.promoting_since, self.writable_since) = (None, None);
+        (self.start_time, self.version, self.is_rewindable) = (None, None, None);
+        (self.has_archive, self.archiving) = (false, None);
+        self.standby_timeline = None;
+        self.must_reload = false;
+        (self.new_connection_failure, self.clone_failure) = (None, None);
+    }
+}
+
+/// Why the server cannot be started and the data directory cannot be filled.
+pub(super) enum Obstacle {
+    /// Programs of an earlier agent cannot be killed.
+    Unkillable(UnkillablePrograms),
+    /// The old data cannot be moved out of the way.
+    Removal(String),
+}
