@@ -112,6 +112,10 @@ impl SiteLink {
         known.note_cluster(seen, record);
         known.note_server(&seen.instance, began);
         known.elected_at = (known.own.leads && self.lease.leads()).then(|| known.elected_at.unwrap_or(Instant::now()));
+        if let Some((_, given_at)) = known.order.as_mut().filter(|_| seen.instance.is_promoting) {
+            // An order lasts while it is carried out, which a slow archive can prolong beyond `ttl`.
+            *given_at = Instant::now();
+        }
         let slots = seen.instance.monitor.iter().flat_map(|monitor| &monitor.slots);
         let mut unused = slots.filter(|slot| slot.name == record.other.slot && !slot.is_active);
         known.retained_from = unused.find_map(|slot| slot.restart_lsn);

@@ -1,5 +1,7 @@
 //! The state of WAL archiving (PostgreSQL's manual, "Continuous Archiving").
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 /// Archiving is behind when a segment has waited for this many seconds.
@@ -60,6 +62,44 @@ impl Archiving {
         let waits = self.ready_segments > 0;
         let or_none = |bytes: Option<u64>| bytes.filter(|_| waits);
         Self { wal_bytes: or_none(self.wal_bytes), free_bytes: or_none(self.free_bytes), ..self }
+    }
+}
+
+/// Whether the archive has commits that a standby lacks at its promotion.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ArchiveNeed {
+    /// The standby provably has all of them. It asks only which timeline numbers are taken.
+    None,
+    /// Nothing shows that it lacks any.
+    #[default]
+    Unlikely,
+    /// It is behind the last leader, or the position of that leader is not known.
+    Likely,
+}
+
+impl ArchiveNeed {
+    /// The name in files.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Unlikely => "unlikely",
+            Self::Likely => "likely",
+        }
+    }
+
+    /// Parses this name.
+    pub fn parse(text: &str) -> Option<Self> {
+        [Self::None, Self::Unlikely, Self::Likely].into_iter().find(|need| need.as_str() == text)
+    }
+
+    /// How long the promotion waits for one answer. The cluster has no primary during that time.
+    pub const fn patience(self) -> Duration {
+        match self {
+            Self::None => Duration::from_millis(500),
+            Self::Unlikely => Duration::from_secs(5),
+            Self::Likely => Duration::from_secs(30),
+        }
     }
 }
 

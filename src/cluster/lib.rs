@@ -54,7 +54,7 @@ mod view;
 pub mod wal_on_disk;
 
 pub use after_crash::AfterCrash;
-pub use archiving::Archiving;
+pub use archiving::{ArchiveNeed, Archiving};
 pub use commit_wait::{CommitWait, Commits, WaitCause};
 pub use config_change::SettingChange;
 pub use copying::CopyProgress;

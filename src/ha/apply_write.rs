@@ -58,6 +58,7 @@ impl Observation {
             | Step::ReadHistory(_)
             | Step::ResumeReplay
             | Step::ReleaseReplay
+            | Step::ExpectFromArchive(_)
             | Step::SyncSlots(_)
             | Step::UpdateSlotCopies(_)
             | Step::ForceFeedback(_)

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use pgherd_cluster::{
-    Callback, Cause, LeaderChange, MemberName, Recovery, Role, SlotCopyUpdate, SlotSync, Status, StopMode, SyncState,
-    Timeline, Upstream, Version, WantedSlot,
+    ArchiveNeed, Callback, Cause, LeaderChange, MemberName, Recovery, Role, SlotCopyUpdate, SlotSync, Status, StopMode,
+    SyncState, Timeline, Upstream, Version, WantedSlot,
 };
 
 use super::memory::Memory;
@@ -179,6 +179,8 @@ pub enum Step {
     ResumeReplay,
     /// Terminate the sessions for which WAL replay waits.
     ReleaseReplay,
+    /// Tell the server how long the next promotion waits for the WAL archive.
+    ExpectFromArchive(ArchiveNeed),
     /// Create, drop and advance slots.
     SyncSlots(SlotSync),
     /// Advance the copies of logical slots and check whether they are usable; runs in the background.
@@ -286,6 +288,7 @@ impl Step {
             | Self::ReadHistory(_)
             | Self::ResumeReplay
             | Self::ReleaseReplay
+            | Self::ExpectFromArchive(_)
             | Self::ForceFeedback(_)
             | Self::Checkpoint
             | Self::RemoveDataDir

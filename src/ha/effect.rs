@@ -92,7 +92,8 @@ impl Step {
             | Self::CheckDivergence(_)
             | Self::ReadHistory(_)
             | Self::ResumeReplay
-| Self::ReleaseReplay
+            | Self::ReleaseReplay
+            | Self::ExpectFromArchive(_)
             | Self::SyncSlots(_)
             | Self::UpdateSlotCopies(_)
             | Self::ForceFeedback(_)

@@ -52,6 +52,7 @@ pub(super) fn demoted(cx: &mut Context<'_>, mode: DemoteMode) {
     // The server of a leader that was never promoted had no writes that could stop.
     let was_writable = cx.memory.leader_change.takeover.as_ref().is_none_or(|takeover| takeover.writable.is_some());
     let hung_ms = hung_ms.filter(|_| was_writable);
+    cx.memory.leader_change.has_archived = cx.monitor().is_some_and(|monitor| monitor.is_archiving);
     cx.memory.leader_change.stopped_ms = hung_ms.map(|ms| cx.now().saturating_sub(ms));
     let at_ms = hung_ms.map(|ms| cx.seen.wall_ms.saturating_sub_unsigned(ms)).or_else(|| earlier_stop(cx, timeline));
     cx.memory.leader_change.end =
@@ -530,7 +531,7 @@ fn frozen_pause(end: &LeadershipEnd, at_ms: i64, possible: Range<u64>) -> Option
 
 impl Takeover {
     /// What the old leader reports about the end of its leadership.
-    fn reported_end(&self, view: &ClusterView) -> Option<LeadershipEnd> {
+    pub(super) fn reported_end(&self, view: &ClusterView) -> Option<LeadershipEnd> {
         self.own_end.clone().or_else(|| LeadershipEnd::of(view.member(self.from.as_ref()?)?))
     }
 

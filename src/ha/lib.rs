@@ -36,6 +36,7 @@ mod sync;
 pub mod witness;
 
 mod apply_write;
+mod archive_need;
 mod backoff;
 mod context;
 mod departure;

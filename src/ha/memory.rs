@@ -200,6 +200,9 @@ pub struct LeaderChangeMemory {
     pub end: Option<LeadershipEnd>,
     /// When its server stopped accepting writes then, monotonic.
     pub stopped_ms: Option<u64>,
+    /// That server has archived its WAL.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_archived: bool,
     /// How it became the leader, while it leads.
     pub takeover: Option<Takeover>,
     /// How it took over from another member, if it has been promoted again since.

@@ -35,7 +35,7 @@ pub use pgherd_cluster::server::{
     Callback, Divergence, FollowChange, Recovery, RewindOutcome, SlotSync, StartOutcome, StopMode, StopProgress,
     WantedSlot,
 };
-use pgherd_cluster::{HistoryLine, InstanceState, Role, SlotCopyUpdate, Timeline, Upstream};
+use pgherd_cluster::{ArchiveNeed, HistoryLine, InstanceState, Role, SlotCopyUpdate, Timeline, Upstream};
 use pgherd_config::PostgresConfig;
 use pgherd_io::spawn;
 
@@ -166,6 +166,9 @@ pub trait Postgres: Send + Sync {
 
     /// Makes sure that the next promotion does not use the numbers of these timelines.
     async fn reserve_timelines(&self, taken: &[Timeline]) -> Result<(), PgError>;
+
+    /// Sets how long the next promotion waits for the backup repository.
+    fn expect_from_archive(&self, _need: ArchiveNeed) {}
 
     /// Promotes the server and waits at most `limit` until the control file says `in production`. `false`: the
     /// promotion was requested and has not finished yet.

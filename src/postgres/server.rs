@@ -44,7 +44,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use pgherd_cluster::{
-    HistoryLine, InstanceState, Lsn, PostgresState, Role, SlotCopyUpdate, Timeline, UnfinishedJob, Upstream,
+    ArchiveNeed, HistoryLine, InstanceState, Lsn, PostgresState, Role, SlotCopyUpdate, Timeline, UnfinishedJob,
+    Upstream,
 };
 use pgherd_config::by_role::SettingsRole;
 use pgherd_config::{BootstrapConfig, PostgresConfig};
@@ -418,6 +419,10 @@ impl Postgres for Server {
     async fn reserve_timelines(&self, taken: &[Timeline]) -> Result<(), PgError> {
         let (wal_dir, taken) = (self.inner.installation.wal_dir(), taken.to_vec());
         blocking(move || promote::reserve_timelines(&wal_dir, &taken)).await
+    }
+
+    fn expect_from_archive(&self, need: ArchiveNeed) {
+        self.inner.known.lock().archive_need = need;
     }
 
     async fn promote(&self, limit: Duration, cancel: &CancellationToken) -> Result<bool, PgError> {

@@ -180,9 +180,7 @@ impl Executor {
             Step::CompareFollow(upstream) => seen.done.follow = Some(self.follow_change(upstream.as_ref()).await),
             Step::Follow(upstream) => with_time_limit("follow", postgres.follow(upstream.as_ref())).await,
             Step::RetryStream => with_time_limit("asking for WAL", postgres.retry_stream()).await,
-            Step::TerminateWalReceiver(pid) => {
-                with_time_limit("ending the WAL receiver", postgres.end_receiver(*pid)).await
-            }
+            Step::TerminateWalReceiver(pid) => with_time_limit("ending the stream", postgres.end_receiver(*pid)).await,
             Step::RepairStream { upstream, line } => self.repair_stream(upstream.clone(), line.clone()),
             Step::CheckSource(upstream) => seen.done.source = Some(self.check_source(upstream).await),
             Step::CheckPrimary { server, if_silent } => {
@@ -193,6 +191,7 @@ impl Executor {
             Step::SetSyncNames(names) => self.set_sync_names(names.as_deref()).await,
             Step::ResumeReplay => with_time_limit("resuming WAL replay", postgres.resume_replay()).await,
             Step::ReleaseReplay => with_time_limit("releasing WAL replay", postgres.release_replay()).await,
+            Step::ExpectFromArchive(need) => postgres.expect_from_archive(*need),
             Step::SyncSlots(sync) => with_time_limit("slots", postgres.sync_slots(sync)).await,
             Step::UpdateSlotCopies(update) => postgres.update_slot_copies(update),
             Step::ForceFeedback(on) => {

@@ -8,7 +8,7 @@ use crate::decision::{Step, Task};
 use crate::memory::{DemoteMode, Demotion, DemotionStage};
 use crate::observation::LockOutcome;
 use crate::reason::Reason;
-use crate::{leader_change, sync};
+use crate::{leader_change, publish, sync};
 use pgherd_cluster::{Lsn, Recovery, Role, Status, StopMode, StopProgress, as_ms};
 
 use super::switchover::{self, ASK_AGAIN_MS, ReleaseDecision, after_the_stop};
@@ -34,6 +34,10 @@ impl Context<'_> {
         }
         sync::restore_sync(self);
         leader_change::released(self, optime);
+        if optime.is_some() && self.memory.leader_change.has_archived {
+            // A successor that knows where this WAL ends need not wait for the archive.
+            self.step(Step::Publish(publish::member_value(self.seen, &self.memory)));
+        }
         let status = optime.map(|lsn| {
             let kept = self.view().map(|view| view.status.clone()).unwrap_or_default();
             Status { optime: Some(lsn), ..kept }

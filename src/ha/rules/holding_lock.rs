@@ -12,7 +12,7 @@ use crate::memory::DemoteMode;
 use crate::observation::LockOutcome;
 use crate::reason::{Line, Reason};
 use crate::watchdog::{WatchdogBlock, arm_watchdog};
-use crate::{leader_change, requests, slots, sync};
+use crate::{archive_need, leader_change, requests, slots, sync};
 use pgherd_cluster::{ClusterView, Member, MemberName, Role, Timeline, as_ms};
 
 /// How many timelines may have been created without a member that is promoted now.
@@ -198,6 +198,7 @@ pub(crate) fn enforce_primary(
     let reserved_timelines = reserved_timelines(cx);
     cx.memory.promotion.is_refused = false;
     cx.memory.promotion.may_switch_wal = true;
+    archive_need::announce(cx, view);
     cx.begin(Task::Promote { limit_ms, reserved_timelines });
     Flow::end(promotes)
 }

@@ -146,7 +146,7 @@ pub(crate) fn promotion_goes_on(cx: &mut Context<'_>, ordered_before_ms: u64) {
     cx.memory.leader_health.promotion.get_or_insert(begun);
 }
 
-/// A number that grows while a promotion replays WAL, or gets answers from the archive.
+/// A number that changes while a promotion replays WAL, or gets answers from the archive.
 fn promotion_progress(cx: &Context<'_>) -> Option<u64> {
     Some(cx.monitor()?.replay_lsn.0.saturating_add(cx.instance().archive_progress.unwrap_or(0)))
 }

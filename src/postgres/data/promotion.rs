@@ -18,6 +18,7 @@ use super::data_dir;
 use crate::PgError;
 use crate::conf::write;
 use crate::processes::process::Postmaster;
+use pgherd_cluster::ArchiveNeed;
 
 /// The name of the marker file in the data directory.
 const MARKER: &str = "pgherd.promotion";
@@ -25,15 +26,22 @@ const MARKER: &str = "pgherd.promotion";
 /// The signal file of `pg_ctl promote`. PostgreSQL removes it after reading it.
 const SIGNAL: &str = "promote";
 
-/// Writes the marker for this server. Must be called before the promotion is requested.
+/// Writes the marker for this server. Must be called before the promotion is requested. A marker that this
+/// server has already stays: the script that fetches WAL reads its time and its `need`.
 ///
 /// # Errors
 ///
 /// Fails if the marker cannot be written or synced. The promotion must not be requested then.
-pub(crate) fn write_marker(directory: &Path, postmaster: Postmaster) -> Result<(), PgError> {
+pub(crate) fn write_marker(directory: &Path, postmaster: Postmaster, need: ArchiveNeed) -> Result<(), PgError> {
+    if noted_need(directory, postmaster).is_some() {
+        return Ok(());
+    }
     let text = format!(
-        "{} {}\nProcess number and start time of the server that was told to promote. The agent removes this file.\n",
-        postmaster.pid, postmaster.start_ticks
+        "{} {} {}\nProcess number and start time of the server that was told to promote, and its need of archived WAL. \
+         The agent removes this file.\n",
+        postmaster.pid,
+        postmaster.start_ticks,
+        need.as_str()
     );
     write::replace(&marker_path(directory), &text, data_dir::file_modes(directory).file).map(drop)
 }
@@ -47,11 +55,15 @@ pub(crate) fn remove_marker(directory: &Path) {
 
 /// Whether the promotion of this server was requested, according to the marker or the signal file.
 pub(crate) fn is_requested(directory: &Path, postmaster: Postmaster) -> bool {
-    let is_noted = std::fs::read_to_string(marker_path(directory)).is_ok_and(|text| {
-        let mut words = text.lines().next().unwrap_or_default().split(' ');
-        words.next() == Some(&postmaster.pid.to_string()) && words.next() == Some(&postmaster.start_ticks.to_string())
-    });
-    is_noted || directory.join(SIGNAL).exists()
+    noted_need(directory, postmaster).is_some() || directory.join(SIGNAL).exists()
+}
+
+/// `None`: there is no marker for this server. The markers of earlier versions name no need.
+pub(crate) fn noted_need(directory: &Path, postmaster: Postmaster) -> Option<ArchiveNeed> {
+    let text = std::fs::read_to_string(marker_path(directory)).ok()?;
+    let mut words = text.lines().next()?.split(' ');
+    let is_own = words.next()? == postmaster.pid.to_string() && words.next()? == postmaster.start_ticks.to_string();
+    is_own.then(|| words.next().and_then(ArchiveNeed::parse).unwrap_or_default())
 }
 
 /// The path of the marker. The file exists while a server is being promoted.
@@ -68,7 +80,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let postmaster = Postmaster { pid: 42, start_ticks: 7 };
         assert!(!is_requested(dir.path(), postmaster));
-        write_marker(dir.path(), postmaster).unwrap();
+        // As version 0.1 wrote it.
+        std::fs::write(marker_path(dir.path()), "42 7\nProcess number and start time of the server\n").unwrap();
+        assert_eq!(noted_need(dir.path(), postmaster), Some(ArchiveNeed::Unlikely));
+        remove_marker(dir.path());
+        for need in [ArchiveNeed::Likely, ArchiveNeed::None] {
+            write_marker(dir.path(), postmaster, need).unwrap();
+            assert_eq!(noted_need(dir.path(), postmaster), Some(ArchiveNeed::Likely));
+        }
         assert!(is_requested(dir.path(), postmaster));
         for other in [Postmaster { pid: 43, ..postmaster }, Postmaster { start_ticks: 8, ..postmaster }] {
             assert!(!is_requested(dir.path(), other), "{other:?} has been started since");
@@ -84,7 +103,7 @@ mod tests {
     fn a_marker_that_cannot_be_written_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let gone = dir.path().join("gone");
-        let error = write_marker(&gone, Postmaster { pid: 42, start_ticks: 7 }).unwrap_err();
+        let error = write_marker(&gone, Postmaster { pid: 42, start_ticks: 7 }, ArchiveNeed::None).unwrap_err();
         assert!(error.to_string().contains("gone"), "{error}");
     }
 }

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use tokio::time::Instant;
 
 use pgherd_cluster::faulty_setting::FaultySetting;
-use pgherd_cluster::{Archiving, ControlData, Lsn, PendingValue, Role, Timeline, Upstream, WalOnDisk};
+use pgherd_cluster::{ArchiveNeed, Archiving, ControlData, Lsn, PendingValue, Role, Timeline, Upstream, WalOnDisk};
 
 use super::{custom_bootstrap, probe};
 use crate::client::connection::ConnectionFailure;
@@ -31,6 +31,8 @@ pub(super) struct ServerFacts {
     pub(super) is_promoted_by_others: Option<bool>,
     /// The standby has the settings of a primary, because its promotion follows.
     pub(super) is_to_be_promoted: bool,
+    /// What the next promotion expects from the archive.
+    pub(super) archive_need: ArchiveNeed,
     /// When the agent first requested the promotion.
     pub(super) promoting_since: Option<Instant>,
     /// When the promoted server began to accept writes.
@@ -93,6 +95,7 @@ impl ServerFacts {
         (self.promoting_since, self.writable_since) = (None, None);
         (self.start_time, self.version, self.is_rewindable) = (None, None, None);
         (self.has_archive, self.archiving) = (false, None);
+        self.archive_need = ArchiveNeed::default();
         self.standby_timeline = None;
         self.must_reload = false;
         (self.new_connection_failure, self.clone_failure) = (None, None);

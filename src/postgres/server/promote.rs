@@ -108,14 +108,14 @@ pub(super) async fn promote(
         let requested = request(inner, postmaster, cancel).await;
         requested.inspect_err(|_| inner.known.lock().is_to_be_promoted = false)?;
     }
-    let since = {
+    let fetch_until = {
         let mut known = inner.known.lock();
         known.role = Some(Role::Promoted);
-        *known.promoting_since.get_or_insert_with(Instant::now)
+        *known.promoting_since.get_or_insert_with(Instant::now) + known.archive_need.patience()
     };
     let is_done = tokio::select! {
         biased;
-        is_done = wait(inner, postmaster, limit, since + wal_fetch::PROMOTION_LIMIT) => is_done,
+        is_done = wait(inner, postmaster, limit, fetch_until) => is_done,
         never = keep_releasing_replay(inner) => match never {},
     };
     let wal_dir = inner.installation.wal_dir();
@@ -143,8 +143,8 @@ async fn request(inner: &Arc<ServerInner>, postmaster: Postmaster, cancel: &Canc
     }
     set_unused_segments_aside(inner).await;
     let directory = inner.installation.data_dir();
-    let noted = directory.clone();
-    blocking(move || promotion::write_marker(&noted, postmaster)).await?;
+    let (noted, need) = (directory.clone(), inner.known.lock().archive_need);
+    blocking(move || promotion::write_marker(&noted, postmaster, need)).await?;
     let directory = directory.display().to_string();
     let program = inner.installation.tool("pg_ctl").args(["promote", "-D", &directory, "-W"]).limit(ISSUE_LIMIT);
     // Cannot be cancelled: the promotion may already have been requested, and then only its result counts.

@@ -10,6 +10,9 @@
 //! the agent checks that in advance. The repository may have recovered since the last check, so a promotion first asks
 //! it once more, but only briefly.
 //!
+//! The [`ArchiveNeed`] of a promotion sets its time limit. A repository that has just delivered a segment gets the
+//! longest one: it probably has more commits that this server lacks.
+//!
 //! A recovery to a point in time does not use the script, because there missing WAL must be an error.
 
 use std::fs;
@@ -18,7 +21,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use pgherd_cluster::{HistoryLine, Timeline};
+use pgherd_cluster::{ArchiveNeed, HistoryLine, Timeline};
 use pgherd_config::PostgresConfig;
 use pgherd_config::backup::{BackupConfig, shell_quote};
 use pgherd_io::clock::since_boot;
@@ -33,11 +36,7 @@ use crate::processes::programs::Program;
 use crate::{PgError, blocking, conf};
 
 /// Time limit for one WAL file (usually 16 MB) on a standby, and for the answer to a check.
-const LIMIT: Duration = Duration::from_secs(30);
-
-/// Time limit for one WAL file while the server is being promoted. The cluster has no primary during that time. A
-/// repository that has just delivered a segment gets [`LIMIT`]: it probably has more commits that this server lacks.
-pub(crate) const PROMOTION_LIMIT: Duration = Duration::from_secs(5);
+const LIMIT: Duration = ArchiveNeed::Likely.patience();
 
 /// How long a promotion waits for the answer of a repository that did not answer the last request.
 const LAST_CHANCE: Duration = Duration::from_millis(500);
@@ -76,7 +75,9 @@ fn text(data_dir: &str, backup: &BackupConfig) -> String {
     let silent = shell_quote(&silent_file(data_dir));
     let promotion = shell_quote(&promotion::marker_path(Path::new(data_dir)).display().to_string());
     let command = backup.command_line(data_dir);
-    let (limit, promotion_limit) = (LIMIT.as_secs(), PROMOTION_LIMIT.as_secs());
+    let [(none, shortest), (unlikely, usual), (likely, limit)] =
+        [ArchiveNeed::None, ArchiveNeed::Unlikely, ArchiveNeed::Likely]
+            .map(|need| (need.as_str(), need.patience().as_secs_f32()));
     let last_chance = LAST_CHANCE.as_secs_f32();
     format!(
         "# Fetches one file of WAL for PostgreSQL: archive-get NAME PATH. Written by pgherd; a change here is lost.\n\
@@ -84,6 +85,10 @@ fn text(data_dir: &str, backup: &BackupConfig) -> String {
          case \"$1\" in *.history)\n\
          if read -r line 2>/dev/null <\"pg_wal/$1\" && [ \"$line\" = '{SKIPPED_TIMELINE}' ]; then exit 1; fi\n\
          esac\n\
+         need=\n\
+         # Only the server has this path. A rewind may find the marker of a server that has ended.\n\
+         case \"$2\" in pg_wal/*) read -r _ _ need 2>/dev/null <{promotion} && need=${{need:-{unlikely}}} ;; esac\n\
+         case \"$need $1\" in *.history) ;; '{none} '*) exit 1 ;; esac\n\
          fetch() {{\n\
          # In the foreground: what ends PostgreSQL's own processes ends this, too.\n\
          timeout --foreground -s KILL \"$1\" {command} archive-get \"$2\" \"$3\"\n\
@@ -94,13 +99,16 @@ fn text(data_dir: &str, backup: &BackupConfig) -> String {
          # count: the clock was set back since. The time of the file in /proc is the present one.\n\
          if [ -n \"$(find {silent} -mmin -1 ! -newer /proc/self/stat 2>/dev/null)\" ]; then\n\
          # Only a promotion that begins later checks once whether the repository answers again.\n\
-         if [ ! -e {promotion} ] || [ -n \"$(find {silent} -newer {promotion})\" ]; then exit 1; fi\n\
+         if [ -z \"$need\" ] || [ -n \"$(find {silent} -newer {promotion})\" ]; then exit 1; fi\n\
+         if [ \"$need\" != {likely} ]; then\n\
          fetch {last_chance} {NO_FILE} \"$2\"\n\
          if [ \"$status\" -eq 137 ]; then exit 1; fi\n\
+         fi\n\
          rm -f {silent}\n\
          fi\n\
          limit={limit}\n\
-         if [ -e {promotion} ] && [ ! -e {delivering} ]; then limit={promotion_limit}; fi\n\
+         if [ \"$need\" = {unlikely} ] && [ ! -e {delivering} ]; then limit={usual}; fi\n\
+         if [ \"$need\" = {none} ]; then limit={shortest}; fi\n\
          fetch \"$limit\" \"$1\" \"$2\"\n\
          case \"$status $1\" in *.history) ;; '0 '*) touch {delivering} ;; *) rm -f {delivering} ;; esac\n\
          exit \"$status\"\n"
@@ -181,30 +189,36 @@ pub(crate) async fn archived_history(
     .await
 }
 
-/// Kills a request that has run for [`PROMOTION_LIMIT`], for a server that is being promoted. The request may have
-/// begun before the promotion, with the longer time limit. Blocks.
+/// Kills a request that has run for longer than the promotion of this server waits. The request may have begun before
+/// the promotion, with the longer time limit. Blocks.
 pub(crate) fn kill_overdue(data_dir: &str, postmaster: Postmaster) {
-    if Path::new(&delivering_file(data_dir)).exists() {
+    let need = promotion::noted_need(Path::new(data_dir), postmaster).unwrap_or_default();
+    if need != ArchiveNeed::None && Path::new(&delivering_file(data_dir)).exists() {
         return;
     }
-    let latest_start = ticks(since_boot().saturating_sub(PROMOTION_LIMIT));
-    let is_overdue = |process: &Process| {
-        process.start_ticks <= latest_start && command_line(process).split('\0').any(|word| word == "archive-get")
-    };
-    let found = process_tree::descendants(postmaster.pid).into_iter().filter(is_overdue);
-    // With the operator's commands, only the parent of the program has this argument.
+    let latest_start = ticks(since_boot().saturating_sub(need.patience()));
+    let found = requests(postmaster).filter(|process| process.start_ticks <= latest_start);
     let ended = found.filter(|process| process_tree::kill_tree(process.pid)).count();
-    if ended > 0 {
+    if ended > 0 && need != ArchiveNeed::None {
         tracing::warn!("the backup repository does not answer: the promotion continues without it");
     }
 }
 
-/// A number that grows whenever a call of any `restore_command` ends. Blocks.
+/// The running requests. With the operator's commands, only the parent of the program has this argument.
+fn requests(postmaster: Postmaster) -> impl Iterator<Item = Process> {
+    let is_request = |process: &Process| command_line(process).split('\0').any(|word| word == "archive-get");
+    process_tree::descendants(postmaster.pid).into_iter().filter(is_request)
+}
+
+/// A number that changes whenever a call of any `restore_command` ends, and while a request to the repository is within
+/// its time limit. Blocks.
 pub(crate) fn request_progress(postmaster: Postmaster) -> Option<u64> {
     let is_startup =
         |process: &Process| process.parent == postmaster.pid && command_line(process).contains(": startup");
     let found = process_tree::processes().into_iter().filter(is_startup);
-    found.filter_map(|process| process_tree::page_faults_of_ended_children(process.pid)).max()
+    let ended = found.filter_map(|process| process_tree::page_faults_of_ended_children(process.pid)).max()?;
+    let age = requests(postmaster).map(|process| ticks(since_boot()).saturating_sub(process.start_ticks)).max();
+    Some(ended + age.unwrap_or(0).min(ticks(LIMIT)))
 }
 
 fn command_line(process: &Process) -> String {
@@ -221,6 +235,8 @@ mod tests {
     use super::*;
     use pgherd_config::backup::{BackupEngine, PgBackRestConfig};
     use pgherd_config::fixtures::config;
+
+    const PROMOTION_LIMIT: Duration = ArchiveNeed::Unlikely.patience();
 
     /// The settings of a server whose engine is this program in place of pgBackRest.
     fn settings(root: &Path, program: &str) -> PostgresConfig {
@@ -254,7 +270,7 @@ mod tests {
         assert_eq!(fetch(root.path(), &exits_with(1)).0, Some(1));
         let calls = fs::read_to_string(&log).unwrap();
         assert!(calls.lines().all(|line| line.ends_with("--stanza=demo archive-get 0001 pg_wal/x")), "{calls}");
-        fs::write(promotion::marker_path(&root.path().join("da ta")), "").unwrap();
+        fs::write(promotion::marker_path(&root.path().join("da ta")), "1 1\n").unwrap();
         let (code, took) = fetch(root.path(), "exec sleep 60");
         assert!(code == Some(137) && took < PROMOTION_LIMIT * 3, "{code:?} after {took:?}");
         fs::remove_file(&log).unwrap();
@@ -283,6 +299,25 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_promotion_waits_for_a_slow_repository_by_its_need() {
+        let cases = [
+            (ArchiveNeed::None, false, "exit 0", 1),
+            (ArchiveNeed::Unlikely, false, "exec sleep 1", 0),
+            (ArchiveNeed::Unlikely, true, "exec sleep 6", 1),
+            (ArchiveNeed::Likely, true, "exec sleep 6", 0),
+        ];
+        for (need, was_silent, program, code) in cases {
+            let root = tempfile::tempdir().unwrap();
+            let data_dir = settings(root.path(), "").data_dir;
+            if was_silent {
+                fs::write(silent_file(&data_dir), "").unwrap();
+            }
+            promotion::write_marker(Path::new(&data_dir), Postmaster { pid: 1, start_ticks: 1 }, need).unwrap();
+            assert_eq!(fetch(root.path(), program).0, Some(code), "{need:?}, {was_silent}");
+        }
+    }
+
     /// The repository hangs when the promotion begins, or has recovered since the last check.
     #[test]
     fn a_promotion_asks_a_silent_repository_once_more() {
@@ -291,14 +326,14 @@ mod tests {
         let (silent, promotion) = (silent_file(&data_dir), promotion::marker_path(Path::new(&data_dir)));
         fs::write(&silent, "").unwrap();
         assert_eq!(fetch(root.path(), "exit 0").0, Some(1), "a standby does not ask");
-        fs::write(&promotion, "").unwrap();
+        fs::write(&promotion, "1 1\n").unwrap();
         let (code, took) = fetch(root.path(), "exec sleep 60");
         assert!(code == Some(1) && (LAST_CHANCE..PROMOTION_LIMIT).contains(&took), "{code:?} after {took:?}");
         assert_eq!(fetch(root.path(), "exit 0").0, Some(1), "the same promotion asks again");
         // The file itself may take longer than the first answer, which is late on a busy machine.
         let slow = format!("case \"$*\" in *{NO_FILE}*) exit 1 ;; esac; sleep 1");
         let is_fetched = (0..10).any(|_| {
-            fs::write(&promotion, "").unwrap();
+            fs::write(&promotion, "1 1\n").unwrap();
             fetch(root.path(), &slow).0 == Some(0)
         });
         assert!(is_fetched && !Path::new(&silent).exists());
@@ -313,7 +348,7 @@ mod tests {
         assert!(hangs(&hanging).await && Path::new(&silent).exists());
         let recovered = settings(root.path(), "exit 1");
         let promotion = promotion::marker_path(Path::new(&recovered.data_dir));
-        fs::write(&promotion, "").unwrap();
+        fs::write(&promotion, "1 1\n").unwrap();
         assert!(!hangs(&recovered).await && Path::new(&silent).exists(), "a promotion has its own result");
         fs::remove_file(promotion).unwrap();
         assert!(!hangs(&recovered).await && !Path::new(&silent).exists());
