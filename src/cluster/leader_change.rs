@@ -172,7 +172,7 @@ pub struct LeaderChange {
     /// WAL of the old leader that the new timeline does not contain, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_bytes: Option<u64>,
-    /// How many commits this WAL contains; known when the old leader follows again.
+    /// How many commits this WAL contains. Until the old leader follows again, only the archived ones are known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_commits: Option<u64>,
 }

@@ -140,6 +140,11 @@ pub enum OperationResult {
 }
 
 impl Operation {
+    /// Each major version has timelines of its own.
+    fn begins_timelines_anew(&self) -> bool {
+        matches!(self.command.as_str(), "upgrade" | "upgrade --back")
+    }
+
     /// Who has requested it, with a name that is only claimed marked as such. `None`: the members decided on it.
     pub fn by(&self) -> Option<String> {
         Requester::describe(self.requester.as_ref(), self.actor.as_deref())
@@ -269,20 +274,27 @@ impl Operations {
         self.trim();
     }
 
+    /// The last change of the leader that began a timeline with this number, since the last upgrade.
+    pub fn leader_change_to(&self, timeline: Timeline) -> Option<&LeaderChange> {
+        let since_upgrade = self.0.iter().rev().take_while(|it| !it.begins_timelines_anew());
+        since_upgrade.filter_map(|it| it.leader_change.as_ref()).find(|change| change.timeline == timeline)
+    }
+
     /// Adds a change of the leader, or replaces what is known of it.
     pub fn put_leader_change(&mut self, change: &LeaderChange) {
         let is_known = |operation: &&mut Operation| {
             let known = operation.leader_change.as_ref();
             known.is_some_and(|known| known.timeline == change.timeline && known.to == change.to)
         };
-        // Each major version has timelines of its own.
-        let mut since_upgrade =
-            self.0.iter_mut().rev().take_while(|it| !matches!(it.command.as_str(), "upgrade" | "upgrade --back"));
+        let mut since_upgrade = self.0.iter_mut().rev().take_while(|it| !it.begins_timelines_anew());
         if let Some(operation) = since_upgrade.find(is_known) {
             // A later agent of the same member knows less.
             if change.pause_ms.is_some() || operation.leader_change.as_ref().is_some_and(|it| it.at_ms == change.at_ms)
             {
-                operation.leader_change = Some(change.clone());
+                // The archive and the old leader may each have only some of the commits.
+                let left_commits =
+                    operation.leader_change.take().and_then(|it| it.left_commits).max(change.left_commits);
+                operation.leader_change = Some(LeaderChange { left_commits, ..change.clone() });
             }
             return;
         }

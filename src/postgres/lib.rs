@@ -174,6 +174,17 @@ pub trait Postgres: Send + Sync {
     /// promotion was requested and has not finished yet.
     async fn promote(&self, limit: Duration, cancel: &CancellationToken) -> Result<bool, PgError>;
 
+    /// Counts the archived commits that the promotion to the timeline `next` has left behind at this fork. Fails unless
+    /// the archive delivers the history of this primary's `present` timeline. 0 without a `restore_command`.
+    async fn commits_left_in_archive(
+        &self,
+        _fork: &HistoryLine,
+        _next: Timeline,
+        _present: Timeline,
+    ) -> Result<u64, PgError> {
+        Ok(0)
+    }
+
     /// Compares the present recovery configuration with the one for `upstream`.
     async fn follow_change(&self, upstream: Option<&Upstream>) -> FollowChange;
 

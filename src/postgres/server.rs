@@ -418,6 +418,7 @@ impl Postgres for Server {
 
     async fn reserve_timelines(&self, taken: &[Timeline]) -> Result<(), PgError> {
         let (wal_dir, taken) = (self.inner.installation.wal_dir(), taken.to_vec());
+        self.inner.known.lock().skipped_timelines.clone_from(&taken);
         blocking(move || promote::reserve_timelines(&wal_dir, &taken)).await
     }
 
@@ -427,6 +428,15 @@ impl Postgres for Server {
 
     async fn promote(&self, limit: Duration, cancel: &CancellationToken) -> Result<bool, PgError> {
         promote::promote(&self.inner, limit, cancel).await
+    }
+
+    async fn commits_left_in_archive(
+        &self,
+        fork: &HistoryLine,
+        next: Timeline,
+        present: Timeline,
+    ) -> Result<u64, PgError> {
+        promote::commits_left_in_archive(&self.inner, fork, next, present).await
     }
 
     async fn follow_change(&self, upstream: Option<&Upstream>) -> FollowChange {

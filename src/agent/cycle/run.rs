@@ -29,8 +29,10 @@ use crate::logs::decision_log::DecisionLog;
 use crate::ports::Ports;
 use crate::shared_state::SharedState;
 use crate::sites::exchange;
+use left_commits::LeftCommits;
 
 mod commit_watch;
+mod left_commits;
 
 /// How often one cycle may decide.
 const MAX_DECISIONS: usize = 12;
@@ -50,6 +52,7 @@ pub struct Runner {
     memory: Memory,
     rules: Option<Rules>,
     log: DecisionLog,
+    left_commits: LeftCommits,
     /// Another member leads, and no task is running here.
     is_following: bool,
     began: Instant,
@@ -63,6 +66,7 @@ impl Runner {
             memory: Memory::default(),
             rules: None,
             log: DecisionLog::new(),
+            left_commits: LeftCommits::default(),
             is_following: false,
             began: Instant::now(),
         }
@@ -269,6 +273,7 @@ impl Runner {
             self.executor.witnesses.iter().for_each(|witnesses| witnesses.observe(&seen));
         }
         self.publish_state(&seen, &decision).await;
+        self.left_commits.observe(&seen, &self.executor.ports);
         self.executor.requests.report_successes();
         let recheck = self.executor.report_detachment(&seen, fence).await;
         recheck.or(decision.wake_after_ms.map(Duration::from_millis))

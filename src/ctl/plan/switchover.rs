@@ -194,12 +194,20 @@ fn select_leader(
     Ok(named.to_owned())
 }
 
-/// The warning for a failover whose loss no lag shows: the DCS has lost the position of the last leader.
+/// The warning for a failover whose loss no lag shows, because no leader tells its position.
 pub(crate) fn unknown_loss(kind: HandoverKind, view: &ClusterView) -> Option<&'static str> {
-    (kind == HandoverKind::Failover && view.is_unlocked() && view.status.optime.is_none() && !view.members.is_empty())
-        .then_some(
-            "the position of the last leader is not known, so a member may lack commits although it shows no lag",
-        )
+    let may_archive = view.members.iter().any(|member| member.replication_state() == Some("in archive recovery"));
+    match view.status.optime {
+        _ if kind != HandoverKind::Failover || !view.is_unlocked() || view.members.is_empty() => None,
+        _ if may_archive => Some(
+            "a member may lack commits of the last leader. The new leader replays those that the archive delivers; if \
+             the archive fails now, they are left behind, and `history` counts them later",
+        ),
+        None => {
+            Some("the position of the last leader is not known, so a member may lack commits although it shows no lag")
+        }
+        Some(_) => None,
+    }
 }
 
 /// The members that may become the leader, sorted by name.

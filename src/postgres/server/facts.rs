@@ -33,6 +33,8 @@ pub(super) struct ServerFacts {
     pub(super) is_to_be_promoted: bool,
     /// What the next promotion expects from the archive.
     pub(super) archive_need: ArchiveNeed,
+    /// The timelines of other members that the last promotion was told to skip.
+    pub(super) skipped_timelines: Vec<Timeline>,
     /// When the agent first requested the promotion.
     pub(super) promoting_since: Option<Instant>,
     /// When the promoted server began to accept writes.

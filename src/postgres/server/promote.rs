@@ -16,6 +16,7 @@ use crate::data::control_data::{ClusterState, read_control_head};
 use crate::data::promotion;
 use crate::processes::process::{PidFileOwner, Postmaster};
 use crate::processes::programs::Program;
+use crate::wal::archive_reader::ArchiveReader;
 use crate::wal::{unused_segments, wal_fetch};
 use crate::{PgError, blocking};
 use pgherd_cluster::{HistoryLine, Role, Timeline};
@@ -244,6 +245,30 @@ fn writable_since(data_dir: &Path) -> Instant {
     let written = written.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     let age = written.and_then(|written| SystemClock.since_epoch().checked_sub(written));
     age.filter(|age| *age < DETECTION_LIMIT).and_then(|age| now.checked_sub(age)).unwrap_or(now)
+}
+
+/// See [`Postgres::commits_left_in_archive`](crate::Postgres::commits_left_in_archive).
+pub(super) async fn commits_left_in_archive(
+    inner: &ServerInner,
+    fork: &HistoryLine,
+    next: Timeline,
+    present: Timeline,
+) -> Result<u64, PgError> {
+    /// A takeover between two sites skips a hundred numbers that no member has used.
+    const MAX_SKIPPED: usize = 10;
+    let Some(archive) = ArchiveReader::configured(&inner.installation, "left") else { return Ok(0) };
+    // A `restore_command` fails in the same way for a missing file and for an archive that is out of reach.
+    let silent = || PgError::Refused(format!("restore_command does not find {}", present.history_file()));
+    archive.history(present).await?.ok_or_else(silent)?;
+    let mut commits = archive.commits_from(fork.timeline, fork.switch).await?;
+    let mut skipped = inner.known.lock().skipped_timelines.clone();
+    skipped.retain(|timeline| fork.timeline < *timeline && *timeline < next);
+    for timeline in skipped.into_iter().take(MAX_SKIPPED) {
+        if let Some(began) = archive.history(timeline).await?.unwrap_or_default().pop() {
+            commits += archive.commits_from(timeline, began.switch).await?;
+        }
+    }
+    archive.history(present).await?.ok_or_else(silent).map(|_| commits)
 }
 
 /// Reads a history file and its modification time. The first timeline has no such file.

@@ -11,7 +11,7 @@ use std::path::Path;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::replication::parse_history;
-use crate::wal::archive::archived_history;
+use crate::wal::archive_reader::ArchiveReader;
 use crate::wal::wal_files::segment_timeline;
 use crate::{PgError, configured};
 use pgherd_cluster::{HistoryLine, Lsn, Timeline, Upstream};
@@ -37,7 +37,7 @@ pub(super) async fn for_start(
     let Some(own) = control.checkpoint_timeline.max(control.min_recovery_timeline).max(received) else {
         return Ok(None);
     };
-    let (latest, history) = latest(inner, own, &command, cancel).await?;
+    let (latest, history) = latest(inner, own, &ArchiveReader::new(installation, command, "history", cancel)).await?;
     if latest == own {
         return Ok(None);
     }
@@ -68,19 +68,18 @@ fn highest_of_segments(wal_dir: &Path) -> Option<Timeline> {
 async fn latest(
     inner: &ServerInner,
     own: Timeline,
-    command: &str,
-    cancel: &CancellationToken,
+    archive: &ArchiveReader<'_>,
 ) -> Result<(Timeline, Vec<HistoryLine>), PgError> {
-    let (mut latest, mut history) = (own, String::new());
+    let (mut latest, mut history) = (own, Vec::new());
     for _ in 0..MAX_SEARCHED {
         let next = Timeline(latest.0.saturating_add(1));
         let path = inner.installation.wal_dir().join(next.history_file());
         let found = match blocking(move || Ok(fs::read_to_string(path).ok())).await? {
-            None => archived_history(command, &next.history_file(), &inner.installation.data_dir(), cancel).await?,
-            local => local,
+            None => archive.history(next).await?,
+            Some(text) => Some(parse_history(&text)),
         };
-        let Some(text) = found else { break };
-        (latest, history) = (next, text);
+        let Some(lines) = found else { break };
+        (latest, history) = (next, lines);
     }
-    Ok((latest, parse_history(&history)))
+    Ok((latest, history))
 }

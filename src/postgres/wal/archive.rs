@@ -1,5 +1,4 @@
-//! Runs a server's commands for the archive in its place: to archive its remaining WAL segments before they are
-//! rewound or deleted, and to look for a file.
+//! Runs a server's `archive_command` in its place, for its remaining WAL segments before they are rewound or deleted.
 
 use std::fs;
 use std::path::Path;
@@ -11,16 +10,10 @@ use super::wal_files::is_segment;
 use crate::installation::Installation;
 use crate::processes::leftovers::marked;
 use crate::processes::programs::Program;
-use crate::{PgError, blocking, configured};
+use crate::{PgError, configured};
 
 /// Time limit for one segment. An archive that hangs must not keep a member out of its cluster.
 const SEGMENT_LIMIT: Duration = Duration::from_secs(300);
-
-/// Time limit for a history file.
-const HISTORY_LIMIT: Duration = Duration::from_secs(60);
-
-/// Where `restore_command` puts a file. As PostgreSQL's, the path is relative to the data directory.
-const FETCHED: &str = "pgsql_tmp.pgherd-history";
 
 /// Archives all finished segments that are marked as ready, in order, with the server's own `archive_command`. Does
 /// nothing if archiving is off. Logs the first segment that cannot be archived, and stops there.
@@ -125,23 +118,6 @@ fn mark_done(wal_dir: &Path, segment: &str) {
     if let Err(error) = fs::rename(&from, &to) {
         tracing::warn!("Unable to rename {} to {}: {error}", from.display(), to.display());
     }
-}
-
-/// The text of a history file. `None`: this `restore_command` does not find it.
-pub(crate) async fn archived_history(
-    command: &str,
-    name: &str,
-    data_dir: &Path,
-    cancel: &CancellationToken,
-) -> Result<Option<String>, PgError> {
-    let fill = |part: &str| part.replace("%f", name).replace("%r", &"0".repeat(24)).replace("%p", FETCHED);
-    let program =
-        Program::new("/bin/sh").supervised().arg("-c").arg(command.split("%%").map(fill).collect::<Vec<_>>().join("%"));
-    let ended = program.in_directory(data_dir).limit(HISTORY_LIMIT).run(cancel).await;
-    let path = data_dir.join(FETCHED);
-    let bytes = blocking(move || Ok(fs::read(&path).ok().inspect(|_| drop(fs::remove_file(&path))))).await?;
-    let is_found = ended?.is_success();
-    Ok(bytes.filter(|_| is_found).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 /// Replaces `%p`, `%f`, `%r` and `%%`. Keeps any other character after a percent sign, as PostgreSQL does.

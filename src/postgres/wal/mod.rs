@@ -3,6 +3,7 @@
 pub(super) mod archive;
 pub(super) mod archive_end;
 pub mod archive_gap;
+pub(super) mod archive_reader;
 pub(super) mod restore_wal;
 pub(super) mod unused_segments;
 pub(super) mod wal_fetch;

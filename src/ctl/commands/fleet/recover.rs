@@ -74,8 +74,8 @@ pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path
     let lost = find_lost_hosts(context, config, &mut watch).await?;
     context.ui.message(&format!(
         "No report comes from {lost}. The other machines can begin a new generation. Commits that only lost hosts have \
-         are lost then. If such hosts still run and reach neither the repository nor the others, two members may accept \
-         writes."
+         are lost then, and archived ones if the repository fails to deliver them. If lost hosts still run and reach \
+         neither the repository nor the others, two members may accept writes."
     ))?;
     if context.extended.dry_run {
         context.report(&format!("Would let fleet {} begin a new generation", config.scope))?;

@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::installation::Installation;
-use crate::wal::archive::archived_history;
+use crate::wal::archive_reader::ArchiveReader;
 use crate::{PgError, version};
+use pgherd_cluster::Timeline;
 use pgherd_cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
 use pgherd_config::backup::shell_quote;
 
@@ -101,9 +102,10 @@ pub(super) async fn shared_archive(
     // The archive may have begun later, and a restore may have left later timelines.
     let timelines = BTreeSet::from([2, own.saturating_sub(1).max(2), own.max(2), own.saturating_add(1)]);
     let mut found = None;
-    for name in timelines.iter().map(|timeline| format!("{timeline:08X}.history")) {
-        if found.is_none() && archived_history(command, &name, &installation.data_dir(), cancel).await?.is_some() {
-            found = Some(name);
+    let archive = ArchiveReader::new(installation, command.clone(), "upgrade", cancel);
+    for timeline in timelines.into_iter().map(Timeline) {
+        if found.is_none() && archive.history(timeline).await?.is_some() {
+            found = Some(timeline.history_file());
         }
     }
     let solution = match config.backup {
