@@ -77,6 +77,9 @@ pub struct MemberReport {
     pub commit_wait: Option<CommitWait>,
     /// The standby's `recovery_min_apply_delay`, in milliseconds, if it has one.
     pub apply_delay_ms: Option<u64>,
+    /// The standby's replay waits for the transaction of a client.
+    #[serde(rename = "replay_held")]
+    pub is_replay_held: bool,
     /// Only of a leader in a synchronous mode: the members that do not count as synchronous standbys, because another
     /// WAL receiver uses their name.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -108,6 +111,7 @@ impl MemberReport {
             archiving: instance.archiving,
             commit_wait: instance.commits.wait.clone(),
             apply_delay_ms: instance.monitor.as_ref().and_then(|monitor| monitor.apply_delay_ms),
+            is_replay_held: instance.monitor.as_ref().is_some_and(|monitor| monitor.is_replay_held),
             ..Self::default()
         }
     }

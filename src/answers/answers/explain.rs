@@ -157,7 +157,7 @@ impl Facts<'_> {
             chance,
             why,
             lag_bytes: pgherd_ha::forecast::lacking(self.survey.leader_lsn(), position.as_ref())
-                .filter(|_| chance != ChanceWord::Leads),
+                .filter(|lag| chance != ChanceWord::Leads && (*lag > 0 || self.survey.knows_end_of_wal())),
             timeline: timeline.and_then(|number| u32::try_from(number).ok()),
             priority: member.tags().failover_priority(),
             reachable: status.is_some(),
@@ -425,6 +425,7 @@ impl Facts<'_> {
             }
             (true, _) if row.role.is_leader() => format!("{name} is the {role}, and its server is {}", row.state),
             (true, _) if row.awaits_delay() => format!("{name} is a {role} with a delay"),
+            (true, _) if row.report.is_replay_held => format!("{name} is a {role} whose replay waits for a query"),
             (true, _) if row.is_replication_unknown => {
                 format!("{name} is a {role}; its version of Patroni does not say whether it replicates")
             }

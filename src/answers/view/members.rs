@@ -311,7 +311,7 @@ fn row(member: &Member, cluster: &ClusterView, mode: Mode) -> Row {
         state: state.to_owned(),
         is_replication_unknown: is_replication_unknown(role, state, &member.data),
         timeline: member.data.get("timeline").filter(|value| !value.is_null()).cloned(),
-        positions: (!role.is_leader()).then(|| positions(member, cluster.last_lsn(), state)),
+        positions: (!role.is_leader()).then(|| positions(member, cluster, state)),
         replay_age: None,
         agent: agent(&member.data),
         // Only servers in recovery have a replayed position.
@@ -341,10 +341,13 @@ pub fn agent(data: &Map<String, Value>) -> String {
 
 /// The received and the replayed position. Old versions of Patroni publish only one. It counts as received while the
 /// member streams, and as replayed otherwise.
-fn positions(member: &Member, leader: Lsn, state: &str) -> (Position, Position) {
+fn positions(member: &Member, cluster: &ClusterView, state: &str) -> (Position, Position) {
+    // A lost leader has written more than it has published.
+    let is_end_known = !cluster.is_unlocked() && cluster.last_lsn() != Lsn::ZERO;
     let position = |lsn: Option<Lsn>| {
         let lsn = lsn.filter(|lsn| *lsn != Lsn::ZERO);
-        Position { lsn, lag: Lag::between(leader, lsn) }
+        let lag = Lag::between(cluster.last_lsn(), lsn);
+        Position { lsn, lag: if lag == Lag::Bytes(0) && !is_end_known { Lag::Unknown } else { lag } }
     };
     let (receive, replay) = (position(member.receive_lsn()), position(member.replay_lsn()));
     if receive.lsn.is_some() || replay.lsn.is_some() {

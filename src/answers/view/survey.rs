@@ -85,6 +85,11 @@ impl Survey {
         let location = leader.and_then(|status| status.data.get("xlog")?.get("location")?.as_u64());
         location.map_or(Lsn::ZERO, Lsn).max(self.view.last_lsn())
     }
+
+    /// Whether a member at [`Self::leader_lsn`] is known to lack nothing: the leader answers with its position.
+    pub fn knows_end_of_wal(&self) -> bool {
+        self.view.leader_name().and_then(|leader| self.status(leader)).is_some_and(|it| it.data.contains_key("xlog"))
+    }
 }
 
 /// A member's response to `GET /server_health`.

@@ -241,7 +241,8 @@ fn lsn(position: Position) -> String {
 fn lag_mb(position: Position) -> Cell {
     match position.lag {
         Lag::Bytes(bytes) => Some(json!(python::megabytes(bytes))),
-        Lag::Unknown => None,
+        // patronictl shows 0 if only the position of the leader is unknown.
+        Lag::Unknown => position.lsn.map(|_| json!(python::megabytes(0))),
     }
 }
 

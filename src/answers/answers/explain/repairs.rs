@@ -64,7 +64,11 @@ impl Facts<'_> {
             return Some(format!("the replay of WAL is paused on {}", row.name));
         }
         let waiting = bytes(self.unreplayed(row)?);
-        Some(format!("{} has not replayed {waiting} of its WAL: a query or its disk may hold that up", row.name))
+        let cause = match row.report.is_replay_held {
+            true => "a query holds that up, which the agent ends if the cluster waits for it",
+            false => "a query or its disk may hold that up",
+        };
+        Some(format!("{} has not replayed {waiting} of its WAL: {cause}", row.name))
     }
 
     fn xlog(&self, name: &str, field: &str) -> Option<&Value> {
@@ -75,11 +79,13 @@ impl Facts<'_> {
         self.xlog(name, "paused").is_some_and(is_truthy)
     }
 
-    /// The WAL that the standby has received and not replayed, in bytes, if that is more than a leader may lack.
+    /// The WAL that the standby has received and not replayed, in bytes, if that is more than a leader may lack, or
+    /// if the replay stands still.
     fn unreplayed(&self, row: &Row) -> Option<u64> {
         let position = |field| self.xlog(&row.name, field)?.as_u64();
         let waiting = position("received_location")?.checked_sub(position("replayed_location")?)?;
-        (waiting > self.survey.settings.maximum_lag_on_failover_bytes && !row.is_delayed()).then_some(waiting)
+        let is_much = waiting > self.survey.settings.maximum_lag_on_failover_bytes && !row.is_delayed();
+        (is_much || row.report.is_replay_held).then_some(waiting)
     }
 
     /// Where the cause of a failed start or a missing stream can be corrected.
