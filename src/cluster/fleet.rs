@@ -26,6 +26,8 @@ pub struct FleetRecord {
     pub order: Option<u64>,
     /// The repository has a complete backup. Only hosts that could begin or complete a generation look.
     pub has_backup: bool,
+    /// The archive reaches at least this far, on [`Self::last_timeline`] or before. The same hosts look.
+    pub archived: Option<(Timeline, Lsn)>,
     /// Its key is the one that follows from this host's certificate authority.
     pub has_key_of_authority: bool,
     /// Its key was replaced, and some files may still have the earlier one.

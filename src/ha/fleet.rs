@@ -395,11 +395,14 @@ impl<'a> Rules<'a> {
     }
 
     /// The survivor with the most WAL founds the next generation. Without one, any machine restores the backups.
+    /// A survivor replays the archive, but one that is a timeline behind may have diverged from it, and one that is far
+    /// behind may need WAL that has expired.
     fn source(&self) -> Result<DataOrigin, WaitReason> {
         let written = self.record.state.as_ref().map_or(1, |state| state.generation);
         let has_data = |report: &HostReport| {
             let is_member = !matches!(report.phase, HostPhase::Forgotten | HostPhase::Left);
-            report.wal.is_some() && report.generation >= Some(written) && is_member
+            let is_outdated = self.record.has_backup && report.wal < self.record.archived;
+            report.wal.is_some() && report.generation >= Some(written) && is_member && !is_outdated
         };
         let survivors = self.present().filter(|(_, report)| has_data(report));
         match survivors.max_by_key(|(name, report)| (report.wal, Reverse(*name))) {

@@ -22,6 +22,7 @@ use super::failure::Failure;
 use super::repository::RepositoryFiles;
 use super::{files, random, secret_file};
 use pgherd_cluster::fleet::{FleetRecord, FleetState, Generation, HostReport};
+use pgherd_cluster::{Lsn, Timeline};
 use pgherd_config::fleet::FleetConfig;
 use pgherd_config::secret_files::FileSetting;
 
@@ -199,7 +200,7 @@ impl RecordStore {
         self.put("fleet", &Mark { id: id.to_owned(), earlier_key: None }).await
     }
 
-    /// Reads all but [`FleetRecord::has_backup`] and [`FleetRecord::has_key_of_authority`]. The reports come after the
+    /// Reads all but the backups, the archive and [`FleetRecord::has_key_of_authority`]. The reports come after the
     /// generation: a founder must see each report that was written before its claim.
     pub async fn read(&self) -> Result<FleetRecord, String> {
         let state = self.latest("state").await?;
@@ -300,6 +301,21 @@ impl RecordStore {
             }
         }
         Ok(false)
+    }
+
+    /// See [`FleetRecord::archived`]. pgBackRest has a directory `VERSION-NUMBER` for each upgrade, and in it one for
+    /// each timeline and 4 GB of WAL.
+    pub async fn archived(&self, last_timeline: Option<Timeline>) -> Result<Option<(Timeline, Lsn)>, String> {
+        let [_, archive] = self.stanza_directories();
+        let list = async |directory: &str| self.files.list(directory).await.map_err(|why| self.failed(why));
+        let number = |name: &String| name.split_once('-')?.1.parse::<u32>().ok();
+        let Some(present) = list(&archive).await?.directories.into_iter().max_by_key(number) else { return Ok(None) };
+        let beginning = |name: String| {
+            let (timeline, high) = name.split_at_checked(8)?;
+            Some((Timeline(u32::from_str_radix(timeline, 16).ok()?), Lsn(u64::from_str_radix(high, 16).ok()? << 32)))
+        };
+        let found = list(&format!("{archive}/{present}")).await?.directories.into_iter().filter_map(beginning);
+        Ok(found.filter(|(timeline, _)| Some(*timeline) <= last_timeline).max())
     }
 
     /// Renames the stanza of a founder that was lost before its first backup, to `STANZA.before-NUMBER`.

@@ -13,7 +13,7 @@ use super::steps::pgherdctl;
 use super::{Machine, SHORT_PAUSE, probe};
 use crate::setup::external_dcs::{self, unusable};
 use crate::setup::places::Places;
-use crate::setup::{say, written};
+use crate::setup::{host, say, written};
 use pgherd_cluster::fleet::{DataOrigin, HostPhase};
 use pgherd_cluster::operations::running::{Run, RunOutcome, RunResult};
 use pgherd_cluster::{Operation, Operations};
@@ -27,6 +27,7 @@ use pgherd_operations::generation::{FleetRecovery, FounderPorts, FounderState, G
 use pgherd_operations::record::{RecordStore, RunOrigin, RunRecord};
 use pgherd_operations::runner;
 use pgherd_postgres::create::last_commit;
+use pgherd_postgres::version;
 
 /// How long the query for the last commit may take.
 const QUERY_LIMIT: Duration = Duration::from_secs(10);
@@ -42,6 +43,8 @@ struct Founder {
     query: String,
     /// The dynamic configuration in the fleet's record.
     config: Option<Map<String, Value>>,
+    /// The major version of PostgreSQL in that record.
+    major: Option<u32>,
 }
 
 impl Machine<'_> {
@@ -70,6 +73,7 @@ impl Machine<'_> {
                     false => last_commit::QUERY.to_owned(),
                 },
                 config: content.state.as_ref().map(|state| state.config.clone()),
+                major: content.state.as_ref().map(|state| state.major),
                 local,
             },
         };
@@ -148,10 +152,14 @@ impl Founder {
         let (file, query) = (self.file(), ["query", "--command", &self.query]);
         let answer = timeout(QUERY_LIMIT, pgherdctl(&file, &query, Exit::Done)).await.ok().and_then(Result::ok);
         let end = answer.as_deref().and_then(|answer| answer.lines().nth(1)).filter(|end| !end.trim().is_empty());
-        let message = match end {
+        let mut message = match end {
             Some(end) => format!("{} up to {end}", self.subject),
             None => format!("{}; the time of the last one is not known", self.subject),
         };
+        let major = version::of_data_dir(host::data_dir(&self.local)).map(|version| version / host::MAJOR);
+        if let Some((now, before)) = major.zip(self.major).filter(|(now, before)| now < before) {
+            message += &format!("; it has PostgreSQL {now} again, and nothing from after the upgrade to {before}");
+        }
         let outcome = RunOutcome::new(RunResult::Done, &message).recorded(SystemClock.now_ms());
         let add = |all: &mut Operations| all.put(Operation { outcome: outcome.clone(), ..self.operation.clone() });
         let added =

@@ -175,6 +175,7 @@ impl Rounds {
         let mut content = FleetRecord { has_key_of_authority: new_key.is_some(), ..store.read().await? };
         if !(content.is_established() && report.sees_leader) {
             content.has_backup = store.has_backup().await?;
+            content.archived = store.archived(content.last_timeline()).await?;
         }
         // A process that was suspended has seen nothing in that time.
         let elapsed = self.last.map_or(Duration::ZERO, |last| last.elapsed().min(3 * self.config.policy.beat()));
