@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::timeline::Timeline;
+
 /// Archiving is behind when a segment has waited for this many seconds.
 const BEHIND_AFTER_S: i64 = 60;
 
@@ -46,6 +48,9 @@ pub struct Archiving {
     /// sets this, because the times are from its clock.
     #[serde(default)]
     pub is_behind: bool,
+    /// A later timeline than the cluster's, which another server has put into the archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub foreign_timeline: Option<Timeline>,
 }
 
 impl Archiving {

@@ -88,7 +88,7 @@ const LEFTOVERS_LIMIT: Duration = leftovers::KILLED_LIMIT.saturating_add(Duratio
 /// The server on this machine.
 pub struct Server {
     inner: Arc<ServerInner>,
-    _watchers: [AbortOnDropHandle<()>; 6],
+    _watchers: [AbortOnDropHandle<()>; 7],
 }
 
 /// Shared state that is kept between calls.
@@ -172,6 +172,7 @@ impl Server {
             AbortOnDropHandle::new(spawn::task(archiving::watch(Arc::clone(&inner)))),
             AbortOnDropHandle::new(spawn::task(disk_space::watch(Arc::clone(&inner)))),
             AbortOnDropHandle::new(spawn::task(new_connections::watch(Arc::clone(&inner)))),
+            AbortOnDropHandle::new(spawn::task(target_timeline::watch(Arc::clone(&inner)))),
             AbortOnDropHandle::new(spawn::task(wal_on_disk::watch(Arc::clone(&inner)))),
             AbortOnDropHandle::new(spawn::task(async move { wal_fetch::watch(&here.installation).await })),
         ];
@@ -423,7 +424,10 @@ impl Postgres for Server {
     }
 
     fn expect_from_archive(&self, need: ArchiveNeed) {
-        self.inner.known.lock().archive_need = need;
+        let mut known = self.inner.known.lock();
+        // The promotion must see a foreign timeline, to take a higher number.
+        let must_ask = need == ArchiveNeed::None && known.foreign_timeline.is_some();
+        known.archive_need = if must_ask { ArchiveNeed::Unlikely } else { need };
     }
 
     async fn promote(&self, limit: Duration, cancel: &CancellationToken) -> Result<bool, PgError> {

@@ -110,8 +110,16 @@ impl MembersView {
         }
     }
 
-    /// How to learn why a member does not archive its WAL.
+    /// What to do about the archive of a member.
     pub fn archive_advice(&self, name: &str) -> String {
+        let archiving = self.rows().find(|row| row.name == name).and_then(|row| row.report.archiving);
+        if archiving.is_some_and(|it| !it.is_behind && it.foreign_timeline.is_some()) {
+            return format!(
+                "stop the promoted copy that archives there; then move its files out of the archive, or begin a later \
+                 timeline: pgherdctl switchover {}",
+                self.cluster
+            );
+        }
         format!("{}   (says why archiving fails)", self.log_advice(name, " | grep -B4 'archive command failed'"))
     }
 
@@ -346,7 +354,12 @@ fn connection_problem(row: &Row) -> Option<Problem> {
 }
 
 fn archiving_problem(row: &Row) -> Option<Problem> {
-    let archiving = row.report.archiving.filter(|archiving| archiving.is_behind)?;
+    let archiving = row.report.archiving?;
+    if !archiving.is_behind {
+        let timeline = archiving.foreign_timeline?;
+        let text = format!("another server has put timeline {timeline} into the WAL archive of {}", row.name);
+        return Some(Topic::Archive.problem(text));
+    }
     let segments = archiving.ready_segments;
     let text = format!("archiving is behind: WAL segments that wait on {}: {segments}", row.name);
     Some(Topic::Archive.problem(text))

@@ -75,6 +75,7 @@ async fn measure(
         free_bytes: Some(files.free_bytes),
         full_in_seconds: pace.filter(|_| files.ready_segments > 0).map(|pace| files.free_bytes / pace),
         is_behind: false,
+        foreign_timeline: None,
     };
     Some(archiving.evaluated(i64::try_from(SystemClock.since_epoch().as_secs()).unwrap_or(i64::MAX)))
 }

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use pgherd_cluster::faulty_setting::FaultySetting;
 use pgherd_cluster::{ArchiveNeed, Archiving, ControlData, Lsn, PendingValue, Role, Timeline, Upstream, WalOnDisk};
 
+use super::target_timeline::ForeignTimeline;
 use super::{custom_bootstrap, probe};
 use crate::client::connection::ConnectionFailure;
 use crate::processes::leftovers::UnkillablePrograms;
@@ -41,6 +42,11 @@ pub(super) struct ServerFacts {
     pub(super) writable_since: Option<Instant>,
     /// The timeline that the standby replayed, and the position up to which it had replayed the WAL then.
     pub(super) standby_timeline: Option<(Lsn, Timeline)>,
+    /// The timeline of the running server, by the last probe that has found it.
+    pub(super) timeline: Option<Timeline>,
+    /// The replayed position by the last probe; `None`: the server is no standby.
+    pub(super) replayed: Option<Lsn>,
+    pub(super) foreign_timeline: Option<ForeignTimeline>,
     pub(super) start_time: Option<String>,
     pub(super) version: Option<u32>,
     pub(super) is_rewindable: Option<bool>,
@@ -98,7 +104,7 @@ impl ServerFacts {
         (self.start_time, self.version, self.is_rewindable) = (None, None, None);
         (self.has_archive, self.archiving) = (false, None);
         self.archive_need = ArchiveNeed::default();
-        self.standby_timeline = None;
+        (self.standby_timeline, self.timeline, self.replayed) = (None, None, None);
         self.must_reload = false;
         (self.new_connection_failure, self.clone_failure) = (None, None);
     }

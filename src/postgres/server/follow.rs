@@ -59,6 +59,9 @@ pub(super) async fn compare(inner: &Arc<ServerInner>, upstream: Option<&Upstream
         Ok((settings, receiver)) => {
             let is_streaming = receiver.as_ref().is_some_and(|it| it.status.as_deref() == Some("streaming"));
             let fixed = settings.get(TARGET_TIMELINE).and_then(|it| it.value.parse().ok().map(Timeline));
+            if fixed.is_none() && is_streaming && could_follow_foreign_timeline(inner) {
+                return FollowChange::Restart;
+            }
             if let Some(fixed) = fixed
                 && (is_streaming || may_keep_timeline(inner, upstream, fixed).await)
             {
@@ -72,6 +75,12 @@ pub(super) async fn compare(inner: &Arc<ServerInner>, upstream: Option<&Upstream
             FollowChange::None
         }
     }
+}
+
+fn could_follow_foreign_timeline(inner: &ServerInner) -> bool {
+    let known = inner.known.lock();
+    let replayed = known.timeline.zip(known.replayed);
+    known.foreign_timeline.as_ref().zip(replayed).is_some_and(|(foreign, replayed)| foreign.attracts(replayed))
 }
 
 /// Whether a running standby can keep its fixed timeline. One that only reads an archive must follow `latest`.

@@ -157,7 +157,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     if files.postmaster.is_some() {
         found.postmaster_start_time.clone_from(&known.start_time);
         found.server_version = known.version.or(files.major);
-        found.archiving = known.archiving.filter(|_| known.has_archive);
+        found.archiving = known.archiving();
     }
     found.pending_restart.clone_from(&known.pending);
     // PostgreSQL removes `standby.signal` at the end of the promotion, just before the first write.
@@ -406,6 +406,9 @@ async fn server_facts(
         known.start_time = Some(answer.start_time);
         known.version = Some(answer.version);
         known.has_archive = answer.monitor.is_archiving;
+        known.timeline = answer.monitor.timeline.or(known.timeline);
+        known.replayed = answer.monitor.in_recovery.then_some(answer.monitor.replay_lsn);
+        known.foreign_timeline.take_if(|foreign| Some(foreign.timeline) <= answer.monitor.timeline);
         if !answer.monitor.in_recovery && known.promoting_since.is_some() {
             known.writable_since.get_or_insert_with(Instant::now);
         }

@@ -4,9 +4,14 @@
 //! with a history file, and a copy that was promoted for tests may have archived it. The standby would replay that
 //! copy's WAL, or refuse to start. So the agent looks for history files before a start, as PostgreSQL will. If the
 //! highest timeline is not the cluster's, the server gets a fixed one, until its upstream is on a later one.
+//!
+//! A running standby looks for a later timeline whenever its stream ends, and follows one whose fork it has not passed.
+//! So the agent also looks from time to time, and restarts such a standby.
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
@@ -22,6 +27,56 @@ use super::{ServerInner, blocking};
 /// The search ends after so many history files: a faulty `restore_command` may succeed for every name.
 const MAX_SEARCHED: usize = 1_000;
 
+/// Time between two looks into the archive of a running server.
+const PERIOD: Duration = Duration::from_secs(30);
+
+/// A timeline in the archive that is later than the cluster's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ForeignTimeline {
+    pub(super) timeline: Timeline,
+    history: Vec<HistoryLine>,
+}
+
+impl ForeignTimeline {
+    /// Whether a standby that has replayed up to this position would follow it.
+    pub(super) fn attracts(&self, replayed: (Timeline, Lsn)) -> bool {
+        continues(&self.history, replayed)
+    }
+}
+
+/// Looks for a foreign timeline until the task is dropped.
+pub(super) async fn watch(inner: Arc<ServerInner>) {
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let Some(archive) = ArchiveReader::configured(&inner.installation, "foreign") else { continue };
+        let Some(own) = inner.known.lock().timeline.filter(|_| !inner.is_job_running()) else { continue };
+        let own = inner.cluster_position.lock().map_or(own, |(timeline, _)| own.max(timeline));
+        let timeline = Timeline(own.0.saturating_add(1));
+        let Ok(history) = archive.history(timeline).await else { continue };
+        // The cluster may have begun it in the meantime.
+        if history.is_some() && !is_cluster_before(&inner, timeline).await {
+            continue;
+        }
+        let found = history.map(|history| ForeignTimeline { timeline, history });
+        if std::mem::replace(&mut inner.known.lock().foreign_timeline, found.clone()) != found {
+            if found.is_some() {
+                tracing::warn!("the WAL archive has timeline {timeline}, which this cluster is not on");
+            }
+            inner.events.notify_one();
+        }
+    }
+}
+
+/// Whether this primary, or the upstream of this standby, is known to be on an earlier timeline.
+async fn is_cluster_before(inner: &ServerInner, timeline: Timeline) -> bool {
+    let (own, is_standby, upstream) = {
+        let known = inner.known.lock();
+        (known.timeline, known.replayed.is_some(), known.upstream.clone())
+    };
+    let present = if is_standby { timelines_of(inner, upstream.as_ref()).await.unwrap_or_default().pop() } else { own };
+    present.is_some_and(|present| present < timeline)
+}
+
 /// The fixed timeline for a standby whose files are written for its start. `None`: it can follow `latest`, or the
 /// cluster's timelines are not known.
 pub(super) async fn for_start(
@@ -29,6 +84,7 @@ pub(super) async fn for_start(
     upstream: Option<&Upstream>,
     cancel: &CancellationToken,
 ) -> Result<Option<Timeline>, PgError> {
+    inner.known.lock().foreign_timeline = None;
     let installation = &inner.installation;
     let command = configured::value(installation, "restore_command", cancel).await?;
     let Some(command) = command.filter(|command| !command.is_empty()) else { return Ok(None) };
@@ -46,6 +102,7 @@ pub(super) async fn for_start(
         None => inner.cluster_position.lock().filter(|known| !continues(&history, *known)).map(|known| known.0),
     };
     Ok(target.map(|target| target.max(own)).filter(|target| *target < latest).inspect(|target| {
+        inner.known.lock().foreign_timeline = Some(ForeignTimeline { timeline: latest, history });
         tracing::warn!(
             "the WAL archive has timeline {latest}, which this cluster is not on: the server follows timeline {target}. \
              If a promoted copy writes to this archive, stop it"

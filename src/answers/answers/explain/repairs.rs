@@ -47,7 +47,7 @@ impl Facts<'_> {
             let queries = sql("SELECT pid, xact_start, query FROM pg_stat_activity WHERE backend_xmin IS NOT NULL");
             next.push(format!("{queries}   (pg_terminate_backend ends one)"));
         }
-        if row.report.archiving.is_some_and(|archiving| archiving.is_behind) {
+        if row.report.archiving.is_some_and(|it| it.is_behind || it.foreign_timeline.is_some()) {
             next.push(self.members.archive_advice(name));
         }
         if row.is_pending_restart && row.serves() && !row.role.is_leader() {
