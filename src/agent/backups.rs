@@ -21,6 +21,7 @@ use pgherd_ha::backup::{BackupInput, BackupPlan, next_backup};
 use pgherd_io::clock::{Clock, SystemClock};
 use pgherd_operations::queue::OperationQueue;
 use pgherd_postgres::backup::backup_engine;
+use pgherd_postgres::wal::archive_gap;
 use pgherd_postgres::{PgError, Server};
 
 use super::shared_state::SharedState;
@@ -79,6 +80,8 @@ struct RepositoryChecks {
     is_read: bool,
     /// Whether some WAL since the last backup is in no archive and on no server. `None`: not checked yet.
     is_wal_lost: Option<bool>,
+    /// The search for gaps in the archive has failed, and is repeated then.
+    list_again_at: Option<Instant>,
 }
 
 impl RepositoryState {
@@ -89,6 +92,7 @@ impl RepositoryState {
             self.checks = RepositoryChecks::default();
             self.config = config;
             (self.published.archive_fault, self.published.last_gap) = (None, None);
+            (self.published.is_archive_listed, self.published.abandoned) = (false, Vec::new());
         }
     }
 
@@ -131,6 +135,9 @@ impl Backups {
     /// Returns what is known of the backups; `None` if none are configured.
     pub(super) fn state(&self) -> Option<BackupState> {
         let mut state = self.is_configured().then(|| self.state.lock().published.clone())?;
+        let archiving = self.shared.read(|state| state.instance.archiving);
+        let is_own = archive_gap::archives_to_repository(&self.server.installation().config());
+        state.archived_until = archiving.and_then(|archiving| archiving.archived_until).filter(|_| is_own);
         if let Some(running) = &mut state.running {
             running.copying = match running.work {
                 BackupWork::Create(_) => self.server.installation().backup_progress(),
@@ -277,6 +284,9 @@ impl Backups {
             self.complete_archive(stop).await;
         } else if leads && must_read {
             stop.run_until_cancelled(self.check_archive()).await;
+        }
+        if self.state.lock().checks.list_again_at.is_some_and(|at| at <= Instant::now()) {
+            stop.run_until_cancelled(self.find_last_gap()).await;
         }
         true
     }

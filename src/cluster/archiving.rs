@@ -19,6 +19,9 @@ pub struct Archiving {
     /// When a segment was last archived; `None`: not since the statistics were reset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_archived: Option<i64>,
+    /// This primary has archived all that it has written before this time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archived_until: Option<i64>,
     /// When an attempt last failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failed: Option<i64>,

@@ -1,5 +1,7 @@
 //! The backups of a cluster. Times are in seconds since the epoch.
 
+use std::ops::RangeInclusive;
+
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -292,6 +294,15 @@ pub struct BackupState {
     /// The last WAL segment that the archive lacks between the oldest backup and the present. Only the leader knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_gap: Option<String>,
+    /// The leader has listed the archive, so that `last_gap` is known.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_archive_listed: bool,
+    /// The backups of WAL that a restore or a failover has left behind. Only the leader knows them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub abandoned: Vec<String>,
+    /// The leader has archived all that it has written before this time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archived_until: Option<i64>,
     /// The running job.
     pub running: Option<RunningWork>,
     /// The last finished job.
@@ -314,10 +325,19 @@ impl BackupState {
         backup.timeline().is_none_or(|timeline| self.last_foreign_timeline < Some(timeline))
     }
 
-    /// Whether this backup is intact, and no gap in the archive is known to follow it.
+    /// Whether this backup is intact and of the cluster's history, and no gap in the archive is known to follow it.
     pub fn leads_to_present(&self, backup: &Backup) -> bool {
         // The names of segments begin with the timeline, which grows with the position.
-        backup.is_intact() && self.last_gap.as_ref().is_none_or(|gap| backup.wal.0 > *gap)
+        let is_after_gap = self.last_gap.as_ref().is_none_or(|gap| backup.wal.0 > *gap);
+        backup.is_intact() && is_after_gap && !self.abandoned.contains(&backup.name)
+    }
+
+    /// From the end of the oldest backup that leads to the present to the end of the archive, or of the last such
+    /// backup. `cluster`: the present system identifier.
+    pub fn restorable(&self, cluster: Option<&SystemId>) -> Option<RangeInclusive<i64>> {
+        let is_usable = |it: &&Backup| self.leads_to_present(it) && it.is_of(cluster) && self.is_continued(it);
+        let ends = || self.backups.iter().flatten().filter(is_usable).map(|backup| backup.ended);
+        Some(ends().min()?..=ends().chain(self.archived_until).max()?)
     }
 
     /// Records a result. Keeps this number of earlier ones.
@@ -380,11 +400,14 @@ impl BackupState {
             None if problem.is_some() => Some(with("there is no backup", &problem)),
             Some(_) | None => None,
         };
+        let (oldest, newest) = self.restorable(None).map(RangeInclusive::into_inner).unzip();
         BackupSummary {
             is_unread: self.backups.is_none(),
             last: last.map(|last| last.ended),
             kind: last.map(|last| last.kind),
-            oldest: self.backups.iter().flatten().filter(|it| self.leads_to_present(it)).map(|it| it.ended).min(),
+            oldest,
+            newest,
+            is_archive_listed: self.is_archive_listed,
             tested: drill.filter(|drill| drill.problem.is_none()).map(|drill| drill.at),
             failures,
             problem,
@@ -409,6 +432,12 @@ pub struct BackupSummary {
     /// End time of the oldest intact backup after the archive's last gap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest: Option<i64>,
+    /// The last time that the repository is known to have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newest: Option<i64>,
+    /// The leader has listed the archive, and has found no gap between these two times.
+    #[serde(default, rename = "listed", skip_serializing_if = "std::ops::Not::not")]
+    pub is_archive_listed: bool,
     /// When a backup was last tested successfully; `None` also when the last test failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tested: Option<i64>,

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
@@ -63,17 +64,30 @@ impl Backups {
     }
 
     /// Lists the whole archive, and publishes its last gap. That takes a request for each 4 GB of WAL, so it is done
-    /// only after a promotion and after work in the repository. If it fails, the last result stays.
+    /// only after a promotion and after work in the repository. If it fails, the last result stays, and a tenth of the
+    /// time at most is spent on further attempts.
     pub(super) async fn find_last_gap(&self) {
+        let began = Instant::now();
         let found = async {
             let (backups, branch) = self.usable_backups().await?;
-            let (Some(oldest), Some(timeline)) = (backups.first(), branch.timeline) else { return Ok(None) };
+            self.note_abandoned(&branch);
+            let (oldest, timeline) =
+                backups.first().zip(branch.timeline).ok_or_else(|| refused("there is no backup"))?;
             Ok::<_, PgError>(self.missing_after(oldest, &RestoreTarget::End, timeline, SURVEY_LIMIT).await?.pop())
         };
-        match found.await {
-            Ok(gap) => self.state.lock().published.last_gap = gap,
+        let found = found.await;
+        let mut state = self.state.lock();
+        state.checks.list_again_at = found.is_err().then(|| began + 10 * began.elapsed());
+        match found {
+            Ok(gap) => (state.published.last_gap, state.published.is_archive_listed) = (gap, true),
             Err(error) => debug!("the archive was not searched for gaps: {error}"),
         }
+    }
+
+    fn note_abandoned(&self, branch: &Branch) {
+        let published = &mut self.state.lock().published;
+        let abandoned = published.backups.iter().flatten().filter(|backup| !backup.is_on(branch));
+        published.abandoned = abandoned.map(|backup| backup.name.clone()).collect();
     }
 
     async fn archive_fault(&self) -> Result<Option<String>, PgError> {

@@ -120,9 +120,10 @@ fn another_repository_is_prepared() {
     let mut state = RepositoryState::default();
     for (stanza, stays_prepared) in [("a", false), ("a", true), ("b", false), ("b", true)] {
         state.begin_round(true, backup_config("pgbackrest", stanza));
-        let RepositoryChecks { is_prepared, is_read, is_wal_lost } = state.checks;
+        let RepositoryChecks { is_prepared, is_read, is_wal_lost, .. } = state.checks;
         assert_eq!([is_prepared, is_read, is_wal_lost.is_some()], [stays_prepared; 3], "{stanza}");
-        state.checks = RepositoryChecks { is_prepared: true, is_read: true, is_wal_lost: Some(false) };
+        state.checks =
+            RepositoryChecks { is_prepared: true, is_read: true, is_wal_lost: Some(false), list_again_at: None };
     }
     state.begin_round(false, backup_config("pgbackrest", "b"));
     assert!(!state.checks.is_prepared);

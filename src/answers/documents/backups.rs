@@ -14,9 +14,13 @@ pub struct BackupList {
     pub member: String,
     /// The oldest first; null if the repository cannot be read.
     pub backups: Option<Vec<BackupEntry>>,
-    /// The cluster can be restored to any time after this one, in seconds since the epoch; null without an intact
-    /// backup.
+    /// The first time to which the cluster can be restored, in seconds since the epoch; null without an intact backup.
     pub restorable_since_epoch_seconds: Option<i64>,
+    /// The last time that the repository is known to have, in seconds since the epoch. Later commits may be only on the
+    /// members.
+    pub restorable_until_epoch_seconds: Option<i64>,
+    /// Whether the leader has listed the archive. Otherwise there may be gaps between these two times.
+    pub archive_listed: bool,
     /// The last WAL segment that the archive lacks since the oldest backup; null if no gap is known.
     pub last_gap: Option<String>,
     /// The restore points that `restore-point` and `restore` have created.

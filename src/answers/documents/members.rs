@@ -208,7 +208,7 @@ pub struct BackupHealth {
     /// Type of the newest backup: `full`, `differential` or `incremental`.
     pub last_type: Option<String>,
     /// When the oldest intact backup was completed, in seconds since the epoch. The cluster can be restored to any
-    /// later time.
+    /// later time whose WAL is archived.
     pub oldest_epoch_seconds: Option<i64>,
     /// The number of failed attempts since the last success.
     pub failures_in_row: u32,

@@ -284,8 +284,7 @@ fn point(point: &RestorePoint) -> RestorePointEntry {
 fn document(cluster: &str, member: &str, state: &BackupState, system_id: Option<&SystemId>) -> BackupList {
     let running = state.running.map(|running| running.work.as_str());
     let all = || state.backups.iter().flatten();
-    let usable = all().filter(|it| state.leads_to_present(it) && it.is_of(system_id) && state.is_continued(it));
-    let since = usable.map(|backup| backup.ended + 1);
+    let range = state.restorable(system_id).filter(|_| state.archive_fault.is_none());
     let failed = state.failed.as_ref().map(|failed| &failed.why);
     // If there is a later backup, another member has led since.
     let is_recent = |ended: &&EndedWork| state.last().is_none_or(|last| last.ended <= ended.at);
@@ -295,7 +294,9 @@ fn document(cluster: &str, member: &str, state: &BackupState, system_id: Option<
         cluster: cluster.to_owned(),
         member: member.to_owned(),
         backups: state.backups.as_ref().map(|backups| backups.iter().map(entry).collect()),
-        restorable_since_epoch_seconds: since.min().filter(|_| state.archive_fault.is_none()),
+        restorable_since_epoch_seconds: range.as_ref().map(|range| range.start() + 1),
+        restorable_until_epoch_seconds: range.map(|range| *range.end()),
+        archive_listed: state.is_archive_listed,
         last_gap: state.last_gap.clone(),
         restore_points: all().flat_map(|backup| &backup.points).map(point).collect(),
         consistent_points: None,
@@ -372,10 +373,16 @@ fn pretty(list: &BackupList, style: TermStyle) -> String {
         (Some(_), true) => lines.push(format!("Cluster {} has no backup.", list.cluster)),
         (Some(_), false) => lines.push(pgherdctl::table(&COLUMNS, &rows, style)),
     }
-    let since = list.restorable_since_epoch_seconds.map(timestamp);
+    let range = list.restorable_since_epoch_seconds.zip(list.restorable_until_epoch_seconds).map(|(since, until)| {
+        let range = format!("from {} to {}", timestamp(since), timestamp(until.max(since)));
+        match list.archive_listed {
+            true => format!("The cluster can be restored to any moment {range}."),
+            false => format!("The backups reach {range}; their archive was not searched for gaps."),
+        }
+    });
     match &list.consistent_points {
         Some(all) => lines.extend(points::lines(all)),
-        None => lines.extend(since.map(|since| format!("The cluster can be restored to any moment since {since}."))),
+        None => lines.extend(range),
     }
     lines.extend(
         list.last_gap.iter().map(|gap| {

@@ -12,9 +12,9 @@ use tokio::time::Instant;
 
 use crate::client::connection::ConnectionFailure;
 use crate::client::query;
-use crate::wal::wal_files::is_segment;
+use crate::wal::wal_files::{is_segment, segment_timeline};
 use pgherd_cluster::archiving::{ConsecutiveFailures, WalRate};
-use pgherd_cluster::{Archiving, as_ms};
+use pgherd_cluster::{Archiving, Timeline, as_ms};
 use pgherd_io::clock::{Clock, SystemClock};
 
 use super::{QUERY_LIMIT, ServerInner, blocking};
@@ -28,6 +28,8 @@ struct WalDirFacts {
     /// When the oldest waiting segment became ready for archiving, in seconds since the epoch. `None`: no segment is
     /// waiting.
     ready_since: Option<i64>,
+    /// When the last archived segment of the present timeline was completed, in seconds since the epoch.
+    archived_until: Option<i64>,
     wal_bytes: u64,
     free_bytes: u64,
 }
@@ -59,13 +61,19 @@ async fn measure(
     let log = |why: &ConnectionFailure| tracing::debug!("the statistics of the archiver could not be read: {why:?}");
     let archiver = asked.inspect_err(log).ok()??;
     let wal_dir = inner.installation.wal_dir();
-    let files = blocking(move || Ok(measure_wal_dir(&wal_dir))).await.ok()?;
+    let (written, before) = {
+        let known = inner.known.lock();
+        (known.timeline.filter(|_| known.replayed.is_none()), known.archiving)
+    };
+    let files = blocking(move || Ok(measure_wal_dir(&wal_dir, written))).await.ok()?;
     let files = files.inspect_err(|error| tracing::debug!("pg_wal could not be read: {error}")).ok()?;
     let is_failing = archiver.last_failed > archiver.last_archived;
     let elapsed = as_ms(began.elapsed());
     let pace = pace.at(elapsed, archiver.position.0).filter(|pace| *pace > 0);
     let archiving = Archiving {
         last_archived: archiver.last_archived,
+        // A checkpoint removes the files of archived segments.
+        archived_until: files.archived_until.or(before.and_then(|before| before.archived_until)),
         last_failed: archiver.last_failed,
         failures: u64::try_from(archiver.failed).unwrap_or_default(),
         failures_in_row: row.count(archiver.archived, archiver.failed, is_failing),
@@ -80,8 +88,9 @@ async fn measure(
     Some(archiving.evaluated(i64::try_from(SystemClock.since_epoch().as_secs()).unwrap_or(i64::MAX)))
 }
 
-/// Counts the segments and the `.ready` files. Reads the metadata of two files at most.
-fn measure_wal_dir(wal_dir: &Path) -> io::Result<WalDirFacts> {
+/// Counts the segments and the `.ready` files. Reads the metadata of three files at most. `written`: the timeline of
+/// this primary. A standby marks what it receives as archived.
+fn measure_wal_dir(wal_dir: &Path, written: Option<Timeline>) -> io::Result<WalDirFacts> {
     let (mut segments, mut size) = (0, 0);
     for entry in fs::read_dir(wal_dir)? {
         let entry = entry?;
@@ -94,23 +103,24 @@ fn measure_wal_dir(wal_dir: &Path) -> io::Result<WalDirFacts> {
         }
     }
     let status = wal_dir.join("archive_status");
-    let (mut ready_segments, mut oldest) = (0, None);
+    let (mut ready, mut done) = (Vec::new(), Vec::new());
     for entry in fs::read_dir(&status)? {
-        let name = entry?.file_name();
-        let Some(name) = name.to_str().filter(|name| name.strip_suffix(".ready").is_some_and(is_segment)) else {
-            continue;
-        };
-        ready_segments += 1;
-        if oldest.as_deref().is_none_or(|oldest| name < oldest) {
-            oldest = Some(name.to_owned());
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        match name.split_once('.').filter(|(segment, _)| is_segment(segment)) {
+            Some((_, "ready")) => ready.push(name),
+            Some((segment, "done")) if segment_timeline(segment) == written => done.push(name),
+            Some(_) | None => {}
         }
     }
-    // The segment may have been archived since the directory was listed.
-    let ready_since = oldest.and_then(|name| Some(fs::metadata(status.join(name)).ok()?.mtime()));
+    let oldest = ready.iter().min();
+    let last = done.iter().filter(|name| oldest.is_none_or(|oldest| *name < oldest)).max();
+    // PostgreSQL creates such a file when its segment is complete, and renames it later, perhaps just now.
+    let completed = |name: Option<&String>| Some(fs::metadata(status.join(name?)).ok()?.mtime());
     let volume = rustix::fs::statvfs(wal_dir)?;
     Ok(WalDirFacts {
-        ready_segments,
-        ready_since,
+        ready_segments: ready.len() as u64,
+        ready_since: completed(oldest),
+        archived_until: completed(last),
         wal_bytes: size.saturating_mul(segments),
         free_bytes: volume.f_bavail.saturating_mul(volume.f_frsize),
     })
@@ -148,13 +158,19 @@ mod tests {
         for name in ["000000010000000000000003.ready", "000000010000000000000002.ready", "00000002.history.ready"] {
             fs::write(status.join(name), "").unwrap();
         }
-        fs::write(status.join("000000010000000000000001.done"), "").unwrap();
+        for (number, seconds) in [(1, 400), (4, 600)] {
+            let done = fs::File::create(status.join(format!("00000001000000000000000{number}.done"))).unwrap();
+            done.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(seconds)).unwrap();
+        }
         let old = std::time::UNIX_EPOCH + Duration::from_secs(500);
         fs::File::open(status.join("000000010000000000000002.ready")).unwrap().set_modified(old).unwrap();
-        let files = measure_wal_dir(root.path()).unwrap();
+        for (written, until) in [(None, None), (Some(1), Some(400)), (Some(2), None)] {
+            assert_eq!(measure_wal_dir(root.path(), written.map(Timeline)).unwrap().archived_until, until);
+        }
+        let files = measure_wal_dir(root.path(), None).unwrap();
         assert_eq!((files.ready_segments, files.wal_bytes), (2, 256));
         assert_eq!(files.ready_since, Some(500));
         assert!(files.free_bytes > 0);
-        assert!(measure_wal_dir(&root.path().join("missing")).is_err());
+        assert!(measure_wal_dir(&root.path().join("missing"), None).is_err());
     }
 }

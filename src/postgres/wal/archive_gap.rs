@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use pgherd_cluster::restore::Branch;
 use pgherd_cluster::{HistoryLine, Lsn, Timeline};
+use pgherd_config::PostgresConfig;
 
 use super::wal_files::{segment_name, segment_size};
 use crate::backup::pgbackrest;
@@ -38,9 +39,7 @@ pub(crate) async fn close(
     branch: &Branch,
     cancel: &CancellationToken,
 ) -> Result<ArchiveGap, PgError> {
-    let config = installation.config();
-    let command = config.backup.as_ref().map(|backup| backup.archive_command(&config.data_dir));
-    if command.is_none() || config.parameters.get("archive_command") != command.as_ref() {
+    if !archives_to_repository(&installation.config()) {
         return Ok(ArchiveGap::default());
     }
     let segment_size = segment_size(installation).await?;
@@ -54,6 +53,12 @@ pub(crate) async fn close(
     let archived = pgbackrest::archived_files(installation, &missing, cancel).await?;
     missing.retain(|name| !archived.contains_key(name));
     blocking(move || archive(&wal_dir, missing)).await
+}
+
+/// Whether `archive_command` is that of the section `backup`.
+pub fn archives_to_repository(config: &PostgresConfig) -> bool {
+    let command = config.backup.as_ref().map(|backup| backup.archive_command(&config.data_dir));
+    command.is_some() && config.parameters.get("archive_command") == command.as_ref()
 }
 
 /// Whether this file is marked as ready: then PostgreSQL archives it without help.

@@ -4,7 +4,7 @@ pub(super) mod archive;
 pub(super) mod archive_end;
 pub mod archive_gap;
 pub(super) mod archive_reader;
-pub(super) mod restore_wal;
+pub mod restore_wal;
 pub(super) mod unused_segments;
 pub(super) mod wal_fetch;
 pub(super) mod wal_files;

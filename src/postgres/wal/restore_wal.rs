@@ -40,7 +40,7 @@ pub(crate) async fn missing(
 
 /// The segments from the beginning of the backup to the target, each with the names under which recovery finds it: a
 /// timeline begins with a copy of the segment in which the one before it ends. `None`: the backup's WAL is unknown.
-pub(crate) fn needed_segments(
+pub fn needed_segments(
     backup: &Backup,
     target: &RestoreTarget,
     timelines: &[(Timeline, Lsn)],
@@ -75,7 +75,7 @@ pub(crate) fn segment_number(name: &str, segment_size: u64) -> Option<u64> {
 }
 
 /// The segments without a file in `found`, which contains the time at which each file was archived.
-fn missing_segments(
+pub fn missing_segments(
     mut needed: Vec<Vec<String>>,
     found: &BTreeMap<String, i64>,
     backup: &Backup,
@@ -87,6 +87,11 @@ fn missing_segments(
             |name: &String| *name == backup.wal.1 || found.get(name).is_some_and(|at| *at < time.as_second());
         let last = needed.iter().rposition(|names| names.iter().any(is_before));
         needed.truncate(last.map_or(0, |last| last + 1));
+    }
+    // The copy of a segment on an earlier timeline lacks what the later one has written. Only a target may be in it.
+    let passed = needed.len().saturating_sub(usize::from(*target != RestoreTarget::End));
+    for names in &mut needed[..passed] {
+        names.drain(..names.len().saturating_sub(1));
     }
     needed.retain(|names| !names.iter().any(|name| found.contains_key(name)));
     needed.into_iter().filter_map(|mut names| names.pop()).collect()
@@ -130,7 +135,8 @@ mod tests {
         assert_eq!(missing(&RestoreTarget::End, &without(6)), ["000000020000000000000006"]);
         // The old leader has archived the segment in which its timeline ends.
         let both = [without(6), vec![("0000000100000006", 60)]].concat();
-        assert!(missing(&RestoreTarget::End, &both).is_empty());
+        assert_eq!(missing(&RestoreTarget::End, &both), ["000000020000000000000006"]);
+        assert!(missing(&RestoreTarget::Lsn(Lsn(6 * SEGMENT + 1)), &both).is_empty());
         // WAL that the old leader has written after the failover does not help.
         let other = [without(7), vec![("0000000100000007", 70)]].concat();
         assert_eq!(missing(&RestoreTarget::End, &other), ["000000020000000000000007"]);

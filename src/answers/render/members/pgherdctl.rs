@@ -306,7 +306,12 @@ fn backup(backup: &BackupSummary, groups: Groups, now: i64) -> String {
         _ => "Backup: none yet".to_owned(),
     };
     if let Some(oldest) = backup.oldest.filter(|_| backup.alarm.is_none() && groups == Groups::Plain) {
-        text += &format!("; the cluster can be restored to any moment of the last {}", span(now - oldest));
+        let newest = backup.newest.or(backup.last).unwrap_or(oldest);
+        let range = format!("from {} ago to {} ago", span(now - oldest), span(now - newest));
+        text += &match backup.is_archive_listed {
+            true => format!("; the cluster can be restored to any moment {range}"),
+            false => format!("; the backups reach {range}, and their archive was not searched for gaps"),
+        };
     }
     if let Some(alarm) = &backup.alarm {
         return if backup.last.is_some() { format!("{text}; {alarm}") } else { format!("Backup: {alarm}") };
@@ -664,9 +669,10 @@ mod tests {
         };
         assert_eq!(shown(json!({})), "Backup: none yet.");
         assert_eq!(shown(json!({"unread": true})), "Backup: not known yet.");
-        let good = json!({"last": 389_000, "kind": "incremental", "oldest": 50_000});
-        let expected = "Backup: incremental, 3 h ago; the cluster can be restored to any moment of the last 4 days.";
-        assert_eq!(shown(good), expected);
+        let mut good = json!({"last": 389_000, "kind": "incremental", "oldest": 50_000});
+        assert!(shown(good.clone()).ends_with("to 3 h ago, and their archive was not searched for gaps."));
+        (good["newest"], good["listed"]) = (json!(399_960), json!(true));
+        assert!(shown(good).ends_with("; the cluster can be restored to any moment from 4 days ago to 40 s ago."));
         let failing = json!({"failures": 2, "problem": "no space\nleft"});
         assert_eq!(shown(failing), "Backup: none yet; attempts that failed since: 2: no space\\nleft");
     }
