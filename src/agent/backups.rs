@@ -170,10 +170,13 @@ impl Backups {
         }
         if !self.shared.leads_as_primary() {
             return Err(match self.shared.read(|state| state.settings.is_standby_cluster()) {
-                true => "this is a standby cluster; the cluster that it follows makes the backups",
+                true => {
+                    "this is a standby cluster; the cluster that it follows makes the backups. `pgherdctl clone` \
+                     begins a new cluster from the earlier ones here"
+                }
                 false => {
                     "PostgreSQL on this member, the leader, accepts no writes, and its log says why; if it cannot be \
-                     repaired, start a new cluster from a backup (bootstrap.method: backup)"
+                     repaired, `pgherdctl clone` begins a new cluster from a backup"
                 }
             });
         }

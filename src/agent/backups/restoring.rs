@@ -11,7 +11,7 @@ use pgherd_cluster::backup::{Backup, BackupWork};
 use pgherd_cluster::citus::origin::RestorePart;
 use pgherd_cluster::operations::order::Order;
 use pgherd_cluster::restore::{Branch, RestoreOrder, RestorePlan, RestorePoint, RestoreTarget};
-use pgherd_cluster::{HistoryLine, Timeline};
+use pgherd_cluster::{History, HistoryLine, Monitor, Timeline};
 use pgherd_ha as ha;
 use pgherd_io::clock::local_now;
 use pgherd_io::spawn;
@@ -109,6 +109,9 @@ impl Backups {
             Ok(plan) => plan,
             Err(error) => return CommandReply::Refused(error.to_string()),
         };
+        if self.archiving_timeline().is_err() {
+            return answer_plan(plan, Err(refused("no primary archives to this repository now")));
+        }
         let missing = match self.archive(&point_name("clone-"), &CancellationToken::new()).await {
             Ok(_) => self.missing_wal(&order, &plan).await,
             // The archive may still have all WAL up to an earlier target.
@@ -170,25 +173,51 @@ impl Backups {
         Ok(plan)
     }
 
-    /// Chooses the backup to restore.
-    async fn base(&self, order: &RestoreOrder, purpose: Purpose) -> Result<RestorePlan, PgError> {
-        let (monitor, is_standby) = self.shared.read(|state| {
-            let monitor = state.instance.monitor.as_ref();
-            (monitor.map(|it| (it.timeline, it.is_archiving)), state.settings.is_standby_cluster())
-        });
-        let Some((Some(present), archives)) = monitor else {
-            return Err(refused(
-                "PostgreSQL on this member does not answer, and its log says why; a new cluster can start from a \
-                 backup without it (bootstrap.method: backup)",
-            ));
-        };
-        let timeline = order.timeline.unwrap_or(present);
-        if is_standby || !archives {
-            return Err(refused(
+    /// The timeline of this server, if that is a primary that archives its WAL.
+    fn archiving_timeline(&self) -> Result<Timeline, PgError> {
+        let of = |it: &Monitor| Some((it.timeline?, it.is_archiving && !it.in_recovery));
+        match self.shared.read(|state| state.instance.monitor.as_ref().and_then(of)) {
+            Some((timeline, true)) => Ok(timeline),
+            Some((_, false)) => Err(refused(
                 "a restore needs archived WAL, and this server does not archive any; if `pgherdctl list` shows a \
                  pending restart, restart it",
-            ));
+            )),
+            None => Err(refused(
+                "PostgreSQL on this member does not answer, and its log says why; `pgherdctl clone` begins a new \
+                 cluster from a backup without it",
+            )),
         }
+    }
+
+    /// The last timeline of the cluster's history that this member's repository has. Later ones are those of the other
+    /// site, or of a leader that has archived nothing.
+    async fn archived_timeline(&self) -> Result<Timeline, PgError> {
+        let own = self.shared.read(|state| {
+            let stopped = state.instance.control.as_ref().and_then(|control| control.checkpoint_timeline);
+            state.instance.monitor.as_ref().and_then(|monitor| monitor.timeline).or(stopped)
+        });
+        let view = self.shared.snapshot();
+        let present = own.max(view.as_ref().and_then(|view| view.highest_timeline()));
+        let present =
+            present.ok_or_else(|| refused("the timeline of the cluster is not known; name it with --timeline"))?;
+        let of_dcs = |_| view.and_then(|view| view.history.as_ref().map(History::lines)).unwrap_or_default();
+        let (mut timeline, mut lines) = (present, self.history(present).await.unwrap_or_else(of_dcs));
+        // The archive of the operator's commands cannot be listed.
+        while matches!(backup_engine::has_timeline(self.server.installation(), timeline).await, Ok(false))
+            && let Some(line) = lines.pop()
+        {
+            timeline = line.timeline;
+        }
+        Ok(timeline)
+    }
+
+    /// Chooses the backup to restore.
+    async fn base(&self, order: &RestoreOrder, purpose: Purpose) -> Result<RestorePlan, PgError> {
+        let timeline = match order.timeline {
+            Some(timeline) if purpose == Purpose::Clone => timeline,
+            None if purpose == Purpose::Clone && self.archiving_timeline().is_err() => self.archived_timeline().await?,
+            chosen => chosen.unwrap_or(self.archiving_timeline()?),
+        };
         if !self.state.lock().checks.is_read {
             self.read(&CancellationToken::new()).await;
         }
@@ -221,7 +250,11 @@ impl Backups {
                 }
                 let branch = Branch { timeline: Some(timeline), lines: self.history(timeline).await? };
                 let base = ha::backup::restore_base(&backups, order, &branch, now());
-                (base.map_err(|why| refused(unread.unwrap_or(why)))?.clone(), timeline)
+                let elsewhere = self.shared.read(|state| {
+                    let other = &state.settings.sites.as_ref()?.other.name;
+                    Some(format!("; for a time when site {other} wrote, run `pgherdctl clone` there"))
+                });
+                (base.map_err(|why| refused(unread.unwrap_or(why + &elsewhere.unwrap_or_default())))?.clone(), timeline)
             }
         };
         let data_dir = self.server.installation().data_dir();

@@ -15,7 +15,10 @@ use pgherd_answers::view::find;
 
 /// The leader, which makes the backups.
 pub(crate) fn leader(view: &ClusterView) -> Result<&MemberName, CtlError> {
-    let none = || CtlError::new("there is no leader, which makes the backups").next("look at `list`");
+    let none = || {
+        CtlError::new("there is no leader, which makes the backups")
+            .next("look at `list`; `backup list` and `clone` need no leader")
+    };
     view.leader_name().ok_or_else(none)
 }
 
@@ -24,7 +27,7 @@ pub(crate) fn restore_point(name: &str) -> MemberRequest {
     MemberRequest::Backup(fields(&json!({"do": "point", "name": name})))
 }
 
-/// Asks the leader to check a restore without starting it (`dry_run`), and returns its plan.
+/// Asks a member to check a restore without starting it (`dry_run`), and returns its plan.
 pub(crate) async fn plan(
     session: &ClusterSession<'_>,
     view: &ClusterView,
@@ -45,15 +48,22 @@ pub(crate) async fn ask_for_plan<Plan: DeserializeOwned>(
     client: &Client,
     body: &Map<String, Value>,
 ) -> Result<Plan, CtlError> {
-    let leader = leader(view)?;
-    let api_url = find(view, leader).and_then(|member| member.api_url());
-    let api_url = api_url.ok_or_else(|| CtlError::new(format!("{leader} publishes no address of its REST API")))?;
+    // Any member can read the repository for a new cluster.
+    let is_clone = body.get("do").is_some_and(|work| work == "clone");
+    let first = if is_clone { view.leader_name() } else { Some(leader(view)?) };
+    let others = view.members.iter().map(|member| &member.name).filter(|name| is_clone && first != Some(*name));
     let mut body = body.clone();
     body.insert("dry_run".to_owned(), true.into());
     let request = MemberRequest::Backup(body);
-    let progress = session.progress(&format!("{leader} checks whether that is possible"));
-    let outcome = send(client, LivenessCheck::default(), Some(api_url), &request, request.limit(view)).await;
-    drop(progress);
+    let mut outcome = RequestOutcome::NotSent("no agent of it runs".to_owned());
+    for member in Vec::from_iter(first.into_iter().chain(others)) {
+        let api_url = find(view, member).and_then(|member| member.api_url());
+        let _progress = session.progress(&format!("{member} checks whether that is possible"));
+        outcome = send(client, LivenessCheck::default(), api_url, &request, request.limit(view)).await;
+        if matches!(outcome, RequestOutcome::Answered(_)) {
+            break;
+        }
+    }
     let cannot = |why: String| CtlError::new(format!("cluster {} cannot be restored so", session.cluster)).because(why);
     let answer = match outcome {
         RequestOutcome::Answered(answer) => answer,
