@@ -63,7 +63,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand demo" -s h -l help -d 'Pri
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l pg-version -d 'Major version of PostgreSQL; by default the one on PATH, or the newest' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l locale -d 'Locale of the databases; C.UTF-8 by default, which sorts in the same way on every host' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dcs -d 'Use this DCS instead of etcd servers on the members\' hosts: a URL such as etcd3://10.0.0.5:2379, or a YAML file with its section' -r
-complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l backup -d 'Make backups with pgBackRest in this directory, which all hosts must share' -r -F
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l backup -d 'Make backups with pgBackRest in this directory, which all hosts must share, or in a bucket: `s3://BUCKET/PATH`, with the variables `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, and `AWS_REGION` or `AWS_ENDPOINT_URL`' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l citus -d 'Create a Citus cluster with this host as its coordinator, and this database; repeat it for several' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l standby-of -d 'Create the second site of the cluster that has a member there; `pgherdctl invite --site` prints the line' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l token -d 'With --standby-of: the token of the invitation; other users can see an argument, so prefer the variable' -r
@@ -76,7 +76,7 @@ complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l api-port -d 'Port
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l etcd-port -d 'Port of etcd for clients; 2379 by default. Its servers use the next one for each other' -r
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l data-dir -d 'PostgreSQL\'s data directory; by default /var/lib/postgresql/VERSION/CLUSTER. `init` takes over a server that has its data there' -r -F
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l dir -d 'Write all files below this directory, set up no services, and run the member until Ctrl-C. Ports that are taken are replaced by free ones' -r -F
-complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l restore -d 'Bring the cluster back from its backups in that directory, after the loss of all its hosts'
+complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l restore -d 'Bring the cluster back from its backups there, after the loss of all its hosts'
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l accept-loss -d 'With --restore: if a file of the WAL archive is missing, give up all that follows it'
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -l arbiter -d 'Only start etcd on this host, for a cluster that runs here with another DCS and shall move to servers of its own'
 complete -c pgherd -n "__fish_pgherd_using_subcommand init" -s y -l yes -d 'Restart an existing server without a question'

@@ -8,6 +8,7 @@ use cronexpr::{Crontab, FallbackTimezoneOption, ParseOptions, parse_crontab_with
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use pgherd_cluster::SystemId;
 use pgherd_cluster::backup::{BackupKind, BackupServer};
 
 use super::merge::text;
@@ -29,12 +30,18 @@ pub const ACCEPT_LOSS: &str = "accept_loss";
 /// The field of `bootstrap.backup` with a timeline that the cluster is known to have been on.
 pub const VIA_TIMELINE: &str = "via_timeline";
 
-/// How often each agent rewrites the [`presence_file`].
+/// How often each agent rewrites the [`presence_file`] in a directory.
 pub const PRESENCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The file in a repository with the time, in seconds since the epoch, and the name of a member that ran then.
 pub fn presence_file(repository: &str, stanza: &str) -> String {
     format!("{repository}/backup/{stanza}/pgherd.running")
+}
+
+/// The beginning of the name of a file beside the [`presence_file`]; the number of a timeline follows. The leader
+/// rewrites the file of its timeline.
+pub fn timeline_mark_prefix(cluster: &SystemId) -> String {
+    format!("pgherd.timeline-{cluster}-")
 }
 
 /// Options of pgBackRest that pgherd sets itself.

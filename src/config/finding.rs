@@ -109,6 +109,10 @@ fn missing_text(missing: &[MissingSetting]) -> String {
     missing.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
+pub(super) fn invalid(path: &str, message: impl Into<String>) -> ConfigError {
+    ConfigError::Invalid { path: path.to_owned(), message: message.into() }
+}
+
 impl ConfigError {
     /// Adds the place of the settings to the message.
     #[must_use]

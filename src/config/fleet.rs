@@ -8,17 +8,17 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::address::{join_host_port, split_host_port};
-use super::backup::PgBackRestConfig;
-use super::finding::{ConfigError, Finding, Severity};
+use super::finding::{ConfigError, Finding, Severity, invalid};
 use super::generate::map_at;
 use super::new_member::{HostSettings, NAME_RULE, is_name, new_member};
 use super::reader::{Findings, Section};
 use super::secret_files::{FileSetting, SecretReader};
 use super::{
-    BackupConfig, Dynamic, LocalConfig, PostgresConfig, Secret, difflib, duration, ignored, merge, overlay, parameters,
+    BackupConfig, Dynamic, LocalConfig, PostgresConfig, difflib, duration, ignored, merge, overlay, parameters,
 };
 use pgherd_cluster::fleet::{HostPhase, HostReport};
+
+pub use super::repository::{Bucket, Repository};
 
 /// Where the unit `pgherd-up` expects the file.
 pub const FLEET_FILE: &str = "/etc/pgherd/fleet.yml";
@@ -106,59 +106,6 @@ impl FleetPolicy {
     }
 }
 
-/// A repository of pgBackRest that can keep a record.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Repository {
-    /// A directory that all machines have mounted.
-    Directory(String),
-    /// A bucket.
-    S3(Box<Bucket>),
-}
-
-/// A place in an object store with the API of S3.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Bucket {
-    /// Its name.
-    pub name: String,
-    /// The prefix of the repository.
-    pub path: String,
-    /// The URL of the store, with the bucket's name in its host unless `is_in_path`.
-    pub url: String,
-    /// The bucket is named in the path of each request.
-    pub is_in_path: bool,
-    /// For the signature of requests.
-    pub region: String,
-    /// ID, secret and token. `None`: `key_type: auto`, with which the machine's role is used.
-    pub keys: Option<(Secret, Secret, Option<Secret>)>,
-    /// The CA of the store, if the system does not know it.
-    pub ca_file: Option<String>,
-    /// The store's certificate is checked.
-    pub verifies_tls: bool,
-}
-
-impl Repository {
-    /// `None`: it is a bucket.
-    pub fn directory(&self) -> Option<&str> {
-        match self {
-            Self::Directory(path) => Some(path),
-            Self::S3(_) => None,
-        }
-    }
-}
-
-impl std::fmt::Display for Repository {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Directory(path) => f.write_str(path),
-            Self::S3(bucket) => write!(f, "s3://{}/{}", bucket.name, bucket.path.trim_matches('/')),
-        }
-    }
-}
-
-fn invalid(path: &str, message: impl Into<String>) -> ConfigError {
-    ConfigError::Invalid { path: path.to_owned(), message: message.into() }
-}
-
 impl FleetConfig {
     /// Reads the text of the file at `path`, which is absolute. `read` reads the secrets that are in files.
     ///
@@ -243,7 +190,7 @@ impl FleetConfig {
             scope,
             policy,
             key_file: key_file.display().to_string(),
-            repository: repository(engine)?,
+            repository: Repository::of(engine)?,
             stanza,
             engine: engine.program.clone(),
             member: Map::new(),
@@ -320,49 +267,6 @@ fn policy(fleet: &Section<'_>, has_own_etcd: bool) -> Result<FleetPolicy, Config
     let recover_after = text("recover_after").filter(|text| !text.trim().eq_ignore_ascii_case("never"));
     let recover_after = recover_after.map(|text| time("recover_after", &text, ", or never")).transpose()?;
     Ok(FleetPolicy { size, forget_after, recover_after, has_own_etcd })
-}
-
-fn repository(engine: &PgBackRestConfig) -> Result<Repository, ConfigError> {
-    const SETTING: &str = "backup.repository";
-    if let Some(directory) = engine.directory() {
-        return match directory.starts_with('/') {
-            true => Ok(Repository::Directory(directory.to_owned())),
-            false => Err(invalid(SETTING, "write the whole path of the directory")),
-        };
-    }
-    let secret = |name: &str| engine.options.get(&format!("repo1-{name}"));
-    let option = |name: &str| secret(name).map(Secret::reveal);
-    if option("type") != Some("s3") || option("host").is_some() {
-        return Err(invalid(SETTING, "a fleet keeps its record in a directory, or in a store with `type: s3`"));
-    }
-    let missing = |name: &str| invalid(SETTING, format!("`{}` is missing", name.replace('-', "_")));
-    let needed = |name: &str| secret(&format!("s3-{name}")).cloned().ok_or_else(|| missing(name));
-    let keys = match option("s3-key-type").unwrap_or("shared") {
-        "shared" => Some((needed("key")?, needed("key-secret")?, secret("s3-token").cloned())),
-        "auto" => None,
-        _ => return Err(invalid(SETTING, "a fleet needs `key` and `key_secret`, or `key_type: auto`")),
-    };
-    let (name, endpoint) = (needed("bucket")?.reveal().to_owned(), needed("endpoint")?);
-    let port = option("storage-port").map_or(Ok(443), str::parse).ok();
-    let endpoint = endpoint.reveal().trim_start_matches("https://").trim_end_matches('/');
-    let address = port.filter(|_| !endpoint.contains('/')).and_then(|port| split_host_port(endpoint, port));
-    let (host, port) = address.ok_or_else(|| invalid(SETTING, "`endpoint` and `port` must name a host with TLS"))?;
-    let is_in_path = option("s3-uri-style") == Some("path");
-    let host = if is_in_path { host } else { format!("{name}.{host}") };
-    let ca_file = option("storage-ca-file").map(str::to_owned);
-    if ca_file.as_ref().is_some_and(|path| !path.starts_with('/')) {
-        return Err(invalid(SETTING, "write the whole path of `ca_file`"));
-    }
-    Ok(Repository::S3(Box::new(Bucket {
-        path: option("path").ok_or_else(|| missing("path"))?.to_owned(),
-        url: format!("https://{}", join_host_port(&host, port).trim_end_matches(":443")),
-        region: needed("region")?.reveal().to_owned(),
-        verifies_tls: !matches!(option("storage-verify-tls"), Some("n" | "false" | "False")),
-        name,
-        is_in_path,
-        keys,
-        ca_file,
-    })))
 }
 
 #[cfg(test)]

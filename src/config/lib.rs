@@ -34,6 +34,7 @@ pub mod pooler;
 pub mod postgresql;
 mod reader;
 pub mod recommended;
+pub mod repository;
 pub mod schema;
 pub mod second_site;
 mod secret;

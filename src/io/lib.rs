@@ -11,7 +11,7 @@ pub mod priority;
 pub mod random;
 pub mod reach;
 pub mod record;
-mod repository;
+pub mod repository;
 pub mod secret_file;
 pub mod spawn;
 pub mod stop_request;

@@ -17,7 +17,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::failure::chain;
 use super::{files, tls};
-use pgherd_config::fleet::{Bucket, Repository};
+use pgherd_config::repository::{Bucket, Repository};
 
 /// The time limit of a call.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -36,8 +36,10 @@ type Store = Arc<dyn ObjectStore>;
 
 /// A repository. Paths are relative to it, and errors are sentences without its name.
 #[derive(Clone)]
-pub(crate) enum RepositoryFiles {
+pub enum RepositoryFiles {
+    /// On a file system.
     Directory(PathBuf),
+    /// In an object store.
     Bucket(Store),
 }
 
@@ -50,7 +52,7 @@ pub(crate) struct Listing {
 
 impl RepositoryFiles {
     /// Sends no request yet.
-    pub(crate) fn open(repository: &Repository) -> Result<Self, String> {
+    pub fn open(repository: &Repository) -> Result<Self, String> {
         match repository {
             Repository::Directory(path) => Ok(Self::Directory(path.into())),
             Repository::S3(bucket) => connect(bucket).map(Self::Bucket),
@@ -58,7 +60,7 @@ impl RepositoryFiles {
     }
 
     /// `None`: there is no such file. One that is larger than [`MAX_BYTES`] looks empty.
-    pub(crate) async fn read(&self, path: &str) -> Result<Option<Vec<u8>>, String> {
+    pub async fn read(&self, path: &str) -> Result<Option<Vec<u8>>, String> {
         let path = Path::from(path);
         self.call(LIMIT, async move |store| match store.get(&path).await {
             Ok(found) if found.meta.size > MAX_BYTES => Ok(Some(Vec::new())),
@@ -70,7 +72,7 @@ impl RepositoryFiles {
     }
 
     /// Replaces a file as a whole.
-    pub(crate) async fn write(&self, path: &str, content: Vec<u8>) -> Result<(), String> {
+    pub async fn write(&self, path: &str, content: Vec<u8>) -> Result<(), String> {
         let path = Path::from(path);
         self.call(LIMIT, async move |store| store.put(&path, content.into()).await.map(drop)).await
     }
@@ -87,7 +89,7 @@ impl RepositoryFiles {
     }
 
     /// A file that is missing counts as deleted.
-    pub(crate) async fn delete(&self, path: &str) -> Result<(), String> {
+    pub async fn delete(&self, path: &str) -> Result<(), String> {
         let path = Path::from(path);
         self.call(LIMIT, async move |store| match store.delete(&path).await {
             Ok(()) | Err(Error::NotFound { .. }) => Ok(()),

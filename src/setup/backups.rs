@@ -1,20 +1,29 @@
-//! The directory for backups, and what it has of a cluster before this host is set up.
+//! The repository for backups, and what it has of a cluster before this host is set up.
 
 use std::error::Error as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde_json::{Map, Value, json};
+use tokio::time::Instant;
+
+use pgherd_agent::commands::cli::InitArgs;
 use pgherd_api::invitation::JoinAnswer;
 use pgherd_cluster::citus::COORDINATOR;
 use pgherd_cluster::printable;
-use pgherd_config::backup::{PRESENCE_INTERVAL, presence_file, shell_quote};
+use pgherd_config::backup::{presence_file, shell_quote};
 use pgherd_config::citus::stanza_of;
+use pgherd_config::new_member::add_backups;
+use pgherd_config::repository::Repository;
 use pgherd_io::clock::{Clock as _, SystemClock};
 use pgherd_io::distribution::Software;
 use pgherd_io::failure::Failure;
+use pgherd_io::random;
+use pgherd_io::repository::RepositoryFiles;
 
 use super::files::Writer;
-use super::{output, say};
+use super::places::Places;
+use super::{bucket, output, say};
 
 /// A member that has shown itself longer ago does not run, even if its clock is wrong by a time zone. In seconds.
 const LONG_AGO: u64 = 86_400;
@@ -22,51 +31,147 @@ const LONG_AGO: u64 = 86_400;
 /// How long the leader of a new cluster may take to prepare its repository.
 const STANZA_SECONDS: u32 = 10;
 
+/// How late an agent may be when it shows itself.
+const PRESENCE_MARGIN: Duration = Duration::from_secs(10);
+
+/// The repository that `--backup` names.
+pub(super) struct BackupPlace {
+    pub(super) repository: Repository,
+    /// The section `backup`, with the keys of a bucket.
+    section: Map<String, Value>,
+}
+
+impl BackupPlace {
+    /// Checks that this host can write there. `None`: the option is not given.
+    pub(super) async fn check(args: &InitArgs, writer: &Writer) -> Result<Option<Self>, Failure> {
+        let Some(option) = &args.backup else { return Ok(None) };
+        let failed = |why: String| unusable(option.display()).because(why);
+        let setting = match bucket::named(option) {
+            Some((name, path)) => bucket::setting(name, &path, |name| std::env::var(name).ok()).map_err(failed)?,
+            None => json!(repository(option, writer)?.display().to_string()),
+        };
+        let section = Map::from_iter([("engine".to_owned(), json!("pgbackrest")), ("repository".to_owned(), setting)]);
+        let repository = Repository::of_section(&section).map_err(|error| failed(error.to_string()))?;
+        if repository.directory().is_none() {
+            check_program().map_err(failed)?;
+            let (files, trial) =
+                (RepositoryFiles::open(&repository).map_err(failed)?, format!("trial-{}", random::short_id()));
+            let refused = |why| failed(format!("{why}; check that the bucket exists, and the variables AWS_…"));
+            files.write(&trial, Vec::new()).await.map_err(refused)?;
+            files.delete(&trial).await.map_err(refused)?;
+        }
+        Ok(Some(Self { repository, section }))
+    }
+
+    /// Whether `--backup` names the place of this setting `backup.repository`.
+    pub(super) fn is_same(option: &Path, setting: &Value) -> bool {
+        match bucket::named(option) {
+            Some((name, path)) => setting["bucket"] == name && setting["path"] == path,
+            None => std::path::absolute(option).ok() == setting.as_str().map(PathBuf::from),
+        }
+    }
+
+    /// Writes the files that the section `backup` names, and adds that to a member's configuration.
+    pub(super) fn add_to(
+        mut self,
+        document: &mut Map<String, Value>,
+        args: &InitArgs,
+        places: &Places,
+        writer: &Writer,
+    ) -> Result<(), Failure> {
+        // A second site also gets the files of the first one.
+        let site = args.host.site.as_ref().map(|site| format!("_{}", site.replace('/', "_"))).unwrap_or_default();
+        let prefix = places.config.join(Places::secrets(&args.cluster)).join(format!("bucket{site}"));
+        bucket::write_files(&mut self.section["repository"], &prefix, writer)?;
+        add_backups(document, self.section.into());
+        Ok(())
+    }
+}
+
+fn unusable(place: impl std::fmt::Display) -> Failure {
+    Failure::new(format!("{place} cannot be used for backups"))
+}
+
+/// `None`: there is no such file. A directory is read as the user of PostgreSQL: root may have no rights on a network
+/// file system.
+async fn read_file(repository: &Repository, path: &str, writer: &Writer) -> Result<Option<String>, Failure> {
+    if let Some(directory) = repository.directory() {
+        return Ok(output(writer.command(Path::new("cat")).arg(format!("{directory}/{path}")), "").ok());
+    }
+    let failed = |why: String| unusable(repository).because(why);
+    let bytes = RepositoryFiles::open(repository).map_err(failed)?.read(path).await.map_err(failed)?;
+    Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+}
+
 /// A stanza of pgBackRest.
 pub(super) struct Backups<'a> {
-    repository: &'a Path,
+    repository: &'a Repository,
     cluster: &'a str,
     /// Its file `backup.info`; empty if there is none.
     info: String,
 }
 
 impl<'a> Backups<'a> {
-    /// Reads as the user of PostgreSQL: root may have no rights on a network file system.
-    pub(super) fn read(repository: &'a Path, cluster: &'a str, writer: &Writer) -> Self {
-        let file = repository.join("backup").join(cluster).join("backup.info");
-        Self { repository, cluster, info: output(writer.command(Path::new("cat")).arg(file), "").unwrap_or_default() }
+    pub(super) async fn read(repository: &'a Repository, cluster: &'a str, writer: &Writer) -> Result<Self, Failure> {
+        let info = read_file(repository, &format!("backup/{cluster}/backup.info"), writer).await?;
+        Ok(Self { repository, cluster, info: info.unwrap_or_default() })
+    }
+
+    pub(super) fn exist(&self) -> bool {
+        !self.info.is_empty()
+    }
+
+    /// The entries of a section, whose values are JSON.
+    fn entries(&self, section: &str) -> Vec<(&str, Value)> {
+        let lines = self.info.lines().skip_while(|line| *line != section).skip(1);
+        let entries = lines.take_while(|line| !line.starts_with('[')).filter_map(|line| line.split_once('='));
+        entries.filter_map(|(key, value)| Some((key, serde_json::from_str(value).ok()?))).collect()
     }
 
     fn value(&self, key: &str) -> Option<&str> {
         Some(self.info.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))?.trim().trim_matches('"'))
     }
 
-    /// The major version of PostgreSQL that restores them. Fails if there is no backup.
+    /// The major version of PostgreSQL that restores them: the last one with a backup. Each upgrade, also one back,
+    /// adds an entry to the history. Fails if there is no backup.
     pub(super) fn major(&self) -> Result<u32, Failure> {
-        let major = self.value("db-version").filter(|_| self.info.contains("[backup:current]"));
+        let (repository, cluster) = (self.repository, self.cluster);
+        let (backups, history) = (self.entries("[backup:current]"), self.entries("[db:history]"));
+        let has_backup = |id: &str| backups.iter().any(|(_, backup)| backup["db-id"].as_u64() == id.parse().ok());
+        let saved = Vec::from_iter(history.iter().filter(|(id, _)| has_backup(id)).map(|(_, it)| &it["db-system-id"]));
+        let usable = history.iter().filter(|(_, it)| saved.contains(&&it["db-system-id"]));
+        let major = usable.max_by_key(|(id, _)| id.parse::<u32>().ok()).and_then(|(_, it)| it["db-version"].as_str());
+        if let Some((old, new)) = major.zip(self.value("db-version")).filter(|(old, new)| old != new) {
+            say(&format!(
+                "Warning: PostgreSQL {new} has no backup yet, so {cluster} returns with {old}, and without the commits \
+                 after that upgrade"
+            ));
+        }
         major.and_then(|text| text.parse().ok()).ok_or_else(|| {
-            let (repository, cluster) = (self.repository.display(), self.cluster);
+            let mount = if repository.directory().is_some() { "see whether it is mounted; " } else { "" };
             Failure::new(format!(
-                "{repository} has no backup of a cluster {cluster}; see whether it is mounted, and for the names: ls \
-                 {repository}/backup"
+                "{repository} has no backup of a cluster {cluster}; {mount}the names are in {repository}/backup"
             ))
         })
     }
 
     /// Refuses while an agent uses these backups: two clusters would write to one archive.
     pub(super) async fn check_abandoned(&self, writer: &Writer) -> Result<(), Failure> {
-        let file = presence_file(&self.repository.to_string_lossy(), self.cluster);
-        let read = || output(writer.command(Path::new("cat")).arg(&file), "").ok();
-        let Some(before) = read() else { return Ok(()) };
+        let file = presence_file("", self.cluster);
+        let read = || read_file(self.repository, &file, writer);
+        let Some(before) = read().await? else { return Ok(()) };
         let written = before.split(' ').next().and_then(|seconds| seconds.parse::<u64>().ok());
         if written.is_some_and(|at| SystemClock.since_epoch().as_secs().saturating_sub(at) > LONG_AGO) {
             return Ok(());
         }
-        let (cluster, limit) = (self.cluster, 3 * PRESENCE_INTERVAL.as_secs());
-        say(&format!("Watching the backups for {limit} s, to see that no host of {cluster} runs"));
-        for _ in 0..limit {
+        let (cluster, limit) = (self.cluster, self.repository.presence_interval() + PRESENCE_MARGIN);
+        say(&format!("Watching the backups for {} s, to see that no host of {cluster} runs", limit.as_secs()));
+        let began = Instant::now();
+        while began.elapsed() < limit {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            if let Some((_, member)) = read().filter(|now| *now != before).as_ref().and_then(|it| it.split_once(' ')) {
+            if let Some((_, member)) =
+                read().await?.filter(|now| *now != before).as_ref().and_then(|it| it.split_once(' '))
+            {
                 return Err(Failure::new(format!(
                     "{cluster} still runs on {}, and a second cluster would spoil its backups. Run there: `pgherdctl \
                      invite` to add this host, `pgherdctl explain` if it does not work, or `pgherd reset --force` to \
@@ -86,15 +191,14 @@ impl<'a> Backups<'a> {
         Err(Failure::new(format!(
             "{} has backups of another cluster {}, so no new one is created beside them. Choose another name or \
              directory. If all hosts of that cluster are lost, add --restore to bring it back",
-            self.repository.display(),
-            self.cluster
+            self.repository, self.cluster
         )))
     }
 }
 
 /// The directory for backups. It is not created: a missing one may be a file system that is not mounted.
 pub(super) fn repository(directory: &Path, writer: &Writer) -> Result<PathBuf, Failure> {
-    let failed = || Failure::new(format!("{} cannot be used for backups", directory.display()));
+    let failed = || unusable(directory.display());
     let path = std::path::absolute(directory).map_err(|error| failed().because(error))?;
     if !path.is_dir() {
         return Err(failed().because("it is no directory; create or mount it, for the user that runs PostgreSQL"));
@@ -107,16 +211,25 @@ pub(super) fn repository(directory: &Path, writer: &Writer) -> Result<PathBuf, F
             shell_quote(&path.to_string_lossy())
         ))
     })?;
+    check_program().map(|()| path).map_err(|why| failed().because(why))
+}
+
+fn check_program() -> Result<(), String> {
     let ran = std::process::Command::new("pgbackrest").arg("version").output();
-    ran.map(|_| path)
-        .map_err(|error| failed().because(format!("pgbackrest: {error}; {}", Software::Pgbackrest.advice())))
+    ran.map(drop).map_err(|error| format!("pgbackrest: {error}; {}", Software::Pgbackrest.advice()))
 }
 
 /// Warns if this host cannot use the directory with the cluster's backups. It may join all the same: a cluster that has
 /// lost that directory must still be able to get a standby.
 pub(super) async fn warn_unless_shared(answer: &JoinAnswer, writer: &Writer) {
     let setting = |key: &str| answer.document.get("backup")?.get(key)?.as_str();
-    let Some(directory) = setting("repository").map(Path::new) else { return };
+    let warn = |why| say(&format!("Warning: as the leader, this host could not continue the backups: {why}"));
+    let Some(directory) = setting("repository").map(Path::new) else {
+        if setting("engine") == Some("pgbackrest") && setting("program").is_none() {
+            check_program().unwrap_or_else(warn);
+        }
+        return;
+    };
     // A new group has no backups yet.
     let usual = if answer.group.is_some() { stanza_of(&answer.scope, COORDINATOR) } else { answer.scope.clone() };
     let file = directory.join("backup").join(setting("stanza").unwrap_or(&usual)).join("backup.info");
@@ -135,9 +248,7 @@ pub(super) async fn warn_unless_shared(answer: &JoinAnswer, writer: &Writer) {
             answer.name
         ))
     };
-    if let Err(why) = checked.await {
-        say(&format!("Warning: as the leader, this host could not continue the backups: {why}"));
-    }
+    checked.await.unwrap_or_else(warn);
 }
 
 #[cfg(test)]
@@ -147,7 +258,8 @@ mod tests {
     const STANZA: &str = "[db]\ndb-id=1\ndb-system-id=7\ndb-version=\"17\"\n";
 
     fn backups(info: &str) -> Backups<'static> {
-        Backups { repository: Path::new("/b"), cluster: "demo", info: info.to_owned() }
+        static ANY: Repository = Repository::Directory(String::new());
+        Backups { repository: &ANY, cluster: "demo", info: info.to_owned() }
     }
 
     #[test]
@@ -161,7 +273,17 @@ mod tests {
 
     #[test]
     fn only_a_stanza_with_a_backup_is_restored() {
-        assert_eq!(backups(&format!("[backup:current]\nx={{}}\n{STANZA}")).major().unwrap(), 17);
+        // The versions in their order, the entries with a backup, and the version that is restored.
+        for (versions, saved, major) in
+            [(&[17][..], &[1][..], 17), (&[15, 17], &[1], 15), (&[15, 17], &[1, 2], 17), (&[15, 17, 15], &[1, 2], 15)]
+        {
+            let saved = String::from_iter(saved.iter().map(|id| format!("b{id}={}\n", json!({"db-id": id}))));
+            let entry =
+                |(id, it): (u32, &u32)| format!("{id}={}\n", json!({"db-system-id": it, "db-version": it.to_string()}));
+            let history = String::from_iter((1..).zip(versions).map(entry));
+            let info = format!("[backup:current]\n{saved}\n{STANZA}\n[db:history]\n{history}");
+            assert_eq!(backups(&info).major().unwrap(), major, "{info}");
+        }
         assert!(backups(STANZA).major().is_err() && backups("").major().is_err());
     }
 }

@@ -13,6 +13,7 @@ use pgherd_cluster::citus::{COORDINATOR, is_removed};
 use pgherd_cluster::printable;
 use pgherd_config::backup::{BACKUP_METHOD, shell_quote};
 use pgherd_config::citus::stanza_of;
+use pgherd_config::repository::Repository;
 use pgherd_config::{CitusConfig, LocalConfig};
 use pgherd_io::failure::{Failure, FailureKind, chain};
 use pgherd_postgres::create::last_commit;
@@ -36,13 +37,21 @@ fn usage(text: impl Into<String>) -> Failure {
     Failure::new(text.into()).of_kind(FailureKind::Usage)
 }
 
+/// Refuses to restore a Citus cluster as a plain one.
+pub(super) async fn check_restored(args: &InitArgs, repository: &Repository, writer: &Writer) -> Result<(), Failure> {
+    if args.restore
+        && args.citus.is_empty()
+        && !Backups::read(repository, &args.cluster, writer).await?.exist()
+        && Backups::read(repository, &stanza_of(&args.cluster, COORDINATOR), writer).await?.exist()
+    {
+        return Err(usage(format!("{} was a Citus cluster; add --citus with each of its databases", args.cluster)));
+    }
+    Ok(())
+}
+
 /// Refuses the options of `init` that cannot work with Citus.
 pub(super) fn check_options(args: &InitArgs) -> Result<(), Failure> {
     if args.citus.is_empty() {
-        let has = |stanza: &str| args.backup.as_ref().is_some_and(|it| it.join("backup").join(stanza).exists());
-        if args.restore && !has(&args.cluster) && has(&stanza_of(&args.cluster, COORDINATOR)) {
-            return Err(usage(format!("{} was a Citus cluster; add --citus with each of its databases", args.cluster)));
-        }
         return Ok(());
     }
     args.citus.iter().try_for_each(|name| check_name("name of a database", name))?;
@@ -103,7 +112,8 @@ pub(super) async fn check_group(
         return Err(Failure::new(format!("{cluster} makes no backups, so only a member of the group has its data")));
     }
     let Some(directory) = section.and_then(|it| it["repository"].as_str()).map(Path::new) else { return Ok(()) };
-    let backups = Backups::read(directory, &stanza, writer);
+    let place = Repository::Directory(directory.display().to_string());
+    let backups = Backups::read(&place, &stanza, writer).await?;
     if args.restore {
         repository(directory, writer)?;
         backups.major()?;

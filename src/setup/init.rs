@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use pgherd_agent::commands::cli::{HostArgs, InitArgs};
 use pgherd_api::invitation::{Authority, TOKEN_VARIABLE};
@@ -15,9 +15,7 @@ use pgherd_config::backup::{ACCEPT_LOSS, BACKUP_METHOD, shell_quote};
 use pgherd_config::citus::new_member::make_coordinator;
 use pgherd_config::citus::stanza_of;
 use pgherd_config::generate::{allow_usual_locks, map_at, protect_consumers};
-use pgherd_config::new_member::{
-    ARBITER_SETTINGS, ETCD_SETTINGS, PASSWORDS, add_backups, inherit, new_member, replace_dcs,
-};
+use pgherd_config::new_member::{ARBITER_SETTINGS, ETCD_SETTINGS, PASSWORDS, inherit, new_member, replace_dcs};
 use pgherd_dcs::update_operations;
 use pgherd_etcd as etcd;
 use pgherd_io::clock::{Clock as _, SystemClock};
@@ -27,7 +25,7 @@ use pgherd_io::tls::authority::{KeyedCertificate, SigningAuthority};
 use pgherd_io::{files, random};
 use pgherd_postgres::version;
 
-use super::backups::{Backups, repository};
+use super::backups::{BackupPlace, Backups};
 use super::debian::DebianServer;
 use super::existing_server::ExistingServer;
 use super::files::{Access, Writer};
@@ -109,7 +107,6 @@ pub(super) fn check_file_name(places: &Places, cluster: &str) -> Result<(), Fail
 fn check_repeated(args: &InitArgs, local: &LocalConfig, places: &Places) -> Result<(), Failure> {
     Host::check_repeated(&args.host, local, places)?;
     let document = Value::Object(local.document.clone());
-    let repository = document["backup"]["repository"].as_str().map(PathBuf::from);
     let locale = document["bootstrap"]["initdb"].as_array().into_iter().flatten().find_map(|it| it["locale"].as_str());
     let major = version::of_data_dir(host::data_dir(local)).map(|version| version / MAJOR);
     let is_other_dcs = |source: &str| {
@@ -120,7 +117,7 @@ fn check_repeated(args: &InitArgs, local: &LocalConfig, places: &Places) -> Resu
     let options = [
         (
             "--backup",
-            args.backup.as_ref().is_some_and(|dir| std::path::absolute(dir).ok() != repository),
+            args.backup.as_ref().is_some_and(|option| !BackupPlace::is_same(option, &document["backup"]["repository"])),
             format!("add the section `backup` to {file} on each host"),
         ),
         ("--dcs", args.dcs.as_deref().is_some_and(is_other_dcs), "see: pgherdctl dcs migrate --help".to_owned()),
@@ -252,10 +249,16 @@ pub(super) async fn write(
         Some(source) => Some(external_dcs::settings(source, &args.cluster).await?),
         None => etcd::check_program(None).await.map(|()| None).map_err(Failure::new)?,
     };
-    let repository = args.backup.as_deref().map(|directory| repository(directory, writer)).transpose()?;
+    let place = BackupPlace::check(args, writer).await?;
     let has_groups = !args.citus.is_empty();
     let stanza = if has_groups { stanza_of(&args.cluster, COORDINATOR) } else { args.cluster.clone() };
-    let backups = repository.as_deref().map(|repository| Backups::read(repository, &stanza, writer));
+    let backups = match &place {
+        Some(BackupPlace { repository, .. }) => {
+            citus::check_restored(args, repository, writer).await?;
+            Some(Backups::read(repository, &stanza, writer).await?)
+        }
+        None => None,
+    };
     let restored = backups.as_ref().filter(|_| args.restore).map(Backups::major).transpose()?;
     let FirstMember { host, programs, data_dir, server, unused } =
         FirstMember::find(args, restored.or(args.pg_version), places, writer)?;
@@ -287,8 +290,8 @@ pub(super) async fn write(
         Some(settings) => replace_dcs(&mut document, settings),
         None => write_etcd(writer, places, &host, None)?,
     }
-    if let Some(directory) = repository {
-        add_backups(&mut document, json!({"engine": "pgbackrest", "repository": directory.display().to_string()}));
+    if let Some(place) = place {
+        place.add_to(&mut document, args, places, writer)?;
     }
     allow_usual_locks(&mut document, programs.major * MAJOR);
     let is_new = server.is_none();
@@ -375,6 +378,8 @@ fn adapt_new_server(document: &mut Map<String, Value>, args: &InitArgs) {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

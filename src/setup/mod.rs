@@ -3,6 +3,7 @@
 //! after a failure. `pgherd reset` sets these files aside. `pgherd up` does all that by the rules of a fleet.
 
 mod backups;
+mod bucket;
 mod citus;
 mod debian;
 mod existing_server;

@@ -7,11 +7,11 @@ use pgherd_agent::commands::cli::{InitArgs, JoinArgs};
 use pgherd_api::invitation::JoinAnswer;
 use pgherd_config::generate::map_at;
 use pgherd_config::merge;
-use pgherd_config::new_member::{add_backups, etcd_section};
+use pgherd_config::new_member::etcd_section;
 use pgherd_etcd as etcd;
 use pgherd_io::failure::{Failure, FailureKind};
 
-use super::backups::{Backups, repository};
+use super::backups::{BackupPlace, Backups};
 use super::debian::DebianServer;
 use super::files::{Access, Writer};
 use super::host::{self, Host, HostKind, Programs, USUAL_PORT};
@@ -49,13 +49,12 @@ pub(super) async fn write(args: &InitArgs, member: &str, places: &Places, writer
     }
     peers::check_data_dir(&answer, &data_dir)?;
     host::check_writable(&data_dir, writer)?;
-    let repository = args.backup.as_deref().map(|directory| repository(directory, writer)).transpose()?;
-    if let Some(directory) =
-        repository.as_deref().filter(|it| Backups::read(it, &args.cluster, writer).check_owner(None).is_err())
+    let (place, cluster) = (BackupPlace::check(args, writer).await?, &args.cluster);
+    if let Some(BackupPlace { repository, .. }) = &place
+        && Backups::read(repository, cluster, writer).await?.exist()
     {
-        let (directory, cluster) = (directory.display(), &args.cluster);
         return Err(Failure::new(format!(
-            "{directory} has backups of {cluster}; each site needs a directory of its own"
+            "{repository} has backups of {cluster}; each site needs a directory of its own"
         )));
     }
     if !writer.is_dry_run {
@@ -71,10 +70,8 @@ pub(super) async fn write(args: &InitArgs, member: &str, places: &Places, writer
     }
     let mut document = member_document(&answer, dcs, places);
     merge::patch(&mut document, &host.member(&args.host, places, &data_dir, &programs).settings());
-    match repository {
-        Some(path) => {
-            add_backups(&mut document, json!({"engine": "pgbackrest", "repository": path.display().to_string()}))
-        }
+    match place {
+        Some(place) => place.add_to(&mut document, args, places, writer)?,
         None if answer.document.contains_key("backup") => say(
             "Warning: without --backup, no backups are made while this site writes. A section\n`backup` in the file of \
              each member adds them later",

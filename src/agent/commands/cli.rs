@@ -157,10 +157,11 @@ pub struct InitArgs {
     /// with its section
     #[arg(long, value_name = "URL|FILE", conflicts_with = "etcd_port")]
     pub dcs: Option<String>,
-    /// Make backups with pgBackRest in this directory, which all hosts must share
-    #[arg(long, value_name = "DIR")]
+    /// Make backups with pgBackRest in this directory, which all hosts must share, or in a bucket: `s3://BUCKET/PATH`,
+    /// with the variables `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, and `AWS_REGION` or `AWS_ENDPOINT_URL`
+    #[arg(long, value_name = "DIR|URL")]
     pub backup: Option<PathBuf>,
-    /// Bring the cluster back from its backups in that directory, after the loss of all its hosts
+    /// Bring the cluster back from its backups there, after the loss of all its hosts
     #[arg(long, requires = "backup", conflicts_with_all = ["locale", "pg_version"])]
     pub restore: bool,
     /// With --restore: if a file of the WAL archive is missing, give up all that follows it

@@ -394,6 +394,13 @@ fn collect(config: &ConfigFiles) -> Result<(JoinAnswer, ServerList), String> {
     let (document, named) = config.document_and_files();
     let mut paths: Vec<PathBuf> = named.into_iter().map(|FileSetting { path, .. }| path.into()).collect();
     paths.extend(local.ctl.cacert.as_deref().map(Authority::key_file));
+    paths.extend(
+        document
+            .get("backup")
+            .and_then(|it| it["repository"]["ca_file"].as_str())
+            .map(PathBuf::from)
+            .filter(|path| path.starts_with(&directory)),
+    );
     let cross = local.ctl.cacert.as_ref().map(|ca| HostFiles::beside(Path::new(ca)).path(CROSS));
     paths.extend(cross.filter(|path| path.exists()));
     paths.sort_unstable();

@@ -209,8 +209,9 @@ impl Machine<'_> {
             let text = content.state.as_ref().and_then(|state| state.files.get(path.to_str()?));
             text.iter().try_for_each(|text| writer.create(&places.config.join(&path), text, Access::of(&path)))?;
         }
-        let of_backups = || Backups::read(config.repository.directory()?.as_ref(), &config.stanza, writer).major().ok();
-        let pg_version = content.state.as_ref().map(|state| state.major).or_else(of_backups);
+        let backups = Backups::read(&config.repository, &config.stanza, writer).await?;
+        // An encrypted repository does not show its version.
+        let pg_version = backups.major().ok().or(content.state.as_ref().map(|state| state.major));
         let args = InitArgs {
             cluster: config.scope.clone(),
             restore,
