@@ -12,6 +12,7 @@ use pgherd_cluster::restore::{Branch, Drill, RestorePoint, RestoreTarget};
 use pgherd_cluster::tags::as_boolish;
 use pgherd_cluster::{HistoryLine, Lsn, SystemId, Timeline, Upstream};
 use pgherd_config::backup::{ACCEPT_LOSS, BackupEngine, VIA_TIMELINE};
+use pgherd_config::merge;
 use pgherd_config::{BackupPolicy, BootstrapConfig, PostgresConfig};
 
 use super::backup_job::{self, RestoreJob, RestorePlace, RestorePurpose};
@@ -393,20 +394,15 @@ pub async fn restore_cluster(
         stanza: section.get("stanza").and_then(Value::as_str).map(str::to_owned),
         backup: section.get("backup").map(text),
         size_bytes: None,
-        purpose: RestorePurpose::Primary(target),
+        purpose: RestorePurpose::Primary(target.clone()),
         timeline: section.get("timeline").map(text),
         place: RestorePlace::DataDir,
     };
     let known = backups_of(installation, job.stanza.as_deref(), cancel).await?;
     let before = known.iter().rfind(|backup| backup.is_intact() && limit.is_some_and(|limit| backup.ended < limit));
     job.backup = job.backup.or_else(|| before.map(|backup| backup.name.clone()));
-    if is_to_end && job.timeline.is_none() {
-        let accepts_loss = section.get(ACCEPT_LOSS).and_then(as_boolish) == Some(true);
-        let invalid = |_| PgError::Refused(format!("bootstrap.backup.{VIA_TIMELINE} must be the number of a timeline"));
-        let via =
-            section.get(VIA_TIMELINE).map(|value| text(value).parse().map(Timeline)).transpose().map_err(invalid)?;
-        let last = last_timeline(installation, &job, &known, via, accepts_loss, cancel).await?;
-        job.timeline = last.map(|timeline| timeline.to_string());
+    if job.timeline.is_none() {
+        choose_history(installation, &mut job, &target, &known, &section, cancel).await?;
     }
     let source = known.into_iter().rev().find_map(|backup| backup.system_id);
     let (again, data_dir) = (source.clone(), installation.data_dir());
@@ -429,24 +425,40 @@ pub async fn restore_cluster(
     .await
 }
 
-/// The timeline on which a job without a target ends; `None`: that is not known. Refuses an archive with a gap.
-async fn last_timeline(
+/// Gives a job the last timeline of the cluster, and a backup on it, if these are known. Without a target, it refuses
+/// an archive with a gap.
+async fn choose_history(
     installation: &Installation,
-    job: &RestoreJob,
+    job: &mut RestoreJob,
+    target: &RestoreTarget,
     known: &[Backup],
-    via: Option<Timeline>,
-    accepts_loss: bool,
+    section: &serde_json::Map<String, Value>,
     cancel: &CancellationToken,
-) -> Result<Option<Timeline>, PgError> {
-    // Only the archive of the first repository and of the present major version can be listed.
-    let has_several =
-        matches!(engine(&installation.config())?, BackupEngine::PgBackRest(it) if it.has_several_repositories());
-    let backup = known.iter().rfind(|backup| job.backup.as_ref().is_none_or(|name| backup.name == *name));
-    let backup = backup.filter(|it| !has_several && known.last().is_some_and(|last| last.system_id == it.system_id));
-    let Some(backup) = backup else { return Ok(None) };
-    let Some(end) = archive_end::find(installation, job.stanza.as_deref(), backup, via, cancel).await? else {
-        return Ok(None);
+) -> Result<(), PgError> {
+    let accepts_loss = section.get(ACCEPT_LOSS).and_then(as_boolish) == Some(true);
+    let invalid = |_| PgError::Refused(format!("bootstrap.backup.{VIA_TIMELINE} must be the number of a timeline"));
+    let via =
+        section.get(VIA_TIMELINE).map(|value| merge::text(value).parse().map(Timeline)).transpose().map_err(invalid)?;
+    // Only the archive of pgBackRest's first repository can be listed.
+    let can_list =
+        matches!(engine(&installation.config())?, BackupEngine::PgBackRest(it) if !it.has_several_repositories());
+    let fits = |backup: &&Backup| match (&job.backup, target) {
+        (Some(name), _) => backup.name == *name,
+        (None, RestoreTarget::Time(at)) => backup.ended < at.as_second(),
+        (None, RestoreTarget::Lsn(lsn)) => backup.end_lsn <= *lsn,
+        (None, RestoreTarget::Name(_) | RestoreTarget::Xid(_) | RestoreTarget::Immediate | RestoreTarget::End) => true,
     };
+    let backups = Vec::from_iter(known.iter().filter(fits));
+    if !can_list || backups.is_empty() {
+        return Ok(());
+    }
+    let found = archive_end::ArchivedHistory::find(installation, job.stanza.as_deref(), backups, via, cancel).await?;
+    let Some(history) = found else { return Ok(()) };
+    (job.backup, job.timeline) = (Some(history.backup.name.clone()), Some(history.timeline.to_string()));
+    if *target != RestoreTarget::End {
+        return Ok(());
+    }
+    let Some(end) = history.end().await? else { return Ok(()) };
     match end.gap {
         Some(file) if accepts_loss => tracing::warn!("the archive lacks {file}: all that follows it is given up"),
         Some(file) => {
@@ -457,7 +469,8 @@ async fn last_timeline(
         }
         None => {}
     }
-    Ok(Some(end.timeline))
+    job.timeline = Some(end.timeline.to_string());
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,15 +1,17 @@
-//! Makes sure that a new cluster which is to get all archived WAL does get it.
+//! Makes sure that a new cluster gets the history of the cluster in the backups, and all of it if it has no target.
+//!
+//! By itself, PostgreSQL follows the highest timeline, which a promoted copy may have archived.
 //!
 //! Without a target, PostgreSQL takes the first file that it cannot fetch for the end of the archive, and begins a new
 //! timeline there. Every later restore would follow that timeline.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use tokio_util::sync::CancellationToken;
 
 use pgherd_cluster::backup::Backup;
-use pgherd_cluster::restore::RestoreTarget;
+use pgherd_cluster::restore::{Branch, RestoreTarget};
 use pgherd_cluster::{Lsn, Timeline};
 
 use super::restore_wal::{needed_segments, segment_number};
@@ -22,6 +24,9 @@ use crate::{PgError, conf};
 /// The length of the name of a directory with segments: timeline and upper half of the position.
 const DIRECTORY_DIGITS: usize = 16;
 
+/// The last mark of a leader may arrive this late, in seconds.
+const MARK_DELAY_S: i64 = 10;
+
 /// How far an archive leads from a backup.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ArchiveEnd {
@@ -31,37 +36,68 @@ pub(crate) struct ArchiveEnd {
     pub gap: Option<String>,
 }
 
-/// Lists the archive from this backup on. `None`: the WAL of the backup is unknown. If the archive has the timeline
-/// `via`, later ones that do not come from it are passed over: a second primary has written them.
-pub(crate) async fn find(
-    installation: &Installation,
-    stanza: Option<&str>,
-    backup: &Backup,
-    via: Option<Timeline>,
-    cancel: &CancellationToken,
-) -> Result<Option<ArchiveEnd>, PgError> {
-    let (Some(first), Some(since)) = (timeline_of(&backup.wal.0), backup.wal.0.get(..DIRECTORY_DIGITS)) else {
-        return Ok(None);
-    };
-    let archive = Archive::open(installation, stanza, cancel).await?;
-    let mut files = archive.list(None).await?;
-    let directories = files.keys().filter(|name| is_directory(name) && name.as_str() >= since);
-    for directory in Vec::from_iter(directories.cloned()) {
-        files.extend(archive.list(Some(&directory)).await?);
-    }
-    let histories = files.keys().filter(|name| name.ends_with(".history")).filter_map(|name| timeline_of(name));
-    let later = BTreeSet::from_iter(histories.filter(|timeline| *timeline > first));
-    let via = via.filter(|via| *via == first || later.contains(via));
-    for latest in later.into_iter().rev() {
-        let lines = parse_history(&archive.read(&latest.history_file()).await?);
-        if via.is_none_or(|via| via == latest || lines.iter().any(|line| line.timeline == via)) {
-            let earlier = Vec::from_iter(lines.iter().map(|line| (line.timeline, line.switch)));
-            return Ok(end(backup, &earlier, latest, &files));
+/// The history of a cluster in its archive, and the last backup on it.
+pub(crate) struct ArchivedHistory<'a> {
+    pub backup: &'a Backup,
+    pub timeline: Timeline,
+    /// The timelines that lead to that one, each with its end.
+    earlier: Vec<(Timeline, Lsn)>,
+    archive: Archive<'a>,
+    /// The directories and history files, without those of foreign timelines.
+    files: BTreeMap<String, i64>,
+}
+
+impl<'a> ArchivedHistory<'a> {
+    /// `None`: none of these backups is known to be on it. If the archive has the timeline `via`, later ones that do
+    /// not come from it are passed over: a second primary has written them.
+    pub(crate) async fn find(
+        installation: &'a Installation,
+        stanza: Option<&str>,
+        mut backups: Vec<&'a Backup>,
+        via: Option<Timeline>,
+        cancel: &'a CancellationToken,
+    ) -> Result<Option<Self>, PgError> {
+        let Some((archive, cluster)) = Archive::of_backups(installation, stanza, &backups, cancel).await? else {
+            return Ok(None);
+        };
+        backups.retain(|backup| backup.is_of(Some(&cluster)));
+        let Some(first) = backups.last().and_then(|last| timeline_of(&last.wal.0)) else { return Ok(None) };
+        let (mut files, marks) = (archive.list(None).await?, archive.marked_timelines(&cluster).await?);
+        let histories = files.iter().filter(|(name, _)| name.ends_with(".history"));
+        let mut later = BTreeMap::from_iter(histories.filter_map(|(name, at)| Some((timeline_of(name)?, *at))));
+        later.retain(|timeline, _| *timeline > first);
+        let via = via.filter(|via| *via == first || later.contains_key(via));
+        let mut branch = Branch { timeline: Some(first), lines: Vec::new() };
+        for (latest, archived_at) in later.into_iter().rev() {
+            let lines = parse_history(&archive.read(&latest.history_file()).await?);
+            let is_via = via.is_none_or(|via| lines.iter().any(|line| line.timeline == via));
+            if via == Some(latest) || (is_via && !is_foreign(latest, archived_at, &marks)) {
+                branch = Branch { timeline: Some(latest), lines };
+                break;
+            }
+            tracing::warn!("timeline {latest} in the archive is that of a second primary, and is not restored");
+            files.retain(|name, _| timeline_of(name) != Some(latest));
         }
-        tracing::warn!("timeline {latest} in the archive is that of a second primary, and is not restored");
-        files.retain(|name, _| timeline_of(name) != Some(latest));
+        let earlier = Vec::from_iter(branch.lines.iter().map(|line| (line.timeline, line.switch)));
+        let found = backups.into_iter().rfind(|backup| backup.is_on(&branch)).zip(branch.timeline);
+        Ok(found.map(|(backup, timeline)| Self { backup, timeline, earlier, archive, files }))
     }
-    Ok(end(backup, &[], first, &files))
+
+    /// Lists the archive from the backup on. `None`: the WAL of the backup is unknown.
+    pub(crate) async fn end(mut self) -> Result<Option<ArchiveEnd>, PgError> {
+        let Some(since) = self.backup.wal.0.get(..DIRECTORY_DIGITS) else { return Ok(None) };
+        let directories = self.files.keys().filter(|name| is_directory(name) && name.as_str() >= since);
+        for directory in Vec::from_iter(directories.cloned()) {
+            self.files.extend(self.archive.list(Some(&directory)).await?);
+        }
+        Ok(end(self.backup, &self.earlier, self.timeline, &self.files))
+    }
+}
+
+/// Whether no leader has shown this timeline, and one has shown an earlier one after its history was archived. A leader
+/// may be lost before it shows its timeline, or run Patroni, but then the leader before it has stopped, too.
+fn is_foreign(timeline: Timeline, archived_at: i64, marks: &BTreeMap<Timeline, i64>) -> bool {
+    !marks.contains_key(&timeline) && marks.range(..timeline).any(|(_, at)| *at > archived_at + MARK_DELAY_S)
 }
 
 /// `earlier`: the timelines that lead to the `latest` one with a history, each with its end.
@@ -121,6 +157,22 @@ mod tests {
     use super::*;
     use crate::wal::wal_files::segment_name;
     use pgherd_cluster::backup::BackupKind;
+
+    /// The history of timeline 2 was archived at the time 100.
+    #[test]
+    fn a_timeline_is_foreign_if_the_cluster_went_on_without_it() {
+        for (marks, expected) in [
+            (&[][..], false),
+            (&[(1, 99)], false),
+            (&[(1, 105)], false),
+            (&[(1, 200)], true),
+            (&[(1, 200), (2, 150)], false),
+            (&[(1, 99), (3, 200)], false),
+        ] {
+            let marks = marks.iter().map(|(timeline, at)| (Timeline(*timeline), *at)).collect();
+            assert_eq!(is_foreign(Timeline(2), 100, &marks), expected, "{marks:?}");
+        }
+    }
 
     /// The backup is in segment 3. Timeline 2 begins in segment 5, and timeline 4 in segment 7.
     #[test]

@@ -8,7 +8,10 @@ use tokio_util::sync::CancellationToken;
 use crate::PgError;
 use crate::backup::backup_job;
 use crate::installation::Installation;
+use pgherd_cluster::backup::Backup;
+use pgherd_cluster::{SystemId, Timeline};
 use pgherd_config::BackupConfig;
+use pgherd_config::backup::timeline_mark_prefix;
 
 use super::{BackrestCommand, SHORT_LIMIT, archived_name, info, is_segment, parse, present_cluster, read_list};
 
@@ -48,6 +51,35 @@ impl<'a> Archive<'a> {
             names.retain(|name| system_id(name) == system_id(present));
         }
         Ok(Self { paths: names.into_iter().map(|name| format!("{root}/{name}")).collect(), ..archive })
+    }
+
+    /// The archive of the stanza's last cluster that has one of these backups, and the system identifier of that
+    /// cluster. After `upgrade --back` it is not the cluster of the last backup.
+    pub(crate) async fn of_backups(
+        installation: &'a Installation,
+        stanza: Option<&str>,
+        backups: &[&Backup],
+        cancel: &'a CancellationToken,
+    ) -> Result<Option<(Self, SystemId)>, PgError> {
+        let archive = Self::open(installation, stanza, cancel).await?;
+        let info: Value = parse(&info(installation, Some(&archive.stanza), cancel).await?)?;
+        let entries = || info[0]["db"].as_array().into_iter().flatten();
+        let cluster_of = |entry: &Value| SystemId::parse(&entry["system-id"].to_string());
+        let saved = entries().filter(|entry| backups.iter().any(|backup| backup.system_id == cluster_of(entry)));
+        let Some(cluster) = saved.max_by_key(|entry| entry["id"].as_u64()).and_then(cluster_of) else {
+            return Ok(None);
+        };
+        let path =
+            |entry: &Value| Some(format!("archive/{}/{}-{}", archive.stanza, entry["version"].as_str()?, entry["id"]));
+        let paths = entries().filter(|entry| cluster_of(entry).as_ref() == Some(&cluster)).filter_map(path).collect();
+        Ok(Some((Self { paths, ..archive }, cluster)))
+    }
+
+    /// The timelines that the leaders of this cluster have shown, each with the last time by the repository's clock.
+    pub(crate) async fn marked_timelines(&self, cluster: &SystemId) -> Result<BTreeMap<Timeline, i64>, PgError> {
+        let prefix = timeline_mark_prefix(cluster);
+        let listed = self.list_path(&format!("backup/{}", self.stanza)).await?.into_iter();
+        Ok(listed.filter_map(|(name, at)| Some((Timeline(name.strip_prefix(&prefix)?.parse().ok()?), at))).collect())
     }
 
     /// The names in the archive or in one of its directories, and when each was archived, in seconds since the epoch.
