@@ -196,7 +196,14 @@ impl Kubernetes {
 
     /// The name of the current leader, if known.
     fn leader(&self) -> Option<String> {
-        self.observer.lock().holder(self.ttl())?.leader().map(str::to_owned)
+        self.holder(&self.observer.lock())?.leader().map(str::to_owned)
+    }
+
+    /// The record of the leader. A deleted one counts until it expires, but not for a leader whose renewal would not
+    /// write it again: that leader must see that its key is gone, ask its witnesses, and acquire the key.
+    fn holder<'a>(&self, observer: &'a LeaderObserver) -> Option<&'a LeaderRecord> {
+        let must_acquire = observer.is_deleted() && self.leaves_key_absent.load(Ordering::Acquire);
+        observer.holder(self.ttl()).filter(|record| !must_acquire || record.leader() != self.me.as_deref())
     }
 
     /// Reads an object as the majority has it now.
@@ -270,9 +277,9 @@ impl Kubernetes {
         pods: impl Iterator<Item = &'a Object> + Clone,
         documents: impl Iterator<Item = &'a Object>,
     ) -> ClusterView {
-        let (ttl, config) = (self.ttl(), Arc::clone(&self.config.lock()));
+        let config = Arc::clone(&self.config.lock());
         let observer = self.observer.lock();
-        let leader = observer.holder(ttl);
+        let leader = self.holder(&observer);
         if let Some(me) = &self.me {
             let leads = leader.and_then(LeaderRecord::leader) == Some(me);
             let mut own = self.own.lock();

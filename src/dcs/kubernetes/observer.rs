@@ -22,6 +22,7 @@ struct ObservedRecord {
     /// The version of its object, and when it was last received.
     version: u64,
     observed_at: Instant,
+    is_deleted: bool,
 }
 
 impl LeaderObserver {
@@ -46,7 +47,19 @@ impl LeaderObserver {
             return;
         }
         let since = self.0.as_ref().filter(|known| known.record == record).map_or(observed_at, |known| known.since);
-        self.0 = Some(ObservedRecord { record, since, version, observed_at });
+        self.0 = Some(ObservedRecord { record, since, version, observed_at, is_deleted: object.is_none() });
+    }
+
+    /// A watch reports that the object was deleted at this version.
+    pub(super) fn observe_deletion(&mut self, version: u64) {
+        if let Some(known) = self.0.as_mut().filter(|known| known.version <= version) {
+            (known.version, known.is_deleted) = (version, true);
+        }
+    }
+
+    /// Whether the object with the last record is gone.
+    pub(super) fn is_deleted(&self) -> bool {
+        self.0.as_ref().is_some_and(|known| known.is_deleted)
     }
 
     /// When the leader expires, if there is one. `ttl` is used if the record contains none.

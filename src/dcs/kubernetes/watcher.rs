@@ -167,7 +167,10 @@ impl KubernetesWatcher {
 
     fn apply_event(&self, resource: Resource, object: Object, is_deleted: bool) {
         if resource == Resource::Documents && self.is_leader(&object) {
-            self.observe(Some(&object).filter(|_| !is_deleted), None);
+            match is_deleted {
+                true => self.observer.lock().observe_deletion(object.version()),
+                false => self.observe(Some(&object), None),
+            }
         }
         self.change(resource, |part| {
             (part.version, part.changed_at) = (object.version(), since_boot());
