@@ -128,6 +128,8 @@ pub struct AgentState {
     pub(super) is_warming: bool,
     /// See [`pgherd_cluster::MemberReport::groups`].
     pub(super) groups: Option<GroupsReport>,
+    /// See [`pgherd_cluster::MemberReport::former_name`].
+    pub(super) former_name: Option<MemberName>,
 }
 
 impl AgentState {
@@ -187,6 +189,7 @@ impl SharedState {
             hot_pages: None,
             is_warming: false,
             groups: None,
+            former_name: None,
             unable_from: None,
             last_decision: (0, String::new()),
             advice: None,

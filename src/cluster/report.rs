@@ -98,6 +98,8 @@ pub struct MemberReport {
     pub sites: Option<Box<SiteReport>>,
     /// Only of a member of one of two sites: its agent obeys their rules.
     pub knows_sites: bool,
+    /// Only in the key: the other name under which its data ran before this agent was started.
+    pub former_name: Option<MemberName>,
 }
 
 impl MemberReport {

@@ -115,6 +115,13 @@ impl MemberUrls {
         self.get(name).is_some_and(|known| known.conn_url == conn_url)
     }
 
+    /// The member whose agent has stored them, if it had this address. A copy of the data has another one.
+    pub(crate) fn writer_at(&self, conn_url: &str) -> Option<&MemberName> {
+        self.0
+            .iter()
+            .find_map(|(name, known)| (!known.cluster.is_empty() && known.conn_url == conn_url).then_some(name))
+    }
+
     /// Whether the agent that stored them belonged to another cluster than this one.
     pub(crate) fn are_foreign(&self, cluster: &str) -> bool {
         self.0.values().any(|known| !known.cluster.is_empty() && known.cluster != cluster)

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::error;
+use tracing::{error, warn};
 
 use pgherd_cluster::{ClusterView, Monitor, Role, as_ms};
 use pgherd_config::Dynamic;
@@ -110,6 +110,13 @@ impl Runner {
             cluster.leader_before_start = addresses.leader().filter(|leader| **leader != node.name).cloned();
             cluster.created_before_start = addresses.get(&node.name).and_then(|own| own.created.clone());
             self.executor.shared.update(|state| state.member_urls = addresses);
+        } else if let Some(former) = addresses.writer_at(&node.conn_url) {
+            warn!(
+                "these data have run as {former}, and the cluster takes {} for a new member. If no other member can \
+                 lead, give it its old name again, or see: pgherdctl explain {}",
+                node.name, node.scope
+            );
+            self.executor.shared.update(|state| state.former_name = Some(former.clone()));
         }
         self
     }

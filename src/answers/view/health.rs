@@ -87,13 +87,31 @@ impl MembersView {
     /// What to do about a missing member.
     pub fn advice_for_missing(&self, name: &str) -> String {
         let cluster = &self.cluster;
-        format!("{}; if its host is gone: pgherdctl forget {cluster} {name}", self.start_advice(name))
+        let start = || format!("{}; if its host is gone: pgherdctl forget {cluster} {name}", self.start_advice(name));
+        self.advice_for_renamed(name).unwrap_or_else(start)
+    }
+
+    /// How to go on if the data of this missing member run under another name.
+    fn advice_for_renamed(&self, name: &str) -> Option<String> {
+        let (cluster, was_it) = (&self.cluster, |row: &&Row| row.report.former_name.as_deref() == Some(name));
+        let (part, Row { name: new, .. }) =
+            self.parts.iter().find_map(|part| Some((part, part.rows.iter().find(was_it)?)))?;
+        // Only the data of the last leader certainly have all acknowledged commits.
+        let has_led = part.sync.as_ref().is_some_and(|sync| sync.leader.as_deref() == Some(name));
+        let step = match part.leader {
+            Some(_) => format!("pgherdctl forget {cluster} {name}"),
+            None if has_led => format!("pgherdctl failover {cluster} --candidate {new} --force"),
+            None => "give it its old name until the cluster has a leader".to_owned(),
+        };
+        Some(format!("{name} is called {new} now: {step}"))
     }
 
     /// How to start the agent of a member.
     pub fn start_advice(&self, name: &str) -> String {
         let here = self.etcd.as_ref().filter(|etcd| etcd.own_host.as_deref() == Some(name));
-        if let Some(step) = here.and_then(|etcd| etcd.move_advice(&self.cluster)) {
+        if let Some(step) =
+            here.and_then(|etcd| etcd.move_advice(&self.cluster)).or_else(|| self.advice_for_renamed(name))
+        {
             return step;
         }
         match self.unit() {

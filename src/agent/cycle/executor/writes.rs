@@ -291,6 +291,7 @@ impl Executor {
             is_warming,
             groups,
             sites,
+            former_name: self.shared.read(|state| state.former_name.clone()),
             ..MemberReport::default()
         };
         value.extend(report.fields());
