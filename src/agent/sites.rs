@@ -64,6 +64,7 @@ struct Known {
     closed: Option<Closed>,
     /// The oldest WAL that the other site's unused slot keeps.
     retained_from: Option<Lsn>,
+    is_wal_given_up: bool,
     /// When the primary stopped for a switchover.
     stopped_at: Option<Instant>,
     pause_ms: Option<u64>,
@@ -136,6 +137,7 @@ impl SiteLink {
     /// Takes over what the rules have decided.
     pub(super) fn note_decision(&self, reason: &Reason, memory: &Memory) {
         self.with(|known| {
+            known.is_wal_given_up = memory.slots.is_site_wal_given_up;
             known.refusal.clone_from(&memory.switchover.site_refusal);
             if !matches!(reason, Reason::Asking { .. }) {
                 known.closed = if let Reason::SiteClosed { why, .. } = reason { Some(*why) } else { None };
@@ -361,6 +363,7 @@ impl Known {
                 .as_ref()
                 .zip(self.retained_from)
                 .map(|(it, from)| it.position.bytes_since(from)),
+            is_wal_given_up: self.is_wal_given_up,
             leader: other.leader,
             members: other.members.keys().map(|name| (name.clone(), state_of(name))).collect(),
         }

@@ -52,7 +52,12 @@ pub(super) fn order(cx: &mut Context<'_>) -> Option<Reason> {
     await_settled(cx, &steps);
     if !steps.is_empty() {
         cx.step(sync_step(&wanted, context));
+        if wanted::must_spare_disk(cx) {
+            // Only a checkpoint removes the files, and the disk may be full before the next one.
+            cx.step(Step::Checkpoint);
+        }
     }
+    cx.memory.slots.is_site_wal_given_up &= wanted::site_slot(cx).is_some_and(|slot| !slot.is_active);
     copies::order(cx, view, &wanted)
 }
 

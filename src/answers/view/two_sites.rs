@@ -48,6 +48,11 @@ impl MembersView {
             let next = format!("only if site {other} accepts no writes: {}", closed.command(cluster, here));
             return found(closed.text(here, other) + &failure, next, Runbook::DataCentreReturns, true);
         }
+        if report.is_wal_given_up {
+            let text = format!("the WAL for site {other} was given up, because the disk of the leader was nearly full");
+            let next = format!("in site {other}, for each member, its leader first: pgherdctl reinit {cluster} MEMBER");
+            return found(text, next, Runbook::LinkDown, false);
+        }
         if let Some(since) = report.silent_since {
             let text = format!("site {other} has been silent for {}{failure}", span(now - since));
             if !writes {

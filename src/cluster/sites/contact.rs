@@ -193,6 +193,9 @@ pub struct SiteReport {
     pub lag_ms: u64,
     /// The WAL that the slot for the other site keeps here, while that does not stream.
     pub retained_bytes: Option<u64>,
+    /// This leader has given up WAL that the other site needs, to spare its disk.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_wal_given_up: bool,
     /// The last known leader of the other site.
     pub leader: MemberName,
     /// The members there, each with its state.

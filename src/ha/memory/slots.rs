@@ -27,4 +27,7 @@ pub struct SlotMemory {
     pub uses: BTreeMap<String, SlotUse>,
     /// The slots of consumers when they were last observed, and when that server was started.
     pub consumers: (BTreeSet<String>, Option<String>),
+    /// The slot for the other site was moved to spare the disk, and has not been used since.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_site_wal_given_up: bool,
 }

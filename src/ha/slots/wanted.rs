@@ -28,16 +28,25 @@ pub(super) fn wanted(cx: &mut Context<'_>, view: &ClusterView) -> Vec<WantedSlot
     slots.into_values().collect()
 }
 
-/// Gives up the WAL for the other site before it fills the primary's disk. The standbys move their slots with this one.
+/// The slot for the other site on this server.
+pub(super) fn site_slot<'a>(cx: &Context<'a>) -> Option<&'a SlotState> {
+    let name = &cx.settings().sites.as_ref()?.other.slot;
+    cx.monitor()?.slots.iter().find(|slot| slot.name == *name)
+}
+
+/// Whether the WAL for the other site is about to fill the primary's disk.
+pub(super) fn must_spare_disk(cx: &Context<'_>) -> bool {
+    let kept = site_slot(cx).filter(|slot| !slot.is_active).and_then(|slot| slot.restart_lsn);
+    let is_much = kept.zip(cx.position()).is_some_and(|(from, end)| end.bytes_since(from) > SPARED_BYTES);
+    is_much && cx.instance().is_wal_disk_low && cx.is_primary()
+}
+
+/// Gives that WAL up. The standbys move their slots with this one.
 fn spare_disk(cx: &mut Context<'_>, slots: &mut BTreeMap<String, WantedSlot>) {
-    let is_short = cx.instance().is_wal_disk_low && cx.is_primary();
-    let Some((record, monitor)) = cx.settings().sites.as_ref().zip(cx.monitor()).filter(|_| is_short) else { return };
-    let (other, end) = (&record.other, monitor.position());
-    let kept =
-        monitor.slots.iter().find(|slot| slot.name == other.slot && !slot.is_active).and_then(|it| it.restart_lsn);
-    if let Some(slot) =
-        slots.get_mut(&other.slot).filter(|_| kept.is_some_and(|from| end.bytes_since(from) > SPARED_BYTES))
-    {
+    let Some((record, end)) = cx.settings().sites.as_ref().zip(cx.position()) else { return };
+    let other = &record.other;
+    if let Some(slot) = slots.get_mut(&other.slot).filter(|_| must_spare_disk(cx)) {
+        cx.memory.slots.is_site_wal_given_up = true;
         (slot.advance_to, slot.expected_active) = (Some(end), Some(false));
         cx.warn(format!(
             "The WAL for site {} is given up, because less than a tenth of its disk is free. When that site returns, its \
