@@ -1,5 +1,6 @@
 //! What is known of this host before anything is set up: its name, address, free ports and PostgreSQL's programs.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
 use std::path::{Path, PathBuf};
 
@@ -20,8 +21,8 @@ use pgherd_io::interfaces::{self, is_own};
 use pgherd_postgres::installation;
 
 use super::files::Writer;
-use super::output;
 use super::places::{Places, SERVICE_USER};
+use super::{output, written};
 
 /// `server_version_num` of a major version: 150018 is 15.18.
 pub(super) const MAJOR: u32 = 10_000;
@@ -82,15 +83,21 @@ impl Host {
             Some(_) => error,
             None => Failure::new("the name of this host cannot be used; choose one with --name").because(error),
         })?;
+        // A member with an external DCS gets an arbiter beside it, and an arbiter that returns has its own settings.
+        let stopped = if kind == HostKind::Arbiter { BTreeMap::new() } else { configured_ports(args)? };
+        let user = |at: IpAddr, port: u16| match stopped.get(&port) {
+            _ if Some(port) != freed && !is_free(at, port) => Some("another program".to_owned()),
+            cluster => cluster.map(|cluster| format!("the stopped member of {cluster}")),
+        };
         let port = |at: IpAddr, given: Option<u16>, default: u16, option: &str, count: u16| match given {
-            None if is_dir => free_port(at, default, count),
+            None if is_dir => free_port(at, default, count, &stopped),
             given => {
                 let port = given.unwrap_or(default);
-                let taken = (port..port.saturating_add(count)).find(|it| Some(*it) != freed && !is_free(at, *it));
-                taken.map_or(Ok(port), |taken| {
-                    let text =
-                        format!("another program uses port {taken} of this host; choose another one with {option}");
-                    Err(Failure::new(text))
+                let taken = (port..port.saturating_add(count)).find_map(|it| Some((it, user(at, it)?)));
+                taken.map_or(Ok(port), |(taken, user)| {
+                    Err(Failure::new(format!(
+                        "{user} uses port {taken} of this host; choose another one with {option}"
+                    )))
                 })
             }
         };
@@ -287,14 +294,25 @@ pub(super) fn check_name(what: &str, name: &str) -> Result<(), Failure> {
     is_name(name).then_some(()).ok_or_else(|| Failure::new(format!("{name:?} cannot be the {what}: {NAME_RULE}")))
 }
 
+/// The ports in the files of this host's members, each with its cluster.
+fn configured_ports(args: &HostArgs) -> Result<BTreeMap<u16, String>, Failure> {
+    let (places, mut ports) = (Places::new(args.dir.as_deref())?, BTreeMap::new());
+    for cluster in places.members() {
+        let host = Host::configured(&written(&places, &cluster)?, &places);
+        ports.extend(host.iter().flat_map(Host::ports).map(|port| (port, cluster.clone())));
+    }
+    Ok(ports)
+}
+
 fn is_free(address: IpAddr, port: u16) -> bool {
     TcpListener::bind((address, port)).is_ok()
 }
 
 /// The first of `count` free ports in a row.
-fn free_port(address: IpAddr, default: u16, count: u16) -> Result<u16, Failure> {
+fn free_port(address: IpAddr, default: u16, count: u16, stopped: &BTreeMap<u16, String>) -> Result<u16, Failure> {
     let mut candidates = (default..default + PORTS).step_by(count.into());
-    let found = candidates.find(|first| (*first..first + count).all(|port| is_free(address, port)));
+    let found = candidates
+        .find(|first| (*first..first + count).all(|port| is_free(address, port) && !stopped.contains_key(&port)));
     found.ok_or_else(|| Failure::new(format!("all ports of {address} from {default} on are in use")))
 }
 
@@ -380,6 +398,6 @@ mod tests {
         let freed =
             HostArgs { port: Some(port), name: Some("a".to_owned()), dir: Some("/d".into()), ..HostArgs::default() };
         assert_eq!(Host::choose(&freed, None, HostKind::Both, Some(port)).unwrap().port, port);
-        assert_ne!(free_port([127, 0, 0, 1].into(), port, 1).unwrap(), port);
+        assert_ne!(free_port([127, 0, 0, 1].into(), port, 1, &BTreeMap::new()).unwrap(), port);
     }
 }
