@@ -112,7 +112,14 @@ impl<'a> MajorUpgrade<'a> {
             && settings.upgrade.as_ref().is_some_and(|upgrade| upgrade.later.is_some());
         if is_left || at.notes.has_remainder {
             may_come |= is_left;
-            missing.push(("the work after the upgrade is not complete".to_owned(), format!("doctor {cluster}")));
+            // `doctor` knows only the work that the leader repeats.
+            let is_repeated = settings.upgrade.as_ref().is_some_and(|upgrade| upgrade.later.is_some());
+            let next = if is_repeated {
+                format!("doctor {cluster}")
+            } else {
+                format!("psql {cluster}, for what is named as not done")
+            };
+            missing.push(("the work after the upgrade is not complete".to_owned(), next));
         }
         let (what, next): (Vec<String>, Vec<String>) = missing.into_iter().unzip();
         let message = format!("cluster {cluster} has PostgreSQL {}, but {}", self.order.to, what.join("; "));

@@ -15,6 +15,9 @@ use super::{OldServerStop, PreparedUpgrade, Upgrades, record};
 /// How often the leader tries again, and looks whether an operator has rebuilt an index, while work remains.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How often the work in a database is repeated before its failure is reported.
+const RETRIES: usize = 2;
+
 impl Upgrades {
     /// Does what remains of this upgrade. The caller holds the lock for copies.
     pub(super) async fn do_later_work(&self, record: UpgradeRecord, cancel: &CancellationToken) -> Completion {
@@ -53,6 +56,18 @@ impl Upgrades {
         }
         major_upgrade::refresh_databases(installation, &mut work, &mut completion, cancel).await;
         self.store(to_id, &work).await;
+        // The upgrade reports what is left when this ends, so a passing failure is mended here.
+        for _ in 0..RETRIES {
+            let is_left = !work.databases.is_empty() && self.shared.leads_as_primary();
+            if !is_left || cancel.run_until_cancelled(tokio::time::sleep(RETRY_INTERVAL)).await.is_none() {
+                break;
+            }
+            completion
+                .remaining
+                .retain(|it| it.database.as_ref().is_none_or(|name| !work.databases.contains_key(name)));
+            major_upgrade::refresh_databases(installation, &mut work, &mut completion, cancel).await;
+            self.store(to_id, &work).await;
+        }
         major_upgrade::collect_statistics(installation, &mut work, &mut completion, cancel).await;
         self.store(to_id, &work).await;
         completion

@@ -29,6 +29,9 @@ const MAX_FAILURES: u32 = 5;
 /// How long the command waits for the replication of a new server. Without a leader, there is none.
 const STREAMING_LIMIT: Duration = Duration::from_secs(10);
 
+/// For how long the attempts of a member may fail until the command does.
+const FAILING_LIMIT: Duration = Duration::from_secs(20);
+
 /// Arguments of `reinit`.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(add = Features::CHANGE.asking(Asks::Questions), after_help = "\
@@ -177,12 +180,14 @@ struct NewServer {
     running_since: Option<Instant>,
     /// The last step that was printed.
     step: String,
+    /// When the member was first seen after a failed attempt.
+    failed_at: Option<Instant>,
 }
 
 impl NewServer {
     fn new(before: Option<&NodeStatus>) -> Self {
         let old_start = before.and_then(|status| status.data.get("postmaster_start_time")).cloned();
-        Self { old_start, began: Instant::now(), running_since: None, step: String::new() }
+        Self { old_start, began: Instant::now(), running_since: None, step: String::new(), failed_at: None }
     }
 
     /// Returns the step that the member has reached since the last call.
@@ -202,6 +207,13 @@ impl NewServer {
         }
         self.step.clone_from(&step);
         Some(step)
+    }
+
+    /// Why the attempts of the member fail, if they have for [`FAILING_LIMIT`].
+    fn lasting_failure(&mut self, status: &NodeStatus) -> Option<String> {
+        let is_down = matches!(status.state.as_str(), "stopped" | "start failed");
+        let why = MemberReport::of(&status.data).failure.filter(|_| is_down)?;
+        (self.failed_at.get_or_insert_with(Instant::now).elapsed() >= FAILING_LIMIT).then_some(why)
     }
 
     /// Whether the server still runs that the clone replaces.
@@ -255,6 +267,20 @@ async fn wait(
                 && let Some(step) = server.next_step(&name, status)
             {
                 session.step(server.began.elapsed(), &step)?;
+            }
+            if let (Ok(status), Some(server)) = (&status, &mut member.new_server)
+                && let Some(why) = server.lasting_failure(status)
+            {
+                waiting.remove(&name);
+                ends.push(Exit::Failed);
+                let line = format!("Failed: reinitialize for member {name}: {}", printable::line(&why));
+                session.member_problem(
+                    &name,
+                    Exit::Failed,
+                    &line,
+                    Some("correct that; its agent tries again by itself"),
+                )?;
+                continue;
             }
             let state = match status {
                 Ok(status) if member.is_complete(&status) => {

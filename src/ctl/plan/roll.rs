@@ -207,7 +207,12 @@ impl<'a> RollState<'a> {
     fn restarts_in_place(&self, leader: &MemberName) -> bool {
         let lowers = self.data(leader).is_some_and(|data| !lowered(data).is_empty());
         let stays = lowers || self.waits_for_its_role(leader);
-        self.expected.len() == 1 || (stays && !self.is_requested(leader) && !self.new_agents.contains_key(leader))
+        let cannot_lead = |name: &MemberName| {
+            self.is_delayed(name) || self.survey.view.member(name).is_some_and(|member| member.tags().nofailover())
+        };
+        let is_alone =
+            self.expected.iter().all(|name| name == leader || (self.candidate.is_none() && cannot_lead(name)));
+        is_alone || (stays && !self.is_requested(leader) && !self.new_agents.contains_key(leader))
     }
 
     /// Whether a setting waits that a primary does not share with the replicas. Those in the members' files show only

@@ -188,6 +188,14 @@ pub(super) fn sentences(view: &MembersView, part: &Part, style: TermStyle) -> Ve
     let next = |command: &str| styled(&format!("  -> pgherdctl {command}"), Shade::Plain, style);
     let mut lines = Vec::new();
     for row in part.rows.iter().filter(|row| is_worth_explaining(view, row)) {
+        if let Some(version) = row.report.upgrading_to {
+            lines.push(sentence(
+                &format!("{} is being upgraded to PostgreSQL {version}.", row.name),
+                Shade::Warn,
+                style,
+            ));
+            continue;
+        }
         lines.push(sentence(&format!("{}.", in_state(&row.name, &row.state)), Shade::Bad, style));
         lines.push(next(&format!("explain {cluster} {}", row.name)));
     }
