@@ -174,12 +174,12 @@ pub trait Postgres: Send + Sync {
     /// promotion was requested and has not finished yet.
     async fn promote(&self, limit: Duration, cancel: &CancellationToken) -> Result<bool, PgError>;
 
-    /// Counts the archived commits that the promotion to the timeline `next` has left behind at this fork. Fails unless
-    /// the archive delivers the history of this primary's `present` timeline. 0 without a `restore_command`.
+    /// Counts the archived commits that a promotion has left behind, at its fork and on `skipped` timelines. Fails
+    /// unless the archive delivers the history of this primary's `present` timeline. 0 without a `restore_command`.
     async fn commits_left_in_archive(
         &self,
         _fork: &HistoryLine,
-        _next: Timeline,
+        _skipped: &[Timeline],
         _present: Timeline,
     ) -> Result<u64, PgError> {
         Ok(0)

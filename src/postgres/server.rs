@@ -419,7 +419,6 @@ impl Postgres for Server {
 
     async fn reserve_timelines(&self, taken: &[Timeline]) -> Result<(), PgError> {
         let (wal_dir, taken) = (self.inner.installation.wal_dir(), taken.to_vec());
-        self.inner.known.lock().skipped_timelines.clone_from(&taken);
         blocking(move || promote::reserve_timelines(&wal_dir, &taken)).await
     }
 
@@ -437,10 +436,10 @@ impl Postgres for Server {
     async fn commits_left_in_archive(
         &self,
         fork: &HistoryLine,
-        next: Timeline,
+        skipped: &[Timeline],
         present: Timeline,
     ) -> Result<u64, PgError> {
-        promote::commits_left_in_archive(&self.inner, fork, next, present).await
+        promote::commits_left_in_archive(&self.inner, fork, skipped, present).await
     }
 
     async fn follow_change(&self, upstream: Option<&Upstream>) -> FollowChange {

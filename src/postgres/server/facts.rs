@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use pgherd_cluster::faulty_setting::FaultySetting;
 use pgherd_cluster::{ArchiveNeed, Archiving, ControlData, Lsn, PendingValue, Role, Timeline, Upstream, WalOnDisk};
+use pgherd_config::by_role::SettingsRole;
 
 use super::target_timeline::ForeignTimeline;
 use super::{custom_bootstrap, probe};
@@ -34,8 +35,6 @@ pub(super) struct ServerFacts {
     pub(super) is_to_be_promoted: bool,
     /// What the next promotion expects from the archive.
     pub(super) archive_need: ArchiveNeed,
-    /// The timelines of other members that the last promotion was told to skip.
-    pub(super) skipped_timelines: Vec<Timeline>,
     /// When the agent first requested the promotion.
     pub(super) promoting_since: Option<Instant>,
     /// When the promoted server began to accept writes.
@@ -90,11 +89,29 @@ pub(super) struct ServerFacts {
     pub(super) clone_failure: Option<String>,
     /// Which of the server's file systems has no space left.
     pub(super) full_disk: Option<String>,
-    /// See [`InstanceState::is_wal_disk_low`].
+    /// See [`pgherd_cluster::InstanceState::is_wal_disk_low`].
     pub(super) is_wal_disk_low: bool,
 }
 
 impl ServerFacts {
+    /// `None`: this may be a standby leader, and the DCS was not read yet.
+    pub(super) fn settings_role(&self, is_standby: bool, in_standby_cluster: bool) -> Option<SettingsRole> {
+        match self.is_standby_leader {
+            _ if !is_standby || self.is_to_be_promoted || self.custom_bootstrap.is_some() => {
+                Some(SettingsRole::Primary)
+            }
+            Some(true) => Some(SettingsRole::StandbyLeader),
+            None if in_standby_cluster => None,
+            Some(false) | None => Some(SettingsRole::Replica),
+        }
+    }
+
+    /// `None`: the server does not archive, or that was not measured yet.
+    pub(super) fn archiving(&self) -> Option<Archiving> {
+        let foreign_timeline = self.foreign_timeline.as_ref().map(|foreign| foreign.timeline);
+        self.archiving.filter(|_| self.has_archive).map(|measured| Archiving { foreign_timeline, ..measured })
+    }
+
     /// Sets the postmaster, and forgets what was known about the previous one.
     pub(super) fn set_postmaster(&mut self, postmaster: Option<Postmaster>) {
         self.postmaster = postmaster;

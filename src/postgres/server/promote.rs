@@ -251,19 +251,15 @@ fn writable_since(data_dir: &Path) -> Instant {
 pub(super) async fn commits_left_in_archive(
     inner: &ServerInner,
     fork: &HistoryLine,
-    next: Timeline,
+    skipped: &[Timeline],
     present: Timeline,
 ) -> Result<u64, PgError> {
-    /// A takeover between two sites skips a hundred numbers that no member has used.
-    const MAX_SKIPPED: usize = 10;
     let Some(archive) = ArchiveReader::configured(&inner.installation, "left") else { return Ok(0) };
     // A `restore_command` fails in the same way for a missing file and for an archive that is out of reach.
     let silent = || PgError::Refused(format!("restore_command does not find {}", present.history_file()));
     archive.history(present).await?.ok_or_else(silent)?;
     let mut commits = archive.commits_from(fork.timeline, fork.switch).await?;
-    let mut skipped = inner.known.lock().skipped_timelines.clone();
-    skipped.retain(|timeline| fork.timeline < *timeline && *timeline < next);
-    for timeline in skipped.into_iter().take(MAX_SKIPPED) {
+    for &timeline in skipped {
         if let Some(began) = archive.history(timeline).await?.unwrap_or_default().pop() {
             commits += archive.commits_from(timeline, began.switch).await?;
         }

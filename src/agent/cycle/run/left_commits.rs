@@ -68,11 +68,15 @@ impl Search {
         for _ in 0..PROMOTIONS {
             let Some(fork) = forks.pop_if(|fork| fork.reason.trim() == PROMOTED) else { break };
             let next = std::mem::replace(&mut next, fork.timeline);
-            if operations.leader_change_to(next).is_some_and(|it| it.left_commits > Some(0) || it.left_bytes == Some(0))
-            {
+            // A timeline that no leader has recorded may be that of a promoted copy.
+            let skipped = (fork.timeline.0 + 1..next.0).map(Timeline);
+            let skipped = Vec::from_iter(skipped.filter(|timeline| operations.leader_change_to(*timeline).is_some()));
+            let is_settled =
+                |it: &LeaderChange| it.left_commits > Some(0) || (it.left_bytes == Some(0) && skipped.is_empty());
+            if operations.leader_change_to(next).is_some_and(is_settled) {
                 continue;
             }
-            let commits = postgres.commits_left_in_archive(&fork, next, self.present).await?;
+            let commits = postgres.commits_left_in_archive(&fork, &skipped, self.present).await?;
             if commits == 0 {
                 continue;
             }
