@@ -1,6 +1,7 @@
 //! The events of a schedule: faults and requests of an operator. Each kind has a file with its effects. Events are
 //! generated from a seed (`generator`) or read from a recorded schedule (`schedule`).
 
+mod archive;
 mod defect;
 mod network;
 mod operator;
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
 
+pub(crate) use archive::Archive;
 pub(crate) use defect::Defect;
 pub(crate) use network::{Network, OutageKind};
 pub(crate) use operator::Operator;
@@ -53,6 +55,7 @@ pub(crate) enum Event {
     Operator(Operator),
     Remote(Remote),
     Standby(Standby),
+    Archive(Archive),
 }
 
 macro_rules! kinds {
@@ -71,7 +74,7 @@ macro_rules! kinds {
     };
 }
 
-kinds!(Process, Defect, Network, Operator, Remote, Standby);
+kinds!(Process, Defect, Network, Operator, Remote, Standby, Archive);
 
 impl Simulation {
     /// Records an event and applies it.
@@ -85,6 +88,7 @@ impl Simulation {
             Event::Network(event) => event.apply(self).await,
             Event::Operator(event) => event.apply(self).await,
             Event::Remote(event) => event.apply(self),
+            Event::Archive(event) => event.apply(self),
             Event::Standby(event) => event.apply(self),
         };
         self.last_event = Instant::now();

@@ -13,6 +13,7 @@ use crate::servers::MemberSetup;
 use crate::simulation::{BUSY_BYTES, ClusterSetup, SimResult, Simulation};
 use pgherd_testing::rng::SeededRng;
 
+pub(crate) mod archived;
 mod common;
 mod special;
 pub(crate) mod standby;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use pgherd::cluster::StandbyNames;
 use pgherd::cluster::{
-    HistoryLine, InstanceState, Lsn, PostgresState, Recovery, Role, SlotCopyUpdate, SlotSync, StartOutcome, StopMode,
-    StopProgress, Timeline, UnfinishedJob, Upstream, WantedSlot,
+    ArchiveNeed, HistoryLine, InstanceState, Lsn, PostgresState, Recovery, Role, SlotCopyUpdate, SlotSync,
+    StartOutcome, StopMode, StopProgress, Timeline, UnfinishedJob, Upstream, WantedSlot,
 };
 use pgherd::config::PostgresConfig;
 use pgherd::postgres::data::rewind::{Comparison, LocalPosition, after_shutdown, compare, is_same_branch};
@@ -354,6 +354,29 @@ impl Postgres for SimPostgres {
         promoted
     }
 
+    fn expect_from_archive(&self, need: ArchiveNeed) {
+        self.with_server(|server| server.archive_need = need);
+    }
+
+    async fn commits_left_in_archive(
+        &self,
+        fork: &HistoryLine,
+        skipped: &[Timeline],
+        present: Timeline,
+    ) -> Result<u64, PgError> {
+        self.random_delay(10, 500).await;
+        let state = self.servers.state();
+        let archive = state.archive.as_ref().filter(|_| self.sabotage != Some(Sabotage::IgnoreArchive));
+        archive
+            .and_then(|it| it.left_commits(fork, skipped, present))
+            .ok_or_else(|| refused("the archive does not answer"))
+    }
+
+    async fn release_replay(&self) -> Result<(), PgError> {
+        self.with_server(|server| server.is_replay_held = false);
+        Ok(())
+    }
+
     async fn follow_change(&self, upstream: Option<&Upstream>) -> FollowChange {
         self.random_delay(1, 5).await;
         self.with_server(|server| match server.has_standby_signal {
@@ -569,7 +592,7 @@ impl Postgres for SimPostgres {
         Ok(())
     }
 
-    /// The simulation does not model archiving.
+    /// No simulated cluster follows an archive alone.
     async fn archive_last_segment(&self, _cancel: &CancellationToken) -> Result<(), PgError> {
         Ok(())
     }

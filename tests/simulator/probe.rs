@@ -3,7 +3,7 @@
 use pgherd::agent::SharedState;
 use pgherd::cluster::{
     CONNECTING, ControlData, DataDir, InstanceState, Lsn, Monitor, PeerAnswer, PostgresState, SystemId, Timeline,
-    WalOnDisk, WalReceiver, WalSender,
+    WalOnDisk, WalReceiver, WalSender, as_ms,
 };
 use tokio::time::Instant;
 
@@ -83,6 +83,9 @@ impl SimPostgres {
             synchronous_commit: state.standbys.level.of_server().into(),
             waiting_commits: waiting.take(8).map(|commit| commit.row.to_string()).collect(),
             apply_delay_ms: is_delayed.then_some(3_600_000),
+            is_replay_held: server.is_replay_held,
+            is_archiving: state.archive.is_some(),
+            has_restore_command: state.archive.is_some() && server.in_recovery,
             has_next_history: server.has_next_history,
             receiver: server.receiver.filter(|_| server.in_recovery).map(|receiver| WalReceiver {
                 pid: Some(receiver.pid),
@@ -153,6 +156,7 @@ impl SimPostgres {
             system_id: system_id.filter(|_| server.has_data),
             is_recovery_configured: server.has_standby_signal,
             is_promoting: server.promotes_at.is_some(),
+            archive_progress: server.archive_request.map(|request| as_ms(request.since.elapsed())),
             server_version: Some(150_018),
             can_rewind: !self.servers.setups[self.index].cannot_rewind,
             new_connections_fail: server.is_up() && state.defects[self.index].new_connections_fail,

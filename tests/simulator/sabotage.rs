@@ -117,6 +117,12 @@ pub(crate) enum Sabotage {
     CountSilentStandbys,
     /// The leader takes every WAL receiver for the member whose name it uses.
     TrustStandbyNames,
+    /// Every promotion waits equally long for the archive, and no leader looks what it has left there.
+    IgnoreArchive,
+    /// Every moment since the oldest backup is called restorable.
+    UnmeasuredRange,
+    /// The agent ends no query that keeps a standby from its upstream.
+    SpareQueries,
 }
 
 /// How much faster the DCS's clock runs than a slow member's, in thousandths.
@@ -160,7 +166,11 @@ impl Sabotage {
             Self::IgnoreNofailover => "promotes although it is tagged nofailover",
             Self::IgnorePause => "promotes in maintenance mode",
             Self::RemoveOnFailedStart => "removed without permission",
-            Self::KeepDeadReceivers | Self::SkipRepair | Self::ForgetAddresses => "streaming again: not within",
+            Self::IgnoreArchive => "the report of archived commits that are lost",
+            Self::UnmeasuredRange => "cannot be restored",
+            Self::KeepDeadReceivers | Self::SpareQueries | Self::SkipRepair | Self::ForgetAddresses => {
+                "streaming again: not within"
+            }
             Self::SkipRewind
             | Self::NoDemotion
             | Self::NoCheckpoint
@@ -221,6 +231,8 @@ impl Sabotage {
                 let is_restart = |request: &OperatorRequest| matches!(request.kind, RequestKind::Restart(_));
                 seen.instance.is_recovery_configured |= seen.requests.iter().any(is_restart);
             }
+            Self::IgnoreArchive => seen.instance.monitor.iter_mut().for_each(|it| it.has_restore_command = false),
+            Self::SpareQueries => seen.instance.monitor.iter_mut().for_each(|it| it.is_replay_held = false),
             Self::CountSilentStandbys => hide_silence(seen),
             Self::TrustStandbyNames => {
                 seen.instance.monitor.iter_mut().for_each(|it| it.senders.retain(|sender| sender.slot.is_some()));

@@ -2,12 +2,12 @@
 //!
 //! `SEED=123 cargo test -p pgherd-simulator seeds` runs one seed and prints its log; `SEEDS=0..2000` runs a range.
 //! `STANDBY` and `STANDBYS` do the same for standby clusters, `WITNESS` and `WITNESSES` for fast failover, `SITE`
-//! and `SITES` for members in several sites. The schedule of a seed that fails is written to a file (see
-//! `replays`).
+//! and `SITES` for members in several sites, `ARCHIVE` and `ARCHIVES` for a WAL archive. The schedule of a seed that
+//! fails is written to a file (see `replays`).
 
 use std::ops::Range;
 
-use crate::generator::{self, standby, witnessed};
+use crate::generator::{self, archived, standby, witnessed};
 use crate::sabotage::Sabotage;
 use crate::simulation::{SimFailure, SimResult};
 
@@ -18,6 +18,7 @@ pub(crate) enum ClusterKind {
     Standby,
     Witnessed,
     InSites,
+    Archived,
 }
 
 impl ClusterKind {
@@ -28,6 +29,7 @@ impl ClusterKind {
             Self::Standby => ("STANDBY", "STANDBYS", 0..70),
             Self::Witnessed => ("WITNESS", "WITNESSES", 0..40),
             Self::InSites => ("SITE", "SITES", 0..16),
+            Self::Archived => ("ARCHIVE", "ARCHIVES", 0..60),
         }
     }
 
@@ -44,6 +46,7 @@ impl ClusterKind {
                 Self::Standby => standby::play(seed, sabotage).await,
                 Self::Witnessed => witnessed::play(seed).await,
                 Self::InSites => generator::play_in_sites(seed).await,
+                Self::Archived => archived::play(seed, sabotage).await,
             };
             sim.map(|sim| sim.log_text())
         })
@@ -110,3 +113,4 @@ parts!(Normal of 8: part_0 0, part_1 1, part_2 2, part_3 3, part_4 4, part_5 5, 
 parts!(Standby of 2: standby_part_0 0, standby_part_1 1);
 parts!(Witnessed of 2: witnessed_part_0 0, witnessed_part_1 1);
 parts!(InSites of 2: sites_part_0 0, sites_part_1 1);
+parts!(Archived of 2: archived_part_0 0, archived_part_1 1);

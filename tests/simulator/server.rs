@@ -6,13 +6,25 @@
 //! whether two servers have diverged, which the servers themselves can only guess from their timelines.
 
 use pgherd::cluster::StandbyNames;
-use pgherd::cluster::{HistoryLine, Lsn, MemberName, PostgresState, Timeline, UnfinishedJob, Upstream};
+use pgherd::cluster::{ArchiveNeed, HistoryLine, Lsn, MemberName, PostgresState, Timeline, UnfinishedJob, Upstream};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+
+use crate::archive::Request;
 
 /// LSN of the first record, and the length of each record in bytes.
 const FIRST_LSN: u64 = 1000;
 const RECORD_LENGTH: u64 = 10;
+
+/// The LSN at which so many records end.
+pub(crate) fn end_of_records(count: usize) -> u64 {
+    FIRST_LSN + RECORD_LENGTH * count as u64
+}
+
+/// The number of records that are complete at this LSN.
+pub(crate) fn records_before(lsn: u64) -> usize {
+    usize::try_from(lsn.saturating_sub(FIRST_LSN) / RECORD_LENGTH).unwrap()
+}
 
 /// Phase of the postmaster.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -118,6 +130,10 @@ pub(crate) struct Server {
     /// Until then the checkpointer writes a checkpoint. Only after that, commits begin to wait for standbys.
     pub(crate) checkpoint_until: Option<Instant>,
     pub(crate) promotes_at: Option<Instant>,
+    pub(crate) archive_need: ArchiveNeed,
+    pub(crate) archive_request: Option<Request>,
+    /// A query holds up the replay.
+    pub(crate) is_replay_held: bool,
     /// A promotion takes a timeline number above this one.
     pub(crate) highest_reserved_timeline: u32,
     /// State that the running task of the agent reports instead of the server's own.
@@ -149,7 +165,7 @@ impl Server {
     }
 
     pub(crate) fn lsn(&self) -> u64 {
-        FIRST_LSN + RECORD_LENGTH * self.wal.len() as u64
+        end_of_records(self.wal.len())
     }
 
     /// LSN at which the last record begins.
@@ -285,7 +301,7 @@ impl Server {
         (self.phase, self.is_restarting_backends) = (Phase::Down, false);
         self.checkpoint_until = None;
         self.receiver = None;
-        self.promotes_at = None;
+        (self.promotes_at, self.archive_request, self.is_replay_held) = (None, None, false);
         (self.is_frozen, self.is_held) = (false, false);
         self.incarnation += 1;
     }

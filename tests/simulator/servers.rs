@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 
+use crate::archive::WalArchive;
 use crate::children::Children;
 use crate::commits::StandbyFaults;
 use crate::dcs::DcsServer;
@@ -195,6 +196,8 @@ pub(crate) struct SimState {
     /// The servers share a WAL archive, so a promotion chooses a timeline number that no server has used. Without an
     /// archive, two members that cannot reach each other may choose the same number.
     pub(crate) has_archive: bool,
+    /// The files of that archive, in simulations with events for it.
+    pub(crate) archive: Option<WalArchive>,
     /// Where the messages of witnesses for each member arrive.
     pub(crate) inboxes: Vec<Option<UnboundedSender<(MemberName, Message)>>>,
     pub(crate) witness_fault: Option<WitnessFault>,
@@ -271,6 +274,7 @@ impl Servers {
                 pending_commits: Vec::new(),
                 acknowledged_count: 0,
                 has_archive: !setup.lacks_archive,
+                archive: None,
                 inboxes: vec![None; n],
                 witness_fault: None,
                 may_forget: setup.may_forget,
@@ -405,6 +409,9 @@ impl Servers {
         for member in 0..self.names.len() {
             state.replicate(member, self);
         }
+        if let SimState { archive: Some(archive), servers, .. } = &mut *state {
+            servers.iter().for_each(|server| archive.take_from(server));
+        }
         state.tick_children(&self.names);
         state.check_invariants(self.began, &self.names);
     }
@@ -525,10 +532,10 @@ impl SimState {
                 }
             }
             Phase::Up if self.servers[member].promotes_at.is_some_and(|at| now >= at) => {
-                let defects = &mut self.defects[member];
-                if defects.promotion_hangs {
+                if self.defects[member].promotion_hangs || self.replays_archive(member) {
                     return false;
                 }
+                let defects = &mut self.defects[member];
                 if defects.disk_is_full || defects.failing_promotions > 0 {
                     defects.failing_promotions = defects.failing_promotions.saturating_sub(1);
                     self.servers[member].crashed = true;
@@ -556,12 +563,15 @@ impl SimState {
             .iter()
             .filter(|server| !server.is_in_other_site)
             .map(Server::timeline)
+            .chain(self.archive.as_ref().map(WalArchive::highest_timeline))
             .max()
             .filter(|_| self.has_archive);
         let server = &mut self.servers[member];
-        server.promotes_at = None;
+        // The task of a promotion ends the queries that hold it up.
+        (server.promotes_at, server.archive_request, server.is_replay_held) = (None, None, false);
         let (next, lsn) =
             (archived.unwrap_or(server.timeline()).max(server.highest_reserved_timeline) + 1, server.lsn());
+        self.archive.iter_mut().for_each(|archive| archive.note_promotion(server, next));
         server.promoted_on = Some(next);
         server.history.push((next, lsn));
         server.wal.push(number);

@@ -176,6 +176,10 @@ impl Simulation {
         self.setup.may_forget
     }
 
+    pub(crate) fn has_sabotage(&self, sabotage: Sabotage) -> bool {
+        self.setup.sabotage == Some(sabotage)
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.members.len()
     }

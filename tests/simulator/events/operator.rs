@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::MemberIndex;
+use crate::archive::Condition;
 use crate::simulation::{SimResult, Simulation};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -198,6 +199,8 @@ impl Simulation {
             state.stop_hangs.fill(false);
             state.receives_no_wal.fill(false);
             state.standbys.recover();
+            state.servers.iter_mut().for_each(|server| server.is_replay_held = false);
+            state.archive.iter_mut().for_each(|archive| archive.condition = Condition::Healthy);
             state.failing_pre_promotes.fill(0);
             state.cancel_pending_kills();
             (state.delay_ms, state.loss_percent, state.lag_percent) = (5, 0, 0);
@@ -219,6 +222,7 @@ impl Simulation {
             let acknowledges = |sim: &Self| sim.servers.state().acknowledged_count > before;
             self.run_until("a commit", Duration::from_secs(30), acknowledges).await?;
         }
-        self.check_no_lost_rows()
+        self.check_no_lost_rows()?;
+        self.check_archive().await
     }
 }

@@ -17,6 +17,8 @@ pub(crate) enum Standby {
     Namesake(MemberIndex),
     /// Ends these three faults.
     StandbysRecover,
+    /// A query holds up the replay of a standby, which then connects to no upstream.
+    HeldReplay(MemberIndex),
     /// Sets what commits wait for. This is no fault, and stays.
     SynchronousCommit(CommitLevel),
 }
@@ -33,6 +35,7 @@ impl Standby {
                 state.standbys.namesake = Some(member.0);
                 state.standbys.is_namesake_known = false;
             }
+            Self::HeldReplay(member) => state.servers[member.0].is_replay_held = state.servers[member.0].is_streaming(),
             Self::StandbysRecover => state.standbys.recover(),
             Self::SynchronousCommit(level) => state.standbys.level = level,
         }

@@ -1,5 +1,6 @@
 //! Named scenarios, one file for each kind of fault.
 
+mod archive;
 mod commits;
 pub(crate) mod delayed_release;
 mod delayed_renewal;

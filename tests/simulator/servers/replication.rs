@@ -84,6 +84,9 @@ impl SimState {
     fn try_to_connect(&mut self, member: usize, up: usize) {
         let now = Instant::now();
         self.servers[member].receiver = None;
+        if self.servers[member].is_replay_held {
+            return;
+        }
         let source = &self.servers[up];
         let is_linked = self.can_connect(member, up) && self.replicates(member, up);
         // A standby retries at irregular intervals.
