@@ -487,6 +487,25 @@ mod tests {
     }
 
     #[test]
+    fn a_survivor_founds_a_generation_unless_the_archive_is_ahead() {
+        use pgherd_cluster::{Lsn, Timeline};
+        let report = &HostReport { generation: Some(1), wal: Some((Timeline(2), Lsn(9))), ..HostReport::default() };
+        for (archived, has_backup, origin) in [
+            ((1, 1 << 32), true, DataOrigin::Survivor),
+            ((2, 0), true, DataOrigin::Survivor),
+            ((2, 1 << 32), true, DataOrigin::Backups),
+            ((3, 0), true, DataOrigin::Backups),
+            ((3, 0), false, DataOrigin::Survivor),
+        ] {
+            let archived = Some((Timeline(archived.0), Lsn(archived.1)));
+            let record = &FleetRecord { has_backup, archived, ..FleetRecord::default() };
+            let (own, silences) = (&OwnFacts::default(), &Silences::default());
+            let sight = &FleetSight { policy: &POLICY, name: "a", report, own, record: Ok(record), silences };
+            assert_eq!(Rules { sight, record }.source(), Ok(origin), "{archived:?}");
+        }
+    }
+
+    #[test]
     fn only_the_members_that_ran_are_adopted() {
         let adopted = DataOrigin::Adopted { system_id: "7".to_owned(), members: vec!["a".to_owned()] };
         for (origin, name, system_id, is_adopted) in [

@@ -14,7 +14,7 @@ const LONG: Duration = Duration::from_secs(90);
 const DOWNTIME: Duration = Duration::from_secs(120);
 
 /// Runs pgBackRest. While the file `down` exists, the repository cannot be used.
-const ENGINE: &str = r#"#!/bin/sh
+pub const ENGINE: &str = r#"#!/bin/sh
 if [ -e DIR/down ]; then echo 'ERROR: [050]: the repository is down' >&2; exit 50; fi
 exec pgbackrest "$@"
 "#;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::e2e::backup::{backups, count};
-use crate::support::harness::{AgentKind, Cluster, Store};
+use crate::support::harness::{AgentKind, Cluster, Store, stdout};
 
 const LONG: Duration = Duration::from_secs(90);
 
@@ -86,4 +86,44 @@ async fn a_restore_does_not_end_in_the_middle_of_the_archive() {
     fs::remove_file(archived(&cluster, "00000002.history")).unwrap();
     start_from_backup(&mut cluster, 3, "whole", false);
     assert_restored(&cluster, 3, "3").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn neither_a_standby_nor_a_restore_follows_a_foreign_timeline() {
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd; 6], json!({"loop_wait": 1}));
+    cluster.make_dir("repository");
+    let backup = json!({"engine": "pgbackrest", "repository": cluster.path("repository")});
+    (0..6).for_each(|i| cluster.reconfigure(i, |config| config["backup"] = backup.clone()));
+    cluster.reconfigure(1, |config| config["postgresql"]["recovery_conf"] = json!({"recovery_min_apply_delay": "1h"}));
+    cluster.start(0);
+    cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
+    cluster.start(1);
+    cluster.run_ctl(&["wait", "e2e", "--member", "n1", "--for", "streaming", "--timeout", "90"]);
+    let value = async |query: &str| cluster.sql(0, query).await.unwrap()[0][0].clone().unwrap();
+    cluster.sql(0, "CREATE TABLE t ()").await.unwrap();
+    let fork = value("SELECT pg_current_wal_lsn()").await;
+    let history = archived(&cluster, "0000000100000000").with_file_name("00000002.history");
+    fs::write(&history, format!("1\t{fork}\tno recovery target specified\n")).unwrap();
+    // The leader has gone on for a minute since.
+    let file = fs::File::open(&history).unwrap();
+    file.set_modified(file.metadata().unwrap().modified().unwrap() - Duration::from_secs(60)).unwrap();
+    let is_fixed = async || cluster.sql(1, "SHOW recovery_target_timeline").await == Ok(vec![vec![Some("1".into())]]);
+    cluster.until("a fixed timeline for the delayed standby", LONG, is_fixed).await;
+    let is_named = async || stdout(&cluster.ctl(&["doctor"])).contains("another server has put timeline 2");
+    cluster.until("the finding", LONG, is_named).await;
+
+    cluster.sql(0, "INSERT INTO t DEFAULT VALUES").await.unwrap();
+    let (time, lsn) = (value("SELECT now()").await, value("SELECT pg_create_restore_point('p')").await);
+    cluster.sql(0, "INSERT INTO t DEFAULT VALUES").await.unwrap();
+    [1, 0].into_iter().for_each(|i| cluster.terminate_agent(i, LONG));
+    let targets = [("to_end", "true", "2"), ("to", &time, "1"), ("to_lsn", &lsn, "1"), ("to_name", "p", "1")];
+    for (member, (target, value, rows)) in (2..).zip(targets) {
+        cluster.reconfigure(member, |config| {
+            (config["scope"], config["bootstrap"]["method"]) = (json!(format!("copy{member}")), json!("backup"));
+            config["bootstrap"]["backup"] = json!({"stanza": "e2e", target: value});
+        });
+        cluster.start(member);
+        assert_restored(&cluster, member, rows).await;
+        cluster.terminate_agent(member, LONG);
+    }
 }

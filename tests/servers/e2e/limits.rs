@@ -47,3 +47,16 @@ async fn no_limit_of_a_database_applies_to_the_agents_work() {
     }
     assert!(failures.is_empty(), "{failures:#?}\n{}", cluster.dump());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_transaction_timeout_ends_an_upgrade() {
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], json!({}));
+    let Some(()) = install(&cluster, &[17, 18]) else { return };
+    cluster.start(0);
+    cluster.wait_leader(LONG, |_| true).await;
+    for statement in ["CREATE DATABASE app", "ALTER DATABASE app SET transaction_timeout = 1"] {
+        cluster.sql(0, statement).await.unwrap();
+    }
+    cluster.run_ctl(&["upgrade", "--to", "18", "--rehearse"]);
+    cluster.run_ctl(&["upgrade", "--to", "18", "--confirm", "e2e"]);
+}

@@ -2,6 +2,8 @@
 
 mod archive;
 mod archive_end;
+mod archive_sequences;
+mod archived_commits;
 pub(crate) mod backup;
 mod bootstrap;
 mod busy;
@@ -60,6 +62,7 @@ mod power_failure;
 mod process;
 mod recover;
 mod recover_owners;
+mod renamed;
 mod replicas;
 pub mod repositories;
 mod restore;

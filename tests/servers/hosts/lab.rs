@@ -45,6 +45,8 @@ struct Step {
 }
 
 pub struct Lab {
+    /// The environment of the programs that are started from now on.
+    pub variables: Vec<(&'static str, String)>,
     dir: tempfile::TempDir,
     /// The directory with `pgherd` and `pgherdctl`.
     pub programs: PathBuf,
@@ -101,6 +103,7 @@ impl Lab {
         }
         nix::unistd::chown(dir.path(), Some(user.uid), Some(user.gid)).unwrap();
         Self {
+            variables: Vec::new(),
             dir,
             programs,
             postgres: Some(pg_bin()),
@@ -126,7 +129,7 @@ impl Lab {
             command.env("PATH", format!("{}:{}", first.display(), std::env::var("PATH").unwrap()));
         }
         // PostgreSQL's programs complain if the user may not enter the working directory, as below /root.
-        command.current_dir("/").stdin(Stdio::null());
+        command.envs(self.variables.clone()).current_dir("/").stdin(Stdio::null());
         command
     }
 

@@ -1,35 +1,24 @@
 //! Fleets with their backups in an object store, and with an external DCS.
 
-use std::fs;
-
 use serde_json::json;
 
 use super::platform::{OFFICE, Platform, WAITING};
 use super::{lose_all, rotate};
-use crate::e2e::repositories::{ObjectStore, SECRET_KEY};
+use crate::e2e::repositories::SECRET_KEY;
 use crate::hosts::assert_nothing_lost;
+use crate::hosts::bucket::start_store;
 use crate::hosts::lab::{self, Lab, text};
-use crate::support::network::{self, address};
+use crate::support::network::address;
 
 #[test]
 fn a_fleet_lives_in_an_object_store() {
     lab::run(|lab| {
         let settings = format!("size: 2, forget_after: {WAITING}s, recover_after: {WAITING}s");
         let mut platform = Platform::describe(lab, "fleet", &settings);
-        let (dir, ports) = (platform.dir.clone(), Vec::from_iter(9000..9009));
-        let write = |name: &str, text: &str| fs::write(dir.join(name), text).unwrap();
-        let (program, arguments) = ObjectStore::prepare(&address(OFFICE), &ports, write).unwrap();
-        network::shell(&format!("install -d -o postgres {}/store", dir.display()));
-        let mut server = platform.lab.on(OFFICE, program.to_str().unwrap());
-        server.args(arguments).current_dir(&dir);
-        platform.lab.keep(server);
-        let bucket = format!("http://{}:{}/buckets/backups/", address(OFFICE), ports[2]);
-        platform.until("bucket", |it| {
-            let mut curl = it.lab.on(OFFICE, "/usr/bin/curl");
-            curl.args(["--fail", "--noproxy", "*", "-X", "POST", &bucket]).output().unwrap().status.success()
-        });
+        let dir = platform.dir.clone();
+        let port = start_store(platform.lab, OFFICE, &dir);
         let repository = json!({
-            "type": "s3", "path": "/demo", "bucket": "backups", "endpoint": address(OFFICE), "port": ports[1],
+            "type": "s3", "path": "/demo", "bucket": "backups", "endpoint": address(OFFICE), "port": port,
             "uri_style": "path", "region": "us-east-1", "ca_file": dir.join("ca.pem"),
             "key": "pgherd", "key_secret": SECRET_KEY,
         });

@@ -105,8 +105,11 @@ fn only_the_backups_since_the_last_change_of_the_writer_count() {
         };
         sites.until("first backup", PAUSE, || since(EAST).is_some());
         let first = since(EAST);
+        sites.succeeds(EAST, &["restore-point", "early"]);
+        sites.succeeds(EAST, &["switchover", "--site", "west", "--yes"]);
+        assert!(sites.succeeds(EAST, &["clone", "demo", "copy", "--to-name", "early"]).contains("timeline: 1\n"));
         // Each switchover aborts the backup that the one before has caused.
-        for site in ["west", "east", "west", "east"] {
+        for site in ["east", "west", "east"] {
             sites.succeeds(EAST, &["switchover", "--site", site, "--yes"]);
         }
         sites.until("new backup", PAUSE, || since(EAST) > first);
