@@ -125,6 +125,7 @@ const DCS_SUFFIXES: &[(&str, ValueType)] = &[
     ("PORT", ValueType::Integer),
     ("USE_PROXIES", ValueType::Flag),
     ("PROTOCOL", ValueType::Text),
+    ("SCHEME", ValueType::Text),
     ("SRV", ValueType::Text),
     ("SRV_SUFFIX", ValueType::Text),
     ("URL", ValueType::Text),
@@ -414,6 +415,7 @@ mod tests {
                     "authentication": {"superuser": {"username": "postgres"}, "replication": {"sslmode": "require"}},
                 },
                 "etcd3": {"hosts": ["h1:2379", "h2:2379"], "use_proxies": true, "password": "secret"},
+                "consul": {"scheme": "https"},
                 "kubernetes": {"labels": {"app": "patroni"}},
                 "citus": {"group": 0},
             })

@@ -134,7 +134,7 @@ fn variables_without_effect_are_found() {
         ("PATRONI_POSTGRESQL_DATADIR", true, "did you mean PATRONI_POSTGRESQL_DATA_DIR?"),
         ("PATRONI_ETCD3_HOSTSS", true, "did you mean PATRONI_ETCD3_HOSTS?"),
         ("PATRONI_TAGS_NOFAILOVER", true, "can only be in the member's file"),
-        ("PATRONI_CONSUL_SCHEME", true, "can only be in the member's file"),
+        ("PATRONI_WATCHDOG_MODE", true, "can only be in the member's file"),
         ("PATRONI_TTL", true, "pgherdctl edit-config"),
         ("PATRONI_CONFIGURATION", true, "there is a configuration file"),
         ("PATRONI_CONFIGURATION PATRONI_NAME", false, "PATRONI_NAME is ignored: PATRONI_CONFIGURATION is the whole"),

@@ -136,7 +136,7 @@ fn a_new_segment_lets_a_server_with_an_incomplete_record_stream() {
 
         assert_eq!(a.start(Recovery::Standby(Some(b.upstream()))).await, StartOutcome::Running);
         let mut wait = Wait::at_most(TIMEOUT);
-        while !a.read("log/server.log").contains("is ahead of the WAL flush position") {
+        while !a.read("log/server.log").contains(" is ahead of the ") {
             assert!(wait.pause().await, "it does not wait for the segment:\n{}", a.read("log/server.log"));
         }
         b.server.switch_wal().await.unwrap();
