@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kube::config::Kubeconfig;
 use kube::core::Request;
-use kube::core::params::{GetParams, ListParams, Patch, PatchParams, PostParams};
+use kube::core::params::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Client, Config};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -255,6 +255,11 @@ impl Server {
     pub async fn get(&self, path: &str, name: &str) -> Option<Value> {
         let request = Request::new(path).get(name, &GetParams::default()).expect("a request");
         self.admin.request(request).await.ok()
+    }
+
+    pub async fn delete(&self, path: &str, name: &str) {
+        let request = Request::new(path).delete(name, &DeleteParams::default()).expect("a request");
+        self.admin.request_text(request).await.unwrap_or_else(|error| panic!("{path}/{name}: {error}"));
     }
 
     /// Changes an object, or creates it.

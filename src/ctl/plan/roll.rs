@@ -532,6 +532,33 @@ mod tests {
     }
 
     #[test]
+    fn a_leader_without_a_successor_is_restarted_in_place() {
+        let names: BTreeSet<MemberName> = NAMES.iter().map(|name| (*name).into()).collect();
+        for (delayed, barred, is_in_place) in [("b", "", false), ("bc", "", true), ("", "bc", true), ("b", "c", true)] {
+            let mut survey = model([60, 8, 150_018], [70, 8, 150_018]).survey();
+            for (_, status) in survey.statuses.iter_mut().filter(|(name, _)| delayed.contains(name.as_str())) {
+                status.as_mut().unwrap().data.insert("apply_delay_ms".to_owned(), json!(1));
+            }
+            for member in survey.view.members.iter_mut().filter(|member| barred.contains(member.name.as_str())) {
+                member.data.insert("tags".to_owned(), json!({"nofailover": true}));
+            }
+            let state = RollState {
+                own_host: None,
+                survey: &survey,
+                expected: &names,
+                selected: &names,
+                is_for_all: false,
+                restarted: &BTreeMap::new(),
+                installed: &BTreeMap::new(),
+                new_agents: &BTreeMap::new(),
+                candidate: None,
+                elapsed: Duration::ZERO,
+            };
+            assert_eq!(state.leader_to_replace().is_none(), is_in_place, "{delayed}, {barred}");
+        }
+    }
+
+    #[test]
     fn a_setting_of_the_leaders_role_needs_no_switchover() {
         let names: BTreeSet<MemberName> = NAMES.iter().map(|name| (*name).into()).collect();
         for (key, was_restarted, is_in_place) in [

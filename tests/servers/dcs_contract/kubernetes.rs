@@ -225,6 +225,7 @@ async fn kubernetes() {
         a_lowered_ttl_applies_after_the_old_one(&server),
         a_lost_response_is_not_a_refusal(&server),
         clusters_are_listed(&server),
+        only_the_leader_takes_its_deleted_object_back(&server),
         patronis_members_share_the_cluster(&server, false),
         patronis_members_share_the_cluster(&server, true),
         bypass_api_service_uses_the_server_directly(&server),
@@ -288,6 +289,20 @@ async fn services_point_to_the_leader(server: &Server) {
     b.load().await.unwrap();
     b.touch_member(&running("primary")).await.unwrap();
     assert_eq!((role("a").await, role("b").await.as_deref()), (None, Some("primary")));
+}
+
+async fn only_the_leader_takes_its_deleted_object_back(server: &Server) {
+    for (kind, name) in [("configmaps", "demo-leader"), ("endpoints", "demo")] {
+        let config = config(server, &format!("deleted-{kind}"), kind == "endpoints");
+        let (a, b) = (member(server, &config, "a").await, member(server, &config, "b").await);
+        a.set_timing(Timing { ttl: Duration::from_secs(600), ..TIMING });
+        assert!(a.acquire_leader(None).await.unwrap() && b.load().await.unwrap().has_lock("a"));
+        // As with witnesses.
+        a.epochs().unwrap().leave_key_absent(true);
+        server.delete(&format!("/api/v1/namespaces/deleted-{kind}/{kind}"), name).await;
+        assert!(a.load().await.unwrap().is_unlocked() && !b.acquire_leader(None).await.unwrap(), "{kind}");
+        assert!(a.acquire_leader(None).await.unwrap() && a.renew_leader(None).await.unwrap(), "{kind}");
+    }
 }
 
 async fn errors_name_what_is_missing(server: &Server) {

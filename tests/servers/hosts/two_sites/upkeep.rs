@@ -83,12 +83,16 @@ fn the_wal_for_a_silent_site_does_not_fill_the_disk() {
         sites.line.cut(true);
         let write_segments = || (0..12).for_each(|_| drop(sites.query(0, "CHECKPOINT; SELECT pg_switch_wal()")));
         write_segments();
+        let oldest = "SELECT min(name) FROM pg_ls_waldir() WHERE length(name) = 24";
+        let kept = sites.query(0, oldest);
         shell(&format!("fallocate -l $(( $(df -B1 --output=avail {wal} | tail -1) - 90000000 )) {wal}/other"));
         sites.wait_for_text(EAST, &["events"], "is given up");
+        sites.until("removal of the oldest segment", PAUSE, || sites.query(0, oldest) > kept);
+        sites.wait_for_text(EAST, &["list"], "was given up");
         shell(&format!("rm {wal}/other"));
         write_segments();
         sites.line.cut(false);
-        sites.wait_for_text(EAST, &["list"], "Site west receives no WAL");
+        sites.wait_for_text(WEST, &["list"], "Site west receives no WAL");
         sites.follow(WEST, "link-down", "The WAL is gone", "");
         sites.assert_all_rows();
         shell(&format!("umount --lazy {wal}"));
