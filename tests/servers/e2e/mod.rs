@@ -27,6 +27,7 @@ mod event_driven;
 mod every_dcs;
 mod example;
 mod extension_records;
+mod failing_copies;
 mod failsafe;
 mod fleet_record;
 mod forecast;

@@ -124,3 +124,32 @@ fn a_site_that_was_cut_off_stops_and_keeps_its_commits() {
         sites.assert_kept();
     });
 }
+
+#[test]
+fn neither_a_query_nor_a_slow_archive_keeps_a_site_from_writing() {
+    with_sites(1, false, |sites| {
+        let (east, west) = (sites.host(EAST), sites.host(WEST));
+        let until_true =
+            |sites: &Sites<'_>, query: &str| sites.until(query, TTL / 20, || sites.query(west, query).trim() == "t");
+        sites.succeeds(WEST, &["edit-config", "-p", "max_standby_streaming_delay=-1", "--yes"]);
+        sites.query(east, "CREATE TABLE held ()");
+        until_true(sites, "SELECT to_regclass('held') IS NOT NULL");
+        let report = sites.lab.ctl_command(west, &["psql", "--", "-c", "TABLE held; SELECT pg_sleep(600)"]);
+        sites.lab.keep(report);
+        until_true(sites, "SELECT bool_or(wait_event = 'PgSleep') FROM pg_stat_activity");
+        sites.query(east, "DROP TABLE held");
+        until_true(sites, "SELECT bool_or(NOT granted) FROM pg_locks");
+        sites.succeeds(EAST, &["switchover", "--site", "west", "--yes"]);
+        sites.settle();
+
+        // A takeover skips a hundred timelines, and PostgreSQL asks twice for each.
+        sites.succeeds(
+            EAST,
+            &["edit-config", "-s", "postgresql.recovery_conf.restore_command=sleep 0.15; false", "--yes"],
+        );
+        sites.until("slow archive", TTL / 20, || sites.query(east, "SHOW restore_command").contains("sleep"));
+        sites.power_off([west]);
+        sites.succeeds(EAST, &["failover", "--site", "east", "--yes"]);
+        sites.wait_for_write(EAST);
+    });
+}
