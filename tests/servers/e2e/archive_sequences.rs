@@ -181,7 +181,7 @@ fn section(cluster: &Cluster) -> Value {
 #[allow(clippy::print_stderr, reason = "the output of a failed test names its steps")]
 async fn every_printed_moment_has_the_rows_of_the_writer() {
     use Step::{Backup, Expiry, Failover, Outage, Reinit, Restore, Switchover, Upgrade, WayBack};
-    let seeds = std::env::var("PGHERD_SEQUENCES").unwrap_or_else(|_| "0..1".to_owned());
+    let seeds = std::env::var("PGHERD_SEQUENCES").unwrap_or_else(|_| "1..2".to_owned());
     let (from, to) = seeds.split_once("..").expect("PGHERD_SEQUENCES is FROM..TO");
     for seed in from.parse().unwrap()..to.parse().unwrap() {
         let Some(mut sequence) = Sequence::begin(seed).await else { return };
