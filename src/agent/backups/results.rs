@@ -28,15 +28,18 @@ impl Backups {
     pub(crate) fn note_end(&self, order: &Order, RunState { run, report, .. }: &RunState, had_turn: bool) {
         let Some(work) = order.facts().work else { return };
         let problem = run.outcome.as_ref().and_then(RunOutcome::problem);
-        let is_cancelled = run.cancel || !self.shared.leads();
+        let is_interrupted = !run.cancel && !self.shared.leads();
         let mut state = self.state.lock();
         if had_turn {
             state.published.running = None;
         }
         if had_turn && matches!(work, BackupWork::Create(_)) {
             let before = state.published.failed.take();
-            state.published.failed =
-                problem.clone().map(|why| count_failure(before.as_ref(), now(), why, is_cancelled));
+            state.published.failed = problem.clone().map(|why| count_failure(before.as_ref(), now(), why, run.cancel));
+            // The end of a leadership says nothing about the next attempt.
+            if let Some(failed) = state.published.failed.as_mut().filter(|_| is_interrupted) {
+                failed.retry_at = now();
+            }
             if problem.is_some() {
                 state.published.last_failure = Some(now());
             }
