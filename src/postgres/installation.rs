@@ -432,6 +432,22 @@ impl Installation {
         params.dbname = database.map(str::to_owned).or(params.dbname);
         // A standby refuses serializable transactions.
         params.extra.push((OPTIONS.to_owned(), r"-c default_transaction_isolation=read\ committed".to_owned()));
+        self.connect_untracked(params, application, limit).await
+    }
+
+    /// The same for long work. The limits are lifted at the login, because one could end the statement that lifts them.
+    pub(crate) async fn connect_unlimited(&self, database: &str) -> Result<PgSession, PgError> {
+        let mut params = ConnParams { dbname: Some(database.to_owned()), ..self.superuser_params() };
+        params.extra.push((OPTIONS.to_owned(), self.unlimited_options()));
+        Ok(self.connect_untracked(params, "pgherd", CONNECT_LIMIT).await?)
+    }
+
+    async fn connect_untracked(
+        &self,
+        params: ConnParams,
+        application: &str,
+        limit: Duration,
+    ) -> Result<PgSession, ConnectionFailure> {
         if !self.is_tracked.load(Ordering::Relaxed) {
             let mut untracked = params.clone();
             untracked.extra.push((OPTIONS.to_owned(), format!("-c {TRACK}=none")));

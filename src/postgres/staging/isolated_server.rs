@@ -202,7 +202,9 @@ impl<'a> IsolatedServer<'a> {
 
     /// Connects to a database; `None`: to the configured one.
     pub(crate) async fn connect(&self, database: Option<&str>) -> Result<PgSession, ConnectionFailure> {
-        open(&self.params(database)).await
+        let (mut params, major) = (self.params(database), version::of_data_dir(&self.data_dir));
+        params.extra.push((connection::OPTIONS.to_owned(), limits::lifting_options(major)));
+        connection::open(&params, "pgherd", CONNECT_LIMIT).await
     }
 
     /// The parameters of a connection to a database; `None`: to the configured one.

@@ -19,8 +19,7 @@ use pgherd_io::files::{replace, sync_parent};
 
 use super::isolated_server::{remove_runtime_files, write_runtime_files};
 use super::staged_copy;
-use crate::client::connection::{CONNECT_LIMIT, PgSession, describe};
-use crate::client::limits;
+use crate::client::connection::{PgSession, describe};
 use crate::data::control_data::read_control_head;
 use crate::data::data_dir_removal;
 use crate::installation::Installation;
@@ -250,9 +249,7 @@ pub fn remove_linked_data(data_dir: &Path) -> Result<bool, PgError> {
 
 /// Connects to a database of the cluster's server, for long work.
 async fn connect(installation: &Installation, database: &str) -> Result<PgSession, PgError> {
-    let session = installation.connect_local(Some(database), "pgherd", CONNECT_LIMIT).await?;
-    limits::lift(&session).await.map_err(failed)?;
-    Ok(session)
+    installation.connect_unlimited(database).await
 }
 
 async fn databases_of(installation: &Installation) -> Result<Vec<String>, PgError> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use postgres_protocol::escape::escape_literal;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::connection::{CONNECT_LIMIT, PgSession, describe};
+use crate::client::connection::{PgSession, describe};
 use crate::client::limits;
 use crate::installation::Installation;
 use crate::staging::isolated_server::IsolatedServer;
@@ -203,7 +203,7 @@ async fn function_libraries(
 ) -> Result<BTreeSet<Library>, PgError> {
     let mut found = BTreeSet::new();
     for database in databases(session).await? {
-        let here = installation.connect_local(Some(&database), "pgherd", CONNECT_LIMIT).await?;
+        let here = installation.connect_unlimited(&database).await?;
         let rows = here.query(LIBRARIES, &[&order.drop_extensions]).await.map_err(failed)?;
         found.extend(rows.iter().map(|row| Library {
             database: Some(database.clone()),
