@@ -477,6 +477,20 @@ impl Witnesses {
         timeout(limit, met).await.is_ok()
     }
 
+    /// A renewal was refused, so the key was lost after the last snapshot. Returns whether no other member has it, and
+    /// a veto has ended the bond. The leader may then create the key again, like one without witnesses.
+    pub(crate) async fn is_freed_by_veto(&self, me: &MemberName) -> bool {
+        let is_bound = || self.state.lock().leader.bond().is_some();
+        let Some(epochs) = self.dcs.epochs().filter(|_| is_bound()) else { return false };
+        let found = tokio::time::timeout(VETO_LIMIT, epochs.read_leader()).await;
+        // On Kubernetes, the record of a deleted object counts until it expires.
+        if !matches!(found, Ok(Ok(key)) if key.as_ref().is_none_or(|key| key.name == *me)) {
+            return false;
+        }
+        self.ask_for_veto().await;
+        !is_bound() && self.lease().leads()
+    }
+
     /// Keeps a renewal from creating a key that the witnesses of this agent or of the previous one may have deleted.
     pub(crate) fn prepare_renewal(&self, has_led: bool) {
         let state = self.state.lock();

@@ -98,6 +98,11 @@ impl Executor {
         if let Some(limit) = second_chance(began, limit).filter(|_| !matches!(renewal.answer, Ok(Ok(_)))) {
             renewal = self.send_renewal(status, limit).await;
         }
+        if let (Ok(Ok(false)), true, Some(witnesses)) = (&renewal.answer, renewal.has_led, &self.witnesses)
+            && witnesses.is_freed_by_veto(&seen.node.name).await
+        {
+            renewal = self.send_renewal(status, limit).await;
+        }
         let Renewal { sent, has_led, answer } = renewal;
         let outcome = self.lock_outcome(sent, answer);
         if outcome == LockOutcome::Kept {
