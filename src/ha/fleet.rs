@@ -401,7 +401,12 @@ impl<'a> Rules<'a> {
         let written = self.record.state.as_ref().map_or(1, |state| state.generation);
         let has_data = |report: &HostReport| {
             let is_member = !matches!(report.phase, HostPhase::Forgotten | HostPhase::Left);
-            let is_outdated = self.record.has_backup && report.wal < self.record.archived;
+            // A timeline of 0 is an unknown one.
+            let positions = report.wal.zip(self.record.archived).filter(|_| self.record.has_backup);
+            let is_outdated = positions.is_some_and(|(own @ (timeline, end), archived)| match timeline.0 {
+                0 => end < archived.1,
+                1.. => own < archived,
+            });
             report.wal.is_some() && report.generation >= Some(written) && is_member && !is_outdated
         };
         let survivors = self.present().filter(|(_, report)| has_data(report));
@@ -489,19 +494,22 @@ mod tests {
     #[test]
     fn a_survivor_founds_a_generation_unless_the_archive_is_ahead() {
         use pgherd_cluster::{Lsn, Timeline};
-        let report = &HostReport { generation: Some(1), wal: Some((Timeline(2), Lsn(9))), ..HostReport::default() };
-        for (archived, has_backup, origin) in [
-            ((1, 1 << 32), true, DataOrigin::Survivor),
-            ((2, 0), true, DataOrigin::Survivor),
-            ((2, 1 << 32), true, DataOrigin::Backups),
-            ((3, 0), true, DataOrigin::Backups),
-            ((3, 0), false, DataOrigin::Survivor),
+        for (timeline, archived, has_backup, origin) in [
+            (2, (1, 1 << 32), true, DataOrigin::Survivor),
+            (2, (2, 0), true, DataOrigin::Survivor),
+            (2, (2, 1 << 32), true, DataOrigin::Backups),
+            (2, (3, 0), true, DataOrigin::Backups),
+            (2, (3, 0), false, DataOrigin::Survivor),
+            (0, (2, 0), true, DataOrigin::Survivor),
+            (0, (2, 1 << 32), true, DataOrigin::Backups),
         ] {
+            let wal = Some((Timeline(timeline), Lsn(9)));
+            let report = &HostReport { generation: Some(1), wal, ..HostReport::default() };
             let archived = Some((Timeline(archived.0), Lsn(archived.1)));
             let record = &FleetRecord { has_backup, archived, ..FleetRecord::default() };
             let (own, silences) = (&OwnFacts::default(), &Silences::default());
             let sight = &FleetSight { policy: &POLICY, name: "a", report, own, record: Ok(record), silences };
-            assert_eq!(Rules { sight, record }.source(), Ok(origin), "{archived:?}");
+            assert_eq!(Rules { sight, record }.source(), Ok(origin), "{wal:?}, {archived:?}");
         }
     }
 
