@@ -78,8 +78,12 @@ impl<'a> ArchiveReader<'a> {
         let data_dir = self.installation.data_dir();
         self.remove().await?;
         let program = Program::new("/bin/sh").supervised().arg("-c").arg(line).in_directory(&data_dir);
-        match program.limit(LIMIT).run(&self.cancel).await {
-            Ok(ended) if ended.is_success() => Ok(Some(data_dir.join(&self.target))),
+        let (ended, path) = (program.limit(LIMIT).run(&self.cancel).await, data_dir.join(&self.target));
+        // A pipeline succeeds for a missing file, too.
+        let has_content = |path: &PathBuf| fs::metadata(path).is_ok_and(|file| file.len() > 0);
+        let file = blocking(move || Ok(Some(path).filter(has_content))).await?;
+        match ended {
+            Ok(ended) if ended.is_success() && file.is_some() => Ok(file),
             ended => self.remove().await.and(ended).map(|_| None),
         }
     }

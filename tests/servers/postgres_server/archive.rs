@@ -71,6 +71,26 @@ fn a_promotion_gets_all_commits_of_a_slow_archive() {
 }
 
 #[test]
+fn left_commits_are_counted_however_a_command_says_that_a_file_is_missing() {
+    run(async {
+        let archive = tempfile::tempdir().unwrap();
+        let old = PostgresFixture::primary("a", |config| write_archive(config, archive.path())).await;
+        let mut new = PostgresFixture::standby("b", &old, |config| write_archive(config, archive.path())).await;
+        promote(&new).await;
+        old.execute("CREATE TABLE public.t ()").await;
+        stop(&old, StopMode::Fast).await;
+        new.until("the archived history", |_| archive.path().join("00000002.history").exists()).await;
+        let (forks, _) = new.server.timeline_history(Timeline(2)).await.unwrap();
+        for command in ["cp DIR/%f %p", "cp DIR/%f %p || true", "cat DIR/%f | cat >%p"] {
+            let line = command.replace("DIR", archive.path().to_str().unwrap());
+            new.configure(false, |config| restore_with(config, line)).await;
+            let count = new.server.commits_left_in_archive(&forks[0], &[], Timeline(2));
+            assert_eq!(tokio::time::timeout(TIMEOUT, count).await.expect(command).expect(command), 1);
+        }
+    });
+}
+
+#[test]
 fn a_promotion_advances_only_while_the_archive_answers() {
     run(async {
         let mut node = PostgresFixture::primary("a", |_| {}).await;
