@@ -29,7 +29,7 @@ fn start_from_backup(cluster: &mut Cluster, member: usize, scope: &str, accepts_
     cluster.start(member);
 }
 
-async fn assert_restored(cluster: &Cluster, member: usize, rows: &str) {
+pub(super) async fn assert_restored(cluster: &Cluster, member: usize, rows: &str) {
     let leads = async || cluster.get(member, "/primary").await.is_some_and(|(code, _)| code == 200);
     cluster.until("the restored cluster", LONG, leads).await;
     cluster.assert_rows(count(cluster, member).await, rows);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use crate::e2e::archive_end::assert_restored;
 use crate::e2e::backup::{backups, count};
 use crate::support::harness::{AgentKind, Cluster, Store, stderr, stdout};
 
@@ -85,6 +86,19 @@ async fn a_new_leader_has_the_archived_commits_or_reports_them() {
         cluster.start(old);
         cluster.wait_healthy(LONG).await;
     }
+
+    // The agent's warning advises this way to the commits that the third promotion has left.
+    let settings =
+        pgherd::config::yaml::read(&cluster.run_ctl(&["clone", "e2e", "copy", "--timeline", "3", "--to-end"])).unwrap();
+    cluster.terminate_agent(1, LONG);
+    std::fs::remove_dir_all(cluster.path("data-n1")).unwrap();
+    cluster.reconfigure(1, |config| {
+        config["scope"] = settings["scope"].clone();
+        config["bootstrap"]["method"] = settings["bootstrap"]["method"].clone();
+        config["bootstrap"]["backup"] = settings["bootstrap"]["backup"].clone();
+    });
+    cluster.start(1);
+    assert_restored(&cluster, 1, "9").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

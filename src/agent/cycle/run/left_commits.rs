@@ -83,7 +83,7 @@ impl Search {
             let HistoryLine { timeline, switch, .. } = fork;
             warn!(
                 "timeline {next} lacks {commits} commits that the archive has after {switch} of timeline {timeline}; \
-                 `pgherdctl clone` with --timeline makes a cluster that has them"
+                 `pgherdctl clone` with `--timeline {timeline} --to-end` prints the settings for a cluster with them"
             );
             let recorded = update_operations(&*dcs, |operations| {
                 let change = operations.leader_change_to(next).cloned().unwrap_or_else(|| self.unrecorded(&fork, next));
