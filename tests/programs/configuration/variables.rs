@@ -1,7 +1,4 @@
 //! All `PATRONI_*` variables at once, read as Patroni reads them.
-//!
-//! Left out are those that Patroni reads only since 4.1.6. Of these, `PATRONI_CONSUL_SCHEME` has an effect in pgherd,
-//! and a unit test.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +16,7 @@ const TEXTS: &str = "SCOPE NAME NAMESPACE THREAD_STACK_SIZE LOG_TYPE LOG_LEVEL L
     POSTGRESQL_BIN_DIR POSTGRESQL_BIN_PG_CTL POSTGRESQL_BIN_INITDB POSTGRESQL_BIN_PG_CONTROLDATA \
     POSTGRESQL_BIN_PG_BASEBACKUP POSTGRESQL_BIN_POSTGRES POSTGRESQL_BIN_PG_ISREADY POSTGRESQL_BIN_PG_REWIND \
     RAFT_SELF_ADDR RAFT_BIND_ADDR RAFT_DATA_DIR RAFT_PASSWORD CITUS_DATABASE CITUS_HOST ETCD3_USERNAME ETCD3_PASSWORD \
-    ETCD_USERNAME ETCD_PASSWORD UNKNOWN";
+    ETCD_USERNAME ETCD_PASSWORD CONSUL_USERNAME UNKNOWN";
 const INTEGERS: &str = "LOG_MAX_QUEUE_SIZE LOG_FILE_SIZE LOG_FILE_NUM LOG_MODE RESTAPI_REQUEST_QUEUE_SIZE CITUS_GROUP \
     CONSUL_PORT EXHIBITOR_PORT";
 const FLAGS: &str =
@@ -67,6 +64,8 @@ fn variables() -> BTreeMap<String, String> {
         ("KUBERNETES_RETRIABLE_HTTP_CODES", "500, 503"),
         ("RETRIABLE_HTTP_CODES", "500"),
         ("CONSUL_REGISTER_SERVICE", "yes"),
+        ("CONSUL_SCHEME", "https"),
+        ("RESTAPI_THREAD_POOL_SIZE", "9"),
     ] {
         add(name, value.to_owned());
     }
@@ -78,7 +77,13 @@ fn every_variable_is_read_as_patroni_reads_it() {
     let Some(fixture) = ConfigFixture::new() else { return };
     let variables = variables();
     let script = fixture::fixture_path("variables.py");
-    let Some(theirs) = fixture::run_python(&script, &json!(variables), &fixture.bin) else { return };
+    let Some(mut theirs) = fixture::run_python(&script, &json!(variables), &fixture.bin) else { return };
+    // Patroni reads three variables only since 4.1.6. pgherd reads the scheme, and has no use for the other two.
+    let mut remove = |section: &str, key: &str| theirs[section].as_object_mut().unwrap().remove(key);
+    let newer = [remove("consul", "scheme"), remove("consul", "username"), remove("restapi", "thread_pool_size")];
+    let since_4_1_6 = [json!("https"), json!("value of CONSUL_USERNAME"), json!(9)].map(Some);
+    assert!(newer == since_4_1_6 || newer == [None, None, None], "{newer:?}");
+    theirs["consul"]["scheme"] = json!("https");
     let (ours, findings) = overlay::from_environment(&variables);
     assert!(findings.is_empty(), "{findings:?}");
     let sorted = |document: &Value| -> BTreeMap<String, BTreeMap<String, Value>> {
