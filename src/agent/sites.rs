@@ -113,7 +113,8 @@ impl SiteLink {
         known.note_cluster(seen, record);
         known.note_server(&seen.instance, began);
         known.elected_at = (known.own.leads && self.lease.leads()).then(|| known.elected_at.unwrap_or(Instant::now()));
-        if let Some((_, given_at)) = known.order.as_mut().filter(|_| seen.instance.is_promoting) {
+        let is_carried_out = seen.instance.is_promoting && known.valid_order().is_some();
+        if let Some((_, given_at)) = known.order.as_mut().filter(|_| is_carried_out) {
             // An order lasts while it is carried out, which a slow archive can prolong beyond `ttl`.
             *given_at = Instant::now();
         }
@@ -318,9 +319,12 @@ impl Known {
         }
     }
 
+    fn valid_order(&self) -> Option<&SiteOrder> {
+        self.order.as_ref().filter(|(_, at)| at.elapsed().as_secs() < self.own.ttl).map(|(order, _)| order)
+    }
+
     fn contact(&self) -> SiteContact {
         let heard_at = self.heard.as_ref().map(|(_, at)| *at);
-        let order = self.order.as_ref().filter(|(_, at)| at.elapsed().as_secs() < self.own.ttl);
         SiteContact {
             latest: self.own.agreed.clone(),
             leader: self.heard.as_ref().map(|(message, at)| (message.clone(), ago_ms(*at))),
@@ -330,7 +334,7 @@ impl Known {
                 .filter(|(term, _)| *term == self.record.agreed.term)
                 .map(|it| ago_ms(it.1)),
             primary_ago_ms: self.primary_at.map(ago_ms),
-            order: order.map(|(order, _)| order.clone()),
+            order: self.valid_order().cloned(),
         }
     }
 
