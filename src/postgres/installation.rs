@@ -435,9 +435,11 @@ impl Installation {
         self.connect_untracked(params, application, limit).await
     }
 
-    /// The same for long work. The limits are lifted at the login, because one could end the statement that lifts them.
-    pub(crate) async fn connect_unlimited(&self, database: &str) -> Result<PgSession, PgError> {
-        let mut params = ConnParams { dbname: Some(database.to_owned()), ..self.superuser_params() };
+    /// Connects to `database` or the configured one, for writes or long work. The login lifts the limits of the role
+    /// and the database, because `transaction_timeout` could end a statement that lifts them.
+    pub async fn connect_unlimited(&self, database: Option<&str>) -> Result<PgSession, PgError> {
+        let mut params = self.superuser_params();
+        params.dbname = database.map(str::to_owned).or(params.dbname);
         params.extra.push((OPTIONS.to_owned(), self.unlimited_options()));
         Ok(self.connect_untracked(params, "pgherd", CONNECT_LIMIT).await?)
     }

@@ -16,7 +16,7 @@ use pgherd_ha as ha;
 use pgherd_io::clock::local_now;
 use pgherd_io::spawn;
 use pgherd_postgres::backup::backup_engine;
-use pgherd_postgres::client::{connection, limits};
+use pgherd_postgres::client::connection;
 use pgherd_postgres::data::data_dir_removal;
 use pgherd_postgres::staging::recovered_tables;
 use pgherd_postgres::staging::staged_copy::{self, RestoreRequest};
@@ -353,9 +353,8 @@ impl Backups {
     /// Creates a restore point and archives all WAL up to it. First commits a transaction: recovery to a time stops at
     /// the first commit after that time, so there must be one.
     async fn archive(&self, name: &str, cancel: &CancellationToken) -> Result<RestorePoint, PgError> {
-        let session = self.server.installation().connect(&self.server.installation().superuser_params()).await?;
+        let session = self.server.installation().connect_unlimited(None).await?;
         let failed = |error| PgError::Query(connection::describe(&error));
-        limits::lift(&session).await.map_err(failed)?;
         let query = async |statement: &str| {
             let late = |_| PgError::Timeout(ARCHIVE_LIMIT, statement.to_owned());
             let row = tokio::time::timeout(ARCHIVE_LIMIT, session.query_one(statement, &[])).await.map_err(late)?;

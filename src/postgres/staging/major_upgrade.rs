@@ -147,7 +147,12 @@ pub async fn drop_unneeded(installation: &Installation, order: &UpgradeOrder) ->
     }
     let session = installation.connect(&installation.superuser_params()).await?;
     for database in databases(&session).await? {
-        rehearsal::drop_extensions(&connect(installation, &database).await?, &database, &order.drop_extensions).await?;
+        rehearsal::drop_extensions(
+            &installation.connect_unlimited(Some(&database)).await?,
+            &database,
+            &order.drop_extensions,
+        )
+        .await?;
     }
     for slot in &order.drop_slots {
         drop_slot(&session, slot).await?;
@@ -245,11 +250,6 @@ pub fn remove_linked_data(data_dir: &Path) -> Result<bool, PgError> {
         fs::remove_dir_all(copy).map_err(|source| PgError::Io { path: copy.display().to_string(), source })
     })?;
     Ok(is_package_gone)
-}
-
-/// Connects to a database of the cluster's server, for long work.
-async fn connect(installation: &Installation, database: &str) -> Result<PgSession, PgError> {
-    installation.connect_unlimited(database).await
 }
 
 async fn databases_of(installation: &Installation) -> Result<Vec<String>, PgError> {

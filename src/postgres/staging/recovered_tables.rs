@@ -81,7 +81,7 @@ async fn run_each(session: &PgSession, rows: &[Row]) -> Result<Vec<String>, PgEr
 
 /// Connects to a database of the cluster, for long work.
 async fn connect(installation: &Installation, dbname: &str) -> Result<PgSession, PgError> {
-    let session = installation.connect_unlimited(dbname).await?;
+    let session = installation.connect_unlimited(Some(dbname)).await?;
     session.batch_execute(SESSION).await.map_err(failed)?;
     Ok(session)
 }
@@ -121,7 +121,7 @@ pub async fn check(installation: &Installation, mut selection: TableSelection) -
         new_database::check_name(&session, name).await?;
         return Ok(selection);
     }
-    let session = installation.connect_unlimited(&dbname).await?;
+    let session = installation.connect_unlimited(Some(&dbname)).await?;
     let query = "SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = $1), \
                  (SELECT min(pubname)::text FROM pg_publication WHERE puballtables)";
     let row = session.query_one(query, &[&selection.into]).await.map_err(failed)?;

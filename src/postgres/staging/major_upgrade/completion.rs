@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::client::limits;
 use crate::installation::Installation;
 use crate::staging::isolated_server::{remove_runtime_files, write_runtime_files};
 use crate::{PgError, version};
 use pgherd_cluster::upgrade::{FaultyIndex, LaterWork, OldDatabase, OutdatedIndex, UpgradeObstacle};
 
 use super::refresh::{Completion, Refresh, old_database};
-use super::{KEEPS_STATISTICS, connect, databases_of, failed};
+use super::{KEEPS_STATISTICS, databases_of, failed};
 
 /// So many of the indexes that wait for their rebuild are named in the DCS.
 const MAX_NAMED: usize = 20;
@@ -31,7 +30,7 @@ pub async fn later_work(installation: &Installation, faulty: &[FaultyIndex]) -> 
     let mut work =
         LaterWork { from_version: present_version(installation), lacks_statistics: true, ..LaterWork::default() };
     for database in databases_of(installation).await? {
-        let old = old_database(&connect(installation, &database).await?).await?;
+        let old = old_database(&installation.connect_unlimited(Some(&database)).await?).await?;
         let faulty = faulty.iter().filter(|index| index.database == database).map(|index| index.oid).collect();
         work.databases.insert(database, OldDatabase { faulty, ..old });
     }
@@ -44,9 +43,8 @@ fn present_version(installation: &Installation) -> u32 {
 
 /// Writes something that leaves no trace, and waits for the standbys as a client's commit does.
 pub async fn commit(installation: &Installation) -> Result<(), PgError> {
-    let session = installation.connect(&installation.superuser_params()).await?;
+    let session = installation.connect_unlimited(None).await?;
     let write = "SET session_replication_role = replica; CREATE TEMP TABLE pgherd_first_commit () ON COMMIT DROP";
-    limits::lift(&session).await.map_err(failed)?;
     session.batch_execute(write).await.map_err(failed)
 }
 
@@ -76,7 +74,7 @@ pub async fn find_outdated(
     let mut waiting = Vec::new();
     for (database, old) in &work.databases {
         // `refresh_databases` names the failure.
-        let Ok(session) = &connect(installation, database).await else { continue };
+        let Ok(session) = &installation.connect_unlimited(Some(database)).await else { continue };
         let found = Refresh { session, database, old, versions, has_clients: true }.outdated().await;
         waiting.extend(found.into_iter().flatten().map(|(_, index)| index));
     }
@@ -99,7 +97,7 @@ async fn still_outdated(
     versions: (u32, u32),
     known: &[OutdatedIndex],
 ) -> Result<Vec<OutdatedIndex>, PgError> {
-    let session = &connect(installation, database).await?;
+    let session = &installation.connect_unlimited(Some(database)).await?;
     let files: Vec<u32> = known.iter().map(|index| index.file).collect();
     let rows = session.query("SELECT relfilenode FROM pg_class WHERE relfilenode = ANY ($1)", &[&files]).await;
     let files: BTreeSet<u32> = rows.map_err(failed)?.iter().map(|row| row.get(0)).collect();
@@ -121,7 +119,7 @@ pub async fn refresh_databases(
     let versions = (work.from_version, present_version(installation));
     for (database, old) in &work.databases.clone() {
         let refreshed = async {
-            let session = &connect(installation, database).await?;
+            let session = &installation.connect_unlimited(Some(database)).await?;
             let pid = session.query_one("SELECT pg_backend_pid()", &[]).await.map_err(failed)?.get(0);
             let refresh = Refresh { session, database, old, versions, has_clients: true };
             tokio::select! {

@@ -11,7 +11,7 @@ use crate::staging::isolated_server::IsolatedServer;
 use pgherd_cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
 use pgherd_config::backup::shell_quote;
 
-use super::{connect, databases, databases_of, failed};
+use super::{databases, databases_of, failed};
 
 const INVENTORY: &str = include_str!("inventory.sql");
 
@@ -57,7 +57,7 @@ impl Inventory {
     async fn read(installation: &Installation, databases: Vec<String>, query: &str) -> Result<Self, PgError> {
         let mut inventory = Self::default();
         for database in databases {
-            inventory.add(&connect(installation, &database).await?, database, query).await?;
+            inventory.add(&installation.connect_unlimited(Some(&database)).await?, database, query).await?;
         }
         Ok(inventory)
     }

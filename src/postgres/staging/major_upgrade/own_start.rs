@@ -9,7 +9,6 @@ use postgres_protocol::escape::escape_literal;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::connection::{PgSession, describe};
-use crate::client::limits;
 use crate::installation::Installation;
 use crate::staging::isolated_server::IsolatedServer;
 use crate::staging::staged_copy;
@@ -17,7 +16,7 @@ use crate::{PgError, blocking, version};
 use pgherd_cluster::upgrade::{UpgradeObstacle, UpgradeOrder};
 
 use super::conversion::{ClusterProperties, Conversion};
-use super::{configuration, connect, conversion, databases, failed, losses};
+use super::{configuration, conversion, databases, failed, losses};
 
 /// The libraries of a database's functions, except those of the extensions `$1`.
 const LIBRARIES: &str = "SELECT DISTINCT probin FROM pg_proc p WHERE oid >= 16384 AND probin IS NOT NULL AND NOT EXISTS ( \
@@ -83,8 +82,7 @@ async fn try_start(
     with_libraries: bool,
     cancel: &CancellationToken,
 ) -> Result<Vec<UpgradeObstacle>, PgError> {
-    let session = installation.connect(&installation.superuser_params()).await?;
-    limits::lift(&session).await.map_err(failed)?;
+    let session = installation.connect_unlimited(None).await?;
     let properties = ClusterProperties::read(&session).await?;
     let conversion = conversion(installation, programs, order.to * 10_000).await?;
     conversion.create(&properties, cancel).await?;
@@ -171,7 +169,8 @@ async fn missing_libraries(session: &PgSession, libraries: BTreeSet<Library>, to
 async fn column_options(installation: &Installation, session: &PgSession) -> Result<Vec<(String, String)>, PgError> {
     let mut found = Vec::new();
     for database in databases(session).await? {
-        let rows = connect(installation, &database).await?.query(COLUMN_OPTIONS, &[]).await.map_err(failed)?;
+        let rows =
+            installation.connect_unlimited(Some(&database)).await?.query(COLUMN_OPTIONS, &[]).await.map_err(failed)?;
         found.extend(rows.iter().map(|row| (database.clone(), row.get(0))));
     }
     Ok(found)
@@ -203,7 +202,7 @@ async fn function_libraries(
 ) -> Result<BTreeSet<Library>, PgError> {
     let mut found = BTreeSet::new();
     for database in databases(session).await? {
-        let here = installation.connect_unlimited(&database).await?;
+        let here = installation.connect_unlimited(Some(&database)).await?;
         let rows = here.query(LIBRARIES, &[&order.drop_extensions]).await.map_err(failed)?;
         found.extend(rows.iter().map(|row| Library {
             database: Some(database.clone()),

@@ -7,7 +7,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::PgError;
 use crate::client::connection::{PgSession, describe};
-use crate::client::limits;
 use pgherd_cluster::upgrade::{OldDatabase, OutdatedIndex, UpgradeChange, UpgradeObstacle};
 use pgherd_config::backup::shell_quote;
 
@@ -95,7 +94,6 @@ impl Refresh<'_> {
         completion: &mut Completion,
         cancel: &CancellationToken,
     ) -> Result<Vec<OutdatedIndex>, PgError> {
-        limits::lift(self.session).await.map_err(failed)?;
         self.update_extensions(completion).await?;
         let left = self.rebuild_indexes(completion, cancel).await?;
         if self.name_misfits(accepted, completion, cancel).await? {
@@ -269,7 +267,6 @@ impl Refresh<'_> {
 /// Compares the indexes of a copy's database with their tables. Returns the OIDs of those with faults; `None`:
 /// `amcheck` is not installed.
 pub(super) async fn faulty_indexes(session: &PgSession) -> Result<Option<Vec<u32>>, PgError> {
-    limits::lift(session).await.map_err(failed)?;
     let create = "SET session_replication_role = replica; CREATE EXTENSION IF NOT EXISTS amcheck SCHEMA pg_catalog; \
                   RESET session_replication_role";
     if session.batch_execute(create).await.is_err() {
