@@ -13,6 +13,7 @@ pub mod create;
 pub mod data;
 pub mod installation;
 pub mod processes;
+mod program_search;
 pub mod queries;
 pub mod server;
 pub mod server_log;
