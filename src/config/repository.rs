@@ -22,7 +22,7 @@ pub enum Repository {
 /// A place in an object store with the API of S3.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Bucket {
-    /// Its name.
+    /// S3 addresses the bucket by this name.
     pub name: String,
     /// The prefix of the repository.
     pub path: String,
@@ -90,11 +90,11 @@ impl Repository {
         })))
     }
 
-    /// The same for a section `backup` that contains its secrets.
+    /// Reads the place of the repository from a section `backup` that contains its secrets.
     ///
     /// # Errors
     ///
-    /// Also if the section is not for pgBackRest.
+    /// The section is not for pgBackRest, or names no usable directory or bucket.
     pub fn of_section(section: &Map<String, Value>) -> Result<Self, ConfigError> {
         let backup = BackupConfig::read(&Section::top(section, &Findings::default()), "");
         let engine = backup.as_ref().and_then(BackupConfig::pgbackrest);

@@ -114,11 +114,7 @@ impl<'a> MajorUpgrade<'a> {
             may_come |= is_left;
             // `doctor` knows only the work that the leader repeats.
             let is_repeated = settings.upgrade.as_ref().is_some_and(|upgrade| upgrade.later.is_some());
-            let next = if is_repeated {
-                format!("doctor {cluster}")
-            } else {
-                format!("psql {cluster}, for what is named as not done")
-            };
+            let next = if is_repeated { format!("doctor {cluster}") } else { format!("psql {cluster}") };
             missing.push(("the work after the upgrade is not complete".to_owned(), next));
         }
         let (what, next): (Vec<String>, Vec<String>) = missing.into_iter().unzip();

@@ -492,6 +492,22 @@ mod tests {
         }
     }
 
+    /// Returns a roll of these members that has restarted none of them.
+    fn roll_of<'a>(survey: &'a Survey, names: &'a BTreeSet<MemberName>) -> RollState<'a> {
+        RollState {
+            own_host: None,
+            survey,
+            expected: names,
+            selected: names,
+            is_for_all: false,
+            restarted: const { &BTreeMap::new() },
+            installed: const { &BTreeMap::new() },
+            new_agents: const { &BTreeMap::new() },
+            candidate: None,
+            elapsed: Duration::from_secs(100),
+        }
+    }
+
     #[test]
     fn the_replay_of_a_delayed_replica_is_not_waited_for() {
         let names: BTreeSet<MemberName> = NAMES.iter().map(|name| (*name).into()).collect();
@@ -515,18 +531,7 @@ mod tests {
             set("b", &json!({"xlog": {"replayed_location": 1 << 30}}));
             set("c", &json!({"apply_delay_ms": 3_600_000}));
             set("c", &fields);
-            let state = RollState {
-                own_host: None,
-                survey: &survey,
-                expected: &names,
-                selected: &names,
-                is_for_all: false,
-                restarted: &restarted,
-                installed: &BTreeMap::new(),
-                new_agents: &BTreeMap::new(),
-                candidate: None,
-                elapsed: Duration::from_secs(100),
-            };
+            let state = RollState { restarted: &restarted, ..roll_of(&survey, &names) };
             assert_eq!((state.next_step(), state.awaiting_replay().len()), (expected, late), "{fields}");
         }
     }
@@ -542,18 +547,7 @@ mod tests {
             for member in survey.view.members.iter_mut().filter(|member| barred.contains(member.name.as_str())) {
                 member.data.insert("tags".to_owned(), json!({"nofailover": true}));
             }
-            let state = RollState {
-                own_host: None,
-                survey: &survey,
-                expected: &names,
-                selected: &names,
-                is_for_all: false,
-                restarted: &BTreeMap::new(),
-                installed: &BTreeMap::new(),
-                new_agents: &BTreeMap::new(),
-                candidate: None,
-                elapsed: Duration::ZERO,
-            };
+            let state = roll_of(&survey, &names);
             assert_eq!(state.leader_to_replace().is_none(), is_in_place, "{delayed}, {barred}");
         }
     }
@@ -572,18 +566,7 @@ mod tests {
             let reason = json!({"shared_buffers": {"old_value": "32MB", "new_value": "64MB"}});
             survey.statuses.get_mut("a").unwrap().as_mut().unwrap().data["pending_restart_reason"] = reason;
             let restarted = was_restarted.then(|| ("a".into(), RestartedMember::default())).into_iter().collect();
-            let state = RollState {
-                own_host: None,
-                survey: &survey,
-                expected: &names,
-                selected: &names,
-                is_for_all: false,
-                restarted: &restarted,
-                installed: &BTreeMap::new(),
-                new_agents: &BTreeMap::new(),
-                candidate: None,
-                elapsed: Duration::from_secs(100),
-            };
+            let state = RollState { restarted: &restarted, ..roll_of(&survey, &names) };
             let phase = if is_in_place { RollPhase::RestartLeader } else { RollPhase::SwitchOver };
             assert_eq!(state.next_step(), RollStep::Do(phase("a".into())), "{key}");
         }
@@ -597,20 +580,7 @@ mod tests {
             let mut survey = healthy.survey();
             change(&mut survey);
             let restarted = restarted.map(|done| ("c".into(), done)).into_iter().collect();
-            let (expected, selected, restarted) = (&names, &names, &restarted);
-            let elapsed = Duration::from_secs(100);
-            let state = RollState {
-                own_host: None,
-                survey: &survey,
-                expected,
-                selected,
-                is_for_all: false,
-                restarted,
-                installed: &BTreeMap::new(),
-                new_agents: &BTreeMap::new(),
-                candidate: None,
-                elapsed,
-            };
+            let state = RollState { restarted: &restarted, ..roll_of(&survey, &names) };
             match state.next_step() {
                 RollStep::Wait(why) => why,
                 other => format!("{other:?}"),
