@@ -201,7 +201,9 @@ pub(super) fn repository(directory: &Path, writer: &Writer) -> Result<PathBuf, F
     let failed = || unusable(directory.display());
     let path = std::path::absolute(directory).map_err(|error| failed().because(error))?;
     if !path.is_dir() {
-        return Err(failed().because("it is no directory; create or mount it, for the user that runs PostgreSQL"));
+        let why = "it is no directory; create or mount it, for the user that runs PostgreSQL, or name a bucket as \
+                   s3://BUCKET/PATH";
+        return Err(failed().because(why));
     }
     const WRITE: &str = r#"file=$(mktemp -p "$1") && rm "$file""#;
     output(writer.command(Path::new("sh")).args(["-c", WRITE, "sh"]).arg(&path), "").map_err(|_| {
