@@ -12,9 +12,10 @@ use tokio_util::sync::CancellationToken;
 
 use pgherd_cluster::backup::Backup;
 use pgherd_cluster::restore::{Branch, RestoreTarget};
-use pgherd_cluster::{Lsn, Timeline};
+use pgherd_cluster::{HistoryLine, Lsn, Timeline};
 
 use super::restore_wal::{needed_segments, segment_number};
+use super::wal_files::segment_name;
 use crate::backup::pgbackrest::Archive;
 use crate::client::replication::parse_history;
 use crate::data::data_dir;
@@ -26,6 +27,10 @@ const DIRECTORY_DIGITS: usize = 16;
 
 /// The last mark of a leader may arrive this late, in seconds.
 const MARK_DELAY_S: i64 = 10;
+
+/// A backup's last segment is archived before the backup ends. If its file is younger by this many seconds, the
+/// repository is a copy without the times of the files.
+const COPY_DELAY_S: i64 = 60;
 
 /// How far an archive leads from a backup.
 #[derive(Debug, PartialEq, Eq)]
@@ -61,7 +66,9 @@ impl<'a> ArchivedHistory<'a> {
             return Ok(None);
         };
         backups.retain(|backup| backup.is_of(Some(&cluster)));
-        let Some(first) = backups.last().and_then(|last| timeline_of(&last.wal.0)) else { return Ok(None) };
+        let Some((last, first)) = backups.last().and_then(|last| Some((*last, timeline_of(&last.wal.0)?))) else {
+            return Ok(None);
+        };
         let (mut files, marks) = (archive.list(None).await?, archive.marked_timelines(&cluster).await?);
         let histories = files.iter().filter(|(name, _)| name.ends_with(".history"));
         let mut later = BTreeMap::from_iter(histories.filter_map(|(name, at)| Some((timeline_of(name)?, *at))));
@@ -71,7 +78,13 @@ impl<'a> ArchivedHistory<'a> {
         for (latest, archived_at) in later.into_iter().rev() {
             let lines = parse_history(&archive.read(&latest.history_file()).await?);
             let is_via = via.is_none_or(|via| lines.iter().any(|line| line.timeline == via));
-            if via == Some(latest) || (is_via && !is_foreign(latest, archived_at, &marks)) {
+            let is_own = match marks.range(..=latest).next_back() {
+                Some((marked, _)) if *marked < latest && is_copy(&archive, last).await? => {
+                    !has_wal_beside(&archive, *marked, &lines, segment_size(last)).await?
+                }
+                Some(_) | None => !is_foreign(latest, archived_at, &marks),
+            };
+            if via == Some(latest) || (is_via && is_own) {
                 branch = Branch { timeline: Some(latest), lines };
                 break;
             }
@@ -98,6 +111,27 @@ impl<'a> ArchivedHistory<'a> {
 /// may be lost before it shows its timeline, or run Patroni, but then the leader before it has stopped, too.
 fn is_foreign(timeline: Timeline, archived_at: i64, marks: &BTreeMap<Timeline, i64>) -> bool {
     !marks.contains_key(&timeline) && marks.range(..timeline).any(|(_, at)| *at > archived_at + MARK_DELAY_S)
+}
+
+/// Whether the times of the files are those of a copying, so that [`is_foreign`] cannot be used.
+async fn is_copy(archive: &Archive<'_>, backup: &Backup) -> Result<bool, PgError> {
+    Ok(time_of_segment(archive, &backup.wal.1).await?.is_some_and(|at| at > backup.ended + COPY_DELAY_S))
+}
+
+/// Whether the cluster's timeline `own` has gone on where this history leaves it, or is not in this history.
+async fn has_wal_beside(
+    archive: &Archive<'_>,
+    own: Timeline,
+    history: &[HistoryLine],
+    size: u64,
+) -> Result<bool, PgError> {
+    let Some(fork) = history.iter().find(|line| line.timeline == own) else { return Ok(true) };
+    Ok(time_of_segment(archive, &segment_name(own, fork.switch.0 / size, size)).await?.is_some())
+}
+
+/// `None`: the archive lacks this segment.
+async fn time_of_segment(archive: &Archive<'_>, name: &str) -> Result<Option<i64>, PgError> {
+    Ok(archive.list(name.get(..DIRECTORY_DIGITS)).await?.remove(name))
 }
 
 /// `earlier`: the timelines that lead to the `latest` one with a history, each with its end.

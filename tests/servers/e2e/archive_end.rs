@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::e2e::backup::{backups, count};
 use crate::support::harness::{AgentKind, Cluster, Store, stdout};
+use crate::support::network::shell;
 
 const LONG: Duration = Duration::from_secs(90);
 
@@ -27,6 +28,14 @@ fn start_from_backup(cluster: &mut Cluster, member: usize, scope: &str, accepts_
         config["bootstrap"]["backup"] = json!({"stanza": "e2e", "accept_loss": accepts_loss});
     });
     cluster.start(member);
+}
+
+/// Gives the files the times of a later copy, which has reached the leaders' marks last or first.
+fn copy_repository(cluster: &Cluster, minutes_of_marks: u32) {
+    shell(&format!(
+        "cd {}; find . -exec touch -d '60 minutes' {{}} +; touch -d '{minutes_of_marks} minutes' backup/e2e/pgherd.timeline-*",
+        cluster.path("repository").display()
+    ));
 }
 
 pub(super) async fn assert_restored(cluster: &Cluster, member: usize, rows: &str) {
@@ -84,6 +93,10 @@ async fn a_restore_does_not_end_in_the_middle_of_the_archive() {
     fs::rename(&aside, &middle).unwrap();
     // The last history contains the earlier ones.
     fs::remove_file(archived(&cluster, "00000002.history")).unwrap();
+    // Only the first leader has marked its timeline, as if the others had run Patroni.
+    let marks = cluster.path("repository/backup/e2e/pgherd.timeline-");
+    shell(&format!("set -- {}*; rm \"$@\"; touch \"${{1%-*}}-1\"", marks.display()));
+    copy_repository(&cluster, 70);
     start_from_backup(&mut cluster, 3, "whole", false);
     assert_restored(&cluster, 3, "3").await;
 }
@@ -118,6 +131,9 @@ async fn neither_a_standby_nor_a_restore_follows_a_foreign_timeline() {
     [1, 0].into_iter().for_each(|i| cluster.terminate_agent(i, LONG));
     let targets = [("to_end", "true", "2"), ("to", &time, "1"), ("to_lsn", &lsn, "1"), ("to_name", "p", "1")];
     for (member, (target, value, rows)) in (2..).zip(targets) {
+        if target == "to_name" {
+            copy_repository(&cluster, 50);
+        }
         cluster.reconfigure(member, |config| {
             (config["scope"], config["bootstrap"]["method"]) = (json!(format!("copy{member}")), json!("backup"));
             config["bootstrap"]["backup"] = json!({"stanza": "e2e", target: value});
