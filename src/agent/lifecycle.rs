@@ -300,6 +300,7 @@ fn start_node(
         gateway,
         rotation,
         shared,
+        routing: Arc::clone(&server.installation().routing),
         live_status: LiveStatusCache::new(Arc::clone(&ports.postgres)),
         ports,
         scope: files.local().scope.clone(),

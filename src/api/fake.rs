@@ -23,6 +23,7 @@ use pgherd_cluster::{
 use pgherd_config::{Dynamic, Secret};
 use pgherd_dcs::DcsError;
 use pgherd_dcs::layout::{keys_from_dump, view_from_keys};
+use pgherd_io::routing::Routing;
 
 use super::gateway::{DcsGateway, DcsRead, DcsWrite, KnownLogins, Verified, Written};
 use super::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
@@ -176,6 +177,7 @@ pub(super) struct FakeNode {
     /// The lines for the log and the events.
     pub(super) audited: Mutex<Vec<String>>,
     pub(super) open_run: Mutex<Option<Run>>,
+    pub(super) routing: Arc<Routing>,
     role: watch::Sender<RoleState>,
     calls: Mutex<Vec<RecordedCall>>,
 }
@@ -196,6 +198,7 @@ impl FakeNode {
             operations: Mutex::default(),
             audited: Mutex::default(),
             open_run: Mutex::default(),
+            routing: Arc::default(),
             role: watch::channel(RoleState { leads: true, is_primary: Some(true), since: Instant::now() }).0,
             calls: Mutex::new(Vec::new()),
         }
@@ -258,6 +261,10 @@ impl FakeNode {
 impl RestBackend for FakeNode {
     fn facts(&self) -> NodeFacts {
         self.facts.lock().clone()
+    }
+
+    fn routing(&self) -> Arc<Routing> {
+        Arc::clone(&self.routing)
     }
 
     fn role_changes(&self) -> watch::Receiver<RoleState> {

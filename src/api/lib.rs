@@ -31,6 +31,7 @@ mod request;
 pub mod requests;
 pub mod rest_backend;
 pub mod rotation;
+mod route_check;
 mod routes;
 mod server;
 pub mod server_health;

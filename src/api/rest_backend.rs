@@ -25,6 +25,7 @@ use pgherd_cluster::{
 };
 use pgherd_config::Dynamic;
 use pgherd_dcs::DcsError;
+use pgherd_io::routing::Routing;
 
 use super::gateway::DcsGateway;
 use super::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
@@ -44,6 +45,11 @@ pub trait RestBackend: Send + Sync + 'static {
 
     /// Returns the member's role; the receiver is notified of each change.
     fn role_changes(&self) -> watch::Receiver<RoleState>;
+
+    /// Returns the route to the local server. By default it is closed.
+    fn routing(&self) -> Arc<Routing> {
+        Arc::default()
+    }
 
     /// Returns PostgreSQL's current status within a bounded time; `None` if it does not answer. With `retry`, a failed
     /// query is repeated for a second. Without it the call waits only a few milliseconds, and a slow server is reported

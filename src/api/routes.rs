@@ -31,8 +31,8 @@ use super::sites;
 use super::snapshot::{settings, with_status_snapshot};
 use super::status::cluster_document;
 use super::switchover;
-use super::watch;
 use super::wire::ApiResponse;
+use super::{route_check, watch};
 
 /// The role that a request needs if its body or its subject asks for more than its route.
 pub(super) fn role_for_body(node: &dyn RestBackend, request: &ApiRequest) -> Option<AccessRole> {
@@ -64,7 +64,7 @@ async fn try_answer(
 ) -> Result<ApiResponse, ApiResponse> {
     match request.endpoint() {
         Endpoint::Health => Ok(health_check(node, request).await),
-        Endpoint::Watch => Ok(watch::answer(node, &request.path, &request.query).await),
+        Endpoint::Watch => Ok(watched_check(node, request, client).await),
         Endpoint::Liveness => Ok(ApiResponse::status_only(health::liveness(&node.facts(), Instant::now()))),
         Endpoint::Readiness => Ok(readiness(node, request).await),
         Endpoint::Status => Ok(status_page(node).await),
@@ -144,6 +144,13 @@ async fn metrics_page(node: &dyn RestBackend) -> ApiResponse {
         ApiResponse::full(StatusCode::OK, metrics::CONTENT_TYPE, page)
     })
     .await
+}
+
+async fn watched_check(node: &dyn RestBackend, request: &ApiRequest, client: &Verified) -> ApiResponse {
+    match route_check::traffic(&request.path) {
+        Some(traffic) => route_check::answer(node, (client.requester.address.clone(), traffic), &request.query).await,
+        None => watch::answer(node, &request.path, &request.query).await,
+    }
 }
 
 async fn health_check(node: &dyn RestBackend, request: &ApiRequest) -> ApiResponse {

@@ -26,13 +26,13 @@ use super::snapshot::with_status_snapshot;
 use super::wire::ApiResponse;
 
 /// The longest delay of a response. Clients need a longer timeout.
-const MAX_DELAY: Duration = Duration::from_secs(1);
+pub(super) const MAX_DELAY: Duration = Duration::from_secs(1);
 
 /// For this time after a change, responses are not delayed: a client may have been between two requests.
 const NO_DELAY_AFTER_CHANGE: Duration = Duration::from_secs(3);
 
 /// How often PostgreSQL is asked whether its promotion has ended. The agent's loop notices the end a little later.
-const PROMOTION_POLL: Duration = Duration::from_millis(20);
+pub(super) const PROMOTION_POLL: Duration = Duration::from_millis(20);
 
 /// The checks whose result changes at the end of a promotion. Until then, their clients take the member for a replica,
 /// so a late negative response does no harm.

@@ -12,6 +12,7 @@ pub mod random;
 pub mod reach;
 pub mod record;
 pub mod repository;
+pub mod routing;
 pub mod secret_file;
 pub mod spawn;
 pub mod stop_request;

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use pgherd_cluster::{ControlData, CopyProgress, LostCommits, PostgresState, Upstream};
 use pgherd_config::by_role::SettingsRole;
 use pgherd_config::{self as config, Credentials, PostgresConfig};
+use pgherd_io::routing::Routing;
 
 use super::client::connection::{self, CONNECT_LIMIT, ConnectionFailure, OPTIONS};
 pub use super::client::connection::{PgSession, describe};
@@ -77,6 +78,8 @@ pub struct Installation {
     /// The commits that the last rewind has removed.
     lost_commits: Mutex<Option<LostCommits>>,
     copies: Arc<tokio::sync::Mutex<()>>,
+    /// Whether load balancers may send connections to the server.
+    pub routing: Arc<Routing>,
 }
 
 fn in_role(config: Arc<PostgresConfig>, role: Option<SettingsRole>) -> Arc<PostgresConfig> {
@@ -101,6 +104,7 @@ impl Installation {
             backup: Mutex::default(),
             lost_commits: Mutex::default(),
             copies: Arc::default(),
+            routing: Arc::default(),
         }
     }
 
@@ -166,6 +170,10 @@ impl Installation {
             *self.before_stop.lock() = BeforeStop::default();
         } else if may_serve(held.0) && !may_serve(state) {
             self.begin_downtime();
+        }
+        // A restart closes the route only after its checkpoint.
+        if state != PostgresState::Restarting {
+            self.routing.set_open(state == PostgresState::Running);
         }
         *held = (state, now);
     }

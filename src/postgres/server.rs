@@ -6,6 +6,7 @@
 mod archiving;
 mod custom_bootstrap;
 mod disk_space;
+mod drain;
 mod external_start;
 mod facts;
 mod failure;

@@ -31,6 +31,7 @@ use pgherd_config::DcsConfig;
 use pgherd_dcs::{DcsError, update_operations};
 use pgherd_ha::{Reply, RequestKind};
 use pgherd_io::clock::since_boot;
+use pgherd_io::routing::Routing;
 use pgherd_io::spawn;
 use pgherd_operations::sites::SiteHost as _;
 
@@ -80,6 +81,7 @@ pub(crate) struct AgentNode {
     pub(crate) shared: Arc<SharedState>,
     pub(crate) ports: Ports,
     pub(crate) live_status: Arc<LiveStatusCache>,
+    pub(crate) routing: Arc<Routing>,
     pub(crate) scope: String,
     pub(crate) log: Log,
     pub(crate) operations: Arc<AgentOperations>,
@@ -142,6 +144,10 @@ impl api::RestBackend for AgentNode {
             system_id: state.instance.system_id.clone(),
             files: self.files.file_status(),
         })
+    }
+
+    fn routing(&self) -> Arc<Routing> {
+        Arc::clone(&self.routing)
     }
 
     fn role_changes(&self) -> watch::Receiver<RoleState> {

@@ -47,7 +47,9 @@ pub(super) fn describe(endpoint: Endpoint) -> RouteText {
             .details(
                 "The response comes when the role of the member changes, or after a second. For three seconds after a \
                  change it comes at once. It has no body; its status line has the word `up` or `down` for HAProxy's \
-                 `agent-check`. `HEAD` and `OPTIONS` are possible, too.",
+                 `agent-check`. `HEAD` and `OPTIONS` are possible, too. The checks `route` (or `route/primary`) and \
+                 `route/replica` say whether new connections should go to this member. They fail from the announcement \
+                 of a stop on, and have no such word.",
             )
             .segment("check", "A health check such as `primary` or `replica`, but not `liveness` or `readiness`.")
             .query(health_checks::REPLICA_QUERY)

@@ -3,6 +3,7 @@
 //! cycle declare their parameter types and need one round trip; a prepared statement would need three.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde_json::Value;
 use tokio_postgres::error::SqlState;
@@ -578,6 +579,19 @@ pub async fn end_replay_blockers(client: &Client) -> Result<Vec<i32>, Error> {
            ELSE a.pid IN (SELECT l.pid FROM pg_catalog.pg_locks l WHERE l.locktype = 'virtualxid') END"
     );
     client.query_typed(&query, &[]).await?.iter().map(|row| row.try_get(0)).collect()
+}
+
+/// Of the applications' TCP sessions that have at least this `age`, terminates those that have been `idle` for this
+/// long. Returns the number of all of them. A session of Citus is idle between the two phases of a commit.
+pub async fn end_idle_clients(client: &Client, age: Duration, idle: Duration) -> Result<usize, Error> {
+    const QUERY: &str = "SELECT CASE WHEN state = 'idle' AND state_change <= pg_catalog.now() - $2 * interval '1 s' \
+           THEN pg_catalog.pg_terminate_backend(pid) END \
+         FROM pg_catalog.pg_stat_get_activity(NULL) \
+         WHERE backend_type = 'client backend' AND client_addr IS NOT NULL AND state <> 'disabled' \
+           AND application_name !~ '^(Patroni|pgherd|pgBackRest|citus_)' \
+           AND backend_start <= pg_catalog.now() - $1 * interval '1 s'";
+    let [age, idle] = [age, idle].map(|time| time.as_secs_f64());
+    Ok(client.query_typed(QUERY, &[(&age, Type::FLOAT8), (&idle, Type::FLOAT8)]).await?.len())
 }
 
 /// Resumes paused WAL replay.

@@ -20,6 +20,7 @@ use crate::wal::waldump;
 use crate::{PgError, StopMode, StopPlan, StopProgress};
 use pgherd_cluster::{Lsn, PostgresState};
 
+use super::drain::{AnnouncedStop, drain};
 use super::shutdown_watch::{ShutdownWatch, until_checkpoint_stalls};
 use super::{CHECKPOINT_LIMIT, QUERY_LIMIT, ServerInner, blocking, shutdown_slot};
 
@@ -176,15 +177,23 @@ async fn stop_named(
             return Ok(());
         }
     };
-    if plan.checkpoint && plan.mode == StopMode::Fast && !inner.installation.state().0.is_starting() {
+    let is_gentle = plan.mode == StopMode::Fast && !inner.installation.state().0.is_starting();
+    if is_gentle && plan.checkpoint {
         checkpoint_before(inner, plan, postmaster, cancel).await?;
-        if let Some(announce) = inner.stop_announcement.get() {
-            tokio::select! {
-                biased;
-                () = cancel.cancelled() => return Err(PgError::Cancelled),
-                () = postmaster.ended() => {}
-                () = announce() => {}
+    }
+    let _announced = AnnouncedStop::new(&inner.installation);
+    if is_gentle {
+        let let_clients_go = async {
+            drain(inner, plan.checkpoint).await;
+            if let Some(announce) = inner.stop_announcement.get().filter(|_| plan.checkpoint) {
+                announce().await;
             }
+        };
+        tokio::select! {
+            biased;
+            () = cancel.cancelled(), if plan.checkpoint => return Err(PgError::Cancelled),
+            () = let_clients_go => {}
+            () = postmaster.ended() => {}
         }
     }
     if inner.installation.state().0 != PostgresState::Restarting {
