@@ -79,9 +79,9 @@ pub(crate) async fn hand_over(
     }
     let client = session.client()?;
     let mut follower = Follower::new(&session, &view);
-    let paused = poolers.pause(&session).await?;
+    let mut paused = poolers.pause(&session).await?;
     let sent = async {
-        let outcome = request(&session, &client, &view, &plan).await;
+        let outcome = paused.during(&session, &client, request(&session, &client, &view, &plan)).await;
         let is_resumed = paused.resume(&session, &client, |view| plan.is_open_in(view), &outcome).await;
         (outcome, is_resumed)
     };

@@ -119,7 +119,7 @@ impl<'a> FollowedRun<'a> {
         Ok(Exit::Done)
     }
 
-    /// If the run waits for that, pauses these PgBouncers for at most `hold`, and lets it continue. They are resumed
+    /// If the run waits for that, pauses these PgBouncers with the limit `hold`, and lets it continue. They are resumed
     /// when it has ended, or when its report `shows_writes`.
     pub(crate) async fn through_pause(
         &mut self,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::member_request::does_leader_pass;
 use pgherd_api::Client;
@@ -44,8 +44,14 @@ const LOGIN_LIMIT: Duration = Duration::from_secs(1);
 /// Time between two checks for such a login, which usually takes some milliseconds.
 const LOGIN_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The longest pause for a switchover or restart.
+/// How long a pause lasts after the last sign that a leader works on the change.
 pub(crate) const HOLD_LIMIT: Duration = Duration::from_secs(30);
+
+/// After this time, a pause is no longer renewed: the leader's agent may answer while its server hangs.
+const RENEWAL_LIMIT: Duration = Duration::from_secs(600);
+
+/// Time between two renewals.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How much longer than a pause PgBouncer must let its clients wait (`query_wait_timeout`, 120 s by default).
 const WAIT_MARGIN: Duration = Duration::from_secs(10);
@@ -95,7 +101,7 @@ async fn read_config(pooler: &Pooler, environment: &PgEnvironment) -> Vec<SqlOut
 /// Fails if several processes share the port. Each connection reaches any of them, and the others would not be
 /// paused. Notes whether its clients could not wait for a pause of this length.
 fn check_config(pooler: &mut Pooler, answers: &[SqlOutput], hold: Duration) -> Result<(), CtlError> {
-    let needed = (hold + WAIT_MARGIN).as_secs();
+    let needed = (RENEWAL_LIMIT + hold + WAIT_MARGIN).as_secs();
     let is_short = |text: &String| text.parse().is_ok_and(|seconds: f64| seconds > 0.0 && seconds < needed as f64);
     pooler.wait_timeouts = setting(answers, "query_wait_timeout").filter(is_short).map(|own| [needed.to_string(), own]);
     if !shares_port(answers) {
@@ -270,7 +276,7 @@ pub(crate) async fn during_restart<T>(
     during_pause(session, client, view, addresses, HOLD_LIMIT, restart).await
 }
 
-/// Like [`during_restart`], with the longest time for which the clients wait.
+/// Like [`during_restart`], with another time than [`HOLD_LIMIT`].
 pub(crate) async fn during_pause<T>(
     session: &ClusterSession<'_>,
     client: &Client,
@@ -279,9 +285,9 @@ pub(crate) async fn during_pause<T>(
     hold: Duration,
     restart: impl Future<Output = Result<T, CtlError>>,
 ) -> Result<T, CtlError> {
-    let paused =
+    let mut paused =
         Poolers::find_for(session.context(), session, Some(view), addresses, hold).await?.pause(session).await?;
-    let restarted = restart.await;
+    let restarted = paused.during(session, client, restart).await;
     let outcome = match &restarted {
         Ok(_) => RequestOutcome::Unknown(String::new()),
         Err(error) => RequestOutcome::NotSent(error.to_string()),
@@ -361,7 +367,7 @@ pub(crate) struct Poolers<'a> {
     routes: Vec<Route>,
     /// Where another route leads to cannot be seen from here.
     has_hidden_route: bool,
-    /// The longest pause.
+    /// How long a pause lasts without a renewal.
     hold: Duration,
     /// What the second process undoes before it resumes them.
     reopening: Option<Reopening>,
@@ -548,6 +554,22 @@ pub(crate) struct PausedPoolers<'a> {
 }
 
 impl PausedPoolers<'_> {
+    /// Keeps the pause while the leader executes this request.
+    pub(crate) async fn during<T>(
+        &mut self,
+        session: &ClusterSession<'_>,
+        client: &Client,
+        request: impl Future<Output = T>,
+    ) -> T {
+        let mut request = Box::pin(request);
+        let Some(resumer) = &mut self.resumer else { return request.await };
+        tokio::select! {
+            biased;
+            result = &mut request => result,
+            () = Box::pin(renew_pause(resumer, self.since, session, client, |_| true)) => request.await,
+        }
+    }
+
     /// Returns how long the pause has lasted, and why a PgBouncer may still be paused.
     pub(crate) async fn resume_now(mut self) -> (Duration, Result<(), String>) {
         // After a lost connection, the second process resumes it.
@@ -567,7 +589,7 @@ impl PausedPoolers<'_> {
         is_open: impl Fn(&ClusterView) -> bool,
         outcome: &RequestOutcome,
     ) -> bool {
-        let Some(resumer) = self.resumer else { return true };
+        let Some(mut resumer) = self.resumer else { return true };
         let wait = async {
             match outcome {
                 // Nothing has changed.
@@ -580,7 +602,11 @@ impl PausedPoolers<'_> {
             }
             self.poolers.wait_for_leader(session, client).await;
         };
-        let is_late = timeout(self.poolers.hold.saturating_sub(self.since.elapsed()), wait).await.is_err();
+        let is_late = tokio::select! {
+            biased;
+            () = Box::pin(renew_pause(&mut resumer, self.since, session, client, &is_open)) => true,
+            () = wait => false,
+        };
         let on_same_connection = resume_all(&mut self.consoles).await;
         let resumed = resumer.finish().await;
         let seconds = self.since.elapsed().as_secs_f64();
@@ -597,6 +623,28 @@ impl PausedPoolers<'_> {
             Err(why) => session.problem(&format!("PgBouncer is still paused: {why}"), Some(&self.poolers.advice())),
         };
         resumed.is_ok()
+    }
+}
+
+/// Renews the pause that began at `since` while a leader works on the request, or on its promotion. Returns when the
+/// pause has ended.
+async fn renew_pause(
+    resumer: &mut Resumer,
+    since: Instant,
+    session: &ClusterSession<'_>,
+    client: &Client,
+    is_open: impl Fn(&ClusterView) -> bool,
+) {
+    let progresses = async || {
+        sleep(RENEWAL_INTERVAL).await;
+        let Ok(view) = session.load().await else { return false };
+        let passes = |check| does_leader_pass(client, &view, check);
+        passes("/leader").await && (is_open(&view) || !(passes("/primary").await || passes("/standby-leader").await))
+    };
+    while let Ok(has_progressed) = timeout_at(resumer.deadline, progresses()).await {
+        if has_progressed && since.elapsed() < RENEWAL_LIMIT {
+            resumer.renew().await;
+        }
     }
 }
 

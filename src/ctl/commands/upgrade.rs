@@ -31,7 +31,7 @@ mod first_backup;
 mod replicas;
 mod way_back;
 
-/// The clients of PgBouncer wait for twice the rehearsed pause and this time at most.
+/// Without a renewal, a pause of PgBouncer lasts for twice the rehearsed pause and this time.
 const HOLD_MARGIN: Duration = Duration::from_secs(30);
 
 /// The same limit without a rehearsal.

@@ -1,8 +1,8 @@
 //! The process that resumes PgBouncer, and opens the database that an undecided cut-over has closed.
 //!
 //! `pgherdctl` starts it before the pause, with a pipe as its standard input. The pipe ends when `pgherdctl` closes it,
-//! and also when `pgherdctl` is interrupted, crashes or is killed. If `pgherdctl` is frozen, a time limit applies. Any
-//! user can run this process, but it has only the logins of that user.
+//! and also when `pgherdctl` is interrupted, crashes or is killed. If `pgherdctl` is frozen, a time limit applies; each
+//! byte in the pipe renews it. Any user can run this process, but it has only the logins of that user.
 //!
 //! Not covered: this host or its network fails during the pause, or this process is killed, too.
 
@@ -59,6 +59,9 @@ pub(super) struct Resumer {
     _process: Child,
     input: ChildStdin,
     output: ChildStdout,
+    limit: Duration,
+    /// When the process resumes PgBouncer by itself.
+    pub(super) deadline: Instant,
 }
 
 impl Resumer {
@@ -83,7 +86,14 @@ impl Resumer {
         input.write_all(order.as_bytes()).await.map_err(failed)?;
         input.flush().await.map_err(failed)?;
         read_until(&mut output, READY).await?;
-        Ok(Self { _process: process, input, output })
+        Ok(Self { _process: process, input, output, limit, deadline: Instant::now() + limit })
+    }
+
+    /// Lets the time limit begin again, unless the process has ended.
+    pub(super) async fn renew(&mut self) {
+        if self.input.write_all(b"\n").await.is_ok() {
+            self.deadline = Instant::now() + self.limit;
+        }
     }
 
     /// Makes the process resume PgBouncer, and waits for the result.
@@ -92,7 +102,7 @@ impl Resumer {
     ///
     /// PgBouncer has not confirmed it yet. The process tries again, without this one.
     pub(super) async fn finish(self) -> Result<(), String> {
-        let Self { _process, input, output } = self;
+        let Self { _process, input, output, .. } = self;
         drop(input);
         read_until(output, RESUMED).await
     }
@@ -160,16 +170,18 @@ fn write(text: &str) {
     let _ = output.write_all(text.as_bytes()).and_then(|()| output.flush());
 }
 
-/// Returns when standard input has ended, or after the time limit.
+/// Returns when standard input has ended, or has been silent for the time limit.
 fn wait_for_end(limit: Duration) {
-    let deadline = Instant::now() + limit;
+    let mut deadline = Instant::now() + limit;
     let input = std::io::stdin();
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         let left = PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX);
-        // A signal can interrupt the call.
-        if poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], left) != Err(nix::errno::Errno::EINTR) {
-            return;
+        match poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], left) {
+            Ok(1..) if nix::unistd::read(&input, &mut [0]) == Ok(1) => deadline = Instant::now() + limit,
+            // A signal can interrupt the call.
+            Err(nix::errno::Errno::EINTR) => {}
+            Ok(_) | Err(_) => return,
         }
     }
 }
