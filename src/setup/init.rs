@@ -171,7 +171,10 @@ fn say_next_steps(places: &Places, local: &LocalConfig) {
     };
     say("\nA user with a database, and when all hosts have joined, its URI:");
     say(&steps.join("\n"));
-    say(&format!("Applications verify the servers with {}", places.ca().display()));
+    say(&format!(
+        "Applications verify the servers with {}; `dsn --driver` prints a URI that does",
+        places.ca().display()
+    ));
 }
 
 /// Starts the first etcd server for a cluster that runs with another DCS.

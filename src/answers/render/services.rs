@@ -7,6 +7,7 @@ use crate::view::Endpoint;
 use pgherd_config::CtlConfig;
 
 pub mod cloud_init;
+pub mod drivers;
 pub mod haproxy;
 pub mod keepalived;
 pub mod kubernetes;
@@ -24,4 +25,10 @@ fn primary_url(member: &Endpoint) -> String {
 /// The CA certificate file that is configured for the members' REST APIs.
 fn ca_file(ctl: &CtlConfig) -> Option<&str> {
     ctl.cacert.as_deref().filter(|_| !ctl.insecure)
+}
+
+/// The path at which another host needs that certificate. A login has it only as text, so the path is then the one that
+/// `pgherd init` uses on the members.
+pub fn authority_file(ctl: &CtlConfig) -> Option<&str> {
+    ca_file(ctl).or(ctl.authority.as_ref().filter(|_| !ctl.insecure).map(|_| "/etc/pgherd/tls/ca.pem"))
 }

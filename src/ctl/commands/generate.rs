@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::args::cluster::ClusterArgs;
 use crate::args::features::{Completion, Features};
+use crate::database::member_login::server_authority;
 use crate::plan::targets;
 use crate::{Context, CtlError, Exit, settings};
 use pgherd_answers::documents::GeneratedFile;
@@ -68,7 +69,7 @@ pub enum GenerateCommand {
 #[derive(Clone, Debug, clap::Args)]
 #[command(add = Features::SHOW.pgherdctl_only(), after_help = "\
 Examples:
-  pgherdctl generate haproxy demo > /etc/haproxy/demo.cfg    loaded in addition to haproxy.cfg
+  pgherdctl generate haproxy demo --listen 127.0.0.1 > /etc/haproxy/demo.cfg
   pgherdctl generate haproxy demo --dns db.example.com")]
 pub struct HaproxyArgs {
     #[command(flatten)]
@@ -77,10 +78,10 @@ pub struct HaproxyArgs {
     #[arg(long, value_name = "ADDRESS", default_value = "*", value_parser = listen_address)]
     pub listen: String,
     /// Port that leads to the leader
-    #[arg(long, value_name = "PORT", default_value_t = 5000)]
+    #[arg(long, value_name = "PORT", default_value_t = haproxy::PRIMARY_PORT)]
     pub port: u16,
     /// Port that leads to the replicas
-    #[arg(long, value_name = "PORT", default_value_t = 5001)]
+    #[arg(long, value_name = "PORT", default_value_t = haproxy::REPLICA_PORT)]
     pub replica_port: u16,
     /// Follow the addresses of this DNS name, instead of naming the present members
     #[arg(long, value_name = "NAME", value_parser = dns_name)]
@@ -183,7 +184,7 @@ pub(super) async fn run(context: &Context<'_>, command: &GenerateCommand) -> Res
             let cluster = Cluster::load(context, args.cluster.given()).await?;
             let server = (args.server.0.as_str(), args.server.1);
             let text = pgbouncer::configuration(&cluster.name, server, max_connections(&cluster.view));
-            ("pgbouncer", Some(cluster.name), text)
+            ("pgbouncer", Some(cluster.name), text + &pgbouncer::server_tls(server_authority(context)?.as_deref()))
         }
         GenerateCommand::Keepalived(args) => {
             let cluster = Cluster::load(context, args.cluster.given()).await?;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use crate::{Context, CtlError, settings};
+use pgherd_answers::render::services::authority_file;
 
 /// The settings of the superuser, and libpq's variables for them.
 const VARIABLES: [(&str, &str); 9] = [
@@ -18,6 +19,13 @@ const VARIABLES: [(&str, &str); 9] = [
     ("sslnegotiation", "PGSSLNEGOTIATION"),
     ("channel_binding", "PGCHANNELBINDING"),
 ];
+
+/// The file with the CA certificate of the PostgreSQL servers. Away from a member, the CA of the REST APIs is assumed.
+pub(crate) fn server_authority(context: &Context<'_>) -> Result<Option<String>, CtlError> {
+    let superuser = settings::superuser(context.ui, &context.global, context.environment)?;
+    let assumed = authority_file(&context.settings.ctl).filter(|_| superuser.is_empty());
+    Ok(superuser.get("sslrootcert").and_then(Value::as_str).or(assumed).map(str::to_owned))
+}
 
 /// The environment with which libpq logs in as that superuser. Variables that are set stay. `user`: of the command
 /// line. `None`: the configuration has no superuser, or the operator has named another user.

@@ -1,13 +1,13 @@
 //! HAProxy: one port leads to the leader, another one to the replicas.
 //!
-//! The checks use `GET /watch/primary`, which reports a change of role at once (see `api::watch`). An agent that does
-//! not answer is no reason to disconnect the clients of its server: it may be restarting. So the server is only taken
-//! out after some seconds, or when its agent reports `down`. For an agent that cannot report this (Patroni, or a REST
-//! API with TLS, which HAProxy's agent check does not support), few failed checks must be enough. Otherwise HAProxy
-//! would still connect clients to the old leader when that is a standby.
+//! A server has three states. If its agent answers `GET /watch/route` with 200 (see `api::route_check`), it gets
+//! connections. After any other answer, or none, it gets no new ones but keeps its sessions: the agent may be draining,
+//! restarting or slow. Only a PostgreSQL port that stays silent or closed ends them. A check cannot tell these failures
+//! apart by itself, so it asks the agent through an inner proxy, which turns silence into an HTTP error, and keeps the
+//! TLS connection open.
 //!
 //! Failed connections of clients (`observe layer4`) do not take a server out: an overloaded server that refuses some
-//! clients would lose all others.
+//! clients would lose all others. There is no `tcp-ut`, which would end a `COPY` that waits for a lock.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use crate::view::{Endpoint, identifier};
 use pgherd_config::CtlConfig;
 use pgherd_config::address::join_host_port;
 
-use super::ca_file;
+use super::authority_file;
 
 /// The addresses on which HAProxy listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,8 +29,17 @@ pub struct Listen {
     pub replicas: u16,
 }
 
+/// The default of [`Listen::primary`].
+pub const PRIMARY_PORT: u16 = 5000;
+
+/// The default of [`Listen::replicas`].
+pub const REPLICA_PORT: u16 = 5001;
+
 /// How many addresses of a DNS name are used.
 const DNS_SERVERS: usize = 32;
+
+/// How long a new connection waits for a server, in seconds.
+pub const HOLD_SECONDS: u32 = 30;
 
 /// Returns the configuration. HAProxy must load it after a file with the section `global`. With `dns`, the servers are
 /// the addresses of that name, and have the ports of the first member.
@@ -44,42 +53,42 @@ pub fn configuration(
 ) -> String {
     let cluster = identifier(cluster);
     let members = if dns.is_some() { &members[..members.len().min(1)] } else { members };
-    let server = |member| dns.map_or_else(|| server(member, ctl), |name| server_template(&cluster, name, member, ctl));
     let (members_note, resolvers) = match dns {
         None => ("Write it again after members were added or removed.".to_owned(), String::new()),
         Some(name) => (format!("The members are the addresses of {name}."), resolvers(&cluster)),
     };
     let Listen { address, primary, replicas } = listen;
+    // An abstract socket needs no port, and no file in HAProxy's chroot.
+    let socket = format!("abns@pgherd-{}-{primary}", identifier(address));
     let [primary, replicas] = [primary, replicas].map(|port| match address.contains(':') {
         true => join_host_port(address, *port),
         false => format!("{address}:{port}"),
     });
-    let has_tls = members.iter().any(|member| member.is_https);
-    // The limit also applies to the TLS handshake of a health check, which takes longer on a busy host.
-    let connect_ms = match (has_other_site, has_tls) {
-        (true, _) => 1000,
-        (false, true) => 250,
-        (false, false) => 150,
-    };
-    let key_note = if has_tls { key_note(ctl) } else { String::new() };
-    let mut text = format!(
-        r#"# HAProxy for the PostgreSQL cluster {cluster}, written by `pgherdctl generate haproxy`.
+    let (connect_ms, inter_ms) = if has_other_site { (500, 500) } else { (250, 100) };
+    let retries = HOLD_SECONDS * 1000 / connect_ms;
+    let files = if members.iter().any(|member| member.is_https) { files_note(ctl) } else { String::new() };
+    let backend = Backend { cluster: &cluster, members, dns, socket: &socket };
+    let (writers, readers) = (backend.checked_servers("primary"), backend.checked_servers("replica?lag=64MB"));
+    let agents = backend.agents(ctl);
+    format!(
+        r"# HAProxy for the PostgreSQL cluster {cluster}, written by `pgherdctl generate haproxy`.
 # {members_note}
-# Load it in addition to the main file: haproxy -f /etc/haproxy/haproxy.cfg -f THIS_FILE
+# Run it on the application's host, after the main file: haproxy -f /etc/haproxy/haproxy.cfg -f THIS_FILE
+# After a change, restart HAProxy. A reload leaves open sessions in a process that notices no lost host.
 # PostgreSQL sees HAProxy's address instead of the clients': pg_hba.conf cannot distinguish them.
-{key_note}{resolvers}
+{files}{resolvers}
 defaults
     mode tcp
     log global
     option tcplog
     option tcpka
-    # If a server refuses a connection, try another one at once. If there is no other one, the limit is also the pause
-    # before the next attempt. More attempts would keep clients waiting while a new leader is elected.
-    option redispatch 1
-    retries 2
-    # It must be longer than a round trip to the servers.
+    # `timeout connect` and `inter` must be longer than a round trip to the servers.
     timeout connect {connect_ms}ms
-    timeout check 3s
+    default-server inter {inter_ms}ms fastinter 400ms rise 1 fall 4
+    default-server init-addr last,libc,none on-marked-down shutdown-sessions
+    timeout check 6s
+    option redispatch 1
+    retries {retries}
     # Sessions may be idle, and queries may take long.
     timeout client 24h
     timeout server 24h
@@ -87,46 +96,98 @@ defaults
 # The leader.
 listen {cluster}_primary
     bind {primary}
-    option httpchk GET /watch/primary
-    http-check expect status 200
-    default-server init-addr last,libc,none on-marked-down shutdown-sessions rise 1
-    # The clients of a server whose agent restarts within 3 s stay connected.
-    default-server inter 500ms fastinter 500ms downinter 50ms fall 7
-    # The agent reports a change of role at once. It delays its response, so there is about one request per second.
-    default-server agent-check agent-inter 50ms agent-send "GET /watch/primary HTTP/1.0\r\n\r\n"
-"#
-    );
-    for member in members {
-        let checks = match (member.is_https, member.is_pgherd) {
-            (false, true) if dns.is_some() => format!(" agent-port {}", member.api_port),
-            (false, true) => agent_check(member),
-            (true, true) => " no-agent-check fastinter 100ms fall 2".to_owned(),
-            (_, false) => " no-agent-check inter 1s downinter 500ms fall 2".to_owned(),
-        };
-        let _ = writeln!(text, "{}{checks}", server(member));
-    }
-    text += &replicas_section(&cluster, &replicas);
-    for member in members {
-        let _ = writeln!(text, "{}", server(member));
-    }
-    text.truncate(text.trim_end().len());
-    text
-}
+    # A member counts as the leader until its first check, so clients wait while there are several.
+    tcp-request inspect-delay 2500ms
+    tcp-request content accept if {{ nbsrv({cluster}_primary) le 1 }}
+    tcp-request content reject if WAIT_END
+{writers}    # Without a leader, new connections try this closed port again and again, for {HOLD_SECONDS} s.
+    server no:leader 127.0.0.1:1 backup
 
-/// The section for the replicas, without its servers.
-fn replicas_section(cluster: &str, bind: &str) -> String {
-    format!(
-        "
-# The replicas, or the leader if there is none.
+# The replicas that stream with little lag, or the leader if there is none.
 listen {cluster}_replicas
-    bind {bind}
+    bind {replicas}
     balance leastconn
     use_backend {cluster}_primary if {{ nbsrv({cluster}_replicas) eq 0 }}
-    option httpchk GET /replica
-    http-check expect status 200
-    default-server init-addr last,libc,none on-marked-down shutdown-sessions rise 1 inter 1s fastinter 500ms fall 3
-"
+{readers}
+{agents}"
     )
+}
+
+/// The members, and the way to their agents.
+struct Backend<'a> {
+    cluster: &'a str,
+    members: &'a [Endpoint],
+    dns: Option<&'a str>,
+    /// The address of the inner proxy.
+    socket: &'a str,
+}
+
+impl Backend<'_> {
+    fn checked_servers(&self, check: &str) -> String {
+        let Self { cluster, members, dns, socket } = *self;
+        let member = if dns.is_some() { "bc_dst" } else { "srv_name" };
+        let mut text = format!(
+            r#"    # Sessions end only if PostgreSQL's port fails. The agent decides about new connections.
+    option tcp-check
+    tcp-check connect linger
+    tcp-check set-var(check.member) {member}
+    tcp-check connect addr {socket} port 1
+    tcp-check send-lf "GET /watch/route/{check} HTTP/1.1\r\nhost: agent\r\nmember: %[var(check.member)]\r\n\r\n"
+    tcp-check expect min-recv 12 error-status L7OKC rstring "^HTTP/1.. 200"
+"#
+        );
+        for Endpoint { id, host, port, is_pgherd, .. } in members {
+            let server = match dns {
+                None => format!("server {id} {}", join_host_port(host, *port)),
+                Some(name) => {
+                    format!("server-template member {DNS_SERVERS} {name}:{port} resolvers {cluster}_dns init-addr none")
+                }
+            };
+            // Patroni does not delay its answer.
+            let _ = writeln!(text, "    {server} check{}", if *is_pgherd { "" } else { " inter 500ms" });
+        }
+        text
+    }
+
+    /// The inner proxy. Every local user can reach it, so it lends HAProxy's client certificate only to the checks.
+    fn agents(&self, ctl: &CtlConfig) -> String {
+        let Self { cluster, members, dns, socket } = *self;
+        let choice = match dns {
+            None => "use-server %[req.hdr(member)] if TRUE",
+            Some(_) => "http-request set-dst req.hdr(member)",
+        };
+        let mut text = format!(
+            "defaults
+    mode http
+    retries 0
+    timeout connect 2s
+    timeout client 6s
+    # An agent delays its answer for up to a second, unless there is a change.
+    timeout server 2s
+    default-server init-addr last,libc,none
+
+# The checks reach the agents through this proxy, so a silent agent ends no session.
+listen {cluster}_agents
+    bind {socket}
+    http-reuse always
+    http-request deny unless METH_GET {{ path /watch/route/primary /watch/route/replica }}
+    {choice}"
+        );
+        for member in members {
+            let Endpoint { id, api_host, api_port, .. } = member;
+            let _ = match dns {
+                // Without a weight, an agent gets no request that names another one.
+                None => write!(text, "\n    server {id} {} weight 0", join_host_port(api_host, *api_port)),
+                Some(_) => write!(text, "\n    server agent 0.0.0.0:{api_port}"),
+            };
+            text += &tls(member, ctl);
+            // Without this, every certificate of the CA is accepted. HAProxy does not compare IP addresses.
+            if dns.is_none() && member.is_https && !ctl.insecure && api_host.parse::<IpAddr>().is_err() {
+                let _ = write!(text, " verifyhost {api_host}");
+            }
+        }
+        text
+    }
 }
 
 fn resolvers(cluster: &str) -> String {
@@ -157,43 +218,24 @@ fn key_note(ctl: &CtlConfig) -> String {
     format!("# HAProxy needs the key of the client certificate beside it: ln -s {key} {expected}\n")
 }
 
-/// A server with its health check.
-fn server(member: &Endpoint, ctl: &CtlConfig) -> String {
-    let mut line = format!("    server {} {} check", member.id, join_host_port(&member.host, member.port));
-    if member.api_host != member.host {
-        let _ = write!(line, " addr {}", member.api_host);
-    }
-    let _ = write!(line, " port {}{}", member.api_port, tls(member, ctl));
-    // Without this, every certificate of the CA is accepted. HAProxy does not compare IP addresses.
-    if member.is_https && !ctl.insecure && member.api_host.parse::<IpAddr>().is_err() {
-        let _ = write!(line, " verifyhost {}", member.api_host);
-    }
-    line
+/// The files that HAProxy needs for REST APIs with TLS, as comments.
+fn files_note(ctl: &CtlConfig) -> String {
+    let files = [(authority_file(ctl), "CA certificate"), (ctl.certfile.as_deref(), "client certificate")];
+    let note =
+        |(file, what): (Option<&str>, _)| Some(format!("# HAProxy's host needs the {what}: {}\n", quoted(file?)));
+    String::from_iter(files.into_iter().filter_map(note)) + &key_note(ctl)
 }
 
-/// The servers at the addresses of a DNS name, with the ports of `member`.
-fn server_template(cluster: &str, name: &str, member: &Endpoint, ctl: &CtlConfig) -> String {
-    let (port, api_port, tls) = (member.port, member.api_port, tls(member, ctl));
-    let source = format!("resolvers {cluster}_dns init-addr none");
-    format!("    server-template member {DNS_SERVERS} {name}:{port} {source} check port {api_port}{tls}")
-}
-
-/// The options of a health check with TLS.
+/// The options of a connection to an agent with TLS.
 fn tls(member: &Endpoint, ctl: &CtlConfig) -> String {
-    let verify = match ca_file(ctl) {
+    let verify = match authority_file(ctl) {
         _ if !member.is_https => return String::new(),
         Some(file) => format!("required ca-file {}", quoted(file)),
         None if ctl.insecure => "none".to_owned(),
         None => "required ca-file @system-ca".to_owned(),
     };
     let certificate = ctl.certfile.as_ref().map(|file| format!(" crt {}", quoted(file)));
-    format!(" check-ssl verify {verify}{}", certificate.unwrap_or_default())
-}
-
-fn agent_check(member: &Endpoint) -> String {
-    let address =
-        if member.api_host == member.host { String::new() } else { format!(" agent-addr {}", member.api_host) };
-    format!("{address} agent-port {}", member.api_port)
+    format!(" ssl verify {verify}{}", certificate.unwrap_or_default())
 }
 
 /// A word in strong quotes, inside which only the quote itself is special.

@@ -1,5 +1,6 @@
 //! PgBouncer in front of HAProxy.
 
+use super::haproxy::HOLD_SECONDS;
 use crate::view::identifier;
 
 /// Returns the configuration. `server`: host and port at which HAProxy leads to the leader.
@@ -34,9 +35,21 @@ max_db_connections = {pool}
 
 ; After a failed connection, try again soon. The default is 15 s, much longer than a failover.
 server_login_retry = 0.1
-server_connect_timeout = 3
+; HAProxy lets a connection wait for a leader for {HOLD_SECONDS} s.
+server_connect_timeout = {connect_seconds}
 ; JDBC sends this parameter.
 ignore_startup_parameters = extra_float_digits",
         cluster = identifier(cluster),
+        connect_seconds = HOLD_SECONDS + 5,
     )
+}
+
+/// The lines for TLS to the servers, which follow the [`configuration`]. Before 1.20, PgBouncer uses none by default.
+pub fn server_tls(ca_file: Option<&str>) -> String {
+    match ca_file {
+        None => "\nserver_tls_sslmode = prefer".to_owned(),
+        Some(file) => format!(
+            "\nserver_tls_sslmode = verify-ca\n; PgBouncer's host needs this CA certificate.\nserver_tls_ca_file = {file}"
+        ),
+    }
 }
