@@ -20,7 +20,7 @@ ALONE = $(WITH_ROUNDS) PGHERD_TEST_ALONE=1 $(NEXTEST) --workspace --profile rele
 # The parts of the second tier. Each commit has the next one.
 SLICES := 12
 SLICE ?= $(shell echo $$(($$(git rev-list --count HEAD) % $(SLICES) + 1)))
-SETUPS := $(addprefix setup-,demo book package quick test container statefulset)
+SETUPS := $(addprefix setup-,demo book package quick test container statefulset drivers)
 
 .PHONY: help demo quick test test-slice test-only test-newest test-release test-seeds test-install run-tests fmt lint \
   doc generated build book install package build-for-glibc image $(SETUPS) setup-citus bench bench-citus bench-pooler \
@@ -75,7 +75,7 @@ test-only: setup-test
 test-newest: setup-test
 	.ci/newest $(MAKE) run-tests
 
-test-release: setup-citus setup-statefulset test-seeds $(if $(PROGRAMS),,build)
+test-release: setup-citus setup-statefulset setup-drivers test-seeds $(if $(PROGRAMS),,build)
 	.ci/debian-postgresql 19
 	$(ALONE) 'all()'
 
@@ -93,6 +93,8 @@ fmt:
 lint: setup-test
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	shellcheck .ci/debian-postgresql .ci/debian-program .ci/in-memory .ci/newest .ci/run
+	target/venv/bin/ruff check --quiet --no-cache --line-length 120 tests/fixtures/applications
+	/usr/bin/mypy --strict --ignore-missing-imports --cache-dir target/mypy tests/fixtures/applications/pool.py
 	target/venv/bin/cfn-lint deploy/aws/fleet.yml
 	target/venv/bin/cargo-deny --locked --workspace --log-level error --config .ci/deny.toml check bans licenses sources
 

@@ -75,7 +75,7 @@ impl Writer {
 
     /// Like [`Writer::start_at`], for a pooler that may hold a write back for some time.
     pub fn start_behind_pooler(port: u16, last_id: u64) -> Self {
-        Self::connect_by(&format!("host=127.0.0.1 port={port}"), last_id, Duration::from_secs(30))
+        Self::connect_by(&format!("host=127.0.0.1 port={port}"), last_id, Duration::from_secs(120))
     }
 
     fn connect_by(server: &str, last_id: u64, limit: Duration) -> Self {

@@ -20,6 +20,7 @@ mod departure;
 mod diagnostics;
 mod differential;
 mod doctor;
+mod drain;
 mod emergencies;
 mod etcd_cluster;
 mod etcd_nodes;

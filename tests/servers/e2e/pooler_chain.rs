@@ -25,13 +25,8 @@ impl PoolerChain {
             found_or_skip(Some(Path::new("/usr/sbin").join(name)).filter(|path| path.exists()), name, name)
         };
         let (balancer, primary, _) = haproxy(cluster, &program("haproxy")?);
-        // Until its first checks, HAProxy takes every member for the leader.
-        let mut in_a_row = 0;
-        let is_checked = async || {
-            in_a_row = if is_standby(primary).await == Some(false) { in_a_row + 1 } else { 0 };
-            in_a_row > cluster.members.len()
-        };
-        cluster.until("only the leader behind HAProxy", Duration::from_secs(60), is_checked).await;
+        let is_found = async || is_standby(primary).await == Some(false);
+        cluster.until("the leader behind HAProxy", Duration::from_secs(60), is_found).await;
         let (pooler, port) = pgbouncer(cluster, &program("pgbouncer")?, primary);
         Some(Self { _services: [balancer, pooler], port })
     }

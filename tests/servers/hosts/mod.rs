@@ -3,6 +3,7 @@
 
 #![allow(clippy::print_stdout, reason = "progress and figures")]
 
+mod applications;
 mod bucket;
 mod citus;
 mod fast_failover;

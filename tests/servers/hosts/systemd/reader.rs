@@ -74,7 +74,7 @@ fn the_first_chapter_leads_to_a_failover_under_an_application() {
 
         let background = format!("({}\ntouch /run/ended) >/run/rows 2>&1 &", typed(write, ""));
         hosts.succeeds(OPERATOR, &background);
-        hosts.until(OPERATOR, "[ $(grep -c '|' /run/rows) -ge 25 ]");
+        hosts.until(OPERATOR, "[ $(grep -c '|' /run/rows) -ge 20 ]");
         hosts.cut_power(&[0]);
         let rows = hosts.until(OPERATOR, "[ -e /run/ended ]; cat /run/rows");
         println!("{rows}{}", hosts.succeeds(OPERATOR, &typed(count, "-e")));

@@ -30,7 +30,7 @@ impl Sites<'_> {
             write("haproxy.cfg", format!("global\nmaxconn 99\n{}", self.succeeds(site, &["generate", "haproxy"])));
         let users = write("users", format!("\"postgres\" \"{}\"\n", self.lab.password(host).trim()));
         let settings = self.succeeds(site, &["generate", "pgbouncer"]).replace("/etc/pgbouncer/userlist.txt", &users);
-        let more = "\nadmin_users = postgres\nlisten_addr = *\nserver_tls_sslmode = require\n";
+        let more = "\nadmin_users = postgres\nlisten_addr = *\n";
         let pooler = write("pgbouncer.ini", settings + more);
         for (program, args) in
             [("/usr/sbin/haproxy", vec!["-db", "-f", &balancer]), ("/usr/sbin/pgbouncer", vec![&pooler])]
@@ -40,7 +40,6 @@ impl Sites<'_> {
             self.lab.keep(command);
         }
         self.succeeds(site, &["edit-config", "--yes", "-s", &format!("poolers=[\"{}:6432/postgres\"]", address(host))]);
-        // Until its first checks, HAProxy takes every member for the leader.
         let writes = || self.pgbench(site).args(["-p", "5000", "-C", "-t", "6"]).output().unwrap().status.success();
         self.until("leader behind HAProxy", MOMENT, writes);
     }
