@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::Write as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,11 +17,11 @@ use pgherd_config::backup::{BackupConfig, PgBackRestConfig};
 use pgherd_config::{BackupPolicy, PostgresConfig};
 
 use super::backup_job::{self, RestoreJob, RestorePlace, RestorePurpose};
-use crate::PgError;
 use crate::create::copy_meter::CopyMeter;
 use crate::installation::Installation;
 use crate::processes::programs::{Program, ProgramOutput};
 use crate::wal::wal_files::is_segment;
+use crate::{PgError, blocking};
 
 mod archive;
 mod expiry;
@@ -265,10 +267,10 @@ fn read_list(text: &str) -> Result<BTreeMap<String, i64>, PgError> {
     Ok(entries.into_iter().map(|(name, entry)| (name, entry["time"].as_i64().unwrap_or(i64::MAX))).collect())
 }
 
-/// The directory of the present cluster in the archive. `pg_upgrade` begins another one: `15-1`, `18-2`.
-fn present_cluster(listed: &BTreeMap<String, i64>) -> Option<&str> {
-    let number = |name: &str| name.split_once('-')?.1.parse::<u32>().ok();
-    listed.keys().filter_map(|name| Some((number(name)?, name.as_str()))).max().map(|(_, name)| name)
+/// The directories of the archive. Each upgrade begins another one, also one back: `15-1`, `18-2`, `15-3`.
+fn archive_ids(listed: &BTreeMap<String, i64>) -> Vec<&str> {
+    let is_id = |name: &&str| name.split_once('-').is_some_and(|(_, number)| number.parse::<u32>().is_ok());
+    listed.keys().map(String::as_str).filter(is_id).collect()
 }
 
 /// The name of a WAL file without the checksum that pgBackRest appends to that of a segment.
@@ -325,11 +327,25 @@ pub(crate) async fn restore(
     args.extend(job.backup.iter().map(|backup| format!("--set={backup}")));
     // pgBackRest refuses a timeline together with `immediate`: such a recovery ends on the timeline of the backup.
     let is_immediate = matches!(job.purpose, RestorePurpose::Primary(RestoreTarget::Immediate));
-    let timeline = job.timeline.iter().filter(|_| !is_immediate);
-    args.extend(timeline.map(|timeline| format!("--target-timeline={timeline}")));
+    let timeline = job.timeline.as_deref().filter(|_| !is_immediate);
+    // Since 2.55, pgBackRest fails unless the history of a timeline is in the backup's own directory of the archive.
+    // After `upgrade --back` it is in another one, where `archive-get` finds it. So only PostgreSQL gets the number.
+    let number = timeline.and_then(|timeline| timeline.parse().ok()).map(Timeline);
+    args.extend(number.map(|_| "current").or(timeline).map(|timeline| format!("--target-timeline={timeline}")));
     let call = BackrestCommand::with(installation, job.stanza.as_deref(), Some(&job.place)).await?;
     let meter = installation.measure_copy(CopyMeter::of_backup(job.size_bytes));
-    call.measured_by(meter).args(args).args(["restore"]).run(cancel).await.map(drop)
+    call.measured_by(meter).args(args).args(["restore"]).run(cancel).await?;
+    let path = job.place.directory(installation).join("postgresql.auto.conf");
+    blocking(move || number.map_or(Ok(()), |timeline| set_target_timeline(&path, timeline))).await
+}
+
+/// Overrides the timeline that pgBackRest has written to this file. Blocks.
+fn set_target_timeline(path: &Path, timeline: Timeline) -> Result<(), PgError> {
+    let written = fs::File::options().append(true).open(path).and_then(|mut file| {
+        writeln!(file, "recovery_target_timeline = '{timeline}'")?;
+        file.sync_all()
+    });
+    written.map_err(|source| PgError::Io { path: path.display().to_string(), source })
 }
 
 /// Records a restore point as an annotation of the backup before it.
@@ -595,12 +611,12 @@ if [ "$command" = info ]; then cat info; fi
 
     /// The output of `repo-ls` of version 2.45.
     #[test]
-    fn the_archive_of_the_present_cluster_is_listed() {
+    fn the_directories_and_files_of_the_archive_are_listed() {
         let listed = r#"{".":{"type":"path"},"15-2":{"type":"path"},"18-10":{"type":"path"},"9.6-1":{"type":"path"},
             "archive.info":{"type":"file","size":253,"time":1797947113}}"#;
         let listed = read_list(listed).unwrap();
-        assert_eq!((present_cluster(&listed), listed["archive.info"]), (Some("18-10"), 1_797_947_113));
-        assert_eq!(present_cluster(&read_list(r#"{".":{"type":"path"}}"#).unwrap()), None);
+        assert_eq!((archive_ids(&listed), listed["archive.info"]), (vec!["15-2", "18-10", "9.6-1"], 1_797_947_113));
+        assert!(archive_ids(&read_list(r#"{".":{"type":"path"}}"#).unwrap()).is_empty());
         let names = [
             "000000010000000000000001-08afd30c4c5633258f226332caf0ad6276c16e71.zst",
             "000000010000000000000002.partial-a0653a4f0354be2cde1fddb668fd5381fbe687b8.zst",

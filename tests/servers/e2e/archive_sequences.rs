@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use crate::e2e::archive::ENGINE;
 use crate::e2e::upgrade::install;
 use crate::support::harness::{AgentKind, Cluster, Store};
+use crate::support::prerequisites::cache;
 use crate::support::writer::{Row, Writer, lost};
 
 const LONG: Duration = Duration::from_secs(150);
@@ -53,7 +54,9 @@ impl Sequence {
         let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd; 2], settings);
         install(&cluster, &[14, 15])?;
         cluster.make_dir("repository");
-        cluster.write_script("engine", ENGINE);
+        // The newer pgBackRest checks more before a restore.
+        let program = if seed % 2 == 1 { cache().join("pgbackrest") } else { "pgbackrest".into() };
+        cluster.write_script("engine", &ENGINE.replace("pgbackrest", program.to_str().unwrap()));
         for i in 0..2 {
             cluster.reconfigure(i, |config| config["backup"] = section(&cluster));
             cluster.start(i);

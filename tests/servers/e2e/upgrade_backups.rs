@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::e2e::archive_end::assert_restored;
 use crate::e2e::backup::backups;
 use crate::e2e::many_objects::value_in;
 use crate::e2e::upgrade::install;
 use crate::e2e::upgrade_members::{UPGRADE, assert_says, run};
 use crate::support::harness::{AgentKind, Cluster, Store};
+use crate::support::prerequisites::cache;
 
 const LONG: Duration = Duration::from_secs(90);
 
@@ -138,4 +140,42 @@ async fn the_old_backups_last_as_long_as_the_way_back() {
     cluster.wait_dcs_read(&[0, 1], LONG).await;
     ctl("backup expire");
     assert!(!first.exists());
+}
+
+/// The WAL after the way back is in another directory of the archive than that of the only backup.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_old_backup_leads_beyond_the_way_back() {
+    for program in [cache().join("pgbackrest"), "pgbackrest".into()] {
+        let mut cluster = Cluster::new(Store::Etcd, &[AgentKind::Pgherd; 3], json!({}));
+        let Some(()) = install(&cluster, &[14, 15]) else { return };
+        cluster.make_dir("repository");
+        let backup = json!({"engine": "pgbackrest", "program": program, "repository": cluster.path("repository")});
+        (0..3).for_each(|i| cluster.reconfigure(i, |config| config["backup"] = backup.clone()));
+        cluster.start(0);
+        cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
+        cluster.start(1);
+        let ctl = |command: &str| cluster.run_ctl(&Vec::from_iter(command.split(' ')));
+        ctl("wait e2e --member n1 --for streaming --timeout 90");
+        cluster.sql(0, "CREATE TABLE t AS SELECT").await.unwrap();
+        for command in
+            ["restore-point p", "upgrade --to 15 --without-rehearsal --confirm e2e", "upgrade --back --confirm e2e"]
+        {
+            ctl(command);
+        }
+        let has_range = async || cluster.status(1).await.is_some_and(|it| it["backup"]["listed"] == true);
+        cluster.until("the search for gaps", LONG, has_range).await;
+        let listed = ctl("backup list");
+        assert!(listed.contains("any moment") && !listed.contains("lacks"), "{listed}{}", cluster.dump());
+        for command in ["backup drill", "recover e2e --table t --to-name p"] {
+            ctl(command);
+        }
+        cluster.sql(1, "INSERT INTO t DEFAULT VALUES").await.unwrap();
+        [0, 1].into_iter().for_each(|i| cluster.terminate_agent(i, LONG));
+        cluster.reconfigure(2, |config| {
+            (config["scope"], config["bootstrap"]["method"]) = (json!("copy"), json!("backup"));
+            config["bootstrap"]["backup"] = json!({"stanza": "e2e"});
+        });
+        cluster.start(2);
+        assert_restored(&cluster, 2, "2").await;
+    }
 }

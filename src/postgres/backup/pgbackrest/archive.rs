@@ -13,9 +13,10 @@ use pgherd_cluster::{SystemId, Timeline};
 use pgherd_config::BackupConfig;
 use pgherd_config::backup::timeline_mark_prefix;
 
-use super::{BackrestCommand, SHORT_LIMIT, archived_name, info, is_segment, parse, present_cluster, read_list};
+use super::stanza::cluster_of;
+use super::{BackrestCommand, SHORT_LIMIT, archive_ids, archived_name, info, is_segment, parse, read_list};
 
-/// The archive of a stanza's present cluster.
+/// The archive of one cluster in a stanza.
 pub(crate) struct Archive<'a> {
     installation: &'a Installation,
     stanza: String,
@@ -25,8 +26,8 @@ pub(crate) struct Archive<'a> {
 }
 
 impl<'a> Archive<'a> {
-    /// `stanza`: by default that of this member.
-    pub(crate) async fn open(
+    /// With the directories of all clusters. `stanza`: by default that of this member.
+    async fn open(
         installation: &'a Installation,
         stanza: Option<&str>,
         cancel: &'a CancellationToken,
@@ -36,21 +37,33 @@ impl<'a> Archive<'a> {
         let root = format!("archive/{stanza}");
         let archive = Self { installation, paths: Vec::new(), stanza, cancel };
         let listed = archive.list_path(&root).await?;
+        let paths = Vec::from_iter(archive_ids(&listed).into_iter().map(|id| format!("{root}/{id}")));
         // This is no error for `repo-ls`. The repository may be a disk that is not mounted.
-        let missing = || PgError::Refused("the repository has no WAL archive".to_owned());
-        let present = present_cluster(&listed).ok_or_else(missing)?;
-        let mut names =
-            Vec::from_iter(listed.keys().filter(|name| name.split('-').next() == present.split('-').next()));
-        if names.len() > 1 {
-            // Two attempts at the same upgrade have one version, and different system identifiers.
-            let info: Value = parse(&info(installation, Some(&archive.stanza), cancel).await?)?;
-            let system_id = |name: &str| {
-                let id: u64 = name.split_once('-')?.1.parse().ok()?;
-                info[0]["db"].as_array()?.iter().find(|database| database["id"] == id)?["system-id"].as_u64()
-            };
-            names.retain(|name| system_id(name) == system_id(present));
+        if paths.is_empty() {
+            return Err(PgError::Refused("the repository has no WAL archive".to_owned()));
         }
-        Ok(Self { paths: names.into_iter().map(|name| format!("{root}/{name}")).collect(), ..archive })
+        Ok(Self { paths, ..archive })
+    }
+
+    /// The archive of this member's data. Just after `upgrade --back`, the last directory is still another cluster's.
+    async fn own(installation: &'a Installation, cancel: &'a CancellationToken) -> Result<Self, PgError> {
+        let archive = Self::open(installation, None, cancel).await?;
+        if archive.paths.len() == 1 {
+            return Ok(archive);
+        }
+        let unknown = || PgError::Refused("the system identifier of this member's data is not known".to_owned());
+        let cluster = installation.control_data().await?.system_id.ok_or_else(unknown)?;
+        Ok(archive.only(&cluster, &parse(&info(installation, None, cancel).await?)?))
+    }
+
+    /// Keeps the directories of this cluster. `info`: the output of pgBackRest's `info`.
+    fn only(self, cluster: &SystemId, info: &Value) -> Self {
+        let entries = info[0]["db"].as_array().into_iter().flatten();
+        let path =
+            |entry: &Value| Some(format!("archive/{}/{}-{}", self.stanza, entry["version"].as_str()?, entry["id"]));
+        let paths = entries.filter(|entry| cluster_of(entry).as_ref() == Some(cluster)).filter_map(path);
+        // With several repositories, each has the same entries.
+        Self { paths: Vec::from_iter(BTreeSet::from_iter(paths)), ..self }
     }
 
     /// The archive of the stanza's last cluster that has one of these backups, and the system identifier of that
@@ -63,16 +76,10 @@ impl<'a> Archive<'a> {
     ) -> Result<Option<(Self, SystemId)>, PgError> {
         let archive = Self::open(installation, stanza, cancel).await?;
         let info: Value = parse(&info(installation, Some(&archive.stanza), cancel).await?)?;
-        let entries = || info[0]["db"].as_array().into_iter().flatten();
-        let cluster_of = |entry: &Value| SystemId::parse(&entry["system-id"].to_string());
-        let saved = entries().filter(|entry| backups.iter().any(|backup| backup.system_id == cluster_of(entry)));
-        let Some(cluster) = saved.max_by_key(|entry| entry["id"].as_u64()).and_then(cluster_of) else {
-            return Ok(None);
-        };
-        let path =
-            |entry: &Value| Some(format!("archive/{}/{}-{}", archive.stanza, entry["version"].as_str()?, entry["id"]));
-        let paths = entries().filter(|entry| cluster_of(entry).as_ref() == Some(&cluster)).filter_map(path).collect();
-        Ok(Some((Self { paths, ..archive }, cluster)))
+        let entries = info[0]["db"].as_array().into_iter().flatten();
+        let saved = entries.filter(|entry| backups.iter().any(|backup| backup.system_id == cluster_of(entry)));
+        let cluster = saved.max_by_key(|entry| entry["id"].as_u64()).and_then(cluster_of);
+        Ok(cluster.map(|cluster| (archive.only(&cluster, &info), cluster)))
     }
 
     /// The timelines that the leaders of this cluster have shown, each with the last time by the repository's clock.
@@ -120,7 +127,7 @@ pub(crate) async fn archived_files(
     files: &[String],
     cancel: &CancellationToken,
 ) -> Result<BTreeMap<String, i64>, PgError> {
-    let archive = Archive::open(installation, None, cancel).await?;
+    let archive = Archive::own(installation, cancel).await?;
     let mut listed = archive.list(None).await?;
     // Each directory contains 4 GB of WAL. Its name is the beginning of that of its segments.
     let directories: BTreeSet<&str> = files.iter().filter(|name| is_segment(name)).map(|name| &name[..16]).collect();

@@ -62,10 +62,14 @@ async fn was_upgraded(installation: &Installation, cancel: &CancellationToken) -
     info.is_ok_and(|info| is_of_other_version(&info[0], &own, installation.config().upgrade.as_ref()))
 }
 
+/// The system identifier in an entry of a stanza's list `db`.
+pub(super) fn cluster_of(entry: &Value) -> Option<SystemId> {
+    SystemId::parse(&entry["system-id"].to_string())
+}
+
 /// The stanza has an entry for each upgrade, also for one back. Any of them may have no backup.
 fn is_of_other_version(stanza: &Value, own: &SystemId, upgrade: Option<&UpgradeRecord>) -> bool {
     let all = |list: &str| stanza[list].as_array().into_iter().flatten();
-    let cluster_of = |entry: &Value| SystemId::parse(&entry["system-id"].to_string());
     let has_had = |cluster: &SystemId| all("db").any(|entry| cluster_of(entry).as_ref() == Some(cluster));
     let present = all("db").max_by_key(|entry| entry["id"].as_u64()).and_then(cluster_of);
     if present.as_ref() == Some(own) {
