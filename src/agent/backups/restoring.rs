@@ -11,7 +11,7 @@ use pgherd_cluster::backup::{Backup, BackupWork};
 use pgherd_cluster::citus::origin::RestorePart;
 use pgherd_cluster::operations::order::Order;
 use pgherd_cluster::restore::{Branch, RestoreOrder, RestorePlan, RestorePoint, RestoreTarget};
-use pgherd_cluster::{History, HistoryLine, Monitor, Timeline};
+use pgherd_cluster::{History, HistoryLine, Monitor, SystemId, Timeline};
 use pgherd_ha as ha;
 use pgherd_io::clock::local_now;
 use pgherd_io::spawn;
@@ -137,9 +137,6 @@ impl Backups {
 
     /// Checks everything that can be checked before a restore, and returns the plan.
     async fn plan(&self, order: &RestoreOrder) -> Result<RestorePlan, PgError> {
-        if order.timeline.is_some() && order.target == RestoreTarget::End {
-            return Err(refused("another timeline needs a target: a time, a restore point or an LSN"));
-        }
         let Some(view) = self.shared.snapshot() else {
             return Err(refused("the DCS does not answer; try again when it does"));
         };
@@ -160,6 +157,11 @@ impl Backups {
 
     /// Chooses the backup to restore, and checks the free disk space.
     async fn base_with_room(&self, order: &RestoreOrder, replaces_data_dir: bool) -> Result<RestorePlan, PgError> {
+        if order.timeline.is_some() && order.target == RestoreTarget::End {
+            return Err(refused(
+                "another timeline needs a target: a time, a restore point or an LSN; only `pgherdctl clone` goes to its end",
+            ));
+        }
         let data_dir = self.server.installation().data_dir();
         // The loop would take a new copy for the one that has to replace the cluster's data.
         if staged_copy::is_replacing_data_dir(&data_dir) {
@@ -270,15 +272,20 @@ impl Backups {
     async fn base_before_upgrade(&self, order: &RestoreOrder) -> Result<Option<(Backup, Timeline)>, String> {
         let all = backup_engine::backups_of(self.server.installation(), None, &CancellationToken::new()).await;
         let all = all.map_err(|error| format!("the repository could not be read: {error}"))?;
-        let own = self.shared.read(|state| state.instance.system_id.clone());
+        let own = self.system_id();
         let old_end = self.server.installation().config().upgrade.as_ref().and_then(|upgrade| upgrade.old_end);
         let found = ha::backup::base_before_upgrade(&all, order, own.as_ref(), old_end);
         Ok(found.map(|(backup, timeline)| (backup.clone(), timeline)))
     }
 
+    /// A member without data must not take the backups of one version for those of the DCS's timelines.
+    fn system_id(&self) -> Option<SystemId> {
+        self.shared.read(|state| state.instance.system_id.clone()).or_else(|| self.shared.snapshot()?.system_id())
+    }
+
     /// Removes the backups from before an upgrade to another major version: the present WAL does not continue them.
     pub(super) fn retain_own(&self, backups: &mut Vec<Backup>) {
-        let own = self.shared.read(|state| state.instance.system_id.clone());
+        let own = self.system_id();
         backups.retain(|backup| backup.is_of(own.as_ref()));
     }
 
