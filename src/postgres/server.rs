@@ -64,7 +64,7 @@ use super::processes::leftovers;
 use super::processes::process::{KnownServer, Postmaster};
 use super::slots::maintenance::SlotMaintenance;
 use super::staging::{major_upgrade, shared_tablespaces, staged_copy};
-use super::wal::{archive, wal_fetch};
+use super::wal::{archive, skipped_timelines, wal_fetch};
 use super::{
     Callback, ClonePlan, Divergence, FollowChange, PgError, Postgres, Probe, Recovery, RewindOutcome, SlotSync,
     StartOutcome, StartPlan, StopMode, StopPlan, StopProgress, WantedSlot, blocking, slots,
@@ -420,12 +420,12 @@ impl Postgres for Server {
 
     async fn reserve_timelines(&self, taken: &[Timeline]) -> Result<(), PgError> {
         let (wal_dir, taken) = (self.inner.installation.wal_dir(), taken.to_vec());
-        blocking(move || promote::reserve_timelines(&wal_dir, &taken)).await
+        blocking(move || skipped_timelines::reserve_timelines(&wal_dir, &taken)).await
     }
 
     fn expect_from_archive(&self, need: ArchiveNeed) {
         let mut known = self.inner.known.lock();
-        // The promotion must see a foreign timeline, to take a higher number.
+        // The server with the foreign timeline may have begun further ones.
         let must_ask = need == ArchiveNeed::None && known.foreign_timeline.is_some();
         known.archive_need = if must_ask { ArchiveNeed::Unlikely } else { need };
     }

@@ -13,7 +13,7 @@ use crate::observation::LockOutcome;
 use crate::reason::{Line, Reason};
 use crate::watchdog::{WatchdogBlock, arm_watchdog};
 use crate::{archive_need, leader_change, requests, slots, sync};
-use pgherd_cluster::{ClusterView, Member, MemberName, Role, Timeline, as_ms};
+use pgherd_cluster::{ClusterView, Member, MemberName, MemberReport, Role, Timeline, as_ms};
 
 /// How many timelines may have been created without a member that is promoted now.
 const MAX_RESERVED_TIMELINES: u32 = 1_000;
@@ -237,8 +237,10 @@ fn watchdog(cx: &mut Context<'_>) -> RuleResult {
 /// and its data directory will return: a second timeline of the same number could not be distinguished from it.
 fn reserved_timelines(cx: &Context<'_>) -> Vec<Timeline> {
     let Some(view) = cx.view() else { return Vec::new() };
-    let published = view.members.iter().chain(cx.memory.cluster.members.values()).filter_map(Member::timeline);
-    let highest = published.chain(view.timeline()).max();
+    let members = || view.members.iter().chain(cx.memory.cluster.members.values());
+    // The archive may not answer during the promotion.
+    let foreign = members().filter_map(|member| MemberReport::of(&member.data).archiving?.foreign_timeline);
+    let highest = members().filter_map(Member::timeline).chain(foreign).chain(view.timeline()).max();
     let Some(own) = cx.timeline() else { return Vec::new() };
     // A larger difference is not plausible: the published value is wrong.
     let is_plausible = |highest: &Timeline| highest.0.saturating_sub(own.0) <= MAX_RESERVED_TIMELINES;

@@ -23,12 +23,17 @@ fn a_member_that_is_behind_or_has_nofailover_does_not_race() {
 #[test]
 fn a_promotion_skips_timelines_of_other_members() {
     let history = json!([[1, 900, "no recovery target specified"], [2, 950, "no recovery target specified"]]);
-    let view = cluster().unlocked().with(|view| view.history = Some(pgherd_cluster::History { raw: history })).build();
-    let decision = scenario("b", view).running(false).play(&[dead_leader, acquired]);
-    let Some(Task::Promote { reserved_timelines, .. }) = task_of(&decision) else {
-        panic!("no promotion: {}", decision.reason)
-    };
-    assert_eq!(reserved_timelines, &[Timeline(2), Timeline(3)]);
+    let archiving = pgherd_cluster::Archiving { foreign_timeline: Some(Timeline(3)), ..Default::default() };
+    for cluster in [
+        cluster().with(|view| view.history = Some(pgherd_cluster::History { raw: history })),
+        cluster().member_field("a", "archiving", json!(archiving.published())),
+    ] {
+        let decision = scenario("b", cluster.unlocked().build()).running(false).play(&[dead_leader, acquired]);
+        let Some(Task::Promote { reserved_timelines, .. }) = task_of(&decision) else {
+            panic!("no promotion: {}", decision.reason)
+        };
+        assert_eq!(reserved_timelines, &[Timeline(2), Timeline(3)]);
+    }
 }
 
 #[test]

@@ -22,6 +22,7 @@ use crate::client::replication::{ConnectionTarget, Replication};
 use crate::installation::Installation;
 use crate::staging::shared_tablespaces;
 use crate::wal::archive_gap::{self, ArchiveGap};
+use crate::wal::skipped_timelines::reserve_timelines;
 use crate::wal::{archive_end, restore_wal, wal_fetch};
 use crate::{PgError, blocking};
 
@@ -401,14 +402,16 @@ pub async fn restore_cluster(
     let known = backups_of(installation, job.stanza.as_deref(), cancel).await?;
     let before = known.iter().rfind(|backup| backup.is_intact() && limit.is_some_and(|limit| backup.ended < limit));
     job.backup = job.backup.or_else(|| before.map(|backup| backup.name.clone()));
-    if job.timeline.is_none() {
-        choose_history(installation, &mut job, &target, &known, &section, cancel).await?;
-    }
+    let skipped = match job.timeline {
+        None => choose_history(installation, &mut job, &target, &known, &section, cancel).await?,
+        Some(_) => Vec::new(),
+    };
     let source = known.into_iter().rev().find_map(|backup| backup.system_id);
     let (again, data_dir) = (source.clone(), installation.data_dir());
     blocking(move || shared_tablespaces::check(source.as_ref())).await?;
     restore(installation, &job, cancel).await?;
     blocking(move || {
+        reserve_timelines(&data_dir.join("pg_wal"), &skipped)?;
         if is_to_end {
             archive_end::fail_at_damage(&data_dir)?;
         }
@@ -426,7 +429,7 @@ pub async fn restore_cluster(
 }
 
 /// Gives a job the last timeline of the cluster, and a backup on it, if these are known. Without a target, it refuses
-/// an archive with a gap.
+/// an archive with a gap. Returns the timeline numbers that the promotion must skip.
 async fn choose_history(
     installation: &Installation,
     job: &mut RestoreJob,
@@ -434,7 +437,7 @@ async fn choose_history(
     known: &[Backup],
     section: &serde_json::Map<String, Value>,
     cancel: &CancellationToken,
-) -> Result<(), PgError> {
+) -> Result<Vec<Timeline>, PgError> {
     let accepts_loss = section.get(ACCEPT_LOSS).and_then(as_boolish) == Some(true);
     let invalid = |_| PgError::Refused(format!("bootstrap.backup.{VIA_TIMELINE} must be the number of a timeline"));
     let via =
@@ -450,15 +453,15 @@ async fn choose_history(
     };
     let backups = Vec::from_iter(known.iter().filter(fits));
     if !can_list || backups.is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let found = archive_end::ArchivedHistory::find(installation, job.stanza.as_deref(), backups, via, cancel).await?;
-    let Some(history) = found else { return Ok(()) };
+    let Some(history) = found else { return Ok(Vec::new()) };
     (job.backup, job.timeline) = (Some(history.backup.name.clone()), Some(history.timeline.to_string()));
-    if *target != RestoreTarget::End {
-        return Ok(());
-    }
-    let Some(end) = history.end().await? else { return Ok(()) };
+    let (numbers, timeline) = (history.numbers_without_history(), history.timeline);
+    let after = |reached: Timeline| numbers.iter().copied().filter(|number| *number > reached).collect();
+    let end = if *target == RestoreTarget::End { history.end().await? } else { None };
+    let Some(end) = end else { return Ok(after(timeline)) };
     match end.gap {
         Some(file) if accepts_loss => tracing::warn!("the archive lacks {file}: all that follows it is given up"),
         Some(file) => {
@@ -470,7 +473,7 @@ async fn choose_history(
         None => {}
     }
     job.timeline = Some(end.timeline.to_string());
-    Ok(())
+    Ok(after(end.timeline))
 }
 
 #[cfg(test)]

@@ -46,6 +46,8 @@ pub(super) struct ServerFacts {
     /// The replayed position by the last probe; `None`: the server is no standby.
     pub(super) replayed: Option<Lsn>,
     pub(super) foreign_timeline: Option<ForeignTimeline>,
+    /// The highest foreign timeline that pgBackRest has delivered. A repository that fails looks like one without it.
+    pub(super) taken_timeline: Option<Timeline>,
     pub(super) start_time: Option<String>,
     pub(super) version: Option<u32>,
     pub(super) is_rewindable: Option<bool>,

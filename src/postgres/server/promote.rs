@@ -1,7 +1,7 @@
 //! Promotion, the `pre_promote` script, and timeline history files.
 
 use std::convert::Infallible;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -11,20 +11,19 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::query;
 use crate::client::replication::parse_history;
-use crate::conf::write;
 use crate::data::control_data::{ClusterState, read_control_head};
 use crate::data::promotion;
 use crate::processes::process::{PidFileOwner, Postmaster};
 use crate::processes::programs::Program;
 use crate::wal::archive_reader::ArchiveReader;
+use crate::wal::skipped_timelines::reserve_timelines;
 use crate::wal::{unused_segments, wal_fetch};
 use crate::{PgError, blocking};
 use pgherd_cluster::{HistoryLine, Role, Timeline};
 use pgherd_io::clock::{Clock, SystemClock, local_zone};
-use pgherd_io::files;
 use pgherd_io::spawn;
 
-use super::{ServerInner, failure, file_check, follow, settings};
+use super::{ServerInner, failure, file_check, follow, settings, target_timeline};
 
 /// How often the control file is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -61,35 +60,6 @@ pub(super) async fn pre_promote(inner: &ServerInner, cancel: &CancellationToken)
             false
         }
     }
-}
-
-/// Makes PostgreSQL skip these timeline numbers: it takes the next number without a history file. A history file
-/// without entries is no branch of any timeline, so a running standby does not follow it.
-pub(super) fn reserve_timelines(wal_dir: &Path, taken: &[Timeline]) -> Result<(), PgError> {
-    if let (Some(first), Some(last)) = (taken.first(), taken.last()) {
-        tracing::info!(
-            "other members may have started the timelines {first} to {last}: these numbers are skipped here"
-        );
-    }
-    for timeline in taken {
-        let path = wal_dir.join(timeline.history_file());
-        match files::create_private(&path, format!("{}\n", wal_fetch::SKIPPED_TIMELINE).as_bytes()) {
-            Ok(()) => {}
-            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-            Err(source) => return Err(PgError::Io { path: path.display().to_string(), source }),
-        }
-    }
-    Ok(())
-}
-
-/// Removes the reserved timelines after `own` if the promotion was not completed. A standby starts on the newest
-/// timeline that has a history file, and PostgreSQL refuses to start if that is no branch of its own one.
-pub(super) fn release_timelines(wal_dir: &Path, own: Timeline) -> Result<(), PgError> {
-    let later = (own.0 + 1..).map(|number| wal_dir.join(Timeline(number).history_file()));
-    let later: Vec<PathBuf> = later.take_while(|path| path.exists()).collect();
-    // A real timeline after a reserved one may have WAL here. PostgreSQL finds it only if no number is missing.
-    let is_reserved = |path: &&PathBuf| std::fs::read_to_string(path).is_ok_and(|text| parse_history(&text).is_empty());
-    later.iter().rev().take_while(is_reserved).try_for_each(|path| write::remove(path))
 }
 
 pub(super) async fn promote(
@@ -145,7 +115,11 @@ async fn request(inner: &Arc<ServerInner>, postmaster: Postmaster, cancel: &Canc
     set_unused_segments_aside(inner).await;
     let directory = inner.installation.data_dir();
     let (noted, need) = (directory.clone(), inner.known.lock().archive_need);
-    blocking(move || promotion::write_marker(&noted, postmaster, need)).await?;
+    let (wal_dir, taken) = (inner.installation.wal_dir(), target_timeline::taken_numbers(inner));
+    blocking(move || {
+        reserve_timelines(&wal_dir, &taken).and_then(|()| promotion::write_marker(&noted, postmaster, need))
+    })
+    .await?;
     let directory = directory.display().to_string();
     let program = inner.installation.tool("pg_ctl").args(["promote", "-D", &directory, "-W"]).limit(ISSUE_LIMIT);
     // Cannot be cancelled: the promotion may already have been requested, and then only its result counts.
@@ -298,21 +272,6 @@ mod tests {
         assert!(writable_since(root.path()) < Instant::now() - Duration::from_millis(100));
         write_before(Duration::from_secs(60));
         assert!(writable_since(root.path()) >= now, "that was another write");
-    }
-
-    #[test]
-    fn reserved_timelines_are_released_unless_a_real_one_follows() {
-        let root = tempfile::tempdir().unwrap();
-        let path = |number: u32| root.path().join(Timeline(number).history_file());
-        let left = || (2..=5).filter(|number| path(*number).exists()).collect::<Vec<_>>();
-        std::fs::write(path(4), "1\t0/3000148\tx\n").unwrap();
-        reserve_timelines(root.path(), &[2, 3, 4, 5].map(Timeline)).unwrap();
-        assert_eq!(history(&path(4), Timeline(4)).unwrap().0.len(), 1, "it exists already");
-        release_timelines(root.path(), Timeline(1)).unwrap();
-        assert_eq!(left(), [2, 3, 4]);
-        std::fs::remove_file(path(4)).unwrap();
-        release_timelines(root.path(), Timeline(2)).unwrap();
-        assert_eq!(left(), [2]);
     }
 
     #[test]

@@ -15,13 +15,14 @@ use crate::create::bootstrap::subscriptions::NO_SUBSCRIPTIONS;
 use crate::data::{data_dir, data_dir_removal, mounts, promotion, unfinished};
 use crate::processes::process::{self, PidFile, PidFileOwner, Postmaster, PostmasterCommand};
 use crate::processes::process_tree;
+use crate::wal::skipped_timelines::release_timelines;
 use crate::{PgError, Recovery, StartOutcome, StartPlan, StopMode, StopPlan, version};
 use pgherd_cluster::{PendingValue, PostgresState, Role};
 use pgherd_io::spawn;
 
 use super::files::{ConfigFiles, SignalFile, recovery_on_disk};
 use super::readiness::{self, POLL_INTERVAL, Readiness};
-use super::{ServerInner, blocking, failure, file_check, promote, role, settings, stop, target_timeline};
+use super::{ServerInner, blocking, failure, file_check, role, settings, stop, target_timeline};
 
 /// If the pid file says `ready` but the server does not answer for this long, it counts as started.
 const ASSUME_READY_AFTER: Duration = Duration::from_secs(3);
@@ -248,7 +249,7 @@ async fn prepare(inner: &Arc<ServerInner>, plan: &StartPlan) -> Result<Postmaste
         pending = parameters::raise_for_standby(&mut wanted, &report);
         let (wal_dir, control) = (inner.installation.wal_dir(), report.facts());
         if let Some(own) = control.checkpoint_timeline.max(control.min_recovery_timeline) {
-            blocking(move || promote::release_timelines(&wal_dir, own)).await?;
+            blocking(move || release_timelines(&wal_dir, own)).await?;
         }
     }
     let custom_bootstrap = inner.known.lock().custom_bootstrap;

@@ -51,20 +51,36 @@ pub(super) async fn watch(inner: Arc<ServerInner>) {
         let Some(archive) = ArchiveReader::configured(&inner.installation, "foreign") else { continue };
         let Some(own) = inner.known.lock().timeline.filter(|_| !inner.is_job_running()) else { continue };
         let own = inner.cluster_position.lock().map_or(own, |(timeline, _)| own.max(timeline));
-        let timeline = Timeline(own.0.saturating_add(1));
-        let Ok(history) = archive.history(timeline).await else { continue };
+        let Ok((timeline, history)) = latest(&inner, own, &archive).await else { continue };
         // The cluster may have begun it in the meantime.
-        if history.is_some() && !is_cluster_before(&inner, timeline).await {
+        if timeline > own && !is_cluster_before(&inner, timeline).await {
             continue;
         }
-        let found = history.map(|history| ForeignTimeline { timeline, history });
-        if std::mem::replace(&mut inner.known.lock().foreign_timeline, found.clone()) != found {
+        let found = (timeline > own).then_some(ForeignTimeline { timeline, history });
+        if note(&inner, found.clone()) != found {
             if found.is_some() {
                 tracing::warn!("the WAL archive has timeline {timeline}, which this cluster is not on");
             }
             inner.events.notify_one();
         }
     }
+}
+
+/// Records the result of a search, and returns the one before.
+fn note(inner: &ServerInner, found: Option<ForeignTimeline>) -> Option<ForeignTimeline> {
+    // If the operator deletes the foreign files, a skipped number leaves a gap. Only with pgBackRest is that closed.
+    let closes_gaps = inner.installation.config().backup.as_ref().is_some_and(|it| it.pgbackrest().is_some());
+    let mut known = inner.known.lock();
+    known.taken_timeline = known.taken_timeline.max(found.as_ref().filter(|_| closes_gaps).map(|it| it.timeline));
+    std::mem::replace(&mut known.foreign_timeline, found)
+}
+
+/// The numbers that a promotion must skip, even if the archive does not answer then. The cluster's WAL could not be
+/// archived under them, and its standbys would read the foreign segments.
+pub(super) fn taken_numbers(inner: &ServerInner) -> Vec<Timeline> {
+    let known = inner.known.lock();
+    let highest = known.taken_timeline.max(known.foreign_timeline.as_ref().map(|foreign| foreign.timeline));
+    known.timeline.zip(highest).into_iter().flat_map(|(own, highest)| own.0 + 1..=highest.0).map(Timeline).collect()
 }
 
 /// Whether this primary, or the upstream of this standby, is known to be on an earlier timeline.
@@ -102,7 +118,7 @@ pub(super) async fn for_start(
         None => inner.cluster_position.lock().filter(|known| !continues(&history, *known)).map(|known| known.0),
     };
     Ok(target.map(|target| target.max(own)).filter(|target| *target < latest).inspect(|target| {
-        inner.known.lock().foreign_timeline = Some(ForeignTimeline { timeline: latest, history });
+        note(inner, Some(ForeignTimeline { timeline: latest, history }));
         tracing::warn!(
             "the WAL archive has timeline {latest}, which this cluster is not on: the server follows timeline {target}. \
              If a promoted copy writes to this archive, stop it"

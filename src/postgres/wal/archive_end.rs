@@ -32,6 +32,9 @@ const MARK_DELAY_S: i64 = 10;
 /// repository is a copy without the times of the files.
 const COPY_DELAY_S: i64 = 60;
 
+/// No more timeline numbers are skipped: a stray file may have any name.
+const MAX_SKIPPED: usize = 1_000;
+
 /// How far an archive leads from a backup.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ArchiveEnd {
@@ -94,6 +97,16 @@ impl<'a> ArchivedHistory<'a> {
         let earlier = Vec::from_iter(branch.lines.iter().map(|line| (line.timeline, line.switch)));
         let found = backups.into_iter().rfind(|backup| backup.is_on(&branch)).zip(branch.timeline);
         Ok(found.map(|(backup, timeline)| Self { backup, timeline, earlier, archive, files }))
+    }
+
+    /// The numbers without a history file, up to the highest one in the archive. PostgreSQL would begin the first such
+    /// timeline again, and could not archive its segments. Numbers before the backup do not matter.
+    pub(crate) fn numbers_without_history(&self) -> Vec<Timeline> {
+        let highest = self.files.keys().filter_map(|name| timeline_of(name)).max();
+        let numbers =
+            timeline_of(&self.backup.wal.0).zip(highest).into_iter().flat_map(|(own, last)| own.0 + 1..=last.0);
+        let missing = numbers.map(Timeline).filter(|timeline| !self.files.contains_key(&timeline.history_file()));
+        missing.take(MAX_SKIPPED).collect()
     }
 
     /// Lists the archive from the backup on. `None`: the WAL of the backup is unknown.

@@ -47,10 +47,10 @@ pub(super) async fn assert_restored(cluster: &Cluster, member: usize, rows: &str
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_does_not_end_in_the_middle_of_the_archive() {
     let settings = json!({"ttl": 20, "loop_wait": 1, "retry_timeout": 6});
-    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd; 4], settings);
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd; 5], settings);
     cluster.make_dir("repository");
     let backup = json!({"engine": "pgbackrest", "repository": cluster.path("repository")});
-    (0..4).for_each(|i| cluster.reconfigure(i, |config| config["backup"] = backup.clone()));
+    (0..5).for_each(|i| cluster.reconfigure(i, |config| config["backup"] = backup.clone()));
     cluster.start(0);
     cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
     cluster.start(1);
@@ -91,6 +91,12 @@ async fn a_restore_does_not_end_in_the_middle_of_the_archive() {
     start_from_backup(&mut cluster, 2, "accepted", true);
     assert_restored(&cluster, 2, "1").await;
     fs::rename(&aside, &middle).unwrap();
+    let history = archived(&cluster, "00000003.history");
+    fs::rename(&history, &aside).unwrap();
+    start_from_backup(&mut cluster, 4, "without_history", true);
+    assert_restored(&cluster, 4, "2").await;
+    assert_eq!(cluster.timeline(4).await, 4, "the archive has segments of timeline 3");
+    fs::rename(&aside, &history).unwrap();
     // The last history contains the earlier ones.
     fs::remove_file(archived(&cluster, "00000002.history")).unwrap();
     // Only the first leader has marked its timeline, as if the others had run Patroni.

@@ -11,7 +11,9 @@ use crate::support::harness::{AgentKind, Cluster, Store, stderr, stdout};
 const LONG: Duration = Duration::from_secs(120);
 
 /// Runs pgBackRest. While the file `fault` exists, only a promotion gets segments, after the commands in that file.
+/// The commands in `outage` precede every request.
 const ENGINE: &str = r#"#!/bin/sh
+if [ -e DIR/outage ]; then . DIR/outage; fi
 case "$*" in *.history\ pg_wal*) ;; *archive-get*)
     if [ -e DIR/fault ]; then [ -e pgherd.promotion ] || exit 1; . DIR/fault; fi
 esac
@@ -87,6 +89,10 @@ async fn a_new_leader_has_the_archived_commits_or_reports_them() {
         cluster.wait_healthy(LONG).await;
     }
 
+    for command in ["recover e2e --table t", "restore e2e --confirm e2e"] {
+        let refused = cluster.ctl(&Vec::from_iter(command.split(' ').chain(["--timeline", "3", "--to-end"])));
+        assert!(stderr(&refused).contains("only `pgherdctl clone`"), "{refused:?}");
+    }
     // The agent's warning advises this way to the commits that the third promotion has left.
     let settings =
         pgherd::config::yaml::read(&cluster.run_ctl(&["clone", "e2e", "copy", "--timeline", "3", "--to-end"])).unwrap();
@@ -112,4 +118,24 @@ async fn a_candidate_that_has_all_wal_asks_for_none() {
     cluster.terminate_agent(1, LONG);
     cluster.wait_leader(LONG, |leader| leader == 0).await;
     assert!(!cluster.path("asked").exists(), "a shutdown: {}", cluster.dump());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_promotion_takes_the_number_of_a_known_foreign_timeline() {
+    let cluster = start().await;
+    for (outage, old, new) in [("exit 50", 0, 1), ("while [ -e DIR/outage ]; do sleep 0.2; done", 1, 0)] {
+        let own = cluster.timeline(old).await;
+        // Two copies of the first backup were promoted.
+        for foreign in [own + 1, own + 2] {
+            let file = format!("repository/archive/e2e/15-1/{foreign:08X}.history");
+            cluster.write(&file, "1\t0/2000000\tno recovery target specified\n");
+        }
+        cluster.wait_log(new, &format!("the WAL archive has timeline {}", own + 2), LONG).await;
+        cluster.write_script("outage", outage);
+        cluster.switch_to(new, LONG).await;
+        std::fs::remove_file(cluster.path("outage")).unwrap();
+        cluster.wait_healthy(LONG).await;
+        assert_eq!(cluster.timeline(new).await, own + 3, "{outage}");
+    }
+    cluster.run_ctl(&["backup", "drill"]);
 }
