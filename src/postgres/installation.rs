@@ -447,7 +447,10 @@ impl Installation {
         let mut params = self.superuser_params();
         params.dbname = database.map(str::to_owned).or(params.dbname);
         params.extra.push((OPTIONS.to_owned(), self.unlimited_options()));
-        Ok(self.connect_untracked(params, "pgherd", CONNECT_LIMIT).await?)
+        let session = self.connect_untracked(params, "pgherd", CONNECT_LIMIT).await?;
+        // Like Patroni, the agent accepts a user that is no superuser.
+        let _ = session.batch_execute(&format!("SET {}", limits::UNLIMITED_FILES)).await;
+        Ok(session)
     }
 
     async fn connect_untracked(

@@ -16,6 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 use pgherd_io::spawn;
 
 use super::libpq::{self, PgEnvironment};
+use super::limits;
 use super::pgpass::ConnParams;
 use super::wire::stream::{NegotiatedTls, ServerStream, Transport};
 use super::wire::{ChannelBindingMode, ConnectionTarget, WireError};
@@ -252,6 +253,7 @@ async fn try_transport(
         let allows_other_transport = error.code().is_some() && !matches!(failure, ConnectionFailure::NotReady(_));
         (failure, allows_other_transport)
     })?;
+    let lifting = limits::lifting_at_login(connection.parameter("server_version").unwrap_or_default());
     let ended = Arc::new(OnceLock::new());
     let noted = Arc::clone(&ended);
     let task = spawn::task(async move {
@@ -260,7 +262,11 @@ async fn try_transport(
         }
         noted.get_or_init(Instant::now);
     });
-    Ok(PgSession { client, _task: AbortOnDropHandle::new(task), home: Handle::current().id(), ended })
+    let session = PgSession { client, _task: AbortOnDropHandle::new(task), home: Handle::current().id(), ended };
+    if !lifting.is_empty() {
+        session.batch_execute(&lifting).await.map_err(|error| (ConnectionFailure::classify(&error), false))?;
+    }
+    Ok(session)
 }
 
 async fn is_read_only(session: &PgSession) -> bool {

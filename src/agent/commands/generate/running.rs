@@ -76,6 +76,8 @@ pub(super) async fn document(
     let failed = |cause: &dyn std::fmt::Display| format!("Failed to establish PostgreSQL connection: {cause}");
     let session = connection::open(&source.params(&user)?, "pgherd", CONNECT_LIMIT).await;
     let session = session.map_err(|failure| failed(&failure.message()))?;
+    // The session's own settings would hide those of the server.
+    session.batch_execute("RESET ALL").await.map_err(|error| failed(&connection::describe(&error)))?;
     let server = SourceServer::query(&session).await.map_err(|error| failed(&connection::describe(&error)))?;
     if !server.is_superuser {
         return Err("The provided user does not have superuser privilege".to_owned());

@@ -10,6 +10,7 @@ use postgres_protocol::password::scram_sha_256;
 
 use crate::PgError;
 use crate::client::connection::PgSession;
+use crate::client::limits::UNLIMITED_FILES;
 use crate::client::pgpass::ConnParams;
 use crate::installation::Installation;
 use pgherd_config::Secret;
@@ -20,6 +21,10 @@ use super::{connect, failed, quoted, refused, texts};
 pub(super) const LOADER: &str = "pgherd_recover";
 
 const EXISTS: &str = "SELECT FROM pg_roles WHERE rolname = $1";
+
+/// The database has reached its connection limit. Raising that would also let applications in.
+const IS_FULL: &str = "SELECT FROM pg_database WHERE datname = current_database() \
+                       AND datconnlimit BETWEEN 0 AND pg_stat_get_db_numbackends(oid)";
 
 /// It logs in at once. If the agent is killed, the role stays until the next recovery.
 const END_OF_LOGINS: &str = "SELECT quote_literal(now() + interval '10 minutes')";
@@ -43,7 +48,7 @@ pub(super) async fn create(
     let end: String = session.query_one(END_OF_LOGINS, &[]).await.map_err(failed)?.get(0);
     let create = format!(
         "CREATE ROLE {LOADER} LOGIN PASSWORD {verifier} VALID UNTIL {end} {member}; GRANT CONNECT ON DATABASE {} TO {LOADER}; \
-         ALTER ROLE {LOADER} SET session_replication_role = replica",
+         ALTER ROLE {LOADER} SET session_replication_role = replica; ALTER ROLE {LOADER} SET {UNLIMITED_FILES}",
         quoted(dbname)
     );
     session.batch_execute(&create).await.map_err(failed)?;
@@ -66,10 +71,11 @@ pub(super) async fn create(
             Err(error) => why = error.to_string(),
         }
     }
-    Err(refused(format!(
-        "the code of database users is run by the role {LOADER}, which cannot log in ({why}); make this the first rule \
-         of pg_hba: local all {LOADER} scram-sha-256"
-    )))
+    let next = match session.query_opt(IS_FULL, &[]).await.map_err(failed)? {
+        Some(_) => format!("add --into-database {dbname}_recovered, or raise the database's CONNECTION LIMIT"),
+        None => format!("make this the first rule of pg_hba: local all {LOADER} scram-sha-256"),
+    };
+    Err(refused(format!("the code of database users is run by the role {LOADER}, which cannot log in ({why}); {next}")))
 }
 
 /// Removes the role if it exists. What it has created goes to `heir`; without one, it is dropped.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs;
 
 use crate::client::connection::PgSession;
+use crate::client::limits::UNLIMITED_FILES;
 use crate::client::pgpass::ConnParams;
 use crate::processes::leftovers::marked;
 use crate::processes::programs::Program;
@@ -27,6 +28,17 @@ const DEFAULT_GRANTS: &str = "
       FROM pg_namespace n, LATERAL (SELECT format('SCHEMA %I', nspname), nspowner, nspacl UNION ALL
            SELECT oid::regclass::text, relowner, relacl FROM pg_class WHERE relnamespace = n.oid) AS o(object, owner, acl),
            aclexplode(acl) WHERE nspname = $1 AND grantee <> owner";
+
+/// The stored generated columns of the table `$1`, each with the query for a checksum of its values. `format` calls no
+/// cast of a user.
+const GENERATED: &str = "
+    SELECT format('%s.%I', $1::text, attname),
+           format('SELECT sum(hashtext(format(''%%L'', %I) COLLATE \"C\"))::text FROM ONLY %s', attname, $1::text)
+    FROM pg_attribute WHERE attrelid = $1::text::regclass AND attgenerated = 's' AND NOT attisdropped";
+
+/// Begins a transaction in which both servers print equal values alike.
+const SAME_OUTPUT: &str = "BEGIN; SET LOCAL bytea_output = hex; SET LOCAL extra_float_digits = 1; SET LOCAL DateStyle = ISO; \
+                           SET LOCAL IntervalStyle = postgres; SET LOCAL TimeZone = UTC; SET LOCAL lc_monetary = 'C'";
 
 /// What has arrived.
 #[derive(Debug, Default)]
@@ -71,6 +83,25 @@ async fn count(session: &PgSession, table: &str) -> Result<i64, PgError> {
     Ok(session.query_one(&format!("SELECT count(*) FROM ONLY {table}"), &[]).await.map_err(failed)?.get(0))
 }
 
+/// Names the generated columns that have got other values. Loading computes them again, with today's functions and
+/// settings.
+async fn changed_columns(copy: &PgSession, target: &PgSession, table: &str) -> Result<Vec<String>, PgError> {
+    let checksum = async |session: &PgSession, query: &str| {
+        session.batch_execute(SAME_OUTPUT).await?;
+        let row = session.query_one(query, &[]).await;
+        session.batch_execute("COMMIT").await.and(row)?.try_get::<_, Option<String>>(0)
+    };
+    let mut changed = Vec::new();
+    for row in target.query(GENERATED, &[&table]).await.map_err(failed)? {
+        let (column, query): (&str, &str) = (row.get(0), row.get(1));
+        if checksum(copy, query).await.map_err(failed)? != checksum(target, query).await.map_err(failed)? {
+            changed
+                .push(format!("values of the generated column {column} (computed again, they differ from the backup)"));
+        }
+    }
+    Ok(changed)
+}
+
 /// Returns what was left out.
 async fn attempt(
     transfer: &Transfer<'_>,
@@ -101,6 +132,7 @@ async fn attempt(
         if arrived != *expected {
             return Err(refused(format!("{arrived} rows have arrived in {table}, and the backup has {expected}")));
         }
+        loading.left_out.extend(changed_columns(transfer.copy, &loading.target, table).await?);
     }
     loading.restore(loading.list("post-data").await?, true).await?;
     Ok(loading.left_out)
@@ -137,9 +169,12 @@ impl Loading<'_> {
     }
 
     async fn dump(&self, schema: Option<&str>) -> Result<(), PgError> {
-        let Transfer { server, dbname, cancel, .. } = self.transfer;
+        let Transfer { server, copy, dbname, cancel, .. } = self.transfer;
         let program = self.program("pg_dump", Some(&server.params(Some(dbname))))?;
         let program = program.args(["--format=custom", "--compress=1", "--no-publications", "--no-subscriptions"]);
+        // The database's `client_encoding` may lack some of its characters.
+        let encoding: String = copy.query_one("SHOW server_encoding", &[]).await.map_err(failed)?.get(0);
+        let program = program.arg(format!("--encoding={encoding}"));
         // No backup has the rows, and an unlogged sequence that only the WAL has created cannot be read.
         let program = program.arg("--no-unlogged-table-data");
         let program = program.args(schema.map(|name| format!("--schema={}", super::quoted(name))));
@@ -184,7 +219,7 @@ impl Loading<'_> {
             // PostGIS refuses to be created while pgaudit logs.
             let has_postgis = run.entries.iter().any(|entry| entry.name().starts_with("EXTENSION - postgis"));
             let audit = if has_postgis { " -c pgaudit.log=none" } else { "" };
-            let unlimited = installation.unlimited_options();
+            let unlimited = format!("{} -c {UNLIMITED_FILES}", installation.unlimited_options());
             let options = format!("{unlimited} -c session_replication_role=replica -c constraint_exclusion=off{audit}");
             return self.execute(run, program.env("PGOPTIONS", options)).await;
         };
