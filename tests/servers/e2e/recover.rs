@@ -112,7 +112,7 @@ async fn dropped_tables_come_back_while_the_cluster_runs() {
 /// Each kind of trigger adds its own amount to all sums.
 const TRIGGERS: &str = "
     CREATE SCHEMA s; SET search_path = s;
-    CREATE TABLE sums (id int PRIMARY KEY, total int);
+    CREATE TABLE sums (id int PRIMARY KEY, total int, code int DEFAULT 7 UNIQUE);
     CREATE TABLE items (id int PRIMARY KEY REFERENCES sums INITIALLY DEFERRED) PARTITION BY LIST (id);
     CREATE TABLE part PARTITION OF items DEFAULT;
     INSERT INTO sums VALUES (1, 0); INSERT INTO items VALUES (1);
@@ -124,7 +124,15 @@ const TRIGGERS: &str = "
     CREATE CONSTRAINT TRIGGER deferred AFTER INSERT ON sums INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION add(1000);
     CREATE TRIGGER always AFTER INSERT ON sums EXECUTE FUNCTION add(10000);
     CREATE TRIGGER never AFTER INSERT ON sums EXECUTE FUNCTION add(100000);
-    ALTER TABLE sums ENABLE ALWAYS TRIGGER always, DISABLE TRIGGER never";
+    ALTER TABLE sums ENABLE ALWAYS TRIGGER always, DISABLE TRIGGER never;
+    CREATE TABLE states (id int) PARTITION BY LIST (id);
+    CREATE TABLE state PARTITION OF states DEFAULT;
+    CREATE TRIGGER a AFTER INSERT ON states FOR EACH ROW EXECUTE FUNCTION add(1);
+    CREATE TRIGGER b AFTER INSERT ON states EXECUTE FUNCTION add(1);
+    CREATE TRIGGER c AFTER INSERT ON states EXECUTE FUNCTION add(1);
+    CREATE RULE d AS ON INSERT TO state DO INSTEAD NOTHING;
+    ALTER TABLE states ENABLE ALWAYS TRIGGER b, ENABLE REPLICA TRIGGER c;
+    ALTER TABLE state DISABLE TRIGGER a, DISABLE RULE d";
 
 async fn added_rows_are_those_of_the_backup(cluster: &Cluster) {
     const STATE: &str = "SELECT (SELECT total FROM s.sums JOIN s.items USING (id)) || ' ' || \
@@ -134,9 +142,18 @@ async fn added_rows_are_those_of_the_backup(cluster: &Cluster) {
     cluster.sql(0, "TRUNCATE s.sums, s.items").await.unwrap();
     let said = recover(cluster, &["--schema", "s", "--into", "old_s", "--dbname", "postgres"]);
     let statements = said.split_once("BEGIN;").unwrap().1.split_once("COMMIT;").unwrap().0;
+    let in_the_way = format!("SET CONSTRAINTS ALL IMMEDIATE; INSERT INTO s.sums VALUES (2, 0); {statements}");
+    cluster.sql(0, &in_the_way).await.expect_err("a row whose code is taken is not left out silently");
     cluster.sql(0, statements).await.unwrap();
     assert_eq!(value(cluster, STATE).await, before, "{said}");
     assert!(said.contains("fire no trigger of s.sums, s.items"), "{said}");
+
+    cluster.sql(0, "DROP TABLE s.states").await.unwrap();
+    let said = recover(cluster, &["--table", "s.states", "--into", "old_states", "--dbname", "postgres"]);
+    cluster.sql(0, said.split_once("BEGIN;").unwrap().1.split_once("COMMIT;").unwrap().0).await.unwrap();
+    let states = "SELECT string_agg(tgenabled::text, '' ORDER BY tgname, tgparentid) || \
+        (SELECT ev_enabled::text FROM pg_rewrite WHERE rulename = 'd') FROM pg_trigger WHERE tgname IN ('a', 'b', 'c')";
+    assert_eq!(value(cluster, states).await, "ODARD", "{said}");
 }
 
 /// The agent is killed while `pg_restore` creates the tables. An event trigger holds it there.

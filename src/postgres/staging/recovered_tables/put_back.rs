@@ -41,6 +41,15 @@ const DEFINITIONS: &str = "
       FROM pg_publication_rel r JOIN tree ON prrelid = part JOIN pg_publication p ON p.oid = prpubid
      WHERE to_jsonb(r)->>'prqual' IS NULL AND to_jsonb(r)->>'prattrs' IS NULL";
 
+/// The statements that give their triggers and rules the state that they had; a new one is enabled. Each partition has
+/// a state of its own.
+const STATES: &str = "
+    SELECT format('ALTER TABLE ONLY %s %s %s %I', part::regclass,
+                  CASE state WHEN 'D' THEN 'DISABLE' WHEN 'R' THEN 'ENABLE REPLICA' ELSE 'ENABLE ALWAYS' END, kind, name)
+    FROM (SELECT tgrelid, 'TRIGGER', tgname, tgenabled FROM pg_trigger WHERE NOT tgisinternal OR tgconstraint = 0
+          UNION ALL SELECT ev_class, 'RULE', rulename, ev_enabled FROM pg_rewrite) AS o(part, kind, name, state)
+        JOIN tree USING (part) WHERE state <> 'O' ORDER BY part, name";
+
 /// The sequences that their defaults use and that belong to no copied table, each with the statements that create it as
 /// it was. No backup has the value of an unlogged one.
 const OUTER_SEQUENCES: &str = "
@@ -65,11 +74,14 @@ const PARENTS: &str = "
       FROM pg_inherits JOIN pg_class ON oid = inhrelid WHERE oid = $1 ORDER BY inhseqno";
 
 /// The statement that adds the rows of the copy `$2` that the table `$1` lacks. No row if only the operator can tell
-/// which these are: the table has no primary key, children that the key does not cover, or rules.
+/// which these are: the table has no primary key, children that the key does not cover, or rules. A conflict in another
+/// unique index is an error, because the row would stay lost.
 const ADD_ROWS: &str = "
-    SELECT format('INSERT INTO %1$s (%2$s)%3$s SELECT %2$s FROM %4$s ON CONFLICT DO NOTHING', c.oid::regclass,
+    SELECT format('INSERT INTO %1$s (%2$s)%3$s SELECT %2$s FROM %4$s ON CONFLICT (%5$s) DO NOTHING', c.oid::regclass,
                   string_agg(quote_ident(attname), ', ' ORDER BY attnum),
-                  CASE WHEN bool_or(attidentity = 'a') THEN ' OVERRIDING SYSTEM VALUE' END, $2::text)
+                  CASE WHEN bool_or(attidentity = 'a') THEN ' OVERRIDING SYSTEM VALUE' END, $2::text,
+                  (SELECT string_agg(quote_ident(k.attname), ', ' ORDER BY k.attnum) FROM pg_constraint JOIN pg_attribute k
+                       ON k.attrelid = conrelid AND k.attnum = ANY(conkey) WHERE conrelid = c.oid AND contype = 'p'))
       FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
      WHERE c.oid = $1 AND (relkind = 'p' OR NOT relhassubclass) AND NOT relhasrules
        AND EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate) GROUP BY c.oid";
@@ -172,5 +184,6 @@ pub(super) async fn definitions(copy: &PgSession, live: &PgSession, table: u32) 
         };
         statements.extend(is_needed.then(|| row.get::<_, String>(0)));
     }
+    statements.extend(texts(&copy.query(&format!("{TREE} {STATES}"), &[&table]).await.map_err(failed)?));
     Ok(statements)
 }
