@@ -18,7 +18,7 @@ use crate::plan::{Prompt, PromptAnswer};
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{ClusterTiming, Mode, RoleFilter, copied, in_state};
 use pgherd_api::{Client, NodeStatus};
-use pgherd_cluster::{ClusterView, CopyProgress, MemberName, MemberReport, printable};
+use pgherd_cluster::{ClusterView, CopyProgress, Member, MemberName, MemberReport, printable};
 
 /// Interval between two status requests during `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive status requests to a member that may fail.
 const MAX_FAILURES: u32 = 5;
 
-/// How long the command waits for the replication of a new server. Without a leader, there is none.
+/// How long the command waits for the replication of a new server that need not stream.
 const STREAMING_LIMIT: Duration = Duration::from_secs(10);
 
 /// For how long the attempts of a member may fail until the command does.
@@ -98,7 +98,7 @@ pub(crate) async fn run_with(
         let end = start(&session, &client, &view, name, args).await?;
         if end == Exit::Done {
             session.member_result(name, &begun(cluster, name))?;
-            let new_server = waits_for_server.then(|| NewServer::new(before.as_ref()));
+            let new_server = waits_for_server.then(|| NewServer::new(before.as_ref(), must_stream(&view, name)));
             started.insert(name.clone(), PendingClone { idle_since: Instant::now(), failures: 0, new_server });
         }
         Ok(end)
@@ -109,6 +109,15 @@ pub(crate) async fn run_with(
         ends.extend(wait(&session, &client, &view, started).await?);
     }
     Ok(Exit::of_all(ends))
+}
+
+/// Whether only a stream shows that the new copy works: a server that reads the archive may still fail there. A delayed
+/// replica streams only when it has replayed the archive, and an old Patroni does not report its stream.
+fn must_stream(view: &ClusterView, name: &MemberName) -> bool {
+    let can_stream = |member: &Member| {
+        member.runs_pgherd() && !member.tags().nostream() && MemberReport::of(&member.data).apply_delay_ms.is_none()
+    };
+    !view.is_unlocked() && !view.has_lock(name) && view.member(name).is_some_and(can_stream)
 }
 
 fn build_request(args: &ReinitArgs, is_forced: bool) -> MemberRequest {
@@ -148,7 +157,7 @@ async fn start(
 
 /// State of a member that `--wait` waits for.
 struct PendingClone {
-    /// Last time that the member was copying data.
+    /// Last time that the member was copying data, or had replayed more WAL.
     idle_since: Instant,
     /// Number of consecutive status requests that have failed.
     failures: u32,
@@ -160,7 +169,7 @@ impl PendingClone {
     /// Whether the wait for the member is over.
     fn is_complete(&mut self, status: &NodeStatus) -> bool {
         let is_copying = status.state == "creating replica";
-        if is_copying {
+        if is_copying || self.new_server.as_mut().is_some_and(|server| server.has_advanced(status)) {
             self.idle_since = Instant::now();
         }
         match &mut self.new_server {
@@ -182,12 +191,29 @@ struct NewServer {
     step: String,
     /// When the member was first seen after a failed attempt.
     failed_at: Option<Instant>,
+    must_stream: bool,
+    /// The highest WAL position that the new server has replayed.
+    replayed: u64,
 }
 
 impl NewServer {
-    fn new(before: Option<&NodeStatus>) -> Self {
+    fn new(before: Option<&NodeStatus>, must_stream: bool) -> Self {
         let old_start = before.and_then(|status| status.data.get("postmaster_start_time")).cloned();
-        Self { old_start, began: Instant::now(), running_since: None, step: String::new(), failed_at: None }
+        Self {
+            old_start,
+            began: Instant::now(),
+            running_since: None,
+            step: String::new(),
+            failed_at: None,
+            must_stream,
+            replayed: 0,
+        }
+    }
+
+    fn has_advanced(&mut self, status: &NodeStatus) -> bool {
+        let position = status.data.get("xlog").and_then(|xlog| xlog["replayed_location"].as_u64());
+        let further = position.filter(|position| *position > self.replayed && !self.is_old_server(status));
+        further.inspect(|position| self.replayed = *position).is_some()
     }
 
     /// Returns the step that the member has reached since the last call.
@@ -222,10 +248,13 @@ impl NewServer {
         status.state == "running" && (start.is_none() || start == self.old_start.as_ref())
     }
 
-    /// Whether the server has a new start time and replicates, or has run for [`STREAMING_LIMIT`].
+    /// Whether the server has a new start time and replicates, as far as that can be expected.
     fn is_ready(&mut self, status: &NodeStatus) -> bool {
         if status.state != "running" || self.is_old_server(status) {
             return false;
+        }
+        if self.must_stream {
+            return replication_state(status) == Some("streaming");
         }
         let since = *self.running_since.get_or_insert_with(Instant::now);
         replication_state(status).is_some() || since.elapsed() >= STREAMING_LIMIT
@@ -294,7 +323,7 @@ async fn wait(
                     member.failures = 0;
                     let done = CopyProgress::of(&status.data).map(|progress| format!(", {}", copied(&progress)));
                     progress.set(&format!("{name}: {}{}", status.state, done.unwrap_or_default()));
-                    format!("its state has been {} for too long", status.state)
+                    format!("its state has been {} for too long, without a stream", status.state)
                 }
                 Err(why) => {
                     member.failures += 1;
@@ -318,4 +347,25 @@ async fn wait(
     };
     Waiter::every(POLL_INTERVAL).until(time_limit, look).await?;
     Ok(ends)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_copy_that_must_stream_is_complete_only_when_it_does() {
+        for (replication, must_stream, is_ready) in
+            [("streaming", true, true), ("in archive recovery", true, false), ("", true, false), ("", false, true)]
+        {
+            let status = json!({"state": "running", "postmaster_start_time": "now", "replication_state": replication});
+            let (status, mut server) =
+                (NodeStatus::parse(&status.to_string()).unwrap(), NewServer::new(None, must_stream));
+            server.is_ready(&status);
+            tokio::time::sleep(STREAMING_LIMIT).await;
+            assert_eq!(server.is_ready(&status), is_ready, "{replication} {must_stream}");
+        }
+    }
 }
