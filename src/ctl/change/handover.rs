@@ -1,8 +1,10 @@
 //! Changes the leader of a cluster: asks the operator, sends the request for a switchover or failover, and follows it
 //! until the cluster is whole again.
 
+use std::time::Duration;
+
 use pgherd_api::{Client, HttpResponse};
-use pgherd_cluster::ClusterView;
+use pgherd_cluster::{ClusterView, Member};
 
 use super::advice::next_step;
 use super::cluster_session::ClusterSession;
@@ -25,6 +27,9 @@ mod consumers;
 mod reach;
 mod site;
 
+/// How long the question whether the leader lives may delay a failover.
+const LEADER_LIMIT: Duration = Duration::from_secs(1);
+
 /// Asks the user, sends the request, and reports the result.
 pub(crate) async fn hand_over(
     mut session: ClusterSession<'_>,
@@ -37,9 +42,7 @@ pub(crate) async fn hand_over(
     let context = session.context();
     let mut view = session.load_known().await?;
     session.show_before_question(&view, is_forced)?;
-    if let Some(text) = plans::unknown_loss(kind, &view).filter(|_| session.groups() != Groups::All) {
-        session.warn(text)?;
-    }
+    warn_of_unknown_loss(&session, &view, kind).await?;
     let mut plan = plan(context, &mut session, &mut view, kind, options, is_forced).await?;
     let candidate = plan.candidate.as_deref().filter(|name| !name.is_empty());
     if let Some((why, next)) = candidate.and_then(|name| barred_by_failsafe(session.cluster, &view, name)) {
@@ -91,6 +94,21 @@ pub(crate) async fn hand_over(
     }
     let end = report_outcome(&session, &view, &plan, follower, outcome, is_forced).await?;
     Ok(if is_resumed { end } else { end.and(Exit::Partly) })
+}
+
+async fn warn_of_unknown_loss(
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+    kind: HandoverKind,
+) -> Result<(), CtlError> {
+    if session.groups() == Groups::All {
+        return Ok(());
+    }
+    let is_silent = match view.leader_member().and_then(Member::api_url).filter(|_| kind == HandoverKind::Failover) {
+        Some(api_url) => session.context().api(LEADER_LIMIT)?.get(api_url, None).await.is_err(),
+        None => false,
+    };
+    plans::unknown_loss(kind, view, is_silent).map_or(Ok(()), |text| session.warn(text))
 }
 
 /// Asks what the options leave open. In a Citus cluster, session and view become those of one group.

@@ -194,19 +194,22 @@ fn select_leader(
     Ok(named.to_owned())
 }
 
-/// The warning for a failover whose loss no lag shows, because no leader tells its position.
-pub(crate) fn unknown_loss(kind: HandoverKind, view: &ClusterView) -> Option<&'static str> {
-    let may_archive = view.members.iter().any(|member| member.replication_state() == Some("in archive recovery"));
-    match view.status.optime {
-        _ if kind != HandoverKind::Failover || !view.is_unlocked() || view.members.is_empty() => None,
-        _ if may_archive => Some(
+/// The warning for a failover whose loss no lag shows. `is_leader_silent`: a member has the leader key, which outlives
+/// its host, and does not answer.
+pub(crate) fn unknown_loss(kind: HandoverKind, view: &ClusterView, is_leader_silent: bool) -> Option<&'static str> {
+    if kind != HandoverKind::Failover || view.members.is_empty() {
+        None
+    } else if view.members.iter().any(|member| member.replication_state() == Some("in archive recovery")) {
+        Some(
             "a member may lack commits of the last leader. The new leader replays those that the archive delivers; if \
              the archive fails now, they are left behind, and `history` counts them later",
-        ),
-        None => {
-            Some("the position of the last leader is not known, so a member may lack commits although it shows no lag")
-        }
-        Some(_) => None,
+        )
+    } else if is_leader_silent {
+        Some("the leader does not answer, so an asynchronous member may lack more commits than its lag shows")
+    } else {
+        let text =
+            "the position of the last leader is not known, so a member may lack commits although it shows no lag";
+        (view.is_unlocked() && view.status.optime.is_none()).then_some(text)
     }
 }
 
@@ -434,7 +437,8 @@ mod tests {
         for (kind, leader, position, warns) in cases {
             let mut view = cluster(leader, &["a", "b"]);
             view.status.optime = position;
-            assert_eq!(unknown_loss(kind, &view).is_some(), warns, "{kind:?} {leader:?} {position:?}");
+            assert_eq!(unknown_loss(kind, &view, false).is_some(), warns, "{kind:?} {leader:?} {position:?}");
+            assert_eq!(unknown_loss(kind, &view, true).is_some(), kind == HandoverKind::Failover);
         }
     }
 

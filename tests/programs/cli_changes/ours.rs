@@ -125,7 +125,7 @@ async fn questions_say_what_will_happen() {
     // Without a member that needs a restart, there is nothing to confirm.
     let output = run_with(&cluster, "restart demo --pending", "now\n").await;
     assert_eq!((output.exit, output.stdout.as_str()), (0, "No restart is needed\n"), "{output:?}");
-    assert_eq!(cluster.requests(), [""; 0]);
+    assert_eq!(cluster.requests(), ["pg1: GET /patroni"], "only the failover has asked whether the leader lives");
 
     let output = run_with(&cluster, "remove demo", "demo\npg2\n").await;
     assert!(output.exit == 1 && output.stderr.contains("`pg2` is not pg1: nothing was removed"), "{output:?}");

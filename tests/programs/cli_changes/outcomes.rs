@@ -95,7 +95,7 @@ async fn yes_answers_and_force_overrides() {
     cluster.edit("sync", "sync_standby", "pg2".into());
     let output = run(&cluster, "failover demo --candidate pg3 --yes").await;
     assert!(output.exit == 1 && output.stderr.contains("--force"), "{output:?}");
-    assert!(cluster.requests().is_empty());
+    assert_eq!(cluster.requests(), ["pg1: GET /patroni"]);
     assert_eq!(run(&cluster, "failover demo --candidate pg2 -y").await.exit, 0);
     assert_eq!(run(&cluster, "failover demo --candidate pg3 --force").await.exit, 0);
 
