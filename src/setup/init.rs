@@ -67,6 +67,9 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
     services::run(&places, &local, &StopRequest::listen()?, async || {
         citus::wait_for_coordinator(&places, &local).await?;
         say(&format!("See: pgherdctl -c {} list", file.display()));
+        if args.backup.is_some() && !args.restore && args.standby_of.is_none() {
+            say("The first backup runs in the background; `list` shows whether it has succeeded.");
+        }
         if has_moved {
             new_address::wait_for_etcd(&file).await;
         } else if args.restore {

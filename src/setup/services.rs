@@ -379,7 +379,10 @@ fn child(name: &str, own: &Path, args: Vec<OsString>, log: PathBuf) -> Child {
 }
 
 fn ended(child: &Child, how: &str) -> Failure {
-    Failure::new(format!("{} {how}. The end of {}:\n{}", child.name, child.log.display(), child.tail(10)))
+    let (end, log) = (child.tail(10), child.tail(LOG_LINES));
+    // PostgreSQL's reason precedes the lines in which the agent gives up.
+    let earlier = errors_in(log.strip_suffix(&end).unwrap_or_default());
+    Failure::new(format!("{} {how}. The end of {}:{earlier}\n{end}", child.name, child.log.display()))
 }
 
 /// The role of a member that is ready: a primary has the leader key, and a standby receives WAL.
