@@ -80,6 +80,7 @@ test-release: setup-citus setup-statefulset setup-drivers test-seeds $(if $(PROG
 	$(ALONE) 'all()'
 
 test-seeds: export SEEDS ?= 0..20000
+test-seeds: export ARCHIVES ?= 0..20000
 test-seeds: export PAIRS ?= 0..20000
 test-seeds: setup-demo
 	$(CARGO) test --locked --profile bench -p pgherd-simulator -- seeds:: two_sites::random::
