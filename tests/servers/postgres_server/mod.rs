@@ -196,6 +196,24 @@ fn a_stop_that_takes_too_long_is_enforced() {
     });
 }
 
+#[test]
+fn a_stop_that_is_withdrawn_during_its_drain_opens_the_route_again() {
+    run(async {
+        let node = PostgresFixture::primary("a", |_| {}).await;
+        let (routing, client, cancel) = (&node.server.installation().routing, node.client().await, no_cancel());
+        routing.note_answer(("10.0.0.9".to_owned(), pgherd::io::routing::Traffic::Writes), true);
+        let withdrawal = async {
+            routing.openness().wait_for(|is_open| !is_open).await.unwrap();
+            cancel.cancel();
+        };
+        assert!(*routing.openness().borrow());
+        let plan = StopPlan { checkpoint: true, ..fast() };
+        tokio::join!(node.server.stop(&plan, None, &cancel), withdrawal).0.unwrap_err();
+        assert!(*routing.openness().borrow());
+        client.batch_execute("SELECT").await.unwrap();
+    });
+}
+
 /// A leader that was cut off stops. `pg_rewind` needs its WAL since the last checkpoint before the other member's
 /// promotion; the shutdown checkpoint removes it if no replication slot is free.
 #[test]
