@@ -6,6 +6,7 @@ use crate::database::member_login::server_authority;
 use crate::plan::targets;
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::documents::Dsn;
+use pgherd_answers::render::services::authority_file;
 use pgherd_answers::render::services::drivers::{Connection, Driver, Way, wants_writes};
 use pgherd_answers::render::services::haproxy::{PRIMARY_PORT, REPLICA_PORT};
 use pgherd_answers::render::{Format, pgherdctl};
@@ -96,7 +97,8 @@ fn uri(context: &Context<'_>, cluster: &str, view: &ClusterView, args: &DsnArgs)
             Way::Direct(view.members.iter().filter_map(Member::address).filter(|it| is_plain_host(&it.0)).collect())
         }
     };
-    let ca_file = if args.driver.is_some() { server_authority(context)? } else { None };
+    let of_rest_apis = authority_file(&context.settings.ctl);
+    let ca_file = if args.driver.is_some() { server_authority(context, of_rest_apis)? } else { None };
     let (user, database) = (args.user.as_deref(), args.database.as_deref().unwrap_or("postgres"));
     let connection = Connection { driver: args.driver, way, role, user, database, ca_file: ca_file.as_deref() };
     let Some(driver) = args.driver else { return Ok(connection.uri()) };

@@ -184,7 +184,11 @@ pub(super) async fn run(context: &Context<'_>, command: &GenerateCommand) -> Res
             let cluster = Cluster::load(context, args.cluster.given()).await?;
             let server = (args.server.0.as_str(), args.server.1);
             let text = pgbouncer::configuration(&cluster.name, server, max_connections(&cluster.view));
-            ("pgbouncer", Some(cluster.name), text + &pgbouncer::server_tls(server_authority(context)?.as_deref()))
+            (
+                "pgbouncer",
+                Some(cluster.name),
+                text + &pgbouncer::server_tls(server_authority(context, None)?.as_deref()),
+            )
         }
         GenerateCommand::Keepalived(args) => {
             let cluster = Cluster::load(context, args.cluster.given()).await?;

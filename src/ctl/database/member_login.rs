@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use crate::{Context, CtlError, settings};
-use pgherd_answers::render::services::authority_file;
 
 /// The settings of the superuser, and libpq's variables for them.
 const VARIABLES: [(&str, &str); 9] = [
@@ -20,10 +19,11 @@ const VARIABLES: [(&str, &str); 9] = [
     ("channel_binding", "PGCHANNELBINDING"),
 ];
 
-/// The file with the CA certificate of the PostgreSQL servers. Away from a member, the CA of the REST APIs is assumed.
-pub(crate) fn server_authority(context: &Context<'_>) -> Result<Option<String>, CtlError> {
+/// The file with the CA certificate of the PostgreSQL servers. Only a member's configuration names it; with another
+/// one, the result is `assumed`.
+pub(crate) fn server_authority(context: &Context<'_>, assumed: Option<&str>) -> Result<Option<String>, CtlError> {
     let superuser = settings::superuser(context.ui, &context.global, context.environment)?;
-    let assumed = authority_file(&context.settings.ctl).filter(|_| superuser.is_empty());
+    let assumed = assumed.filter(|_| superuser.is_empty());
     Ok(superuser.get("sslrootcert").and_then(Value::as_str).or(assumed).map(str::to_owned))
 }
 

@@ -42,6 +42,19 @@ async fn commands_that_show_data_support_every_format() {
     cli.store.put("/service/demo/members/pg3", r#"{"conn_kwargs": {"host": "x/db?options=-c", "port": 1}}"#);
     let uri = run(&cli, "dsn --uri").await.stdout;
     assert!(uri.matches(',').count() == 1 && !uri.contains("options"), "{uri}");
+    for (options, expected) in [
+        ("node-postgres --user a&b --database c/d", "postgresql://a%26b@127.0.0.1:5000/c%2Fd"),
+        ("jdbc --user a&b -r replica", "jdbc:postgresql://127.0.0.1:5001/postgres?sslResponseTimeout=35000&user=a%26b"),
+        ("libpq --via [::1]:6000", "postgresql://[::1]:6000/postgres?target_session_attrs=read-write"),
+    ] {
+        let output = run(&cli, &format!("dsn --driver {options}")).await;
+        assert_eq!(output.stdout.trim(), expected);
+        assert!(
+            output.stderr.contains("generate haproxy") && output.stderr.contains("not verified"),
+            "{}",
+            output.stderr
+        );
+    }
     let dsn = document(&cli, "dsn -r leader -f json").await;
     assert_eq!((&dsn["role"], &dsn["host"]), (&json!("leader"), &json!("127.0.0.1")), "{dsn}");
 }
