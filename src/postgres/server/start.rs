@@ -248,7 +248,9 @@ async fn prepare(inner: &Arc<ServerInner>, plan: &StartPlan) -> Result<Postmaste
         let report = inner.installation.control_report().await?;
         pending = parameters::raise_for_standby(&mut wanted, &report);
         let (wal_dir, control) = (inner.installation.wal_dir(), report.facts());
-        if let Some(own) = control.checkpoint_timeline.max(control.min_recovery_timeline) {
+        // A restore has reserved its numbers for the promotion that is to come.
+        let is_restored = inner.known.lock().custom_bootstrap.is_some();
+        if let Some(own) = control.checkpoint_timeline.max(control.min_recovery_timeline).filter(|_| !is_restored) {
             blocking(move || release_timelines(&wal_dir, own)).await?;
         }
     }
