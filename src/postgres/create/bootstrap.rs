@@ -308,6 +308,8 @@ fn non_empty(text: Option<&str>) -> Option<&str> {
 /// out, and let in a host that was shut out since.
 pub(crate) async fn renew_passwords(config: &PostgresConfig, client: &Client) -> Result<(), PgError> {
     passwords::silence(client).await?;
+    // This server lacks the cluster's settings, and before version 14 the default is MD5. Every method accepts SCRAM.
+    execute(client, "SET password_encryption = 'scram-sha-256'").await?;
     let mut verifiers = Vec::new();
     for user in config.rewind.iter().chain([&config.replication, &config.superuser]) {
         let password = non_empty(user.password.as_ref().map(Secret::reveal));

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::e2e::backup::{backups, count};
+use crate::e2e::upgrade::install;
 use crate::support::harness::{AgentKind, Cluster, Store, stdout};
 use crate::support::network::shell;
 
@@ -148,4 +149,23 @@ async fn neither_a_standby_nor_a_restore_follows_a_foreign_timeline() {
         assert_restored(&cluster, member, rows).await;
         cluster.terminate_agent(member, LONG);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_agent_can_log_in_after_a_restore_of_version_13() {
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], json!({}));
+    let Some(()) = install(&cluster, &[13]) else { return };
+    cluster.make_dir("repository");
+    cluster.reconfigure(0, |config| {
+        config["backup"] = json!({"engine": "pgbackrest", "repository": cluster.path("repository")});
+        config["postgresql"]["parameters"]["password_encryption"] = json!("scram-sha-256");
+        config["postgresql"]["pg_hba"] = json!(["local all all trust", "host all all all scram-sha-256"]);
+        config["bootstrap"]["initdb"] = json!([{"auth": "scram-sha-256"}, {"locale": "C"}]);
+    });
+    cluster.start(0);
+    cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
+    cluster.sql(0, "CREATE TABLE t AS SELECT").await.unwrap();
+    cluster.run_ctl(&["restore-point", "p"]);
+    cluster.run_ctl(&["restore", "e2e", "--to-name", "p", "--confirm", "e2e"]);
+    assert_restored(&cluster, 0, "1").await;
 }
