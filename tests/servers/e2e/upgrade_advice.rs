@@ -94,6 +94,7 @@ async fn the_printed_statements_solve_what_they_are_printed_for() {
     assert_eq!(value("SELECT concat(i, f) FROM t, \"My audit\"").await, "1now");
     let statistics = "SELECT count(*) FROM pg_stats WHERE tablename = 'fragile_index'";
     assert_eq!([value(statistics).await, backups(&cluster, 0).await.len().to_string()], ["0", "0"]);
+    assert_says(&run(&cluster, &["upgrade", "--finish", "--dry-run"]), 0, &["no backup of the new version"]);
     value("DELETE FROM broken; ANALYZE").await;
     fs::remove_file(cluster.path(NO_BACKUP)).unwrap();
     cluster.run_ctl(&create.split(' ').skip(1).collect::<Vec<_>>());

@@ -15,7 +15,7 @@ use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{ClusterTiming, Mode, ServerReport, ServerReports, stranded_upgrade, upgrade_record};
 use pgherd_api::server_health::ServerHealth;
 use pgherd_cluster::upgrade::{UPGRADE, UpgradeOrder, UpgradeRecord};
-use pgherd_cluster::{ClusterView, FailoverKey, MemberName, Role};
+use pgherd_cluster::{ClusterView, FailoverKey, MemberName, MemberReport, Role};
 use pgherd_config::generate::map_at;
 
 /// How much longer than `ttl` the old version may take to accept writes.
@@ -191,6 +191,12 @@ pub(super) async fn finish(
     }
     if keepers.is_empty() {
         session.result("No member that answers keeps data from before the upgrade")?;
+    }
+    let backups = view.leader_member().and_then(|leader| MemberReport::of(&leader.data).backup);
+    if backups.is_some_and(|backups| backups.last.is_none()) {
+        session.warn(&format!(
+            "no backup of the new version is known yet; `pgherdctl backup create {cluster}` makes one"
+        ))?;
     }
     let (client, request) = (session.client()?, request(&UpgradeOrder { finish: true, ..UpgradeOrder::default() }));
     for (name, path) in &keepers {
