@@ -151,6 +151,7 @@ async fn added_rows_are_those_of_the_backup(cluster: &Cluster) {
     cluster.sql(0, "DROP TABLE s.states").await.unwrap();
     let said = recover(cluster, &["--table", "s.states", "--into", "old_states", "--dbname", "postgres"]);
     cluster.sql(0, said.split_once("BEGIN;").unwrap().1.split_once("COMMIT;").unwrap().0).await.unwrap();
+    cluster.sql(0, said.split_once("refers to exists:").unwrap().1).await.unwrap();
     let states = "SELECT string_agg(tgenabled::text, '' ORDER BY tgname, tgparentid) || \
         (SELECT ev_enabled::text FROM pg_rewrite WHERE rulename = 'd') FROM pg_trigger WHERE tgname IN ('a', 'b', 'c')";
     assert_eq!(value(cluster, states).await, "ODARD", "{said}");
