@@ -178,7 +178,7 @@ pub(crate) async fn archived_history(
     let program = Program::new("sh").supervised().limit(LIMIT).args(["-c", &request]);
     let finished = program.run(&CancellationToken::new()).await?;
     if !finished.is_success() {
-        let why = format!("the history of timeline {timeline} is not in the archive: {}", finished.detail());
+        let why = format!("this member cannot fetch the history of timeline {timeline}: {}", finished.detail());
         return Err(PgError::Refused(why));
     }
     blocking(move || {

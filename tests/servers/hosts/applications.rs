@@ -200,7 +200,7 @@ fn pools_survive_a_switchover_and_a_lost_host() {
 }
 
 #[test]
-#[ignore = "release: needs `.ci/setup drivers`, and takes 20 minutes"]
+#[ignore = "release: needs `.ci/setup drivers`, and takes ten minutes"]
 fn every_driver_survives_every_event() {
     let events = [[Event::Switchover, Event::Restart].repeat(5), vec![Event::Crash, Event::LostHost]].concat();
     let rounds = std::env::var("PGHERD_ROUNDS").map_or(10, |text| text.parse().unwrap());
