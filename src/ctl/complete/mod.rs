@@ -282,6 +282,7 @@ mod tests {
         "standby",
         "user",
         "options",
+        "via",
     ];
 
     /// Every argument needs a completion source, a list of possible values, or an entry in `FREE` (free text).
