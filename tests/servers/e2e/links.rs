@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::e2e::versions::programs;
 use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, as_user, free_port, pg_bin, stderr, stdout};
 use crate::support::services::Service;
+use crate::support::wait::Wait;
 
 mod clusters;
 mod crashes;
@@ -71,6 +72,11 @@ impl Database {
         let server = self.with("dbname=postgres");
         server.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
         server.sql("CREATE DATABASE shop OWNER app");
+        // libpq tries no further host after a standby that does not have the database yet.
+        let mut wait = Wait::at_most(LONG);
+        while let Err(error) = self.attempt("SELECT") {
+            assert!(wait.pause_thread(), "{error}");
+        }
         self.sql(objects);
     }
 
