@@ -43,7 +43,7 @@ pub(super) fn lifting_at_login(server_version: &str) -> String {
     known.map(|(name, value, _)| format!("SET {name} = {value};")).collect()
 }
 
-/// The same as [`lift`] as `PGOPTIONS`, for a program that connects to a server of this major version.
+/// Returns the `PGOPTIONS` that lift the limits for a program that connects to a server of this major version.
 pub(crate) fn lifting_options(major: Option<u32>) -> String {
     let known = UNLIMITED.iter().filter(|(_, _, since)| *since <= major.unwrap_or(0));
     let options = known.map(|(name, value, _)| format!(" -c {name}={}", value.replace(' ', "\\ ")));

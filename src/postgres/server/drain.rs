@@ -68,7 +68,9 @@ pub(super) async fn drain(inner: &ServerInner, is_planned: bool) {
 
 async fn end_sessions(inner: &ServerInner) -> Result<(), ConnectionFailure> {
     tracing::info!("draining the clients' sessions before the stop");
-    let _ = timeout(ANNOUNCEMENT_LIMIT, inner.installation.routing.until_all_know()).await;
+    if timeout(ANNOUNCEMENT_LIMIT, inner.installation.routing.until_all_know()).await.is_err() {
+        tracing::warn!("a load balancer has not asked since the stop was announced, and may still send connections");
+    }
     sleep(LOGIN_TIME).await;
     let began = Instant::now();
     loop {

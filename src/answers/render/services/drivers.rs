@@ -12,7 +12,7 @@ use crate::view::RoleFilter;
 /// TCP's user timeout for an application, in seconds. It also ends a `COPY` whose server reads nothing for so long.
 const APPLICATION_SILENCE: u32 = 5;
 
-/// The same if the program is not known. It may load data, as `pg_restore` does.
+/// An unknown program gets this longer user timeout, in seconds, because it may load data as `pg_restore` does.
 const GENERAL_SILENCE: u32 = 15;
 
 /// A client library.
