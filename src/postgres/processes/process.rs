@@ -22,6 +22,7 @@ use super::process_tree::Process;
 use super::programs::{MARK, is_for_agent_only};
 use super::server_processes::{FileId, is_server, program_of_server, servers_in};
 use crate::PgError;
+use pgherd_config::PostgresConfig;
 
 /// How much the start time in the pid file may differ from that of the process. The file is written a little later.
 const START_TOLERANCE_SECONDS: i64 = 3;
@@ -267,6 +268,23 @@ pub fn pid_file_owner(data_dir: &Path, program: Option<FileId>) -> PidFileOwner 
         return PidFileOwner::OtherProcess(pid);
     }
     if is_single_user { PidFileOwner::SingleUser(pid) } else { PidFileOwner::Postmaster(found) }
+}
+
+/// The process that the lock file of a socket names, if a server of this data directory has left that file and the ID
+/// is now that of a zombie or of another program. That file outlasts `postmaster.pid` in a crash recovery or a new
+/// clone, and PostgreSQL does not start beside such a process. Blocks.
+pub(crate) fn stale_socket_holder(config: &PostgresConfig) -> Option<i32> {
+    // Debian's default, and that of PostgreSQL's source code.
+    let directories =
+        config.parameters.get("unix_socket_directories").map_or("/var/run/postgresql,/tmp", String::as_str);
+    let data_dir = fs::canonicalize(&config.data_dir).ok()?;
+    directories.split(',').find_map(|directory| {
+        let path = data_dir.join(directory.trim()).join(format!(".s.PGSQL.{}.lock", config.port));
+        let text = path.is_file().then(|| fs::read_to_string(&path).ok())??;
+        let (file, its_data_dir) = (PidFile::parse(&text)?, fs::canonicalize(text.lines().nth(1)?).ok()?);
+        let runs = Postmaster::of(file.pid).is_some_and(|found| looks_like_server(found, &file, &data_dir, None));
+        process_tree::process(file.pid).filter(|_| its_data_dir == data_dir && !runs).map(|process| process.pid)
+    })
 }
 
 /// Finds the postmaster without its pid file: the server process that is the parent of others.

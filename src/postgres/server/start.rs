@@ -151,7 +151,9 @@ async fn start_now(
     inner.sessions.clear();
     let mut spawn = prepare_cancellable(inner, plan, cancel).await?;
     spawn.args.extend(timeline_option(inner, plan, cancel).await);
-    if let Some(pid) = unrelated_pid {
+    let config = inner.installation.config();
+    let socket_holder = cancel.run_until_cancelled(blocking(move || Ok(process::stale_socket_holder(&config))));
+    if let Some(pid) = unrelated_pid.or(socket_holder.await.transpose()?.flatten()) {
         tracing::info!("Telling pg_ctl that it is safe to ignore postmaster.pid for process {pid}");
         spawn.env.insert("PG_GRANDPARENT_PID".to_owned(), pid.to_string());
     }

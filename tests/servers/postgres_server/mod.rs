@@ -15,6 +15,7 @@ mod standbys;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::support::services::Service;
 use crate::support::unprivileged::run;
 use crate::support::wait::Wait;
 use fixture::{PostgresFixture, TIMEOUT, full_probe, no_cancel};
@@ -308,6 +309,26 @@ fn a_stop_right_after_the_start_takes_effect() {
             let stop = async { node.server.stop(&fast(), None, &no_cancel()).await };
             timeout(TIMEOUT, stop).await.expect("the server ends").unwrap();
             assert!(!node.probe().await.is_postmaster_alive);
+        }
+    });
+}
+
+#[test]
+fn only_the_socket_of_another_cluster_prevents_a_start() {
+    run(async {
+        let node = PostgresFixture::primary("a", |_| {}).await;
+        let config = node.server.installation().config();
+        let lock = format!("{}/.s.PGSQL.{}.lock", config.socket_directory().unwrap(), config.port);
+        let plan = StartPlan { recovery: Recovery::None, role: Role::Primary, timeout: None };
+        for (case, seconds, data_dir, starts) in [
+            ("a zombie", "0", config.data_dir.as_str(), true),
+            ("a program with the ID of the last server", "600", &config.data_dir, true),
+            ("another cluster", "600", "/", false),
+        ] {
+            node.server.stop(&fast(), None, &no_cancel()).await.unwrap();
+            let holder = Service(std::process::Command::new("sleep").arg(seconds).spawn().unwrap());
+            std::fs::write(&lock, format!("{}\n{data_dir}\n1\n{}\n", holder.0.id(), config.port)).unwrap();
+            assert_eq!(node.server.start(&plan, &no_cancel()).await.is_ok(), starts, "{case}");
         }
     });
 }
