@@ -245,8 +245,8 @@ fn machines_are_replaced_and_removed_without_a_lost_row() {
         platform.wait_whole(&hosts);
         platform.lab.record("from five machines to three", 30, began.elapsed());
         platform.lab.record("pause while two shut down", 3, writer.longest_pause_since(began));
-        assert_eq!(platform.sql(hosts[0], "SELECT count(*) FROM pg_replication_slots"), "2");
-        assert_eq!(platform.lab.etcd_servers(hosts[0]), 3);
+        platform.until("2 slots", |it| it.sql(hosts[0], "SELECT count(*) FROM pg_replication_slots") == "2");
+        platform.until("3 etcd servers", |it| it.lab.etcd_servers(hosts[0]) == 3);
         // It was only a reboot.
         platform.boot(&leaving);
         hosts.extend(leaving);
