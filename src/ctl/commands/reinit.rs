@@ -157,7 +157,7 @@ async fn start(
 
 /// State of a member that `--wait` waits for.
 struct PendingClone {
-    /// Last time that the member was copying data, or had replayed more WAL.
+    /// Last time that the member was copying data, or had come closer to the leader.
     idle_since: Instant,
     /// Number of consecutive status requests that have failed.
     failures: u32,
@@ -167,9 +167,11 @@ struct PendingClone {
 
 impl PendingClone {
     /// Whether the wait for the member is over.
-    fn is_complete(&mut self, status: &NodeStatus) -> bool {
+    async fn is_complete(&mut self, status: &NodeStatus, client: &Client, view: &ClusterView) -> bool {
+        let replays = self.new_server.is_some() && position(status).is_some();
+        let leader_end = if replays { leader_position(client, view).await } else { None };
         let is_copying = status.state == "creating replica";
-        if is_copying || self.new_server.as_mut().is_some_and(|server| server.has_advanced(status)) {
+        if is_copying || self.new_server.as_mut().is_some_and(|server| server.has_gained(status, leader_end)) {
             self.idle_since = Instant::now();
         }
         match &mut self.new_server {
@@ -192,8 +194,8 @@ struct NewServer {
     /// When the member was first seen after a failed attempt.
     failed_at: Option<Instant>,
     must_stream: bool,
-    /// The highest WAL position that the new server has replayed.
-    replayed: u64,
+    /// The least that the new server's replay was behind the leader, in bytes.
+    least_lag: u64,
 }
 
 impl NewServer {
@@ -206,14 +208,15 @@ impl NewServer {
             step: String::new(),
             failed_at: None,
             must_stream,
-            replayed: 0,
+            least_lag: u64::MAX,
         }
     }
 
-    fn has_advanced(&mut self, status: &NodeStatus) -> bool {
-        let position = status.data.get("xlog").and_then(|xlog| xlog["replayed_location"].as_u64());
-        let further = position.filter(|position| *position > self.replayed && !self.is_old_server(status));
-        further.inspect(|position| self.replayed = *position).is_some()
+    /// Only a smaller lag counts: a server that cannot stream could follow the archive for ever.
+    fn has_gained(&mut self, status: &NodeStatus, leader_end: Option<u64>) -> bool {
+        let lag = leader_end.zip(position(status)).map(|(end, replayed)| end.saturating_sub(replayed));
+        let smaller = lag.filter(|lag| *lag < self.least_lag && !self.is_old_server(status));
+        smaller.inspect(|lag| self.least_lag = *lag).is_some()
     }
 
     /// Returns the step that the member has reached since the last call.
@@ -266,6 +269,16 @@ fn replication_state(status: &NodeStatus) -> Option<&str> {
     status.data.get("replication_state")?.as_str().filter(|state| !state.is_empty())
 }
 
+/// How far a primary has written its WAL, or a standby has replayed it.
+fn position(status: &NodeStatus) -> Option<u64> {
+    let xlog = status.data.get("xlog")?;
+    xlog["location"].as_u64().or_else(|| xlog["replayed_location"].as_u64())
+}
+
+async fn leader_position(client: &Client, view: &ClusterView) -> Option<u64> {
+    position(&member_status(client, view, view.leader_name()?).await.ok()?)
+}
+
 async fn member_status(client: &Client, view: &ClusterView, name: &MemberName) -> Result<NodeStatus, String> {
     let api_url = view.member(name).and_then(|member| member.api_url()).ok_or("no address is known")?;
     client.node_status(api_url).await.map_err(|error| error.to_string())
@@ -312,7 +325,7 @@ async fn wait(
                 continue;
             }
             let state = match status {
-                Ok(status) if member.is_complete(&status) => {
+                Ok(status) if member.is_complete(&status, client, view).await => {
                     session.member_result(&name, &format!("Reinitialize is completed on: {name}"))?;
                     waiting.remove(&name);
                     session.completed(&format!("reinitialization of {name}"));
@@ -354,6 +367,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_server_that_only_keeps_pace_with_the_archive_makes_no_progress() {
+        let mut server = NewServer::new(None, true);
+        for (replayed, leader_end, has_gained) in [(10, 90, true), (80, 96, true), (96, 112, false), (112, 130, false)]
+        {
+            let xlog = json!({"replayed_location": replayed});
+            let status = json!({"state": "running", "postmaster_start_time": "now", "xlog": xlog}).to_string();
+            assert_eq!(
+                server.has_gained(&NodeStatus::parse(&status).unwrap(), Some(leader_end)),
+                has_gained,
+                "{replayed}"
+            );
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_copy_that_must_stream_is_complete_only_when_it_does() {
