@@ -347,9 +347,8 @@ async fn check_archive(
     leader: Timeline,
     cancel: &CancellationToken,
 ) -> Result<(), PgError> {
-    match engine(&installation.config())? {
-        BackupEngine::PgBackRest(engine) if !engine.has_several_repositories() => {}
-        BackupEngine::PgBackRest(_) | BackupEngine::Commands(_) => return Ok(()),
+    if !can_list_archive(installation)? {
+        return Ok(());
     }
     let name = leader.history_file();
     let archived = pgbackrest::archived_files(installation, std::slice::from_ref(&name), cancel).await?;
@@ -402,10 +401,10 @@ pub async fn restore_cluster(
     let known = backups_of(installation, job.stanza.as_deref(), cancel).await?;
     let before = known.iter().rfind(|backup| backup.is_intact() && limit.is_some_and(|limit| backup.ended < limit));
     job.backup = job.backup.or_else(|| before.map(|backup| backup.name.clone()));
-    let skipped = match job.timeline {
-        None => choose_history(installation, &mut job, &target, &known, &section, cancel).await?,
-        Some(_) => Vec::new(),
-    };
+    if job.timeline.is_none() {
+        choose_history(installation, &mut job, &target, &known, &section, cancel).await?;
+    }
+    let skipped = numbers_to_skip(installation, &job, cancel).await?;
     let source = known.into_iter().rev().find_map(|backup| backup.system_id);
     let (again, data_dir) = (source.clone(), installation.data_dir());
     blocking(move || shared_tablespaces::check(source.as_ref())).await?;
@@ -428,8 +427,27 @@ pub async fn restore_cluster(
     .await
 }
 
+/// Only the archive of pgBackRest's first repository can be listed.
+fn can_list_archive(installation: &Installation) -> Result<bool, PgError> {
+    Ok(matches!(engine(&installation.config())?, BackupEngine::PgBackRest(it) if !it.has_several_repositories()))
+}
+
+/// The timeline numbers that the promotion after this job must skip. There are none unless the job names its timeline
+/// by a number: with `latest`, PostgreSQL would try to follow a reserved one.
+pub(crate) async fn numbers_to_skip(
+    installation: &Installation,
+    job: &RestoreJob,
+    cancel: &CancellationToken,
+) -> Result<Vec<Timeline>, PgError> {
+    let (reached, stanza) = (job.timeline.as_ref().and_then(|text| text.parse().ok()), job.stanza.as_deref());
+    let (Some(reached), true) = (reached, can_list_archive(installation)?) else { return Ok(Vec::new()) };
+    let known = backups_of(installation, stanza, cancel).await?;
+    let backups = Vec::from_iter(known.iter().filter(|it| job.backup.as_ref().is_none_or(|name| it.name == *name)));
+    archive_end::numbers_without_history(installation, stanza, &backups, Timeline(reached), cancel).await
+}
+
 /// Gives a job the last timeline of the cluster, and a backup on it, if these are known. Without a target, it refuses
-/// an archive with a gap. Returns the timeline numbers that the promotion must skip.
+/// an archive with a gap.
 async fn choose_history(
     installation: &Installation,
     job: &mut RestoreJob,
@@ -437,14 +455,11 @@ async fn choose_history(
     known: &[Backup],
     section: &serde_json::Map<String, Value>,
     cancel: &CancellationToken,
-) -> Result<Vec<Timeline>, PgError> {
+) -> Result<(), PgError> {
     let accepts_loss = section.get(ACCEPT_LOSS).and_then(as_boolish) == Some(true);
     let invalid = |_| PgError::Refused(format!("bootstrap.backup.{VIA_TIMELINE} must be the number of a timeline"));
     let via =
         section.get(VIA_TIMELINE).map(|value| merge::text(value).parse().map(Timeline)).transpose().map_err(invalid)?;
-    // Only the archive of pgBackRest's first repository can be listed.
-    let can_list =
-        matches!(engine(&installation.config())?, BackupEngine::PgBackRest(it) if !it.has_several_repositories());
     let fits = |backup: &&Backup| match (&job.backup, target) {
         (Some(name), _) => backup.name == *name,
         (None, RestoreTarget::Time(at)) => backup.ended < at.as_second(),
@@ -452,16 +467,14 @@ async fn choose_history(
         (None, RestoreTarget::Name(_) | RestoreTarget::Xid(_) | RestoreTarget::Immediate | RestoreTarget::End) => true,
     };
     let backups = Vec::from_iter(known.iter().filter(fits));
-    if !can_list || backups.is_empty() {
-        return Ok(Vec::new());
+    if !can_list_archive(installation)? || backups.is_empty() {
+        return Ok(());
     }
     let found = archive_end::ArchivedHistory::find(installation, job.stanza.as_deref(), backups, via, cancel).await?;
-    let Some(history) = found else { return Ok(Vec::new()) };
+    let Some(history) = found else { return Ok(()) };
     (job.backup, job.timeline) = (Some(history.backup.name.clone()), Some(history.timeline.to_string()));
-    let (numbers, timeline) = (history.numbers_without_history(), history.timeline);
-    let after = |reached: Timeline| numbers.iter().copied().filter(|number| *number > reached).collect();
     let end = if *target == RestoreTarget::End { history.end().await? } else { None };
-    let Some(end) = end else { return Ok(after(timeline)) };
+    let Some(end) = end else { return Ok(()) };
     match end.gap {
         Some(file) if accepts_loss => tracing::warn!("the archive lacks {file}: all that follows it is given up"),
         Some(file) => {
@@ -473,7 +486,7 @@ async fn choose_history(
         None => {}
     }
     job.timeline = Some(end.timeline.to_string());
-    Ok(after(end.timeline))
+    Ok(())
 }
 
 #[cfg(test)]

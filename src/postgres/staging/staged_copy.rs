@@ -30,6 +30,7 @@ use crate::data::unfinished;
 use crate::installation::Installation;
 use crate::processes::leftovers::{self, marked};
 use crate::processes::programs::Program;
+use crate::wal::skipped_timelines::reserve_timelines;
 use crate::{PgError, blocking, conf};
 
 mod request;
@@ -169,6 +170,9 @@ pub(crate) async fn copy_files<'a>(
     blocking(move || copy_history_files(&from, &to)).await?;
     report(RestorePhase::Replaying);
     if wanted.replaces_data_dir {
+        let (wal_dir, skipped) =
+            (copy.join("pg_wal"), backup_engine::numbers_to_skip(installation, &job, cancel).await?);
+        blocking(move || reserve_timelines(&wal_dir, &skipped)).await?;
         tablespaces::check_replaceable(&copy)?;
     }
     IsolatedServer::prepare(installation, copy, wanted.replaces_data_dir).await

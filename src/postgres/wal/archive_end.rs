@@ -99,16 +99,6 @@ impl<'a> ArchivedHistory<'a> {
         Ok(found.map(|(backup, timeline)| Self { backup, timeline, earlier, archive, files }))
     }
 
-    /// The numbers without a history file, up to the highest one in the archive. PostgreSQL would begin the first such
-    /// timeline again, and could not archive its segments. Numbers before the backup do not matter.
-    pub(crate) fn numbers_without_history(&self) -> Vec<Timeline> {
-        let highest = self.files.keys().filter_map(|name| timeline_of(name)).max();
-        let numbers =
-            timeline_of(&self.backup.wal.0).zip(highest).into_iter().flat_map(|(own, last)| own.0 + 1..=last.0);
-        let missing = numbers.map(Timeline).filter(|timeline| !self.files.contains_key(&timeline.history_file()));
-        missing.take(MAX_SKIPPED).collect()
-    }
-
     /// Lists the archive from the backup on. `None`: the WAL of the backup is unknown.
     pub(crate) async fn end(mut self) -> Result<Option<ArchiveEnd>, PgError> {
         let Some(since) = self.backup.wal.0.get(..DIRECTORY_DIGITS) else { return Ok(None) };
@@ -118,6 +108,24 @@ impl<'a> ArchivedHistory<'a> {
         }
         Ok(end(self.backup, &self.earlier, self.timeline, &self.files))
     }
+}
+
+/// The numbers without a history file in the archive of these backups, from the timeline after `reached` to the
+/// highest one. PostgreSQL would begin the first such timeline again, and could not archive its segments.
+pub(crate) async fn numbers_without_history(
+    installation: &Installation,
+    stanza: Option<&str>,
+    backups: &[&Backup],
+    reached: Timeline,
+    cancel: &CancellationToken,
+) -> Result<Vec<Timeline>, PgError> {
+    let Some((archive, _)) = Archive::of_backups(installation, stanza, backups, cancel).await? else {
+        return Ok(Vec::new());
+    };
+    let files = archive.list(None).await?;
+    let highest = files.keys().filter_map(|name| timeline_of(name)).max().unwrap_or(reached);
+    let later = (reached.0..=highest.0).skip(1).map(Timeline);
+    Ok(later.filter(|timeline| !files.contains_key(&timeline.history_file())).take(MAX_SKIPPED).collect())
 }
 
 /// Whether no leader has shown this timeline, and one has shown an earlier one after its history was archived. A leader

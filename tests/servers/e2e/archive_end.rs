@@ -48,10 +48,10 @@ pub(super) async fn assert_restored(cluster: &Cluster, member: usize, rows: &str
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_does_not_end_in_the_middle_of_the_archive() {
     let settings = json!({"ttl": 20, "loop_wait": 1, "retry_timeout": 6});
-    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd; 5], settings);
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd; 6], settings);
     cluster.make_dir("repository");
     let backup = json!({"engine": "pgbackrest", "repository": cluster.path("repository")});
-    (0..5).for_each(|i| cluster.reconfigure(i, |config| config["backup"] = backup.clone()));
+    (0..6).for_each(|i| cluster.reconfigure(i, |config| config["backup"] = backup.clone()));
     cluster.start(0);
     cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
     cluster.start(1);
@@ -97,6 +97,13 @@ async fn a_restore_does_not_end_in_the_middle_of_the_archive() {
     start_from_backup(&mut cluster, 4, "without_history", true);
     assert_restored(&cluster, 4, "2").await;
     assert_eq!(cluster.timeline(4).await, 4, "the archive has segments of timeline 3");
+    cluster.reconfigure(5, |config| {
+        (config["scope"], config["bootstrap"]["method"]) = (json!("named_timeline"), json!("backup"));
+        config["bootstrap"]["backup"] = json!({"stanza": "e2e", "timeline": 2});
+    });
+    cluster.start(5);
+    assert_restored(&cluster, 5, "2").await;
+    assert_eq!(cluster.timeline(5).await, 4, "the same with a named timeline");
     fs::rename(&aside, &history).unwrap();
     // The last history contains the earlier ones.
     fs::remove_file(archived(&cluster, "00000002.history")).unwrap();
@@ -152,7 +159,7 @@ async fn neither_a_standby_nor_a_restore_follows_a_foreign_timeline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_agent_can_log_in_after_a_restore_of_version_13() {
+async fn a_restore_of_version_13_lets_the_agent_in_and_takes_free_timelines() {
     let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], json!({}));
     let Some(()) = install(&cluster, &[13]) else { return };
     cluster.make_dir("repository");
@@ -166,6 +173,10 @@ async fn the_agent_can_log_in_after_a_restore_of_version_13() {
     cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
     cluster.sql(0, "CREATE TABLE t AS SELECT").await.unwrap();
     cluster.run_ctl(&["restore-point", "p"]);
+    // A lost primary has archived segments of timeline 3, but not its history.
+    let own = archived(&cluster, "0000000100000000");
+    shell(&format!("install -d -o postgres {}", own.with_file_name("0000000300000000").display()));
     cluster.run_ctl(&["restore", "e2e", "--to-name", "p", "--confirm", "e2e"]);
     assert_restored(&cluster, 0, "1").await;
+    assert_eq!(cluster.timeline(0).await, 5, "a restore in place takes two numbers");
 }
