@@ -158,7 +158,7 @@ impl Subject {
             Self { name: super::subject_name(&own), addresses: [].into(), host_names: [].into(), is_arbiter };
         for name in names.unwrap_or_default() {
             if let GeneralName::DNSName(host) = name {
-                subject.host_names.insert(host.to_owned());
+                subject.host_names.extend(host.parse::<IpAddr>().is_err().then(|| host.to_owned()));
             } else if let GeneralName::IPAddress(bytes) = name {
                 let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
                 subject.addresses.extend(v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)));
@@ -242,6 +242,9 @@ impl SigningAuthority {
         parameters.subject_alt_names = subject.addresses.iter().copied().map(SanType::IpAddress).collect();
         // A name that is valid for a member need not be one in DNS.
         let host_names = subject.host_names.iter().filter_map(|host| host.as_str().try_into().ok());
+        // Before version 15, libpq looks for an address only among the DNS names.
+        let addresses = subject.addresses.iter().filter(|address| address.is_ipv4());
+        let host_names = host_names.chain(addresses.filter_map(|address| address.to_string().try_into().ok()));
         parameters.subject_alt_names.extend(host_names.map(SanType::DnsName));
         parameters.use_authority_key_identifier_extension = true;
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
