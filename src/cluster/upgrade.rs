@@ -57,6 +57,15 @@ impl UpgradeRecord {
         self.keepers.as_ref().is_none_or(|keepers| !keepers.is_empty())
     }
 
+    /// Whether the cluster, which has this system identifier, stays on its version: the upgrade was finished or taken
+    /// back. The record outlasts both.
+    pub fn is_settled(&self, cluster: Option<&SystemId>) -> bool {
+        match self.back_to {
+            Some(_) => cluster == Some(&self.from_id),
+            None => cluster == Some(&self.to_id) && !self.has_way_back(),
+        }
+    }
+
     /// The latest time at which the old version is known to have run.
     pub fn old_until_ms(&self) -> Option<i64> {
         self.old_end.map(|end| end.at_ms).or(self.prepared_ms)
@@ -301,4 +310,26 @@ pub struct UpgradeChange {
     pub database: Option<String>,
     /// The change.
     pub what: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upgrade_is_settled_when_it_is_finished_or_taken_back() {
+        let [old, new] = ["7721674780735462635", "7721674780735462636"].map(|id| SystemId::parse(id).unwrap());
+        for (case, cluster, keeper, back_to, is_settled) in [
+            ("under way", &old, None, None, false),
+            ("with a way back", &new, Some("b"), None, false),
+            ("finished", &new, None, None, true),
+            ("on its way back", &new, Some("b"), Some("b"), false),
+            ("taken back", &old, Some("b"), Some("b"), true),
+        ] {
+            let (keepers, back_to) =
+                (Some(Vec::from_iter(keeper.map(MemberName::from))), back_to.map(MemberName::from));
+            let record = UpgradeRecord { keepers, back_to, ..UpgradeRecord::new(old.clone(), new.clone(), 18) };
+            assert_eq!(record.is_settled(Some(cluster)), is_settled, "{case}");
+        }
+    }
 }

@@ -34,7 +34,8 @@ pub fn obstacle(cluster: &str, view: &ClusterView, here: &str, other: &str) -> O
     if view.leader_member().is_none_or(|leader| leader.role() != Some(Role::Primary)) {
         return Some(format!("{cluster} has no primary; see: pgherdctl explain {cluster}"));
     }
-    settings.upgrade.map(|_| format!("an upgrade keeps its way back; first run: pgherdctl upgrade {cluster} --finish"))
+    let open = settings.upgrade.filter(|upgrade| !upgrade.is_settled(view.system_id().as_ref()));
+    open.map(|_| format!("an upgrade keeps its way back; first run: pgherdctl upgrade {cluster} --finish"))
 }
 
 /// The dynamic configuration of a new site with this record: that of the first site, without its slots and its state.

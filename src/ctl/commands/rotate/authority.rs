@@ -14,14 +14,13 @@ use crate::gather::{logins, own_etcd};
 use crate::log::CommandEvent;
 use crate::plan::{Prompt, PromptAnswer};
 use crate::{Context, CtlError, Exit};
-use pgherd_answers::view::{advice_in_group, parts};
+use pgherd_answers::view::{advice_in_group, parts, upgrade_record};
 use pgherd_api::host_report::report_of;
 use pgherd_api::rotation::{SITE_ROTATION_PATH, SiteRotation};
 use pgherd_cluster::access::{AccessRole, NamedLogin};
 use pgherd_cluster::operations::order::{Order, OrderTerms};
 use pgherd_cluster::rotation::{RotationOrder, not_replaced, sharing_groups, sharing_leaders};
 use pgherd_cluster::sites::SiteRecord;
-use pgherd_cluster::upgrade::UPGRADE;
 use pgherd_cluster::{ClusterView, MemberName};
 use pgherd_config::backup::shell_quote;
 use pgherd_config::fleet::FLEET_FILE;
@@ -205,7 +204,7 @@ async fn confirm(
     if !revoked.is_empty() {
         session.message(&format!("These logins are revoked, unless --keep-login names them: {}", listed(revoked)))?;
     }
-    if view.config_document().is_some_and(|document| document.contains_key(UPGRADE)) {
+    if upgrade_record(view).is_some_and(|upgrade| !upgrade.is_settled(view.system_id().as_ref())) {
         session.warn("data from before the last upgrade keep the old passwords, so `upgrade --back` may not work")?;
     }
     let question = Prompt::Confirm { text: format!("Replace the authority of cluster {}?", session.cluster) };
