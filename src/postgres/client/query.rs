@@ -583,12 +583,16 @@ pub async fn end_replay_blockers(client: &Client) -> Result<Vec<i32>, Error> {
 
 /// Of the applications' TCP sessions that have at least this `age`, terminates those that have been `idle` for this
 /// long. Returns the number of all of them. A session of Citus is idle between the two phases of a commit.
+///
+/// An idle session with an advisory lock is left out: the work that its lock guards may go on in another session.
 pub async fn end_idle_clients(client: &Client, age: Duration, idle: Duration) -> Result<usize, Error> {
     const QUERY: &str = "SELECT CASE WHEN state = 'idle' AND state_change <= pg_catalog.now() - $2 * interval '1 s' \
            THEN pg_catalog.pg_terminate_backend(pid) END \
          FROM pg_catalog.pg_stat_get_activity(NULL) \
          WHERE backend_type = 'client backend' AND client_addr IS NOT NULL AND state <> 'disabled' \
            AND application_name !~ '^(Patroni|pgherd|pgBackRest|citus_)' \
+           AND (state <> 'idle' OR pid NOT IN (SELECT l.pid FROM pg_catalog.pg_locks l \
+             WHERE l.locktype = 'advisory' AND l.pid IS NOT NULL)) \
            AND backend_start <= pg_catalog.now() - $1 * interval '1 s'";
     let [age, idle] = [age, idle].map(|time| time.as_secs_f64());
     Ok(client.query_typed(QUERY, &[(&age, Type::FLOAT8), (&idle, Type::FLOAT8)]).await?.len())
