@@ -58,6 +58,7 @@ impl Observation {
             | Step::ReadHistory(_)
             | Step::ResumeReplay
             | Step::ReleaseReplay
+            | Step::EndSessions
             | Step::ExpectFromArchive(_)
             | Step::SyncSlots(_)
             | Step::UpdateSlotCopies(_)

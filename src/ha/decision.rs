@@ -179,6 +179,8 @@ pub enum Step {
     ResumeReplay,
     /// Terminate the sessions for which WAL replay waits.
     ReleaseReplay,
+    /// Begin to end the present sessions of clients, each between two transactions.
+    EndSessions,
     /// Tell the server how long the next promotion waits for the WAL archive.
     ExpectFromArchive(ArchiveNeed),
     /// Create, drop and advance slots.
@@ -288,6 +290,7 @@ impl Step {
             | Self::ReadHistory(_)
             | Self::ResumeReplay
             | Self::ReleaseReplay
+            | Self::EndSessions
             | Self::ExpectFromArchive(_)
             | Self::ForceFeedback(_)
             | Self::Checkpoint

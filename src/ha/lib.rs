@@ -52,6 +52,7 @@ mod requests;
 mod returning;
 mod sites;
 mod slots;
+mod stray_clients;
 mod timeline_owner;
 mod update_memory;
 mod watchdog;
@@ -73,6 +74,7 @@ pub use observation::{
 pub use reason::{Ahead, Doubt, Line, Reason, WalEnd};
 pub use returning::wal_on_disk;
 pub use slots::positions as slot_positions;
+pub use stray_clients::StrayClients;
 pub use sync::{CommitWatch, Look, are_names_overridden};
 
 use std::ops::ControlFlow;

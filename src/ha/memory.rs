@@ -11,6 +11,7 @@ use pgherd_cluster::{
 };
 
 use super::leader_health::LeaderHealth;
+use super::stray_clients::StrayClients;
 pub(super) use recency::RecencyMemory;
 use slots::SlotMemory;
 use sync::SyncMemory;
@@ -58,6 +59,9 @@ pub struct Memory {
     pub sync: SyncMemory,
     /// The WAL receiver of this standby.
     pub stream: StreamMemory,
+    /// Sessions of this server may be meant for the leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stray_clients: Option<StrayClients>,
     /// Restarts that operators requested.
     pub restart: RestartMemory,
     /// Replication slots.

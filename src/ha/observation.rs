@@ -167,6 +167,9 @@ pub struct NodeConfig {
     /// The REST API accepts commands from everybody who can reach it.
     #[serde(default)]
     pub is_api_open: bool,
+    /// Clients find the leader by a Service of Kubernetes or Consul, which follows a change late and ends no session.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_service: bool,
     /// The published proxy URL.
     pub proxy_url: Option<String>,
     /// Where the leader can read this member's files for a backup.

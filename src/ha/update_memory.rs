@@ -26,6 +26,7 @@ pub(super) fn update_memory(cx: &mut Context<'_>) {
     super::timeline_owner::update(cx);
     leader_change::update(cx);
     recency::update(cx);
+    super::stray_clients::update(cx);
     if let Some(divergence) = &cx.seen.done.divergence {
         match divergence {
             Divergence::Diverged => {

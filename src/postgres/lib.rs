@@ -98,7 +98,7 @@ pub struct Probe {
 pub struct StopPlan {
     /// Fast or immediate shutdown.
     pub mode: StopMode,
-    /// Run a CHECKPOINT before the signal, so that the shutdown checkpoint is short.
+    /// The stop is planned. A CHECKPOINT before the signal makes the shutdown short, and a primary drains its clients.
     pub checkpoint: bool,
     /// After this time, switch to an immediate shutdown, then to SIGKILL. `None`: no limit.
     pub timeout: Option<Duration>,
@@ -204,6 +204,9 @@ pub trait Postgres: Send + Sync {
 
     /// Resumes paused WAL replay.
     async fn resume_replay(&self) -> Result<(), PgError>;
+
+    /// Begins to end the present sessions of clients, each between two transactions. A long transaction keeps its own.
+    fn end_sessions(&self) {}
 
     /// Terminates the sessions for which WAL replay waits.
     async fn release_replay(&self) -> Result<(), PgError> {

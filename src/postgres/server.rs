@@ -467,6 +467,10 @@ impl Postgres for Server {
         Ok(self.inner.run_query(QUERY_LIMIT, |client| Box::pin(query::resume_replay(client))).await?)
     }
 
+    fn end_sessions(&self) {
+        spawn::task(drain::end_stray_sessions(Arc::clone(&self.inner)));
+    }
+
     async fn release_replay(&self) -> Result<(), PgError> {
         follow::release_replay(&self.inner).await
     }

@@ -26,7 +26,7 @@ use pgherd_config::overlay::{self, MergedConfig, is_consumed};
 use pgherd_config::pg_environment;
 use pgherd_config::secret_files::FileSetting;
 use pgherd_config::secret_settings::has_secret;
-use pgherd_config::{Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, ignored, yaml};
+use pgherd_config::{DcsConfig, Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, ignored, yaml};
 use pgherd_ha::{NodeConfig, PastPromises};
 use pgherd_io::files;
 use pgherd_postgres::client::libpq;
@@ -539,6 +539,15 @@ fn node(local: &LocalConfig, postgres: Option<&PostgresConfig>, dynamic: &Map<St
         conn_url: postgres.map(PostgresConfig::conn_url).unwrap_or_default(),
         api_url: local.restapi.api_url(),
         is_api_open: local.restapi.is_open(),
+        has_service: match &local.dcs {
+            DcsConfig::Kubernetes(_) => true,
+            DcsConfig::Consul(consul) => consul.register_service,
+            DcsConfig::Etcd(_)
+            | DcsConfig::Etcd3(_)
+            | DcsConfig::ZooKeeper(_)
+            | DcsConfig::Unsupported(_)
+            | DcsConfig::Missing => false,
+        },
         proxy_url: postgres.and_then(PostgresConfig::proxy_url),
         backup_server: postgres.and_then(|config| config.backup.as_ref()?.published_server(&config.data_dir)),
         may_bootstrap: local.bootstrap.is_some(),

@@ -191,6 +191,7 @@ impl Executor {
             Step::SetSyncNames(names) => self.set_sync_names(names.as_deref()).await,
             Step::ResumeReplay => with_time_limit("resuming WAL replay", postgres.resume_replay()).await,
             Step::ReleaseReplay => with_time_limit("releasing WAL replay", postgres.release_replay()).await,
+            Step::EndSessions => postgres.end_sessions(),
             Step::ExpectFromArchive(need) => postgres.expect_from_archive(*need),
             Step::SyncSlots(sync) => with_time_limit("slots", postgres.sync_slots(sync)).await,
             Step::UpdateSlotCopies(update) => postgres.update_slot_copies(update),

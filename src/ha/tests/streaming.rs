@@ -182,3 +182,28 @@ fn queries_are_ended_only_if_commits_wait_for_the_stream_that_they_prevent() {
         assert_eq!(steps.contains(&Step::ReleaseReplay), is_released, "{settings} {nosync} {status} {is_held}");
     }
 }
+
+#[test]
+fn a_former_leader_behind_a_service_ends_its_sessions_once_after_it_streams() {
+    for (has_service, has_led, is_paused, expected) in [
+        (true, true, false, vec![140]),
+        (false, true, false, vec![]),
+        (true, false, false, vec![]),
+        (true, true, true, vec![]),
+    ] {
+        let mut before =
+            if has_led { scenario("a", cluster().build()).running(true) } else { standby("streaming", 1000) };
+        before.seen.node.has_service = has_service;
+        let mut scenario = standby("waiting", 1000);
+        scenario.memory.stray_clients = before.decide().memory.stray_clients;
+        (scenario.seen.node.has_service, scenario.seen.settings.pause) = (has_service, is_paused);
+        let ends_sessions = |second: &u64| {
+            receive(&mut scenario, if *second < 130 { "waiting" } else { "streaming" }, PID);
+            scenario.seen.now_ms = second * 1000;
+            let decision = scenario.decide();
+            scenario.memory = decision.memory;
+            decision.steps.contains(&Step::EndSessions)
+        };
+        assert_eq!(Vec::from_iter((100..200).filter(ends_sessions)), expected, "{has_service} {has_led} {is_paused}");
+    }
+}

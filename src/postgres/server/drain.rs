@@ -1,6 +1,7 @@
 //! Before a planned stop, load balancers learn of it, and the clients' sessions end between two transactions. A pool
 //! replaces such a connection without an error, and the load balancer lets the new one wait for the next leader.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
@@ -52,11 +53,13 @@ pub(super) async fn drain(inner: &ServerInner, is_planned: bool) {
     if !inner.installation.routing.has_balancer() || !(is_planned || is_standby) {
         return;
     }
+    let began = Instant::now();
     let drained = async {
         // A standby without a stream may be stopped to lead or to confirm commits. No client must delay that.
         if is_standby && !inner.run_query(LIMIT, |client| Box::pin(query::is_receiving(client))).await? {
             return Ok(());
         }
+        wait_for_balancers(inner).await;
         end_sessions(inner).await
     };
     match timeout(LIMIT, drained).await {
@@ -64,17 +67,30 @@ pub(super) async fn drain(inner: &ServerInner, is_planned: bool) {
         Ok(Err(failure)) => tracing::warn!("the clients' sessions are not drained: {}", failure.message()),
         Err(_) => tracing::warn!("some transactions did not end within {LIMIT:?}; the shutdown aborts them"),
     }
+    // The clients have waited since the announcement, so the reported outage begins there.
+    inner.installation.begin_downtime_at(began);
 }
 
-async fn end_sessions(inner: &ServerInner) -> Result<(), ConnectionFailure> {
+/// Ends the sessions of a server that keeps running. Those with a transaction of more than [`LIMIT`] stay.
+pub(super) async fn end_stray_sessions(inner: Arc<ServerInner>) {
+    tracing::info!("ending the clients' sessions once: some may have come here for the leader");
+    if let Ok(Err(failure)) = timeout(LIMIT, end_sessions(&inner)).await {
+        tracing::warn!("the clients' sessions are not ended: {}", failure.message());
+    }
+}
+
+async fn wait_for_balancers(inner: &ServerInner) {
     tracing::info!("draining the clients' sessions before the stop");
     if timeout(ANNOUNCEMENT_LIMIT, inner.installation.routing.until_all_know()).await.is_err() {
         tracing::warn!("a load balancer has not asked since the stop was announced, and may still send connections");
     }
     sleep(LOGIN_TIME).await;
+}
+
+async fn end_sessions(inner: &ServerInner) -> Result<(), ConnectionFailure> {
     let began = Instant::now();
     loop {
-        // Younger sessions have not come through a load balancer, and would never cease.
+        // Younger sessions are meant for this server, and would never cease.
         let age = began.elapsed();
         let idle = if age < PATIENCE { MIN_IDLE } else { Duration::ZERO };
         if inner.run_query(LIMIT, |client| Box::pin(query::end_idle_clients(client, age, idle))).await? == 0 {
