@@ -91,6 +91,9 @@ pub struct ServerHealth {
     /// The other members whose PostgreSQL runs and is not reached from this host, each with its address and the cause.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unreached: BTreeMap<String, String>,
+    /// The addresses that have lately asked `/watch/route`, and whether each keeps asking. `None`: an earlier agent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load_balancers: Option<BTreeMap<String, bool>>,
     /// The parameters from the configuration that should be the same on all members. Of those that depend on the role,
     /// only two are here, with the values of a primary: `synchronous_commit` and `default_transaction_read_only`.
     pub settings: BTreeMap<String, String>,

@@ -10,6 +10,9 @@ use tokio::time::Instant;
 /// A load balancer that has got no answer for this long is forgotten. It asks about once per second.
 const MEMORY: Duration = Duration::from_secs(10);
 
+/// An address keeps asking if it has got the same answer for this long, and has not been silent for this long since.
+const STEADY: Duration = Duration::from_secs(3);
+
 /// No more load balancers are remembered, because everybody may ask.
 const MAX_BALANCERS: usize = 1024;
 
@@ -79,6 +82,15 @@ impl Routing {
     /// Whether a load balancer has asked lately.
     pub fn has_balancer(&self) -> bool {
         self.answers.borrow().values().any(LastAnswer::is_recent)
+    }
+
+    /// The addresses that have lately asked about writes, and whether each keeps asking, as a load balancer does.
+    pub fn balancers(&self) -> BTreeMap<String, bool> {
+        let answers = self.answers.borrow();
+        let recent = answers.iter().filter(|((_, traffic), answer)| *traffic == Traffic::Writes && answer.is_recent());
+        recent
+            .map(|((address, _), it)| (address.clone(), it.at - it.since >= STEADY && it.at.elapsed() < STEADY))
+            .collect()
     }
 
     /// Waits until all load balancers were told to send no connections. It needs a time limit: one may have ended.

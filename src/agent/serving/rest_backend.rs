@@ -294,7 +294,7 @@ impl api::RestBackend for AgentNode {
     async fn server_health(&self) -> Result<ServerHealth, String> {
         let (view, me) = (self.shared.snapshot().unwrap_or_default(), self.facts().name);
         let (health, unreached) = tokio::join!(self.server_health.read(), super::server_health::unreached(&view, &me));
-        let mut health = ServerHealth { unreached, ..health? };
+        let mut health = ServerHealth { unreached, load_balancers: Some(self.routing.balancers()), ..health? };
         self.shared.read(|state| {
             let InstanceState { unready_slots, broken_slots, .. } = &state.instance;
             for slot in health.logical_slots.iter_mut().flatten() {

@@ -5,6 +5,7 @@ use std::ops::Deref;
 
 use super::documents::{HealthFinding, Severity};
 
+pub mod balancers;
 pub mod check;
 pub mod citus;
 pub mod condition;

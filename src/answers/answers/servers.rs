@@ -16,7 +16,7 @@ use pgherd_config::parameters::skips_standbys;
 
 use super::consumers::Consumers;
 use super::doctor::is_watchdog_missing;
-use super::{all_of, any_of, logical, roles};
+use super::{all_of, any_of, balancers, logical, roles};
 
 /// Clocks may differ by this much, in milliseconds.
 const CLOCK_TOLERANCE_MS: i64 = 500;
@@ -207,7 +207,7 @@ pub fn add_unreached_leader(explanation: &mut Explanation, leader: &MemberName, 
     explanation.runbook = Some(Runbook::NoLeader);
 }
 
-/// Reports a member whose server works, and is not reached by another one; the leader first.
+/// Reports a member whose server works, and is not reached by another one or by a load balancer; the leader first.
 pub fn unreached(cluster: &str, leader: Option<&MemberName>, reports: &ServerReports) -> Option<HealthFinding> {
     let known = || reports.iter().filter(|(_, report)| report.is_ok());
     let finding = |name: &MemberName| {
@@ -217,7 +217,8 @@ pub fn unreached(cluster: &str, leader: Option<&MemberName>, reports: &ServerRep
         let severity = if is_outage { Severity::Critical } else { Severity::Warning };
         Some(HealthFinding::new("addresses", severity, text).next(reach_advice(cluster, name)))
     };
-    known().filter_map(|(name, _)| finding(name)).max_by_key(|finding| finding.severity)
+    let left_out = balancers::finding(cluster, leader, reports);
+    left_out.into_iter().chain(known().filter_map(|(name, _)| finding(name))).max_by_key(|finding| finding.severity)
 }
 
 /// What helps if the server of a member is not reached.

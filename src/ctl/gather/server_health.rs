@@ -26,6 +26,11 @@ pub(crate) async fn ask(context: &Context<'_>, view: &ClusterView) -> Result<Ser
     ask_within(context, view.members.iter(), TIMEOUT).await
 }
 
+/// Like [`ask`], with less patience.
+pub(crate) async fn ask_briefly(context: &Context<'_>, view: &ClusterView) -> Result<ServerReports, CtlError> {
+    ask_within(context, view.members.iter(), SHORT_TIMEOUT).await
+}
+
 /// Like [`ask`], but only the standbys that have just answered, and with less patience.
 pub(crate) async fn ask_standbys(context: &Context<'_>, survey: &Survey) -> Result<ServerReports, CtlError> {
     let is_asked = |member: &&Member| !survey.view.has_lock(&member.name) && survey.status(&member.name).is_some();
