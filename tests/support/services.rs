@@ -36,10 +36,17 @@ pub fn generate(cluster: &Cluster, args: &[&str]) -> String {
 
 /// Starts HAProxy. Returns its ports for the leader and for replicas.
 pub fn haproxy(cluster: &Cluster, program: &Path) -> (Service, u16, u16) {
+    haproxy_without(cluster, program, &[])
+}
+
+/// The same without the lines that contain one of these texts.
+pub fn haproxy_without(cluster: &Cluster, program: &Path, texts: &[&str]) -> (Service, u16, u16) {
     let (primary, replicas) = (free_port(), free_port());
     let ports = [primary, replicas].map(|port| port.to_string());
     let args = ["haproxy", "--listen", "127.0.0.1", "--port", &ports[0], "--replica-port", &ports[1]];
-    cluster.write("generated.cfg", &generate(cluster, &args));
+    let generated = generate(cluster, &args);
+    let kept = generated.split_inclusive('\n').filter(|line| !texts.iter().any(|text| line.contains(text)));
+    cluster.write("generated.cfg", &String::from_iter(kept));
     cluster.write("global.cfg", "global\n    log stdout format raw local0 notice\n");
     let files = ["global.cfg", "generated.cfg"].map(|name| cluster.path(name).display().to_string());
     (Service::start(cluster, program, &["-db", "-f", &files[0], "-f", &files[1]]), primary, replicas)

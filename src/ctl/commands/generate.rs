@@ -88,6 +88,20 @@ pub struct HaproxyArgs {
     pub dns: Option<String>,
 }
 
+impl HaproxyArgs {
+    /// HAProxy would accept one port for both, and share the writers between the leader and the replicas.
+    fn addresses(&self) -> Result<haproxy::Listen, CtlError> {
+        let (primary, replicas) = (self.port, self.replica_port);
+        if primary == replicas || primary.min(replicas) == 0 {
+            let error = CtlError::usage(format!(
+                "HAProxy cannot use port {primary} for the leader and {replicas} for the replicas"
+            ));
+            return Err(error.next("name two different ports above 0 with --port and --replica-port"));
+        }
+        Ok(haproxy::Listen { address: self.listen.clone(), primary, replicas })
+    }
+}
+
 /// Arguments of `generate pgbouncer`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(add = Features::SHOW.pgherdctl_only(), after_help = "\
@@ -171,10 +185,9 @@ pub(super) async fn run(context: &Context<'_>, command: &GenerateCommand) -> Res
     let ctl = &context.settings.ctl;
     let (program, cluster, text) = match command {
         GenerateCommand::Haproxy(args) => {
+            let listen = args.addresses()?;
             let mut cluster = Cluster::load(context, args.cluster.given()).await?;
             (cluster.members, _) = endpoints(&cluster.view.with_other_site());
-            let (address, primary, replicas) = (args.listen.clone(), args.port, args.replica_port);
-            let listen = haproxy::Listen { address, primary, replicas };
             args.dns.iter().try_for_each(|_| cluster.check_alike())?;
             let (dns, has_other_site) = (args.dns.as_deref(), SiteRecord::of(&cluster.view).is_some());
             let text = haproxy::configuration(&cluster.name, &cluster.members, dns, &listen, ctl, has_other_site);

@@ -109,6 +109,8 @@ async fn generated_files() {
         ("node.yml", "haproxy --dns db.example.com".to_owned()),
         ("node.yml", "haproxy --dns 10.0.0.1".to_owned()),
         ("node.yml", "haproxy --dns db#1".to_owned()),
+        ("node.yml", "haproxy --port 5001".to_owned()),
+        ("node.yml", "haproxy --replica-port 0".to_owned()),
     ] {
         all += &format!("\n$ pgherdctl generate {args}\n{}", fixture.run(config, &args).await.unwrap_err());
     }

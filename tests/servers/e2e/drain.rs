@@ -10,8 +10,9 @@ use tokio_postgres::{Client, NoTls};
 use crate::e2e::backup::count;
 use crate::e2e::load_balancers::is_standby;
 use crate::e2e::pooler_chain::{PoolerChain, as_pooler_admin};
-use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, stderr};
-use crate::support::services::{Service, haproxy};
+use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, free_port, signal, stderr, stdout};
+use crate::support::services::{Service, haproxy, haproxy_without};
+use crate::support::stores::DcsServer;
 use crate::support::wait::Wait;
 use crate::support::writer::{Writer, assert_nothing_lost};
 
@@ -84,17 +85,22 @@ async fn every_planned_stop_ends_sessions_between_their_transactions() {
                 assert!(wait.pause().await, "{cause}: no session on n{member}");
             }
         };
-        let (idle, busy) = (open("SELECT").await, open("BEGIN").await);
+        let (idle, busy, _holder) =
+            (open("SELECT").await, open("BEGIN").await, open("SELECT pg_advisory_lock(1)").await);
         let command = begin_stop(&cluster, member, cause);
         cluster.until("the end of the idle session", LONG, async || idle.is_closed()).await;
-        let rest = format!("SELECT pg_sleep(0.5); {statement}; COMMIT");
+        let is_locked = "DO 'BEGIN ASSERT NOT pg_try_advisory_lock(1); END'";
+        let rest = format!("SELECT pg_sleep(0.5); {is_locked}; {statement}; COMMIT");
         let (newcomer, ended) = tokio::join!(session(port, statement), busy.batch_execute(&rest));
         assert!(ended.is_ok(), "{cause}: {ended:?}\n{}", cluster.dump());
         end_stop(&mut cluster, member, command).await;
         newcomer.batch_execute("SELECT").await.expect("a new session does not reach the server that stops");
     }
     let (leader, endless) = (cluster.settled_leader(LONG).await, session(writes, &format!("BEGIN; {INSERT}")).await);
-    cluster.switch_to(1 - leader, LONG).await;
+    let (out, err) = cluster.run_ctl_with_stderr(&["switchover", "e2e", "--yes"]);
+    let said = out + &err;
+    let seconds = said.split_once("accepted writes for ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+    assert!(seconds >= Some(5.0), "the outage includes the drain: {said}");
     endless.batch_execute("COMMIT").await.expect_err("a transaction does not prevent the stop");
     cluster.assert_rows(count(&cluster, 1 - leader).await, "10");
 }
@@ -117,18 +123,94 @@ async fn neither_a_silent_agent_nor_a_start_of_haproxy_harms_a_client() {
     cluster.signal_agent(leader, "CONT");
     cluster.terminate_agent(leader, LONG);
     client.batch_execute("SELECT pg_sleep(5)").await.expect("a stopped agent");
+    // Only the standby is unchecked. A connection that waits for DNS has passed `tcp-request` long before.
+    cluster.signal_agent(1 - leader, "STOP");
+    for left_out in [&[][..], &["tcp-request"]] {
+        let (_other, port, _) = haproxy_without(&cluster, Path::new(HAPROXY), left_out);
+        let attempts = (0..20).map(|tenths| async move {
+            tokio::time::sleep(Duration::from_millis(100) * tenths).await;
+            tokio::time::timeout(Duration::from_secs(3), is_standby(port)).await.ok().flatten()
+        });
+        assert!(!futures::future::join_all(attempts).await.contains(&Some(true)), "a standby, without {left_out:?}");
+    }
+    cluster.signal_agent(1 - leader, "CONT");
     cluster.start(leader);
     session(writes, INSERT).await;
     client.batch_execute("COMMIT").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_checks_find_a_member_of_patroni() {
+async fn the_sessions_of_a_frozen_leader_end_when_another_member_leads() {
+    let (cluster, _haproxy, writes, _) = start(&[AgentKind::Pgherd; 2]).await;
+    let (leader, client) = (cluster.settled_leader(LONG).await, session(writes, "BEGIN").await);
+    let frozen = [vec![cluster.wait_guard(leader).await], cluster.server_processes(leader)].concat();
+    cluster.signal_agent(leader, "STOP");
+    frozen.iter().for_each(|pid| signal(*pid, "STOP"));
+    let answer = tokio::time::timeout(2 * LONG, client.batch_execute(INSERT)).await;
+    frozen.iter().for_each(|pid| signal(*pid, "KILL"));
+    cluster.signal_agent(leader, "KILL");
+    answer.expect("the session does not hang").unwrap_err();
+    session(writes, "SELECT txid_current()").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_haproxy_does_not_know_is_reported_and_is_no_candidate() {
+    let cluster = Cluster::healthy(Store::Etcd, &[AgentKind::Pgherd; 2], json!({"loop_wait": 2})).await;
+    let other = format!("n{}", 1 - cluster.settled_leader(LONG).await);
+    let outdated = haproxy_without(&cluster, Path::new(HAPROXY), &[&format!("server {other} ")]);
+    let is_reported = |command| stdout(&cluster.ctl(&[command])).contains(&format!("does not check {other}"));
+    cluster.until("the finding", LONG, async || is_reported("doctor") && is_reported("check")).await;
+    let refusal = cluster.ctl(&["switchover", "--yes"]);
+    assert!(!refusal.status.success() && stderr(&refusal).contains("generate haproxy e2e"), "{refusal:?}");
+    drop(outdated);
+    let _haproxy = haproxy(&cluster, Path::new(HAPROXY));
+    cluster.until("the end of the finding", LONG, async || !is_reported("doctor")).await;
+    cluster.run_ctl(&["switchover", "--yes"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_and_earlier_files_find_a_member_of_patroni() {
     let (cluster, _haproxy, writes, reads) = start(&[AgentKind::Pgherd, AgentKind::Patroni]).await;
+    let (_earlier, earlier_writes, earlier_reads) = earlier_haproxy(&cluster);
     for _ in 0..2 {
         cluster.switch_to(1 - cluster.settled_leader(LONG).await, LONG).await;
         session(writes, INSERT).await;
-        cluster.until("a standby behind the other port", LONG, async || is_standby(reads).await == Some(true)).await;
+        for (port, wanted) in [(reads, true), (earlier_writes, false), (earlier_reads, true)] {
+            let is_right = async || [is_standby(port).await, is_standby(port).await] == [Some(wanted); 2];
+            cluster.until(&format!("a standby behind port {port}: {wanted}"), LONG, is_right).await;
+        }
+    }
+}
+
+/// Runs the file that de0126d2 generated for one member of each kind, with this cluster's ports.
+fn earlier_haproxy(cluster: &Cluster) -> (Service, u16, u16) {
+    let (writes, reads, [ours, theirs]) = (free_port(), free_port(), [0, 1].map(|i| &cluster.members[i]));
+    let ports = [writes, reads, ours.pg_port, ours.api_port, theirs.pg_port, theirs.api_port];
+    let ports = ["WRITES", "READS", "PG0", "API0", "PG1", "API1"].into_iter().zip(ports);
+    let text = include_str!("../../fixtures/applications/earlier_haproxy.cfg").to_owned();
+    cluster.write("earlier.cfg", &ports.fold(text, |text, (name, port)| text.replace(name, &port.to_string())));
+    (Service::start(cluster, Path::new(HAPROXY), &["-db", "-f", "earlier.cfg"]), writes, reads)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_former_leader_ends_the_sessions_that_an_outdated_service_has_sent() {
+    for section in ["kubernetes", "consul"] {
+        let Some(store) = DcsServer::start(section).await else { return };
+        let mut cluster = store.cluster(&[AgentKind::Pgherd; 2], json!({"loop_wait": 2})).await;
+        for i in 0..2 {
+            if section == "consul" {
+                cluster.reconfigure(i, |config| config[section]["register_service"] = json!(true));
+            }
+            cluster.start(i);
+        }
+        let former = cluster.settled_leader(LONG).await;
+        cluster.switch_to(1 - former, LONG).await;
+        let port = cluster.members[former].pg_port;
+        let (writer, reader) = (session(port, "SELECT").await, session(port, "BEGIN").await);
+        cluster.until("the end of the writer's session", LONG, async || writer.is_closed()).await;
+        let later = session(port, "SELECT").await;
+        reader.batch_execute("SELECT pg_sleep(1); COMMIT").await.expect("a transaction is not cut");
+        later.batch_execute("SELECT").await.expect("a later session stays");
     }
 }
 

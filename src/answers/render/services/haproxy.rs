@@ -6,6 +6,10 @@
 //! apart by itself, so it asks the agent through an inner proxy, which turns silence into an HTTP error, and keeps the
 //! TLS connection open.
 //!
+//! The inner proxy also remembers the last member that has answered as the leader. HAProxy counts a server as up until
+//! its first check, so a connection that has reached another member is closed. A silent agent fails the check for
+//! writes once another member has answered so: the kernel of a frozen host still accepts connections.
+//!
 //! Failed connections of clients (`observe layer4`) do not take a server out: an overloaded server that refuses some
 //! clients would lose all others. There is no `tcp-ut`, which would end a `COPY` that waits for a lock.
 
@@ -53,13 +57,17 @@ pub fn configuration(
 ) -> String {
     let cluster = identifier(cluster);
     let members = if dns.is_some() { &members[..members.len().min(1)] } else { members };
-    let (members_note, resolvers) = match dns {
-        None => ("Write it again after members were added or removed.".to_owned(), String::new()),
-        Some(name) => (format!("The members are the addresses of {name}."), resolvers(&cluster)),
-    };
+    let members_note = dns.map_or_else(
+        || "Write it again after members were added or removed.".to_owned(),
+        |name| format!("The members are the addresses of {name}. HAProxy adds no search domain to that name."),
+    );
+    let resolvers = if dns.is_some() { resolvers(&cluster) } else { String::new() };
     let Listen { address, primary, replicas } = listen;
     // An abstract socket needs no port, and no file in HAProxy's chroot.
     let socket = format!("abns@pgherd-{}-{primary}", identifier(address));
+    // Files for other clusters may share the process and its variables.
+    let leader = format!("proc.leader_{}_{primary}", address.replace(|c: char| !c.is_ascii_alphanumeric(), "_"));
+    let member = if dns.is_some() { "bc_dst" } else { "srv_name" };
     let [primary, replicas] = [primary, replicas].map(|port| match address.contains(':') {
         true => join_host_port(address, *port),
         false => format!("{address}:{port}"),
@@ -67,7 +75,7 @@ pub fn configuration(
     let (connect_ms, inter_ms) = if has_other_site { (500, 500) } else { (250, 100) };
     let retries = HOLD_SECONDS * 1000 / connect_ms;
     let files = if members.iter().any(|member| member.is_https) { files_note(ctl) } else { String::new() };
-    let backend = Backend { cluster: &cluster, members, dns, socket: &socket };
+    let backend = Backend { cluster: &cluster, members, dns, socket: &socket, member, leader: &leader };
     let (writers, readers) = (backend.checked_servers("primary"), backend.checked_servers("replica?lag=64MB"));
     let agents = backend.agents(ctl);
     format!(
@@ -96,10 +104,11 @@ defaults
 # The leader.
 listen {cluster}_primary
     bind {primary}
-    # A member counts as the leader until its first check, so clients wait while there are several.
+    # A member counts as the leader until its first check, so clients wait, and keep no connection to another.
     tcp-request inspect-delay 2500ms
-    tcp-request content accept if {{ nbsrv({cluster}_primary) le 1 }}
-    tcp-request content reject if WAIT_END
+    tcp-request content accept if {{ nbsrv({cluster}_primary) le 1 }} {{ var({leader}) -m found }}
+    tcp-request content reject if WAIT_END {{ nbsrv({cluster}_primary) gt 1 }}
+    tcp-response content reject unless {{ {member},strcmp({leader}) eq 0 }}
 {writers}    # Without a leader, new connections try this closed port again and again, for {HOLD_SECONDS} s.
     server no:leader 127.0.0.1:1 backup
 
@@ -120,19 +129,23 @@ struct Backend<'a> {
     dns: Option<&'a str>,
     /// The address of the inner proxy.
     socket: &'a str,
+    /// The sample that identifies the member of a connection.
+    member: &'a str,
+    /// The variable with the last member that has answered as the leader.
+    leader: &'a str,
 }
 
 impl Backend<'_> {
     fn checked_servers(&self, check: &str) -> String {
-        let Self { cluster, members, dns, socket } = *self;
-        let member = if dns.is_some() { "bc_dst" } else { "srv_name" };
+        let Self { cluster, members, dns, socket, member, .. } = *self;
         let mut text = format!(
-            r#"    # Sessions end only if PostgreSQL's port fails. The agent decides about new connections.
+            r#"    # Sessions end only if PostgreSQL's port fails, or at 410. The agent decides about new connections.
     option tcp-check
     tcp-check connect linger
     tcp-check set-var(check.member) {member}
     tcp-check connect addr {socket} port 1
     tcp-check send-lf "GET /watch/route/{check} HTTP/1.1\r\nhost: agent\r\nmember: %[var(check.member)]\r\n\r\n"
+    tcp-check expect min-recv 12 ! rstring "^HTTP/1.. 410"
     tcp-check expect min-recv 12 error-status L7OKC rstring "^HTTP/1.. 200"
 "#
         );
@@ -151,7 +164,7 @@ impl Backend<'_> {
 
     /// The inner proxy. Every local user can reach it, so it lends HAProxy's client certificate only to the checks.
     fn agents(&self, ctl: &CtlConfig) -> String {
-        let Self { cluster, members, dns, socket } = *self;
+        let Self { cluster, members, dns, socket, leader, .. } = *self;
         let choice = match dns {
             None => "use-server %[req.hdr(member)] if TRUE",
             Some(_) => "http-request set-dst req.hdr(member)",
@@ -166,11 +179,16 @@ impl Backend<'_> {
     timeout server 2s
     default-server init-addr last,libc,none
 
-# The checks reach the agents through this proxy, so a silent agent ends no session.
+# The checks reach the agents through this proxy, so a silent agent alone ends no session.
 listen {cluster}_agents
     bind {socket}
     http-reuse always
     http-request deny unless METH_GET {{ path /watch/route/primary /watch/route/replica }}
+    http-request set-var(txn.member) req.hdr(member) if {{ path /watch/route/primary }}
+    http-response set-var({leader}) var(txn.member) if {{ status 200 }} {{ var(txn.member) -m found }}
+    http-response unset-var(txn.member)
+    # The agent has not answered, and another member leads.
+    http-after-response set-status 410 if {{ var(txn.member),strcmp({leader}),bool }}
     {choice}"
         );
         for member in members {

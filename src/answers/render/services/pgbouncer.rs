@@ -47,7 +47,9 @@ ignore_startup_parameters = extra_float_digits",
 /// The lines for TLS to the servers, which follow the [`configuration`]. Before 1.20, PgBouncer uses none by default.
 pub fn server_tls(ca_file: Option<&str>) -> String {
     match ca_file {
-        None => "\nserver_tls_sslmode = prefer".to_owned(),
+        None => {
+            "\n; To verify the servers, set verify-ca and server_tls_ca_file.\nserver_tls_sslmode = prefer".to_owned()
+        }
         Some(file) => format!(
             "\nserver_tls_sslmode = verify-ca\n; PgBouncer's host needs this CA certificate.\nserver_tls_ca_file = {file}"
         ),
