@@ -7,6 +7,7 @@
 use hyper::StatusCode;
 use tokio::time::{Instant, sleep_until};
 
+use pgherd_cluster::{ClusterView, Member};
 use pgherd_io::routing::{Balancer, Traffic};
 
 use super::health::{self, Query};
@@ -63,6 +64,7 @@ fn judge(snapshot: &StatusSnapshot<'_>, traffic: Traffic, query: &Query) -> Verd
         Traffic::Writes if facts.report.commit_wait.is_some() || snapshot.dynamic.is_standby_cluster() => false,
         Traffic::Writes if facts.holds_lock && !passes("/primary") => return Verdict::OpensSoon,
         Traffic::Writes => passes("/primary"),
+        Traffic::Reads if is_in_outdated_site(snapshot) => false,
         // Without a standby, the leader may take no writes, and the load balancer would not find it for reads.
         Traffic::Reads if facts.holds_lock => snapshot.live.is_some_and(|live| live.replication.is_empty()),
         Traffic::Reads => {
@@ -71,6 +73,12 @@ fn judge(snapshot: &StatusSnapshot<'_>, traffic: Traffic, query: &Query) -> Verd
         }
     };
     if is_open { Verdict::Open } else { Verdict::Closed }
+}
+
+/// Whether this is the standby site of two, and gets no WAL. Its members measure their lag only against its own leader.
+fn is_in_outdated_site(snapshot: &StatusSnapshot<'_>) -> bool {
+    let streams = snapshot.view.and_then(ClusterView::leader_member).is_some_and(Member::is_streaming);
+    snapshot.dynamic.sites.as_ref().is_some_and(|sites| !sites.writes()) && !streams
 }
 
 #[cfg(test)]
@@ -84,6 +92,7 @@ mod tests {
     use super::*;
     use crate::fake::{FakeNode, primary_live};
     use crate::rest_backend::LiveStatus;
+    use pgherd_cluster::sites::{SITES, SiteRecord};
     use pgherd_cluster::{CommitWait, PostgresState, WaitCause};
 
     /// Returns whether the route is open, and the delay of the answer.
@@ -103,6 +112,15 @@ mod tests {
             Some(CommitWait { since: 0, cause: WaitCause::Strict, standbys: vec![] });
     }
 
+    fn follow_other_site(node: &FakeNode, replication: &str) {
+        let mut record = SiteRecord { here: "west".into(), ..SiteRecord::default() };
+        (record.other.name, record.agreed.writer) = ("east".into(), "east".into());
+        node.set(json!({SITES: record}));
+        for member in &mut node.view.lock().as_mut().unwrap().members {
+            member.data.insert("replication_state".to_owned(), json!(replication));
+        }
+    }
+
     fn lose_leader(node: &FakeNode) {
         change_live(node, |live| live.replication_state = None);
         node.view.lock().as_mut().unwrap().leader = None;
@@ -112,7 +130,7 @@ mod tests {
     async fn only_a_server_that_can_serve_them_gets_writes_or_reads() {
         type Case = (&'static str, FakeNode, fn(&FakeNode), [bool; 2]);
         let (leader, replica) = (FakeNode::leader, FakeNode::replica);
-        let cases: [Case; 12] = [
+        let cases: [Case; 14] = [
             ("a leader", leader(), |_| {}, [true, false]),
             ("an announced stop", leader(), |it| it.routing.set_open(false), [false; 2]),
             ("a silent server", leader(), |it| *it.live.lock() = None, [false; 2]),
@@ -124,6 +142,8 @@ mod tests {
             ("a replica", replica(), |_| {}, [false, true]),
             ("its announced stop", replica(), |it| it.routing.set_open(false), [false; 2]),
             ("no stream", replica(), |it| change_live(it, |live| live.replication_state = None), [false; 2]),
+            ("a standby site", replica(), |it| follow_other_site(it, "streaming"), [false, true]),
+            ("a site that is cut off", replica(), |it| follow_other_site(it, ""), [false; 2]),
             ("no leader", replica(), lose_leader, [false, true]),
         ];
         for (case, node, change, expected) in cases {
