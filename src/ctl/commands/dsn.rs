@@ -125,9 +125,10 @@ fn uri(context: &Context<'_>, cluster: &str, view: &ClusterView, args: &DsnArgs)
                  sslmode=verify-full and sslrootcert=FILE"
             .to_owned(),
     };
-    for line in [format!("Way: {way}"), format!("TLS: {tls}"), format!("Pool: {}", driver.pool_advice())] {
+    for line in [format!("Way: {way}"), format!("TLS: {tls}")] {
         context.ui.message(&line)?;
     }
+    format!("Pool: {}", driver.pool_advice()).lines().try_for_each(|line| context.ui.verbatim(line))?;
     Ok(connection.uri())
 }
 

@@ -15,6 +15,16 @@ const APPLICATION_SILENCE: u32 = 5;
 /// An unknown program gets this longer user timeout, in seconds, because it may load data as `pg_restore` does.
 const GENERAL_SILENCE: u32 = 15;
 
+/// After each closed connection that it finds, the pool waits twice as long. So the first one lets it test all others.
+const PSYCOPG_POOL: &str = "with psycopg and psycopg_pool 3.2 or later:
+def check(connection):
+    try:
+        ConnectionPool.check_connection(connection)
+    except Exception:
+        pool.check()
+        raise
+pool = ConnectionPool(URI, check=check)";
+
 /// A client library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 #[allow(missing_docs, reason = "the names say it all, and a comment would appear in the help")]
@@ -22,6 +32,7 @@ pub enum Driver {
     Libpq,
     Psycopg,
     Jdbc,
+    #[value(alias = "pg")]
     NodePostgres,
     Asyncpg,
     Pgx,
@@ -42,10 +53,11 @@ impl Driver {
     /// How its pool replaces a closed connection without an error.
     pub fn pool_advice(self) -> &'static str {
         match self {
-            Self::Libpq => "let it test each connection before it lends it",
-            Self::Psycopg => {
-                "ConnectionPool(URI, check=ConnectionPool.check_connection), with psycopg and psycopg_pool 3.2 or later"
+            Self::Libpq => {
+                "let it test each connection before it lends it, as Django's CONN_HEALTH_CHECKS and SQLAlchemy's \
+                 pool_pre_ping do"
             }
+            Self::Psycopg => PSYCOPG_POOL,
             Self::Jdbc => "for HikariCP, start Java with -Dcom.zaxxer.hikari.aliveBypassWindowMs=0",
             Self::NodePostgres => {
                 "pool.on('error', log); pool.on('connect', client => client.on('error', log)); otherwise a closed \
