@@ -24,7 +24,7 @@ SETUPS := $(addprefix setup-,demo book package quick test container statefulset 
 
 .PHONY: help demo quick test test-slice test-only test-newest test-release test-seeds test-install run-tests fmt lint \
   doc generated build book install package build-for-glibc image $(SETUPS) setup-citus bench bench-citus bench-pooler \
-  bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+  bench-applications bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo          a cluster with three members on this machine'
@@ -143,6 +143,10 @@ bench: setup-test
 bench-citus: export PGHERD_TEST_PROGRAMS := $(abspath $(or $(PROGRAMS),target/release))
 bench-citus: setup-citus $(if $(PROGRAMS),,build)
 	$(WITH_ROUNDS) $(CARGO) test --locked --test servers -- --ignored --nocapture citus::benchmark::
+
+bench-applications: export PGHERD_TEST_PROGRAMS := $(abspath $(or $(PROGRAMS),target/release))
+bench-applications: setup-test setup-drivers $(if $(PROGRAMS),,build)
+	$(ALONE) 'test(/applications::(benchmark|every_driver)/)' --ignore-default-filter
 
 bench-pooler: setup-test
 	PGHERD_POOLER_SWITCHOVERS=20 $(CARGO) test --locked --test servers through_haproxy_and_pgbouncer -- --nocapture

@@ -1,37 +1,20 @@
 //! Real drivers with their pools on a host of their own, with exactly what `dsn` and `generate haproxy` print.
 //! `PGHERD_ROUNDS` repeats the events.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::io::{BufRead as _, BufReader};
-use std::process::{Command, Stdio};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+mod benchmark;
+mod pools;
 
-use parking_lot::Mutex;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use crate::hosts::create;
 use crate::hosts::lab::{self, CLUSTER, Lab, name, text};
-use crate::support::harness::{signal, stdout, venv};
-use crate::support::network::{self, Cut};
+use crate::support::harness::signal;
+use crate::support::network::{self, Cut, address};
+use crate::support::prerequisites::postgres_version;
 use crate::support::processes::processes_of;
 use crate::support::services::Service;
-use crate::support::writer::missing;
-
-/// The applications' host.
-const HOST: usize = 3;
-
-/// Each application has so many workers, each with one connection.
-const WORKERS: usize = 2;
-
-/// Where `.ci/setup drivers` installs.
-const DRIVERS: &str = "/var/cache/pgherd/drivers";
-
-const JAVA: [&str; 3] = [
-    "-Dcom.zaxxer.hikari.aliveBypassWindowMs=0",
-    "-cp",
-    "/usr/share/java/HikariCP.jar:/usr/share/java/postgresql.jar:/usr/share/java/slf4j-api.jar",
-];
+use pools::{Application, Figures, HOST, SCHEMA, WORKERS, dsn, lost_rows, wait_for_writes};
 
 /// The options of `dsn`.
 const IN_PYTHON: [&str; 4] = ["--driver psycopg --via 127.0.0.1:5000", "--driver asyncpg", "--driver psycopg", "--uri"];
@@ -40,78 +23,16 @@ const OTHERS: [&str; 3] = ["--driver jdbc", "--driver node-postgres", "--driver 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     Switchover,
+    ScheduledSwitchover,
     Restart,
+    /// The leader's host shuts down, and starts again.
+    Shutdown,
     Crash,
     LostHost,
-}
-
-struct Application {
-    options: &'static str,
-    has_proxy: bool,
-    /// The id of each transaction, or its error.
-    results: Arc<Mutex<Vec<(Instant, String)>>>,
-    _process: Service,
-}
-
-fn program(lab: &Lab, options: &str) -> Command {
-    let source = |file: &str| {
-        let copy = lab.dir(HOST).join(file);
-        if !copy.exists() {
-            fs::copy(format!("{}/tests/fixtures/applications/{file}", env!("CARGO_MANIFEST_DIR")), &copy).unwrap();
-        }
-        copy
-    };
-    let mut command = lab.on(HOST, "/usr/bin/env");
-    match options.split(' ').nth(1).unwrap_or("psycopg") {
-        "jdbc" => command.arg("java").args(JAVA).arg(source("Pool.java")),
-        "node-postgres" => {
-            command.arg("node").arg(source("pool.js")).env("NODE_PATH", format!("{DRIVERS}/node_modules"))
-        }
-        "pgx" => command.arg(format!("{DRIVERS}/pgx")),
-        // Python finds its environment only if its link is not resolved.
-        driver => command.arg(venv("patroni").with_file_name("python3")).arg(source("pool.py")).arg(driver),
-    };
-    command
-}
-
-impl Application {
-    fn start(lab: &Lab, options: &'static str) -> Self {
-        let uri = stdout(&lab.ctl(0, &Vec::from_iter(["dsn", "--user", "app"].into_iter().chain(options.split(' ')))));
-        assert!(options == "--uri" || uri.contains("sslmode=verify-full"), "{options}: {uri}");
-        let mut command = program(lab, options);
-        let mut process = command.arg(uri.trim()).env("PGPASSWORD", "app").stdout(Stdio::piped()).spawn().unwrap();
-        let (lines, results) =
-            (BufReader::new(process.stdout.take().unwrap()).lines(), Arc::new(Mutex::new(Vec::new())));
-        let log = Arc::clone(&results);
-        std::thread::spawn(move || {
-            lines.map_while(Result::ok).for_each(|line| log.lock().push((Instant::now(), line)))
-        });
-        Self { options, has_proxy: uri.contains(":5000"), results, _process: Service(process) }
-    }
-
-    /// The rest of the lines with this beginning.
-    fn lines(&self, start: &str, since: Instant) -> Vec<(Instant, String)> {
-        let results = self.results.lock();
-        let later = results.iter().filter(|(at, _)| *at > since);
-        later.filter_map(|(at, line)| Some((*at, line.strip_prefix(start)?.to_owned()))).collect()
-    }
-
-    fn longest_pause(&self, since: Instant) -> Duration {
-        let times = Vec::from_iter([since].into_iter().chain(self.lines("ok ", since).into_iter().map(|(at, _)| at)));
-        times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap()
-    }
-}
-
-/// Waits until each worker has written again: one that hangs is not hidden by the other.
-fn wait_for_writes(lab: &mut Lab, applications: &[Application]) {
-    let now = Instant::now();
-    for application in applications {
-        lab.wait(&format!("write with `dsn {}`", application.options), |_| {
-            let errors = application.lines("error ", now);
-            assert!(errors.len() < 100, "{}: {:?}", application.options, errors.last());
-            (0..WORKERS).all(|worker| !application.lines(&format!("ok {worker} "), now).is_empty())
-        });
-    }
+    /// The sessions end, and HAProxy finds no leader for 20 s.
+    LongHold,
+    /// Forty other processes want the processors for half a minute.
+    Starvation,
 }
 
 /// Returns when the cluster has got over the event.
@@ -120,6 +41,28 @@ fn cause(lab: &mut Lab, event: Event, leader: usize) {
     match event {
         Event::Switchover => drop(lab.succeeds(other, &["switchover", "--candidate", &name(other), "--yes"])),
         Event::Restart => drop(lab.succeeds(other, &["restart", CLUSTER, &name(leader), "--yes"])),
+        Event::ScheduledSwitchover => {
+            let soon = (jiff::Timestamp::now() + Duration::from_secs(3)).strftime("%FT%T+00:00").to_string();
+            lab.succeeds(other, &["switchover", "--candidate", &name(other), "--scheduled", &soon, "--yes"]);
+            lab.succeeds(other, &["wait", "--member", &name(other), "--for", "role=leader"]);
+        }
+        Event::Shutdown => {
+            lab.stop(leader);
+            lab.start(leader, &["join", &address(other)]);
+        }
+        Event::LongHold => {
+            network::close_port(leader, 8008, HOST);
+            // HAProxy gives the agent two seconds.
+            std::thread::sleep(Duration::from_secs(4));
+            let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'";
+            lab.succeeds(leader, &["query", "-c", end]);
+            std::thread::sleep(Duration::from_secs(20));
+            network::restore(leader);
+        }
+        Event::Starvation => {
+            let _busy = [(); 40].map(|()| Service(Command::new("yes").stdout(Stdio::null()).spawn().unwrap()));
+            std::thread::sleep(Duration::from_secs(30));
+        }
         Event::Crash => {
             let started = |lab: &Lab| lab.ctl(other, &["query", "-c", "SELECT pg_postmaster_start_time()"]);
             let before = started(lab).stdout;
@@ -145,22 +88,22 @@ fn settled_leader(lab: &mut Lab) -> usize {
     lab.leader(0).unwrap()
 }
 
-fn survive(lab: &mut Lab, options: &[&'static str], events: &[Event], rounds: usize) {
+/// Creates the cluster with the applications' table. Returns their HAProxy.
+fn set_up(lab: &mut Lab) -> Service {
     create(lab);
-    // After a failover, a sequence could give the id of a lost row to another one.
-    let schema = "CREATE USER app PASSWORD 'app'; CREATE TABLE orders (id int8 DEFAULT random() * 1e15); \
-                  GRANT ALL ON orders TO app";
-    lab.succeeds(0, &["query", "-c", schema]);
-    fs::create_dir(lab.dir(HOST)).unwrap();
-    let (file, mut haproxy) = (lab.dir(HOST).join("haproxy.cfg"), lab.on(HOST, "/usr/sbin/haproxy"));
-    fs::write(&file, lab.succeeds(0, &["generate", "haproxy", "--listen", "127.0.0.1"])).unwrap();
-    haproxy.args(["-db", "-f"]).arg(file);
-    lab.keep(haproxy);
-    let first = Instant::now();
-    let applications = Vec::from_iter(options.iter().map(|options| Application::start(lab, options)));
+    lab.succeeds(0, &["query", "-c", SCHEMA]);
+    pools::haproxy(lab, &lab.succeeds(0, &["generate", "haproxy", "--listen", "127.0.0.1"]))
+}
 
-    let mut figures = BTreeMap::<_, (usize, Vec<Duration>)>::new();
-    for event in events.repeat(rounds) {
+fn survive(lab: &mut Lab, options: &[&'static str], events: &[Event]) {
+    let (_haproxy, first) = (set_up(lab), Instant::now());
+    let applications = Vec::from_iter(options.iter().map(|options| {
+        let uri = lab.succeeds(0, &dsn(options));
+        assert!(*options == "--uri" || uri.contains("sslmode=verify-full"), "{options}: {uri}");
+        Application::start(lab, options, &uri)
+    }));
+    let mut figures = Figures::default();
+    for &event in events {
         let leader = settled_leader(lab);
         wait_for_writes(lab, &applications);
         let began = Instant::now();
@@ -174,35 +117,55 @@ fn survive(lab: &mut Lab, options: &[&'static str], events: &[Event], rounds: us
             assert!(errors.iter().all(|(_, error)| !error.contains("read-only transaction")), "a write on a standby");
             // A backend outlives its killed postmaster for a moment, and the agent's answer with it.
             assert!(!application.has_proxy || event == Event::Crash || errors.len() <= WORKERS, "too many errors");
-            let figure = figures.entry((event, application.options)).or_default();
-            figure.0 += errors.len();
-            figure.1.push(application.longest_pause(began));
+            assert!(event != Event::Starvation || errors.is_empty(), "a session of a healthy leader has ended");
         }
+        figures.add(event, &applications, began);
         network::reconnect(leader);
     }
-    for ((event, options), (errors, mut pauses)) in figures {
-        pauses.sort();
-        let (count, median, longest) = (pauses.len(), pauses[pauses.len() / 2], pauses[pauses.len() - 1]);
-        println!(
-            "{count} x {event:?}, {options}: {errors} errors; pause {median:.1?} (median), {longest:.1?} (longest)"
-        );
-    }
-    let acknowledged = Vec::from_iter(applications.iter().flat_map(|application| application.lines("ok ", first)));
-    let ids = acknowledged.iter().map(|(_, line)| line.split_once(' ').unwrap().1.parse().unwrap());
+    figures.print();
     let leader = settled_leader(lab);
-    let lost = missing(ids, &lab.succeeds(leader, &["query", "-c", "TABLE orders"]));
+    let lost = lost_rows(&applications, first, || lab.succeeds(leader, &["query", "-c", "TABLE orders"]));
     lab.assert_safe(lost.is_empty(), &format!("lost rows: {lost:?}"));
+}
+
+fn rounds(usual: usize) -> usize {
+    std::env::var("PGHERD_ROUNDS").map_or(usual, |text| text.parse().unwrap())
 }
 
 #[test]
 fn pools_survive_a_switchover_and_a_lost_host() {
-    lab::run(|lab| survive(lab, &IN_PYTHON, &[Event::Switchover, Event::LostHost], 1));
+    lab::run(|lab| survive(lab, &IN_PYTHON, &[Event::Switchover, Event::LostHost]));
 }
 
 #[test]
-#[ignore = "release: needs `.ci/setup drivers`, and takes ten minutes"]
+#[ignore = "release: needs `.ci/setup drivers`, and takes a quarter of an hour"]
 fn every_driver_survives_every_event() {
-    let events = [[Event::Switchover, Event::Restart].repeat(5), vec![Event::Crash, Event::LostHost]].concat();
-    let rounds = std::env::var("PGHERD_ROUNDS").map_or(10, |text| text.parse().unwrap());
-    lab::run(|lab| survive(lab, &[IN_PYTHON.as_slice(), &OTHERS].concat(), &events, rounds));
+    let mut round = [Event::Switchover, Event::Restart].repeat(4);
+    round.extend([Event::ScheduledSwitchover, Event::Shutdown, Event::Crash, Event::LostHost]);
+    let events = [vec![Event::LongHold, Event::Starvation], round.repeat(rounds(10))].concat();
+    lab::run(|lab| survive(lab, &[IN_PYTHON.as_slice(), &OTHERS].concat(), &events));
+}
+
+#[test]
+fn no_statement_of_a_minute_is_cut() {
+    // The server reads nothing while the client has more to send.
+    const COPY: &str = r"\copy slow FROM PROGRAM 'seq 3000000'";
+    const SLOW: &str = "CREATE UNLOGGED TABLE slow (n int CHECK (CASE n WHEN 1 THEN pg_sleep(60)::text = '' END)); \
+                        GRANT ALL ON slow TO app";
+    lab::run(|lab| {
+        let (_haproxy, via) = (set_up(lab), "--driver libpq --via 127.0.0.1:5000");
+        lab.succeeds(0, &["query", "-c", SLOW]);
+        // The oldest libpq has its own way to verify an address.
+        let Some(oldest) = postgres_version(13) else { return };
+        let sleep = "SELECT pg_sleep(60)";
+        let cases = [("--uri", sleep), ("--driver libpq", sleep), (via, sleep), (via, COPY)];
+        let clients = cases.map(|(options, statement)| {
+            let mut psql = lab.on(HOST, oldest.join("psql").to_str().unwrap());
+            psql.args([lab.succeeds(0, &dsn(options)).trim(), "-Xc", statement]).env("PGPASSWORD", "app");
+            Service(psql.spawn().unwrap())
+        });
+        for (case, mut client) in cases.into_iter().zip(clients) {
+            assert!(client.0.wait().unwrap().success(), "{case:?}");
+        }
+    });
 }

@@ -12,7 +12,7 @@ use nix::unistd::{Pid, User};
 use pgherd::config::etcd_servers::ServerList;
 use serde_json::Value;
 
-use crate::support::harness::pg_bin;
+use crate::support::harness::{pg_bin, program_path};
 use crate::support::network::{self, address, namespace};
 use crate::support::processes::{kill_processes_of, processes_of};
 use crate::support::wait::Wait;
@@ -95,9 +95,9 @@ impl Lab {
         let user = User::from_name(USER).unwrap().expect("there is a user postgres");
         let programs = dir.path().join("bin");
         fs::create_dir(&programs).unwrap();
-        for program in [env!("CARGO_BIN_EXE_pgherd"), env!("CARGO_BIN_EXE_pgherdctl")] {
+        for program in ["pgherd", "pgherdctl"].map(program_path) {
             // The unprivileged user may have no right to read the checkout.
-            let here = programs.join(Path::new(program).file_name().unwrap());
+            let here = programs.join(Path::new(&program).file_name().unwrap());
             File::create(&here).unwrap();
             network::shell(&format!("mount --bind {program} {}", here.display()));
         }
