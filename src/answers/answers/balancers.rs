@@ -23,9 +23,12 @@ pub fn left_out(reports: &ServerReports) -> BTreeMap<&MemberName, String> {
 pub fn finding(cluster: &str, leader: Option<&MemberName>, reports: &ServerReports) -> Option<HealthFinding> {
     let (name, address) = left_out(reports).into_iter().max_by_key(|(name, _)| leader == Some(name))?;
     let severity = if leader == Some(name) { Severity::Critical } else { Severity::Warning };
-    let text =
-        format!("the load balancer at {address} does not check {name}, so its clients cannot write while {name} leads");
-    Some(HealthFinding::new("addresses", severity, text).next(advice(cluster)))
+    Some(HealthFinding::new("addresses", severity, problem(name, &address)).next(advice(cluster)))
+}
+
+/// What it means that a member is [`left_out`].
+pub fn problem(name: &MemberName, address: &str) -> String {
+    format!("the load balancer at {address} does not check {name}, so its clients cannot write while {name} leads")
 }
 
 /// What helps if a member is [`left_out`].

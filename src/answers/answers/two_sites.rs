@@ -7,12 +7,13 @@ use serde_json::{Map, Value};
 use crate::documents::{Explanation, HealthFinding, Severity};
 use crate::view::{MembersView, Runbook, site_summary};
 use pgherd_cluster::sites::{SITES, SLOT_KEYS};
+use pgherd_cluster::upgrade::UPGRADE;
 use pgherd_config::PAUSE_UNTIL;
 
 const TOPIC: &str = "other_site";
 
 /// Settings that each site has for itself, beside its slots.
-const OWN_SETTINGS: [&str; 6] = [SITES, "standby_cluster", "pause", PAUSE_UNTIL, "poolers", "backup"];
+const OWN_SETTINGS: [&str; 7] = [SITES, UPGRADE, "standby_cluster", "pause", PAUSE_UNTIL, "poolers", "backup"];
 
 /// Its value is the lag in bytes. `now` is in seconds since the epoch.
 pub fn finding(view: &MembersView, now: i64) -> Option<HealthFinding> {

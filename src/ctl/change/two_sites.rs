@@ -16,8 +16,8 @@ use crate::gather::server_health;
 use crate::plan::switchover::{HandoverKind, HandoverOptions};
 use crate::{CtlError, Exit};
 use pgherd_answers::answers::consumers::Consumers;
-use pgherd_answers::answers::two_sites;
-use pgherd_answers::view::{ClusterTiming, Groups, bytes, span};
+use pgherd_answers::answers::{balancers, two_sites};
+use pgherd_answers::view::{ClusterTiming, Groups, ServerReports, bytes, span};
 use pgherd_cluster::operations::order::{Order, OrderTerms};
 use pgherd_cluster::sites::SiteRecord;
 use pgherd_cluster::sites::conditions::Sites;
@@ -120,7 +120,7 @@ impl<'a> WriterCommand<'a> {
         match &far {
             Ok(far) => {
                 addresses.extend(poolers.addresses(&far.view));
-                self.warn_of_differences(writer, if record.writes() { &far.view } else { &self.view })?;
+                self.warn_of_differences(writer, if record.writes() { &far.view } else { &self.view }).await?;
             }
             Err(error) => session.warn(&format!("{error}, so only the PgBouncers that this site names are paused"))?,
         }
@@ -155,12 +155,24 @@ impl<'a> WriterCommand<'a> {
     }
 
     /// What applications have in the `old` writer, and will not have in the `new` one.
-    fn warn_of_differences(&self, old: &ClusterView, new: &ClusterView) -> Result<(), CtlError> {
+    async fn warn_of_differences(&self, old: &ClusterView, new: &ClusterView) -> Result<(), CtlError> {
         let Self { session, site, .. } = self;
         let has_backups =
             |view: &ClusterView| view.members.iter().any(|it| MemberReport::of(&it.data).backup.is_some());
         if has_backups(old) && !has_backups(new) {
             session.warn(&format!("site {site} has no section `backup`: while it writes, nothing is backed up"))?;
+        }
+        // This is no refusal: each site may have applications of its own.
+        let mut reports = ServerReports::new();
+        for view in [old, new] {
+            reports.extend(
+                view.leader_name().cloned().zip(server_health::ask_leader(session.context(), view).await?.map(Ok)),
+            );
+        }
+        if let Some((name, address)) =
+            new.leader_name().and_then(|name| balancers::left_out(&reports).remove_entry(name))
+        {
+            session.warn(&format!("{}; {}", balancers::problem(name, &address), balancers::advice(session.cluster)))?;
         }
         let documents = old.config_document().zip(new.config_document());
         let finding = documents.and_then(|documents| two_sites::settings(session.cluster, site, documents.into()));

@@ -14,6 +14,7 @@ use crate::hosts::lab::{CLUSTER, text};
 use crate::support::harness::pg_bin;
 use crate::support::network::{address, shell};
 use crate::support::processes::processes_of;
+use crate::support::services::Service;
 
 /// Time between two looks for the moment of a fault. A message needs 15 ms to the other site.
 const MOMENT: Duration = Duration::from_millis(2);
@@ -42,6 +43,18 @@ impl Sites<'_> {
         self.succeeds(site, &["edit-config", "--yes", "-s", &format!("poolers=[\"{}:6432/postgres\"]", address(host))]);
         let writes = || self.pgbench(site).args(["-p", "5000", "-C", "-t", "6"]).output().unwrap().status.success();
         self.until("leader behind HAProxy", MOMENT, writes);
+    }
+
+    /// Runs an HAProxy that knows only the hosts of the first site.
+    fn assert_warning_of_outdated_haproxy(&self) {
+        let (generated, file) = (self.succeeds(EAST, &["generate", "haproxy"]), self.lab.dir(0).join("outdated.cfg"));
+        let is_known = |line: &&str| !(3..6).any(|host| line.contains(&format!("{}:", address(host))));
+        fs::write(&file, String::from_iter(generated.split_inclusive('\n').filter(is_known))).unwrap();
+        let _haproxy =
+            Service(self.lab.on(6, "/usr/sbin/haproxy").args(["-q", "-db", "-f"]).arg(file).spawn().unwrap());
+        let warning = format!("the load balancer at {} does not check", address(6));
+        let said = || text(&self.begin(EAST, &["switchover", "--dry-run"], WEST).wait_with_output().unwrap());
+        self.until("warning of the load balancer", Duration::from_millis(500), || said().contains(&warning));
     }
 
     fn pgbench(&self, site: usize) -> std::process::Command {
@@ -108,6 +121,7 @@ fn kill(mut command: Child) {
 fn no_transaction_fails_through_pgbouncer() {
     with_sites(3, false, |sites| {
         [EAST, WEST].into_iter().for_each(|site| sites.start_pooler(site));
+        sites.assert_warning_of_outdated_haproxy();
         static IS_OVER: AtomicBool = AtomicBool::new(false);
         let clients = [EAST, WEST].map(|site| {
             let mut pgbench = sites.pgbench(site);
