@@ -25,6 +25,36 @@ def check(connection):
         raise
 pool = ConnectionPool(URI, check=check)";
 
+const ASYNCPG_POOL: &str = r#"it tests no connection, so use this instead of pool.acquire():
+@contextlib.asynccontextmanager
+async def acquire():
+    while True:
+        async with pool.acquire() as connection:
+            try:
+                await connection.execute("SELECT 1")
+            except Exception:
+                with contextlib.suppress(asyncpg.InterfaceError):
+                    connection.terminate()
+                continue
+            yield connection
+            return"#;
+
+const NODE_POOL: &str = "it tests no connection, so use this instead of pool.connect() and pool.query():
+async function connect() {
+  for (;;) {
+    const client = await pool.connect();
+    try {
+      await client.query('SELECT 1');
+      return client;
+    } catch (error) {
+      client.release(error);
+    }
+  }
+}
+// Without these, a closed connection ends the process.
+pool.on('error', console.error);
+pool.on('connect', client => client.on('error', console.error));";
+
 /// A client library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 #[allow(missing_docs, reason = "the names say it all, and a comment would appear in the help")]
@@ -59,11 +89,8 @@ impl Driver {
             }
             Self::Psycopg => PSYCOPG_POOL,
             Self::Jdbc => "for HikariCP, start Java with -Dcom.zaxxer.hikari.aliveBypassWindowMs=0",
-            Self::NodePostgres => {
-                "pool.on('error', log); pool.on('connect', client => client.on('error', log)); otherwise a closed \
-                 connection ends the process"
-            }
-            Self::Asyncpg => "asyncpg.create_pool(URI) needs no further setting",
+            Self::NodePostgres => NODE_POOL,
+            Self::Asyncpg => ASYNCPG_POOL,
             Self::Pgx => "in pgxpool's Config, let BeforeAcquire return conn.Ping(ctx) == nil",
         }
     }
