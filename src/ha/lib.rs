@@ -65,7 +65,7 @@ pub use effect::Effect;
 pub use invariants::{InvariantViolation, check};
 pub use memory::{
     AwaitedMember, Backoff, BootstrapStage, CatchUp, Condition, DemoteMode, Demotion, DemotionStage, LargestTtl,
-    LeaderChangeMemory, Memory, PastPromises, RewindState, StalledReceiver, Takeover,
+    LeaderChangeMemory, Memory, PastPromises, RewindState, StalledReceiver, StrayClients, Takeover,
 };
 pub use observation::{
     EndedTask, FailsafePeer, Handover, LastRenewal, LinkFault, LockOutcome, NodeConfig, Observation, OperatorRequest,
@@ -74,7 +74,6 @@ pub use observation::{
 pub use reason::{Ahead, Doubt, Line, Reason, WalEnd};
 pub use returning::wal_on_disk;
 pub use slots::positions as slot_positions;
-pub use stray_clients::StrayClients;
 pub use sync::{CommitWatch, Look, are_names_overridden};
 
 use std::ops::ControlFlow;

@@ -11,7 +11,6 @@ use pgherd_cluster::{
 };
 
 use super::leader_health::LeaderHealth;
-use super::stray_clients::StrayClients;
 pub(super) use recency::RecencyMemory;
 use slots::SlotMemory;
 use sync::SyncMemory;
@@ -280,6 +279,16 @@ pub struct Takeover {
     /// The wait that was added to it, in milliseconds.
     #[serde(default)]
     pub recorded_wait_ms: u64,
+}
+
+/// Why sessions of this server may be meant for the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StrayClients {
+    /// The server was a primary, and has not streamed since. Its host may be cut off, with an outdated Service.
+    Arriving,
+    /// The sessions are ended at this time, monotonic.
+    Until(u64),
 }
 
 /// The WAL receiver of this standby.

@@ -1,23 +1,12 @@
 //! A Service may still send writers to the former leader when that is a standby again. They keep their connections, and
 //! each write fails. So that member ends its clients' sessions once, when the Service has had time to follow.
 
-use serde::{Deserialize, Serialize};
-
 use crate::context::Context;
 use crate::decision::Step;
+use crate::memory::StrayClients;
 
 /// How long a Service may be outdated after this host reaches the new leader.
 const SERVICE_DELAY_MS: u64 = 10_000;
-
-/// Why sessions of this server may be meant for the leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum StrayClients {
-    /// The server was a primary, and has not streamed since. Its host may be cut off, with an outdated Service.
-    Arriving,
-    /// The sessions are ended at this time, monotonic.
-    Until(u64),
-}
 
 pub(super) fn update(cx: &mut Context<'_>) {
     if !cx.seen.node.has_service {
