@@ -93,7 +93,7 @@ impl Step {
             | Self::ReadHistory(_)
             | Self::ResumeReplay
             | Self::ReleaseReplay
-| Self::EndSessions
+            | Self::EndSessions
             | Self::ExpectFromArchive(_)
             | Self::SyncSlots(_)
             | Self::UpdateSlotCopies(_)

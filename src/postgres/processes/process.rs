@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
@@ -278,9 +279,12 @@ pub(crate) fn stale_socket_holder(config: &PostgresConfig) -> Option<i32> {
     let directories =
         config.parameters.get("unix_socket_directories").map_or("/var/run/postgresql,/tmp", String::as_str);
     let data_dir = fs::canonicalize(&config.data_dir).ok()?;
+    let owner = fs::metadata(&data_dir).ok()?.uid();
     directories.split(',').find_map(|directory| {
         let path = data_dir.join(directory.trim()).join(format!(".s.PGSQL.{}.lock", config.port));
-        let text = path.is_file().then(|| fs::read_to_string(&path).ok())??;
+        // In `/tmp`, every user can give this name to a pipe or to a huge file.
+        fs::symlink_metadata(&path).ok().filter(|file| file.is_file() && file.uid() == owner)?;
+        let text = fs::read_to_string(&path).ok()?;
         let (file, its_data_dir) = (PidFile::parse(&text)?, fs::canonicalize(text.lines().nth(1)?).ok()?);
         let runs = Postmaster::of(file.pid).is_some_and(|found| looks_like_server(found, &file, &data_dir, None));
         process_tree::process(file.pid).filter(|_| its_data_dir == data_dir && !runs).map(|process| process.pid)
