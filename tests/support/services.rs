@@ -39,7 +39,7 @@ pub fn haproxy(cluster: &Cluster, program: &Path) -> (Service, u16, u16) {
     haproxy_without(cluster, program, &[])
 }
 
-/// The same without the lines that contain one of these texts.
+/// Starts HAProxy with the generated file, but leaves out each line that contains one of these texts.
 pub fn haproxy_without(cluster: &Cluster, program: &Path, texts: &[&str]) -> (Service, u16, u16) {
     let (primary, replicas) = (free_port(), free_port());
     let ports = [primary, replicas].map(|port| port.to_string());

@@ -16,6 +16,9 @@ use crate::support::processes::processes_of;
 use crate::support::services::Service;
 use pools::{Application, Figures, HOST, SCHEMA, WORKERS, dsn, lost_rows, wait_for_writes};
 
+/// A wait for writes fails when an application has had this many errors.
+const ERROR_LIMIT: usize = 100;
+
 /// The options of `dsn`.
 const IN_PYTHON: [&str; 4] = ["--driver psycopg --via 127.0.0.1:5000", "--driver asyncpg", "--driver psycopg", "--uri"];
 const OTHERS: [&str; 3] = ["--driver jdbc", "--driver node-postgres", "--driver pgx"];
@@ -105,10 +108,10 @@ fn survive(lab: &mut Lab, options: &[&'static str], events: &[Event]) {
     let mut figures = Figures::default();
     for &event in events {
         let leader = settled_leader(lab);
-        wait_for_writes(lab, &applications);
+        wait_for_writes(lab, &applications, ERROR_LIMIT);
         let began = Instant::now();
         cause(lab, event, leader);
-        wait_for_writes(lab, &applications);
+        wait_for_writes(lab, &applications, ERROR_LIMIT);
         for application in &applications {
             let errors = application.lines("error ", began);
             errors

@@ -59,7 +59,7 @@ fn measure(lab: &mut Lab, kind: AgentKind) -> Figures {
     for event in
         [Event::Switchover, Event::Switchover, Event::Crash, Event::Switchover, Event::LostHost].repeat(rounds(3))
     {
-        wait_for_writes(lab, &applications);
+        wait_for_writes(lab, &applications, usize::MAX);
         let began = Instant::now();
         if event == Event::Switchover {
             let request = json!({"leader": cluster.members[leader].name});
@@ -72,7 +72,7 @@ fn measure(lab: &mut Lab, kind: AgentKind) -> Figures {
         }
         // The last acknowledgements of the old server may still be under way.
         std::thread::sleep(Duration::from_millis(500));
-        wait_for_writes(lab, &applications);
+        wait_for_writes(lab, &applications, usize::MAX);
         if event == Event::LostHost {
             network::restore(leader);
             cluster.start(leader);

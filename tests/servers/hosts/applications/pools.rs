@@ -96,12 +96,12 @@ impl Application {
 }
 
 /// Waits until each worker has written again: one that hangs is not hidden by the other.
-pub fn wait_for_writes(lab: &mut Lab, applications: &[Application]) {
+pub fn wait_for_writes(lab: &mut Lab, applications: &[Application], error_limit: usize) {
     let now = Instant::now();
     for application in applications {
         lab.wait(&format!("write with `dsn {}`", application.options), |_| {
             let errors = application.lines("error ", now);
-            assert!(errors.len() < 1000, "{}: {:?}", application.options, errors.last());
+            assert!(errors.len() < error_limit, "{}: {:?}", application.options, errors.last());
             (0..WORKERS).all(|worker| !application.lines(&format!("ok {worker} "), now).is_empty())
         });
     }
