@@ -67,6 +67,7 @@ use super::serving::rest_backend::AgentNode;
 use super::serving::server_health::ServerHealthReader;
 use super::serving::shared_load::SharedLoad;
 use super::shared_state::SharedState;
+use pgherd_service::last_error::LastError;
 use pgherd_service::notify::{self, Notify};
 use pgherd_service::replacement::AgentProgram;
 
@@ -94,6 +95,10 @@ const THREAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait at exit until the last callback has started.
 const CALLBACK_START_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// An agent that has run for this long removes the error of the agent before it. If it did so at once, the error would
+/// come and go while systemd repeats a start that fails.
+const SETTLED_AFTER: Duration = Duration::from_secs(10);
+
 /// Why an agent could not start, with the next step for the operator.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -107,12 +112,18 @@ pub struct StartError(String);
 /// Fails if the agent cannot start; the message contains the next step.
 pub async fn run_agent(path: Option<&Path>, helpers: &Handle) -> Result<ExitCode, StartError> {
     refuse_root()?;
+    let last_error = path.map(LastError::of);
+    let keep = |error: &str| last_error.iter().for_each(|file| file.keep(error));
+    let failed = |error: String| {
+        keep(&error);
+        StartError(error)
+    };
     tls::install_provider();
     let environment: BTreeMap<String, String> = std::env::vars().collect();
     let (systemd, watchdog_interval) = (notify::socket_name(&environment), notify::watchdog_interval(&environment));
-    let files = Arc::new(ConfigFiles::read(path, environment, SecretScope::Agent).map_err(StartError)?);
+    let files = Arc::new(ConfigFiles::read(path, environment, SecretScope::Agent).map_err(failed)?);
     let log = logging::init(&files.local().log).map_err(|error| {
-        StartError(format!("logging cannot be started: {}", files.origins().locate("log.dir", &error.to_string())))
+        failed(format!("logging cannot be started: {}", files.origins().locate("log.dir", &error.to_string())))
     })?;
     info!("pgherd {} (compatible with Patroni {})", pgherd_cluster::VERSION, pgherd_cluster::COMPATIBLE_VERSION);
     let notify = Arc::new(Notify::new(systemd.as_deref()).with_watchdog(watchdog_interval));
@@ -120,21 +131,41 @@ pub async fn run_agent(path: Option<&Path>, helpers: &Handle) -> Result<ExitCode
     rotation::member::take_over(&files);
     let shutdown = CancellationToken::new();
     let program = Arc::new(AgentProgram::new(&shutdown));
+    let removal = last_error.clone().map(remove_when_settled);
     let mut outcome = run_with_log(&files, &log, &notify, shutdown, &program, helpers).await;
-    if let Some(path) = program.next().filter(|_| outcome.as_ref().is_ok_and(|code| *code == ExitCode::SUCCESS)) {
+    drop(removal);
+    if let Some(path) = program.next().filter(|_| outcome.as_ref().is_ok_and(|ended| *ended == ExitReason::Requested)) {
         info!("the agent starts again from {}", path.display());
         log.flush(LOG_FLUSH_TIMEOUT);
         let error = std::process::Command::new(path).args(std::env::args_os().skip(1)).exec();
         outcome = Err(StartError(format!("{} cannot be run: {error}", path.display())));
     }
     notify.stopping();
-    let outcome = outcome.or_else(|error| {
-        error!(critical = true, "{error}");
-        // If the log goes to a file, the caller prints the error to stderr.
-        if log.is_in_file() { Err(error) } else { Ok(ExitCode::FAILURE) }
-    });
+    let outcome = match outcome {
+        Ok(ExitReason::Requested) => {
+            last_error.iter().for_each(LastError::remove);
+            Ok(ExitCode::SUCCESS)
+        }
+        Ok(ExitReason::Fatal { message, .. }) => {
+            keep(&message);
+            Ok(ExitCode::FAILURE)
+        }
+        Err(error) => {
+            error!(critical = true, "{error}");
+            keep(&error.0);
+            // If the log goes to a file, the caller prints the error to stderr.
+            if log.is_in_file() { Err(error) } else { Ok(ExitCode::FAILURE) }
+        }
+    };
     log.flush(LOG_FLUSH_TIMEOUT);
     outcome
+}
+
+fn remove_when_settled(last_error: LastError) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(spawn::task(async move {
+        tokio::time::sleep(SETTLED_AFTER).await;
+        drop(spawn::blocking(move || last_error.remove()));
+    }))
 }
 
 /// Runs the agent between the start and the end of the log.
@@ -145,21 +176,23 @@ async fn run_with_log(
     shutdown: CancellationToken,
     program: &Arc<AgentProgram>,
     helpers: &Handle,
-) -> Result<ExitCode, StartError> {
+) -> Result<ExitReason, StartError> {
     let local = files.local();
     let signals = listen_to_signals(shutdown.clone(), Arc::clone(notify))?;
     if let Some(text) = files.departure() {
         warn!("{text}");
         // systemd starts a service again that ends before it is ready.
         notify.ready();
-        return Ok(ExitCode::SUCCESS);
+        return Ok(ExitReason::Requested);
     }
     let Some(address) = shutdown.run_until_cancelled(await_own_address(files)).await else {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(ExitReason::Requested);
     };
     files.set_host_address(address);
     let dcs = connect(&local, files)?;
-    let Some(first) = load_initial_state(dcs.as_ref(), files, &shutdown).await? else { return Ok(ExitCode::SUCCESS) };
+    let Some(first) = load_initial_state(dcs.as_ref(), files, &shutdown).await? else {
+        return Ok(ExitReason::Requested);
+    };
     let client = peer_client(&local).map_err(|error| StartError(chain(&error)))?;
     let peers = Arc::new(RestPeers::new(client.clone()));
     let dynamic = match &first {
@@ -172,7 +205,7 @@ async fn run_with_log(
     let server = create_server(files, &dynamic, helpers)?;
     let (_volume_lock, previous_guards) = tokio::select! {
         biased;
-        () = shutdown.cancelled() => return Ok(ExitCode::SUCCESS),
+        () = shutdown.cancelled() => return Ok(ExitReason::Requested),
         taken = take_over_data_dir(&server) => taken,
     };
     let local_settings = LocalSettings {
@@ -214,7 +247,8 @@ async fn run_with_log(
     let _ = api.await;
     wait_for_thread(deadline, THREAD_TIMEOUT).await;
     wait_for_thread(guard, THREAD_TIMEOUT).await;
-    Ok(exit_code(ended, &shared))
+    log_end(&ended, &shared);
+    Ok(ended)
 }
 
 fn create_ports(local: LocalSettings, server: &Arc<Server>, helpers: &Handle) -> Ports {
@@ -364,16 +398,11 @@ async fn wait_for_thread(thread: std::thread::JoinHandle<()>, limit: Duration) {
 }
 
 /// Logs why the agent ends, and completes its event log.
-fn exit_code(ended: ExitReason, shared: &SharedState) -> ExitCode {
-    let code = match ended {
-        ExitReason::Requested => ExitCode::SUCCESS,
-        ExitReason::Fatal { message, .. } => {
-            error!(critical = true, "{message}");
-            ExitCode::FAILURE
-        }
-    };
+fn log_end(ended: &ExitReason, shared: &SharedState) {
+    if let ExitReason::Fatal { message, .. } = ended {
+        error!(critical = true, "{message}");
+    }
     shared.events.end(EVENT_LOG_TIMEOUT);
-    code
 }
 
 /// Deletes the leader key of an agent with this configuration. Only that agent's guard calls this, when agent and

@@ -174,6 +174,11 @@ impl<'a> Context<'a> {
         })
     }
 
+    /// The path of the configuration file or directory. A default file may not exist.
+    pub(super) fn config_path(&self) -> Option<PathBuf> {
+        settings::path(&self.global, self.environment, self.personality())
+    }
+
     /// The same context with the passwords and certificates that the files have now.
     pub(super) fn with_present_files(&self) -> Result<Self, CtlError> {
         let (present, _) = settings::read(&self.global, self.environment, self.personality())?;
@@ -336,7 +341,10 @@ impl<'a> Context<'a> {
     /// `retry_timeout` of the DCS client. Fails if no DCS is configured.
     fn retry_timeout(&self) -> Result<Duration, CtlError> {
         if self.settings.dcs == DcsConfig::Missing {
-            return Err(no_dcs());
+            let has_searched = self.personality().has_extensions()
+                && self.config_path().is_none_or(|path| !path.exists() || path.starts_with(settings::MEMBER_FILES));
+            let cause = settings::unreadable_member_files(Path::new(settings::MEMBER_FILES)).filter(|_| has_searched);
+            return Err(cause.into_iter().fold(no_dcs(), CtlError::because));
         }
         // Shorter than the limit of `call_dcs`, so that the client reports the cause before that limit ends the call.
         Ok(self.extended.timeout.map_or(DCS_RETRY_TIMEOUT, |timeout| timeout.mul_f64(0.9)))

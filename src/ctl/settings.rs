@@ -29,7 +29,7 @@ const PATRONICTL_FILE: &str = "patroni/patronictl.yaml";
 const PGHERDCTL_FILE: &str = "pgherd/pgherdctl.yaml";
 
 /// Where the packages and `pgherd init` put the configuration of members.
-const MEMBER_FILES: &str = "/etc/pgherd";
+pub(super) const MEMBER_FILES: &str = "/etc/pgherd";
 
 /// The configuration that the packages install there.
 const EXAMPLE: &str = "main.yml";
@@ -115,12 +115,8 @@ fn is_about_dcs(variable: &str) -> bool {
     variable == "DCS_URL" || DCS_SECTIONS.iter().chain(&["configuration"]).any(|it| it.eq_ignore_ascii_case(section))
 }
 
-/// Name and text of each configuration file.
-fn files(
-    global: &GlobalArgs,
-    environment: &Environment,
-    personality: Personality,
-) -> Result<Vec<(String, String)>, CtlError> {
+/// The file that is read unless the operator names one.
+fn default_file(global: &GlobalArgs, environment: &Environment, personality: Personality) -> Option<PathBuf> {
     let preferred =
         default_path(environment, PGHERDCTL_FILE).filter(|path| personality.has_extensions() && path.exists());
     let default = preferred.or_else(|| default_path(environment, PATRONICTL_FILE));
@@ -128,16 +124,25 @@ fn files(
         || environment.keys().any(|name| is_about_dcs(name))
         || default.as_ref().is_some_and(|path| path.exists());
     let member = || member_file(Path::new(MEMBER_FILES));
-    let default = member().filter(|_| personality.has_extensions() && !has_settings).or(default);
+    member().filter(|_| personality.has_extensions() && !has_settings).or(default)
+}
+
+/// The path of the configuration file or directory.
+pub(super) fn path(global: &GlobalArgs, environment: &Environment, personality: Personality) -> Option<PathBuf> {
     let named = global.config_file.as_ref().or_else(|| variable(environment, FILE_VARIABLE));
-    let path = match (named, &default) {
-        (Some(named), _) => PathBuf::from(named),
-        (None, Some(default)) => default.clone(),
-        (None, None) => return Ok(Vec::new()),
-    };
+    named.map(PathBuf::from).or_else(|| default_file(global, environment, personality))
+}
+
+/// Name and text of each configuration file.
+fn files(
+    global: &GlobalArgs,
+    environment: &Environment,
+    personality: Personality,
+) -> Result<Vec<(String, String)>, CtlError> {
+    let Some(path) = path(global, environment, personality) else { return Ok(Vec::new()) };
     match texts(&path) {
         Ok(texts) => Ok(texts),
-        Err(_) if Some(&path) == default.as_ref() => Ok(Vec::new()),
+        Err(_) if Some(&path) == default_file(global, environment, personality).as_ref() => Ok(Vec::new()),
         Err(error) => {
             let path = path.display();
             let message = format!(
@@ -152,13 +157,30 @@ fn files(
     }
 }
 
+/// The files in this directory that may configure a member.
+fn member_files(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let files = fs::read_dir(directory)?.flatten().map(|entry| entry.path());
+    let is_member =
+        |path: &PathBuf| path.extension().is_some_and(|extension| extension == "yml") && !path.ends_with(ETCD_SETTINGS);
+    Ok(files.filter(is_member).collect())
+}
+
+/// Says which files of members this user cannot read, and why. Such a file is passed over unless `-c` names it.
+pub(super) fn unreadable_member_files(directory: &Path) -> Option<String> {
+    let problem = |path: &Path, error| format!("cannot read {}: {error}", path.display());
+    let mut problems: Vec<String> = match member_files(directory) {
+        Ok(files) => files.iter().filter_map(|path| Some(problem(path, texts(path).err()?))).collect(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        Err(error) => vec![problem(directory, error)],
+    };
+    problems.sort();
+    (!problems.is_empty()).then(|| problems.join("; "))
+}
+
 /// The configuration of the only member on this host. The example of the packages does not count beside one that
 /// `pgherd init` or `pgherd join` has written. `None`: there are several, or this user may not read it.
 fn member_file(directory: &Path) -> Option<PathBuf> {
-    let files = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
-    let is_member =
-        |path: &PathBuf| path.extension().is_some_and(|extension| extension == "yml") && !path.ends_with(ETCD_SETTINGS);
-    let mut members: Vec<PathBuf> = files.filter(is_member).collect();
+    let mut members = member_files(directory).ok()?;
     let is_written = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text.starts_with(HEADING));
     if members.iter().any(is_written) {
         let others = [EXAMPLE, ARBITER_SETTINGS, FLEET_FILE.rsplit('/').next().unwrap_or_default()];
@@ -217,5 +239,16 @@ mod tests {
         assert_eq!(member_file(dir.path()), Some(dir.path().join("demo.yml")));
         fs::remove_file(dir.path().join("demo.yml")).unwrap();
         assert_eq!(member_file(dir.path()), Some(dir.path().join("witness.yml")));
+    }
+
+    #[test]
+    fn an_unreadable_file_of_a_member_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(unreadable_member_files(&dir.path().join("absent")), None);
+        for (name, byte, is_named) in [("main.yml", b'a', false), ("etcd.yml", 0xff, false), ("demo.yml", 0xff, true)] {
+            fs::write(dir.path().join(name), [byte]).unwrap();
+            let problem = unreadable_member_files(dir.path());
+            assert_eq!(problem.map(|text| text.contains(name)), is_named.then_some(true), "{name}");
+        }
     }
 }

@@ -18,6 +18,7 @@ mod member_responses;
 pub(super) mod members_fallback;
 pub(super) mod operations;
 pub(super) mod other_site;
+pub(super) mod own_agent;
 pub(super) mod own_etcd;
 pub(super) mod pause_origins;
 pub(super) mod senders;
