@@ -15,6 +15,7 @@ use pgherd_dcs::{Dcs, DcsError};
 use super::member_events::MemberEvents;
 use crate::change::waiter::Waiter;
 use crate::gather::member_cache::{CachedMember, MemberCache};
+use crate::gather::members_fallback::read_keys;
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::answers::events::{EventMerger, operation_events};
 use pgherd_answers::view::Groups;
@@ -120,7 +121,13 @@ impl<'a> EventReader<'a> {
         let mut events = match &self.view {
             Some(before) => changes(Some(before), &view, self.now_ms()),
             None => {
-                self.context.check_known(self.cluster, &view)?;
+                if let Err(unknown) = self.context.check_known(self.cluster, &view) {
+                    // The DCS may have lost the keys of members that run.
+                    let read = Box::pin(read_keys(self.context, self.cluster, self.groups)).await;
+                    let mut members = read.map_err(|_| unknown)?.0.members;
+                    members.retain(|member| member.runs_pgherd());
+                    self.members.add(&members);
+                }
                 self.members.add_cached(self.cached_members(), &view.members);
                 timelines(&view)
             }

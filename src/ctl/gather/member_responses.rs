@@ -44,6 +44,11 @@ impl MemberResponse {
         scope.is_none_or(|scope| scope == cluster)
     }
 
+    /// Whether the member's own status names this cluster.
+    pub(super) fn belongs_to(&self, cluster: &str) -> bool {
+        self.identity("scope") == Some(cluster)
+    }
+
     fn identity(&self, key: &str) -> Option<&str> {
         self.field("patroni")?.get(key)?.as_str()
     }

@@ -1,4 +1,4 @@
-//! Reads a cluster from its members if the DCS does not answer.
+//! Reads a cluster from its members if the DCS does not answer, or has lost the cluster's keys.
 //!
 //! The DCS is asked first. If it has not answered after a short time, the members are asked, too, and the first
 //! response is shown. A member that can still reach the DCS returns the whole cluster (`GET /cluster`). The others
@@ -20,6 +20,7 @@ use pgherd_etcd::OwnEtcd;
 
 use super::member_cache::{CachedMember, MemberCache};
 use super::member_responses::{FallbackTarget, MemberResponse, drop_outdated_lists, keys, leading_role};
+use super::own_agent::OwnMember;
 
 /// If the DCS has not answered within this time, the members are asked, too.
 const HEAD_START: Duration = Duration::from_secs(1);
@@ -33,16 +34,71 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time limit for `GET /cluster`, for which the member reads the DCS.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Why a cluster is read from its members although the DCS answers.
+const NO_KEYS: &str = "the DCS has no keys of this cluster";
+
 /// The cluster's name, the groups to read, and whether to show all columns.
 type ClusterQuery<'a> = (&'a str, Groups, bool);
 
-/// Returns the view from the DCS (`read`), or from the members if the DCS does not answer in time. The members are
-/// those in the cache and those of `--member-url`. If there are none, only the DCS is asked.
+/// Returns the view from the DCS (`read`), or from the members if the DCS does not answer in time or has no keys. The
+/// members are those in the cache and those of `--member-url`. If there are none, only the DCS is asked.
 ///
 /// # Errors
 ///
 /// Neither the DCS nor a member answers. The error is that of the DCS.
 pub(super) async fn read_with_fallback(
+    context: &Context<'_>,
+    cache: &MemberCache,
+    query: ClusterQuery<'_>,
+    read: impl Future<Output = Result<MembersView, CtlError>>,
+) -> Result<MembersView, CtlError> {
+    let view = first_answer(context, cache, query, read).await?;
+    if !view.is_unknown {
+        return Ok(view);
+    }
+    let answers = Box::pin(ask_without_keys(context, query.0, query.1)).await;
+    Ok(answers.and_then(|answers| assemble(query, &answers, NO_KEYS)).unwrap_or(view))
+}
+
+/// Asks the known members of a cluster of which the DCS has no keys. `None`: the cluster is really unknown.
+async fn ask_without_keys(context: &Context<'_>, cluster: &str, groups: Groups) -> Option<Vec<MemberResponse>> {
+    let cache = MemberCache::new(context.environment, &context.settings, cluster);
+    let is_configured = context.settings.scope.as_deref() == Some(cluster);
+    let has_members = is_configured || !cache.load().is_empty() || !context.extended.member_urls.is_empty();
+    if !has_members || !context.personality().has_extensions() {
+        return None;
+    }
+    let mut targets = targets(context, &cache, groups);
+    let own = own_target(context, groups).filter(|own| is_configured && targets.iter().all(|it| it.name != own.name));
+    targets.extend(own);
+    if targets.is_empty() {
+        return None;
+    }
+    confirming_loss(cluster, ask(context, &targets, CLUSTER_TIMEOUT).await.ok()?)
+}
+
+/// The member whose file this command uses, if it is in one of these groups.
+fn own_target(context: &Context<'_>, groups: Groups) -> Option<FallbackTarget> {
+    let OwnMember { name, api_url } = OwnMember::of(&context.settings)?;
+    let group = context.settings.citus.as_ref().map(|citus| i64::from(citus.group));
+    let target = FallbackTarget { name: Some(name), group: group.unwrap_or(0), api_url: api_url?, address: None };
+    (groups == Groups::All || groups == group.map_or(Groups::Plain, Groups::One)).then_some(target)
+}
+
+/// Returns the responses without their empty lists if they show that the cluster runs without keys. If a member finds
+/// keys, the command has looked in another DCS, namespace or group.
+fn confirming_loss(cluster: &str, mut answers: Vec<MemberResponse>) -> Option<Vec<MemberResponse>> {
+    let own = || answers.iter().filter(|answer| answer.belongs_to(cluster));
+    let finds_keys = own().filter_map(|answer| answer.cluster.as_ref()).any(|list| list["members"].get(0).is_some());
+    if finds_keys || own().next().is_none() {
+        return None;
+    }
+    answers.iter_mut().for_each(|answer| answer.cluster = None);
+    Some(answers)
+}
+
+/// Returns the view from the DCS or from the members, whichever answers first.
+async fn first_answer(
     context: &Context<'_>,
     cache: &MemberCache,
     query: ClusterQuery<'_>,
@@ -97,8 +153,8 @@ fn from_answers(
     assemble(query, answers, &why).ok_or_else(|| add_member_errors(error, answers))
 }
 
-/// Reads the keys of a cluster, for commands that need more than its members. If the DCS does not answer, they are made
-/// from the responses of the members in the cache, and the second value says why.
+/// Reads the keys of a cluster, for commands that need more than its members. If the DCS does not answer or has none,
+/// they are made from the responses of the members in the cache, and the second value says why.
 pub(crate) async fn read_keys(
     context: &Context<'_>,
     cluster: &str,
@@ -106,6 +162,10 @@ pub(crate) async fn read_keys(
 ) -> Result<(ClusterView, Option<String>), CtlError> {
     let error = match context.load_known(cluster, groups).await {
         Err(error) if error.exit() == Exit::Unreachable => error,
+        Err(error) if error.exit() == Exit::NotFound => {
+            let answers = Box::pin(ask_without_keys(context, cluster, groups)).await.ok_or(error)?;
+            return Ok((keys_of(cluster, &answers), Some(NO_KEYS.to_owned())));
+        }
         read => return Ok((read?, None)),
     };
     let targets = targets(context, &MemberCache::new(context.environment, &context.settings, cluster), groups);
@@ -115,8 +175,11 @@ pub(crate) async fn read_keys(
     let mut answers = ask(context, &targets, Duration::MAX).await?;
     // The status of a member has more fields than its entry in the list of another one.
     answers.iter_mut().for_each(|answer| answer.cluster = None);
-    let own: Vec<&MemberResponse> = answers.iter().filter(|answer| answer.may_belong_to(cluster)).collect();
-    Ok((keys(&own), Some(error.causes().join(": "))))
+    Ok((keys_of(cluster, &answers), Some(error.causes().join(": "))))
+}
+
+fn keys_of(cluster: &str, answers: &[MemberResponse]) -> ClusterView {
+    keys(&Vec::from_iter(answers.iter().filter(|answer| answer.may_belong_to(cluster))))
 }
 
 /// Reads a cluster from its members only; `None` if none answers.
@@ -363,5 +426,22 @@ mod tests {
         assert_eq!(complete_url("h:8008"), "http://h:8008/patroni");
         assert_eq!(complete_url("https://h:8008/"), "https://h:8008/patroni");
         assert_eq!(complete_url("http://h:1/patroni"), "http://h:1/patroni");
+    }
+
+    #[test]
+    fn keys_are_lost_only_if_a_member_of_the_cluster_runs_and_finds_none() {
+        let listing =
+            |members: Value| MemberResponse { cluster: Some(json!({"members": members})), ..primary("pg1", "demo") };
+        for (case, answers, rows) in [
+            ("no answer", vec![answer("pg1", None, None)], None),
+            ("another cluster", vec![primary("pg1", "other")], None),
+            ("another program", vec![answer("pg1", Some(json!({})), None)], None),
+            ("another DCS", vec![listing(json!([{"name": "pg1"}]))], None),
+            ("an empty list", vec![listing(json!([])), standby("pg2")], Some(2)),
+            ("one of two", vec![answer("pg1", None, None), standby("pg2")], Some(2)),
+        ] {
+            let view = confirming_loss("demo", answers).and_then(|answers| seen(&answers));
+            assert_eq!(view.map(|view| view.rows().count()), rows, "{case}");
+        }
     }
 }
