@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use tokio::runtime::Handle;
 
 use pgherd_api::FailsafeRequest;
+use pgherd_cluster::operations::refusal::RequestRefusal;
 use pgherd_cluster::sites::contact::SiteMessage;
 use pgherd_cluster::{Lsn, MemberName, PeerAnswer, SystemId};
 use pgherd_config::{Dynamic, PostgresConfig};
@@ -42,7 +43,7 @@ pub trait Peers: Send + Sync {
     ) -> BTreeMap<MemberName, Result<Option<Lsn>, String>>;
 
     /// Sends `POST /site` to one member. The answer or failure arrives within two seconds.
-    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, String>;
+    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, RequestRefusal>;
 }
 
 /// The settings that result from the local files and the dynamic configuration.

@@ -415,7 +415,7 @@ impl SharedState {
     /// Sends a request to the loop and waits for its reply.
     pub async fn ask(&self, request: RequestKind) -> Reply {
         let (sender, receiver) = oneshot::channel();
-        let shutting_down = || Reply::Refused("the agent is shutting down".to_owned());
+        let shutting_down = || Reply::Refused("the agent is shutting down".into());
         if self.requests.send((request, sender)).await.is_err() {
             return shutting_down();
         }

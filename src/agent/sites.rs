@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::fencing::lease::LeaderLease;
 use lag::LagMeter;
+use pgherd_cluster::operations::refusal::{RefusalCode, RequestRefusal};
 use pgherd_cluster::sites::conditions::Sites;
 use pgherd_cluster::sites::contact::{
     Closed, SiteContact, SiteMember, SiteMessage, SiteOrder, SiteOrderKind, SiteReport, SiteServer, SiteState,
@@ -25,8 +26,10 @@ use pgherd_operations::sites::SiteHost;
 pub(super) mod exchange;
 mod lag;
 
-/// The answer to a site of which this one has no record. Other agents know this text.
-const DISOWNED: &str = "its cluster has no such second site";
+/// The answer to a site of which this one has no record. Earlier agents know only its text.
+fn disowned() -> RequestRefusal {
+    RefusalCode::UnknownSite.saying("its cluster has no such second site")
+}
 
 /// The knowledge of one agent.
 pub struct SiteLink {
@@ -57,7 +60,7 @@ struct Known {
     /// The term that it has confirmed, and when it was asked.
     confirmed: Option<(u64, Instant)>,
     failure: Option<String>,
-    /// A member has answered [`DISOWNED`] since the other leader was last heard.
+    /// A member has answered [`disowned`] since the other leader was last heard.
     is_disowned: bool,
     order: Option<(SiteOrder, Instant)>,
     refusal: Option<(String, String)>,
@@ -161,16 +164,17 @@ impl SiteLink {
     /// # Errors
     ///
     /// The sender does not belong to these two sites.
-    pub fn answer(&self, message: SiteMessage) -> Result<SiteMessage, String> {
-        let why = if self.has_settings.load(Ordering::SeqCst) { DISOWNED } else { "it has not read its DCS yet" };
+    pub fn answer(&self, message: SiteMessage) -> Result<SiteMessage, RequestRefusal> {
+        let why =
+            if self.has_settings.load(Ordering::SeqCst) { disowned() } else { "it has not read its DCS yet".into() };
         let answer = self.with(|known| self.hear(known, message).map(|()| known.message(&self.lease)));
-        answer.unwrap_or_else(|| Err(why.to_owned()))
+        answer.unwrap_or(Err(why))
     }
 
-    fn hear(&self, known: &mut Known, message: SiteMessage) -> Result<(), String> {
+    fn hear(&self, known: &mut Known, message: SiteMessage) -> Result<(), RequestRefusal> {
         let is_known = |site: &String| [&known.record.here, &known.record.other.name].contains(&site);
         if message.id != known.record.id || !is_known(&message.site) || !is_known(&message.agreed.writer) {
-            return Err(DISOWNED.to_owned());
+            return Err(disowned());
         }
         if message.agreed.is_after(&known.own.agreed) {
             known.own.agreed = message.agreed.clone();
@@ -198,10 +202,17 @@ impl SiteLink {
     }
 
     /// Takes the answer of `member` to a question that was sent after `asked_at`, by a leader if `has_led`.
-    fn note_answer(&self, member: &MemberName, has_led: bool, asked_at: Instant, answer: Result<SiteMessage, String>) {
+    fn note_answer(
+        &self,
+        member: &MemberName,
+        has_led: bool,
+        asked_at: Instant,
+        answer: Result<SiteMessage, RequestRefusal>,
+    ) {
         self.with(|known| {
             let answer = answer.and_then(|answer| self.hear(known, answer.clone()).map(|()| answer));
-            known.is_disowned |= has_led && answer.as_ref().is_err_and(|why| why.starts_with(DISOWNED));
+            known.is_disowned |=
+                has_led && answer.as_ref().is_err_and(|why| why.code == Some(RefusalCode::UnknownSite));
             match answer {
                 Ok(answer) if answer.site == known.record.here => {
                     let at = answer.primary_ago_ms.and_then(|ms| asked_at.checked_sub(Duration::from_millis(ms)));

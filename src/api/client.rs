@@ -8,11 +8,13 @@ use std::time::Duration;
 use reqwest::{Method, Url};
 use serde_json::{Map, Value};
 
+use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::tags::as_integer;
 use pgherd_cluster::{Lsn, MemberName, PeerAnswer, SystemId, Tags, Timeline, WalOnDisk, printable};
 use pgherd_config::{CtlConfig, Secret};
 use pgherd_io::tls::{self, Identity, TlsError, Trust};
 
+use super::refusal_codes;
 use super::rest_backend::FailsafeRequest;
 
 /// Maximum size of a response. The largest real one is a configuration document.
@@ -59,6 +61,8 @@ pub struct HttpResponse {
     pub text: String,
     /// The `lsn` header, which an accepted failsafe request returns.
     pub lsn: Option<Lsn>,
+    /// Why the member has refused the request, if a client can act on that.
+    pub refusal: Option<RefusalCode>,
 }
 
 impl HttpResponse {
@@ -406,7 +410,7 @@ impl Client {
         let body = serde_json::to_value(request).map_err(|error| ClientError::Setup(error.to_string()))?;
         let answer = self.post(api_url, "/failsafe", Some(&body)).await?;
         Ok(match answer {
-            HttpResponse { status: 200, text, lsn } if text == "Accepted" => Ok(lsn),
+            HttpResponse { status: 200, text, lsn, .. } if text == "Accepted" => Ok(lsn),
             // Do not repeat an HTML error page.
             HttpResponse { status, text, .. } if text.is_empty() || text.starts_with('<') => {
                 Err(format!("code {status}"))
@@ -460,6 +464,7 @@ impl Client {
         let mut response = request.send().await.map_err(|error| failed(&error))?;
         let status = response.status().as_u16();
         let lsn = response.headers().get("lsn").and_then(|value| value.to_str().ok()?.parse().ok()).map(Lsn);
+        let code = response.headers().get(refusal_codes::HEADER).and_then(|it| it.to_str().ok()).map(str::to_owned);
         let mut bytes = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| failed(&error))? {
             if bytes.len() + chunk.len() > MAX_RESPONSE_BYTES {
@@ -474,10 +479,12 @@ impl Client {
             bytes.extend_from_slice(&chunk);
         }
         let mut text = String::from_utf8_lossy(&bytes).into_owned();
+        let mut refusal = refusal_codes::of_response(status, code.as_deref(), &text);
         if is_withheld && status == 401 {
+            refusal = Some(RefusalCode::PasswordWithheld);
             text = format!("{text}: {PASSWORD_WITHHELD}");
         }
-        Ok(HttpResponse { status, text, lsn })
+        Ok(HttpResponse { status, text, lsn, refusal })
     }
 }
 

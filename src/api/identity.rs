@@ -14,6 +14,7 @@ use super::gateway::Verified;
 use super::rest_backend::RestBackend;
 use super::wire::ApiResponse;
 use pgherd_cluster::access::{AccessRole, NamedLogin};
+use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_config::{RestApiConfig, Secret, VerifyClient};
 
 /// How long the previous password is accepted after a change of its file. The members' passwords change one after
@@ -93,7 +94,10 @@ impl LoginRules {
         wanted: AccessRole,
     ) -> Result<(Option<String>, AccessRole), ApiResponse> {
         if self.needs_certificate && proof.certificate.is_none() {
-            return Err(ApiResponse::text(StatusCode::FORBIDDEN, "client certificate required"));
+            return Err(ApiResponse::refusal(
+                StatusCode::FORBIDDEN,
+                RefusalCode::NeedsCertificate.saying("client certificate required"),
+            ));
         }
         let holder = proof.certificate.map(|name| format!("CN={name}"));
         let listed = self.certificate_roles.as_ref().map(|roles| roles.get(proof.certificate?).copied());
@@ -103,7 +107,7 @@ impl LoginRules {
             (Some(_), Some(Some(role))) if !proof.has_header => Ok((holder, role)),
             (None, Some(None)) => {
                 let why = format!("{} is not in restapi.certificate_roles", holder.unwrap_or_default());
-                Err(ApiResponse::text(StatusCode::FORBIDDEN, why))
+                Err(ApiResponse::refusal(StatusCode::FORBIDDEN, RefusalCode::NeedsCertificate.saying(why)))
             }
             (Some((user, password)), _) => {
                 let (name, role) = self.check_password(proof, (user, password), node, wanted).await?;
@@ -143,8 +147,12 @@ impl LoginRules {
                 (None, None) => {}
             }
         }
-        let message = if proof.has_header { "not authenticated" } else { "no auth header received" };
-        let answer = ApiResponse::text(StatusCode::UNAUTHORIZED, message);
+        let message = if proof.has_header {
+            RefusalCode::WrongLogin.saying("not authenticated")
+        } else {
+            "no auth header received".into()
+        };
+        let answer = ApiResponse::refusal(StatusCode::UNAUTHORIZED, message);
         Err(answer.with_header("WWW-Authenticate", "Basic realm=\"Patroni\""))
     }
 }
@@ -155,7 +163,7 @@ pub(super) fn check_role(client: &Verified, wanted: AccessRole) -> Result<(), Ap
         return Ok(());
     }
     let why = format!("this {NEEDS_ROLE} {wanted}, and {} may only {}", client.requester.name(), client.role);
-    Err(ApiResponse::text(StatusCode::FORBIDDEN, why))
+    Err(ApiResponse::refusal(StatusCode::FORBIDDEN, RefusalCode::RoleTooLow.saying(why)))
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ mod orders;
 mod permissions;
 mod record;
 pub mod reference;
+mod refusal_codes;
 mod refusals;
 mod request;
 pub mod requests;

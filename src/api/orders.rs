@@ -118,7 +118,7 @@ pub(super) async fn answer(node: &dyn RestBackend, request: &ApiRequest, usual: 
     }
     let text = match node.command(NodeCommand::Operation(command.into())).await {
         CommandReply::Ok(text) => text,
-        CommandReply::Refused(text) => return Err(ApiResponse::text(refused, text)),
+        CommandReply::Refused(why) => return Err(ApiResponse::refusal(refused, why)),
     };
     if request.endpoint() == Endpoint::Submit {
         return Ok(ApiResponse::full(done, "application/json", text));

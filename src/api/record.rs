@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use pgherd_cluster::access::{AccessRole, Requester};
 use pgherd_cluster::operations::order::OrderTerms;
+use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::operations::{EDIT_CONFIG, REFUSED};
 use pgherd_cluster::tags::is_truthy;
 use pgherd_cluster::{MemberName, Operation, OperationOutcome, OperationResult, Operations, printable};
@@ -298,6 +299,6 @@ fn outcome(response: &ApiResponse, at_ms: i64, is_scheduled: bool) -> Option<Ope
         return (!is_scheduled).then_some(OperationOutcome { at_ms, result: OperationResult::Done, message: None });
     }
     let text = text_of(response);
-    let is_unknown = text.as_ref().is_some_and(|text| text.to_lowercase().contains("status unknown"));
+    let is_unknown = response.code() == Some(RefusalCode::OutcomeUnknown);
     (!is_unknown).then_some(OperationOutcome { at_ms, result: OperationResult::Failed, message: text })
 }

@@ -3,6 +3,7 @@
 use hyper::StatusCode;
 use serde_json::{Map, Value};
 
+use pgherd_cluster::operations::refusal::{RefusalCode, RequestRefusal};
 use pgherd_cluster::tags::as_boolish;
 use pgherd_cluster::{FailoverKey, MemberName, ReinitRequest, RestartRequest, ScheduledRestart};
 use pgherd_config::merge;
@@ -23,17 +24,24 @@ pub fn parse_body(bytes: &[u8]) -> Result<Map<String, Value>, ApiResponse> {
     }
 }
 
-fn bad_request(message: impl Into<String>) -> ApiResponse {
-    ApiResponse::text(StatusCode::BAD_REQUEST, message)
+fn bad_request(message: impl Into<RequestRefusal>) -> ApiResponse {
+    ApiResponse::refusal(StatusCode::BAD_REQUEST, message.into())
 }
 
 /// Parses a scheduled time, which must be in the future. `what`: the name of the event for messages, such as `restart`.
-pub(super) fn parse_schedule(value: &Value, what: &str, now_ms: i64) -> Result<Timestamp, ApiResponse> {
+/// `passed`: the code for a time in the past.
+pub(super) fn parse_schedule(
+    value: &Value,
+    what: &str,
+    passed: RefusalCode,
+    now_ms: i64,
+) -> Result<Timestamp, ApiResponse> {
     let parsed = value.as_str().ok_or(InvalidTimestamp::Unreadable).and_then(Timestamp::parse);
     match parsed {
-        Ok(timestamp) if timestamp.epoch_ms() < now_ms => {
-            Err(ApiResponse::text(StatusCode::UNPROCESSABLE_ENTITY, format!("Cannot schedule {what} in the past")))
-        }
+        Ok(timestamp) if timestamp.epoch_ms() < now_ms => Err(ApiResponse::refusal(
+            StatusCode::UNPROCESSABLE_ENTITY,
+            passed.saying(format!("Cannot schedule {what} in the past")),
+        )),
         Ok(timestamp) => Ok(timestamp),
         Err(InvalidTimestamp::NoOffset) => {
             Err(bad_request(format!("Timezone information is mandatory for the scheduled {what}")))
@@ -67,7 +75,7 @@ pub fn parse_restart(body: &Map<String, Value>, now_ms: i64) -> Result<RestartOr
     for (key, value) in body {
         match key.as_str() {
             "schedule" => {
-                let at = parse_schedule(value, "restart", now_ms)?;
+                let at = parse_schedule(value, "restart", RefusalCode::TimePassed, now_ms)?;
                 published.insert(key.clone(), at.iso().into());
                 timestamp = Some(at);
             }
@@ -177,7 +185,9 @@ pub fn parse_handover(
     let scheduled_at = body.get("scheduled_at").filter(|value| pgherd_cluster::tags::is_truthy(value));
     match requested {
         HandoverKind::Failover if candidate.is_none() => {
-            return Err(bad_request("Failover could be performed only to a specific candidate"));
+            return Err(bad_request(
+                RefusalCode::NeedsCandidate.saying("Failover could be performed only to a specific candidate"),
+            ));
         }
         HandoverKind::Switchover if leader.is_none() => {
             return Err(bad_request("Switchover could be performed only from a specific leader"));
@@ -187,11 +197,15 @@ pub fn parse_handover(
     let scheduled_at = match scheduled_at {
         None => None,
         Some(_) if requested == HandoverKind::Failover => return Err(bad_request("Failover can't be scheduled")),
-        Some(_) if is_paused => return Err(bad_request("Can't schedule switchover in the paused state")),
-        Some(value) => Some(parse_schedule(value, "switchover", now_ms)?.iso()),
+        Some(_) if is_paused => {
+            return Err(bad_request(RefusalCode::Paused.saying("Can't schedule switchover in the paused state")));
+        }
+        Some(value) => Some(parse_schedule(value, "switchover", RefusalCode::TimePassed, now_ms)?.iso()),
     };
     if is_paused && candidate.is_none() {
-        return Err(bad_request("Switchover is possible only to a specific candidate in a paused state"));
+        return Err(bad_request(
+            RefusalCode::NeedsCandidate.saying("Switchover is possible only to a specific candidate in a paused state"),
+        ));
     }
     if leader.is_some() && leader == candidate {
         return Err(bad_request("Switchover target and source are the same"));

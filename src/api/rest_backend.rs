@@ -15,6 +15,7 @@ use pgherd_cluster::citus::GroupEvent;
 use pgherd_cluster::citus::shards::DatabaseShards;
 use pgherd_cluster::hot_pages::HotPages;
 use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::operations::refusal::RequestRefusal;
 use pgherd_cluster::operations::running::{Run, RunState};
 use pgherd_cluster::restore::RestoreOrder;
 use pgherd_cluster::sites::contact::{SiteMessage, SiteState};
@@ -134,7 +135,7 @@ pub trait RestBackend: Send + Sync + 'static {
     async fn rotate_for_site(&self, request: SiteRotation) -> Result<Value, String>;
 
     /// Answers a message of either site, or says why its sender is a stranger.
-    fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, String>;
+    fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, RequestRefusal>;
 
     /// Returns the state of the cluster's backups; `None` if none are configured on this member.
     fn backups(&self) -> Option<BackupState>;
@@ -371,7 +372,14 @@ pub enum CommandReply {
     /// The command was executed or started.
     Ok(String),
     /// The command was refused.
-    Refused(String),
+    Refused(RequestRefusal),
+}
+
+impl CommandReply {
+    /// Makes a refusal that clients only show.
+    pub fn refused(text: String) -> Self {
+        Self::Refused(text.into())
+    }
 }
 
 /// Why this member does not accept a primary without the DCS.

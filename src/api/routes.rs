@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use pgherd_cluster::access::AccessRole;
 use pgherd_cluster::operations::order::OrderTerms;
+use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::sites::SITES;
 use pgherd_cluster::tags::is_truthy;
 use pgherd_cluster::{ClusterView, MemberName, PostgresState, Role};
@@ -312,7 +313,8 @@ async fn patch_config(node: &dyn RestBackend, request: &ApiRequest) -> Result<Ap
     if let Some(end) = patch.get_mut(PAUSE_UNTIL).filter(|end| !end.is_null()) {
         // If the client's clock is wrong, maintenance mode could end before the operator's work begins. The agents read
         // fewer formats than this request accepts, so write the time in one that they know.
-        *end = parse_schedule(end, "end of maintenance mode", request.now_ms)?.iso().into();
+        *end =
+            parse_schedule(end, "end of maintenance mode", RefusalCode::PauseEndPassed, request.now_ms)?.iso().into();
     }
     let view = load(node).await?;
     let Some((config, present)) = view.config.as_ref().and_then(|config| Some((config, config.document.as_ref()?)))
@@ -355,11 +357,11 @@ fn reload(node: &dyn RestBackend) -> ApiResponse {
 
 /// Executes a command. The reply's text is the body; the status code is `done` or `refused`.
 async fn run_command(node: &dyn RestBackend, command: NodeCommand, done: u16, refused: u16) -> ApiResponse {
-    let (code, text) = match node.command(command).await {
-        CommandReply::Ok(text) => (done, text),
-        CommandReply::Refused(text) => (refused, text),
-    };
-    ApiResponse::text(StatusCode::from_u16(code).unwrap_or(StatusCode::SERVICE_UNAVAILABLE), text)
+    let status = |code| StatusCode::from_u16(code).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
+    match node.command(command).await {
+        CommandReply::Ok(text) => ApiResponse::text(status(done), text),
+        CommandReply::Refused(why) => ApiResponse::refusal(status(refused), why),
+    }
 }
 
 async fn restart(node: &dyn RestBackend, request: &ApiRequest) -> Result<ApiResponse, ApiResponse> {
@@ -369,7 +371,7 @@ async fn restart(node: &dyn RestBackend, request: &ApiRequest) -> Result<ApiResp
         let view = load(node).await?;
         if settings(&node.facts(), Some(&view)).pause {
             let message = "Can't schedule restart in the paused state";
-            return Err(ApiResponse::text(StatusCode::INTERNAL_SERVER_ERROR, message));
+            return Err(ApiResponse::refusal(StatusCode::INTERNAL_SERVER_ERROR, RefusalCode::Paused.saying(message)));
         }
     }
     Ok(match parse_restart(&body, request.now_ms)? {

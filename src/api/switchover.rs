@@ -8,6 +8,7 @@ use hyper::StatusCode;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
+use pgherd_cluster::operations::refusal::{RefusalCode, RequestRefusal};
 use pgherd_cluster::{ClusterView, FailoverKey, Member, MemberName, PeerAnswer};
 use pgherd_config::{Dynamic, SynchronousMode};
 
@@ -51,11 +52,14 @@ async fn try_execute(
     let (kind, request) = parse_handover(requested, body, dynamic.pause, now_ms)?;
     log_request(requested, kind, &request);
     if request.scheduled_at.is_none() {
-        let refused = |why: String| ApiResponse::text(StatusCode::PRECONDITION_FAILED, why);
+        let refused = |why| ApiResponse::refusal(StatusCode::PRECONDITION_FAILED, why);
         let peers = peers_to_ask(kind, &request, view, dynamic).map_err(refused)?;
         let answers = node.ask_peers(&peers).await;
         if !answers.values().any(is_good) {
-            return Err(refused(format!("{} is not possible: no good candidates have been found", kind.word())));
+            return Err(refused(
+                RefusalCode::NoCandidate
+                    .saying(format!("{} is not possible: no good candidates have been found", kind.word())),
+            ));
         }
     }
     match node.write_failover(&request, None).await {
@@ -88,9 +92,9 @@ fn peers_to_ask(
     request: &FailoverKey,
     view: &ClusterView,
     dynamic: &Dynamic,
-) -> Result<BTreeMap<MemberName, String>, String> {
+) -> Result<BTreeMap<MemberName, String>, RequestRefusal> {
     if request.leader.as_ref().is_some_and(|leader| view.leader_name() != Some(leader)) {
-        return Err("leader name does not match".to_owned());
+        return Err(RefusalCode::OtherLeader.saying("leader name does not match"));
     }
     let is_priority = synchronous_mode(dynamic) == SynchronousMode::Priority;
     let address = |member: &Member| Some((member.name.clone(), member.api_url()?.to_owned()));
@@ -98,21 +102,23 @@ fn peers_to_ask(
         let is_in_site = |member: &&Member| request.site.is_none() || member.site() == request.site.as_deref();
         let members = view.members.iter().filter(is_in_site);
         if let Some(site) = request.site.as_ref().filter(|_| members.clone().next().is_none()) {
-            return Err(format!("{} is not possible: can not find members in site {site}", kind.word()));
+            return Err(RefusalCode::EmptySite
+                .saying(format!("{} is not possible: can not find members in site {site}", kind.word())));
         }
         let mut others = members.clone().filter(|member| !view.has_lock(&member.name));
         if !is_priority {
             let peers: BTreeMap<_, _> = others.filter_map(address).collect();
             let none = || format!("{} is not possible: cluster does not have members except leader", kind.word());
-            return if peers.is_empty() { Err(none()) } else { Ok(peers) };
+            return if peers.is_empty() { Err(none().into()) } else { Ok(peers) };
         }
         if !others.any(|member| view.sync.is_voter(&member.name)) {
-            return Err(format!("{} is not possible: can not find sync_standby", kind.word()));
+            return Err(RefusalCode::NoSynchronousStandby
+                .saying(format!("{} is not possible: can not find sync_standby", kind.word())));
         }
         return Ok(members.filter(|member| view.sync.is_voter(&member.name)).filter_map(address).collect());
     };
     if kind == HandoverKind::Switchover && is_priority && !view.sync.is_voter(candidate) {
-        return Err("candidate name does not match with sync_standby".to_owned());
+        return Err(RefusalCode::CandidateNotSynchronous.saying("candidate name does not match with sync_standby"));
     }
     let member = view.member(candidate).ok_or("candidate does not exists")?;
     Ok(address(member).into_iter().collect())
@@ -150,7 +156,7 @@ async fn wait_for_outcome(
     let title = kind.title();
     let seconds = timeout.as_secs();
     let message = format!("{title} status unknown after {seconds} seconds; operation may still be in progress");
-    ApiResponse::text(StatusCode::SERVICE_UNAVAILABLE, message)
+    ApiResponse::refusal(StatusCode::SERVICE_UNAVAILABLE, RefusalCode::OutcomeUnknown.saying(message))
 }
 
 /// Returns the response once another member leads.

@@ -6,6 +6,9 @@ use hyper::{Method, StatusCode};
 use serde::Serialize;
 use serde_json::ser::{Formatter, Serializer};
 
+use super::refusal_codes;
+use pgherd_cluster::operations::refusal::{RefusalCode, RequestRefusal};
+
 /// Formats JSON like Python's `json.dumps`: one line, `, ` and `: ` as separators, non-ASCII characters escaped.
 /// Scripts rely on this format.
 pub(super) fn to_text(value: &impl Serialize) -> String {
@@ -84,6 +87,17 @@ impl ApiResponse {
     /// Creates a response with a text for people.
     pub fn text(status: StatusCode, message: impl Into<String>) -> Self {
         Self::full(status, "text/html", message.into())
+    }
+
+    /// Creates a response with the text of a refusal, and its code in a header.
+    pub(super) fn refusal(status: StatusCode, refusal: RequestRefusal) -> Self {
+        let header = refusal.code.map(|code| (refusal_codes::HEADER, refusal_codes::header_value(code)));
+        Self { headers: Vec::from_iter(header), ..Self::text(status, refusal.text) }
+    }
+
+    /// Returns the code of a [`Self::refusal`].
+    pub(super) fn code(&self) -> Option<RefusalCode> {
+        refusal_codes::from_header(&self.headers.iter().find(|(name, _)| *name == refusal_codes::HEADER)?.1)
     }
 
     /// Creates a response with a JSON document.

@@ -15,6 +15,7 @@
 mod attested;
 pub mod invitations;
 pub mod order;
+pub mod refusal;
 pub mod running;
 pub mod step;
 

@@ -46,6 +46,8 @@ pub struct CtlError {
     pub hint: Option<String>,
     /// The cluster or member concerned, if a caller needs to know it.
     pub about: Option<Box<ErrorSubject>>,
+    /// The operator has pressed Ctrl-C after a change had begun, so the cursor is behind `^C`.
+    pub(super) follows_interrupt: bool,
     /// Whether patronictl does not print the causes.
     hides_causes: bool,
     #[source]
@@ -69,6 +71,7 @@ impl CtlError {
             pgherdctl_message: None,
             hint: None,
             about: None,
+            follows_interrupt: false,
             hides_causes: false,
             source: None,
         }
@@ -77,6 +80,11 @@ impl CtlError {
     /// A failure or a refusal. As patronictl, the program prints the message after `Error: `.
     pub fn new(message: impl Into<String>) -> Self {
         Self::of(ErrorKind::Failed(Exit::Failed), message)
+    }
+
+    /// The operator has pressed Ctrl-C after a change had begun.
+    pub(super) fn after_interrupt(message: impl Into<String>) -> Self {
+        Self { follows_interrupt: true, ..Self::new(message) }
     }
 
     /// Wrong usage that the command-line parser cannot detect.

@@ -19,6 +19,7 @@ use pgherd_api::client::CERTIFICATE_REQUIRED;
 use pgherd_api::gateway::{DcsRead, Versioned};
 use pgherd_api::{Client, ClientError, HttpResponse};
 use pgherd_cluster::access::AccessRole;
+use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::{ClusterView, FailoverKey, MemberName, Session, Status, SyncState, Version};
 use pgherd_dcs::{Dcs, DcsError, RecordKey, SessionLifetime};
 
@@ -26,13 +27,14 @@ use pgherd_dcs::{Dcs, DcsError, RecordKey, SessionLifetime};
 const HEAD_START: Duration = Duration::from_millis(700);
 
 impl MemberFailure {
-    fn error(status: Option<u16>, text: String) -> DcsError {
+    fn error(answer: Option<&HttpResponse>, text: String) -> DcsError {
+        let status = answer.map(|answer| answer.status);
         let advice = match status {
             None => Some(
                 "check that the hosts in ctl.members run and are reached, and that the file has their present ca.pem",
             ),
             Some(401) => Some("the login is revoked, or its password is wrong; `pgherdctl login create` issues one"),
-            Some(403) => next_step(403, &text),
+            Some(403) => answer.and_then(next_step),
             Some(503) => Some("`pgherdctl list` shows what the members know without their DCS"),
             Some(_) => None,
         };
@@ -47,14 +49,18 @@ impl MemberFailure {
     fn of(url: &str, answer: Result<HttpResponse, ClientError>) -> DcsError {
         match answer {
             Err(error) if error.to_string().contains(CERTIFICATE_REQUIRED) => {
-                Self::error(Some(403), format!("{url}: client certificate required"))
+                let text = "client certificate required".to_owned();
+                Self::of(
+                    url,
+                    Ok(HttpResponse { status: 403, text, lsn: None, refusal: Some(RefusalCode::NeedsCertificate) }),
+                )
             }
             Err(error) => Self::error(None, error.to_string()),
             // Patroni and earlier agents answer an unknown path with their status, or with a page.
             Ok(answer) if answer.text.starts_with(['{', '<']) => {
                 Self::error(None, format!("{url} runs Patroni or an earlier pgherd, which knows no named logins"))
             }
-            Ok(answer) => Self::error(Some(answer.status), format!("{url}: {:.400}", answer.text)),
+            Ok(answer) => Self::error(Some(&answer), format!("{url}: {:.400}", answer.text)),
         }
     }
 }
@@ -152,7 +158,7 @@ impl ThroughMembers {
         let body = json!({"until": until});
         let answer = self.change(async |client, url| client.post(url, "/invitations", Some(&body)).await).await?;
         let token = answer.json().and_then(|json| Some(json.get("token")?.as_str()?.to_owned()));
-        token.ok_or_else(|| MemberFailure::error(Some(answer.status), answer.text))
+        token.ok_or_else(|| MemberFailure::error(Some(&answer), answer.text.clone()))
     }
 }
 

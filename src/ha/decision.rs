@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use pgherd_cluster::operations::refusal::RequestRefusal;
 use pgherd_cluster::{
     ArchiveNeed, Callback, Cause, LeaderChange, MemberName, Recovery, Role, SlotCopyUpdate, SlotSync, Status, StopMode,
     SyncState, Timeline, Upstream, Version, WantedSlot,
@@ -314,7 +315,7 @@ pub enum Reply {
     /// Done or started, with a message.
     Ok(String),
     /// Refused, with the reason.
-    Refused(String),
+    Refused(RequestRefusal),
 }
 
 /// A long task. One runs at a time, beside the loop.

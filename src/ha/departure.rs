@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use pgherd_cluster::operations::refusal::{RefusalCode, RequestRefusal};
 use pgherd_cluster::{ClusterView, MemberName, SyncState};
 
 use super::context::Context;
@@ -16,14 +17,14 @@ const RECHECK_MS: u64 = 50;
 pub(super) fn leave(cx: &mut Context<'_>, id: u64) {
     let has_others = cx.view().is_some_and(|view| view.members.iter().any(|member| member.name != *cx.me()));
     let refusal = if cx.is_paused() {
-        Some("in maintenance mode, the agent does not stop PostgreSQL")
+        Some(RefusalCode::Paused.saying("in maintenance mode, the agent does not stop PostgreSQL"))
     } else if cx.has_lock() && has_others {
-        Some("it leads, and other members exist")
+        Some("it leads, and other members exist".into())
     } else {
         None
     };
-    let reply = match refusal {
-        Some(why) => Reply::Refused(why.into()),
+    let reply = match refusal.clone() {
+        Some(why) => Reply::Refused(why),
         None => Reply::Ok("leaving".into()),
     };
     cx.step(Step::Reply { id, reply });
@@ -48,25 +49,27 @@ pub(super) fn forget(cx: &mut Context<'_>, id: u64, name: &MemberName) {
 }
 
 /// Why this member cannot forget the other one.
-fn objection(cx: &Context<'_>, name: &MemberName) -> Option<String> {
+fn objection(cx: &Context<'_>, name: &MemberName) -> Option<RequestRefusal> {
     let Some(view) = cx.view().filter(|_| cx.has_lock()) else {
-        return Some("only the leader forgets members".into());
+        return Some(RefusalCode::NotLeader.saying("only the leader forgets members"));
     };
     if cx.me().matches(name) {
         return Some("it leads".into());
     }
     if cx.is_paused() {
-        return Some("in maintenance mode, the leader drops no replication slots".into());
+        return Some(RefusalCode::Paused.saying("in maintenance mode, the leader drops no replication slots"));
     }
     if view.members.iter().any(|member| member.name.matches(name)) {
-        return Some("its key is still in the DCS, so it runs, or did a moment ago".into());
+        return Some(
+            RefusalCode::StillRegistered.saying("its key is still in the DCS, so it runs, or did a moment ago"),
+        );
     }
     let streams = cx.monitor().is_some_and(|monitor| {
         let slot = name.slot_name();
         monitor.senders.iter().any(|sender| name.matches(&sender.application_name))
             || (!is_shared(cx, view, &slot) && monitor.slots.iter().any(|it| it.name == slot && it.is_active))
     });
-    streams.then(|| "its PostgreSQL still replicates from this one".into())
+    streams.then(|| RefusalCode::StillReplicating.saying("its PostgreSQL still replicates from this one"))
 }
 
 /// Whether a slot of this name is kept for another reason: for a member whose name leads to the same slot, or because

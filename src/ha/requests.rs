@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow::Break;
 
+use pgherd_cluster::operations::refusal::{RefusalCode, RequestRefusal};
 use pgherd_cluster::{ClusterView, History, Recovery, ReinitRequest, RestartRequest, Role, ScheduledRestart, as_ms};
 
 use super::context::{Context, Flow, PASS, RuleResult};
@@ -81,7 +82,7 @@ fn clear_nosync(cx: &mut Context<'_>) {
     }
 }
 
-fn refuse(cx: &mut Context<'_>, id: u64, why: impl Into<String>) -> RuleResult {
+fn refuse(cx: &mut Context<'_>, id: u64, why: impl Into<RequestRefusal>) -> RuleResult {
     cx.step(Step::Reply { id, reply: Reply::Refused(why.into()) });
     PASS
 }
@@ -95,13 +96,18 @@ fn running_action(cx: &Context<'_>) -> Option<String> {
 fn request_restart(cx: &mut Context<'_>, id: u64, request: &RestartRequest) -> RuleResult {
     if let Some(why) = mismatch(cx, request) {
         cx.info(format!("not proceeding with the restart: {why}"));
-        return refuse(cx, id, "restart conditions are not satisfied");
+        return refuse(cx, id, RefusalCode::RestartConditions.saying("restart conditions are not satisfied"));
     }
     if let Some(action) = running_action(cx) {
-        return refuse(cx, id, format!("{action} already in progress"));
+        return refuse(cx, id, RefusalCode::Busy.saying(format!("{action} already in progress")));
     }
     if would_start_as_primary(cx) {
-        return refuse(cx, id, "it would start as a primary, and this node does not hold the leader lock");
+        return refuse(
+            cx,
+            id,
+            RefusalCode::WouldBePrimary
+                .saying("it would start as a primary, and this node does not hold the leader lock"),
+        );
     }
     if sync::awaits_sync_release(cx) {
         // The request stays pending until commits no longer wait for this standby.
@@ -164,7 +170,7 @@ fn version_number(text: &str) -> Option<u32> {
 
 fn schedule(cx: &mut Context<'_>, id: u64, mut restart: ScheduledRestart) -> RuleResult {
     if cx.memory.restart.scheduled.is_some() {
-        return refuse(cx, id, "Another restart is already scheduled");
+        return refuse(cx, id, RefusalCode::AlreadyScheduled.saying("Another restart is already scheduled"));
     }
     restart.postmaster_start_time = cx.instance().postmaster_start_time.clone();
     cx.memory.restart.scheduled = Some(restart);
@@ -245,17 +251,17 @@ fn reinitialize(cx: &mut Context<'_>, id: u64, request: ReinitRequest) -> RuleRe
     let is_standby = !cx.is_primary() && cx.role() != Some(Role::Primary) && cx.memory.demotion.is_none();
     let remote = remote_source(cx).filter(|_| is_standby && (is_unlocked || cx.has_lock()));
     if is_unlocked && remote.is_none() {
-        return refuse(cx, id, "Cluster has no leader, can not reinitialize");
+        return refuse(cx, id, RefusalCode::NoLeader.saying("Cluster has no leader, can not reinitialize"));
     }
     if cx.has_lock() && remote.is_none() {
-        return refuse(cx, id, "I am the leader, can not reinitialize");
+        return refuse(cx, id, RefusalCode::IsLeader.saying("I am the leader, can not reinitialize"));
     }
     if let Some(why) = &cx.instance().missing_volume {
         return refuse(cx, id, why.clone());
     }
     if let Some(action) = running_action(cx) {
         if !request.force {
-            return refuse(cx, id, format!("{action} already in progress"));
+            return refuse(cx, id, RefusalCode::Busy.saying(format!("{action} already in progress")));
         }
         cx.warn(format!("Cancelling long running task {action}"));
         // The request stays pending until the cancelled task has ended.
@@ -297,7 +303,7 @@ fn lead_restored(cx: &mut Context<'_>, id: u64, upgrade_to: Option<u32>) -> Rule
         return refuse(cx, id, "another member has changed the synchronous replication state");
     }
     if let Some(action) = running_action(cx) {
-        return refuse(cx, id, format!("{action} already in progress"));
+        return refuse(cx, id, RefusalCode::Busy.saying(format!("{action} already in progress")));
     }
     let timeout_ms = Some(as_ms(cx.settings().primary_start_timeout));
     let task = Task::LeadRestored { timeout_ms, upgrade_to };

@@ -12,6 +12,7 @@ use pgherd::agent::{
     ReloadScope, Rules, Runner, SharedState,
 };
 use pgherd::api::FailsafeRequest;
+use pgherd::cluster::operations::refusal::RequestRefusal;
 use pgherd::cluster::sites::contact::SiteMessage;
 use pgherd::cluster::{Lsn, MemberName, PeerAnswer, PostgresState, Role, SystemId};
 use pgherd::config::{Dynamic, FastFailover};
@@ -65,7 +66,7 @@ struct SimPeers {
 
 #[async_trait]
 impl Peers for SimPeers {
-    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, String> {
+    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, RequestRefusal> {
         let process = Arc::clone(&self.processes.lock()[self.index]);
         let sent = self.servers.far.get().unwrap().send(&self.servers, self.index, api_url, message);
         process.run(timeout(Duration::from_secs(2), sent)).await.unwrap_or_else(|_| Err("timed out".into()))

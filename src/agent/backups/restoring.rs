@@ -10,6 +10,7 @@ use pgherd_api::CommandReply;
 use pgherd_cluster::backup::{Backup, BackupWork};
 use pgherd_cluster::citus::origin::RestorePart;
 use pgherd_cluster::operations::order::Order;
+use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::restore::{Branch, RestoreOrder, RestorePlan, RestorePoint, RestoreTarget};
 use pgherd_cluster::{History, HistoryLine, Monitor, SystemId, Timeline};
 use pgherd_ha as ha;
@@ -23,6 +24,9 @@ use pgherd_postgres::staging::staged_copy::{self, RestoreRequest};
 use pgherd_postgres::{PgError, Postgres as _};
 
 use super::{Backups, now};
+
+/// Why a cluster without backups gets no restore point.
+const NO_BACKUP: &str = "there is no backup yet, so nothing could be restored to it";
 
 /// How long the archiver may take for the current WAL segment.
 const ARCHIVE_LIMIT: Duration = Duration::from_secs(120);
@@ -54,7 +58,7 @@ fn answer_plan(mut plan: RestorePlan, missing: Result<Vec<String>, PgError>) -> 
     if let Ok(missing) = &missing
         && let Some(first) = missing.first()
     {
-        return CommandReply::Refused(format!(
+        return CommandReply::refused(format!(
             "the archive lacks WAL between backup {} and that point (missing segments: {}, the first is {first}); \
              choose an earlier target or a later backup",
             plan.backup,
@@ -96,8 +100,8 @@ impl Backups {
                 let missing = self.missing_wal(&from, &plan).await;
                 answer_plan(plan, missing)
             }
-            Ok(None) => CommandReply::Refused("this order restores no backup".to_owned()),
-            Err(error) => CommandReply::Refused(error.to_string()),
+            Ok(None) => CommandReply::refused("this order restores no backup".to_owned()),
+            Err(error) => CommandReply::refused(error.to_string()),
         }
     }
 
@@ -107,7 +111,7 @@ impl Backups {
         let plan = match self.base(&order, Purpose::Clone).await {
             Ok(plan) if plan.unknown_wal.is_some() => return CommandReply::Ok(serde_json::json!(plan).to_string()),
             Ok(plan) => plan,
-            Err(error) => return CommandReply::Refused(error.to_string()),
+            Err(error) => return CommandReply::refused(error.to_string()),
         };
         if self.archiving_timeline().is_err() {
             return answer_plan(plan, Err(refused("no primary archives to this repository now")));
@@ -123,15 +127,18 @@ impl Backups {
     /// Creates a restore point. Returns when it is in the archive.
     pub(crate) async fn order_point(&self, name: &str) -> CommandReply {
         if let Err(why) = self.check_ready() {
-            return CommandReply::Refused(why.to_owned());
+            return CommandReply::refused(why.to_owned());
         }
         let known = self.state.lock().published.backups.clone().unwrap_or_default();
         if ha::backup::restore_points(&known).any(|point| point.name == name) {
-            return CommandReply::Refused(format!("there is a restore point {name} already; choose another name"));
+            return CommandReply::refused(format!("there is a restore point {name} already; choose another name"));
+        }
+        if self.state.lock().published.last().is_none() {
+            return CommandReply::Refused(RefusalCode::NoBackup.saying(NO_BACKUP));
         }
         match self.make_point(name, &CancellationToken::new()).await {
             Ok(point) => CommandReply::Ok(format!("{} on timeline {}", point.lsn, point.timeline)),
-            Err(error) => CommandReply::Refused(error.to_string()),
+            Err(error) => CommandReply::refused(error.to_string()),
         }
     }
 
@@ -319,7 +326,7 @@ impl Backups {
     /// hours, it is recorded later.
     pub(super) async fn make_point(&self, name: &str, cancel: &CancellationToken) -> Result<RestorePoint, PgError> {
         let newest = self.state.lock().published.last().map(|backup| backup.name.clone());
-        let newest = newest.ok_or_else(|| refused("there is no backup yet, so nothing could be restored to it"))?;
+        let newest = newest.ok_or_else(|| refused(NO_BACKUP))?;
         let point = self.archive(name, cancel).await?;
         let is_locked = self.state.lock().published.running.is_some_and(|running| match running.work {
             BackupWork::Create(_) | BackupWork::Verify | BackupWork::Expire => true,

@@ -216,7 +216,7 @@ fn check_replaced(reply: ha::Reply, has_copy: bool) -> Result<(), PgError> {
             warn!("the cluster has the restored data, but the server does not accept connections yet: {why}");
             Ok(())
         }
-        (ha::Reply::Refused(why), true) => Err(refused(why)),
+        (ha::Reply::Refused(why), true) => Err(refused(why.text)),
         (ha::Reply::Ok(_), true) => {
             Err(refused("the data could not be replaced; the server continues with the old data, see the agent's log"))
         }
@@ -230,7 +230,7 @@ mod tests {
     /// `pgherdctl` says after a failure that the data are unchanged.
     #[test]
     fn a_restore_has_failed_only_if_the_old_data_are_in_use() {
-        let refused = || ha::Reply::Refused("restart failed".to_owned());
+        let refused = || ha::Reply::Refused("restart failed".into());
         assert!(check_replaced(ha::Reply::Ok(String::new()), false).is_ok());
         assert!(check_replaced(refused(), false).is_ok());
         assert_eq!(check_replaced(refused(), true).unwrap_err().to_string(), "restart failed");

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use pgherd_api::{Client, ClientError, FailsafeRequest};
+use pgherd_cluster::operations::refusal::RequestRefusal;
 use pgherd_cluster::sites::contact::{SITE_PATH, SiteMessage};
 use pgherd_cluster::{Lsn, MemberName, PeerAnswer, SystemId};
 use pgherd_config::{CtlConfig, LocalConfig};
@@ -107,13 +108,15 @@ impl Peers for RestPeers {
         self.client().for_data(own.cloned()).ask_all(members).await
     }
 
-    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, String> {
+    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, RequestRefusal> {
         let answer = self.client().post(api_url, SITE_PATH, Some(&serde_json::json!(message))).await;
         let answer = answer.map_err(|error| error.to_string())?;
         match answer.status {
-            200 => serde_json::from_str(&answer.text).map_err(|error| format!("its answer cannot be read: {error}")),
-            501 => Err("it runs Patroni or an earlier pgherd".to_owned()),
-            status => Err(format!("{} (code {status})", answer.text)),
+            200 => {
+                serde_json::from_str(&answer.text).map_err(|error| format!("its answer cannot be read: {error}").into())
+            }
+            501 => Err("it runs Patroni or an earlier pgherd".into()),
+            status => Err(RequestRefusal { code: answer.refusal, text: format!("{} (code {status})", answer.text) }),
         }
     }
 

@@ -21,6 +21,7 @@ use pgherd_cluster::backup::BackupState;
 use pgherd_cluster::citus::GroupEvent;
 use pgherd_cluster::citus::shards::DatabaseShards;
 use pgherd_cluster::hot_pages::HotPages;
+use pgherd_cluster::operations::refusal::RequestRefusal;
 use pgherd_cluster::operations::running::RunState;
 use pgherd_cluster::sites::contact::{SiteMessage, SiteState};
 use pgherd_cluster::upgrade::UpgradeState;
@@ -283,7 +284,7 @@ impl api::RestBackend for AgentNode {
         self.shared.sites.state()
     }
 
-    fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, String> {
+    fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, RequestRefusal> {
         self.shared.sites.answer(message)
     }
 
@@ -345,7 +346,7 @@ impl api::RestBackend for AgentNode {
             NodeCommand::RestartAgent => {
                 return match self.program.restart().await {
                     Ok(version) => api::CommandReply::Ok(format!("the agent starts again as version {version}")),
-                    Err(why) => api::CommandReply::Refused(why),
+                    Err(why) => api::CommandReply::refused(why),
                 };
             }
             NodeCommand::Leave if matches!(self.files.local().dcs, DcsConfig::Kubernetes(_)) => {

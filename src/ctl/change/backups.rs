@@ -74,7 +74,7 @@ pub(crate) async fn ask_for_plan<Plan: DeserializeOwned>(
     match serde_json::from_str(&answer.text) {
         Ok(plan) if answer.is_success() => Ok(plan),
         _ if Exit::of_status(answer.status) == Exit::Denied => {
-            let next = next_step(answer.status, &answer.text).unwrap_or_default();
+            let next = next_step(&answer).unwrap_or_default();
             Err(cannot(answer.text).with_exit(Exit::Denied).next(next))
         }
         _ => Err(cannot(answer.text).next("nothing was done; `backup list` shows what can be restored")),

@@ -558,7 +558,7 @@ impl<'a> ClusterSession<'a> {
         let HttpResponse { status, text, .. } = answer;
         let line = format!("Failed: {action} for member {name}, status code={status}, ({text})");
         let exit = Exit::of_status(*status);
-        self.member_problem(name, exit, &line, next_step(*status, text))?;
+        self.member_problem(name, exit, &line, next_step(answer))?;
         Ok(exit)
     }
 

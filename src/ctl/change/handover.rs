@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use pgherd_api::{Client, HttpResponse};
+use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::{ClusterView, Member};
 
 use super::advice::next_step;
@@ -289,7 +290,7 @@ pub(crate) async fn report_accepted(
 }
 
 fn is_unknown(answer: &HttpResponse) -> bool {
-    answer.text.to_lowercase().contains("status unknown")
+    answer.refusal == Some(RefusalCode::OutcomeUnknown)
 }
 
 /// The error for a request that the member has refused or could not complete.
@@ -300,7 +301,7 @@ fn request_error(kind: HandoverKind, answer: &HttpResponse) -> CtlError {
         false => ("failed", Exit::of_status(*status)),
     };
     let error = CtlError::new(format!("{} {how}, details: {status}, {text}", kind.title())).with_exit(end);
-    match next_step(*status, text) {
+    match next_step(answer) {
         Some(next) => error.next(next),
         None => error,
     }

@@ -227,7 +227,7 @@ pub(crate) async fn request(
     let error = CtlError::new(format!("{what}: {what}: {why}"))
         .for_pgherdctl(format!("{what}: {why}"))
         .with_exit(Exit::of_status(answer.status));
-    Err(match next_step(answer.status, &answer.text) {
+    Err(match next_step(&answer) {
         Some(next) => error.next(next),
         None => error,
     })

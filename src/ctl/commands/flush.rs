@@ -152,14 +152,15 @@ async fn flush_switchover(
                 session.result(&format!("Success: {text}"))?;
                 return Ok(Exit::Done);
             }
-            RequestOutcome::Answered(HttpResponse { status: 404, text, .. }) => {
-                session.problem(&format!("Failed: {text}"), next_step(404, &text))?;
+            RequestOutcome::Answered(answer) if answer.status == 404 => {
+                session.problem(&format!("Failed: {}", answer.text), next_step(&answer))?;
                 return Ok(Exit::Failed);
             }
-            RequestOutcome::Answered(HttpResponse { status, text, .. }) => {
+            RequestOutcome::Answered(answer) => {
+                let HttpResponse { status, ref text, .. } = answer;
                 end = Exit::of_status(status);
                 let line = format!("Failed: member={name}, status_code={status}, ({text})");
-                session.problem(&line, next_step(status, &text))?;
+                session.problem(&line, next_step(&answer))?;
             }
             RequestOutcome::NotSent(why) | RequestOutcome::Unknown(why) => {
                 session.warn(&why)?;

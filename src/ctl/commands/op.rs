@@ -290,5 +290,5 @@ async fn cancel_at(
     }
     let error = CtlError::new(format!("{member} does not cancel it: HTTP status {}, {}", answer.status, answer.text));
     let error = error.with_exit(Exit::of_status(answer.status));
-    Err(error.next(next_step(answer.status, &answer.text).unwrap_or("see the log of its agent")))
+    Err(error.next(next_step(&answer).unwrap_or("see the log of its agent")))
 }

@@ -156,12 +156,13 @@ pub(crate) async fn request(
     if session.dry_run(&members[..members.len().min(1)], &request)? {
         return Ok(ControlFlow::Break(Exit::Done));
     }
-    let HttpResponse { status, text, .. } = ask_any_member(session, view, &members, &request).await?;
+    let answer = ask_any_member(session, view, &members, &request).await?;
+    let HttpResponse { status, ref text, .. } = answer;
     if status == 200 {
         return Ok(ControlFlow::Continue(()));
     }
     let line = format!("Failed: {} cluster management status code={status}, ({text})", verb_forms(is_pause).0);
-    session.problem(&line, next_step(status, &text))?;
+    session.problem(&line, next_step(&answer))?;
     Ok(ControlFlow::Break(Exit::of_status(status)))
 }
 

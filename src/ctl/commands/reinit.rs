@@ -18,6 +18,7 @@ use crate::plan::{Prompt, PromptAnswer};
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{ClusterTiming, Mode, RoleFilter, copied, in_state};
 use pgherd_api::{Client, NodeStatus};
+use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::{ClusterView, CopyProgress, Member, MemberName, MemberReport, printable};
 
 /// Interval between two status requests during `--wait`.
@@ -144,7 +145,7 @@ async fn start(
             return Ok(Exit::Done);
         }
         let end = session.report_refusal("reinitialize", name, &answer)?;
-        if session.is_confirmed(is_forced) || !answer.text.ends_with(" already in progress") {
+        if session.is_confirmed(is_forced) || answer.refusal != Some(RefusalCode::Busy) {
             return Ok(end);
         }
         let question = Prompt::Confirm { text: "Do you want to cancel it and reinitialize anyway?".to_owned() };

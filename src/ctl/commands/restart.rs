@@ -177,7 +177,7 @@ fn report_result(session: &ClusterSession<'_>, name: &MemberName, answer: &HttpR
         202 => session.member_result(name, &format!("Success: restart scheduled on member {name}"))?,
         409 => {
             let line = format!("Failed: another restart is already scheduled on member {name}");
-            session.member_problem(name, Exit::Failed, &line, next_step(409, &answer.text))?;
+            session.member_problem(name, Exit::Failed, &line, next_step(answer))?;
             return Ok(Exit::Failed);
         }
         _ => return session.report_refusal("restart", name, answer),

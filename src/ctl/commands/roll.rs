@@ -403,7 +403,7 @@ impl Roll<'_> {
             202 if is_agent => return self.wait_for_start(survey, name).await,
             _ => {}
         }
-        let next = next_step(answer.status, &answer.text).filter(|_| answer.status < 500).map(str::to_owned);
+        let next = next_step(&answer).filter(|_| answer.status < 500).map(str::to_owned);
         let next = next.unwrap_or_else(|| after_failed_restart(self.session.cluster, name));
         let error = CtlError::new(format!("the restart of {name} has failed; nothing is done on the others"));
         Err(error.because(answer.text).with_exit(Exit::of_status(answer.status)).next(next))

@@ -173,9 +173,8 @@ impl Link<'_> {
         self.refuse("nothing was changed", obstacles)?;
         self.session.result("The link will not carry:")?;
         let always = ["later changes of the schema and of roles, and the settings of the server".to_owned()];
-        for text in
-            always.into_iter().chain(self.left_out(Source, &tables).await?).chain(roles.texts(RoleItem::LeftOut))
-        {
+        let left_out = self.left_out(Source, &tables).await?.into_iter().map(|it| it.text);
+        for text in always.into_iter().chain(left_out).chain(roles.texts(RoleItem::LeftOut)) {
             self.session.result(&format!("  {text}"))?;
         }
         if is_both_ways {

@@ -41,6 +41,14 @@ const OF_SUBSCRIBER: [(&str, &str); 3] = [
 /// A subscription needs one of each, and one for each of the two tables that it copies at a time.
 const ROOM: u32 = 3;
 
+/// Something that a link does not carry.
+#[derive(Debug, Deserialize)]
+pub(super) struct LeftOut {
+    pub(super) text: String,
+    /// The other side will lack rows, which a cut-over cannot compute again.
+    loses_rows: bool,
+}
+
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct LinkObstacle {
     text: String,
@@ -281,14 +289,14 @@ impl Link<'_> {
     }
 
     /// What a side has, and the other will not get.
-    pub(super) async fn left_out(&self, side: LinkSide, tables: &LinkTables) -> Result<Vec<String>, CtlError> {
-        self.on(side).texts(&filled(include_str!("left_out.sql"), &[&relations(), &oids(tables.values())])).await
+    pub(super) async fn left_out(&self, side: LinkSide, tables: &LinkTables) -> Result<Vec<LeftOut>, CtlError> {
+        self.on(side).rows(&filled(include_str!("left_out.sql"), &[&relations(), &oids(tables.values())])).await
     }
 
     /// Before a cut-over, names the rows and roles that stay behind. Some may be newer than the link.
     pub(super) async fn warn_of_leftovers(&self, writer: LinkSide) -> Result<(), CtlError> {
-        let mut found = self.left_out(writer, &self.tables(writer).await?).await?;
-        found.retain(|text| text.contains(" rows ") && !text.starts_with("the rows of materialized"));
+        let left_out = self.left_out(writer, &self.tables(writer).await?).await?;
+        let mut found = Vec::from_iter(left_out.into_iter().filter(|it| it.loses_rows).map(|it| it.text));
         let known = text_array(self.on(writer.other()).texts("SELECT rolname::text FROM pg_roles").await?);
         // Only those of the source: the cluster also has roles for its other databases.
         let roles = format!(

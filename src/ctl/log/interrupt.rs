@@ -48,11 +48,11 @@ pub(crate) fn error(log: &CommandLog) -> CtlError {
         Some(running) => {
             let text = format!("interrupted: {running} has been requested, and goes on without this command");
             let next = format!("`list {cluster}` shows how it goes on{follow}{repeat}");
-            CtlError::new(format!("{text}{done}{rest}")).with_exit(Exit::Unknown).next(next)
+            CtlError::after_interrupt(format!("{text}{done}{rest}")).with_exit(Exit::Unknown).next(next)
         }
         None if done.is_empty() => CtlError::interrupted().for_pgherdctl("interrupted: nothing was changed"),
         None => {
-            let error = CtlError::new(format!("interrupted{done}{rest}")).with_exit(Exit::Partly);
+            let error = CtlError::after_interrupt(format!("interrupted{done}{rest}")).with_exit(Exit::Partly);
             error.next(format!("`{list} {cluster}` shows how it is now{repeat}"))
         }
     }

@@ -47,7 +47,7 @@ fn as_pgherdctl(ui: &Ui, error: &CtlError) -> String {
     }
     let message = printable::message(error.pgherdctl_message.as_ref().unwrap_or(&error.message));
     // The cursor is behind a question or behind `^C`: start on a new line.
-    let is_line_open = error.kind == ErrorKind::Aborted || message.starts_with("interrupted");
+    let is_line_open = error.kind == ErrorKind::Aborted || error.follows_interrupt;
     let start = if is_line_open { "\n" } else { "" };
     let mut text = format!("{start}{} {message}", ui.paint(Tone::Bad, "error:"));
     for cause in error.causes() {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pgherd::cluster::member::parse_conn_url;
+use pgherd::cluster::operations::refusal::RequestRefusal;
 use pgherd::cluster::sites::contact::SiteMessage;
 use pgherd::cluster::{LostCommits, MemberName, Timeline};
 use serde_json::{Map, Value};
@@ -85,7 +86,7 @@ impl FarSite {
         from: usize,
         api_url: &str,
         message: &SiteMessage,
-    ) -> Result<SiteMessage, String> {
+    ) -> Result<SiteMessage, RequestRefusal> {
         let (host, ..) = parse_conn_url(api_url).unwrap();
         let (site, member, node) = match servers.index(&host) {
             Some(member) => (0, member, member),

@@ -41,7 +41,7 @@ pub(crate) async fn cancel(
         let answer = answer.map_err(|error| error.next(&attach))?;
         if !answer.is_success() {
             let exit = Exit::of_status(answer.status);
-            let next = next_step(answer.status, &answer.text).filter(|_| exit == Exit::Denied);
+            let next = next_step(&answer).filter(|_| exit == Exit::Denied);
             return Err(cannot(&answer.text).with_exit(exit).next(next.unwrap_or(&attach)));
         }
     } else {

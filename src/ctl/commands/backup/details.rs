@@ -146,7 +146,7 @@ pub(super) async fn show_config(
     let answer = client.get_guarded(api_url, "/backup_config").await;
     let answer = answer.map_err(|error| cannot(error.to_string()).with_exit(Exit::Unreachable))?;
     if Exit::of_status(answer.status) == Exit::Denied {
-        let next = next_step(answer.status, &answer.text).unwrap_or_default();
+        let next = next_step(&answer).unwrap_or_default();
         return Err(cannot(answer.text).with_exit(Exit::Denied).next(next));
     }
     if !answer.is_success() {

@@ -89,8 +89,8 @@ pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path
     let leader = tokio::select! {
         biased;
         () = context.ui.wait_for_interrupt() => {
-            let error = CtlError::new("interrupted: the order ends within seconds, and a generation that has begun goes on");
-            return Err(error.with_exit(Exit::Unknown).next(status));
+            let text = "interrupted: the order ends within seconds, and a generation that has begun goes on";
+            return Err(CtlError::after_interrupt(text).with_exit(Exit::Unknown).next(status));
         }
         leader = order(context, config, &mut watch) => leader.map_err(|error| error.next(&status)),
     };

@@ -10,6 +10,7 @@ use crate::gather::operations::upgrade_state;
 use crate::{CtlError, Exit};
 use pgherd_answers::view::ClusterTiming;
 use pgherd_api::Client;
+use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::upgrade::{AcceptedUpgrade, UpgradeObstacle, UpgradeOrder, UpgradeOutcome};
 use pgherd_cluster::{ClusterView, Member, MemberName, MemberReport};
 
@@ -58,7 +59,7 @@ async fn try_start(
         Ok(answer) => answer,
         Err(error) => return Ok(Err(error.to_string())),
     };
-    if answer.text.contains("unknown field") {
+    if answer.refusal == Some(RefusalCode::UnknownField) {
         session.warn(&format!(
             "it is not known whether the new version starts on {name}: its agent has an earlier version"
         ))?;
