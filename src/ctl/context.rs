@@ -19,7 +19,7 @@ use pgherd_dcs::{
 
 use super::args::cluster::ALL_GROUPS;
 use super::args::extended_args::ExtendedArgs;
-use super::error::{CtlError, ErrorSubject};
+use super::error::{CtlError, ErrorSubject, NOTHING_CHANGED};
 use super::log::{CommandEvent, CommandLog, Told, terminal};
 use super::settings;
 use super::through_members::ThroughMembers;
@@ -237,6 +237,17 @@ impl<'a> Context<'a> {
     /// Whether to ask no questions: with `--force`, `--yes` or `--dry-run`.
     pub fn is_confirmed(&self, is_forced: bool) -> bool {
         is_forced || self.extended.yes || self.extended.dry_run
+    }
+
+    /// Asks before a command's first change, unless [`Self::is_confirmed`]. Fails unless the operator agrees.
+    pub(super) async fn confirm(&self, question: &str, is_forced: bool) -> Result<(), CtlError> {
+        self.confirm_step(question, is_forced, NOTHING_CHANGED).await
+    }
+
+    /// Asks in the same way before a later step. `otherwise` says what follows if the operator does not agree.
+    pub(super) async fn confirm_step(&self, question: &str, is_forced: bool, otherwise: &str) -> Result<(), CtlError> {
+        let agrees = self.is_confirmed(is_forced) || self.ui.confirm(question).await?;
+        if agrees { Ok(()) } else { Err(CtlError::not_confirmed(otherwise)) }
     }
 
     /// Whether results are recorded for one document at the end.

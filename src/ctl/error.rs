@@ -8,6 +8,9 @@ use pgherd_cluster::printable;
 use pgherd_dcs::DcsError;
 use pgherd_io::failure;
 
+/// What usually follows if the operator does not confirm a command.
+pub(super) const NOTHING_CHANGED: &str = "nothing was changed";
+
 /// Why the command ended; decides the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
@@ -85,6 +88,11 @@ impl CtlError {
     /// The operator has pressed Ctrl-C after a change had begun.
     pub(super) fn after_interrupt(message: impl Into<String>) -> Self {
         Self { follows_interrupt: true, ..Self::new(message) }
+    }
+
+    /// The operator has answered no. `consequence` says what has not happened therefore.
+    pub(super) fn not_confirmed(consequence: &str) -> Self {
+        Self::new(format!("not confirmed: {consequence}"))
     }
 
     /// Wrong usage that the command-line parser cannot detect.

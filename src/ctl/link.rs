@@ -265,9 +265,7 @@ impl<'a> Link<'a> {
         if context.extended.dry_run {
             return self.session.result(&format!("Would {what}")).map(|()| false);
         }
-        if !context.is_confirmed(false) && !context.ui.confirm(&format!("This will {what}. Continue?")).await? {
-            return Err(CtlError::new("not confirmed: nothing was changed"));
-        }
+        context.confirm(&format!("This will {what}. Continue?"), false).await?;
         context.log.add(CommandEvent::Repeatable);
         self.session.completed("a part of the work");
         Ok(true)

@@ -15,7 +15,6 @@ use super::pooler::{PoolerArgs, Poolers};
 use super::{citus, claims};
 use crate::plan::commits::Intent;
 use crate::plan::switchover::{self as plans, HandoverKind, HandoverOptions, HandoverPlan};
-use crate::plan::{Prompt, PromptAnswer};
 use crate::{Context, CtlError, Exit};
 use chances::chances;
 pub(crate) use consumers::ConsumerArgs;
@@ -340,11 +339,7 @@ async fn fall_back_to_dcs(
     let word = plan.kind.word();
     session.warn(&format!("{} cannot be asked: {why}", plan.recipient))?;
     let question = format!("Write the request for the {word} into the DCS instead?");
-    if !session.is_confirmed(is_forced)
-        && session.ask(&Prompt::Confirm { text: question }).await? != PromptAnswer::Confirm(true)
-    {
-        return Err(CtlError::new("not confirmed: the request was not written into the DCS"));
-    }
+    session.context().confirm_step(&question, is_forced, "the request was not written into the DCS").await?;
     session.message(&format!("Could not {word} using Patroni api, falling back to DCS"))?;
     if !session.write_failover(&plan.key()).await? {
         let error = CtlError::new(format!("the request for the {word} could not be written into the DCS"));

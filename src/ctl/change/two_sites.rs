@@ -11,6 +11,7 @@ use super::handover::ConsumerArgs;
 use super::operation::{self, FollowedRun};
 use super::pooler::{HOLD_LIMIT, PoolerArgs, Poolers};
 use super::waiter::{Look, Waiter};
+use crate::error::NOTHING_CHANGED;
 use crate::gather::other_site::{FarCluster, state_of};
 use crate::gather::server_health;
 use crate::plan::switchover::{HandoverKind, HandoverOptions};
@@ -132,11 +133,7 @@ impl<'a> WriterCommand<'a> {
             "Site {site} has a DCS of its own. Site {old} stops its primary and hands over all rows; writes pause \
              meanwhile."
         ))?;
-        if !session.is_confirmed(self.is_forced)
-            && !context.ui.confirm(&format!("Make site {site} the writer?")).await?
-        {
-            return Err(CtlError::new("not confirmed: nothing was changed"));
-        }
+        context.confirm(&format!("Make site {site} the writer?"), self.is_forced).await?;
         session.record_for_site().await?;
         let order = Order::SwitchSite { site: (*site).to_owned() };
         let terms = OrderTerms { hold: !addresses.is_empty(), force: self.is_forced, ..OrderTerms::default() };
@@ -228,7 +225,7 @@ impl<'a> WriterCommand<'a> {
             let typed =
                 session.context().ui.prompt("Type the name of the site that shall write", None, "--yes").await?;
             if typed != *site {
-                return Err(CtlError::new("not confirmed: nothing was changed"));
+                return Err(CtlError::not_confirmed(NOTHING_CHANGED));
             }
         }
         if !at_once && !session.context().extended.dry_run {

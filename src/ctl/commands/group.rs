@@ -8,7 +8,6 @@ use crate::args::features::{Asks, Features};
 use crate::change::cluster_session::ClusterSession;
 use crate::change::operation::{self, FollowedRun};
 use crate::gather::citus::shards;
-use crate::plan::{Prompt, PromptAnswer};
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::answers::citus::{list, planned_moves};
 use pgherd_answers::render::citus as render;
@@ -207,9 +206,6 @@ async fn begin<'a>(
         return lines.iter().try_for_each(|line| session.result(line)).map(|()| ControlFlow::Break(Exit::Done));
     }
     lines.iter().try_for_each(|line| session.message(line))?;
-    let question = Prompt::Confirm { text: "Continue?".to_owned() };
-    if !session.is_confirmed(false) && session.ask(&question).await? != PromptAnswer::Confirm(true) {
-        return Err(CtlError::new("not confirmed: nothing was changed"));
-    }
+    context.confirm("Continue?", false).await?;
     operation::submit(session, view, leader, &Order::MoveShards(order), OrderTerms::default()).await
 }

@@ -18,7 +18,6 @@ use crate::log::CommandEvent;
 use crate::plan::commits::Intent;
 use crate::plan::switchover::{HandoverKind, HandoverOptions, candidates};
 use crate::plan::targets;
-use crate::plan::{Prompt, PromptAnswer};
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{ClusterTiming, Mode, agent, is_expected, members, span};
 use pgherd_api::Client;
@@ -245,16 +244,10 @@ impl<'a> Removal<'a> {
 
     /// Asks the operator, unless all questions are answered.
     async fn confirm(&self, view: &ClusterView, question: String) -> Result<(), CtlError> {
-        if self.session.is_confirmed(self.is_forced) {
-            return Ok(());
+        if !self.session.is_confirmed(self.is_forced) {
+            self.session.show_before_question(view, false)?;
         }
-        self.session.show_before_question(view, false)?;
-        match self.session.ask(&Prompt::Confirm { text: question }).await? {
-            PromptAnswer::Confirm(true) => Ok(()),
-            PromptAnswer::Confirm(false) | PromptAnswer::Text(_) => {
-                Err(CtlError::new("not confirmed: nothing was changed"))
-            }
-        }
+        self.session.context().confirm(&question, self.is_forced).await
     }
 
     /// Removes a member that runs.

@@ -28,7 +28,6 @@ use crate::plan::commits::Intent;
 use crate::plan::roll::{RestartedMember, RollState, start_time};
 use crate::plan::switchover::{HandoverKind, HandoverOptions};
 use crate::plan::targets::{self, MemberAction, MemberSelector, Selection};
-use crate::plan::{Prompt, PromptAnswer};
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{ClusterTiming, Groups, Mode, RoleFilter, ServerReport, Survey, find, is_plain_host};
 use pgherd_api::{Client, NodeStatus};
@@ -285,15 +284,7 @@ impl Roll<'_> {
             return Ok(false);
         }
         session.message(&format!("Order: {order}"))?;
-        if session.is_confirmed(self.args.force) {
-            return Ok(true);
-        }
-        match session.ask(&Prompt::Confirm { text: "Restart them one after the other?".to_owned() }).await? {
-            PromptAnswer::Confirm(true) => Ok(true),
-            PromptAnswer::Confirm(false) | PromptAnswer::Text(_) => {
-                Err(CtlError::new("not confirmed: nothing was changed"))
-            }
-        }
+        self.context.confirm("Restart them one after the other?", self.args.force).await.map(|()| true)
     }
 
     /// Checks what each step does to commits, before the first one.

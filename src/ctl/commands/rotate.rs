@@ -13,7 +13,6 @@ use crate::args::time_span::seconds_of_a_week;
 use crate::change::cluster_session::ClusterSession;
 use crate::change::waiter::{Look, Waiter};
 use crate::log::{CommandEvent, record};
-use crate::plan::{Prompt, PromptAnswer};
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{Groups, parts};
 use pgherd_api::Client;
@@ -243,11 +242,7 @@ impl Rotation<'_> {
             return Ok(Exit::Done);
         }
         let question = format!("Set a new password for role {role} of cluster {}?", self.session.cluster);
-        if !self.session.is_confirmed(self.is_forced)
-            && self.session.ask(&Prompt::Confirm { text: question }).await? != PromptAnswer::Confirm(true)
-        {
-            return Err(CtlError::new("not confirmed: nothing was changed"));
-        }
+        self.context.confirm(&question, self.is_forced).await?;
         let mut on_leader = SharedRole::find(self.context, &self.view, &role, &self.new.secret).await?;
         if is_superuser && !self.is_forced {
             on_leader.check_workers().await.map_err(|error| error.next(CORRECT_FIRST))?;

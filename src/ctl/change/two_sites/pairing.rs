@@ -230,9 +230,7 @@ pub(crate) async fn separate(
     if context.extended.dry_run {
         return session.result(&format!("Would remove site {site}")).map(|()| Exit::Done);
     }
-    if !session.is_confirmed(is_forced) && !context.ui.confirm(&format!("Remove site {site}?")).await? {
-        return Err(CtlError::new("not confirmed: nothing was changed"));
-    }
+    context.confirm(&format!("Remove site {site}?"), is_forced).await?;
     session.record_for_site().await?;
     if let Some((far, theirs)) =
         far.as_ref().and_then(|far| Some((far, SiteRecord::of(&far.view).filter(|it| it.id == record.id)?)))

@@ -100,9 +100,7 @@ pub(super) async fn replace(context: &Context<'_>, args: &ReplaceArgs) -> Result
         context.report(&format!("Would remove the etcd server of {host}, and wait for a new one"))?;
         return Ok(Exit::Done);
     }
-    if !context.is_confirmed(false) && !context.ui.confirm(&format!("Replace the etcd server of {host}?")).await? {
-        return Err(CtlError::new("not confirmed: nothing was changed"));
-    }
+    context.confirm(&format!("Replace the etcd server of {host}?"), false).await?;
     context.log.add(CommandEvent::Requested(format!("replacement of the etcd server of {host}")));
     etcd.remove_server(&host).await.map_err(|why| {
         let error = CtlError::new(format!("it is not known whether the server of {host} was removed")).because(why);
@@ -173,10 +171,7 @@ async fn confirm_lost(
 ) -> Result<(), CtlError> {
     let typed = match &args.lost {
         Some(typed) => typed.clone(),
-        None if lost.is_empty() && (context.is_confirmed(false) || context.ui.confirm("Begin again?").await?) => {
-            String::new()
-        }
-        None if lost.is_empty() => return Err(CtlError::new("not confirmed: nothing was changed")),
+        None if lost.is_empty() => return context.confirm("Begin again?", false).await,
         None if context.ui.terminals().input => {
             context.ui.prompt("Type the hosts that are off", None, "--lost").await?
         }

@@ -81,9 +81,7 @@ pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path
         context.report(&format!("Would let fleet {} begin a new generation", config.scope))?;
         return Ok(Exit::Done);
     }
-    if !context.is_confirmed(false) && !context.ui.confirm("Are these hosts off?").await? {
-        return Err(CtlError::new("not confirmed: nothing was changed"));
-    }
+    context.confirm("Are these hosts off?", false).await?;
     context.log.add(CommandEvent::Requested("new generation".to_owned()));
     let (before, was_established) = (watch.record.number(), watch.record.is_established());
     let leader = tokio::select! {

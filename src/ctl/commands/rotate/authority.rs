@@ -12,7 +12,6 @@ use crate::change::operation;
 use crate::gather::other_site::FarCluster;
 use crate::gather::{logins, own_etcd};
 use crate::log::CommandEvent;
-use crate::plan::{Prompt, PromptAnswer};
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{advice_in_group, parts, upgrade_record};
 use pgherd_api::host_report::report_of;
@@ -207,9 +206,5 @@ async fn confirm(
     if upgrade_record(view).is_some_and(|upgrade| !upgrade.is_settled(view.system_id().as_ref())) {
         session.warn("data from before the last upgrade keep the old passwords, so `upgrade --back` may not work")?;
     }
-    let question = Prompt::Confirm { text: format!("Replace the authority of cluster {}?", session.cluster) };
-    if !session.is_confirmed(is_forced) && session.ask(&question).await? != PromptAnswer::Confirm(true) {
-        return Err(CtlError::new("not confirmed: nothing was changed"));
-    }
-    Ok(())
+    session.context().confirm(&format!("Replace the authority of cluster {}?", session.cluster), is_forced).await
 }

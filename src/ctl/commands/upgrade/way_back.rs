@@ -10,7 +10,6 @@ use crate::change::confirm::confirm_by_name;
 use crate::change::follow::Follower;
 use crate::gather::server_health;
 use crate::plan::upgrade::{WayBack, last_upgrade, way_back, way_out};
-use crate::plan::{Prompt, PromptAnswer};
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{ClusterTiming, Mode, ServerReport, ServerReports, stranded_upgrade, upgrade_record};
 use pgherd_api::server_health::ServerHealth;
@@ -204,10 +203,7 @@ pub(super) async fn finish(
             continue;
         }
         let text = format!("Delete {path} on {name}? Then `upgrade --back` is not possible any more");
-        if !session.is_confirmed(false) && session.ask(&Prompt::Confirm { text }).await? != PromptAnswer::Confirm(true)
-        {
-            return Err(CtlError::new("not confirmed: the old data are kept"));
-        }
+        session.context().confirm_step(&text, false, "the old data are kept").await?;
         let answer = session.ask_member(&client, view, name, "removal of the old data", &request).await?;
         if answer.is_success() {
             session.member_result(name, &format!("{name} has deleted {path}"))?;
