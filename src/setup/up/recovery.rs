@@ -149,10 +149,9 @@ impl Founder {
 
     /// No failure of this keeps other machines from joining.
     async fn record(&self) -> String {
-        let (file, query) = (self.file(), ["query", "--command", &self.query]);
+        let (file, query) = (self.file(), ["query", "--format", "json", "--command", &self.query]);
         let answer = timeout(QUERY_LIMIT, pgherdctl(&file, &query, Exit::Done)).await.ok().and_then(Result::ok);
-        let end = answer.as_deref().and_then(|answer| answer.lines().nth(1)).filter(|end| !end.trim().is_empty());
-        let mut message = match end {
+        let mut message = match answer.as_deref().and_then(first_text) {
             Some(end) => format!("{} up to {end}", self.subject),
             None => format!("{}; the time of the last one is not known", self.subject),
         };
@@ -166,5 +165,27 @@ impl Founder {
             async { update_operations(&*external_dcs::open(&file, &self.local.scope)?, add).await.map_err(unusable) };
         added.await.unwrap_or_else(|error| say(&format!("Warning: the recovery is not recorded: {}", chain(&error))));
         message
+    }
+}
+
+/// The first value in the JSON document of `pgherdctl query`; `None` if that value is null or empty.
+fn first_text(document: &str) -> Option<String> {
+    let document: Value = serde_json::from_str(document).ok()?;
+    document["results"][0]["rows"][0][0].as_str().map(str::trim).filter(|text| !text.is_empty()).map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pgherd_answers::documents::{QueryResults, StatementResult};
+    use pgherd_answers::render::{self, Format};
+
+    #[test]
+    fn the_last_commit_is_read_from_the_document_of_a_query() {
+        for (value, expected) in [(Some("at 0/64"), Some("at 0/64")), (Some(""), None), (None, None)] {
+            let result = StatementResult { command: None, columns: vec!["end".into()], rows: vec![vec![value.into()]] };
+            let results = QueryResults { cluster: "demo".into(), member: "a".into(), results: vec![result] };
+            assert_eq!(first_text(&render::pgherdctl::document(&results, Format::Json)).as_deref(), expected);
+        }
     }
 }
