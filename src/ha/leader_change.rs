@@ -436,6 +436,9 @@ fn record_takeover(cx: &mut Context<'_>, takeover: &mut Takeover, timeline: Time
     let Some((writable_ms, at_ms)) = takeover.writable else { return };
     let old = view.map_or(takeover.old_key.as_ref(), |view| view.member(takeover.from.as_ref()?));
     let ended = branch.map_or(Timeline(timeline.0.saturating_sub(1)), |branch| branch.timeline);
+    if takeover.is_resumed && is_of_other_site(cx, ended) {
+        return;
+    }
     let end = takeover.own_end.clone().or_else(|| LeadershipEnd::of(old?)).filter(|end| end.timeline == ended);
     // A wait for the first standby is added once, when it is over.
     let commit_wait_ms = if takeover.had_standbys { takeover.commit_wait_ms } else { 0 };
@@ -498,6 +501,12 @@ fn record_takeover(cx: &mut Context<'_>, takeover: &mut Takeover, timeline: Time
         left_commits: end.and_then(|end| end.lost_commits),
     };
     publish(cx, takeover, change, commit_wait_ms);
+}
+
+/// Whether the other site was the writer on this timeline. A leader that has waited for its last WAL is promoted from
+/// it as a replica, although no member here has failed. The record of the sites has that change.
+fn is_of_other_site(cx: &Context<'_>, timeline: Timeline) -> bool {
+    cx.settings().sites.as_ref().is_some_and(|record| Some(timeline) <= record.agreed.last_foreign_timeline())
 }
 
 /// Writes the record unless it is the same as before. `change` lacks the time in which the new leader's commits waited.

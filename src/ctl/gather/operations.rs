@@ -15,7 +15,7 @@ use pgherd_cluster::upgrade::UpgradeState;
 use pgherd_cluster::{ClusterView, MemberName, Operation, Operations};
 use pgherd_dcs::DcsError;
 
-use super::{backups, survey};
+use super::{backups, other_site, survey};
 
 /// Time limit for the response of a member about its work.
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,7 +50,9 @@ impl RecordedOperations {
         let dcs = context.dcs(cluster, groups)?;
         let runs = context.call_dcs(format!("could not read cluster {cluster}"), dcs.read_runs());
         let ((view, operations), runs) = futures::try_join!(read(context, cluster, groups), runs)?;
-        Ok(Self { view, operations: with_runs(&operations, &runs), runs })
+        let mut operations = with_runs(&operations, &runs);
+        Box::pin(other_site::add_outcomes(context, &view, &runs, &mut operations)).await;
+        Ok(Self { view, operations, runs })
     }
 
     /// The operation with this ID.

@@ -7,12 +7,16 @@ use futures::future::select_ok;
 
 use crate::through_members::ThroughMembers;
 use crate::{Context, CtlError, Exit};
+use pgherd_cluster::operations::running::Runs;
 use pgherd_cluster::sites::SiteRecord;
 use pgherd_cluster::sites::contact::{SITE_PATH, SiteState};
-use pgherd_cluster::{ClusterView, Member};
+use pgherd_cluster::{ClusterView, Member, Operation};
 use pgherd_dcs::Dcs as _;
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+
+/// A silent site delays a list of operations by this time.
+const OUTCOME_LIMIT: Duration = Duration::from_secs(2);
 
 /// The keys of another cluster, and the way to them.
 pub(crate) struct FarCluster {
@@ -55,4 +59,17 @@ pub(crate) async fn state_of(context: &Context<'_>, member: &Member) -> Result<O
     serde_json::from_str(&answer.text).map_err(|_| {
         failed().because("it runs Patroni or an earlier pgherd").next("install this version of pgherd on all members")
     })
+}
+
+/// Completes the switchovers that were ordered here and whose commands were interrupted. The old writer has carried
+/// them out, so only the DCS of the other site has their runs. `own`: the runs of this site.
+pub(super) async fn add_outcomes(context: &Context<'_>, view: &ClusterView, own: &Runs, operations: &mut [Operation]) {
+    let is_open =
+        |it: &Operation| it.command == "switchover --site" && it.outcome.is_none() && own.get(&it.id).is_none();
+    let Some(record) = SiteRecord::of(view).filter(|_| operations.iter().any(is_open)) else { return };
+    let read = async { FarCluster::of(context, &record).await.ok()?.dcs.read_runs().await.ok() };
+    let Ok(Some(runs)) = tokio::time::timeout(OUTCOME_LIMIT, read).await else { return };
+    for operation in operations.iter_mut().filter(|it| is_open(it)) {
+        operation.outcome = runs.get(&operation.id).and_then(|run| run.outcome.as_ref()?.recorded(run.renewed_ms));
+    }
 }

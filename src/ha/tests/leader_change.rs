@@ -2,6 +2,7 @@
 
 use super::*;
 use pgherd_cluster::leader_change::LEADERSHIP_END;
+use pgherd_cluster::sites::{LastCheckpoint, SiteRecord, SiteTerm};
 use pgherd_cluster::{Cause, History, HistoryLine, LeaderChange, LeadershipEnd};
 
 fn published_end(decision: &Decision) -> Option<LeadershipEnd> {
@@ -663,4 +664,20 @@ fn an_agent_that_releases_the_key_of_an_earlier_one_names_no_cause() {
         found.decide().memory.leader_change.end.unwrap().cause
     };
     assert_eq!([cause(true), cause(false)], [Cause::Unknown, Cause::Lease]);
+}
+
+#[test]
+fn the_promotion_after_a_switch_of_sites_is_no_failover() {
+    for (handed_over, is_recorded) in [(Some(Timeline(1)), false), (None, true)] {
+        let mut leads = scenario("a", cluster().build()).running(false).remembering(|memory| {
+            memory.role = Some(Role::Demoted);
+            memory.cluster.timeline_owner = Some((Timeline(1), "a".into()));
+        });
+        let decision = leads.play(&[kept]);
+        let mut leads = promoted(leads, decision, cluster().build());
+        let end = handed_over.map(|timeline| LastCheckpoint { timeline, lsn: Lsn(900) });
+        let record = SiteRecord { agreed: SiteTerm { end, ..SiteTerm::default() }, ..SiteRecord::default() };
+        leads.seen.settings.sites = Some(record.into());
+        assert_eq!(recorded(&leads.play(&[kept, history_read])).is_some(), is_recorded, "{handed_over:?}");
+    }
 }
