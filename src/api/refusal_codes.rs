@@ -49,7 +49,7 @@ pub(super) fn from_header(value: &str) -> Option<RefusalCode> {
 /// Returns the code of a member's response.
 pub(super) fn of_response(status: u16, header: Option<&str>, body: &str) -> Option<RefusalCode> {
     match (status, header) {
-        (..400, _) => None,
+        _ if status < 400 => None,
         (_, Some(value)) => from_header(value),
         (401, None) if body.contains("not authenticated") => Some(RefusalCode::WrongLogin),
         (403, None) if body.contains("needs the role") => Some(RefusalCode::RoleTooLow),
