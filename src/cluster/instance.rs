@@ -12,6 +12,7 @@ use super::leader_change::LostCommits;
 use super::lsn::Lsn;
 use super::names::SystemId;
 use super::role::PostgresState;
+use super::symptoms::{LinkFault, StepError, WriteObstacle};
 use super::timeline::Timeline;
 use super::wal_on_disk::WalOnDisk;
 
@@ -416,6 +417,18 @@ pub struct InstanceState {
     /// The commits of a primary. The agent adds this to a probe's result.
     #[serde(default, skip_serializing_if = "Commits::is_empty")]
     pub commits: Commits,
+    /// The last error of each step that has not succeeded since, and is still needed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub last_errors: Vec<StepError>,
+    /// Only of a running primary: what keeps an ordinary role from writing. `None`: that was not tried.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub write_obstacles: Option<Vec<WriteObstacle>>,
+    /// Only of the leader: the size of all databases some minutes ago, with two significant digits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// Only of a primary: what its databases show of links that do not work.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub link_faults: Vec<LinkFault>,
 }
 
 impl InstanceState {

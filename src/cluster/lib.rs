@@ -43,6 +43,7 @@ pub mod sites;
 pub mod slots;
 pub mod standby_names;
 mod status;
+pub mod symptoms;
 mod sync_state;
 pub mod tags;
 mod time;

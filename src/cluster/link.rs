@@ -8,6 +8,9 @@ use sha2::{Digest as _, Sha256};
 /// The beginning of the names of a link's publication, slot, subscription and role.
 pub const PREFIX: &str = "pgherd_";
 
+/// The `application_name` of the superuser's sessions that a cut-over tolerates, because they change no user's data.
+pub const APPLICATION: &str = "pgherdctl link";
+
 /// The longest part of such a name that comes from the database's, in bytes. PostgreSQL allows 63 in all.
 const MAX_NAME: usize = 40;
 

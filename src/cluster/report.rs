@@ -16,6 +16,7 @@ use super::instance::InstanceState;
 use super::names::MemberName;
 use super::role::Role;
 use super::sites::contact::SiteReport;
+use super::symptoms::{LinkFault, StepError, WriteObstacle};
 use super::timeline::{Timeline, TimelineCreator};
 use super::view::ClusterView;
 
@@ -100,14 +101,30 @@ pub struct MemberReport {
     pub knows_sites: bool,
     /// Only in the key: the other name under which its data ran before this agent was started.
     pub former_name: Option<MemberName>,
+    /// The last error of each step that has not succeeded since, and is still needed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub last_errors: Vec<StepError>,
+    /// Only of a running primary: what keeps an ordinary role from writing. `None`: that was not tried.
+    pub write_obstacles: Option<Vec<WriteObstacle>>,
+    /// Only of the leader: the size of all databases some minutes ago, with two significant digits.
+    pub size_bytes: Option<u64>,
+    /// Only of a primary: what its databases show of links that do not work.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub link_faults: Vec<LinkFault>,
 }
 
 impl MemberReport {
     /// The fields that follow from the state of the server.
     pub fn of_server(instance: &InstanceState) -> Self {
+        // The agent does not try to start a server whose control file it cannot open.
+        let control_error = instance.control_error.clone().filter(|_| !instance.is_postmaster_alive);
         Self {
             turns_away: instance.turns_away.clone(),
-            failure: instance.failure.clone(),
+            failure: control_error.or_else(|| instance.failure.clone()),
+            last_errors: instance.last_errors.clone(),
+            write_obstacles: instance.write_obstacles.clone(),
+            size_bytes: instance.size_bytes,
+            link_faults: instance.link_faults.clone(),
             faulty_setting: instance.faulty_setting.clone(),
             copying: instance.copying,
             archiving: instance.archiving,
@@ -167,6 +184,12 @@ mod tests {
         });
         assert_eq!(Value::Object(MemberReport::of(written.as_object().unwrap()).fields()), written);
         assert_eq!(MemberReport::default().fields(), Map::new());
+    }
+
+    #[test]
+    fn a_check_without_obstacles_is_published() {
+        let instance = InstanceState { write_obstacles: Some(Vec::new()), ..InstanceState::default() };
+        assert_eq!(Value::Object(MemberReport::of_server(&instance).fields()), json!({"write_obstacles": []}));
     }
 
     #[test]

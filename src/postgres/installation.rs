@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use pgherd_cluster::{ControlData, CopyProgress, LostCommits, PostgresState, Upstream};
+use pgherd_cluster::{ControlData, CopyProgress, LostCommits, PostgresState, Upstream, link};
 use pgherd_config::by_role::SettingsRole;
 use pgherd_config::{self as config, Credentials, PostgresConfig};
 use pgherd_io::routing::Routing;
@@ -439,6 +439,11 @@ impl Installation {
         // A standby refuses serializable transactions.
         params.extra.push((OPTIONS.to_owned(), r"-c default_transaction_isolation=read\ committed".to_owned()));
         self.connect_untracked(params, application, limit).await
+    }
+
+    /// Connects to a user's database for a short look, under a name that does not hold up the cut-over of a link.
+    pub async fn visit(&self, database: &str) -> Result<PgSession, ConnectionFailure> {
+        self.connect_local(Some(database), link::APPLICATION, CONNECT_LIMIT).await
     }
 
     /// Connects to `database` or the configured one, for writes or long work. The login lifts the limits of the role

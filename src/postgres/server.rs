@@ -5,6 +5,7 @@
 
 mod archiving;
 mod custom_bootstrap;
+mod data_size;
 mod disk_space;
 mod drain;
 mod external_start;
@@ -14,6 +15,8 @@ mod file_check;
 mod files;
 mod follow;
 mod hot_pages;
+mod last_words;
+mod logical_check;
 mod new_connections;
 mod probe;
 mod promote;
@@ -25,10 +28,12 @@ mod shutdown_watch;
 mod skipped_wal;
 mod slot_copies;
 mod start;
+mod step_errors;
 mod stop;
 mod target_timeline;
 mod wal_on_disk;
 mod wal_processes;
+mod write_check;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -38,12 +43,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_postgres::Client;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use pgherd_cluster::symptoms::FailingStep;
 use pgherd_cluster::{
     ArchiveNeed, HistoryLine, InstanceState, Lsn, PostgresState, Role, SlotCopyUpdate, Timeline, UnfinishedJob,
     Upstream,
@@ -70,6 +77,7 @@ use super::{
     StartOutcome, StartPlan, StopMode, StopPlan, StopProgress, WantedSlot, blocking, slots,
 };
 use facts::{Obstacle, ServerFacts};
+use step_errors::StepErrors;
 
 /// Time limit for one query to the local server, unless the probe has less time left.
 const QUERY_LIMIT: Duration = Duration::from_secs(5);
@@ -89,7 +97,7 @@ const LEFTOVERS_LIMIT: Duration = leftovers::KILLED_LIMIT.saturating_add(Duratio
 /// The server on this machine.
 pub struct Server {
     inner: Arc<ServerInner>,
-    _watchers: [AbortOnDropHandle<()>; 7],
+    _watchers: [AbortOnDropHandle<()>; 10],
 }
 
 /// Shared state that is kept between calls.
@@ -101,6 +109,10 @@ struct ServerInner {
     slot_maintenance: SlotMaintenance,
     callbacks: Callbacks,
     known: Mutex<ServerFacts>,
+    /// Unlike the other facts, the errors outlast the data.
+    errors: Mutex<StepErrors>,
+    /// Wakes the check of writes when the server has begun to run as a primary.
+    new_primary: Notify,
     /// See [`Postgres::note_position`].
     cluster_position: Mutex<Option<(Timeline, Lsn)>>,
     /// Held while files are written and the server reloads them, so that two writers cannot undo each other's changes.
@@ -153,6 +165,8 @@ impl Server {
             slot_maintenance: SlotMaintenance::default(),
             callbacks: Callbacks::new(),
             known: Mutex::default(),
+            errors: Mutex::default(),
+            new_primary: Notify::new(),
             cluster_position: Mutex::default(),
             rewriting: tokio::sync::Mutex::new(()),
             stream_repair: tokio::sync::Mutex::new(()),
@@ -175,6 +189,9 @@ impl Server {
             AbortOnDropHandle::new(spawn::task(new_connections::watch(Arc::clone(&inner)))),
             AbortOnDropHandle::new(spawn::task(target_timeline::watch(Arc::clone(&inner)))),
             AbortOnDropHandle::new(spawn::task(wal_on_disk::watch(Arc::clone(&inner)))),
+            AbortOnDropHandle::new(spawn::task(write_check::watch(Arc::clone(&inner)))),
+            AbortOnDropHandle::new(spawn::task(logical_check::watch(Arc::clone(&inner)))),
+            AbortOnDropHandle::new(spawn::task(data_size::watch(Arc::clone(&inner)))),
             AbortOnDropHandle::new(spawn::task(async move { wal_fetch::watch(&here.installation).await })),
         ];
         Self { inner, _watchers: watchers }
@@ -205,6 +222,11 @@ impl Server {
         self.inner.callbacks.wait_until_taken(limit).await;
     }
 
+    /// Sets or ends the error of a step that is done elsewhere. Probes report it with the server's own errors.
+    pub fn set_step_error(&self, step: FailingStep, message: Option<&str>) {
+        self.inner.set_step_error(step, message);
+    }
+
     /// The number of statements that clients run; `None`: the server does not answer.
     pub async fn running_statements(&self) -> Option<u32> {
         self.inner.run_query(QUERY_LIMIT, |client| Box::pin(query::running_statements(client))).await.ok()
@@ -219,6 +241,30 @@ impl ServerInner {
 
     fn is_job_running(&self) -> bool {
         self.jobs.load(Ordering::Acquire) > 0
+    }
+
+    fn set_step_error(&self, step: FailingStep, message: Option<&str>) {
+        if self.errors.lock().set(step, message) {
+            self.events.notify_one();
+        }
+    }
+
+    /// The postmaster, while it runs as a primary.
+    fn running_primary(&self) -> Option<Postmaster> {
+        let is_running = self.installation.state().0 == PostgresState::Running;
+        let known = self.known.lock();
+        known.postmaster.filter(|_| is_running && known.is_primary)
+    }
+
+    /// Runs a query whose result is one JSON value. `None`: it has failed.
+    async fn read_json<T: DeserializeOwned>(&self, text: &str) -> Option<T> {
+        let asked = self.run_query(QUERY_LIMIT, |client| {
+            let text = text.to_owned();
+            Box::pin(async move { query::json(client, &text).await })
+        });
+        let value = asked.await.map_err(|failure| failure.message().to_owned());
+        let read = value.and_then(|value| serde_json::from_value(value).map_err(|error| error.to_string()));
+        read.inspect_err(|why| tracing::debug!("a check of the server has failed: {why}")).ok()
     }
 
     /// Runs a query on a pooled connection to the local server, or on a new one if no pooled connection works.
@@ -498,7 +544,9 @@ impl Postgres for Server {
             data_dir_removal::make_ready(&data_dir)
         })
         .await?;
-        let state = match bootstrap::create(&self.inner.installation, config, cancel).await? {
+        let created = bootstrap::create(&self.inner.installation, config, cancel).await;
+        self.inner.errors.lock().note_job(FailingStep::Bootstrap, &created);
+        let state = match created? {
             bootstrap::CreatedCluster::New => PostgresState::Starting,
             bootstrap::CreatedCluster::Restored(recovering) => {
                 custom_bootstrap::begin(&self.inner, &recovering).await?;
@@ -520,7 +568,9 @@ impl Postgres for Server {
         // From here on, the passwords are known, and the operator's script finds the server as it will stay.
         custom_bootstrap::end(&self.inner, cancel).await?;
         let session = installation.connect(&installation.superuser_params()).await?;
-        bootstrap::post_bootstrap(installation, &config, &session, cancel).await
+        let completed = bootstrap::post_bootstrap(installation, &config, &session, cancel).await;
+        self.inner.errors.lock().note_job(FailingStep::Bootstrap, &completed);
+        completed
     }
 
     async fn check_source(&self, upstream: &Upstream) -> Result<(), PgError> {
@@ -538,6 +588,7 @@ impl Postgres for Server {
         let cloned = clone::clone_from(&self.inner.installation, plan, cancel).await;
         let failure = cloned.as_ref().err().filter(|error| !matches!(error, PgError::Cancelled));
         self.inner.known.lock().clone_failure = failure.map(|error| format!("the last copy has failed: {error}"));
+        self.inner.errors.lock().note_job(FailingStep::Copy, &cloned);
         cloned
     }
 
@@ -559,7 +610,15 @@ impl Postgres for Server {
         if let Err(error) = self.inner.end_leftovers().await {
             return RewindOutcome::Postponed(error.to_string());
         }
-        rewind::rewind(&self.inner.installation, leader, cancel).await
+        let outcome = rewind::rewind(&self.inner.installation, leader, cancel).await;
+        let error = match &outcome {
+            RewindOutcome::Done => None,
+            RewindOutcome::SourceLost(why) | RewindOutcome::Failed(why) | RewindOutcome::Postponed(why) => Some(why),
+        };
+        if !cancel.is_cancelled() {
+            self.inner.errors.lock().set(FailingStep::Rewind, error.map(String::as_str));
+        }
+        outcome
     }
 
     async fn crash_recovery(&self, cancel: &CancellationToken) -> Result<(), PgError> {
@@ -642,7 +701,9 @@ impl Postgres for Server {
         let inner = &self.inner;
         let session = inner.session().await?;
         let elsewhere = |database: String| async move { inner.connect_local(Some(&database)).await };
-        slots::sync(&session, sync, elsewhere).await?;
+        let failures = slots::sync(&session, sync, elsewhere).await?;
+        let failures = Vec::from_iter(failures.into_iter().map(|(name, error)| (name, error.to_string())));
+        inner.errors.lock().set_objects(FailingStep::Slot, &failures);
         self.inner.sessions.put_back(session);
         Ok(())
     }

@@ -46,7 +46,7 @@ const FINAL_LEVELS: [&str; 2] = ["FATAL", "PANIC"];
 const LEVELS: [&str; 3] = ["LOG", "WARNING", "ERROR"];
 
 /// How messages of other levels begin if they are about the server.
-const KNOWN: [&str; 51] = [
+const KNOWN: [&str; 52] = [
     "aborting any active transactions",
     "all server processes terminated",
     "archive command ",
@@ -56,6 +56,7 @@ const KNOWN: [&str; 51] = [
     "checkpoints are occurring too frequently",
     "consistent recovery state reached",
     "control file ",
+    "could not bind ",
     "could not create ",
     "could not extend file",
     "could not fork ",
@@ -275,7 +276,7 @@ fn is_about_server(level: &str, message: &str) -> bool {
 
 /// The message without the value of a parameter, which may be a secret: extensions and applications have parameters of
 /// their own.
-fn without_value(message: &str) -> &str {
+pub(crate) fn without_value(message: &str) -> &str {
     const FORMS: [(&str, &str); 2] = [("parameter \"", " changed"), ("invalid value for parameter \"", "")];
     let cut = |(start, end): (&str, &str)| {
         let (name, rest) = message.strip_prefix(start)?.split_once('"')?;

@@ -18,12 +18,13 @@ use super::client::connection::in_time;
 use super::client::query;
 
 /// Creates, drops and advances the server's slots as wanted. Logs a step that fails and continues with the others; the
-/// next cycle tries again. `connect` opens a connection to another database.
+/// next cycle tries again. `connect` opens a connection to another database. Returns the slots that could not be
+/// created, each with its error.
 ///
 /// # Errors
 ///
 /// Fails only if the present slots cannot be read.
-pub async fn sync<C, F, S>(client: &Client, sync: &SlotSync, connect: C) -> Result<(), PgError>
+pub async fn sync<C, F, S>(client: &Client, sync: &SlotSync, connect: C) -> Result<Vec<(String, PgError)>, PgError>
 where
     C: Fn(String) -> F,
     F: Future<Output = Result<S, PgError>>,
@@ -38,6 +39,7 @@ where
         obsolete: &sync.obsolete,
     };
     let steps = plan(&found.slots, &sync.wanted, situation);
+    let mut failures = Vec::new();
     for step in &steps {
         match step {
             SlotStep::Drop { name, why, is_warning } => {
@@ -55,6 +57,7 @@ where
                 };
                 if let Err(error) = in_time(query, client.execute_typed(query, &[(name, Type::NAME)])).await {
                     tracing::error!(%error, "Failed to create physical replication slot '{name}'");
+                    failures.push((name.clone(), error));
                 }
             }
             SlotStep::CreateLogical { name, database, plugin } => {
@@ -64,6 +67,7 @@ where
                 };
                 if let Err(error) = created {
                     tracing::error!(%error, "Failed to create logical replication slot '{name}' plugin='{plugin}'");
+                    failures.push((name.clone(), error));
                 }
             }
             SlotStep::Advance { .. } => {}
@@ -75,7 +79,7 @@ where
         SlotStep::Drop { .. } | SlotStep::CreatePhysical(_) | SlotStep::CreateLogical { .. } => None,
     });
     join_all(advances).await;
-    Ok(())
+    Ok(failures)
 }
 
 async fn advance(client: &Client, name: &str, to: Lsn) {

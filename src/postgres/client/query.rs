@@ -87,8 +87,8 @@ const LOCAL_COMMITS: &str = "EXISTS (SELECT FROM (SELECT pg_catalog.split_part(i
      WHERE pg_catalog.lower(level) IN ('local', 'off', 'false', 'no', '0'))";
 
 /// Whether the subscription `u` has no working process, although it is enabled or belongs to a link.
-const IS_STOPPED: &str = "(u.subenabled OR u.subname ~ '^pgherd_') AND NOT pg_catalog.pg_is_in_recovery() \
-     AND NOT EXISTS (SELECT FROM pg_catalog.pg_stat_get_subscription(NULL) t \
+pub(crate) const IS_STOPPED: &str = "(u.subenabled OR u.subname ~ '^pgherd_') \
+     AND NOT pg_catalog.pg_is_in_recovery() AND NOT EXISTS (SELECT FROM pg_catalog.pg_stat_get_subscription(NULL) t \
        WHERE t.subid = u.oid AND (t.received_lsn IS NOT NULL OR t.relid IS NOT NULL))";
 
 /// A standby's `recovery_min_apply_delay` in milliseconds, and whether replay waits for it now. `NULL` without a delay.
@@ -445,6 +445,10 @@ pub async fn server_health(client: &Client) -> Result<Value, Error> {
              CASE WHEN j ->> 'conflicting' = 'true' THEN 'rows_removed' \
                WHEN j ->> 'wal_status' = 'lost' THEN 'wal_removed' END)) ORDER BY l.slot_name), '[]'::json) \
            FROM pg_catalog.pg_replication_slots l, pg_catalog.to_jsonb(l) j WHERE l.slot_type = 'logical'), \
+         'free_slots', (SELECT GREATEST(pg_catalog.current_setting('max_replication_slots')::int4 \
+           - pg_catalog.count(*), 0) FROM pg_catalog.pg_replication_slots), \
+         'free_senders', (SELECT GREATEST(pg_catalog.current_setting('max_wal_senders')::int4 \
+           - pg_catalog.count(*), 0) FROM pg_catalog.pg_stat_replication), \
          'awaited_slots', pg_catalog.current_setting('synchronized_standby_slots', true), \
          'syncs_slots', pg_catalog.current_setting('sync_replication_slots', true) = 'on' \
            AND pg_catalog.current_setting('hot_standby_feedback') = 'on', \
@@ -540,6 +544,41 @@ pub async fn changed_collations(client: &Client) -> Result<Vec<String>, Error> {
         return Ok(Vec::new());
     }
     client.query_typed(QUERY, &[]).await?.iter().map(|row| row.try_get(0)).collect()
+}
+
+/// Returns the databases that accept connections, without templates: a session in one would delay `CREATE DATABASE`.
+pub async fn open_databases(client: &Client) -> Result<Vec<String>, Error> {
+    const QUERY: &str = "SELECT datname::text FROM pg_catalog.pg_database \
+         WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
+    client.query_typed(QUERY, &[]).await?.iter().map(|row| row.try_get(0)).collect()
+}
+
+/// Whether an index of the session's database uses a collation that has another version than at its creation.
+pub async fn has_changed_index_collation(client: &Client) -> Result<bool, Error> {
+    // Without CASE, the server may load each of its hundreds of collations.
+    const QUERY: &str = "SELECT FROM pg_catalog.pg_collation c WHERE c.collversion IS NOT NULL AND CASE \
+         WHEN c.oid IN (SELECT DISTINCT pg_catalog.unnest(indcollation::oid[]) FROM pg_catalog.pg_index) \
+         THEN c.collversion <> pg_catalog.pg_collation_actual_version(c.oid) END LIMIT 1";
+    Ok(!client.query_typed(QUERY, &[]).await?.is_empty())
+}
+
+/// Returns those of the roles that have `NOLOGIN`, or a password that has expired.
+pub async fn barred_roles(client: &Client, roles: &[String]) -> Result<Vec<String>, Error> {
+    const QUERY: &str = "SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolname::text = ANY ($1) \
+         AND (NOT rolcanlogin OR rolvaliduntil < pg_catalog.now()) ORDER BY 1";
+    client.query_typed(QUERY, &[(&roles, Type::TEXT_ARRAY)]).await?.iter().map(|row| row.try_get(0)).collect()
+}
+
+/// Returns those of PostgreSQL's own functions that the session's role may not execute, with their schema.
+pub async fn forbidden_functions(client: &Client, signatures: &[&str]) -> Result<Vec<String>, Error> {
+    const QUERY: &str = "SELECT 'pg_catalog.' || f FROM pg_catalog.unnest($1) f \
+         WHERE NOT pg_catalog.has_function_privilege('pg_catalog.' || f, 'EXECUTE')";
+    client.query_typed(QUERY, &[(&signatures, Type::TEXT_ARRAY)]).await?.iter().map(|row| row.try_get(0)).collect()
+}
+
+/// Runs a query whose result is one JSON value.
+pub(crate) async fn json(client: &Client, query: &str) -> Result<Value, Error> {
+    client.query_typed_one(query, &[]).await?.try_get(0)
 }
 
 /// Returns the size of all databases in bytes, and the locales of the C library that they use.

@@ -40,7 +40,7 @@ const RESERVED: [&str; 6] =
     ["command", "no_params", "keep_existing_recovery_conf", "recovery_conf", "scope", "datadir"];
 
 /// Functions that `pg_rewind` needs on the source, if its user is not a superuser (PostgreSQL manual, `pg_rewind`).
-pub(crate) const REWIND_FUNCTIONS: [&str; 4] = [
+pub const REWIND_FUNCTIONS: [&str; 4] = [
     "pg_ls_dir(text, boolean, boolean)",
     "pg_stat_file(text, boolean)",
     "pg_read_binary_file(text)",
@@ -229,7 +229,7 @@ fn custom_program(
     section: &Map<String, Value>,
     command: &str,
 ) -> Result<Program, PgError> {
-    let mut program = marked(Program::script(command)?, &installation.data_dir());
+    let mut program = marked(Program::script(command)?.quoted(), &installation.data_dir());
     if !section.get("no_params").is_some_and(is_truthy) {
         program = program.arg(format!("--scope={}", installation.config().scope));
         program = program.arg(format!("--datadir={}", installation.data_dir().display()));
@@ -364,6 +364,7 @@ async fn run_script(installation: &Installation, command: &str, cancel: &Cancell
     // Not marked as working in the data directory, because it uses connections. Background processes that it leaves may
     // continue when the server restarts.
     let program = Program::script(command)?
+        .quoted()
         .supervised()
         .arg(params.text())
         .env("PGOPTIONS", "-c synchronous_commit=local -c statement_timeout=0")

@@ -384,7 +384,7 @@ async fn custom(
         empty_data_dir(installation).await?;
     }
     let (command, args) = custom_command(installation, method, section, connstring);
-    let program = marked(Program::script(&command)?, &installation.data_dir()).args(args).envs(secrets);
+    let program = marked(Program::script(&command)?.quoted(), &installation.data_dir()).args(args).envs(secrets);
     let error = match program.run(cancel).await {
         Ok(finished) if finished.is_success() => return Ok(()),
         Ok(finished) => {

@@ -409,10 +409,15 @@ echo $!"#;
 
 /// Starts a server that keeps running when the agent exits. Its output goes to the agent's standard error.
 pub async fn spawn(spawn: &PostmasterCommand) -> Result<Postmaster, PgError> {
+    spawn_with_output(spawn, Stdio::inherit()).await
+}
+
+/// Like [`spawn`], with another stream for the output.
+pub(crate) async fn spawn_with_output(spawn: &PostmasterCommand, output: Stdio) -> Result<Postmaster, PgError> {
     let failed = |detail: String| PgError::Program { program: spawn.program.display().to_string(), detail };
     let mut command = Command::new("/bin/sh");
     command.args(["-c", SPAWN_SCRIPT, "sh"]).arg(&spawn.program).args(&spawn.args);
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit()).process_group(0).kill_on_drop(true);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(output).process_group(0).kill_on_drop(true);
     for (name, value) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text == "PG_MALLOC_ARENA_MAX" {

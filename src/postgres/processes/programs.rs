@@ -21,6 +21,8 @@ use pgherd_cluster::tags::is_truthy;
 pub use pgherd_config::command_line::split;
 use pgherd_io::spawn;
 
+use super::essence::essence;
+use super::relay::{KeptLines, RelayedOutput};
 use super::{process_tree, supervisor};
 use crate::PgError;
 use crate::client::libpq;
@@ -52,6 +54,7 @@ pub struct Program {
     env: Vec<(String, String)>,
     directory: Option<PathBuf>,
     is_script: bool,
+    is_quoted: bool,
     is_supervised: bool,
     limit: Option<Duration>,
     meter: Option<Arc<CopyMeter>>,
@@ -66,7 +69,7 @@ pub struct ProgramOutput {
     pub signal: Option<i32>,
     /// The end of its standard output. Empty for scripts, which write to the agent's output.
     pub stdout: String,
-    /// The end of its standard error, without passwords. Empty for scripts.
+    /// The end of its standard error, without passwords. Empty for scripts, unless a quoted one has failed.
     pub stderr: String,
 }
 
@@ -131,6 +134,7 @@ impl Program {
             env: Vec::new(),
             directory: None,
             is_script: false,
+            is_quoted: false,
             is_supervised: false,
             limit: None,
             meter: None,
@@ -148,6 +152,11 @@ impl Program {
         let mut words = split(command).map_err(refuse)?.into_iter();
         let path = words.next().ok_or_else(|| refuse("the command is empty; give a program to run"))?;
         Ok(Self { is_script: true, ..Self::new(path).args(words) })
+    }
+
+    /// Makes the failure of a script contain the end of its error output.
+    pub(crate) fn quoted(self) -> Self {
+        Self { is_quoted: true, ..self }
     }
 
     /// Adds one argument.
@@ -250,7 +259,12 @@ impl Program {
         if cancel.is_cancelled() {
             return Err(PgError::Cancelled);
         }
-        let mut child = self.command().spawn().map_err(|error| self.cannot_run(&error))?;
+        let (relayed, stream) = if self.is_quoted { RelayedOutput::start(KeptLines::Last).await } else { None }.unzip();
+        let child = match stream {
+            Some(stream) => self.command().stderr(stream).spawn(),
+            None => self.command().spawn(),
+        };
+        let mut child = child.map_err(|error| self.cannot_run(&error))?;
         let tree = ProgramTree { leader: child.id().and_then(|id| i32::try_from(id).ok()) };
         if let (Some(meter), Some(pid)) = (&self.meter, tree.leader) {
             meter.observe(pid);
@@ -282,7 +296,10 @@ impl Program {
         };
         // The program has exited by itself. Its background processes may continue.
         tree.forget();
-        let (stdout, stderr) = (finish(stdout).await, finish(stderr).await);
+        let (stdout, mut stderr) = (finish(stdout).await, finish(stderr).await);
+        if let Some(relayed) = relayed.filter(|_| !status.success()) {
+            stderr = essence(&relayed.text().await);
+        }
         Ok(finished(status, stdout, stderr))
     }
 

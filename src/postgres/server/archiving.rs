@@ -8,19 +8,25 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
+use crate::backup::backup_engine;
 use crate::client::connection::ConnectionFailure;
 use crate::client::query;
+use crate::wal::archive_gap::archives_to_repository;
 use crate::wal::wal_files::{is_segment, segment_timeline};
 use pgherd_cluster::archiving::{ConsecutiveFailures, WalRate};
+use pgherd_cluster::symptoms::FailingStep;
 use pgherd_cluster::{Archiving, Timeline, as_ms};
 use pgherd_io::clock::{Clock, SystemClock};
 
-use super::{QUERY_LIMIT, ServerInner, blocking};
+use super::{QUERY_LIMIT, ServerInner, blocking, last_words};
 
 /// Time between two measurements.
 const PERIOD: Duration = Duration::from_secs(10);
+
+/// Time limit for asking the repository why archiving fails.
+const REPOSITORY_LIMIT: Duration = Duration::from_secs(5);
 
 /// What the files in the WAL directory show.
 struct WalDirFacts {
@@ -47,7 +53,37 @@ pub(super) async fn watch(inner: Arc<ServerInner>) {
         };
         let before = std::mem::replace(&mut inner.known.lock().archiving, measured);
         report_change(&inner, before, measured);
+        note_error(&inner, measured).await;
     }
+}
+
+/// Records why archiving fails. The agent does not run the command itself, because two runs for the same segment could
+/// damage the archive.
+async fn note_error(inner: &ServerInner, measured: Option<Archiving>) {
+    let Some(archiving) = measured.filter(|it| it.failures_in_row > 0 || it.is_behind) else {
+        return inner.set_step_error(FailingStep::Archive, None);
+    };
+    let logged = last_words::of_archiver(&last_words::read(&inner.installation).await);
+    let is_known = inner.errors.lock().has(FailingStep::Archive);
+    let message = match logged {
+        Some(failure) if failure.is_fatal || archiving.failures_in_row > 0 => Some(failure.words),
+        // Other messages may have pushed the failure out of the end of the log.
+        None if is_known => return,
+        None if archiving.failures_in_row > 0 => {
+            let plain = || "archive_command fails; its output is in PostgreSQL's log".to_owned();
+            Some(repository_error(inner).await.unwrap_or_else(plain))
+        }
+        Some(_) | None => None,
+    };
+    inner.set_step_error(FailingStep::Archive, message.as_deref());
+}
+
+/// Why pgBackRest cannot even list the archive to which the server writes.
+async fn repository_error(inner: &ServerInner) -> Option<String> {
+    let config = inner.installation.config();
+    config.backup.as_ref().filter(|_| archives_to_repository(&config))?.pgbackrest()?;
+    let listed = timeout(REPOSITORY_LIMIT, backup_engine::has_timeline(&inner.installation, Timeline(1))).await;
+    Some(listed.ok()?.err()?.to_string())
 }
 
 /// `None`: the server does not archive, or the state could not be measured.

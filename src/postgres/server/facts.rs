@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use tokio::time::Instant;
 
 use pgherd_cluster::faulty_setting::FaultySetting;
+use pgherd_cluster::symptoms::{LinkFault, WriteObstacle};
 use pgherd_cluster::{ArchiveNeed, Archiving, ControlData, Lsn, PendingValue, Role, Timeline, Upstream, WalOnDisk};
 use pgherd_config::by_role::SettingsRole;
 
@@ -15,6 +17,7 @@ use super::{custom_bootstrap, probe};
 use crate::client::connection::ConnectionFailure;
 use crate::processes::leftovers::UnkillablePrograms;
 use crate::processes::process::Postmaster;
+use crate::processes::relay::RelayedOutput;
 
 /// Cached facts about the server and its files.
 #[derive(Default)]
@@ -93,6 +96,15 @@ pub(super) struct ServerFacts {
     pub(super) full_disk: Option<String>,
     /// See [`pgherd_cluster::InstanceState::is_wal_disk_low`].
     pub(super) is_wal_disk_low: bool,
+    /// A start has failed, and the server has not answered since.
+    pub(super) is_start_failing: bool,
+    /// The first output of the server, if its start has followed a failed one.
+    pub(super) start_output: Option<Arc<RelayedOutput>>,
+    /// A probe has found the server running as a primary.
+    pub(super) is_primary: bool,
+    pub(super) write_obstacles: Option<Vec<WriteObstacle>>,
+    pub(super) link_faults: Vec<LinkFault>,
+    pub(super) size_bytes: Option<u64>,
 }
 
 impl ServerFacts {
@@ -125,6 +137,7 @@ impl ServerFacts {
         self.archive_need = ArchiveNeed::default();
         (self.standby_timeline, self.timeline, self.replayed) = (None, None, None);
         self.must_reload = false;
+        (self.is_primary, self.write_obstacles, self.link_faults) = (false, None, Vec::new());
         (self.new_connection_failure, self.clone_failure) = (None, None);
     }
 }

@@ -1,5 +1,6 @@
 //! Why the server has ended or did not start, in its own words. They are in its log, or nowhere: before PostgreSQL
-//! opens its log files, it writes to the log of the agent's service. Then the same check is repeated.
+//! opens its log files, it writes to the log of the agent's service. Then the same check is repeated. What that
+//! does not find is in the output of the next start, of which the agent keeps a copy.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,15 +9,18 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::PgError;
 use crate::conf::postgresql;
+use crate::processes::essence::essence;
 use crate::server_log::LogFiles;
+use pgherd_cluster::PostgresState;
 use pgherd_cluster::faulty_setting::{FaultySetting, is_named};
 use pgherd_config::PostgresConfig;
 use pgherd_config::places::base_file_name;
 use pgherd_io::clock::{Clock as _, SystemClock};
 use pgherd_io::spawn;
 
-use super::{Server, ServerInner, blocking, disk_space, file_check};
+use super::{Server, ServerInner, blocking, disk_space, file_check, last_words};
 
 /// The restart of the server or a failover comes first.
 const DELAY: Duration = Duration::from_secs(1);
@@ -48,12 +52,34 @@ const ABOUT_CLIENTS: [&str; 14] = [
     "unsupported frontend protocol",
 ];
 
-/// Looks for the reason in the background.
-pub(super) fn find(inner: &Arc<ServerInner>) {
+/// Parts of the messages with the level FATAL that only sum up, each with the beginnings of the messages before them
+/// that have the cause.
+const SUMMARIES: [(&str, &[&str]); 3] = [
+    ("could not create any ", &["could not bind ", "could not translate "]),
+    ("contains errors", &["syntax error ", "unrecognized ", "invalid value ", "could not open "]),
+    ("pg_hba.conf", &["invalid auth", "invalid conn", "invalid CIDR", "invalid IP", "end-of-line ", "could not open "]),
+];
+
+/// Records why the agent does not try a start, and returns that error.
+pub(super) fn noted(inner: &ServerInner, error: PgError) -> PgError {
+    let mut known = inner.known.lock();
+    (known.failure, known.faulty_setting) = (Some(essence(&error.to_string())), None);
+    error
+}
+
+/// Looks for the reason in the background. `own_error` is that of the agent, if no postmaster has run.
+pub(super) fn find(inner: &Arc<ServerInner>, own_error: Option<String>) {
+    let is_start = inner.installation.state().0 == PostgresState::StartFailed;
+    inner.known.lock().is_start_failing = is_start;
+    let output = inner.known.lock().start_output.take().filter(|_| is_start);
     let inner = Arc::clone(inner);
     spawn::task(async move {
         sleep(DELAY).await;
-        if let Ok(Some(reason)) = timeout(LIMIT, reason(&inner)).await {
+        let mut found = timeout(LIMIT, reason(&inner)).await.ok().flatten();
+        if let Some(output) = output.filter(|_| found.is_none()) {
+            found = cause_in_output(&output.text().await);
+        }
+        if let Some(reason) = found.or_else(|| own_error.as_deref().map(essence)) {
             tracing::warn!("PostgreSQL ended or did not start: {reason}");
             let (config, message) = (inner.installation.config(), reason.clone());
             let setting =
@@ -111,7 +137,24 @@ async fn logged(inner: &ServerInner) -> Option<String> {
     let files = LogFiles::find(&inner.installation).await.ok()?;
     let now = SystemClock.now_ms();
     let found = blocking(move || Ok(files.read(now - LOOKBACK_MS, now).ok())).await.ok().flatten()?;
-    cause(found.messages.iter().map(|(_, text)| text.as_str())).map(str::to_owned)
+    // The number of repetitions would change the member's key with each attempt.
+    full_cause(found.messages.iter().filter_map(|(_, text)| text.split(" (repeated ").next()))
+}
+
+/// The cause in the output of a start. The earliest errors, such as those of the dynamic linker, have no level.
+fn cause_in_output(output: &str) -> Option<String> {
+    let messages = last_words::messages(output);
+    let cause = if messages.is_empty() { output.to_owned() } else { full_cause(messages.iter().map(String::as_str))? };
+    Some(essence(&cause)).filter(|cause| !cause.is_empty())
+}
+
+/// The [`cause`], and the message that explains it if it only sums up.
+fn full_cause<'a>(messages: impl DoubleEndedIterator<Item = &'a str> + Clone) -> Option<String> {
+    let cause = cause(messages.clone())?;
+    let starts = SUMMARIES.iter().find(|(part, _)| cause.contains(part)).map(|it| it.1).unwrap_or_default();
+    let mut others = messages.rev().filter_map(|text| text.strip_prefix("LOG: "));
+    let detail = others.find(|text| starts.iter().any(|start| text.starts_with(start)));
+    Some(detail.map_or_else(|| cause.to_owned(), |detail| format!("{cause}: {detail}")))
 }
 
 /// A PANIC ends the server. FATAL only ends a process, but it may be the one that starts the server.
@@ -126,6 +169,15 @@ fn cause<'a>(messages: impl DoubleEndedIterator<Item = &'a str> + Clone) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_output_of_a_start_names_a_taken_port() {
+        let output = "t LOG:  could not bind IPv4 address \"127.0.0.1\": Address already in use\nt HINT:  Is another\n\
+                      t FATAL:  could not create any TCP/IP sockets\nt LOG:  database system is shut down\n";
+        assert!(cause_in_output(output).unwrap().ends_with("Address already in use"));
+        assert_eq!(cause_in_output("postgres: no\nlibrary\n").as_deref(), Some("postgres: no library"));
+        assert_eq!((cause_in_output(""), cause_in_output("t LOG:  starting\n")), (None, None));
+    }
 
     #[test]
     fn the_cause_is_a_message_about_the_server() {

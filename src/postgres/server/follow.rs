@@ -11,11 +11,12 @@ use crate::client::replication::{ConnectionTarget, Replication};
 use crate::conf::recovery::{self, CurrentRecovery, RecoverySetting};
 use crate::processes::process_tree;
 use crate::{PgError, version};
+use pgherd_cluster::event::short;
 use pgherd_cluster::{FollowChange, Timeline, Upstream};
 use pgherd_io::spawn;
 
 use super::files::SignalFile;
-use super::{QUERY_LIMIT, ServerInner, blocking, role, settings, skipped_wal};
+use super::{QUERY_LIMIT, ServerInner, blocking, last_words, role, settings, skipped_wal};
 
 /// It is `latest`, unless the start has fixed it because of a foreign timeline in the archive.
 const TARGET_TIMELINE: &str = "recovery_target_timeline";
@@ -221,7 +222,12 @@ pub(super) async fn repair_stream(inner: &ServerInner, upstream: &Upstream) -> S
         {
             return Ok(Some(format!("it has no replication slot `{slot}`")));
         }
-        skipped_wal::copy(inner, upstream, &mut connection).await
+        let copied = skipped_wal::copy(inner, upstream, &mut connection).await;
+        if matches!(copied, Ok(Some(_))) {
+            return copied;
+        }
+        let log = last_words::read(&inner.installation).await;
+        last_words::of_receiver(&log).map_or(copied, |why| Ok(Some(short(why))))
     };
     let cause = match tokio::time::timeout(REPAIR_LIMIT, asked).await {
         Ok(Ok(Some(why))) => why,

@@ -172,11 +172,32 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     (found.is_restored, found.archive_progress) = (files.is_restored, files.archive_progress);
     (found.has_backup_label, found.system_id) = (files.has_backup_label, files.system_id);
     (found.shortage, found.missing_volume) = (files.shortage, files.missing_volume);
-    found.control_error = files.control_error;
-    found.copy_idle_ms = files.copy_idle.map(as_ms);
+    (found.control_error, found.copy_idle_ms) = (files.control_error, files.copy_idle.map(as_ms));
+    add_symptoms(inner, ask, files.postmaster, &mut found);
     // At the end, because these durations count up to the observation.
     add_durations(inner, &mut found);
     found
+}
+
+/// Adds the results of the checks that run in the background, and starts those of a new primary.
+fn add_symptoms(inner: &ServerInner, ask: &Probe, postmaster: Option<Postmaster>, found: &mut InstanceState) {
+    let mut errors = inner.errors.lock();
+    errors.end_needless(found, ask.slots);
+    found.last_errors = errors.all();
+    drop(errors);
+    let mut known = inner.known.lock();
+    if found.state != Some(PostgresState::Running) || postmaster.is_none() || postmaster != known.postmaster {
+        return;
+    }
+    known.is_start_failing = false;
+    if found.is_primary() == Some(true) && !std::mem::replace(&mut known.is_primary, true) {
+        inner.new_primary.notify_one();
+    }
+    if known.is_primary {
+        found.write_obstacles.clone_from(&known.write_obstacles);
+        found.link_faults.clone_from(&known.link_faults);
+    }
+    found.size_bytes = known.size_bytes.filter(|_| known.is_primary || known.is_standby_leader == Some(true));
 }
 
 /// Whether the pid file says `ready`, before and after a refused connection. A start and a shutdown change it; a crash
@@ -364,7 +385,7 @@ fn update_state(
         if next == PostgresState::Running {
             inner.watcher.notify_one();
         } else if [PostgresState::Crashed, PostgresState::StartFailed].contains(&next) {
-            failure::find(inner);
+            failure::find(inner, None);
         }
     }
     if seen == Reachability::NotReady || (seen == Reachability::NoResponse && next.is_starting()) {

@@ -183,7 +183,7 @@ async fn wait(
         tokio::select! {
             biased;
             () = &mut ended => {
-                failure::find(inner);
+                failure::find(inner, None);
                 return Err(PgError::Refused("the server ended during its promotion; see its log".to_owned()));
             }
             () = tokio::time::sleep_until(until) => return Ok(false),

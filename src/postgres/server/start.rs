@@ -15,6 +15,7 @@ use crate::create::bootstrap::subscriptions::NO_SUBSCRIPTIONS;
 use crate::data::{data_dir, data_dir_removal, mounts, promotion, unfinished};
 use crate::processes::process::{self, PidFile, PidFileOwner, Postmaster, PostmasterCommand};
 use crate::processes::process_tree;
+use crate::processes::relay::{KeptLines, RelayedOutput};
 use crate::wal::skipped_timelines::release_timelines;
 use crate::{PgError, Recovery, StartOutcome, StartPlan, StopMode, StopPlan, version};
 use pgherd_cluster::{PendingValue, PostgresState, Role};
@@ -37,6 +38,9 @@ const QUIT_TRIES: usize = 5;
 /// `pg_ctl stop` looks for the end of the pid file ten times a second. If a new server has written one by then, it
 /// waits for a minute, and fails.
 const PG_CTL_PAUSE: Duration = Duration::from_millis(250);
+
+/// A start that fails says why within this many lines.
+const START_LINES: u16 = 500;
 
 pub(super) async fn restart(
     inner: &Arc<ServerInner>,
@@ -89,7 +93,7 @@ pub(super) async fn start(
     let named = tokio::select! {
         biased;
         () = cancel.cancelled() => return Err(PgError::Cancelled),
-        named = prepare_data_dir(inner) => named?,
+        named = prepare_data_dir(inner) => named.map_err(|error| failure::noted(inner, error))?,
     };
     match named {
         PidFileOwner::Postmaster(_) => {
@@ -99,9 +103,8 @@ pub(super) async fn start(
             return Ok(StartOutcome::StillStarting);
         }
         PidFileOwner::SingleUser(pid) => {
-            return Err(PgError::Refused(format!(
-                "a server in single-user mode (pid {pid}) uses the data directory; wait for its end"
-            )));
+            let why = format!("a server in single-user mode (pid {pid}) uses the data directory; wait for its end");
+            return Err(failure::noted(inner, PgError::Refused(why)));
         }
         PidFileOwner::OtherProcess(pid) => unrelated_pid = Some(pid),
         PidFileOwner::NoProcess => {}
@@ -112,18 +115,22 @@ pub(super) async fn start(
         let has_pid_file = PidFile::read(&data_dir).is_some();
         mounts::missing_part(&data_dir).map_or(Ok(has_pid_file), |why| Err(PgError::Refused(why)))
     };
+    let has_pid_file = blocking(check).await.map_err(|error| failure::noted(inner, error))?;
     // A server that was killed leaves its pid file.
-    let was_stopped_by_others = !blocking(check).await? && inner.installation.state().0 == PostgresState::Crashed;
+    let was_stopped_by_others = !has_pid_file && inner.installation.state().0 == PostgresState::Crashed;
     if was_stopped_by_others {
         tokio::time::sleep_until(inner.installation.state().1 + PG_CTL_PAUSE).await;
     }
     inner.installation.set_state(state);
+    inner.known.lock().start_output = None;
+    let previous = inner.installation.postmaster.get();
     let started = start_now(inner, plan, unrelated_pid, quits, cancel).await;
     if let Err(error) = &started {
         // If the wait was cancelled, the postmaster is still starting.
         if inner.installation.postmaster.living().is_none() {
             inner.installation.set_state(PostgresState::StartFailed);
-            failure::find(inner);
+            let is_own = inner.installation.postmaster.get() == previous && !matches!(error, PgError::Cancelled);
+            failure::find(inner, is_own.then(|| error.to_string()));
         }
         tracing::debug!("start failed: {error}");
     }
@@ -157,6 +164,11 @@ async fn start_now(
         tracing::info!("Telling pg_ctl that it is safe to ignore postmaster.pid for process {pid}");
         spawn.env.insert("PG_GRANDPARENT_PID".to_owned(), pid.to_string());
     }
+    // A relay stays for as long as its server runs, so only a start that is likely to fail gets one.
+    let is_failing = inner.known.lock().is_start_failing;
+    let (output, stream) =
+        if is_failing { RelayedOutput::start(KeptLines::First(START_LINES)).await } else { None }.unzip();
+    inner.known.lock().start_output = output.map(Arc::new);
     stop::end_orphans(inner).await;
     // Until here, nothing has been started. A later call of `quit_now` either finds the new process or is noticed
     // below.
@@ -164,7 +176,10 @@ async fn start_now(
         tracing::info!("PostgreSQL start cancelled.");
         return Err(PgError::Cancelled);
     }
-    let postmaster = process::spawn(&spawn).await?;
+    let postmaster = match stream {
+        Some(stream) => process::spawn_with_output(&spawn, stream).await?,
+        None => process::spawn(&spawn).await?,
+    };
     tracing::info!("postmaster pid={}", postmaster.pid);
     inner.installation.postmaster.set(postmaster);
     {
