@@ -70,6 +70,9 @@ pub struct FleetMarker {
     pub file: String,
     /// See [`HostReport::fleet_authority`](pgherd_cluster::rotation::HostReport::fleet_authority).
     pub authority: Option<String>,
+    /// Why the record could not be used for several beats.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub record_error: Option<String>,
 }
 
 /// When a fleet acts.

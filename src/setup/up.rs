@@ -19,6 +19,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use pgherd_agent::commands::cli::UpArgs;
+use pgherd_cluster::event::short;
 use pgherd_cluster::fleet::{FleetState, HostPhase, HostReport, apis_of};
 use pgherd_cluster::{Lsn, Timeline, printable};
 use pgherd_config::fleet::{FleetConfig, FleetMarker};
@@ -62,6 +63,9 @@ const EAGER_PAUSE: Duration = Duration::from_secs(2);
 /// The longest activity in a report, in characters.
 const MAX_ACTIVITY: usize = 1000;
 
+/// The member publishes that the record cannot be used when that has lasted for this many beats.
+const UNUSABLE_BEATS: u32 = 3;
+
 /// Keeps this machine a member of its fleet, until SIGTERM or Ctrl-C.
 ///
 /// # Errors
@@ -93,6 +97,7 @@ pub async fn up(args: &UpArgs) -> Result<(), Failure> {
         recovered: None,
         activity: String::new(),
         last: None,
+        unusable_since: None,
     };
     let ended = machine.run().await;
     ended.and(machine.shut_down().await)
@@ -125,6 +130,8 @@ struct Machine<'a> {
     /// See [`HostReport::activity`].
     activity: String,
     last: Option<Arc<Reading>>,
+    /// Since when no round could use the record.
+    unusable_since: Option<Instant>,
 }
 
 impl Machine<'_> {
@@ -181,6 +188,7 @@ impl Machine<'_> {
         if self.last.replace(Arc::clone(&reading)).is_none_or(|last| last.report.phase != report.phase) {
             self.say_role(report.phase);
         }
+        self.unusable_since = record.is_err().then(|| self.unusable_since.unwrap_or_else(Instant::now));
         // A full disk must not keep a member from stopping.
         let noted = self.remember(&reading).and(self.mark(&reading));
         noted.unwrap_or_else(|error| say(&format!("Warning: {}", chain(&error))));
@@ -249,18 +257,23 @@ impl Machine<'_> {
         })
     }
 
-    /// Tells the agent and `pgherdctl` that this host's member is the fleet's, and how far a rotation has come.
+    /// Tells the agent and `pgherdctl` that this host's member is the fleet's, how far a rotation has come, and why
+    /// the record cannot be used.
     fn mark(&self, reading: &Reading) -> Result<(), Failure> {
-        let (Ok(record), true) = (&reading.record, self.programs.is_started()) else { return Ok(()) };
-        if reading.report.generation.is_none() || record.unsaved_key.is_some() {
-            return Ok(());
-        }
         let (tls, certificate) = (HostFiles::beside(&self.places.ca()), format!("tls/{CA}"));
-        let marker = FleetMarker {
-            file: std::path::absolute(&self.args.file).unwrap_or_default().display().to_string(),
-            authority: record.content.state.as_ref().and_then(|state| Some(only_id(state.files.get(&certificate)?))),
+        let (written, patience) = (tls.fleet(), UNUSABLE_BEATS * self.config.policy.beat());
+        let has_lasted = self.unusable_since.is_some_and(|since| since.elapsed() >= patience);
+        let with_error = |record_error| written.clone().map(|marker| FleetMarker { record_error, ..marker });
+        let marker = match &reading.record {
+            Ok(record) if reading.report.generation.is_none() || record.unsaved_key.is_some() => with_error(None),
+            Ok(record) => Some(FleetMarker {
+                file: std::path::absolute(&self.args.file).unwrap_or_default().display().to_string(),
+                authority: record.content.state.as_ref().and_then(|it| Some(only_id(it.files.get(&certificate)?))),
+                record_error: None,
+            }),
+            Err((why, _)) => with_error(Some(short(why))).filter(|_| has_lasted),
         };
-        if tls.fleet().as_ref() == Some(&marker) {
+        if !self.programs.is_started() || marker.is_none() || marker == written {
             return Ok(());
         }
         hand_over(&self.writer, &self.places)?;

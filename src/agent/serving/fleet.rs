@@ -6,10 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::gateway::Gateway;
 use crate::config::configuration::ConfigFiles;
+use pgherd_cluster::symptoms::FailingStep;
 use pgherd_io::spawn;
 use pgherd_io::tls::host_files::HostFiles;
 use pgherd_postgres::Server;
@@ -19,6 +21,27 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// How long the disk may take. Afterwards, the last answer counts.
 const DISK_LIMIT: Duration = Duration::from_millis(100);
+
+/// Time between two looks at what `pgherd up` says about the record.
+const MARKER_PERIOD: Duration = Duration::from_secs(5);
+
+/// The same on a host that belongs to no fleet yet.
+const NO_MARKER_PERIOD: Duration = Duration::from_secs(30);
+
+/// Lets the member publish why `pgherd up` cannot use the fleet's record, until the task is dropped.
+async fn watch_record(files: Arc<ConfigFiles>, server: Arc<Server>) {
+    let mut pause = MARKER_PERIOD;
+    loop {
+        sleep(pause).await;
+        let ca = files.local().ctl.cacert.clone();
+        let marker = match ca {
+            Some(ca) => spawn::blocking(move || HostFiles::beside(ca.as_ref()).fleet()).await.ok().flatten(),
+            None => None,
+        };
+        pause = if marker.is_some() { MARKER_PERIOD } else { NO_MARKER_PERIOD };
+        server.set_step_error(FailingStep::FleetRecord, marker.and_then(|it| it.record_error).as_deref());
+    }
+}
 
 /// The last answer, and when it came.
 #[derive(Default)]
@@ -45,6 +68,7 @@ pub(crate) struct FleetChecks {
     is_fleet: Arc<AtomicBool>,
     etcd_problem: SharedAnswer<Option<String>>,
     statements: SharedAnswer<Option<u32>>,
+    _record_watch: AbortOnDropHandle<()>,
 }
 
 impl FleetChecks {
@@ -59,6 +83,7 @@ impl FleetChecks {
             is_fleet: Arc::default(),
             etcd_problem: SharedAnswer::default(),
             statements: SharedAnswer::default(),
+            _record_watch: AbortOnDropHandle::new(spawn::task(watch_record(Arc::clone(files), Arc::clone(server)))),
         }
     }
 
