@@ -338,7 +338,7 @@ impl RestBackend for FakeNode {
     }
 
     async fn check_login(&self, user: DatabaseUser) -> Result<LoginResult, String> {
-        Ok(LoginResult { login: user.word().to_owned(), problem: None, host: None, group: None })
+        Ok(LoginResult { login: user.word().to_owned(), ..LoginResult::default() })
     }
 
     async fn fleet_problem(&self) -> Option<String> {

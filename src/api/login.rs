@@ -30,7 +30,7 @@ impl DatabaseUser {
 }
 
 /// The answer. A status document, which Patroni sends for an unknown path, has no field `login`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoginResult {
     /// The name of the role in PostgreSQL.
     pub login: String,
@@ -43,4 +43,11 @@ pub struct LoginResult {
     /// The member's group, if the cluster has groups. They share the password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<u32>,
+    /// Only for `rewind`: the functions that `pg_rewind` needs and the role may not execute, as `GRANT EXECUTE ON
+    /// FUNCTION` takes them. `None`: that was not tried.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_grants: Option<Vec<String>>,
+    /// Only for `rewind`: the member's `use_pg_rewind`. Earlier agents do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub is_rewind_enabled: Option<bool>,
 }

@@ -25,6 +25,15 @@ pub struct ServerHealth {
     pub checksum_failures: u64,
     /// The replication slots that keep WAL.
     pub slots: Vec<WalSlot>,
+    /// How many more slots `max_replication_slots` allows; `None`: the agent has an earlier version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub free_slots: Option<u32>,
+    /// How many more WAL senders `max_wal_senders` allows; `None`: the agent has an earlier version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub free_senders: Option<u32>,
+    /// The roles of `postgresql.authentication` that have `NOLOGIN`, or a password that has expired.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub barred_roles: Vec<String>,
     /// The logical replication slots; `None`: the agent has an earlier version.
     #[serde(default)]
     pub logical_slots: Option<Vec<LogicalSlot>>,
@@ -85,7 +94,8 @@ pub struct ServerHealth {
     /// What has priority over the dynamic configuration on this member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overrides: Vec<SettingOverride>,
-    /// The databases whose default collation has another version than at their creation. Known from PostgreSQL 15 on.
+    /// The databases whose default collation has another version than at their creation, which PostgreSQL knows from
+    /// 15 on, and those in which an index uses another collation whose version has changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changed_collations: Vec<String>,
     /// The other members whose PostgreSQL runs and is not reached from this host, each with its address and the cause.

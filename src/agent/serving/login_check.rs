@@ -1,5 +1,5 @@
 //! Answers `GET /login`: logs in to PostgreSQL as one of the configured users. `pgherdctl rotate` asks this before and
-//! after it changes a password.
+//! after it changes a password. For `doctor`, it also checks the rights that `pg_rewind` needs.
 //!
 //! Only clients with a login may ask. One request at a time makes a connection, so that requests cannot take
 //! all connections of a server.
@@ -7,12 +7,15 @@
 use std::sync::Arc;
 
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use pgherd_api::login::{DatabaseUser, LoginResult};
 use pgherd_cluster::{Member, Upstream};
 use pgherd_postgres::client::connection::CONNECT_LIMIT;
+use pgherd_postgres::client::query;
 use pgherd_postgres::client::replication::Replication;
 use pgherd_postgres::client::wire::ConnectionTarget;
+use pgherd_postgres::create::bootstrap::REWIND_FUNCTIONS;
 use pgherd_postgres::{PgError, Server};
 
 /// Logs in with the credentials in force.
@@ -37,17 +40,30 @@ impl LoginCheck {
             DatabaseUser::Replication => installation.replication_params(&server_of(leader)?),
             DatabaseUser::Rewind => installation.rewind_params(&server_of(leader)?),
         };
+        let (is_rewind, mut missing_grants) = (user == DatabaseUser::Rewind, None);
         let login = async {
             if user == DatabaseUser::Replication {
                 Replication::connect(&ConnectionTarget::new(&params)?, CONNECT_LIMIT).await?;
             } else {
-                installation.connect(&params).await?;
+                let session = installation.connect(&params).await?;
+                if is_rewind {
+                    let asked = timeout(CONNECT_LIMIT, query::forbidden_functions(&session, &REWIND_FUNCTIONS)).await;
+                    missing_grants = asked.ok().and_then(Result::ok);
+                }
             }
             Ok::<(), PgError>(())
         };
         let problem = login.await.err().map(|error| error.to_string());
         let group = installation.config().citus.as_ref().map(|citus| citus.group);
-        Ok(LoginResult { login: params.user(), problem, host: params.host.clone(), group })
+        let is_rewind_enabled = is_rewind.then(|| installation.config().use_pg_rewind);
+        Ok(LoginResult {
+            login: params.user(),
+            problem,
+            host: params.host.clone(),
+            group,
+            missing_grants,
+            is_rewind_enabled,
+        })
     }
 }
 

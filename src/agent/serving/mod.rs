@@ -1,6 +1,7 @@
 //! The agent's side of the REST API. Begin with [`rest_backend`].
 
 pub(super) mod admission;
+mod collations;
 pub(super) mod fleet;
 pub(super) mod gateway;
 pub(super) mod live_status;

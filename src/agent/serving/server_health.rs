@@ -11,9 +11,10 @@ use std::time::{Duration, SystemTime};
 use futures::future::join_all;
 use serde_json::{Map, Value};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::timeout;
 
+use super::collations::IndexCollations;
 use pgherd_api::server_health::{ServerHealth, SettingOverride, WalSlot};
 use pgherd_cluster::{ClusterView, MemberName};
 use pgherd_config::address::join_host_port;
@@ -36,6 +37,9 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a connection to another member may take. TCP repeats a lost first packet after a second.
 const REACH_TIMEOUT: Duration = Duration::from_millis(1200);
 
+/// The largest number of databases in a list.
+const MAX_DATABASES: usize = 20;
+
 /// Programs are looked for up to this major version.
 const LATEST_MAJOR: u32 = 30;
 
@@ -47,17 +51,25 @@ pub(crate) struct ServerHealthReader {
     server: Arc<Server>,
     /// One permit: held while there is a connection, and until the disk has answered.
     reading: Arc<Semaphore>,
+    collations: Mutex<IndexCollations>,
 }
 
 impl ServerHealthReader {
     pub(crate) fn new(server: Arc<Server>) -> Self {
-        Self { server, reading: Arc::new(Semaphore::new(1)) }
+        Self { server, reading: Arc::new(Semaphore::new(1)), collations: Mutex::default() }
     }
 
     /// The size of all databases in bytes, and their locales; `None`: unknown.
     pub(crate) async fn databases(&self) -> Option<(u64, Vec<String>)> {
         let session = self.server.installation().connect_local(None, "Patroni", CONNECT_LIMIT).await.ok()?;
         timeout(CONNECT_LIMIT, query::databases(&session)).await.ok()?.ok()
+    }
+
+    /// The roles with which the members log in.
+    fn roles(&self) -> Vec<String> {
+        let config = self.server.installation().config();
+        let others = config.rewind.iter().chain([&config.replication]).filter_map(|user| user.username.clone());
+        others.chain([self.server.installation().superuser_params().user()]).collect()
     }
 
     /// The error says why the state is not known.
@@ -72,9 +84,11 @@ impl ServerHealthReader {
         let changed_collations = query::changed_collations(&session).await.unwrap_or_default();
         let (access_digest, access_errors) = query::access_file(&session).await.ok().unzip();
         let (loaded, rejected) = query::file_parameters(&session).await.unwrap_or_default();
+        let barred_roles = query::barred_roles(&session, &self.roles()).await.unwrap_or_default();
+        let databases = query::open_databases(&session).await.unwrap_or_default();
         drop(session);
         let mut health: ServerHealth = serde_json::from_value(health).map_err(|error| error.to_string())?;
-        (health.trusting_rules, health.changed_collations) = (trusting_rules, changed_collations);
+        (health.trusting_rules, health.barred_roles) = (trusting_rules, barred_roles);
         (health.access_digest, health.access_errors) = (access_digest, access_errors.unwrap_or_default());
         (health.loaded_parameters, health.rejected_parameters) = (loaded, rejected);
         leave_out_roles(&mut health.settings, &self.server.installation().config());
@@ -101,8 +115,11 @@ impl ServerHealthReader {
             let old_data = upgrade.and_then(|it| major_upgrade::find_old_data(&installation.data_dir(), &it.from_id));
             (free_bytes(&wal_dir), installed, Some(later), slots, old_data)
         });
-        let (measured, faulty) =
-            tokio::join!(timeout(DISK_TIMEOUT, measured), timeout(DISK_TIMEOUT, self.server.setting_against_start()));
+        let faulty = timeout(DISK_TIMEOUT, self.server.setting_against_start());
+        let of_indexes = async { self.collations.lock().await.check(self.server.installation(), databases).await };
+        let (measured, faulty, mut changed) = tokio::join!(timeout(DISK_TIMEOUT, measured), faulty, of_indexes);
+        changed.extend(changed_collations);
+        health.changed_collations = changed.into_iter().take(MAX_DATABASES).collect();
         if let Ok(Some((setting, value))) = faulty {
             let file = setting.file.unwrap_or_else(|| self.server.installation().config_file().display().to_string());
             health.rejected_parameters.entry(setting.name.to_lowercase()).or_insert((value, file));
