@@ -1,5 +1,5 @@
-//! Files that are generated from the program: shell completions, man pages, and the book's reference and rules. They
-//! are part of the repository, and `tests/programs/generated.rs` checks that they are up to date.
+//! Files that are generated from the program: shell completions, man pages, alert rules, and the book's reference.
+//! They are part of the repository, and `tests/programs/generated.rs` checks that they are up to date.
 
 mod commands;
 mod settings;
@@ -8,6 +8,8 @@ use clap::{Command, CommandFactory};
 use clap_complete::Shell;
 
 use commands::with_subcommands;
+use pgherd_ctl::render::conditions;
+use pgherd_ctl::render::services::prometheus;
 use pgherd_ctl::{Personality, complete};
 use pgherd_ha::rules::table_text;
 
@@ -21,6 +23,8 @@ pub fn generated_files() -> Vec<(String, Vec<u8>)> {
         ("src/guide/reference/commands.md", commands::page(ctl.clone(), agent.clone())),
         ("src/guide/reference/exit_codes.md", commands::exit_codes()),
         ("src/guide/reference/settings.md", settings::page()),
+        ("src/guide/reference/conditions.md", conditions::reference()),
+        ("deploy/monitoring/alerts.yml", conditions::with_alerts(prometheus::ALERTS)),
         ("src/guide/rules.md", rules_page()),
     ];
     let pages = pages.into_iter().chain(pgherd_api::reference::files());

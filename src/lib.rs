@@ -10,7 +10,8 @@
 //!
 //! ```text
 //! programs     pgherdctl · pgherd · demo · setup  arguments, runtime, exit code; this crate
-//! applications ctl · answers · agent              connect the layers below
+//! applications ctl · agent                        connect the layers below
+//! diagnosis    answers                            conditions, documents and text; no I/O
 //! procedures   operations · etcd                  long operations; the cluster's own etcd servers
 //! services     service                            systemd, and the change to a new program
 //! modules      ha · api · postgres · dcs · store  one task each; ha has no I/O

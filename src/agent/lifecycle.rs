@@ -67,6 +67,7 @@ use super::serving::rest_backend::AgentNode;
 use super::serving::server_health::ServerHealthReader;
 use super::serving::shared_load::SharedLoad;
 use super::shared_state::SharedState;
+use crate::serving::conditions::LastConditions;
 use pgherd_service::last_error::LastError;
 use pgherd_service::notify::{self, Notify};
 use pgherd_service::replacement::AgentProgram;
@@ -347,6 +348,7 @@ fn start_node(
         server_health: ServerHealthReader::new(Arc::clone(server)),
         shared_load: SharedLoad::default(),
         forecast: LastForecast::default(),
+        conditions: LastConditions::default(),
     };
     (Arc::new(node), [work, following, prewarm].into_iter().chain(among_groups).collect())
 }

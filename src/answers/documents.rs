@@ -23,8 +23,8 @@ mod outcomes;
 mod two_sites;
 
 pub use answers::{
-    ChanceWord, Check, Diagnosis, Excluded, Explanation, FaultCost, FaultWord, Forecast, HealthFinding, MemberChance,
-    RequirementCheck, RequirementVerdict, RequirementWord, RunbookEntry, RunbookList, Severity,
+    ChanceWord, Check, ConditionEntry, Diagnosis, Excluded, Explanation, FaultCost, FaultWord, Forecast, HealthFinding,
+    MemberChance, RequirementCheck, RequirementVerdict, RequirementWord, RunbookEntry, RunbookList, Severity,
 };
 pub use backups::{BackupDetails, BackupEntry, BackupList, ConsistentPointEntry, RestorePointEntry};
 pub use citus::{GroupEntry, GroupList, GroupStateWord};

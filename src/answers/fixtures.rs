@@ -48,10 +48,10 @@ pub fn with_senders(mut view: MembersView, names: &[&str]) -> MembersView {
 pub fn advised_commands(finding: &HealthFinding) -> Vec<Vec<OsString>> {
     let next = finding.next.as_deref().unwrap_or_else(|| panic!("no next step: {finding:?}"));
     let words = |at: usize| {
-        let command = next[at..].split([';', '`']).next().unwrap_or_default();
+        let command = next[at..].split([';', '`', '&']).next().unwrap_or_default();
         // Only SQL is quoted, at the end.
-        let (plain, quoted) = command.split_once('"').unwrap_or((command, ""));
-        let sql = Some(quoted.trim_end_matches('"')).filter(|sql| !sql.is_empty());
+        let (plain, quoted) = command.split_once('\'').unwrap_or((command, ""));
+        let sql = Some(quoted.trim_end_matches('\'')).filter(|sql| !sql.is_empty());
         plain.split_whitespace().chain(sql).map(OsString::from).collect()
     };
     next.match_indices("pgherdctl ").map(|(at, _)| words(at)).collect()

@@ -9,7 +9,7 @@ use pgherd_cluster::backup::{BackupState, BackupWork};
 use pgherd_cluster::{Archiving, MemberReport, PostgresState, Role, WaitCause};
 use pgherd_config::SynchronousMode;
 
-use super::rest_backend::{FailoverForecast, FileStatus, NodeFacts};
+use super::rest_backend::{FailoverForecast, FileStatus, NodeFacts, RaisedCondition};
 use super::status::StatusSnapshot;
 use super::timestamp::Timestamp;
 
@@ -98,6 +98,22 @@ pub(super) fn forecast(facts: &NodeFacts, forecast: &FailoverForecast) -> String
     page.series("gauge", "pgherd_failover_candidates", help, forecast.candidates);
     let help = "Expected seconds without writes if this leader's server, agent or host failed now.";
     page.series_by("pgherd_forecast_seconds", help, "fault", forecast.seconds.iter().copied());
+    page.text
+}
+
+/// Returns the metrics of the cluster's conditions. They follow those of [`render`].
+pub(super) fn conditions(facts: &NodeFacts, conditions: &[RaisedCondition]) -> String {
+    let mut page = Page::new(facts, 512);
+    page.series("gauge", "pgherd_conditions", "How many conditions this member sees in the cluster.", conditions.len());
+    if !conditions.is_empty() {
+        page.text += "# HELP pgherd_condition The cluster has this condition.\n# TYPE pgherd_condition gauge\n";
+    }
+    for RaisedCondition { code, severity, group, member } in conditions {
+        let (group, member) =
+            (group.map(|it| it.to_string()).unwrap_or_default(), label(member.as_deref().unwrap_or_default()));
+        let own = format!(r#"code="{code}",severity="{severity}",group="{group}",member="{member}""#);
+        let _ = writeln!(page.text, "pgherd_condition{},{own}}} 1", page.labels.trim_end_matches('}'));
+    }
     page.text
 }
 

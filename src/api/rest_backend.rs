@@ -65,6 +65,11 @@ pub trait RestBackend: Send + Sync + 'static {
     /// not lead, or does not know enough yet.
     fn failover_forecast(&self) -> Option<FailoverForecast>;
 
+    /// Returns what is wrong with the cluster, as this member sees it; `None`: that is not known. Does not wait.
+    fn conditions(&self) -> Option<Vec<RaisedCondition>> {
+        None
+    }
+
     /// Reads the cluster from the DCS, within `retry_timeout`. Success updates the cached snapshot, failure drops it.
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError>;
 
@@ -238,6 +243,19 @@ pub struct NodeFacts {
     pub system_id: Option<SystemId>,
     /// The files that the configuration names.
     pub files: Arc<FileStatus>,
+}
+
+/// The labels of a condition in the metrics.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RaisedCondition {
+    /// Its code.
+    pub code: &'static str,
+    /// `warning` or `critical`.
+    pub severity: &'static str,
+    /// The Citus group that has it.
+    pub group: Option<i64>,
+    /// The member that has it.
+    pub member: Option<String>,
 }
 
 /// What would happen if the leader were lost now.

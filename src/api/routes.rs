@@ -141,7 +141,9 @@ async fn metrics_page(node: &dyn RestBackend) -> ApiResponse {
         let fleet = read_load.map(|load| metrics::fleet(snapshot.facts, load));
         let forecast = node.failover_forecast().map(|forecast| metrics::forecast(snapshot.facts, &forecast));
         let backups = node.backups().map(|state| metrics::backups(snapshot.facts, &state));
-        let page = metrics::render(snapshot) + &String::from_iter([forecast, backups, fleet].into_iter().flatten());
+        let conditions = node.conditions().map(|conditions| metrics::conditions(snapshot.facts, &conditions));
+        let page = metrics::render(snapshot)
+            + &String::from_iter([forecast, backups, fleet, conditions].into_iter().flatten());
         ApiResponse::full(StatusCode::OK, metrics::CONTENT_TYPE, page)
     })
     .await

@@ -57,7 +57,7 @@ use log::{CommandEvent, CommandLog, document, interrupt, record};
 use output::report;
 pub use personality::Personality;
 pub use pgherd_answers::exit::Exit;
-pub use pgherd_answers::{answers, documents, render, view};
+pub use pgherd_answers::{answers, conditions, documents, render, view};
 pub use plan::roll::{RestartedMember, RollState};
 pub use ui::Ui;
 

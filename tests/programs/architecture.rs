@@ -11,10 +11,24 @@ use regex_lite::Regex;
 /// everything except the commands, which only `patronictl` uses.
 const CTL: &[(&str, &[&str])] = &[
     ("answers/view", &["view", "fixtures"]),
-    ("answers/answers", &["view", "answers", "documents"]),
-    ("answers/render", &["view", "render", "documents"]),
+    ("answers/conditions", &["view", "answers", "conditions", "documents"]),
+    ("answers/answers", &["view", "answers", "conditions", "documents"]),
+    ("answers/render", &["view", "conditions", "render", "documents"]),
     ("ctl/plan", &["view", "plan", "error", "args::features::Completion"]),
-    ("ctl/gather", &["view", "gather", "through_members", "Context", "CtlError", "ErrorKind", "Exit"]),
+    (
+        "ctl/gather",
+        &[
+            "view",
+            "answers::forecast",
+            "conditions",
+            "gather",
+            "through_members",
+            "Context",
+            "CtlError",
+            "ErrorKind",
+            "Exit",
+        ],
+    ),
 ];
 
 /// Names that must not appear in the layers that decide.
@@ -416,7 +430,9 @@ fn public_items_are_used() {
     let mut unused = Vec::new();
     for (file, text) in sources.iter().filter(|(file, _)| !is_test(file)) {
         for (before, line) in text.lines().zip(text.lines().skip(1)) {
-            let is_public = line.trim_start().starts_with("pub") && before.trim() != "#[cfg(test)]";
+            // A hidden item stays because a released version has offered it.
+            let is_public =
+                line.trim_start().starts_with("pub") && !["#[cfg(test)]", "#[doc(hidden)]"].contains(&before.trim());
             let name = declared_name(line).filter(|name| is_public && uses[*name] == 0);
             unused.extend(name.map(|name| format!("{file}: {name}")));
         }

@@ -104,15 +104,10 @@ fn every_alert_links_to_a_runbook_that_names_it() {
 
 #[test]
 fn every_topic_of_a_finding_has_a_runbook_that_names_it() {
-    let sources = [files("src/answers", "rs"), files("src/ctl", "rs")]
-        .concat()
-        .into_iter()
-        .filter(|path| !path.ends_with("migration.rs"));
-    let pattern = r#"(?:HealthFinding::new\(\s*|const TOPIC: &str = )"(\w+)""#;
-    let topics = BTreeSet::from_iter(sources.flat_map(|path| all(pattern, &read(path))));
+    let topics = BTreeSet::from_iter(pgherd::ctl::conditions::catalogue().map(|kind| kind.topic).chain(["poolers"]));
     assert!(topics.len() > 40, "{topics:?}");
     for topic in topics {
-        let runbook = Runbook::of_topic(&topic).unwrap_or_else(|| panic!("{topic} has no runbook"));
+        let runbook = Runbook::of_topic(topic).unwrap_or_else(|| panic!("{topic} has no runbook"));
         assert!(runbook.page().contains(&format!("`{topic}`")), "{} does not name {topic}", runbook.name());
     }
 }

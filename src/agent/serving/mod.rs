@@ -2,6 +2,7 @@
 
 pub(super) mod admission;
 mod collations;
+pub(super) mod conditions;
 pub(super) mod fleet;
 pub(super) mod gateway;
 pub(super) mod live_status;

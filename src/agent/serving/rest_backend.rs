@@ -9,10 +9,12 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use pgherd_answers::view::{Groups, members};
 use pgherd_api as api;
 use pgherd_api::gateway::DcsGateway;
 use pgherd_api::invitation::{JoinAnswer, JoinRefusal, JoinRequest};
 use pgherd_api::login::{DatabaseUser, LoginResult};
+use pgherd_api::rest_backend::RaisedCondition;
 use pgherd_api::rotation::{RotationMember, SiteRotation};
 use pgherd_api::server_health::ServerHealth;
 use pgherd_api::{FailoverForecast, FailsafeRefusal, FailsafeRequest, LiveStatus, NodeCommand, NodeFacts, RoleState};
@@ -36,6 +38,7 @@ use pgherd_io::routing::Routing;
 use pgherd_io::spawn;
 use pgherd_operations::sites::SiteHost as _;
 
+use super::conditions::LastConditions;
 use super::fleet::FleetChecks;
 use super::gateway::{Gateway, audit};
 use super::live_status::LiveStatusCache;
@@ -93,6 +96,7 @@ pub(crate) struct AgentNode {
     pub(crate) files: Arc<ConfigFiles>,
     pub(crate) shared_load: SharedLoad,
     pub(crate) forecast: LastForecast,
+    pub(crate) conditions: LastConditions,
     pub(crate) fleet: FleetChecks,
     pub(crate) citus: Option<Arc<CitusMember>>,
     pub(crate) gateway: Arc<Gateway>,
@@ -185,6 +189,12 @@ impl api::RestBackend for AgentNode {
             (Arc::clone(&state.settings), position)
         });
         Some(self.forecast.of((view, settings, position?)))
+    }
+
+    fn conditions(&self) -> Option<Vec<RaisedCondition>> {
+        let (keys, me) = (self.shared.snapshot()?, self.shared.read(|state| state.node.name.clone()));
+        let groups = self.files.local().citus.as_ref().map_or(Groups::Plain, |citus| Groups::One(citus.group.into()));
+        Some(self.conditions.of(me, &self.server_health, || members(&self.scope, groups, &keys, false)))
     }
 
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {

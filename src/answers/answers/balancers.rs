@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::documents::{HealthFinding, Severity};
-use crate::view::ServerReports;
+use crate::view::{Groups, ServerReports, Step, Target};
 use pgherd_cluster::{MemberName, printable};
 
 /// Each member that a load balancer leaves out, with the address of one such load balancer.
@@ -19,29 +18,26 @@ pub fn left_out(reports: &ServerReports) -> BTreeMap<&MemberName, String> {
     known().filter_map(|(name, own)| Some((name, missing(own)?))).collect()
 }
 
-/// Reports a member that is [`left_out`]; the leader first.
-pub fn finding(cluster: &str, leader: Option<&MemberName>, reports: &ServerReports) -> Option<HealthFinding> {
-    let (name, address) = left_out(reports).into_iter().max_by_key(|(name, _)| leader == Some(name))?;
-    let severity = if leader == Some(name) { Severity::Critical } else { Severity::Warning };
-    Some(HealthFinding::new("addresses", severity, problem(name, &address)).next(advice(cluster)))
-}
-
 /// What it means that a member is [`left_out`].
 pub fn problem(name: &MemberName, address: &str) -> String {
     format!("the load balancer at {address} does not check {name}, so its clients cannot write while {name} leads")
 }
 
 /// What helps if a member is [`left_out`].
+pub fn step(target: Target<'_>) -> Step {
+    let lead = "let HAProxy reach that member's ports; if its file lacks the member, repeat";
+    target.ctl("generate haproxy", &[]).lead(lead).remark("with the same options; then restart HAProxy")
+}
+
+/// The same as text.
 pub fn advice(cluster: &str) -> String {
-    format!(
-        "let HAProxy reach that member's ports; if its file lacks the member, repeat `pgherdctl generate haproxy \
-         {cluster}` with the same options, and restart HAProxy"
-    )
+    step(Target { cluster, groups: Groups::Plain }).inline()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::documents::Severity;
     use crate::view::ServerReport;
     use pgherd_api::server_health::ServerHealth;
 
@@ -64,7 +60,7 @@ mod tests {
         ] {
             let reports =
                 ServerReports::from([("n0".into(), report(Some(of_leader))), ("n1".into(), report(of_replica))]);
-            let found = finding("demo", Some(&"n0".into()), &reports);
+            let found = crate::answers::servers::unreached("demo", Some(&"n0".into()), &reports);
             assert_eq!(found.map(|it| it.severity), expected, "{of_leader} {of_replica:?}");
         }
     }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use crate::conditions::{Facts, Health};
 use crate::documents::{Explanation, GroupEntry, GroupList, GroupStateWord, HealthFinding, Severity};
-use crate::view::{Groups, MembersView, Part, Runbook, Topic, advice_in_group, bytes, counted, members};
+use crate::view::{Groups, MembersView, Part, Runbook, advice_in_group, bytes, counted, members};
 use pgherd_cluster::ClusterView;
 use pgherd_cluster::citus::shards::{DatabaseShards, MoveOrder};
-use pgherd_cluster::citus::{COORDINATOR, GroupProblem, GroupsReport, is_removed};
+use pgherd_cluster::citus::{COORDINATOR, GroupsReport, is_removed};
 
 /// The answer of `group list`. `view` has all groups. `databases`: `None` if the coordinator has not answered.
 pub fn list(cluster: &str, view: &ClusterView, databases: Option<&[DatabaseShards]>) -> GroupList {
@@ -83,36 +84,19 @@ pub fn planned_moves(order: &MoveOrder, databases: &[DatabaseShards]) -> Vec<Str
     databases.iter().flat_map(of_database).collect()
 }
 
-/// Whether the coordinator can use all groups; `None`: it does not report that.
+#[doc(hidden)]
 pub fn groups(view: &MembersView) -> Option<HealthFinding> {
-    let (report, problems) = (view.groups_report()?, view.group_problems());
-    let workers = report.routes.iter().filter(|route| route.group != COORDINATOR).count();
-    let text = Vec::from_iter(problems.iter().map(|problem| problem.text.as_str())).join("; ");
-    let finding = match (problems.is_empty(), problems.iter().any(|problem| problem.topic == Topic::Shards)) {
-        (true, _) => HealthFinding::new(
-            "groups",
-            Severity::Ok,
-            format!("the coordinator reaches {}", counted(workers, "worker")),
-        ),
-        (false, false) => HealthFinding::new("groups", Severity::Warning, text),
-        (false, true) => HealthFinding::new("groups", Severity::Critical, text),
-    };
-    Some(finding.value(workers as f64).next(format!("pgherdctl group list {}", view.cluster)))
+    Health::of(&Facts::of(view, 0)).topic("groups")
 }
 
-/// The same for a worker, whose own findings say nothing of the coordinator.
+#[doc(hidden)]
 pub fn groups_or_doubt(view: &MembersView) -> HealthFinding {
-    groups(view).unwrap_or_else(|| {
-        let (severity, text) = match view.parts.first().is_some_and(|coordinator| coordinator.leader.is_some()) {
-            true => (Severity::Unknown, "the coordinator does not report which groups it reaches"),
-            false => (Severity::Critical, "the coordinator has no leader"),
-        };
-        HealthFinding::new("groups", severity, text)
-            .next(format!("pgherdctl explain {} --group {COORDINATOR}", view.cluster))
-    })
+    let found = Health::of(&Facts { coordinator: Some(view), ..Facts::of(view, 0) }).topic("groups");
+    found.unwrap_or_else(|| HealthFinding::new("groups", Severity::Unknown, "no group was read"))
 }
 
 /// Lets the advice of each finding name its group: the only one, or that of the member or group that it is about.
+#[doc(hidden)]
 pub fn name_groups(view: &MembersView, findings: &mut [HealthFinding]) {
     for HealthFinding { text, next, .. } in findings {
         let Some(next) = next else { continue };
@@ -128,64 +112,24 @@ pub fn name_groups(view: &MembersView, findings: &mut [HealthFinding]) {
     }
 }
 
-/// What would make the loss of a worker's host, or a restore, worse than necessary.
+#[doc(hidden)]
 pub fn settings(view: &MembersView) -> Vec<HealthFinding> {
-    let Some(report) = view.groups_report() else { return Vec::new() };
-    let untested = report.untested_version.as_ref().map(|version| {
-        let text = format!(
-            "Citus {version} is not tested with pgherd: reads fail during a worker's switchover, and after the loss of \
-             its host, the new primary is only used when the statements for the old one have ended"
-        );
-        HealthFinding::new("citus", Severity::Warning, text)
-            .next("the chapter `Citus` of the manual names the tested versions")
-    });
-    let unlimited = report.lacks_time_limit.then(|| {
-        let text = "citus.node_conninfo has no tcp_user_timeout: statements for a lost host wait for about 15 minutes";
-        let next = format!(
-            "add to its present value, if it has one: pgherdctl edit-config {} --group all -p \
-             'citus.node_conninfo=tcp_user_timeout=10000 keepalives_idle=5 keepalives_interval=2'",
-            view.cluster
-        );
-        HealthFinding::new("citus", Severity::Warning, text).next(next)
-    });
-    let pointless = report.point_failure.as_ref().map(|why| {
-        let text = format!("the cluster cannot be restored to the last minutes, which have no consistent point: {why}");
-        HealthFinding::new("citus", Severity::Warning, text).next(
-            "a point needs all groups, and a moment without DDL, moving shards or open writes to reference tables",
-        )
-    });
-    untested.into_iter().chain(unlimited).chain(pointless).collect()
+    Health::of(&Facts::of(view, 0)).all_findings().into_iter().filter(|finding| finding.topic == "citus").collect()
 }
 
-/// Adds what the coordinator reports to the explanation of a group's leader, and the way to the groups that it cannot
-/// use. The coordinator's own explanation has the problems already.
+/// Names the group in the explanation of its leader, and says what the coordinator knows of a worker.
 pub fn add_to(explanation: &mut Explanation, report: Option<&GroupsReport>, group: u32, is_unlocked: bool) {
-    let problems = report.map(|report| report.problems.as_slice()).unwrap_or_default();
     explanation.answer = format!("in group {group}, {}", explanation.answer);
-    if problems.iter().any(|problem| problem.is_outage_of(group)) {
+    let is_lost = report.is_some_and(|report| report.problems.iter().any(|problem| problem.is_outage_of(group)));
+    if is_lost || (is_unlocked && group != COORDINATOR) {
         explanation.runbook = Some(Runbook::GroupLost);
     }
-    let others = || problems.iter().filter(|it| it.is_outage && !it.is_outage_of(group));
-    let (lost, cluster) = (BTreeSet::from_iter(others().filter_map(|it| it.group)), &explanation.cluster);
-    explanation.next.extend(lost.iter().map(|group| format!("pgherdctl explain {cluster} --group {group}")));
-    if group == COORDINATOR {
-        return;
-    }
-    let with_impact = |it: &GroupProblem| Some(format!("{}; {}", it.text, report?.impact(it.group?)?));
-    explanation.reasons.extend(others().filter_map(with_impact));
-    if report.is_none() {
-        let why = "it is not known whether clients reach this group: the coordinator has no leader that reports that";
-        explanation.reasons.push(why.to_owned());
-        explanation.next.push(format!("pgherdctl explain {} --group {COORDINATOR}", explanation.cluster));
-    }
-    let own = Vec::from_iter(problems.iter().filter(|it| it.group == Some(group) || it.is_outage_of(group)));
-    explanation.reasons.extend(own.iter().map(|problem| problem.text.clone()));
-    if is_unlocked || own.iter().any(|problem| problem.is_outage) {
-        explanation.reasons.extend(report.and_then(|report| report.impact(group)));
-    }
-    if is_unlocked || !own.is_empty() {
-        explanation.runbook = Some(Runbook::GroupLost);
-    }
+    let unknown = "it is not known whether clients reach this group: the coordinator has no leader that reports that";
+    explanation.reasons.extend(match report {
+        _ if group == COORDINATOR => None,
+        None => Some(unknown.to_owned()),
+        Some(report) => report.impact(group).filter(|_| is_unlocked && !is_lost),
+    });
 }
 
 /// What the clients of the coordinator would see during a failover of this group, as a sentence.

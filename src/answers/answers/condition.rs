@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+use crate::conditions::{Facts, Health, Impact, Kind};
 use crate::view::{MembersView, NO_ANSWER, Row, ShownRole, in_state};
 use pgherd_cluster::{CHOOSING_WITNESSES, Lsn, NO_STANDBY, Tags};
 
@@ -67,6 +68,8 @@ pub struct MoreFacts {
     pub replayed: BTreeMap<String, Lsn>,
     /// Operations that are not done yet, by ID, with their state.
     pub open_operations: BTreeMap<String, String>,
+    /// The current time, in seconds since the epoch.
+    pub now: i64,
 }
 
 impl Condition {
@@ -97,11 +100,11 @@ impl Condition {
                 }
             },
             Self::Healthy => {
-                let of_etcd = view.etcd_problems().into_iter().map(|problem| problem.text).collect();
-                // A stream counts as running until its time limit, also if the link is cut.
-                let cut_off = view.site_report().filter(|it| it.writer != it.here && it.silent_since.is_some());
-                let of_link = Vec::from_iter(cut_off.map(|report| format!("site {} is silent", report.other)));
-                let problems = [view.problem_texts(), view.missing_texts(), of_etcd, of_link].concat();
+                let health = Health::of(&Facts::of(view, more.now));
+                let faults = health.faults().filter(|fault| is_awaited(fault.kind));
+                let mut faults = Vec::from_iter(faults);
+                faults.sort_by_key(|fault| fault.kind.impact != Impact::Outage);
+                let problems = Vec::from_iter(faults.into_iter().map(|fault| fault.text.as_str()));
                 Some(problems.join("; ")).filter(|problems| !problems.is_empty()).or_else(|| awaited_witnesses(view))
             }
             Self::Streaming | Self::Replayed(_) if replicas().next().is_none() => {
@@ -156,6 +159,11 @@ impl Condition {
     }
 }
 
+/// Whether `healthy` waits for the end of this fault. Others, such as the rebuild of indexes, can take hours.
+fn is_awaited(kind: &Kind) -> bool {
+    kind.impact == Impact::Outage || kind.holds_up.is_some() || matches!(kind.topic, "members" | "dcs")
+}
+
 /// Why fast failover is off, if that ends by itself within seconds.
 fn awaited_witnesses(view: &MembersView) -> Option<String> {
     let becomes_synchronous = |row: &Row| {
@@ -186,6 +194,7 @@ mod tests {
     fn unmet(cluster: ClusterBuilder, condition: &str, member: Option<&str>) -> Option<String> {
         let view = members("demo", Groups::Plain, &cluster.build(), false);
         let more = MoreFacts {
+            now: 0,
             replayed: BTreeMap::from([("b".to_owned(), Lsn(900))]),
             open_operations: BTreeMap::from([("x7".to_owned(), "running".to_owned())]),
         };

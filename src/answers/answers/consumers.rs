@@ -3,14 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::documents::{
-    ChanceWord, Explanation, HealthFinding, RequirementCheck, RequirementVerdict, RequirementWord, Severity,
-};
-use crate::view::{ServerReports, counted};
+use crate::documents::{ChanceWord, Explanation, RequirementCheck, RequirementVerdict, RequirementWord};
+use crate::view::{ServerReports, Target};
 use pgherd_api::server_health::LogicalSlot;
 use pgherd_cluster::{ClusterView, MemberName};
-
-use super::all_of;
 
 /// The topic of `check` and `doctor`.
 pub const TOPIC: &str = "consumers";
@@ -21,9 +17,9 @@ const OLDER: &str = "an older copy";
 
 /// The logical slots of the leader, and what the other members report about their copies.
 pub struct Consumers<'a> {
-    slots: Vec<&'a LogicalSlot>,
+    pub(crate) slots: Vec<&'a LogicalSlot>,
     leader: &'a MemberName,
-    reports: &'a ServerReports,
+    pub(super) reports: &'a ServerReports,
 }
 
 /// What a switchover does about the consumers.
@@ -43,7 +39,7 @@ fn slots_of<'a>(reports: &'a ServerReports, member: &str) -> Option<&'a [Logical
 
 /// Whether a consumer depends on this slot. A subscription uses others while it copies a table, and creates them again
 /// if necessary.
-pub(super) fn is_of_consumer(slot: &LogicalSlot) -> bool {
+pub(crate) fn is_of_consumer(slot: &LogicalSlot) -> bool {
     let is_table_sync = slot.name.starts_with("pg_") && slot.name.contains("_sync_");
     !slot.is_temporary && !is_table_sync
 }
@@ -139,7 +135,7 @@ impl<'a> Consumers<'a> {
 
     /// Adds a row to the table of requirements. Consumers prevent only a switchover: in a failover, the cluster comes
     /// first.
-    pub fn add_to(&self, explanation: &mut Explanation, is_switchover: bool) {
+    pub(super) fn add_row(&self, explanation: &mut Explanation, is_switchover: bool, target: Target<'_>) {
         let mut is_advised = false;
         for member in explanation.members.iter_mut().filter(|member| member.chance != ChanceWord::Leads) {
             let unusable = self.unusable(&member.name);
@@ -163,10 +159,12 @@ impl<'a> Consumers<'a> {
                 .members
                 .iter()
                 .filter(|it| matches!(it.chance, ChanceWord::WouldLead | ChanceWord::WouldWait));
+            let can_hand_over = able.clone().next().is_some();
             let best = able.map(|member| &member.name).find(|name| has_all(name));
-            let step = format!("pgherdctl switchover {} --candidate ", explanation.cluster);
-            if let Some(at) = explanation.next.iter().position(|next| next.starts_with(&step)) {
-                explanation.next.splice(at..=at, best.map(|name| format!("{step}{name}")));
+            // If a member can take over, the last step of that answer is the switchover.
+            if is_switchover && can_hand_over {
+                explanation.next.pop();
+                explanation.next.extend(best.map(|name| target.ctl("switchover", &["--candidate", name]).to_string()));
             }
             explanation
                 .reasons
@@ -175,39 +173,16 @@ impl<'a> Consumers<'a> {
         }
     }
 
-    /// A warning if a slot is invalid, or if a consumer is connected and no standby could serve it.
-    pub fn finding(&self, view: &ClusterView) -> HealthFinding {
-        let invalid =
-            self.slots.iter().filter_map(|slot| Some(format!("{} ({})", slot.name, slot.invalidation.as_ref()?)));
-        let invalid: Vec<String> = invalid.collect();
-        if !invalid.is_empty() {
-            let text = format!("{} has invalidated logical slots: {}", self.leader, all_of(&invalid));
-            return HealthFinding::new(TOPIC, Severity::Warning, text)
-                .next("drop them; their consumers need new slots and a new copy of the data");
-        }
-        let others = view.members.iter().filter(|member| member.name != *self.leader && !member.tags().nofailover());
-        let others: Vec<String> = others.map(|member| member.name.to_string()).collect();
-        let is_ready = |name: &String| self.unusable(name).is_some() && self.sentences(name, true).is_empty();
-        let slots = counted(self.slots.len(), "logical slot");
-        match self.verdict(&others) {
-            ConsumerVerdict::Refused(why) => {
-                let text = format!("a logical consumer would miss changes after a failover: {why}");
-                HealthFinding::new(TOPIC, Severity::Warning, text).next(self.advice())
-            }
-            ConsumerVerdict::Any | ConsumerVerdict::Only(_) if others.is_empty() || others.iter().any(is_ready) => {
-                HealthFinding::new(TOPIC, Severity::Ok, slots)
-            }
-            ConsumerVerdict::Any | ConsumerVerdict::Only(_) => {
-                let text = format!("{slots}; no standby says that it could serve their consumers");
-                HealthFinding::new(TOPIC, Severity::Unknown, text).next("look at pg_replication_slots on the standbys")
-            }
-        }
+    /// Whether this member is known to have the slots of all connected consumers.
+    pub(crate) fn is_ready(&self, member: &str) -> bool {
+        self.unusable(member).is_some() && self.sentences(member, true).is_empty()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::documents::Severity;
     use crate::view::ServerReport;
     use pgherd_api::server_health::ServerHealth;
     use pgherd_cluster::builder::ClusterBuilder;

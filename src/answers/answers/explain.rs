@@ -1,24 +1,23 @@
 //! The explanations of `explain`: the state of a cluster or a member, and the reasons for it. Whether a member could
 //! lead follows from the rules that the agents use ([`pgherd_ha::forecast`]).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use crate::documents::{ChanceWord, Explanation, MemberChance, RequirementWord};
+use crate::conditions::vacancy::Vacancy;
+use crate::conditions::{Condition, Facts, Health, Impact, leader, maintenance, members, replication, writes};
+use crate::documents::{ChanceWord, Explanation, MemberChance, RequirementWord, Severity};
 use crate::view::{
-    MembersView, Mode, NO_ANSWER, Part, Row, ShownRole, Survey, WaitingCommits, bytes, cause, copied, fast_failover,
-    in_state, pause, shown_role, span, stranded_upgrade,
+    Mode, Row, Runbook, ShownRole, Step, Survey, bytes, cause, copied, fast_failover, in_state, pause, shown_role,
+    site_summary, span,
 };
-use pgherd_cluster::{ClusterView, Event, EventKind, Member, MemberName, Operations, PeerAnswer, event};
+use pgherd_cluster::{ClusterView, Event, EventKind, Member, MemberName, Operations, event};
 use pgherd_config::Dynamic;
 use pgherd_ha::forecast::{ForecastInput, MemberForecast, Requirement};
 
-use super::failsafe::barred_by_failsafe;
+use super::consumers::Consumers;
 use super::forecast::{advice, is_guarded, server_problem, succession};
-use super::requirements::{has_promised, requirements};
+use super::requirements::requirements;
 use super::{all_of, any_of, sites};
-
-mod repairs;
-mod runbook;
 
 /// The beginning of the warning in which an agent says why its standby receives no WAL.
 const NO_STREAM: &str = "No WAL has come from";
@@ -58,47 +57,63 @@ impl Question {
 }
 
 /// The data for an explanation.
-struct Facts<'a> {
+struct Explainer<'a> {
+    facts: &'a Facts<'a>,
+    health: Health,
     survey: &'a Survey,
+    question: &'a Question,
     situation: ForecastInput<'a>,
-    /// The cluster as `list` shows it.
-    members: MembersView,
     chances: BTreeMap<MemberName, MemberForecast>,
     /// The members that would take over if the leader were lost.
     next: Vec<MemberName>,
-    /// The reason for the last decision of each agent that was asked for it, by member.
-    decisions: &'a BTreeMap<String, String>,
-    /// The current time, in seconds since the epoch.
-    now: i64,
 }
 
-/// Answers a question. `decisions` contains the reason for the last decision of each agent that was asked for it. `now`
-/// is in seconds since the epoch.
+/// Answers a question from the keys and the statuses. `decisions` contains the reason for the last decision of each
+/// agent that was asked for it. `now` is in seconds since the epoch.
 pub fn explain(survey: &Survey, question: &Question, decisions: &BTreeMap<String, String>, now: i64) -> Explanation {
+    explain_facts(&Facts { decisions: Some(decisions), ..Facts::of(&survey.members(), now) }, survey, question)
+}
+
+/// Explains a cluster that only its members report, whatever the question is. `None`: nothing is wrong with it.
+pub fn explain_without_keys(facts: &Facts<'_>) -> Option<Explanation> {
+    let health = Health::of(facts);
+    let first = health.most_urgent()?;
+    Some(Explanation {
+        cluster: facts.view.cluster.clone(),
+        about: Question::Leader.word().to_owned(),
+        answer: first.sentence(),
+        reasons: health.present().filter(|it| *it != first).map(Condition::sentence).collect(),
+        next: health.steps(first).iter().map(Step::to_string).collect(),
+        runbook: Some(health.root(first).runbook),
+        conditions: health.present().map(|condition| health.entry(condition)).collect(),
+        members: Vec::new(),
+        commit_wait: facts.view.first_waiting_commits(),
+    })
+}
+
+/// Answers a question from all facts.
+pub fn explain_facts(facts: &Facts<'_>, survey: &Survey, question: &Question) -> Explanation {
+    let mut view = facts.view.clone();
+    survey.mark_silent(&mut view);
+    let health = Health::of(&Facts { view: &view, survey: Some(survey), ..*facts });
     let answers = survey.answers();
     // In maintenance mode no member takes over by itself, but an operator can still switch over.
     let ignores_pause = survey.settings.pause && *question == Question::Switchover;
     let settings = Dynamic { pause: survey.settings.pause && !ignores_pause, ..survey.settings.clone() };
     let situation = ForecastInput { view: &survey.view, settings: &settings, answers: &answers };
     let (chances, successors) = succession(survey, &situation);
-    let facts = Facts {
-        survey,
-        situation,
-        members: survey.members(),
-        chances,
-        next: successors.into_iter().next().unwrap_or_default(),
-        decisions,
-        now,
-    };
+    let next = successors.into_iter().next().unwrap_or_default();
+    let explainer = Explainer { facts, health, survey, question, situation, chances, next };
     let mut explanation = Explanation {
         cluster: survey.cluster.clone(),
         about: question.word().to_owned(),
         answer: String::new(),
         reasons: Vec::new(),
         next: Vec::new(),
-        runbook: facts.runbook(question),
-        commit_wait: facts.members.first_waiting_commits(),
-        members: survey.view.members.iter().map(|member| facts.chance(member)).collect(),
+        runbook: None,
+        conditions: explainer.health.present().map(|condition| explainer.health.entry(condition)).collect(),
+        commit_wait: facts.view.first_waiting_commits(),
+        members: survey.view.members.iter().map(|member| explainer.chance(member)).collect(),
     };
     explanation.members.sort_by_key(|member| (member.chance != ChanceWord::Leads, member.name.clone()));
     if ignores_pause {
@@ -106,35 +121,45 @@ pub fn explain(survey: &Survey, question: &Question, decisions: &BTreeMap<String
             member.requirements.retain(|check| check.requirement != RequirementWord::Pause);
         }
     }
-    match question {
-        Question::Leader => facts.leader(&mut explanation),
-        Question::Failover => facts.failover(&mut explanation),
-        Question::Switchover => facts.switchover(&mut explanation),
-        Question::Member(name) => facts.member(name, &mut explanation),
+    match (question, survey.view.leader_name()) {
+        (Question::Member(name), _) => explainer.member(name, &mut explanation),
+        (Question::Leader | Question::Failover | Question::Switchover, None) => explainer.no_leader(&mut explanation),
+        (Question::Leader, Some(leader)) => explainer.leader(leader, &mut explanation),
+        (Question::Failover, Some(leader)) => explainer.failover(leader, &mut explanation),
+        (Question::Switchover, Some(leader)) => explainer.switchover(leader, &mut explanation),
     }
-    if *question == Question::Leader {
-        super::two_sites::add_to(&mut explanation, &facts.members, now);
+    if matches!(question, Question::Failover | Question::Switchover)
+        && let Some(consumers) = facts.servers.and_then(|reports| Consumers::of(&survey.view, reports))
+    {
+        consumers.add_row(&mut explanation, *question == Question::Switchover, facts.target());
     }
     if matches!(question, Question::Leader | Question::Failover) {
-        facts.own_etcd(&mut explanation);
+        let etcd = survey.etcd.as_ref().filter(|_| survey.etcd_obstacle().is_none());
+        explanation.reasons.extend(etcd.and_then(|etcd| etcd.dependence()));
     }
-    if let Some(commits) = &explanation.commit_wait {
-        if !explanation.answer.ends_with(&commits.why) {
-            explanation.reasons.insert(0, commits.text());
-        }
-        // A step that leads to this explanation is no help here, and no command is named twice.
-        let this = format!("pgherdctl explain {} {}", survey.cluster, question.word());
-        explanation.next.retain(|step| !commits.next.iter().any(|remedy| remedy.ends_with(step)));
-        explanation.next.splice(..0, commits.next.iter().filter(|step| !step.ends_with(&this)).cloned());
-    }
-    let mut said = BTreeSet::new();
-    explanation.next.retain(|step| said.insert(step.clone()));
     explanation
 }
 
-impl Facts<'_> {
+impl Explainer<'_> {
     fn row(&self, name: &str) -> Option<&Row> {
-        self.members.rows().find(|row| row.name == name)
+        self.facts.view.rows().find(|row| row.name == name)
+    }
+
+    /// Adds the `selected` conditions as reasons, each cause before its consequences.
+    fn tell(&self, explanation: &mut Explanation, selected: impl Fn(&Condition) -> bool) {
+        explanation.reasons.extend(self.health.present().filter(|it| selected(it)).map(Condition::sentence));
+    }
+
+    /// Adds the steps and the runbook for a condition. A step that leads to this explanation is no help here.
+    fn advise(&self, explanation: &mut Explanation, condition: &Condition) {
+        let subject = Vec::from_iter((*self.question != Question::Leader).then(|| self.question.word()));
+        let this = self.facts.target().ctl("explain", &subject);
+        let is_elsewhere = self.health.root(condition).kind.topic == "other_site";
+        let steps = self.health.steps(condition);
+        explanation
+            .next
+            .extend(steps.iter().filter(|it| is_elsewhere || it.commands() != this.commands()).map(Step::to_string));
+        explanation.runbook = Some(condition.runbook);
     }
 
     fn chance(&self, member: &Member) -> MemberChance {
@@ -162,7 +187,7 @@ impl Facts<'_> {
             priority: member.tags().failover_priority(),
             reachable: status.is_some(),
             guarded: is_guarded(self.survey, name),
-            requirements: requirements(self.survey, &self.situation, member, self.now),
+            requirements: requirements(self.survey, &self.situation, member, self.facts.now),
         }
     }
 
@@ -188,214 +213,110 @@ impl Facts<'_> {
         unfit.collect()
     }
 
-    fn leader(&self, explanation: &mut Explanation) {
-        let cluster = &self.survey.cluster;
-        let Some(leader) = self.survey.view.leader_name() else {
-            return self.no_leader(explanation);
-        };
-        // The keys of an agent that has failed stay in the DCS until its lease ends.
-        let silence = self.silence(leader);
-        let problem = self.leader_problem(leader);
+    fn leader(&self, leader: &str, explanation: &mut Explanation) {
+        let (cluster, view) = (&self.survey.cluster, self.facts.view);
         let is_standby = self.row(leader).is_some_and(|row| row.role == ShownRole::StandbyLeader);
-        explanation.answer = match (&problem, &explanation.commit_wait) {
-            (Some(problem), _) => format!("{leader} holds the leader key of cluster {cluster}, but {problem}"),
-            (None, Some(commits)) => format!("{leader} leads cluster {cluster}, but commits wait: {}", commits.why),
-            (None, None) if is_standby => format!("{leader} leads cluster {cluster}, which follows another cluster"),
-            (None, None) => format!("{leader} leads cluster {cluster} and takes writes"),
+        let is_own =
+            |it: &&Condition| is_standby && it.kind.topic == "replication" && it.member.as_deref() == Some(leader);
+        let worst = self.health.outage().or_else(|| self.health.faults().find(is_own));
+        let is_partly = self.health.all().any(|condition| condition.kind == writes::DATABASE_READ_ONLY);
+        explanation.answer = match worst {
+            Some(it) if it.kind.impact == Impact::Outage => {
+                format!("cluster {cluster} has an outage: {}", it.sentence())
+            }
+            Some(it) => format!("{leader} holds the leader key of cluster {cluster}, but {}", it.sentence()),
+            None if is_standby => format!("{leader} leads cluster {cluster}, which follows another cluster"),
+            None if view.has_untried_primary() => {
+                format!("{leader} leads cluster {cluster} as a primary; writes were not tried")
+            }
+            None if is_partly => format!("{leader} leads cluster {cluster}, but not every database accepts writes"),
+            None => format!("{leader} leads cluster {cluster} and takes writes"),
         };
-        if let Some(why) = silence {
-            let ttl = self.survey.settings.ttl.as_secs();
-            explanation.reasons.push(format!("its REST API: {why}"));
-            explanation.reasons.push(format!("if its agent has failed, its lease ends within {ttl} s"));
-        } else if problem.is_some() {
-            let failure = self.row(leader).and_then(|row| row.report.failure.as_ref());
-            explanation.reasons.extend(failure.map(|why| format!("PostgreSQL says: {why}")));
-            let is_full = self.row(leader).is_some_and(|row| row.full_disk().is_some());
-            explanation.reasons.extend(self.decision(leader).filter(|_| !is_full));
+        self.tell(explanation, |condition| Some(condition) != worst);
+        match worst.or(self.health.most_urgent()) {
+            Some(condition) => self.advise(explanation, condition),
+            None => {
+                explanation.reasons.push(self.health.summary(view, self.facts.now));
+                explanation.runbook = self.runbook_without_successor();
+            }
         }
-        explanation.next.extend(self.repairs(leader));
-        explanation.next.extend(problem.map(|_| format!("pgherdctl explain {cluster} {leader}")));
-        let streams = self.members.rows().filter(|row| !row.role.is_leader() && row.state == "streaming");
-        let streams: Vec<&str> = streams.map(|row| row.name.as_str()).collect();
+        let reasons = &mut explanation.reasons;
+        if let Some(why) = self.silence(leader) {
+            // The keys of an agent that has failed stay in the DCS until its lease ends.
+            let ttl = self.survey.settings.ttl.as_secs();
+            reasons.push(format!("the REST API of {leader}: {why}"));
+            reasons.push(format!("if its agent has failed, its lease ends within {ttl} s"));
+        } else if worst.is_some_and(|it| [leader::LEADER_DOWN, leader::LEADER_IN_RECOVERY].contains(&it.kind)) {
+            reasons.extend(self.facts.decision(leader).map(|reason| format!("the agent of {leader} says: {reason}")));
+        }
+        let streams =
+            |row: &&Row| !row.role.is_leader() && row.state == "streaming" && self.silence(&row.name).is_none();
+        let streams = Vec::from_iter(view.rows().filter(streams).map(|row| row.name.as_str()));
         if !streams.is_empty() {
             let verb = if streams.len() == 1 { "streams" } else { "stream" };
-            explanation.reasons.push(format!("{} {verb} WAL", all_of(&streams)));
+            reasons.push(format!("{} {verb} WAL", all_of(&streams)));
         }
-        explanation.reasons.push(self.failover_text(leader));
-        let members = self.with_silent_members();
-        // The answer contains the state of the leader.
-        let state = members.rows().find(|row| leader == row.name.as_str()).map(|row| in_state(leader, &row.state));
-        let commits = explanation.commit_wait.as_ref().map(WaitingCommits::text);
-        let states = [state.unwrap_or_default(), format!("{leader} leads, but "), commits.unwrap_or_default()];
-        let is_said = |problem: &String| states.iter().any(|state| !state.is_empty() && problem.starts_with(state));
-        for problem in members.problems().into_iter().filter(|problem| !is_said(&problem.text)) {
-            if let Some(member) = problem.member.filter(|member| leader != member.as_str()) {
-                explanation.next.extend(self.repairs(&member));
-                explanation.next.push(format!("pgherdctl explain {cluster} {member}"));
-            }
-            explanation.reasons.push(problem.text);
-        }
-        for row in members.rows() {
-            let Some(reason) = self.replay_reason(row) else { continue };
-            explanation.reasons.push(reason);
-            explanation.next.extend(self.repairs(&row.name));
-        }
-        explanation.reasons.extend(members.missing_texts());
-        explanation
-            .next
-            .extend(members.parts.iter().flat_map(Part::expected).map(|name| members.advice_for_missing(name)));
+        reasons.push(self.failover_text(leader));
+        reasons.extend(view.site_report().map(site_summary));
     }
 
-    /// The cluster as `list` shows it, in which members that do not answer are called so. If none answers, the reason
-    /// may be the network of this computer.
-    fn with_silent_members(&self) -> MembersView {
-        let mut members = self.members.clone();
-        if self.survey.statuses.values().any(Result::is_ok) {
-            let rows = members.parts.iter_mut().flat_map(|part| &mut part.rows);
-            let silent = rows.filter(|row| matches!(self.survey.statuses.get(row.name.as_str()), Some(Err(_))));
-            silent.for_each(|row| NO_ANSWER.clone_into(&mut row.state));
-        }
-        members
-    }
-
-    /// Why the holder of the leader key does not work as the leader. `None`: it does.
-    fn leader_problem(&self, leader: &str) -> Option<String> {
-        if self.silence(leader).is_some() {
-            return Some("does not answer".to_owned());
-        }
-        let Some(row) = self.row(leader) else { return Some("has published nothing else".to_owned()) };
-        let problem = self.survey.status(leader).and_then(server_problem);
-        problem.or_else(|| match row.role {
-            ShownRole::StandbyLeader if row.state == "running" && !row.is_replication_unknown => {
-                Some("receives nothing from the cluster that it follows".to_owned())
-            }
-            _ if !row.serves() => Some(in_state("its server", &row.state)),
-            _ if row.is_read_only => Some("accepts no writes, because its server is still in recovery".to_owned()),
-            _ if row.report.turns_away.is_some() => Some("its server does not let its agent in".to_owned()),
-            _ => row.full_disk().map(|_| "writes fail".to_owned()),
-        })
+    fn runbook_without_successor(&self) -> Option<Runbook> {
+        (self.next.is_empty() || self.survey.etcd_obstacle().is_some()).then_some(Runbook::NoFailover)
     }
 
     fn failover_text(&self, leader: &str) -> String {
         match (self.next.is_empty(), self.survey.etcd_obstacle()) {
+            (false, Some(why)) if *self.question == Question::Leader => format!(
+                "{} would lead if only the server of {leader} failed; no member could take over if the host of \
+                 {leader} were lost now: {why}",
+                any_of(&self.next)
+            ),
             (_, Some(why)) => format!("no member could take over if the host of {leader} were lost now: {why}"),
             (true, None) => format!("no member could take over if {leader} were lost now"),
             (false, None) => format!("{} would take over if {leader} were lost now", any_of(&self.next)),
         }
     }
 
-    /// Adds what is wrong with the cluster's own etcd, and which hosts it needs apart from the leader's.
-    fn own_etcd(&self, explanation: &mut Explanation) {
-        for problem in self.members.etcd_problems() {
-            explanation.reasons.push(problem.text);
-            explanation.next.extend(problem.next);
-        }
-        let etcd = self.survey.etcd.as_ref().filter(|_| self.survey.etcd_obstacle().is_none());
-        explanation.reasons.extend(etcd.and_then(|etcd| etcd.dependence()));
-    }
-
     fn no_leader(&self, explanation: &mut Explanation) {
-        let cluster = &self.survey.cluster;
-        if let Some(primary) = self.failsafe_leader() {
-            explanation.answer =
-                format!("cluster {cluster} has no leader in the DCS; {primary} may lead without it (failsafe mode)");
-            explanation.next.push(format!("check the connection between {primary} and the DCS"));
-        } else if self.survey.settings.pause {
-            explanation.answer = format!("cluster {cluster} has no leader, and maintenance mode keeps it so");
-            self.advise_missing(explanation);
-            explanation.next.push(format!("pgherdctl resume {cluster}"));
-        } else if let Some(upgrade) = stranded_upgrade(&self.survey.view) {
-            let (member, to) = (self.survey.view.sync.leader.clone().unwrap_or_default(), upgrade.version);
-            explanation.answer = format!(
-                "cluster {cluster} has no leader: {member} was being upgraded to PostgreSQL {to}, and does not lead"
-            );
-            explanation.next.push(format!("pgherdctl explain {cluster} {member}"));
-            explanation.next.push(format!("pgherdctl upgrade {cluster} --back   (continues with the old version)"));
-        } else if self.next.is_empty() {
-            explanation.answer = format!("cluster {cluster} has no leader, and no member can take over by itself");
-            self.advise_missing(explanation);
-            explanation.next.extend(self.members.rows().flat_map(|row| self.repairs(&row.name)));
-            explanation.next.extend(self.way_out());
-        } else {
-            explanation.answer =
-                format!("cluster {cluster} has no leader; {} is about to take over", any_of(&self.next));
-        }
+        explanation.answer = Vacancy::of(self.survey).text(&self.survey.cluster);
+        // Without a leader, it goes without saying that nothing is replicated.
+        let obvious = [leader::NO_LEADER, leader::LEADER_WITHOUT_DCS, replication::NO_REPLICA];
+        self.tell(explanation, |it| !obvious.contains(&it.kind) && !leader::NO_LEADER.leads_to(it.kind));
+        self.health.outage().into_iter().for_each(|outage| self.advise(explanation, outage));
         explanation.reasons.extend(self.obstacles());
-        // Advice is among the obstacles already.
-        let decisions = self.decisions.iter().filter(|(name, _)| self.survey.status(name).and_then(advice).is_none());
+        // Advice is among the obstacles already, and the condition of a server that is down quotes its agent.
+        let is_new =
+            |name: &str| self.survey.status(name).is_none_or(|it| advice(it).is_none() && server_problem(it).is_none());
+        let decisions = self.facts.decisions.into_iter().flatten().filter(|(name, _)| is_new(name));
         explanation.reasons.extend(decisions.map(|(name, reason)| format!("the agent of {name} says: {reason}")));
     }
 
-    /// The return of a missing member loses no rows, and its server may still be a primary.
-    fn advise_missing(&self, explanation: &mut Explanation) {
-        let missing = self.members.parts.iter().flat_map(Part::expected);
-        explanation.next.extend(missing.map(|name| self.members.start_advice(name)));
-        explanation.reasons.extend(self.members.missing_texts());
+    /// What the answers about a change of the leader share: the outage, and what stands in the way.
+    fn change_of_leader(&self, explanation: &mut Explanation) {
+        self.tell(explanation, |it| it.kind.impact == Impact::Outage);
+        explanation.reasons.extend(self.obstacles());
+        self.tell(explanation, |it| it.kind.impact != Impact::Outage && matches!(it.kind.topic, "dcs" | "addresses"));
+        explanation.runbook = self.runbook_without_successor();
+        self.health.outage().into_iter().for_each(|outage| self.advise(explanation, outage));
     }
 
-    /// The primary that the members let lead without the DCS, in which its lease has expired.
-    fn failsafe_leader(&self) -> Option<&MemberName> {
-        let view = &self.survey.view;
-        let is_promised = view.members.iter().any(|member| has_promised(self.survey, &member.name));
-        let named = view.failsafe.iter().flat_map(BTreeMap::keys);
-        named.filter(|_| is_promised).find(|name| !has_promised(self.survey, name))
-    }
-
-    /// What to do if no member takes over by itself. `None`: the agents say it, or no server answers.
-    fn way_out(&self) -> Option<String> {
-        let (survey, cluster) = (self.survey, &self.survey.cluster);
-        let members = &survey.view.members;
-        if members.iter().any(|member| survey.status(&member.name).and_then(advice).is_some()) {
-            return None;
-        }
-        let standbys = members.iter().filter_map(|member| match self.situation.answers.get(&member.name)? {
-            PeerAnswer::Answered { timeline, position, .. } => {
-                Some((!member.tags().nofailover(), *timeline, *position, &member.name))
-            }
-            PeerAnswer::Returning { .. } | PeerAnswer::Unverified(_) | PeerAnswer::Unreachable(_) => None,
-        });
-        let (may_lead, _, _, best) = standbys.max()?;
-        if let Some((_, next)) = barred_by_failsafe(cluster, &survey.view, best).filter(|_| may_lead) {
-            return Some(next);
-        }
-        let sync = &survey.view.sync;
-        let force = if sync.is_empty() || sync.matches(best) { "" } else { " --force" };
-        Some(match may_lead {
-            true => format!(
-                "pgherdctl failover {cluster} --candidate {best}{force}   (may lose rows; no other candidate has more WAL)"
-            ),
-            false => format!(
-                "remove the tags nofailover and failover_priority of {best}, which has the most WAL, from its \
-                 configuration, and run: pgherdctl reload {cluster} {best}"
-            ),
-        })
-    }
-
-    fn failover(&self, explanation: &mut Explanation) {
-        explanation.answer = match self.survey.view.leader_name() {
-            Some(leader) => self.failover_text(leader),
-            None => return self.no_leader(explanation),
-        };
-        explanation.reasons = self.obstacles();
+    fn failover(&self, leader: &str, explanation: &mut Explanation) {
+        explanation.answer = self.failover_text(leader);
+        self.change_of_leader(explanation);
         explanation.reasons.extend(sites::held_back(self.survey, &self.situation));
         let witnesses = self.survey.fast_failover().filter(|_| self.survey.etcd_obstacle().is_none());
         explanation.reasons.extend(witnesses.map(|it| format!("fast failover is {}", fast_failover(&it))));
-        explanation.next.push(format!("pgherdctl forecast {}", self.survey.cluster));
+        explanation.next.push(self.facts.target().ctl("forecast", &[]).to_string());
     }
 
-    fn switchover(&self, explanation: &mut Explanation) {
-        let cluster = &self.survey.cluster;
-        let Some(leader) = self.survey.view.leader_name() else {
-            self.no_leader(explanation);
-            return;
-        };
+    fn switchover(&self, leader: &str, explanation: &mut Explanation) {
+        self.change_of_leader(explanation);
         let can = self.chances.iter().filter(|(_, chance)| !matches!(chance, MemberForecast::Unfit(_)));
         let can: Vec<&str> = can.map(|(name, _)| name.as_str()).collect();
-        explanation.reasons = self.obstacles();
         match can.iter().min_by_key(|name| self.chances[**name] != MemberForecast::Races) {
             Some(first) => {
                 explanation.answer = format!("{leader} can hand over to {}", any_of(&can));
-                explanation.next.push(format!("pgherdctl switchover {cluster} --candidate {first}"));
+                explanation.next.push(self.facts.target().ctl("switchover", &["--candidate", first]).to_string());
             }
             None => explanation.answer = format!("{leader} can hand over to no member"),
         }
@@ -404,11 +325,6 @@ impl Facts<'_> {
     /// Why a member's REST API does not answer. `None`: it does, or its address is not known.
     fn silence(&self, member: &str) -> Option<&str> {
         self.survey.statuses.get(member)?.as_ref().err().map(String::as_str)
-    }
-
-    /// The reason for the last decision of a member's agent.
-    fn decision(&self, member: &str) -> Option<String> {
-        self.decisions.get(member).map(|reason| format!("its agent says: {reason}"))
     }
 
     /// What a member does, from its keys and its status. `lag`: behind the leader, in bytes.
@@ -434,50 +350,73 @@ impl Facts<'_> {
                 if row.state == "streaming" { "streams" } else { "replays the archive" }
             ),
             (false, Some(since)) => {
-                format!("{name} runs, and has waited for its upstream for {}", span(self.now.saturating_sub(since)))
+                format!(
+                    "{name} runs, and has waited for its upstream for {}",
+                    span(self.facts.now.saturating_sub(since))
+                )
             }
             (false, None) if row.state == "running" => format!("{name} runs, but does not replicate from anywhere"),
             (false, None) => format!("{name} does not work: {}", in_state("its server", &row.state)),
         }
     }
 
+    /// Adds the outage of the cluster and the conditions of one member, with their root causes and the next step.
+    fn conditions_of(&self, name: &str, explanation: &mut Explanation) {
+        let is_pending = self.row(name).is_some_and(|row| row.is_pending_restart);
+        let is_own = |it: &&Condition| {
+            it.member.as_deref() == Some(name) || (is_pending && it.kind == maintenance::RESTART_PENDING)
+        };
+        let own = Vec::from_iter(self.health.present().filter(is_own));
+        let outage = self.health.outage().filter(|it| it.kind != leader::LEADER_DOWN || !own.contains(it));
+        explanation.reasons.extend(outage.map(Condition::sentence));
+        // The answer and the member's own reports say these.
+        let said = [
+            leader::LEADER_DOWN,
+            maintenance::RESTART_PENDING,
+            members::MEMBER_MISSING,
+            members::REPLICA_DOWN,
+            replication::REPLICA_NOT_STREAMING,
+        ];
+        self.tell(explanation, |it| match own.contains(&it) {
+            _ if Some(it) == outage => false,
+            true => !said.contains(&it.kind),
+            false => own.iter().any(|own| self.health.root(own) == it),
+        });
+        let urgent = own.into_iter().find(|it| it.severity != Severity::Ok).or(outage);
+        urgent.into_iter().for_each(|condition| self.advise(explanation, condition));
+    }
+
     fn member(&self, name: &str, explanation: &mut Explanation) {
-        let cluster = &self.survey.cluster;
         let Some(row) = self.row(name) else {
             // Of some missing members, only the replication slot is known.
             let slot = MemberName::from(name).slot_name();
-            let mut missing = self.members.parts.iter().flat_map(|part| &part.missing);
-            if missing.any(|it| it.name == name || it.name == slot) {
+            let mut missing = self.facts.view.parts.iter().flat_map(|part| &part.missing);
+            if let Some(missing) = missing.find(|it| it.name == name || it.name == slot) {
                 explanation.answer =
                     format!("{name} has no member key in the DCS: its agent does not run, or cannot reach the DCS");
-                explanation.next.push(self.members.advice_for_missing(name));
+                self.conditions_of(&missing.name, explanation);
             } else {
-                explanation.answer = format!("cluster {cluster} has no member {name}");
+                explanation.answer = format!("cluster {} has no member {name}", self.survey.cluster);
+                self.tell(explanation, |it| it.member.as_deref() == Some(name));
             }
             return;
         };
         let lag = explanation.members.iter().find(|member| member.name == name).and_then(|member| member.lag_bytes);
         explanation.answer = self.member_state(row, lag);
+        explanation.runbook = row.report.is_guard_missing.then_some(Runbook::NoFailover);
+        self.conditions_of(name, explanation);
         let reasons = &mut explanation.reasons;
+        let decision = self.facts.decision(name).map(|reason| format!("its agent says: {reason}"));
         match (self.survey.statuses.get(name), self.survey.view.member(name).is_some_and(Member::runs_pgherd)) {
             (Some(Err(why)), _) => reasons.push(format!("its agent does not answer: {why}")),
             (None, _) => reasons.push("its agent publishes no address of its REST API".to_owned()),
-            (Some(Ok(_)), true) => reasons.extend(self.decision(name).filter(|_| !row.serves())),
-            (Some(Ok(_)), false) if !row.serves() => {
-                reasons.push("why is not known (Patroni member): its agent's log says it".to_owned());
+            (Some(Ok(_)), _) if row.serves() => {}
+            (Some(Ok(_)), true) => reasons.extend(decision.filter(|_| row.report.last_errors.is_empty())),
+            (Some(Ok(_)), false) => {
+                reasons.push("why is not known (Patroni member): its agent's log says it".to_owned())
             }
-            _ => {}
         }
         reasons.extend(reported_reasons(row));
-        reasons.extend(self.replay_reason(row));
-        let next = &mut explanation.next;
-        next.extend(self.repairs(name));
-        if let Some(since) = row.report.connecting_since.filter(|_| row.report.failure.is_none()) {
-            let minutes = self.now.saturating_sub(since) / 60 + 1;
-            next.push(format!(
-                "pgherdctl events {cluster} --since {minutes}min   (a warning of {name} has the reason)"
-            ));
-        }
         match self.chances.get(name) {
             Some(MemberForecast::Unfit(why)) if explanation.answer.ends_with(why.as_str()) => {}
             Some(MemberForecast::Unfit(why)) => reasons.push(format!("it could not take over: {why}")),
@@ -498,10 +437,15 @@ impl Facts<'_> {
 fn reported_reasons(row: &Row) -> Vec<String> {
     let (report, mut reasons) = (&row.report, Vec::new());
     let speaker = if report.connecting_since.is_some() { "it receives no WAL" } else { "PostgreSQL says" };
-    reasons.extend(report.failure.as_ref().map(|why| format!("{speaker}: {why}")));
+    reasons.extend(
+        report
+            .failure
+            .as_ref()
+            .filter(|_| !row.has_no_data || report.last_errors.is_empty())
+            .map(|why| format!("{speaker}: {why}")),
+    );
     reasons.extend(row.delay_text().map(|delay| format!("it {delay}")));
     reasons.extend(report.copying.as_ref().map(|progress| format!("it copies data: {}", copied(progress))));
-    reasons.extend(report.turns_away.as_ref().map(|why| format!("PostgreSQL does not let its agent in: {why}")));
     if report.is_guard_missing {
         reasons.push("it has no guard: a primary here goes on when its agent dies".to_owned());
     }

@@ -36,7 +36,7 @@ pub fn forecast(survey: &Survey) -> Forecast {
         }
     });
     let needs_others = |etcd: &&EtcdState| etcd.needed_hosts().iter().any(|host| leader.is_none_or(|it| it != *host));
-    let site_loss = sites::loss(survey, &situation).map(|loss| loss.text);
+    let site_loss = sites::loss(survey, &situation, members.target(&members.parts[0])).map(|loss| loss.text);
     Forecast {
         shards: None,
         cluster: survey.cluster.clone(),
@@ -99,7 +99,7 @@ fn without_majority(cost: FaultCost, cluster: &str) -> FaultCost {
 
 /// What each member would do without the leader, and who would take over, in order. The rules do not know what only a
 /// member's own agent knows, but its status says it.
-pub(super) fn succession(
+pub(crate) fn succession(
     survey: &Survey,
     situation: &ForecastInput<'_>,
 ) -> (BTreeMap<MemberName, MemberForecast>, Vec<Vec<MemberName>>) {
@@ -128,7 +128,7 @@ fn obstacle(survey: &Survey, member: &str) -> Option<String> {
 }
 
 /// What an operator has to do before this member can continue, in the words of its agent. Patroni does not say it.
-pub(super) fn advice(status: &NodeStatus) -> Option<&str> {
+pub(crate) fn advice(status: &NodeStatus) -> Option<&str> {
     status.data.get("advice")?.as_str()
 }
 

@@ -1,5 +1,7 @@
-//! The analysis behind `check`, `doctor`, `explain`, `forecast` and `wait`: pure functions of the cluster's data. The
-//! commands read the data, and [`super::render::answers`] formats the results.
+//! The results of `check`, `doctor`, `explain`, `forecast` and `wait`: pure functions of the cluster's data and of its
+//! [`super::conditions`]. The commands read the data, and [`super::render::answers`] formats the results.
+//!
+//! Hidden items are paths that released versions have offered. Each is a view of the conditions.
 
 use std::ops::Deref;
 
@@ -10,6 +12,7 @@ pub mod check;
 pub mod citus;
 pub mod condition;
 pub mod consumers;
+#[doc(hidden)]
 pub mod database_logins;
 pub mod doctor;
 pub mod events;
@@ -17,14 +20,15 @@ pub mod explain;
 pub mod failsafe;
 pub mod forecast;
 pub mod incident;
+#[doc(hidden)]
 pub mod logical;
 pub mod migration;
 pub mod own_etcd;
 pub mod past;
-mod requirements;
-mod roles;
+mod released;
+pub(crate) mod requirements;
 pub mod servers;
-mod sites;
+pub(crate) mod sites;
 pub mod two_sites;
 
 /// The worst severity of the findings; [`Severity::Ok`] if there are none.

@@ -1,46 +1,29 @@
-//! What the cluster's own etcd adds to the answers of `check`, `doctor` and `explain`.
+//! The answers about the cluster's own etcd, which need no keys of the DCS.
 
-use std::collections::BTreeSet;
-
+use super::all_of;
+use super::released::nothing_of;
+use crate::conditions::dcs::{ETCD_DEGRADED, ETCD_NO_MAJORITY};
+use crate::conditions::{Facts, Health};
 use crate::documents::{Explanation, HealthFinding, Severity};
 use crate::view::{MembersView, Runbook};
 use pgherd_cluster::etcd_state::{EtcdProblem, EtcdState};
+use pgherd_dcs::StoreHealth;
 
-use super::all_of;
+fn health(etcd: &EtcdState, cluster: &str) -> Health {
+    let view = MembersView { etcd: Some(etcd.clone()), ..nothing_of(cluster) };
+    Health::of(&Facts { store: Some(Ok(&StoreHealth::default())), ..Facts::of(&view, 0) })
+}
 
 /// What is wrong with etcd, as a finding of this topic. `None`: nothing.
 pub fn problem(topic: &str, etcd: &EtcdState, cluster: &str) -> Option<HealthFinding> {
-    let (severity, problems) = match etcd.outage(cluster) {
-        Some(outage) => (Severity::Critical, vec![outage]),
-        None => (Severity::Warning, etcd.problems(cluster)),
-    };
-    let next = problems.first()?.next.join("; ");
-    let dependence = etcd.dependence().filter(|_| etcd.has_majority);
-    let texts: Vec<String> = problems.into_iter().map(|problem| problem.text).chain(dependence).collect();
-    Some(HealthFinding::new(topic, severity, texts.join("; ")).next(next))
+    let finding = health(etcd, cluster).finding_of(&[ETCD_NO_MAJORITY, ETCD_DEGRADED])?;
+    Some(HealthFinding { topic: topic.to_owned(), ..finding })
 }
 
-/// The finding of `doctor`: whether etcd survives the loss of a host.
+#[doc(hidden)]
 pub fn quorum(etcd: &EtcdState, cluster: &str) -> HealthFinding {
-    let (names, silent) = (Vec::from_iter(etcd.voters().map(|host| host.name.as_str())), etcd.silent_voters());
-    let finding = match (problem("quorum", etcd, cluster), etcd.needed_hosts().first()) {
-        (Some(finding), Some(_)) if !silent.is_empty() => HealthFinding { severity: Severity::Critical, ..finding },
-        (Some(finding), _) => finding,
-        (None, Some(host)) => {
-            let text = etcd.dependence().or_else(|| etcd.need_of(host)).unwrap_or_default();
-            let next = format!("use three hosts, if need be one with --arbiter: pgherdctl invite {cluster}");
-            HealthFinding::new("quorum", Severity::Warning, text).next(next)
-        }
-        (None, None) => {
-            let versions: BTreeSet<&str> = etcd.voters().filter_map(|host| host.version.as_deref()).collect();
-            let is_old = versions.iter().any(|version| version.starts_with("3.4."));
-            let age = if is_old { "; its makers have not mended 3.4 since June 2026" } else { "" };
-            let versions = Vec::from_iter(versions).join(", ");
-            let text = format!("the etcd servers of {} answer ({versions}){age}", all_of(&names));
-            HealthFinding::new("quorum", Severity::Ok, text)
-        }
-    };
-    finding.value((names.len() - silent.len()) as f64)
+    let unknown = || HealthFinding::new("quorum", Severity::Unknown, "the servers of the DCS are not known");
+    health(etcd, cluster).topic("quorum").unwrap_or_else(unknown)
 }
 
 /// The answer of `explain` while etcd has no majority. `members`: the cluster as they report it, if any answers.
@@ -62,6 +45,7 @@ pub fn explain_outage(cluster: &str, outage: EtcdProblem, members: Option<&Membe
         reasons: std::iter::once(writes).chain(commit_wait.as_ref().map(|commits| commits.text())).collect(),
         next: outage.next,
         runbook: Some(Runbook::DcsDown),
+        conditions: Vec::new(),
         members: Vec::new(),
         commit_wait,
     }

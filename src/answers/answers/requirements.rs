@@ -9,7 +9,7 @@ use pgherd_config::SynchronousMode;
 use pgherd_ha::forecast::{ForecastInput, Requirement, is_guarded};
 
 /// Whether a member has promised a primary without the DCS to let it lead. That primary reports failsafe mode, too.
-pub(super) fn has_promised(survey: &Survey, member: &str) -> bool {
+pub(crate) fn has_promised(survey: &Survey, member: &str) -> bool {
     let status = survey.status(member).filter(|_| !survey.view.has_lock(member));
     status.is_some_and(|status| {
         let is_standby = matches!(status.as_peer(), PeerAnswer::Answered { in_recovery: true, .. });

@@ -2,14 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::documents::{HealthFinding, Severity};
-use crate::view::Survey;
+use crate::view::{Step, Survey, Target};
 use pgherd_cluster::{Member, MemberName};
 use pgherd_ha::forecast::{ForecastInput, MemberForecast};
 
-use super::{all_of, any_of};
-
-const TOPIC: &str = "sites";
+use super::any_of;
 
 /// A sentence for each member that would take over if the sites did not count.
 pub(super) fn held_back(survey: &Survey, situation: &ForecastInput<'_>) -> Vec<String> {
@@ -22,16 +19,16 @@ pub(super) fn held_back(survey: &Survey, situation: &ForecastInput<'_>) -> Vec<S
 }
 
 /// What follows if all members of the leader's site are lost at once.
-pub(super) struct SiteLoss {
+pub(crate) struct SiteLoss {
     /// A sentence without a full stop.
-    pub(super) text: String,
+    pub(crate) text: String,
     /// What would let a member take over; `None`: one does.
-    remedy: Option<String>,
+    pub(crate) remedy: Option<Step>,
 }
 
 /// `None`: no member is known to be outside of the leader's site.
-pub(super) fn loss(survey: &Survey, situation: &ForecastInput<'_>) -> Option<SiteLoss> {
-    let (view, cluster) = (&survey.view, &survey.cluster);
+pub(crate) fn loss(survey: &Survey, situation: &ForecastInput<'_>, target: Target<'_>) -> Option<SiteLoss> {
+    let view = &survey.view;
     let site = view.leader_member()?.site()?;
     view.members.iter().filter_map(Member::site).find(|other| *other != site)?;
     let lost = view.members.iter().filter(|member| member.site() == Some(site));
@@ -43,44 +40,18 @@ pub(super) fn loss(survey: &Survey, situation: &ForecastInput<'_>) -> Option<Sit
     let (result, remedy) = if !voters.is_empty() && 2 * lost_voters >= voters.len() {
         let how_many = if lost_voters == voters.len() { "all" } else { "most" };
         let remedy = "spread the voters over three sites, so that none has half of them; an arbiter can be the third";
-        (format!("no member takes over, because {how_many} voters of etcd are in that site"), Some(remedy.to_owned()))
+        (format!("no member takes over, because {how_many} voters of etcd are in that site"), Some(Step::say(remedy)))
     } else if !next.is_empty() {
         let dcs = if voters.is_empty() { ", if the DCS keeps its majority" } else { "" };
         (format!("{} takes over{dcs}", any_of(&next)), None)
     } else if survey.settings.is_synchronous() && survey.settings.synchronous_node_count < lost.len() {
-        let remedy = format!(
-            "if each commit may wait for another site: pgherdctl edit-config {cluster} -s synchronous_node_count={}",
-            lost.len()
-        );
+        let remedy = target.set(&format!("synchronous_node_count={}", lost.len()));
+        let remedy = remedy.lead("if each commit may wait for another site");
         ("no member takes over, because a commit may be only in that site".to_owned(), Some(remedy))
     } else {
-        ("no member takes over".to_owned(), Some(format!("pgherdctl explain {cluster} failover")))
+        ("no member takes over".to_owned(), Some(target.ctl("explain", &["failover"])))
     };
     Some(SiteLoss { text: format!("if site {site} is lost, {result}"), remedy })
-}
-
-/// The findings of `doctor`; none if no member has a site.
-pub(super) fn findings(survey: &Survey) -> Vec<HealthFinding> {
-    let (with, without): (Vec<&Member>, _) = survey.view.members.iter().partition(|member| member.site().is_some());
-    if with.is_empty() {
-        return Vec::new();
-    }
-    let answers = survey.answers();
-    let situation = ForecastInput { view: &survey.view, settings: &survey.settings, answers: &answers };
-    let of_loss = loss(survey, &situation).map(|SiteLoss { text, remedy }| match remedy {
-        Some(remedy) => HealthFinding::new(TOPIC, Severity::Warning, text).next(remedy),
-        None => HealthFinding::new(TOPIC, Severity::Ok, text),
-    });
-    let unplaced = (!without.is_empty()).then(|| {
-        let names = all_of(&Vec::from_iter(without.iter().map(|member| member.name.as_str())));
-        HealthFinding::new(
-            TOPIC,
-            Severity::Warning,
-            format!("no site is known of {names}: a failover may change the site"),
-        )
-        .next("set `site` in the files of these members, and restart their agents; Patroni knows it from 4.2 on")
-    });
-    of_loss.into_iter().chain(unplaced).collect()
 }
 
 #[cfg(test)]
@@ -88,6 +59,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::documents::HealthFinding;
     use pgherd_api::NodeStatus;
     use pgherd_cluster::SyncState;
     use pgherd_cluster::builder::ClusterBuilder;
@@ -116,7 +88,8 @@ mod tests {
         let survey =
             Survey { etcd: (!voters.is_empty()).then_some(etcd), ..Survey::new("demo", view, statuses.into()) };
         let line = |it: HealthFinding| format!("{:?}: {} {}", it.severity, it.text, it.next.unwrap_or_default());
-        findings(&survey).into_iter().map(line).collect()
+        let health = crate::answers::released::of_servers(&survey, &Default::default());
+        health.all_findings().into_iter().filter(|it| it.topic == "sites").map(line).collect()
     }
 
     #[test]

@@ -50,6 +50,30 @@ impl Severity {
     }
 }
 
+/// Something that is wrong with a cluster now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Condition"))]
+pub struct ConditionEntry {
+    /// Its code in the reference of conditions, such as `NO_LEADER`.
+    pub code: &'static str,
+    /// The severity; `ok` if it belongs to work that goes well, such as the first copy of a new member.
+    pub severity: Severity,
+    /// `outage`, `fault`, `notice` or `risk`.
+    pub impact: &'static str,
+    /// The member that has it; null if it concerns several, or the cluster.
+    pub member: Option<String>,
+    /// The Citus group that has it; null without Citus, or if it concerns all.
+    pub group: Option<i64>,
+    /// A sentence without a full stop, with the evidence.
+    pub text: String,
+    /// The code of the condition that it is a consequence of; null for a root cause.
+    pub caused_by: Option<&'static str>,
+    /// What ends it. The steps after the first one are alternatives.
+    pub next: Vec<String>,
+    /// The runbook for it.
+    pub runbook: Runbook,
+}
+
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Finding"))]
@@ -68,13 +92,24 @@ pub struct HealthFinding {
     pub next: Option<String>,
     /// The runbook for it; null if there is nothing to do, and in `migrate check`.
     pub runbook: Option<Runbook>,
+    /// The conditions that it is made of.
+    pub conditions: Vec<ConditionEntry>,
 }
 
 impl HealthFinding {
     /// A finding without a value.
     pub fn new(topic: &str, severity: Severity, text: impl Into<String>) -> Self {
         let runbook = Runbook::of_topic(topic).filter(|_| severity != Severity::Ok);
-        Self { topic: topic.to_owned(), severity, text: text.into(), value: None, limit: None, next: None, runbook }
+        Self {
+            topic: topic.to_owned(),
+            severity,
+            text: text.into(),
+            value: None,
+            limit: None,
+            next: None,
+            runbook,
+            conditions: Vec::new(),
+        }
     }
 
     /// Names the runbook for the cause, if that is known, in place of the one for the topic.
@@ -146,10 +181,12 @@ pub struct Explanation {
     pub answer: String,
     /// The reasons, one sentence each.
     pub reasons: Vec<String>,
-    /// What to do, one sentence or command each.
+    /// What to do about the most urgent root cause. The steps after the first one are alternatives.
     pub next: Vec<String>,
     /// The runbook for the most urgent problem; null if there is none.
     pub runbook: Option<Runbook>,
+    /// The present conditions, the most urgent root cause first.
+    pub conditions: Vec<ConditionEntry>,
     /// For each member, whether it could lead.
     pub members: Vec<MemberChance>,
     /// Why commits wait; null if they do not.

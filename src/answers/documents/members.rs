@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use crate::view::{MissingMember, ShownRole, Sync, WaitingCommits};
 use pgherd_cluster::etcd_state::EtcdState;
 
-use super::{Document, TwoSites};
+use super::{ConditionEntry, Document, TwoSites};
 
 /// Clusters with their members: `list` and `topology`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -51,6 +51,8 @@ pub struct Cluster {
     pub sync: Option<Sync>,
     /// Why the leader acknowledges no commits; null if it does, or if there is no leader.
     pub commit_wait: Option<WaitingCommits>,
+    /// The present conditions, the most urgent root cause first.
+    pub conditions: Vec<ConditionEntry>,
     /// Whether this is a standby cluster, which replicates from another cluster.
     pub standby_cluster: bool,
     /// Null unless the cluster is one of two sites, and has a leader.

@@ -77,7 +77,8 @@ fn findings_tsv(findings: &[HealthFinding]) -> Vec<Vec<String>> {
     std::iter::once(head).chain(findings.iter().map(line)).collect()
 }
 
-pub(super) fn severity_word(severity: Severity) -> &'static str {
+/// The word in documents and metrics.
+pub fn severity_word(severity: Severity) -> &'static str {
     match severity {
         Severity::Ok => "ok",
         Severity::Unknown => "unknown",
@@ -185,7 +186,8 @@ pub fn explanation(explanation: &Explanation, format: Format, style: TermStyle) 
     } else if !explanation.members.is_empty() {
         lines.push(members_table(&explanation.members, style));
     }
-    lines.extend(explanation.next.iter().map(|next| format!("next: {}", printable::line(next))));
+    let labels = std::iter::once("next").chain(std::iter::repeat("else"));
+    lines.extend(labels.zip(&explanation.next).map(|(label, step)| format!("{label}: {}", printable::line(step))));
     lines.extend(explanation.runbook.map(|it| format!("runbook: {}", it.command())));
     let line = |it: &MemberChance| {
         let lag = optional(it.lag_bytes);
@@ -322,7 +324,7 @@ fn requirement_text(check: &RequirementCheck) -> String {
 }
 
 /// Says that commits wait, and what helps.
-pub(super) fn waiting_commits(commits: &WaitingCommits, style: TermStyle) -> Vec<String> {
+fn waiting_commits(commits: &WaitingCommits, style: TermStyle) -> Vec<String> {
     let waited = commits.since_epoch_seconds.map(|since| style.now.saturating_sub(since)).filter(|waited| *waited > 0);
     let waited = waited.map(|waited| format!(" (for {})", span(waited))).unwrap_or_default();
     alarm(&format!("Commits wait on {}{waited}: {}.", commits.leader, commits.why), &commits.next, style)
@@ -464,6 +466,7 @@ mod tests {
 
     fn shown(about: &str, members: Vec<MemberChance>) -> String {
         let document = Explanation {
+            conditions: Vec::new(),
             commit_wait: None,
             cluster: "demo".to_owned(),
             about: about.to_owned(),

@@ -5,7 +5,7 @@ use super::grid::Column;
 use super::pgherdctl::{self, Shade, StyledCell};
 use super::{Format, TermStyle};
 use crate::documents::{GroupEntry, GroupList};
-use crate::view::{MembersView, Runbook, Topic, bytes};
+use crate::view::{MembersView, bytes};
 
 fn paragraph(text: &str, shade: Shade, style: TermStyle) -> String {
     Vec::from_iter(wrapped("", &sentence(text), 2, style).lines().map(|line| pgherdctl::styled(line, shade, style)))
@@ -13,18 +13,15 @@ fn paragraph(text: &str, shade: Shade, style: TermStyle) -> String {
 }
 
 /// The lines below the table of members.
-pub(super) fn remarks(view: &MembersView, style: TermStyle) -> Vec<String> {
-    let problems = view.group_problems();
-    let shade = |topic| if topic == Topic::Shards { Shade::Bad } else { Shade::Warn };
-    let mut lines = Vec::from_iter(problems.iter().map(|it| paragraph(&it.text, shade(it.topic), style)));
+pub(super) fn remarks(view: &MembersView) -> Vec<String> {
     let empty = Vec::from_iter(view.empty_groups().iter().map(ToString::to_string));
-    if !problems.is_empty() {
-        lines.push(format!("  -> {}", Runbook::GroupLost.command()));
-    } else if !empty.is_empty() {
-        lines.push(format!("Groups without shards: {}.", empty.join(", ")));
-        lines.push(format!("  -> pgherdctl group rebalance {}", view.cluster));
+    if empty.is_empty() || !view.group_problems().is_empty() {
+        return Vec::new();
     }
-    lines
+    vec![
+        format!("Groups without shards: {}.", empty.join(", ")),
+        format!("  -> pgherdctl group rebalance {}", view.cluster),
+    ]
 }
 
 /// Renders `group list`, without the final newline.

@@ -5,6 +5,7 @@ use clap::builder::PossibleValue;
 
 pub mod answers;
 pub mod citus;
+pub mod conditions;
 pub mod diff;
 pub mod events;
 pub mod fleet;

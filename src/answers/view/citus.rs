@@ -1,9 +1,9 @@
-//! What is wrong between the coordinator of a Citus cluster and its groups. Pure.
+//! The groups of a Citus cluster: what its coordinator reports, and how advice names them. Pure.
 
+use super::advice::Target;
 use super::groups::Groups;
-use super::health::{Problem, Topic};
 use super::members::{MembersView, Part};
-use pgherd_cluster::citus::{COORDINATOR, GroupProblem, GroupsReport, NodeAddress};
+use pgherd_cluster::citus::{COORDINATOR, GroupsReport};
 use pgherd_cluster::{ClusterView, MemberReport};
 
 /// What the leader in these keys of group 0 reports; `None`: there is none, it runs Patroni, or has read no rows.
@@ -49,33 +49,15 @@ impl MembersView {
         if self.groups == Groups::Plain { Groups::Plain } else { Groups::One(part.group) }
     }
 
-    /// The same, if group 0 is shown.
+    /// What the coordinator's leader reports, if group 0 is shown.
     pub fn groups_report(&self) -> Option<&GroupsReport> {
         let coordinator = self.parts.first()?;
         coordinator.rows.iter().find(|row| Some(&row.name) == coordinator.leader.as_ref())?.report.groups.as_ref()
     }
 
-    /// The reported problems, and those that the keys of the workers show before the coordinator has reported them.
-    pub fn group_problems(&self) -> Vec<Problem> {
-        let Some(report) = self.groups_report() else { return Vec::new() };
-        let is_reported = |problem: &GroupProblem| {
-            report.problems.iter().any(|it| match it.group {
-                Some(_) => it.group == problem.group && it.is_outage >= problem.is_outage,
-                None => it.is_outage,
-            })
-        };
-        let seen = self
-            .parts
-            .iter()
-            .filter(|_| !report.routes.is_empty())
-            .filter_map(|part| from_keys(report, part))
-            .filter(|it| !is_reported(it));
-        let problem = |found: GroupProblem| {
-            let impact = found.group.filter(|_| found.is_outage).and_then(|group| report.impact(group));
-            let text = impact.map_or_else(|| found.text.clone(), |impact| format!("{}; {impact}", found.text));
-            if found.is_outage { Topic::Shards } else { Topic::Groups }.problem(text)
-        };
-        report.problems.iter().cloned().chain(seen).map(problem).collect()
+    /// The target of commands about this part.
+    pub fn target(&self, part: &Part) -> Target<'_> {
+        Target { cluster: &self.cluster, groups: self.groups_of(part) }
     }
 
     /// The workers without shards, if others have some.
@@ -84,24 +66,6 @@ impl MembersView {
         let is_used = routes.iter().any(|route| route.shards > 0);
         routes.iter().filter(|it| is_used && it.shards == 0 && it.group != COORDINATOR).map(|it| it.group).collect()
     }
-}
-
-fn from_keys(report: &GroupsReport, part: &Part) -> Option<GroupProblem> {
-    let group = u32::try_from(part.group).ok().filter(|group| *group != COORDINATOR)?;
-    let leader = part.rows.iter().find(|row| Some(&row.name) == part.leader.as_ref() && row.serves());
-    let leader = leader.and_then(|row| row.address.clone()).map(|(host, port)| NodeAddress { host, port }.to_string());
-    let (is_outage, text) = match (report.route(group), leader) {
-        (None, _) if part.is_removed => {
-            (false, format!("group {group} was drained, and its members have not left; repeat `group drain`"))
-        }
-        (None, Some(_)) => (false, format!("group {group} is not registered yet")),
-        (Some(_), None) => (true, format!("group {group} has no primary")),
-        (Some(route), Some(leader)) if route.primary.as_ref() != Some(&leader) => {
-            (true, format!("the coordinator does not send the statements for group {group} to {leader} yet"))
-        }
-        (None, None) | (Some(_), Some(_)) => return None,
-    };
-    Some(GroupProblem { group: Some(group), is_outage, text })
 }
 
 #[cfg(test)]

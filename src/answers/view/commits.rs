@@ -8,7 +8,7 @@ use serde::Serialize;
 use pgherd_cluster::{CommitWait, Tags, WaitCause};
 
 use super::demand::STANDBY_NAMES;
-use super::{Demand, Groups, MembersView, Part, Row, Sender, ShownRole};
+use super::{Demand, MembersView, Part, Row, Sender, ShownRole, Step};
 
 /// Commits on the leader are not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -61,14 +61,15 @@ impl MembersView {
             (part.demand.is_strict() && is_unconfirmed).then_some(wait)
         };
         let wait = reported.cloned().or_else(derived)?;
-        Some(WaitingCommits {
+        let commits = WaitingCommits {
             leader: leader.name.clone(),
             cause: wait.cause,
             why: part.cause_in_words(&wait),
-            next: self.remedies(part, &leader.name, &wait),
+            next: Vec::new(),
             since_epoch_seconds: reported.map(|wait| wait.since),
             standbys: wait.standbys,
-        })
+        };
+        Some(WaitingCommits { next: self.remedies(part, &commits).iter().map(Step::to_string).collect(), ..commits })
     }
 
     /// The waiting commits of the first part that has any.
@@ -78,24 +79,21 @@ impl MembersView {
 
     /// The step after which commits need no standby any more; `None` if they need none.
     pub fn way_without_standbys(&self, part: &Part, demand: &Demand) -> Option<String> {
-        let change = match demand {
+        self.step_without_standbys(part, demand).as_ref().map(Step::to_string)
+    }
+
+    fn step_without_standbys(&self, part: &Part, demand: &Demand) -> Option<Step> {
+        let step = match demand {
             Demand::Nothing => return None,
-            Demand::Strict { .. } => "-s synchronous_mode_strict=false".to_owned(),
-            Demand::Names { .. } => format!("-p {STANDBY_NAMES}="),
+            Demand::Strict { .. } => self.target(part).set("synchronous_mode_strict=false"),
+            Demand::Names { .. } => self.target(part).ctl("edit-config", &["-p", &format!("{STANDBY_NAMES}=")]),
         };
-        Some(format!("to let commits go on without a standby: pgherdctl edit-config {} {change}", self.target(part)))
+        Some(step.lead("to let commits go on without a standby"))
     }
 
-    /// The arguments that name this part in a command.
-    fn target(&self, part: &Part) -> String {
-        match self.groups {
-            Groups::Plain => self.cluster.clone(),
-            Groups::One(_) | Groups::All => format!("{} --group {}", self.cluster, part.group),
-        }
-    }
-
-    fn remedies(&self, part: &Part, leader: &str, wait: &CommitWait) -> Vec<String> {
-        let cluster = &self.cluster;
+    /// What ends the wait of these commits.
+    pub(crate) fn remedies(&self, part: &Part, wait: &WaitingCommits) -> Vec<Step> {
+        let (leader, target) = (wait.leader.as_str(), self.target(part));
         let others = part.rows.iter().filter(|row| row.name != leader);
         let known: Vec<&str> = others.map(|row| row.name.as_str()).chain(part.expected()).collect();
         let is_awaited = |name: &&&str| wait.standbys.iter().any(|it| it.eq_ignore_ascii_case(name));
@@ -104,32 +102,30 @@ impl MembersView {
             WaitCause::ForeignNames => None,
             WaitCause::Strict | WaitCause::Absent | WaitCause::Silent | WaitCause::Other => known.iter().find(is_down),
         });
-        let mut next = Vec::from_iter(standby.map(|name| match wait.cause {
-            WaitCause::Silent => {
-                format!("check the disk and the network of {name}; its state: pgherdctl explain {cluster} {name}")
-            }
-            WaitCause::Strict | WaitCause::Absent | WaitCause::ForeignNames | WaitCause::Other => {
-                format!("to bring a standby back: pgherdctl explain {cluster} {name}")
-            }
+        let mut next = Vec::from_iter(standby.map(|name| {
+            target.ctl("explain", &[name]).lead(match wait.cause {
+                WaitCause::Silent => format!("check the disk and the network of {name}; its state"),
+                WaitCause::Strict | WaitCause::Absent | WaitCause::ForeignNames | WaitCause::Other => {
+                    "to bring a standby back".to_owned()
+                }
+            })
         }));
         let is_configured = matches!(part.demand, Demand::Names { .. });
         if wait.cause == WaitCause::ForeignNames && part.mode.is_synchronous {
             // The agent overrides every other source.
-            next.push(format!(
-                "to start the server without this value on its command line: pgherdctl restart {} {leader}",
-                self.target(part)
-            ));
+            next.push(
+                target.ctl("restart", &[leader]).lead("to start the server without this value on its command line"),
+            );
         } else if wait.cause == WaitCause::ForeignNames && !is_configured {
-            next.push(format!(
+            next.push(target.ctl("reload", &[leader]).lead(format!(
                 "remove {STANDBY_NAMES} from the file of {leader}, or run `ALTER SYSTEM RESET {STANDBY_NAMES}` on its \
-                 server; then: pgherdctl reload {} {leader}",
-                self.target(part)
-            ));
+                 server; then"
+            )));
         } else {
-            next.extend(self.way_without_standbys(part, &part.demand));
+            next.extend(self.step_without_standbys(part, &part.demand));
         }
         if next.is_empty() {
-            next.push(format!("to see what the leader does about it: pgherdctl events {cluster} --since 10min"));
+            next.push(target.ctl("events", &["--since", "10min"]).lead("to see what the leader does about it"));
         }
         next
     }

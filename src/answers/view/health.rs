@@ -1,9 +1,10 @@
-//! Finds the problems of a cluster, and selects the members to show. Pure.
+//! Questions about the members of a view, and the steps that reach their hosts. Pure.
 
 use pgherd_cluster::backup::BackupSummary;
 use pgherd_cluster::etcd_state::EtcdProblem;
+use pgherd_cluster::symptoms::FailingStep;
 
-use super::{KnownFrom, MembersView, Part, RoleFilter, Row, Runbook, ShownRole, bytes, in_state};
+use super::{KnownFrom, MembersView, Part, RoleFilter, Row, Runbook, ShownRole, Step};
 
 impl MembersView {
     /// The members of all groups.
@@ -53,96 +54,61 @@ impl MembersView {
         self.etcd.iter().filter(|etcd| etcd.has_majority).flat_map(|etcd| etcd.problems(&self.cluster)).collect()
     }
 
-    /// The text of each problem.
-    pub fn problem_texts(&self) -> Vec<String> {
-        self.problems().into_iter().map(|problem| problem.text).collect()
+    /// The part that has this member, or misses it.
+    pub fn part_of(&self, name: &str) -> Option<&Part> {
+        let has =
+            |part: &&Part| part.rows.iter().any(|it| it.name == name) || part.missing.iter().any(|it| it.name == name);
+        self.parts.iter().find(has)
     }
 
-    /// All problems. Waiting commits come first.
-    pub fn problems(&self) -> Vec<Problem> {
-        if self.is_unknown {
-            return vec![Topic::Leader.problem("nothing is known of it")];
-        }
-        let is_alone = self.parts.len() == 1;
-        let named_problems = |part: &Part| -> Vec<Problem> {
-            let which = if is_alone { String::new() } else { format!("group {}: ", part.group) };
-            let named = |problem: Problem| Problem { text: format!("{which}{}", problem.text), ..problem };
-            let commits = self.waiting_commits(part);
-            let commits = commits.map(|it| {
-                let problem = Topic::Leader.problem(it.text()).see(Runbook::CommitsHang);
-                Problem { member: Some(it.leader), ..problem }
-            });
-            commits.into_iter().chain(problems_of_part(part)).map(named).collect()
-        };
-        self.parts.iter().flat_map(named_problems).chain(self.group_problems()).collect()
+    /// Whether a primary runs whose agent has not tried if applications can write.
+    pub fn has_untried_primary(&self) -> bool {
+        self.parts.iter().filter_map(Part::primary).any(|row| row.report.write_obstacles.is_none())
     }
 
-    /// A sentence without a full stop for each missing member that the cluster itself expects. One that only an earlier
-    /// `list` has found may have been removed. [`Self::problems`] contains only a missing leader: commands with
-    /// `--wait` must not wait for a host that was lost earlier.
-    pub fn missing_texts(&self) -> Vec<String> {
-        self.parts.iter().flat_map(Part::expected).map(|name| format!("{name} is missing")).collect()
-    }
-
-    /// What to do about a missing member.
-    pub fn advice_for_missing(&self, name: &str) -> String {
-        let cluster = &self.cluster;
-        let start = || format!("{}; if its host is gone: pgherdctl forget {cluster} {name}", self.start_advice(name));
-        self.advice_for_renamed(name).unwrap_or_else(start)
+    /// What to do about a missing member. Only a leader can forget it.
+    pub fn steps_for_missing(&self, name: &str) -> Vec<Step> {
+        let part = self.part_of(name).filter(|part| part.leader.is_some() && self.step_for_renamed(name).is_none());
+        let forget = part.map(|part| self.target(part).ctl("forget", &[name]).lead("if its host is gone"));
+        std::iter::once(self.start_step(name)).chain(forget).collect()
     }
 
     /// How to go on if the data of this missing member run under another name.
-    fn advice_for_renamed(&self, name: &str) -> Option<String> {
-        let (cluster, was_it) = (&self.cluster, |row: &&Row| row.report.former_name.as_deref() == Some(name));
+    fn step_for_renamed(&self, name: &str) -> Option<Step> {
+        let was_it = |row: &&Row| row.report.former_name.as_deref() == Some(name);
         let (part, Row { name: new, .. }) =
             self.parts.iter().find_map(|part| Some((part, part.rows.iter().find(was_it)?)))?;
         // Only the data of the last leader certainly have all acknowledged commits.
         let has_led = part.sync.as_ref().is_some_and(|sync| sync.leader.as_deref() == Some(name));
-        let step = match part.leader {
-            Some(_) => format!("pgherdctl forget {cluster} {name}"),
-            None if has_led => format!("pgherdctl failover {cluster} --candidate {new} --force"),
-            None => "give it its old name until the cluster has a leader".to_owned(),
-        };
-        Some(format!("{name} is called {new} now: {step}"))
+        let lead = format!("{name} is called {new} now");
+        Some(match part.leader {
+            Some(_) => self.target(part).ctl("forget", &[name]).lead(lead),
+            None if has_led => self.target(part).ctl("failover", &["--candidate", new, "--force"]).lead(lead),
+            None => Step::say(format!("{lead}: give it its old name until the cluster has a leader")),
+        })
     }
 
-    /// How to start the agent of a member.
-    pub fn start_advice(&self, name: &str) -> String {
+    /// How to start the agent of a member. Only the commands on its host know why an agent does not start.
+    pub fn start_step(&self, name: &str) -> Step {
         let here = self.etcd.as_ref().filter(|etcd| etcd.own_host.as_deref() == Some(name));
-        if let Some(step) =
-            here.and_then(|etcd| etcd.move_advice(&self.cluster)).or_else(|| self.advice_for_renamed(name))
-        {
-            return step;
-        }
-        match self.unit() {
-            Some(unit) => format!("on {name}: systemctl start {unit}"),
-            None => format!("start the agent of {name}, or see its log"),
-        }
+        let moved = here.and_then(|etcd| etcd.move_advice(&self.cluster)).map(Step::say);
+        moved.or_else(|| self.step_for_renamed(name)).unwrap_or_else(|| {
+            let start = self.unit().map(|unit| Step::run(&["systemctl", "start", &unit]).on(name));
+            let start = start.unwrap_or_else(|| Step::say(format!("start the agent of {name}")));
+            start.remark("if that fails, `pgherdctl explain` on that host says why")
+        })
     }
 
-    /// How to read the log of a member's agent and server. `filter` is appended to the command.
-    pub fn log_advice(&self, name: &str, filter: &str) -> String {
+    /// How to read the log of a member's agent and server.
+    pub fn log_step(&self, name: &str) -> Step {
         match self.unit() {
-            Some(unit) => format!("on {name}: journalctl -u {unit} --since -10min{filter}"),
-            None => format!("see the logs of the agent and of PostgreSQL on {name}"),
+            Some(unit) => Step::run(&["journalctl", "-u", &unit, "--since", "-10min"]).on(name),
+            None => Step::say(format!("see the logs of the agent and of PostgreSQL on {name}")),
         }
-    }
-
-    /// What to do about the archive of a member.
-    pub fn archive_advice(&self, name: &str) -> String {
-        let archiving = self.rows().find(|row| row.name == name).and_then(|row| row.report.archiving);
-        if archiving.is_some_and(|it| !it.is_behind && it.foreign_timeline.is_some()) {
-            return format!(
-                "stop the promoted copy that archives there; then move its files out of the archive, or begin a later \
-                 timeline: pgherdctl switchover {}",
-                self.cluster
-            );
-        }
-        format!("{}   (says why archiving fails)", self.log_advice(name, " | grep -B4 'archive command failed'"))
     }
 
     /// The unit of the agents. It is known only on hosts that `pgherd init` and `join` have set up with their etcd.
-    fn unit(&self) -> Option<String> {
+    pub(crate) fn unit(&self) -> Option<String> {
         self.etcd.as_ref().filter(|etcd| etcd.has_units).map(|_| format!("pgherd@{}", self.cluster))
     }
 }
@@ -179,6 +145,24 @@ impl Part {
 }
 
 impl Row {
+    /// The last error of a step that has not succeeded since.
+    pub fn last_error(&self, step: FailingStep) -> Option<&str> {
+        self.report.last_errors.iter().find(|error| error.step == step).map(|error| error.message.as_str())
+    }
+
+    /// Whether it copies the cluster's data, and no attempt has failed.
+    pub fn is_joining(&self) -> bool {
+        self.state == "creating replica" && self.report.failure.is_none() && self.report.last_errors.is_empty()
+    }
+
+    /// Whether its server should be in the usual state of its role. An upgrade, a closed site and a promotion by hand
+    /// each explain another state.
+    pub fn is_ordinary(&self) -> bool {
+        let is_closed =
+            self.role.is_leader() && self.report.sites.as_ref().is_some_and(|report| report.closed.is_some());
+        self.report.upgrading_to.is_none() && !self.is_second_primary && !is_closed
+    }
+
     /// Its file system without free space, in the words of the system. PostgreSQL goes on there, but refuses writes.
     pub fn full_disk(&self) -> Option<&str> {
         self.report.failure.as_deref().filter(|why| why.contains("No space left on device"))
@@ -202,7 +186,7 @@ impl Row {
     }
 }
 
-/// A problem of a cluster.
+/// A condition whose end commands wait for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// The part of the cluster that has the problem.
@@ -213,12 +197,6 @@ pub struct Problem {
     pub text: String,
     /// The page that leads to its repair.
     pub runbook: Runbook,
-}
-
-impl Problem {
-    fn see(self, runbook: Runbook) -> Self {
-        Self { runbook, ..self }
-    }
 }
 
 /// The part of a cluster that a problem concerns.
@@ -242,19 +220,6 @@ pub enum Topic {
     Groups,
 }
 
-impl Topic {
-    pub(super) fn problem(self, text: impl Into<String>) -> Problem {
-        let runbook = match self {
-            Self::Leader => Runbook::NoLeader,
-            Self::Replication | Self::Lag => Runbook::ReplicaBehind,
-            Self::Sync => Runbook::CommitsHang,
-            Self::Archive | Self::Backup => Runbook::BackupsFail,
-            Self::Shards | Self::Groups => Runbook::GroupLost,
-        };
-        Problem { topic: self, member: None, text: text.into(), runbook }
-    }
-}
-
 fn has_role(row: &Row, role: RoleFilter) -> bool {
     match role {
         RoleFilter::Any => true,
@@ -263,124 +228,6 @@ fn has_role(row: &Row, role: RoleFilter) -> bool {
         RoleFilter::StandbyLeader => row.role == ShownRole::StandbyLeader,
         RoleFilter::Replica | RoleFilter::Standby => !row.role.is_leader(),
     }
-}
-
-/// The problems of one cluster or Citus group.
-fn problems_of_part(part: &Part) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    if part.leader.is_none() {
-        problems.push(match part.rival_leaders().join(", ").as_str() {
-            "" => Topic::Leader.problem("there is no leader"),
-            rivals => Topic::Leader
-                .problem(format!("several members say that they lead: {rivals}"))
-                .see(Runbook::TwoPrimaries),
-        });
-    }
-    let leader = part.rows.iter().find(|row| Some(&row.name) == part.leader.as_ref());
-    if let (Some(name), None) = (&part.leader, leader) {
-        problems.push(Topic::Leader.problem(format!("its leader {name} has published nothing")));
-    }
-    for row in &part.rows {
-        let alarm = row.report.backup.as_ref().and_then(|backup| backup.alarm.clone());
-        let alarm = alarm.map(|alarm| Topic::Backup.problem(alarm));
-        let found =
-            [member_problem(row, leader, part.lag_limit), connection_problem(row), archiving_problem(row), alarm];
-        let of_member = |problem: Problem| {
-            let runbook = runbook_for_cause(row).unwrap_or(problem.runbook);
-            Problem { member: Some(row.name.clone()), runbook, ..problem }
-        };
-        problems.extend(found.into_iter().flatten().map(of_member));
-    }
-    problems.extend(part.namesake_texts().map(|text| Topic::Sync.problem(text)));
-    let has_sync = part.rows.iter().any(|row| matches!(row.role, ShownRole::SyncStandby | ShownRole::QuorumStandby));
-    if part.mode.is_synchronous && !has_sync && part.rows.iter().filter(|row| !row.is_delayed()).count() > 1 {
-        problems.push(
-            Topic::Sync.problem("replication is to be synchronous, and no standby is").see(Runbook::ReplicaBehind),
-        );
-    }
-    problems
-}
-
-/// The runbook for a cause of which the member's other problems are consequences.
-fn runbook_for_cause(row: &Row) -> Option<Runbook> {
-    match (row.full_disk(), &row.report.turns_away) {
-        (Some(_), _) => Some(Runbook::DiskFull),
-        (None, Some(_)) if row.has_damaged_files() => Some(Runbook::MemberDown),
-        (None, Some(_)) => Some(Runbook::ConnectionsRefused),
-        (None, None) => None,
-    }
-}
-
-fn member_problem(row: &Row, leader: Option<&Row>, lag_limit: u64) -> Option<Problem> {
-    let name = &row.name;
-    if let Some(version) = row.report.upgrading_to {
-        return Some(
-            Topic::Leader.problem(format!("{name} accepts no writes while it is upgraded to PostgreSQL {version}")),
-        );
-    }
-    if row.is_second_primary {
-        let text = format!("{name} is a primary, too, without the leader key: what clients write there will be lost");
-        return Some(Topic::Leader.problem(text).see(Runbook::TwoPrimaries));
-    }
-    if let Some(report) = &row.report.sites
-        && let Some(closed) = report.closed
-    {
-        return Some(Topic::Leader.problem(closed.text(&report.here, &report.other)).see(Runbook::DataCentreReturns));
-    }
-    // It may still replay WAL from the archive.
-    if row.report.connecting_since.is_some() && matches!(row.state.as_str(), "running" | "in archive recovery") {
-        return Some(Topic::Replication.problem(format!("{name} cannot connect to its upstream{}", why(row))));
-    }
-    if !row.serves() {
-        let how = if row.state == "running" { "running, but not replicating from anywhere" } else { &row.state };
-        // Without a running primary, the cluster accepts no writes.
-        let topic = if row.role == ShownRole::Leader { Topic::Leader } else { Topic::Replication };
-        let problem = topic.problem(in_state(name, how) + &why(row));
-        let is_down = topic == Topic::Replication && row.state != "running";
-        return Some(if is_down { problem.see(Runbook::MemberDown) } else { problem });
-    }
-    if row.is_read_only {
-        return Some(Topic::Leader.problem(format!("{name} leads, but accepts no writes{}", why(row))));
-    }
-    if let Some(why) = row.full_disk() {
-        return Some(match row.role.is_leader() {
-            true => Topic::Leader.problem(format!("{name} leads, but writes fail: {why}")),
-            false => Topic::Replication.problem(format!("{name} will stop replicating: {why}")),
-        });
-    }
-    let leader = leader.filter(|leader| leader.name != *name)?;
-    if let (Some(own), Some(theirs)) = (&row.timeline, &leader.timeline)
-        && own != theirs
-        && !row.is_delayed()
-    {
-        let text = format!("{name} is on timeline {own}, and the leader on {theirs}");
-        return Some(Topic::Replication.problem(text));
-    }
-    let lag = row.lag().filter(|lag| *lag > lag_limit)?;
-    Some(Topic::Lag.problem(format!("{name} is {} behind the leader", bytes(lag))))
-}
-
-/// The reason of a server that does not work, if it is known.
-fn why(row: &Row) -> String {
-    row.report.failure.as_ref().map(|why| format!(": {why}")).unwrap_or_default()
-}
-
-fn connection_problem(row: &Row) -> Option<Problem> {
-    let why = row.report.turns_away.as_ref()?;
-    let topic = if row.role.is_leader() { Topic::Leader } else { Topic::Replication };
-    Some(topic.problem(format!("{} refuses connections: {why}", row.name)))
-}
-
-fn archiving_problem(row: &Row) -> Option<Problem> {
-    let archiving = row.report.archiving?;
-    if !archiving.is_behind {
-        let timeline = archiving.foreign_timeline?;
-        let text = format!("another server has put timeline {timeline} into the WAL archive of {}", row.name);
-        return Some(Topic::Archive.problem(text));
-    }
-    let segments = archiving.ready_segments;
-    let text = format!("archiving is behind: WAL segments that wait on {}: {segments}", row.name);
-    Some(Topic::Archive.problem(text))
 }
 
 #[cfg(test)]
@@ -426,7 +273,7 @@ mod tests {
         let old = ("members/pg2", r#"{"replication_state": "streaming", "timeline": 6}"#);
         assert_eq!(problems(&[("leader", "pg1"), LEADER, old]), "pg2 is on timeline 6, and the leader on 7");
         let far = ("status", r#"{"optime": 3000000}"#);
-        assert_eq!(problems(&[("leader", "pg1"), LEADER, STANDBY, far]), "pg2 is 2.9 MB behind the leader");
+        assert_eq!(problems(&[("leader", "pg1"), LEADER, STANDBY, far]), "pg2 is more than 1.0 MB behind the leader");
         let sync = ("config", r#"{"synchronous_mode": true}"#);
         let said = problems(&[("leader", "pg1"), LEADER, STANDBY, STATUS, sync]);
         assert_eq!(said, "replication is to be synchronous, and no standby is");

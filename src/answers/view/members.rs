@@ -32,6 +32,8 @@ pub struct MembersView {
     pub is_out_of_reach: bool,
     /// The cluster's own etcd; only known on its hosts, and if the command has asked it.
     pub etcd: Option<EtcdState>,
+    /// The member on this host and the error with which its agent has ended; only known if the command has looked.
+    pub own_agent_error: Option<(String, String)>,
     /// One part without Citus, else one per Citus group in the order of their numbers.
     pub parts: Vec<Part>,
 }
@@ -45,6 +47,8 @@ pub struct Part {
     pub is_removed: bool,
     /// The key `initialize`: PostgreSQL's system identifier.
     pub initialize: Option<String>,
+    /// The dynamic configuration.
+    pub config: Map<String, Value>,
     /// The modes of the dynamic configuration.
     pub mode: Mode,
     /// Who has requested the maintenance mode, and when; only known if the command has read the operations.
@@ -146,6 +150,8 @@ pub struct Row {
     pub report: MemberReport,
     /// Whether the server of the leader is in recovery, so that it accepts no writes.
     pub is_read_only: bool,
+    /// Whether its data directory is empty.
+    pub has_no_data: bool,
     /// Whether its key says that it runs a primary, although another member leads. A key can be outdated.
     pub claims_primary: bool,
     /// Whether it has confirmed that; only known if the command has asked it.
@@ -227,7 +233,17 @@ pub fn members(name: &str, groups: Groups, cluster: &ClusterView, is_extended: b
     }
     let is_unknown = *cluster == ClusterView::default();
     let (cluster, source) = (name.to_owned(), ViewSource::Dcs);
-    MembersView { cluster, groups, is_extended, is_unknown, source, is_out_of_reach: false, etcd: None, parts }
+    MembersView {
+        cluster,
+        groups,
+        is_extended,
+        is_unknown,
+        source,
+        is_out_of_reach: false,
+        etcd: None,
+        own_agent_error: None,
+        parts,
+    }
 }
 
 /// Builds the view of one Citus group, or of a cluster without Citus.
@@ -252,6 +268,7 @@ pub fn part(group: i64, cluster: &ClusterView) -> Part {
         group,
         is_removed: citus::is_removed(cluster),
         initialize: cluster.initialize.clone(),
+        config: cluster.config_document().cloned().unwrap_or_default(),
         mode,
         leader,
         session: cluster.leader.as_ref().and_then(|leader| leader.session.clone()),
@@ -321,6 +338,7 @@ fn row(member: &Member, cluster: &ClusterView, mode: Mode) -> Row {
             && member.role() == Some(Role::Primary)
             && member.is_running(),
         is_second_primary: false,
+        has_no_data: member.role() == Some(Role::Uninitialized),
         surplus_wal: surplus(cluster, member),
         is_pending_restart: member.data.get("pending_restart").is_some_and(is_truthy),
         pending_reasons: pending_reasons(&member.data),

@@ -1,6 +1,7 @@
 //! A cluster as it is shown to operators: pure data, built from what was read. This module imports no other module of
 //! the CLI.
 
+mod advice;
 mod citus;
 mod commits;
 mod delay;
@@ -13,7 +14,6 @@ mod members;
 mod mode;
 mod old_replicas;
 mod operations;
-mod outdated;
 mod progress;
 mod role;
 mod runbook;
@@ -23,6 +23,7 @@ mod text;
 mod two_sites;
 mod upgrade;
 
+pub use advice::{Step, Target, sql_name, sql_text};
 pub use citus::{advice_in_group, groups_report};
 pub use commits::{Change, WaitingCommits};
 pub use demand::{Confirmation, Demand, Sender};

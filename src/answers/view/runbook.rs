@@ -1,5 +1,7 @@
 //! The runbooks of the book, and which findings lead to each.
 
+use super::advice::Step;
+
 /// A page that leads from a symptom to its repair. `pgherdctl runbook NAME` shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -32,7 +34,7 @@ const TOPICS: [(Runbook, &str); 14] = [
     (Runbook::NoLeader, "leader"),
     (Runbook::CommitsHang, "sync"),
     (Runbook::DiskFull, "disk wal"),
-    (Runbook::MemberDown, "members rest servers"),
+    (Runbook::MemberDown, "members rest servers fleet"),
     (Runbook::ReplicaBehind, "replication lag addresses"),
     (Runbook::NoFailover, "takeover candidates pause host_loss sites guard watchdog"),
     (Runbook::DcsDown, "dcs quorum"),
@@ -72,7 +74,12 @@ impl Runbook {
 
     /// The command that shows it.
     pub fn command(self) -> String {
-        format!("pgherdctl runbook {}", self.name())
+        self.step().to_string()
+    }
+
+    /// The same command as advice.
+    pub fn step(self) -> Step {
+        Step::run(&["pgherdctl", "runbook", self.name()])
     }
 
     fn file(self) -> (&'static str, &'static str) {

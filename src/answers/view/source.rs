@@ -8,6 +8,8 @@ pub const NO_ANSWER: &str = "no answer";
 pub enum ViewSource {
     /// The DCS.
     Dcs,
+    /// The REST API of members that run, although the DCS has no keys of their cluster.
+    MembersWithoutKeys,
     /// The REST API of members, because the DCS did not answer.
     Members {
         /// Why the DCS did not answer.
@@ -35,6 +37,9 @@ impl ViewSource {
 
     /// A note for the operator if the source is not the DCS.
     pub fn remark(&self, cluster: &str) -> Option<String> {
+        if *self == Self::MembersWithoutKeys {
+            return Some(format!("the DCS has no keys of cluster {cluster}: it is shown as its members report it"));
+        }
         let Self::Members { why, asked, answered, reported_by } = self else { return None };
         Some(match reported_by {
             Some(member) => format!("the DCS does not answer ({why}): cluster {cluster} is shown as {member} sees it"),

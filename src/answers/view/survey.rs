@@ -8,7 +8,7 @@ use pgherd_cluster::etcd_state::EtcdState;
 use pgherd_cluster::{ClusterView, Lsn, Member, MemberName, MemberReport, PeerAnswer};
 use pgherd_config::{Dynamic, TimingLimits};
 
-use super::{Groups, MembersView, Sender, members};
+use super::{Groups, MembersView, NO_ANSWER, Sender, members};
 
 /// The keys of a cluster in the DCS, and the response of every member to `GET /patroni`.
 #[derive(Clone, Debug)]
@@ -55,19 +55,37 @@ impl Survey {
     pub fn members(&self) -> MembersView {
         let mut view = members(&self.cluster, Groups::Plain, &self.view, false);
         view.etcd.clone_from(&self.etcd);
-        let status = self.view.leader_name().and_then(|leader| self.status(leader));
-        for (part, status) in view.parts.iter_mut().zip(status) {
-            part.senders = Sender::all_of(&status.data);
-            // The leader may not have been able to write it to the DCS.
-            let leader = part.rows.iter_mut().find(|row| row.role.is_leader());
-            if let Some((leader, wait)) = leader.zip(MemberReport::of(&status.data).commit_wait) {
-                leader.report.commit_wait = Some(wait);
+        self.complete(&mut view);
+        view
+    }
+
+    /// Adds what the statuses say to a view of the same cluster. They are newer than the keys, and the leader may not
+    /// have been able to write its key.
+    pub fn complete(&self, view: &mut MembersView) {
+        for part in &mut view.parts {
+            for row in &mut part.rows {
+                let Some(status) = self.status(&row.name) else { continue };
+                let senders = Sender::all_of(&status.data);
+                row.is_second_primary = row.claims_primary && senders.is_some();
+                if row.role.is_leader() {
+                    let MemberReport { commit_wait, write_obstacles, .. } = MemberReport::of(&status.data);
+                    row.report.commit_wait = commit_wait.or(row.report.commit_wait.take());
+                    row.report.write_obstacles = write_obstacles.or(row.report.write_obstacles.take());
+                    part.senders = senders;
+                }
             }
         }
-        for row in view.parts.iter_mut().flat_map(|part| &mut part.rows).filter(|row| row.claims_primary) {
-            row.is_second_primary = self.status(&row.name).is_some_and(|status| Sender::all_of(&status.data).is_some());
+    }
+
+    /// Says in a view of the same cluster which members do not answer. If none does, the reason may be the network of
+    /// this computer, and only the leader is called silent: an answer must not vouch for it.
+    pub fn mark_silent(&self, view: &mut MembersView) {
+        let is_in_reach = self.statuses.values().any(Result::is_ok);
+        for row in view.parts.iter_mut().flat_map(|part| &mut part.rows) {
+            if matches!(self.statuses.get(row.name.as_str()), Some(Err(_))) && (is_in_reach || row.role.is_leader()) {
+                NO_ANSWER.clone_into(&mut row.state);
+            }
         }
-        view
     }
 
     /// The statuses in the form that the rules for an election use.

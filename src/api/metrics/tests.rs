@@ -72,6 +72,8 @@ fn alert_rules_and_dashboard_use_existing_metrics() {
     let (live, view) = (primary_live(), view());
     let snapshot = StatusSnapshot { facts: &facts, live: Some(&live), view: Some(&view), dynamic: &facts.dynamic };
     let page = render(&snapshot) + &forecast(&facts, &leader_forecast()) + &backups(&facts, &BackupState::default());
+    let raised = RaisedCondition { code: "NO_LEADER", severity: "critical", group: None, member: None };
+    let page = page + &conditions(&facts, &[raised]);
     let known = names(&page);
     for (file, text) in [
         ("alerts.yml", include_str!("../../../deploy/monitoring/alerts.yml")),

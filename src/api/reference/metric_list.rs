@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::{code_list, table_head, table_row};
 use crate::metrics;
-use crate::rest_backend::{FailoverForecast, FileStatus, LiveStatus, NodeFacts};
+use crate::rest_backend::{FailoverForecast, FileStatus, LiveStatus, NodeFacts, RaisedCondition};
 use crate::status::StatusSnapshot;
 use pgherd_cluster::backup::{Backup, BackupKind, BackupState, BackupSummary};
 use pgherd_cluster::{Archiving, Lsn, MemberReport, Role, Tags, WaitCause};
@@ -31,6 +31,8 @@ pub(super) fn page() -> String {
     page += &table_row(&["`cause`", &causes]);
     page += &table_row(&["`setting`", "The setting that names a certificate, such as `restapi.certfile`."]);
     page += &table_row(&["`fault`", "What fails: `server`, `agent` or `host`."]);
+    page += &table_row(&["`code`, `severity`", "Those of [a condition](conditions.md)."]);
+    page += &table_row(&["`group`, `member`", "The Citus group and the member that have a condition; may be empty."]);
     let mut listed = BTreeSet::new();
     for (title, about, response) in examples() {
         page += &format!("\n## {title}\n\n{about}\n");
@@ -45,7 +47,7 @@ pub(super) fn page() -> String {
 
 /// Returns the sections: title, introduction, and a response with their metrics. A metric belongs to the first section
 /// that has it.
-fn examples() -> [(&'static str, &'static str, String); 7] {
+fn examples() -> [(&'static str, &'static str, String); 8] {
     let render = |facts: &NodeFacts, live: Option<&LiveStatus>| {
         metrics::render(&StatusSnapshot { facts, live, view: None, dynamic: &facts.dynamic })
     };
@@ -56,8 +58,10 @@ fn examples() -> [(&'static str, &'static str, String); 7] {
         NodeFacts { files: Arc::new(FileStatus { certificates, ..FileStatus::default() }), ..plain_facts() };
     let reporting = NodeFacts { report: full_report(), ..plain_facts() };
     let forecast = FailoverForecast { candidates: 1, seconds: vec![("server", 1.0)] };
+    let raised = RaisedCondition { code: "NO_LEADER", severity: "critical", group: None, member: None };
     [
         ("Every member", "These metrics are always present.", render(&plain, None)),
+        ("Conditions", "Present while the member reaches the DCS.", metrics::conditions(&plain, &[raised])),
         ("Replication", "Present while PostgreSQL answers.", render(&plain, Some(&live))),
         ("Certificates", "Present if the configuration names certificates.", render(&certified, None)),
         ("WAL archiving", "Present if the server archives. Unknown values are left out.", render(&reporting, None)),

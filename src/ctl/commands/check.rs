@@ -2,10 +2,11 @@
 
 use crate::args::cluster::ClusterArgs;
 use crate::args::features::{Completion, Features};
+use crate::change::waiter::{Look, Waiter};
 use crate::{Context, CtlError, Exit, gather};
-use pgherd_answers::answers::check::{CheckLimits, findings, member_findings};
-use pgherd_answers::answers::consumers::{self, Consumers};
-use pgherd_answers::answers::{logical, own_etcd, servers, worst};
+use pgherd_answers::answers::check::{of_cluster, of_member};
+use pgherd_answers::answers::{consumers, own_etcd, worst};
+use pgherd_answers::conditions::{CheckLimits, Facts, Health, SETTLING};
 use pgherd_answers::documents::{Check, HealthFinding, Severity};
 use pgherd_answers::render::answers;
 use pgherd_config::parameters::units;
@@ -68,17 +69,37 @@ fn size(text: &str) -> Result<u64, String> {
 
 /// Runs `check`.
 pub(super) async fn run(context: &Context<'_>, args: &CheckArgs) -> Result<Exit, CtlError> {
-    let cluster = context.cluster_name(args.cluster.given())?.to_owned();
-    let views = gather::clusters(context, std::slice::from_ref(&cluster), context.groups(), false);
-    let mut views = match gather::own_etcd::beside(context, views).await {
+    let cluster = context.cluster_name(args.cluster.given())?;
+    // A planned switchover or a join must not wake anybody up.
+    let findings =
+        Waiter::every(SETTLING / 10).until(SETTLING, async || Box::pin(look(context, args, cluster)).await).await?;
+    report(context, cluster.to_owned(), findings)
+}
+
+/// The findings. They are not final if they may be a moment of a planned change.
+async fn look(context: &Context<'_>, args: &CheckArgs, cluster: &str) -> Result<Look<Vec<HealthFinding>>, CtlError> {
+    let names = [cluster.to_owned()];
+    let mut views = match gather::own_etcd::beside(context, gather::clusters(context, &names, context.groups(), false))
+        .await
+    {
         Err(error) if error.is_about_silent_dcs() => {
             let etcd = gather::own_etcd::read(context).await.filter(|etcd| !etcd.has_majority);
-            let outage = etcd.and_then(|etcd| own_etcd::problem("dcs", &etcd, &cluster)).ok_or(error)?;
-            return report(context, cluster, vec![outage]);
+            return Ok(Look::Done(vec![etcd.and_then(|etcd| own_etcd::problem("dcs", &etcd, cluster)).ok_or(error)?]));
         }
         views => views?,
     };
     gather::senders::add(context, &mut views).await;
+    let mut view = views.swap_remove(0);
+    let survey = match view.source.is_dcs() && !view.is_out_of_reach {
+        true => gather::survey::survey(context, cluster, context.default_group()).await.ok(),
+        false => None,
+    };
+    survey.iter().for_each(|survey| survey.complete(&mut view));
+    let is_of_servers = args.only.is_empty() || args.only.iter().any(|topic| OF_SERVERS.contains(&topic.as_str()));
+    let servers = match survey.as_ref().filter(|_| is_of_servers && args.member.is_none()) {
+        Some(survey) => Some(gather::server_health::ask_answering(context, survey).await?),
+        None => None,
+    };
     let limits = CheckLimits {
         members: args.members,
         lag: args.lag,
@@ -86,21 +107,17 @@ pub(super) async fn run(context: &Context<'_>, args: &CheckArgs) -> Result<Exit,
         scheduled: args.only.iter().any(|topic| topic == "scheduled"),
     };
     let now = context.ui.timestamp().as_second();
-    let mut findings: Vec<_> = match &args.member {
-        Some(name) => views.into_iter().flat_map(|view| member_findings(view, name, &limits, now)).collect(),
-        None => {
-            let has_dcs = views.iter().all(|view| view.source.is_dcs());
-            let servers = of_servers(context, args, &cluster, has_dcs).await?;
-            views.iter().flat_map(|view| findings(view, &limits, now)).chain(servers).collect()
-        }
-    };
+    let facts = Facts { limits, survey: survey.as_ref(), servers: servers.as_ref(), ..Facts::of(&view, now) };
+    let health = Health::of(&facts);
+    let mut findings = args.member.as_ref().map_or_else(|| of_cluster(&health), |name| of_member(&facts, name));
     if !args.only.is_empty() {
         findings.retain(|finding| args.only.contains(&finding.topic));
         let is_missing = |topic: &&String| findings.iter().all(|finding| finding.topic != **topic);
-        let missing: Vec<_> = args.only.iter().filter(is_missing).map(|topic| missing(topic, &cluster, args)).collect();
+        let missing: Vec<_> = args.only.iter().filter(is_missing).map(|topic| missing(topic, cluster, args)).collect();
         findings.extend(missing);
     }
-    report(context, cluster, findings)
+    let may_pass = worst(&findings) != Severity::Ok && health.most_urgent().is_some_and(|it| health.may_pass(it));
+    Ok(if may_pass { Look::NotYet(Ok(findings)) } else { Look::Done(findings) })
 }
 
 fn report(context: &Context<'_>, cluster: String, findings: Vec<HealthFinding>) -> Result<Exit, CtlError> {
@@ -124,31 +141,6 @@ fn missing(topic: &str, cluster: &str, args: &CheckArgs) -> HealthFinding {
         (_, None) => (Severity::Unknown, format!("nothing is known about the topic {topic}")),
     };
     HealthFinding::new(topic, severity, text).next(format!("pgherdctl doctor {cluster}"))
-}
-
-/// Compares the PostgreSQL settings and the logical slots of the members. Only agents of pgherd report them, and only
-/// to clients that may send commands. No findings: they are not known, or `--only` does not ask for them.
-async fn of_servers(
-    context: &Context<'_>,
-    args: &CheckArgs,
-    cluster: &str,
-    has_dcs: bool,
-) -> Result<Vec<HealthFinding>, CtlError> {
-    let is_wanted = args.only.is_empty() || args.only.iter().any(|topic| OF_SERVERS.contains(&topic.as_str()));
-    if !is_wanted || !has_dcs {
-        return Ok(Vec::new());
-    }
-    let view = context.load(cluster, context.default_group()).await?;
-    let reports = gather::server_health::ask(context, &view).await?;
-    let consumers = Consumers::of(&view, &reports).map(|consumers| consumers.finding(&view));
-    let settings = servers::rejected_settings(cluster, &reports).or_else(|| servers::different_settings(&reports));
-    let stopped = logical::stopped(cluster, &view, &reports);
-    Ok(settings
-        .into_iter()
-        .chain(consumers)
-        .chain(stopped)
-        .chain(servers::unreached(cluster, view.leader_name(), &reports))
-        .collect())
 }
 
 #[cfg(test)]

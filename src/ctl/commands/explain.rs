@@ -1,35 +1,27 @@
 //! `explain`: explains the state of a cluster or of one of its members.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
-
-use futures::future::join_all;
 use jiff::Timestamp;
 
 use crate::args::cluster::ClusterArgs;
 use crate::args::features::{Completion, Features};
 use crate::events::event_reader::EventReader;
+use crate::gather::facts::Inquiry;
 use crate::gather::members_fallback;
 use crate::gather::operations;
-use crate::gather::own_etcd;
-use crate::gather::server_health;
-use crate::gather::survey::survey_with_etcd;
+use crate::gather::own_etcd::{self, ThisHost};
+use crate::gather::survey::survey;
 use crate::output::pager;
 use crate::plan::{past_time, targets};
 use crate::{Context, CtlError, Exit};
-use pgherd_answers::answers::consumers::Consumers;
-use pgherd_answers::answers::explain::{Question, explain, missing_stream, takeover};
-use pgherd_answers::answers::forecast::server_problem;
-use pgherd_answers::answers::own_etcd::explain_outage;
+use pgherd_answers::answers::explain::{Question, explain_facts, explain_without_keys, missing_stream, takeover};
+use pgherd_answers::answers::own_etcd::{explain_outage, problem};
 use pgherd_answers::answers::past::explain_past;
-use pgherd_answers::answers::servers::add_unreached_leader;
+use pgherd_answers::conditions::Facts;
 use pgherd_answers::render::{answers, past};
-use pgherd_answers::view::{Runbook, Survey};
+use pgherd_answers::view::{Runbook, Survey, members};
+use pgherd_cluster::MemberReport;
 use pgherd_cluster::etcd_state::EtcdState;
-use pgherd_cluster::{Member, MemberReport};
-
-/// Timeout for an agent's answer.
-const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
+use pgherd_cluster::symptoms::FailingStep;
 
 /// Arguments of `explain`.
 #[derive(Clone, Debug, clap::Args)]
@@ -99,7 +91,8 @@ async fn explain_etcd(context: &Context<'_>, args: &ExplainArgs, etcd: &EtcdStat
     let cluster = context.cluster_name(args.cluster.given().filter(|_| args.what.is_some()))?;
     let members = members_fallback::from_members(context, cluster, context.default_group()).await;
     if let Some(outage) = etcd.outage(cluster) {
-        let explanation = explain_outage(cluster, outage, members.as_ref());
+        let mut explanation = explain_outage(cluster, outage, members.as_ref());
+        explanation.conditions.extend(problem("dcs", etcd, cluster).into_iter().flat_map(|finding| finding.conditions));
         let format = context.extended.format.unwrap_or_default();
         pager::styled(context, &answers::explanation(&explanation, format, context.ui.stdout_style()))?;
     }
@@ -118,24 +111,26 @@ async fn answer(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlEr
     if let Some(at) = &args.at {
         return explain_time(context, &cluster, &question, at).await;
     }
-    let survey = survey_with_etcd(context, &cluster, context.default_group()).await?;
-    let decisions = decisions(context, &survey).await?;
+    let groups = context.default_group();
+    let (survey, host) = tokio::join!(Box::pin(survey(context, &cluster, groups)), ThisHost::read(context));
+    let mut survey = match survey {
+        Err(error) if error.exit() == Exit::NotFound => {
+            return Box::pin(without_keys(context, &cluster, &host, error)).await;
+        }
+        survey => survey?,
+    };
+    let mut view = members(&cluster, groups, &survey.view, false);
+    host.add_to(&mut view);
+    survey.etcd.clone_from(&view.etcd);
+    survey.complete(&mut view);
+    // A refused login is a line in the leader's log, so the members try theirs only if that can find a cause.
+    let with_logins = view.rows().any(|row| row.last_error(FailingStep::Rewind).is_some());
+    let inquiry = Inquiry::make(context, &survey, with_logins).await?;
     let now = context.ui.timestamp();
-    let mut explanation = explain(&survey, &question, &decisions, now.as_second());
+    let mut explanation = explain_facts(&inquiry.facts(&view, &survey, now.as_second()), &survey, &question);
     if let (Question::Leader, Some(leader)) = (&question, survey.view.leader_name()) {
-        let (_, operations) = operations::read(context, &cluster, context.default_group()).await?;
-        if let Some(why) = takeover(leader, &survey.view, &operations, now.as_millisecond()) {
-            explanation.reasons.insert(0, why);
-        }
-        if explanation.commit_wait.is_none() && survey.status(leader).is_some_and(|it| server_problem(it).is_none()) {
-            add_unreached_leader(&mut explanation, leader, &server_health::ask_standbys(context, &survey).await?);
-        }
-    }
-    if matches!(question, Question::Failover | Question::Switchover) {
-        let reports = server_health::ask_for_consumers(context, &survey.view).await?;
-        if let Some(consumers) = Consumers::of(&survey.view, &reports) {
-            consumers.add_to(&mut explanation, question == Question::Switchover);
-        }
+        let (_, operations) = operations::read(context, &cluster, groups).await?;
+        explanation.reasons.extend(takeover(leader, &survey.view, &operations, now.as_millisecond()));
     }
     if question == Question::Leader
         && let Some((group, report)) = crate::gather::citus::own_group(context, &cluster).await
@@ -151,13 +146,26 @@ async fn answer(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlEr
     {
         explanation.next.push(targets::advice(&survey.view, Some(name)));
     }
-    for next in &mut explanation.next {
-        *next = pgherd_answers::view::advice_in_group(next, &cluster, context.default_group());
-    }
     let format = context.extended.format.unwrap_or_default();
     pager::styled(context, &answers::explanation(&explanation, format, context.ui.stdout_style()))?;
     let is_known = !matches!(&question, Question::Member(name) if survey.view.member(name).is_none());
     Ok(if is_known { Exit::Done } else { Exit::NotFound })
+}
+
+/// The DCS knows nothing of the cluster. That is a typing error, unless its members run or this host's agent fails.
+async fn without_keys(
+    context: &Context<'_>,
+    cluster: &str,
+    host: &ThisHost,
+    unknown: CtlError,
+) -> Result<Exit, CtlError> {
+    let mut view = crate::gather::from_dcs_or_members(context, cluster, context.default_group()).await?;
+    host.add_to(&mut view);
+    let explanation = explain_without_keys(&Facts::of(&view, context.ui.timestamp().as_second()));
+    let explanation = explanation.filter(|_| !view.is_unknown || view.own_agent_error.is_some()).ok_or(unknown)?;
+    let format = context.extended.format.unwrap_or_default();
+    pager::styled(context, &answers::explanation(&explanation, format, context.ui.stdout_style()))?;
+    Ok(Exit::NotFound)
 }
 
 /// Why the standby in question waits for its upstream. `None`: it does not wait, or its agent has not logged the
@@ -222,18 +230,4 @@ async fn parse_question(context: &Context<'_>, args: &ExplainArgs) -> Result<(St
             }
         }
     }
-}
-
-/// The reasons for the latest decisions, by member. Only agents of pgherd have them; those that do not answer are left
-/// out.
-async fn decisions(context: &Context<'_>, survey: &Survey) -> Result<BTreeMap<String, String>, CtlError> {
-    let client = context.api(AGENT_TIMEOUT)?;
-    let requests = survey.view.members.iter().filter(|member| member.runs_pgherd()).map(|member: &Member| {
-        let client = client.clone();
-        async move {
-            let answer = client.get(member.api_url()?, Some("/decision")).await.ok()?;
-            Some((member.name.to_string(), answer.json()?.get("reason")?.as_str()?.to_owned()))
-        }
-    });
-    Ok(join_all(requests).await.into_iter().flatten().collect())
 }

@@ -8,6 +8,7 @@ use crate::output::pager;
 use crate::output::watch::WatchArgs;
 use crate::ui::Tone;
 use crate::{Context, CtlError, Exit, gather};
+use pgherd_answers::conditions::{Condition, Facts, Health};
 use pgherd_answers::render::Format;
 use pgherd_answers::render::members::{self, GraphFormat, TopologyFormat};
 use pgherd_answers::view::MembersView;
@@ -203,10 +204,8 @@ fn check_views(context: &Context<'_>, views: &[MembersView], site: Option<&str>)
         return Ok(end);
     }
     for view in views {
-        let is_silent = (!view.source.is_dcs()).then(|| "the DCS does not answer".to_owned());
-        let indexes = view.parts.iter().filter_map(|part| Some(view.outdated_indexes(part)?.text));
-        let of_dcs = view.etcd_problems().into_iter().map(|problem| problem.text).chain(is_silent);
-        for problem in view.problem_texts().into_iter().chain(view.missing_texts()).chain(indexes).chain(of_dcs) {
+        let health = Health::of(&Facts::of(view, context.ui.timestamp().as_second()));
+        for problem in health.faults().map(Condition::sentence) {
             context.ui.labelled(Tone::Bad, "error:", &format!("cluster {}: {problem}", view.cluster))?;
             end = if end == Exit::NotFound { end } else { Exit::Failed };
         }

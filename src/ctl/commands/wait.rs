@@ -79,7 +79,9 @@ async fn missing(context: &Context<'_>, name: &str, args: &WaitArgs) -> Result<(
     let read = async { Ok(vec![gather::from_dcs_or_members(context, name, groups).await?]) };
     let needs_etcd = args.conditions.contains(&Condition::Healthy);
     let mut view = if needs_etcd { own_etcd::beside(context, read).await? } else { read.await? }.swap_remove(0);
-    let mut more = MoreFacts { open_operations: open_operations(context, name, args).await?, ..MoreFacts::default() };
+    let now = context.ui.timestamp().as_second();
+    let mut more =
+        MoreFacts { open_operations: open_operations(context, name, args).await?, now, ..MoreFacts::default() };
     if args.conditions.iter().any(|condition| matches!(condition, Condition::Replayed(_))) {
         let addresses = view.rows().filter_map(|row| Some((row.name.clone(), row.api_url.clone()?)));
         for reply in survey::ask(context, addresses.collect()).await? {

@@ -57,7 +57,8 @@ pub(super) async fn read_with_fallback(
         return Ok(view);
     }
     let answers = Box::pin(ask_without_keys(context, query.0, query.1)).await;
-    Ok(answers.and_then(|answers| assemble(query, &answers, NO_KEYS)).unwrap_or(view))
+    let reported = answers.and_then(|answers| assemble(query, &answers, NO_KEYS));
+    Ok(reported.map_or(view, |view| MembersView { source: ViewSource::MembersWithoutKeys, ..view }))
 }
 
 /// Asks the known members of a cluster of which the DCS has no keys. `None`: the cluster is really unknown.
@@ -309,7 +310,17 @@ fn assemble(
     let reported_by = valid.iter().find(|answer| answer.cluster.is_some()).map(|answer| answer.name().to_owned());
     let source = ViewSource::Members { why: why.to_owned(), asked: answers.len(), answered, reported_by };
     let (cluster, is_unknown, is_out_of_reach) = (cluster.to_owned(), false, false);
-    Some(MembersView { cluster, groups, is_extended, is_unknown, source, is_out_of_reach, etcd: None, parts })
+    Some(MembersView {
+        cluster,
+        groups,
+        is_extended,
+        is_unknown,
+        source,
+        is_out_of_reach,
+        etcd: None,
+        own_agent_error: None,
+        parts,
+    })
 }
 
 /// One group, without what only the DCS knows.

@@ -8,6 +8,7 @@ use pgherd_answers::view::{self, Groups, MembersView, ViewSource};
 pub(super) mod backups;
 pub(super) mod citus;
 pub(super) mod database_logins;
+pub(super) mod facts;
 pub(super) mod lag_times;
 pub(super) mod last_contact;
 mod last_seen;

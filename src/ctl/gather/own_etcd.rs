@@ -71,14 +71,34 @@ pub(crate) async fn read(context: &Context<'_>) -> Option<EtcdState> {
     Box::pin(EtcdAccess::open(context, cluster).ok()??.state()).await
 }
 
-/// Adds the state of etcd to the clusters that `views` reads at the same time.
+/// Adds what this host knows to the clusters that `views` reads at the same time.
 pub(crate) async fn beside(
     context: &Context<'_>,
     views: impl Future<Output = Result<Vec<MembersView>, CtlError>>,
 ) -> Result<Vec<MembersView>, CtlError> {
-    let (views, etcd) = tokio::join!(Box::pin(views), read(context));
+    let (views, host) = tokio::join!(Box::pin(views), ThisHost::read(context));
     let mut views = views?;
-    for view in &mut views {
+    views.iter_mut().for_each(|view| host.add_to(view));
+    Ok(views)
+}
+
+/// What a command knows only on a host of the cluster.
+pub(crate) struct ThisHost {
+    etcd: Option<EtcdState>,
+    /// The cluster of this host's member.
+    scope: Option<String>,
+    agent_error: Option<(String, String)>,
+}
+
+impl ThisHost {
+    pub(crate) async fn read(context: &Context<'_>) -> Self {
+        let (etcd, agent_error) = tokio::join!(read(context), super::own_agent::read(context));
+        Self { etcd, scope: context.settings.scope.clone(), agent_error }
+    }
+
+    pub(crate) fn add_to(&self, view: &mut MembersView) {
+        let etcd = &self.etcd;
+        view.own_agent_error = self.agent_error.clone().filter(|_| self.scope.as_ref() == Some(&view.cluster));
         // `leave` or `forget` on another host has not reached the cache of this one.
         let may_return = |name: &str| etcd.as_ref().is_none_or(|etcd| etcd.hosts.iter().any(|host| host.name == name));
         for part in &mut view.parts {
@@ -93,7 +113,6 @@ pub(crate) async fn beside(
         let has_answered = view.source.is_dcs();
         view.etcd = etcd.clone().map(|etcd| EtcdState { has_majority: etcd.has_majority || has_answered, ..etcd });
     }
-    Ok(views)
 }
 
 /// If the DCS has not answered because the cluster's own etcd has no majority, the error says that first.

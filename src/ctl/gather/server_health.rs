@@ -6,6 +6,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::{Context, CtlError};
+use pgherd_answers::answers::forecast::server_problem;
 use pgherd_answers::view::{ServerReport, ServerReports, Survey};
 use pgherd_api::Client;
 use pgherd_api::server_health::ServerHealth;
@@ -31,10 +32,16 @@ pub(crate) async fn ask_briefly(context: &Context<'_>, view: &ClusterView) -> Re
     ask_within(context, view.members.iter(), SHORT_TIMEOUT).await
 }
 
-/// Like [`ask`], but only the standbys that have just answered, and with less patience.
-pub(crate) async fn ask_standbys(context: &Context<'_>, survey: &Survey) -> Result<ServerReports, CtlError> {
-    let is_asked = |member: &&Member| !survey.view.has_lock(&member.name) && survey.status(&member.name).is_some();
-    ask_within(context, survey.view.members.iter().filter(is_asked), SHORT_TIMEOUT).await
+/// Like [`ask`], but it does not wait again for a member or a server that has just been silent.
+pub(crate) async fn ask_answering(context: &Context<'_>, survey: &Survey) -> Result<ServerReports, CtlError> {
+    let silence = |member: &Member| match survey.statuses.get(&member.name)? {
+        Ok(status) => server_problem(status),
+        Err(why) => Some(why.clone()),
+    };
+    let members = || survey.view.members.iter().filter(|member| member.runs_pgherd());
+    let mut reports = ask_within(context, members().filter(|member| silence(member).is_none()), TIMEOUT).await?;
+    reports.extend(members().filter_map(|member| Some((member.name.clone(), Err(silence(member)?)))));
+    Ok(reports)
 }
 
 async fn ask_within(

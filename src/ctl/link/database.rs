@@ -11,10 +11,8 @@ use tokio::time::timeout;
 use crate::database::libpq::{self, DatabaseLogin, LoginArgs};
 use crate::database::sql::{QUIET_SESSION, QueryConnection, SqlError, SqlOutput};
 use crate::{CtlError, Exit};
+use pgherd_cluster::link::APPLICATION;
 use pgherd_postgres::client::libpq::PgEnvironment;
-
-/// The `application_name` of these connections.
-pub(super) const APPLICATION: &str = "pgherdctl link";
 
 /// They override what the owner of a database has set, and make both sides print equal values alike.
 pub(super) const OPTIONS: &str = "-c search_path=pg_catalog,pg_temp -c role=none -c row_security=off \

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use super::Link;
-use super::database::{APPLICATION, text_array};
+use super::database::text_array;
 use super::obstacles::LinkObstacle;
 use super::record::Risk;
 use crate::CtlError;
 use crate::change::waiter::{Look, Waiter};
+use pgherd_cluster::link::APPLICATION;
 use pgherd_cluster::link::LinkSide;
 
 /// The end of a query for the other sessions. Another role than a superuser may not see their `backend_type`.

@@ -13,7 +13,9 @@ use serde_json::Value;
 pub(crate) use events::LiveEvent;
 use history::TimeSeries;
 use pgherd_answers::answers::forecast::forecast;
-use pgherd_answers::documents::Forecast;
+use pgherd_answers::conditions::dcs::DCS_SILENT;
+use pgherd_answers::conditions::{Condition, Facts, Health};
+use pgherd_answers::documents::{ConditionEntry, Forecast, Severity};
 use pgherd_answers::render::answers::{self, UNTIL_YOU_ACT};
 use pgherd_answers::render::tree::{TreeNode, tree};
 use pgherd_answers::view::{self, Groups, MembersView, NO_ANSWER, Row, ShownRole, Survey};
@@ -122,8 +124,16 @@ pub(super) struct LiveView {
     pub writes: Vec<Option<u64>>,
     /// The members: the leader first, and each replica after its upstream.
     pub members: Vec<LiveMember>,
-    /// The problems that `list --check` reports.
+    /// The verdict, the number of members, the size and the last backup.
+    pub summary: String,
+    /// The worst severity of the conditions.
+    pub severity: Severity,
+    /// The present conditions, the most urgent root cause first.
+    pub conditions: Vec<ConditionEntry>,
+    /// Their sentences, an outage first.
     pub problems: Vec<String>,
+    /// What to do about the most urgent root cause.
+    pub next: Option<String>,
     /// What happens if the leader is lost now.
     pub outlook: Outlook,
     /// The events, newest first.
@@ -333,6 +343,10 @@ impl LiveCluster {
         let lease_seconds = lease.map(|lease| ttl.saturating_sub(seconds_since(lease.renewed)));
         let members = self.present_members(&survey);
         let commits_wait = members.first_waiting_commits().is_some();
+        let health = Health::of(&Facts { survey: Some(&survey), ..Facts::of(&members, now.wall_ms / 1000) });
+        let outage = health.outage();
+        // The silence of the DCS has a field of its own.
+        let others = health.present().filter(|it| Some(*it) != outage && it.kind != DCS_SILENT);
         LiveView {
             cluster: self.name.clone(),
             time_ms: now.wall_ms,
@@ -353,7 +367,11 @@ impl LiveCluster {
             lag_limit: view::lag_limit(self.keys.config_document()),
             writes: self.writes.values(),
             members: self.live_members(now, commits_wait),
-            problems: members.problem_texts(),
+            summary: health.summary(&members, now.wall_ms / 1000),
+            severity: health.severity(),
+            conditions: health.present().map(|condition| health.entry(condition)).collect(),
+            problems: outage.into_iter().chain(others).map(Condition::sentence).collect(),
+            next: health.most_urgent().and_then(|it| health.steps(it).first().map(ToString::to_string)),
             outlook: outlook(&forecast(&survey)),
             events: self.events.iter().rev().map(LiveEvent::of).collect(),
             last_change: self.last_change(),
@@ -363,14 +381,19 @@ impl LiveCluster {
     /// The members, with the lags from the members' responses if these are known: the positions in the DCS are up to
     /// `loop_wait` old. The state of a member that does not answer is even older.
     fn present_members(&self, survey: &Survey) -> MembersView {
-        let mut members = MembersView { groups: self.groups, ..survey.members() };
+        let mut members = self.members.clone();
+        survey.complete(&mut members);
+        if let Some((_, why)) = &self.dcs_problem {
+            let (asked, answered) = (self.statuses.len(), self.statuses.values().flatten().count());
+            members.source = view::ViewSource::Members { why: why.clone(), asked, answered, reported_by: None };
+        }
         for row in members.parts.iter_mut().flat_map(|part| &mut part.rows) {
             let lag = self.lags.get(row.name.as_str()).and_then(TimeSeries::last);
             if let (Some(lag), Some((receive, replay))) = (lag, &mut row.positions) {
                 (receive.lag, replay.lag) = (Lag::Bytes(lag), Lag::Bytes(lag));
             }
             if self.silent_since.contains_key(row.name.as_str()) {
-                "not answering".clone_into(&mut row.state);
+                NO_ANSWER.clone_into(&mut row.state);
             }
         }
         members

@@ -82,7 +82,11 @@ fn the_real_upstream_and_the_time_to_catch_up_are_known() {
     let view = live.view(at(20));
     let members: Vec<_> = view.members.iter().map(|one| (one.name.as_str(), one.depth, one.catch_up_seconds)).collect();
     assert_eq!(members, [("a", 0, None), ("b", 1, None), ("c", 2, Some(10))], "c streams from b, without any tag");
-    assert_eq!(view.problems, ["c is 30 MB behind the leader"], "the DCS does not contain any position");
+    assert_eq!(
+        view.problems,
+        ["c is more than 1.0 MB behind the leader (30 MB)"],
+        "the DCS does not contain any position"
+    );
 }
 
 #[test]
@@ -119,7 +123,7 @@ fn what_does_not_answer_or_is_missing_stays_visible_with_its_age() {
     let state =
         |view: &LiveView, name: &str| view.members.iter().find(|one| one.name == name).map(|one| one.state.clone());
     assert_eq!(state(&view, "c").as_deref(), Some("no answer 7 s"));
-    assert_eq!(view.problems, ["c is not answering"]);
+    assert_eq!(view.problems, ["c does not answer"]);
     assert_eq!(texts(&view), ["the DCS does not answer: timeout", "c: its REST API does not answer: refused"]);
 
     let without_c = cluster().with(|keys| keys.members.retain(|member| member.name != "c"));

@@ -20,6 +20,9 @@ use pgherd_cluster::printable;
 /// The full height of the curve of the write rate is at least this number of bytes per second.
 const MIN_WRITE_SCALE: u64 = 1 << 16;
 
+/// A healthy cluster shows only the events of this time, in milliseconds.
+const RECENT_MS: i64 = 120_000;
+
 /// Maximum number of lines for problems.
 const MAX_PROBLEMS: usize = 3;
 
@@ -107,7 +110,12 @@ fn draw_past(frame: &mut Frame<'_>, area: Rect, view: &LiveView, top: &Top, styl
     let change = view.last_change.as_ref().filter(|_| area.width >= WIDE);
     let side = Constraint::Percentage(if change.is_some() { 45 } else { 0 });
     let [left, right] = Layout::horizontal([Constraint::Fill(1), side]).areas(area);
-    let events = top.events(view).iter().take(usize::from(area.height)).map(|event| event_line(event, style));
+    let is_calm = view.conditions.is_empty() && !top.has_scrolled;
+    let all = top.events(view);
+    let shown = all.iter().take_while(|it| !is_calm || view.time_ms.saturating_sub(it.time_ms) < RECENT_MS).count();
+    let older =
+        (shown < all.len()).then(|| Line::styled("Page Down shows older events.", style.modifier(Modifier::DIM)));
+    let events = all[..shown].iter().take(usize::from(area.height)).map(|event| event_line(event, style)).chain(older);
     frame.render_widget(Paragraph::new(events.collect::<Vec<_>>()), left);
     let Some(change) = change else { return };
     let age = span(view.time_ms.saturating_sub(change.time_ms).max(0) / 1000);
@@ -215,10 +223,10 @@ fn draw_members(frame: &mut Frame<'_>, area: Rect, view: &LiveView, top: &Top, s
     frame.render_stateful_widget(table, Rect { height: area.height.saturating_sub(1), ..area }, &mut state);
 }
 
-/// The problems, and what happens if the leader is lost.
+/// The verdict, the problems, and what happens if the leader is lost.
 fn text(view: &LiveView, style: &ScreenStyle) -> Vec<Line<'static>> {
     let line = |text: &str, severity| Line::styled(printable::line(text).into_owned(), severity);
-    let mut lines = Vec::new();
+    let mut lines = vec![line(&format!("{}.", view.summary), style.colour(view.severity))];
     if let Some((seconds, why)) = &view.dcs_problem {
         let time = span(i64::try_from(*seconds).unwrap_or(i64::MAX));
         let text = format!("The DCS has not answered for {time}, so its data are old: {why}");
@@ -227,8 +235,9 @@ fn text(view: &LiveView, style: &ScreenStyle) -> Vec<Line<'static>> {
     let problems = view.problems.iter().take(MAX_PROBLEMS);
     lines.extend(problems.map(|problem| line(&format!("! {problem}"), style.colour(Severity::Warning))));
     if let Some(more) = view.problems.len().checked_sub(MAX_PROBLEMS).filter(|more| *more > 0) {
-        lines.push(line(&format!("! and {more} more: `list --check` shows all"), style.colour(Severity::Warning)));
+        lines.push(line(&format!("! and {more} more: `explain` shows all"), style.colour(Severity::Warning)));
     }
+    lines.extend(view.next.iter().map(|step| line(&format!("next: {step}"), Style::new())));
     for member in &view.members {
         if let Some(seconds) = member.catch_up_seconds {
             let time = span(i64::try_from(seconds).unwrap_or(i64::MAX));

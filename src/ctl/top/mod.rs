@@ -20,6 +20,8 @@ pub(super) struct Top {
     selected: Option<String>,
     /// The newest event on the screen. `None`: the newest of all, also when others follow.
     newest_shown: Option<LiveEvent>,
+    /// Whether the operator has asked for older events.
+    has_scrolled: bool,
     /// The command that runs if the operator confirms it.
     unconfirmed: Option<Vec<String>>,
 }
@@ -56,7 +58,7 @@ impl Top {
             KeyCode::Down | KeyCode::Char('j') => self.select(view, |index| index + 1),
             KeyCode::PageDown => self.scroll(view, |index| index + PAGE),
             KeyCode::PageUp => self.scroll(view, |index| index.saturating_sub(PAGE)),
-            KeyCode::Home => self.newest_shown = None,
+            KeyCode::Home => (self.newest_shown, self.has_scrolled) = (None, false),
             KeyCode::Char('s') => {
                 let candidate = self.replica(view).map(|name| format!("--candidate={name}"));
                 return Action::Run(command("switchover", candidate, [Some(view.cluster.clone()), None]));
@@ -92,6 +94,7 @@ impl Top {
     /// The last event stays on the screen.
     fn scroll(&mut self, view: &LiveView, change: impl Fn(usize) -> usize) {
         let first = change(view.events.len() - self.events(view).len()).min(view.events.len().saturating_sub(1));
+        self.has_scrolled = true;
         self.newest_shown = view.events.get(first).filter(|_| first > 0).cloned();
     }
 

@@ -160,7 +160,7 @@ async fn missing_members_are_reported() {
         assert!(missing["since"].as_str().unwrap().ends_with('Z'), "{after}");
     }
     let pretty = run(&cli, "list").await.stdout;
-    assert!(pretty.contains("Missing: pg3 (") && pretty.contains("it was there earlier)"), "{pretty}");
+    assert!(pretty.contains("pg3 is missing (") && pretty.contains("it was there earlier)"), "{pretty}");
     cli.import("healthy");
     assert!(!run(&cli, "list").await.stdout.contains("Missing"));
 }

@@ -293,7 +293,7 @@ async fn members_are_filtered_by_role_and_name_and_checked() {
     // The leader has dropped its slot, so only the earlier lists name it.
     cli.store.put("/service/demo/status", r#"{"optime": 67515464}"#);
     let removed = run("list --check").await;
-    assert!(removed.contains("Missing: pg3 (") && removed.ends_with("[exit] 0\n"), "{removed}");
+    assert!(removed.contains("pg3 is missing (") && removed.ends_with("[exit] 0\n"), "{removed}");
 }
 
 #[tokio::test]

@@ -40,7 +40,7 @@ async fn the_leader_says_who_replicates() {
     streams(&cluster, &["pg2"]);
     let output = run("list demo --check").await;
     assert_eq!(output.exit, 1, "{output:?}");
-    assert!(output.stdout.contains("Running, but not replicating from anywhere: pg3."), "{output:?}");
+    assert!(output.stdout.contains("pg3 is running, but not replicating from anywhere."), "{output:?}");
 }
 
 #[tokio::test]

@@ -491,8 +491,8 @@ async fn a_pause_with_an_end_needs_a_member_that_ends_it() {
     let expected = "Cluster is already paused until 2090-01-01T00:00:00Z, requested 2";
     assert!(output.exit == 0 && output.stdout.starts_with(expected) && output.stdout.contains(" by "), "{output:?}");
     let shown = run(&cluster, "list demo").await.stdout;
-    assert!(shown.contains("Maintenance mode is on until 2090-01-01T00:00:00Z"), "{shown}");
-    assert!(shown.contains(" Requested 2") && shown.contains(" by "), "{shown}");
+    assert!(shown.contains("maintenance mode is on until 2090-01-01T00:00:00Z"), "{shown}");
+    assert!(shown.contains(" requested 2") && shown.contains(" by "), "{shown}");
     assert_eq!(run(&cluster, "pause demo --for 2h").await.exit, 0);
     assert_eq!(run(&cluster, "resume demo").await.exit, 0);
     let output = cluster.run(Personality::Patronictl, &["resume", "demo"], "").await;

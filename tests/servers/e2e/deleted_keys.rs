@@ -109,7 +109,7 @@ async fn replicas_wait_without_keys_and_primary(cluster: &mut Cluster, leader: u
     }
     let is_listed = async || {
         let list = stdout(&cluster.ctl(&["list"]));
-        list.contains("There is no leader.") && list.contains(ADVICE)
+        list.contains("there is no leader.") && list.contains(ADVICE)
     };
     cluster.until("the advice in `list`", LONG, is_listed).await;
     assert_eq!(cluster.is_standby(candidate).await, Some(true), "{}", cluster.dump());

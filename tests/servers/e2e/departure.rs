@@ -141,7 +141,7 @@ async fn the_last_standby_of_strict_mode_leaves_only_by_force() {
     let (code, text) = said(&["check", "e2e"]);
     assert!(code == Some(2) && text.starts_with("CRITICAL - e2e: commits wait on"), "{text}");
     let (code, text) = said(&["list", "e2e", "--check"]);
-    assert!(code == Some(1) && text.starts_with("Commits wait on"), "{text}");
+    assert!(code == Some(1) && text.starts_with("Outage: commits wait on"), "{text}");
 
     let advice = text.lines().find_map(|line| line.split_once("without a standby: pgherdctl ")).expect(&text).1;
     cluster.run_ctl(&advice.split(' ').chain(["--yes"]).collect::<Vec<_>>());

@@ -210,7 +210,7 @@ async fn doctor_finds_the_problems(cluster: &Cluster) {
 
 /// Starts `pgherdctl web` with a token, without which the page has no events. Returns the first data for its page that
 /// meet the condition.
-fn live_view(cluster: &Cluster, is_complete: impl Fn(&Value) -> bool) -> Value {
+pub fn live_view(cluster: &Cluster, is_complete: impl Fn(&Value) -> bool) -> Value {
     const TOKEN: &str = "0123456789abcdef";
     cluster.write("web.token", TOKEN);
     let file = cluster.path("web.token").display().to_string();

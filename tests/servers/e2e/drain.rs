@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use tokio_postgres::{Client, NoTls};
 
+use crate::e2e::conditions::wait_named_by;
+use pgherd::ctl::conditions::addresses::BALANCER_LACKS_LEADER;
 use crate::e2e::backup::count;
 use crate::e2e::load_balancers::is_standby;
 use crate::e2e::pooler_chain::{PoolerChain, as_pooler_admin};
@@ -162,6 +164,8 @@ async fn a_member_that_haproxy_does_not_know_is_reported_and_is_no_candidate() {
     cluster.until("the finding", LONG, async || is_reported("doctor") && is_reported("check")).await;
     let refusal = cluster.ctl(&["switchover", "--yes"]);
     assert!(!refusal.status.success() && stderr(&refusal).contains("generate haproxy e2e"), "{refusal:?}");
+    cluster.run_ctl(&["switchover", "--force"]);
+    wait_named_by(&cluster, &["check", "doctor", "explain"], BALANCER_LACKS_LEADER, &other).await;
     drop(outdated);
     let _haproxy = haproxy(&cluster, Path::new(HAPROXY));
     cluster.until("the end of the finding", LONG, async || !is_reported("doctor")).await;

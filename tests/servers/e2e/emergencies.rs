@@ -30,7 +30,8 @@ pub async fn wait_told(cluster: &Cluster, texts: &[&str]) {
             let output = cluster.ctl(&[command]);
             let said = stdout(&output) + &stderr(&output);
             let words = first_screen(&said).split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase();
-            let is_told = texts.iter().all(|text| words.contains(&text.to_lowercase())) && words.contains("pgherdctl ");
+            let is_told = texts.iter().all(|text| words.contains(&text.to_lowercase()))
+                && ["-> ", "next: ", "pgherdctl "].iter().any(|it| words.contains(it));
             if is_told {
                 break;
             }

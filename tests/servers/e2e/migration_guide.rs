@@ -198,7 +198,7 @@ fn the_files_are_ready_for_both_programs(cluster: &Cluster) {
 
 /// Commands that use data of our agents say so when a member runs Patroni.
 const WITH_PATRONI: [(&str, &str); 4] = [
-    ("explain", "takes writes"),
+    ("explain", "leads cluster"),
     ("forecast", "no guard is known"),
     ("doctor", "(Patroni member)"),
     ("check", "OK - "),

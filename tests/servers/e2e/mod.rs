@@ -12,6 +12,7 @@ mod cascading;
 mod circles;
 mod citus;
 mod commands;
+mod conditions;
 mod consumers;
 mod crash;
 mod damaged_keys;

@@ -64,7 +64,7 @@ async fn max_connections_goes_up_and_down() {
     for i in 0..3 {
         wait_pending(&cluster, i, Some(("50", "70"))).await;
     }
-    let expected = "A restart is pending on n0, n1, n2: max_connections: 50->70";
+    let expected = "settings wait for a restart of n0, n1, n2 (max_connections: 50->70";
     assert!(cluster.run_ctl(&["list", "e2e"]).contains(expected));
     cluster.run_ctl(&["restart", "e2e", "n1", "--pending", "--force"]);
     wait_pending(&cluster, 1, None).await;

@@ -71,7 +71,7 @@ async fn killed_leader_stays_down(cluster: &mut Cluster, a: usize, b: usize) {
     assert_stays_down(cluster, a).await;
     cluster.until("nothing to do", LONG, async || cluster.count_in_log(b, &alone) > logged + 1).await;
     assert!(cluster.leader().await.is_none() && !writes(cluster, b).await, "{}", cluster.dump());
-    assert!(cluster.run_ctl(&["list"]).contains("Maintenance mode is on"));
+    assert!(cluster.run_ctl(&["list"]).contains("maintenance mode is on"));
 }
 
 /// The leadership moves by request to a named member, and back. The old leader of a switchover becomes a standby; a

@@ -87,5 +87,5 @@ async fn a_server_that_the_others_do_not_reach_is_named_and_gets_no_switchover()
     cluster.request("POST", 2, "/switchover", &json!({"leader": "n2", "candidate": "n1"})).await;
     says(&["check", "--only", "addresses"], 2).await;
     let said = stdout(&cluster.ctl(&["explain"]));
-    assert!(said.contains("n1 leads cluster e2e, but its PostgreSQL is not reached from"), "{said}");
+    assert!(said.contains("has an outage: PostgreSQL of n1 is not reached from"), "{said}");
 }

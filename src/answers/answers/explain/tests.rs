@@ -17,7 +17,7 @@ fn explained(question: &Question, cluster: ClusterBuilder) -> Explanation {
 
 fn streaming() -> ClusterBuilder {
     let cluster = pgherd_cluster().member_field("b", "replication_state", json!("streaming"));
-    cluster.member_field("c", "replication_state", json!("streaming"))
+    cluster.member_field("c", "replication_state", json!("streaming")).member_field("a", "write_obstacles", json!([]))
 }
 
 #[test]
@@ -65,9 +65,10 @@ fn leader_answer(survey: &Survey) -> String {
 fn only_a_leader_that_works_is_said_to_take_writes() {
     let answer = |cluster| leader_answer(&survey([("b", 1000), ("c", 900)], cluster));
     let refuses = streaming().member_field("a", "turns_away", json!("FATAL: sorry, too many clients already"));
-    assert!(answer(refuses).ends_with("but its server does not let its agent in"));
+    assert!(answer(refuses).contains("has an outage: a refuses connections"));
+    assert!(answer(streaming().member_field("a", "write_obstacles", json!(null))).ends_with("writes were not tried"));
     let alone = set(streaming(), "standby_cluster", json!({"host": "10.1.0.5"}));
-    assert!(answer(alone.clone()).ends_with("but receives nothing from the cluster that it follows"));
+    assert!(answer(alone.clone()).ends_with("but a receives nothing from the cluster that it follows"));
     let follows = alone.member_field("a", "replication_state", json!("streaming"));
     assert!(answer(follows).ends_with("which follows another cluster"));
     // The DCS shows the last known state.
@@ -82,7 +83,7 @@ fn commits_that_wait_for_a_standby_are_reported() {
     let mut survey = survey([("b", 1000), ("c", 900)], strict);
     assert!(
         leader_answer(&survey)
-            .ends_with("but commits wait: synchronous_mode_strict is on, and no standby can confirm them")
+            .ends_with("commits wait on a: synchronous_mode_strict is on, and no standby can confirm them")
     );
     let leader = survey.statuses.get_mut("a").unwrap().as_mut().unwrap();
     leader.data.insert("replication".to_owned(), json!([{"state": "streaming", "sync_state": "sync"}]));
@@ -94,7 +95,7 @@ fn problems_of_other_members_are_shown_and_lost_members_are_known() {
     let cluster = ClusterBuilder::new(&["a", "ab"]).member_field("ab", "state", json!("stopped"));
     let cluster = cluster.with(|view| view.status.retain_slots = Some(vec!["a".to_owned(), "c_1".to_owned()]));
     let reasons = explained(&Question::Leader, cluster.clone()).reasons;
-    assert_eq!(reasons[reasons.len() - 2..], ["ab is stopped", "c_1 is missing"]);
+    assert_eq!([&reasons[0], &reasons[2]], ["c_1 is missing (the leader keeps WAL for it)", "ab is stopped"]);
     let lost = explained(&Question::Member("c-1".into()), cluster).answer;
     assert_eq!(lost, "c-1 has no member key in the DCS: its agent does not run, or cannot reach the DCS");
 }
@@ -191,8 +192,8 @@ fn the_keys_of_a_lost_member_are_not_taken_for_its_state() {
     }
     let of = |question| explain(&survey, &question, &BTreeMap::new(), 1_000);
     let leader = of(Question::Leader);
-    assert_eq!(leader.answer, "a holds the leader key of cluster demo, but does not answer");
-    assert_eq!(leader.reasons[1], "if its agent has failed, its lease ends within 30 s");
+    assert_eq!(leader.answer, "cluster demo has an outage: a does not answer (it holds the leader key)");
+    assert_eq!(leader.reasons[2], "if its agent has failed, its lease ends within 30 s");
     let replica = of(Question::Member("b".into())).answer;
     assert_eq!(replica, "b does not answer; in the DCS, it is still a replica and streaming");
 }

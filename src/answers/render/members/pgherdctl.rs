@@ -1,21 +1,21 @@
 //! `pgherdctl`'s own output of a cluster's members.
 
-use jiff::Timestamp;
 use serde_json::json;
 
 use super::table::state_word;
 use super::{MembersLayout, TreeRow, in_order, nodes, ordered, reasons, scheduled, table};
+use crate::conditions::{Facts, Health};
 use crate::documents::{
     Archiving, BackupHealth, Cluster, ClusterList, Copying, Member, PendingReason, ScheduledRestart,
     ScheduledSwitchover, SourceWord, Synchronous, TwoSites,
 };
-use crate::render::answers::{alarm, waiting_commits};
+use crate::render::conditions;
 use crate::render::pgherdctl::{self, Shade};
 use crate::render::tree::tree;
 use crate::render::{Format, TermStyle};
 use crate::view::{
-    Groups, KnownFrom, MembersView, MissingMember, Part, Position, Row, ShownRole, bytes, cell_text, copied,
-    fast_failover, in_state, site_members, site_summary, span,
+    Groups, MembersView, Part, Position, Row, bytes, cell_text, copied, fast_failover, in_state, site_members,
+    site_summary, span,
 };
 use pgherd_cluster::backup::BackupSummary;
 use pgherd_cluster::{Lag, printable};
@@ -26,7 +26,7 @@ pub fn as_pgherdctl(views: &[MembersView], layout: MembersLayout, style: TermSty
         Format::Pretty => views.iter().map(|view| pretty(view, layout.is_tree, style)).collect::<Vec<_>>().join("\n\n"),
         Format::Tsv => tsv(views, layout.is_tree),
         Format::Name => names(views, layout.is_tree),
-        format => pgherdctl::document(&document(views, layout.is_tree), format),
+        format => pgherdctl::document(&document(views, layout.is_tree, style.now), format),
     }
 }
 
@@ -42,18 +42,21 @@ fn names(views: &[MembersView], is_tree: bool) -> String {
     views.iter().flat_map(of_view).collect::<Vec<_>>().join("\n")
 }
 
-fn document(views: &[MembersView], is_tree: bool) -> ClusterList {
+fn document(views: &[MembersView], is_tree: bool, now: i64) -> ClusterList {
     let mut clusters = Vec::new();
     for view in views {
-        clusters.extend(view.parts.iter().map(|part| cluster_document(view, part, is_tree)));
+        let health = Health::of(&Facts::of(view, now));
+        clusters.extend(view.parts.iter().map(|part| cluster_document(view, &health, part, is_tree)));
     }
     ClusterList { clusters }
 }
 
-fn cluster_document(view: &MembersView, part: &Part, is_tree: bool) -> Cluster {
+fn cluster_document(view: &MembersView, health: &Health, part: &Part, is_tree: bool) -> Cluster {
     let member =
         |tree_row: &TreeRow<'_>| Member { depth: is_tree.then_some(tree_row.depth), ..member_document(tree_row.row) };
+    let conditions = health.present().filter(|it| it.group.is_none_or(|group| group == part.group));
     Cluster {
+        conditions: conditions.map(|condition| health.entry(condition)).collect(),
         name: view.cluster.clone(),
         group: (view.groups != Groups::Plain).then_some(part.group),
         source: if view.source.is_dcs() { SourceWord::Dcs } else { SourceWord::Members },
@@ -214,28 +217,22 @@ fn tsv(views: &[MembersView], is_tree: bool) -> String {
 fn pretty(view: &MembersView, is_tree: bool, style: TermStyle) -> String {
     let timeline = table::common_timeline(view).map(|timeline| format!(", timeline {timeline}"));
     let heading = heading(view) + &timeline.unwrap_or_default();
-    let commits = view.parts.iter().filter_map(|part| view.waiting_commits(part));
-    let mut lines = view.etcd_outage().map(|it| alarm(&format!("{}.", it.text), &it.next, style)).unwrap_or_default();
-    lines.extend(commits.flat_map(|commits| waiting_commits(&commits, style)));
+    let conditions::AroundTable { above: mut lines, below } = conditions::around_table(view, style);
     lines.push(printable::line(&heading).into_owned());
     lines.extend(table::table(view, is_tree, style));
+    lines.extend(below);
     for part in &view.parts {
         let which = if view.groups == Groups::All { format!("group {}: ", part.group) } else { String::new() };
-        let remark = |remark: String| match remark.starts_with(' ') {
-            // The next command stays on one line, so that it can be copied.
-            true => format!("{which}{}", printable::line(&remark)),
-            false => table::sentence(&format!("{which}{remark}"), Shade::Plain, style),
-        };
-        let in_group = |text: String| crate::view::advice_in_group(&text, &view.cluster, view.groups_of(part));
-        lines.extend(table::sentences(view, part, style).into_iter().map(|text| format!("{which}{}", in_group(text))));
-        lines.extend(remarks(view, part, is_tree, style.now).into_iter().map(in_group).map(remark));
+        let remark = |remark: String| table::sentence(&format!("{which}{remark}"), Shade::Plain, style);
+        lines.extend(table::sentences(view, part, style).into_iter().map(|text| format!("{which}{text}")));
+        lines.extend(remarks(view, part, is_tree, style.now).into_iter().map(remark));
     }
-    lines.extend(crate::render::citus::remarks(view, style));
+    lines.extend(crate::render::citus::remarks(view));
     lines.extend(other_site(view, style));
     lines.join("\n")
 }
 
-/// The members of the site with another DCS, which site writes, and what is wrong between them.
+/// The members of the site with another DCS, and which site writes.
 fn other_site(view: &MembersView, style: TermStyle) -> Vec<String> {
     let Some(report) = view.site_report() else { return Vec::new() };
     let sentence = |text: String| {
@@ -243,11 +240,7 @@ fn other_site(view: &MembersView, style: TermStyle) -> Vec<String> {
         let first = letters.next().map(|first| first.to_ascii_uppercase());
         table::sentence(&String::from_iter(first.into_iter().chain(letters).chain(['.'])), Shade::Plain, style)
     };
-    let mut lines = vec![sentence(site_members(report)), sentence(site_summary(report))];
-    if let Some(trouble) = view.site_trouble(style.now) {
-        lines.extend([sentence(trouble.text), format!("  -> {}", printable::line(&trouble.next))]);
-    }
-    lines
+    vec![sentence(site_members(report)), sentence(site_summary(report))]
 }
 
 fn heading(view: &MembersView) -> String {
@@ -287,7 +280,7 @@ fn archiving(row: &Row, now: i64) -> Option<String> {
     }
     if archiving.failures_in_row > 0 {
         let times = archiving.failures_in_row;
-        text += &format!("; attempts that failed in a row: {times} (PostgreSQL's log says why)");
+        text += &format!("; attempts that failed in a row: {times}");
     }
     if let (Some(wal), Some(free)) = (archiving.wal_bytes, archiving.free_bytes) {
         text += &format!("; pg_wal has {}, and {} are left", bytes(wal), bytes(free));
@@ -313,10 +306,8 @@ fn backup(backup: &BackupSummary, groups: Groups, now: i64) -> String {
             false => format!("; the backups reach {range}, and their archive was not searched for gaps"),
         };
     }
-    if let Some(alarm) = &backup.alarm {
-        return if backup.last.is_some() { format!("{text}; {alarm}") } else { format!("Backup: {alarm}") };
-    }
-    match (&backup.problem, backup.failures) {
+    // An alarm is a condition, and has the reason.
+    match (backup.problem.as_ref().filter(|_| backup.alarm.is_none()), backup.failures) {
         (Some(why), 1..) => text + &format!("; attempts that failed since: {}: {why}", backup.failures),
         (Some(why), 0) => text + &format!("; {why}"),
         (None, _) => text + ".",
@@ -328,11 +319,11 @@ fn backup(backup: &BackupSummary, groups: Groups, now: i64) -> String {
 fn restore_message(view: &MembersView, part: &Part) -> Option<String> {
     let is_asynchronous = !part.mode.is_synchronous && !part.mode.is_standby_cluster;
     let sync = part.sync.as_ref().filter(|sync| is_asynchronous && sync.standbys.is_empty())?;
-    let (leader, cluster) = (sync.leader.as_ref()?, &view.cluster);
+    let leader = sync.leader.as_ref()?;
     Some(format!(
         "Only {leader} may lead: it is restoring the cluster to an earlier point in time, and the other members have \
-         later data. If {leader} does not come back, continue with the later data: pgherdctl failover {cluster} \
-         --candidate MEMBER"
+         later data. If {leader} does not come back, continue with the later data: {}",
+        view.target(part).ctl("failover", &["--candidate", "MEMBER"])
     ))
 }
 
@@ -344,26 +335,10 @@ fn lost_keys_message(view: &MembersView, part: &Part) -> Option<String> {
     (!is_known && part.rows.iter().any(serves)).then(|| {
         format!(
             "The DCS does not know this cluster: its keys were removed, or this is another DCS than before. A running \
-             primary restores them. If none is left, choose the member that is furthest and run: pgherdctl failover {} \
-             --candidate MEMBER",
-            view.cluster
+             primary restores them. If none is left, choose the member that is furthest and run: {}",
+            view.target(part).ctl("failover", &["--candidate", "MEMBER"])
         )
     })
-}
-
-/// Names a missing member, and says for how long it has been missing and why it is expected. The time counts from the
-/// first `list` on this computer that did not find it.
-fn missing_member_text(missing: &MissingMember, now: i64) -> String {
-    let since: Option<Timestamp> = missing.since.as_ref().and_then(|since| since.parse().ok());
-    let age = since.map(|since| now.saturating_sub(since.as_second())).filter(|age| *age > 0);
-    let why = match missing.known_from {
-        KnownFrom::Leader => "the leader",
-        KnownFrom::Sync => "named as synchronous",
-        KnownFrom::Slot => "the leader keeps WAL for it",
-        KnownFrom::EarlierList => "it was there earlier",
-    };
-    let age = age.map(|age| format!("for {} or longer; ", span(age))).unwrap_or_default();
-    format!("{} ({age}{why})", missing.name)
 }
 
 /// What the cluster's own etcd and fast failover mean for the loss of a host. `witnesses`: as the leader reports them.
@@ -371,10 +346,6 @@ fn takeover_remarks(view: &MembersView, part: &Part, witnesses: Option<&str>) ->
     let mut remarks = Vec::new();
     // All groups share the etcd.
     let is_first = view.parts.first().is_none_or(|first| first.group == part.group);
-    for problem in view.etcd_problems().into_iter().filter(|_| is_first) {
-        remarks.push(format!("Warning: {}.", problem.text));
-        remarks.extend(problem.next.iter().map(|step| format!("  -> {step}")));
-    }
     let etcd = view.etcd.as_ref();
     let dependence = etcd.filter(|etcd| etcd.has_majority && is_first).and_then(|etcd| etcd.dependence());
     remarks.extend(dependence.map(|text| format!("Note: {text}.")));
@@ -384,54 +355,19 @@ fn takeover_remarks(view: &MembersView, part: &Part, witnesses: Option<&str>) ->
     remarks
 }
 
-/// Messages below the table.
+/// Facts below the table that are no conditions.
 fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<String> {
     let mut remarks = Vec::new();
-    match &part.leader {
-        None if !view.source.is_dcs() => remarks.push(match part.rival_leaders().as_slice() {
-            [] => "No member that answered is the leader.".to_owned(),
-            rivals => format!("Several members say that they lead: {}.", rivals.join(", ")),
-        }),
-        None if !view.is_unknown => {
-            remarks.push("There is no leader.".to_owned());
-            remarks.extend(lost_keys_message(view, part));
-            remarks.extend(restore_message(view, part));
-            remarks.push(format!("  -> pgherdctl explain {}", view.cluster));
-        }
-        Some(leader) if part.rows.iter().all(|row| row.name != *leader) => {
-            remarks.push(format!("The leader is {leader}, which has published nothing."));
-            remarks.push(format!("  -> pgherdctl explain {}", view.cluster));
-        }
-        _ => {}
+    if part.leader.is_none() && view.source.is_dcs() && !view.is_unknown {
+        remarks.extend(lost_keys_message(view, part));
+        remarks.extend(restore_message(view, part));
     }
-    remarks.extend(missing_members(view, part, now));
-    remarks.extend(idle_replicas(view, part));
-    remarks.extend(failed_servers(view, part));
-    remarks.extend(part.namesake_texts().map(|text| format!("{text}.")));
-    if let Some(indexes) = view.outdated_indexes(part) {
-        remarks.extend([format!("Warning: {}.", indexes.text), format!("  -> {}", indexes.next)]);
+    let old = Vec::from_iter(part.rows.iter().filter(|row| row.is_replication_unknown).map(|row| row.name.as_str()));
+    if !old.is_empty() {
+        remarks.push(format!("Not known whether they replicate, because their Patroni is old: {}.", old.join(", ")));
     }
-    let names_of = |has_problem: fn(&&Row) -> bool| {
-        let names: Vec<&str> = part.rows.iter().filter(has_problem).map(|row| row.name.as_str()).collect();
-        (!names.is_empty()).then(|| names.join(", "))
-    };
     let witnesses = part.rows.iter().find_map(|row| row.report.fast_failover.as_deref());
     remarks.extend(takeover_remarks(view, part, witnesses));
-    if let Some(names) = names_of(|row| row.report.is_guard_missing) {
-        remarks.push(format!(
-            "Without a guard, so that a primary continues to run when its agent dies (see the agent's log): {names}."
-        ));
-    }
-    if let Some(names) = names_of(|row| row.report.is_api_open) {
-        remarks.push(format!(
-            "Open to commands from everyone who reaches the REST API (set restapi.authentication): {names}."
-        ));
-    }
-    for row in &part.rows {
-        if let Some(why) = &row.report.turns_away {
-            remarks.push(format!("PostgreSQL of {} runs, but rejects its agent's connections: {why}", row.name));
-        }
-    }
     let surplus = |row: &Row| {
         let surplus = bytes(row.surplus_wal?);
         let state = in_state(&row.name, state_word(row));
@@ -444,7 +380,6 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
     let is_standby_site = part.mode.is_standby_cluster && view.site_report().is_some();
     let newest = part.newest_backup().filter(|one| !is_standby_site || one.alarm.is_some());
     remarks.extend(newest.map(|one| backup(one, view.groups, now)));
-    remarks.extend(maintenance_mode(part, now));
     if let Some(switchover) = &part.switchover {
         let from = switchover.from.as_ref().map(|from| format!(" from {from}")).unwrap_or_default();
         let to = switchover.target().map(|to| format!(" to {to}")).unwrap_or_default();
@@ -458,67 +393,10 @@ fn remarks(view: &MembersView, part: &Part, is_tree: bool, now: i64) -> Vec<Stri
     remarks
 }
 
-/// The members without a key. A missing leader has a remark of its own.
-fn missing_members(view: &MembersView, part: &Part, now: i64) -> Vec<String> {
-    let missing = part.missing.iter().filter(|missing| missing.known_from != KnownFrom::Leader);
-    let missing: Vec<String> = missing.map(|missing| missing_member_text(missing, now)).collect();
-    // No count of the present members: the table may show only some of them.
-    let remark = (!missing.is_empty()).then(|| format!("Missing: {}.", missing.join(", ")));
-    let next = part.expected().next().map(|name| format!("  -> pgherdctl explain {} {name}", view.cluster));
-    remark.into_iter().chain(next).collect()
-}
-
-/// Servers that do not do their work although they run, and the reasons of those that have ended.
-fn failed_servers(view: &MembersView, part: &Part) -> Vec<String> {
-    let has_failed = |row: &Row| row.report.failure.is_some() || row.is_read_only || row.is_second_primary;
-    let failed: Vec<&Row> = part.rows.iter().filter(|row| has_failed(row)).collect();
-    let Some(first) = failed.first() else { return Vec::new() };
-    let is_one = |member: &Option<String>| failed.iter().any(|row| Some(&row.name) == member.as_ref());
-    // Waiting commits are above the table.
-    let commits = view.waiting_commits(part).map(|commits| commits.text());
-    let is_said = |text: &str| commits.as_ref().is_some_and(|commits| text.ends_with(commits));
-    let problems = view.problems().into_iter().filter(|problem| is_one(&problem.member) && !is_said(&problem.text));
-    let mut remarks: Vec<String> = problems.map(|problem| format!("{}.", problem.text)).collect();
-    remarks.dedup();
-    if !remarks.is_empty() {
-        remarks.push(format!("  -> pgherdctl explain {} {}", view.cluster, first.name));
-    }
-    remarks
-}
-
-/// Replicas that do not replicate, and those of which that is not known.
-fn idle_replicas(view: &MembersView, part: &Part) -> Vec<String> {
-    let mut remarks = Vec::new();
-    let old: Vec<&str> =
-        part.rows.iter().filter(|row| row.is_replication_unknown).map(|row| row.name.as_str()).collect();
-    if !old.is_empty() {
-        remarks.push(format!("Not known whether they replicate, because their Patroni is old: {}.", old.join(", ")));
-    }
-    let idle = |row: &&Row| state_word(row) == "running" && row.role != ShownRole::Leader && !row.serves();
-    let idle: Vec<&str> = part.rows.iter().filter(idle).map(|row| row.name.as_str()).collect();
-    if !idle.is_empty() && part.leader.is_some() {
-        remarks.push(format!("Running, but not replicating from anywhere: {}.", idle.join(", ")));
-        remarks.push(format!("  -> pgherdctl explain {} {}", view.cluster, idle[0]));
-    }
-    remarks
-}
-
-fn maintenance_mode(part: &Part, now: i64) -> Option<String> {
-    let origin = part.pause_origin.as_ref().map(|origin| format!(" Requested {origin}.")).unwrap_or_default();
-    part.mode.is_paused.then(|| match part.mode.paused_until {
-        Some(end) => format!(
-            "Maintenance mode is on{}, for {} more: no automatic failover (`resume` ends it now).{origin}",
-            part.mode.pause_end(),
-            span(end.as_second() - now)
-        ),
-        None => format!("Maintenance mode is on: no automatic failover (`resume` ends it).{origin}"),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::view;
+    use crate::view::{self, ShownRole};
     use pgherd_cluster::builder::ClusterBuilder;
 
     #[test]
@@ -537,7 +415,7 @@ mod tests {
             )
         };
         let text = shown(Format::Pretty);
-        assert!(text.contains("Maintenance mode is on until 1970-01-01T01:00:00Z, for 30 min more"), "{text}");
+        assert!(text.contains("is on until 1970-01-01T01:00:00Z: no automatic failover (for 30 min more)"), "{text}");
         assert!(shown(Format::Json).contains(r#""paused_until": "1970-01-01T01:00:00Z""#), "{}", shown(Format::Json));
     }
 
@@ -549,19 +427,7 @@ mod tests {
         view.parts[0].rows.iter_mut().for_each(|row| row.role = ShownRole::Leader);
         let layout = MembersLayout { format: Format::Pretty, is_tree: false };
         let text = as_pgherdctl(&[view], layout, TermStyle::default());
-        assert!(text.contains("\nSeveral members say that they lead: a, b."), "{text}");
-    }
-
-    #[test]
-    fn a_missing_member_has_its_age() {
-        let text = |known_from, since: Option<&str>| {
-            let missing = MissingMember { name: "c".to_owned(), known_from, since: since.map(str::to_owned) };
-            missing_member_text(&missing, 100)
-        };
-        let since = Some("1970-01-01T00:00:59Z");
-        assert_eq!(text(KnownFrom::Slot, since), "c (for 41 s or longer; the leader keeps WAL for it)");
-        assert_eq!(text(KnownFrom::EarlierList, since), "c (for 41 s or longer; it was there earlier)");
-        assert_eq!(text(KnownFrom::Sync, None), "c (named as synchronous)");
+        assert!(text.contains("Outage: several members say that they lead: a, b."), "{text}");
     }
 
     #[test]
@@ -573,7 +439,7 @@ mod tests {
         let builder = ClusterBuilder::new(&["a", "b"]);
         assert!(!shown(builder.clone()).contains("REST API"));
         let text = shown(builder.member_field("b", "api_open", json!(true)));
-        assert!(text.contains("everyone who reaches the REST API (set restapi.authentication): b."), "{text}");
+        assert!(text.contains("everyone who reaches the REST API of b may send commands."), "{text}");
     }
 
     #[test]
@@ -583,7 +449,7 @@ mod tests {
         let view = view::members("demo", Groups::Plain, &cluster, false);
         let layout = MembersLayout { format: Format::Pretty, is_tree: false };
         let text = as_pgherdctl(&[view], layout, TermStyle::default());
-        assert!(text.contains("PostgreSQL of b runs, but rejects its agent's connections: FATAL: no entry"), "{text}");
+        assert!(text.contains("b refuses connections: FATAL: no entry"), "{text}");
     }
 
     #[test]
@@ -640,8 +506,8 @@ mod tests {
         });
         assert_eq!(
             shown(behind),
-            "WAL archive: segments that wait on a: 37, since 12 min; attempts that failed in a row: 14 (PostgreSQL's log \
-             says why); pg_wal has 608 MB, and 9.0 GB are left, enough for about 2 h."
+            "WAL archive: segments that wait on a: 37, since 12 min; attempts that failed in a row: 14; \
+             pg_wal has 608 MB, and 9.0 GB are left, enough for about 2 h."
         );
     }
 

@@ -1,15 +1,15 @@
 //! The table of members in `pgherdctl`'s own output. With usual names, it fits 80 columns. What only some members have
-//! is not a column but a sentence below the table, with the command that helps.
+//! is not a column but a sentence below the table.
 
 use crate::render::answers::wrapped;
 use crate::render::grid::Column;
 use crate::render::pgherdctl::{Shade, StyledCell, styled, table as render_table};
 use crate::render::tree::indented;
 use crate::render::{TermStyle, yaml};
-use crate::view::{Groups, MembersView, NO_ANSWER, Part, Position, Row, ShownRole, bytes, cell_text, in_state, span};
+use crate::view::{Groups, MembersView, NO_ANSWER, Part, Position, Row, ShownRole, bytes, cell_text, span};
 use pgherd_cluster::{CONNECTING, Lag, printable};
 
-use super::{TreeRow, host, ordered, reasons, rows, scheduled, shows_port};
+use super::{TreeRow, host, ordered, rows, scheduled, shows_port};
 
 const COLUMNS: [Column<'static>; 9] = [
     Column::right("Group"),
@@ -176,29 +176,9 @@ pub(super) fn sentence(text: &str, shade: Shade, style: TermStyle) -> String {
     wrapped("", text, 2, style).lines().map(|line| styled(line, shade, style)).collect::<Vec<_>>().join("\n")
 }
 
-/// Whether to name the member and refer to `explain`. If the DCS does not answer, that command says nothing about a
-/// silent member. A server whose reason is known has a sentence with that reason.
-fn is_worth_explaining(view: &MembersView, row: &Row) -> bool {
-    shade_of(row) == Shade::Bad && row.report.failure.is_none() && (row.state != NO_ANSWER || view.source.is_dcs())
-}
-
-/// The sentences about members that need attention, each with the next command, and about what few members have.
+/// The sentences about what few members have.
 pub(super) fn sentences(view: &MembersView, part: &Part, style: TermStyle) -> Vec<String> {
-    let cluster = &view.cluster;
-    let next = |command: &str| styled(&format!("  -> pgherdctl {command}"), Shade::Plain, style);
     let mut lines = Vec::new();
-    for row in part.rows.iter().filter(|row| is_worth_explaining(view, row)) {
-        if let Some(version) = row.report.upgrading_to {
-            lines.push(sentence(
-                &format!("{} is being upgraded to PostgreSQL {version}.", row.name),
-                Shade::Warn,
-                style,
-            ));
-            continue;
-        }
-        lines.push(sentence(&format!("{}.", in_state(&row.name, &row.state)), Shade::Bad, style));
-        lines.push(next(&format!("explain {cluster} {}", row.name)));
-    }
     for row in part.rows.iter().filter(|row| row.is_shown) {
         if let Some(upstream) = &row.report.streams_from {
             let expected = row.upstream().or(part.leader.as_deref()).unwrap_or("the leader");
@@ -210,24 +190,6 @@ pub(super) fn sentences(view: &MembersView, part: &Part, style: TermStyle) -> Ve
             let time = span(i64::try_from(time).unwrap_or(i64::MAX));
             lines.push(sentence(&format!("{} catches up in about {time}.", row.name), Shade::Plain, style));
         }
-    }
-    let far = part.rows.iter().filter(|row| row.is_shown && row.serves() && is_far(row, part.lag_limit));
-    let far: Vec<&str> = far.map(|row| row.name.as_str()).collect();
-    if let Some(first) = far.first() {
-        let (limit, names) = (bytes(part.lag_limit), far.join(", "));
-        let text = format!("More than {limit} behind the leader (maximum_lag_on_failover): {names}.");
-        lines.push(sentence(&text, Shade::Warn, style));
-        lines.push(next(&format!("explain {cluster} {first}")));
-    }
-    let pending = by_text(part, |row| {
-        let reasons = reasons(row);
-        row.is_pending_restart.then(|| if reasons.is_empty() { "for an unknown reason".to_owned() } else { reasons })
-    });
-    for (reasons, names) in &pending {
-        lines.push(sentence(&format!("A restart is pending on {names}: {reasons}"), Shade::Warn, style));
-    }
-    if !pending.is_empty() && view.failed_start().is_none() {
-        lines.push(next(&format!("roll {cluster}")));
     }
     let restarts = by_text(part, |row| Some(scheduled(row)).filter(|at| !at.is_empty()));
     let restarts = restarts.iter().map(|(at, names)| format!("A restart of {names} is scheduled at {at}."));
@@ -328,8 +290,8 @@ mod tests {
             cluster.member_field(name, "pending_restart_reason", reason.clone())
         });
         let text = shown(pending.member_field("node2", "state", json!("stopped")), false, TermStyle::default());
-        assert!(text.contains("\nnode2 is stopped.\n  -> pgherdctl explain demo node2\n"), "{text}");
-        let pending = "\nA restart is pending on node1, node3: max_connections: 50->60\n  -> pgherdctl roll demo";
+        assert!(text.contains("\nWarning: node2 is stopped.\n  -> pgherdctl explain demo node2\n"), "{text}");
+        let pending = "\nWarning: settings wait for a restart of node1, node3 (max_connections: 50->60)";
         assert!(text.contains(pending), "{text}");
     }
 

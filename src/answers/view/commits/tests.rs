@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
-use super::*;
 use crate::fixtures::{cluster, named, shown, strict, with_senders};
+use crate::view::Groups;
 use crate::view::members;
 
 #[test]

@@ -1,5 +1,7 @@
 //! Commands that are killed, and a cluster that is lost.
 
+use crate::e2e::conditions::wait_named;
+use pgherd::ctl::conditions::logical::LINK_CLOSED;
 use super::{LONG, Move, ORDERS, shell, text};
 use crate::support::services::Service;
 
@@ -22,6 +24,7 @@ async fn a_cutover_is_undone_before_its_decision_and_completed_after_it() {
     it.old.sql("INSERT INTO orders DEFAULT VALUES");
     it.link("cutover shop --yes --then 'sh -c \"kill -9 $PPID\"'; exit $?", 137, &[]);
     it.new.with("user=app").sql("INSERT INTO orders DEFAULT VALUES");
+    wait_named(&it.cluster, LINK_CLOSED, "database shop").await;
     it.link("list", 1, &["cut_over", "pgherdctl link cutover demo shop"]);
     it.link("drop shop --yes", 1, &["is not complete"]);
     it.link(
@@ -31,6 +34,7 @@ async fn a_cutover_is_undone_before_its_decision_and_completed_after_it() {
     );
     it.link("cutover shop --yes", 0, &[]);
     it.wait_equal("orders").await;
+    it.cluster.until("a calm check", LONG, async || it.cluster.ctl(&["check"]).status.success()).await;
     it.cluster.terminate_agent(0, LONG);
     it.link("cutover shop --back --yes", 7, &["--force"]);
     it.link("cutover shop --back --force SOURCE", 0, &["demo may be open, too"]);

@@ -60,6 +60,12 @@ const EMERGENCIES: &[(&str, &[Act])] = &[
         On(1, STOP_AGENT), Follow("explain", "host2 is missing", START_AGENT),
         Page("member-down", "has no member key", "Its agent is stopped", &[]),
     ]),
+    ("an agent cannot read its key", &[
+        On(1, "chown root $(find /etc/pgherd -name node.key); systemctl restart pgherd@demo || true"),
+        On(2, "until pgherdctl explain | grep 'on that host says why'; do sleep 1; done"),
+        On(1, "until pgherdctl explain | grep 'has ended.*node.key'; do sleep 1; done; chown postgres $(find /etc/pgherd -name node.key)"),
+        On(1, RESTART_AGENT), On(1, "pgherdctl wait --for healthy"), On(1, STOP_AGENT), Follow("explain", "host2 is missing", START_AGENT),
+    ]),
     ("an etcd server is stopped", &[On(1, STOP_ETCD), Follow("explain", "etcd server of host2", START_ETCD)]),
     ("two etcd servers are stopped", &[
         On(0, STOP_ETCD), On(1, STOP_ETCD), Follow("list", "etcd has no majority: 2 of 3", START_ETCD),
@@ -95,7 +101,7 @@ const EMERGENCIES: &[(&str, &[Act])] = &[
     ]),
     ("a server without its agent is promoted by hand", &[
         On(1, STOP_AGENT), On(1, "for step in start promote; do runuser -u postgres -- /usr/lib/postgresql/*/bin/pg_ctl $step -D $DATA -l /tmp/log; done"),
-        Page("two-primaries", "missing: host2", "Its agent is stopped", &[]),
+        Page("two-primaries", "host2 is missing", "Its agent is stopped", &[]),
     ]),
     ("the primary dies in maintenance mode", &[
         On(0, "pgherdctl pause --wait"), On(0, KILL_SERVER), Follow("explain", "maintenance mode", "pgherdctl resume"),

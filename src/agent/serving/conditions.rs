@@ -1,0 +1,80 @@
+//! The conditions of the cluster for `GET /metrics`: the diagnosis of `pgherdctl`, from the last snapshot of the DCS
+//! and from the member's own server. Nothing is read unless somebody asks for the metrics.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::server_health::ServerHealthReader;
+use pgherd_answers::conditions::{Condition, Facts, Health, SETTLING};
+use pgherd_answers::documents::Severity;
+use pgherd_answers::render::answers::severity_word;
+use pgherd_answers::view::{MembersView, ServerReport, ServerReports};
+use pgherd_api::rest_backend::RaisedCondition;
+use pgherd_cluster::MemberName;
+use pgherd_io::clock::{Clock, SystemClock};
+use pgherd_io::spawn;
+
+/// These requests need no password, so they share an answer for this time.
+const MAX_AGE: Duration = Duration::from_secs(1);
+/// The server is asked at most so often, beside the request, which uses the last answer.
+const SERVER_PERIOD: Duration = Duration::from_secs(30);
+
+/// What one request leaves for the next.
+#[derive(Default)]
+pub(crate) struct LastConditions {
+    state: Mutex<State>,
+    own_server: Arc<Mutex<ServerReports>>,
+}
+
+#[derive(Default)]
+struct State {
+    derived_at: Option<Instant>,
+    /// The present conditions, each with the time from which on it is published.
+    due: BTreeMap<RaisedCondition, Instant>,
+    /// The last reading of the server, and when it began.
+    reading: Option<(Instant, AbortOnDropHandle<()>)>,
+}
+
+impl LastConditions {
+    /// The conditions to publish. `view` makes the view of the last snapshot.
+    pub(crate) fn of(
+        &self,
+        me: MemberName,
+        server: &ServerHealthReader,
+        view: impl FnOnce() -> MembersView,
+    ) -> Vec<RaisedCondition> {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        if state.reading.as_ref().is_none_or(|(began, _)| now - *began >= SERVER_PERIOD) {
+            let reading = spawn::task(read(me, server.clone(), Arc::clone(&self.own_server)));
+            state.reading = Some((now, AbortOnDropHandle::new(reading)));
+        }
+        if state.derived_at.is_none_or(|at| now - at >= MAX_AGE) {
+            let (view, servers) = (view(), self.own_server.lock());
+            let health =
+                Health::of(&Facts { servers: Some(&servers), ..Facts::of(&view, SystemClock.now_ms() / 1000) });
+            let with_time = |condition: &Condition| {
+                let entry = health.entry(condition);
+                let severity = severity_word(entry.severity);
+                let raised = RaisedCondition { code: entry.code, severity, group: entry.group, member: entry.member };
+                let first = if health.may_pass(condition) { now + SETTLING } else { now };
+                let due = state.due.get(&raised).map_or(first, |due| first.min(*due));
+                (raised, due)
+            };
+            let due =
+                health.all().filter(|it| it.kind.has_metric && it.severity != Severity::Ok).map(with_time).collect();
+            (state.due, state.derived_at) = (due, Some(now));
+        }
+        let is_due = |(_, due): &(&RaisedCondition, &Instant)| Some(**due) <= state.derived_at;
+        state.due.iter().filter(is_due).map(|(raised, _)| raised.clone()).collect()
+    }
+}
+
+async fn read(me: MemberName, server: ServerHealthReader, reports: Arc<Mutex<ServerReports>>) {
+    let health = timeout(SERVER_PERIOD / 2, server.read()).await.unwrap_or_else(|late| Err(late.to_string()));
+    *reports.lock() = [(me, health.map(|health| ServerReport { health, ahead_ms: (0, 0) }))].into();
+}

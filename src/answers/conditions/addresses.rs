@@ -1,0 +1,58 @@
+//! Whether the members and the load balancers find each member.
+
+use super::facts::Facts;
+use super::found::Found;
+use super::kind::{Kind, kinds};
+use super::replication::REPLICA_NOT_STREAMING;
+use crate::answers::{all_of, balancers};
+use crate::view::{Runbook, Step, Target};
+use pgherd_cluster::addresses::address_problems;
+
+const OUTAGE: Kind = Kind::outage("addresses").see(Runbook::ConnectionsRefused).metric(false);
+const NOTICE: Kind = Kind::notice("addresses").see(Runbook::ConnectionsRefused).metric(false);
+
+kinds! {
+    /// The server of the leader runs, and no other member reaches it. Then clients hardly do.
+    LEADER_UNREACHED = OUTAGE.may_pass().explains(&[REPLICA_NOT_STREAMING]);
+    /// A member does not reach the running server of another one.
+    SERVER_UNREACHED = NOTICE.may_pass();
+    /// A load balancer checks other members, but not the leader.
+    BALANCER_LACKS_LEADER = OUTAGE;
+    /// A load balancer checks other members, but not this one.
+    BALANCER_LACKS_MEMBER = NOTICE;
+    /// A member publishes an address by which others cannot find it.
+    ADDRESS_UNUSABLE = Kind::risk("addresses").critical().explains_own(&[LEADER_UNREACHED, SERVER_UNREACHED]);
+}
+
+pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
+    for problem in facts.survey.iter().flat_map(|survey| address_problems(&survey.view.members)) {
+        let advice = format!(
+            "set {} in the file of {} to an address that every member reaches",
+            problem.setting, problem.member
+        );
+        found.raise(ADDRESS_UNUSABLE, problem.text).on(&problem.member).say(advice);
+    }
+    let leads = |name: &str| facts.leader() == Some(name);
+    for (name, _) in facts.healths() {
+        let failed = facts.healths().filter_map(|(from, health)| Some((from, health.unreached.get(name)?)));
+        let (from, causes): (Vec<&str>, Vec<&String>) = failed.unzip();
+        let Some(cause) = causes.first() else { continue };
+        let is_outage = leads(name) && from.len() + 1 == facts.healths().count();
+        let text = format!("PostgreSQL of {name} is not reached from {} ({cause})", all_of(&from));
+        let kind = if is_outage { LEADER_UNREACHED } else { SERVER_UNREACHED };
+        found.raise(kind, text).on(name).steps(reach_steps(facts.at(name), name));
+    }
+    for (name, address) in facts.servers.into_iter().flat_map(balancers::left_out) {
+        let kind = if leads(name) { BALANCER_LACKS_LEADER } else { BALANCER_LACKS_MEMBER };
+        found.raise(kind, balancers::problem(name, &address)).on(name).next(balancers::step(facts.at(name)));
+    }
+}
+
+/// What helps if the server of a member is not reached.
+pub(crate) fn reach_steps(target: Target<'_>, member: &str) -> [Step; 2] {
+    let restart = target.ctl("reload", &[member]).then(target.ctl("restart", &[member]));
+    [
+        Step::say(format!("open the firewall of {member}")),
+        restart.lead("only if postgresql.listen or connect_address in its file is wrong, correct it, and run"),
+    ]
+}

@@ -1,0 +1,110 @@
+//! Whether WAL is archived, and backups are made.
+
+use super::disk::{DISK_LOW, LEADER_DISK_FULL};
+use super::facts::Facts;
+use super::facts::some;
+use super::found::Found;
+use super::kind::{Kind, kinds};
+use crate::view::{Part, Row, ShownRole, Topic, span};
+use pgherd_cluster::Archiving;
+use pgherd_cluster::symptoms::FailingStep;
+
+/// If the disk of `pg_wal` will be full within this time, that is critical, in seconds.
+const CRITICAL_SECONDS_UNTIL_FULL: u64 = 3_600;
+/// Twice the time after which a member reads the repository again.
+const SEEN_WITHIN_SECONDS: i64 = 600;
+
+kinds! {
+    /// A WAL segment has waited for a minute, or three attempts in a row have failed. It is critical if the disk will
+    /// be full within an hour.
+    ARCHIVE_BEHIND = Kind::fault("archive")
+        .holds_up(Topic::Archive)
+        .alert("PgherdArchiveBehind")
+        .explains_own(&[LEADER_DISK_FULL, DISK_LOW]);
+    /// Another server has put a later timeline into the WAL archive.
+    FOREIGN_TIMELINE = Kind::fault("archive").holds_up(Topic::Archive);
+    /// The server has not archived a segment yet.
+    ARCHIVE_UNTRIED = Kind::doubt("archive");
+    /// The newest backup is too old, damaged or missing, its test has failed, or the repository is damaged.
+    BACKUP_FAILS = Kind::fault("backup").holds_up(Topic::Backup).alert("PgherdBackup");
+    /// The members do not see the same backups.
+    REPOSITORIES_DIFFER = Kind::notice("backup");
+    /// No member makes backups, or none is known yet.
+    BACKUP_UNKNOWN = Kind::doubt("backup");
+}
+
+pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
+    let (view, ago) = (facts.view, |at: i64| facts.now.saturating_sub(at).max(0));
+    for row in view.rows() {
+        row.report.archiving.iter().for_each(|archiving| archive(facts, row, archiving, found));
+        if let Some(alarm) = row.report.backup.as_ref().and_then(|backup| backup.alarm.as_ref()) {
+            found.raise(BACKUP_FAILS, alarm).on(&row.name).next(facts.at(&row.name).ctl("backup list", &[]));
+        }
+    }
+    let archives = view.rows().filter(|row| row.is_shown).filter_map(|row| row.report.archiving);
+    if let Some(archiving) = archives.max_by_key(|archiving| archiving.ready_segments) {
+        let text = archiving.last_archived.map(|at| format!("WAL is archived, last {} ago", span(ago(at))));
+        found
+            .state("archive", text.as_deref().unwrap_or("no WAL is archived yet"))
+            .value(archiving.ready_segments as f64);
+    }
+    view.parts.iter().for_each(|part| repositories(facts, part, found));
+    let list = facts.target().ctl("backup list", &[]);
+    let Some(backup) = view.parts.iter().find_map(Part::newest_backup) else {
+        // It is the leader that reports the backups.
+        match view.rows().any(|row| row.role.is_leader() && row.serves()) {
+            true => found
+                .raise(BACKUP_UNKNOWN, "no member makes backups; whether something else does is not known")
+                .say("configure section `backup` of the members"),
+            false => found.raise(BACKUP_UNKNOWN, "without a leader, the backups are not known").next(list),
+        };
+        return;
+    };
+    let text = match backup.last {
+        Some(last) => format!("last backup {} ago", span(ago(last))),
+        None if backup.is_unread => "not known yet".to_owned(),
+        None => "no backup yet".to_owned(),
+    };
+    found.state("backup", &text).value(backup.last.map(|last| ago(last) as f64));
+    let is_standby_site = view.site_report().is_some_and(|report| report.writer != report.here);
+    if backup.last.is_none() && backup.alarm.is_none() && !is_standby_site {
+        found.raise(BACKUP_UNKNOWN, text).because(backup.problem.as_deref()).next(list);
+    }
+}
+
+fn archive(facts: &Facts<'_>, row: &Row, archiving: &Archiving, found: &mut Found) {
+    let (name, target) = (row.name.as_str(), facts.at(&row.name));
+    if archiving.is_behind {
+        let left = archiving.full_in_seconds.filter(|seconds| *seconds < CRITICAL_SECONDS_UNTIL_FULL);
+        let full = left.map(|it| format!("the disk of pg_wal is full in about {}", span(it.cast_signed())));
+        let error = row.last_error(FailingStep::Archive);
+        let detail = some(error.into_iter().chain(full.as_deref())).map(|parts| parts.join("; "));
+        let text = format!("archiving is behind: WAL segments that wait on {name}: {}", archiving.ready_segments);
+        let condition = found.raise(ARCHIVE_BEHIND, text).on(name).detail(detail).critical_if(left.is_some());
+        let log = facts.view.log_step(name).lead("archiving goes on by itself when its error is gone");
+        condition.next(log.remark("says why archiving fails"));
+    } else if let Some(timeline) = archiving.foreign_timeline {
+        let text = format!("another server has put timeline {timeline} into the WAL archive of {name}");
+        found.raise(FOREIGN_TIMELINE, text).on(name).next(target.ctl("switchover", &[]).lead(
+            "stop the promoted copy that archives there; then move its files out of the archive, or begin a later \
+             timeline",
+        ));
+    } else if archiving.last_archived.is_none() && row.role == ShownRole::Leader {
+        let switch = target.sql(&[], &["CHECKPOINT", "SELECT pg_switch_wal()"]).remark("lets it try");
+        found.raise(ARCHIVE_UNTRIED, format!("{name} has not archived a segment yet")).on(name).next(switch);
+    }
+}
+
+/// Finds the members that do not see a backup which another one has long seen.
+fn repositories(facts: &Facts<'_>, part: &Part, found: &mut Found) {
+    let summaries = part.rows.iter().filter_map(|row| Some((row.name.as_str(), row.report.backup.as_ref()?)));
+    let known = Vec::from_iter(summaries.filter(|(_, it)| !it.is_unread).map(|(name, summary)| (name, summary.last)));
+    if let Some((member, newest)) = known.iter().max_by_key(|(_, last)| *last)
+        && newest.is_some_and(|ended| facts.now.saturating_sub(ended) > SEEN_WITHIN_SECONDS)
+        && part.newest_backup().is_some_and(|backup| backup.alarm.is_none())
+        && let Some(blind) = some(known.iter().filter(|(_, last)| last < newest).map(|(name, _)| *name))
+    {
+        let text = format!("the last backup that {member} sees is not in the repository of {}", blind.join(", "));
+        found.raise(REPOSITORIES_DIFFER, text).within(part).say("mount the same directory on all hosts");
+    }
+}

@@ -1,0 +1,142 @@
+//! The advice for a member whose server does not work. This is the one place that reads the errors of PostgreSQL and
+//! of its tools for advice. An error that it does not know is still quoted, and the advice names the log.
+
+use super::facts::Facts;
+use crate::view::{NO_ANSWER, Part, Row, Runbook, Step};
+use pgherd_cluster::faulty_setting::{FaultySetting, is_named};
+use pgherd_config::by_role::{PARAMETERS, with_variants};
+use pgherd_config::merge::text;
+
+pub(super) const WRONG_PASSWORD: &str = "password authentication failed";
+pub(super) const NO_ACCESS_RULE: &str = "pg_hba.conf";
+
+/// What repairs this member, the most direct step first. `error`: why its server or a step of its agent fails.
+pub(super) fn repairs(facts: &Facts<'_>, part: &Part, row: &Row, error: Option<&str>) -> Vec<Step> {
+    let (view, name, target) = (facts.view, row.name.as_str(), facts.view.target(part));
+    if row.state == NO_ANSWER {
+        return vec![view.start_step(name)];
+    }
+    let mut steps = Vec::from_iter(error.and_then(|error| of_error(facts, part, row, error)));
+    if part.mode.is_paused && !row.serves() && row.state != "running" {
+        steps.push(target.ctl("resume", &[]).remark("in maintenance mode, no agent starts a server"));
+    }
+    // Without a leader, this member's data may be the best that are left.
+    let has_source = part.leader.as_ref().is_some_and(|leader| leader != name) && !row.has_no_data;
+    let reinit =
+        has_source.then(|| target.ctl("reinit", &[name]).remark("replaces its data by a copy of the leader's"));
+    if !row.serves() && facts.decision(name).into_iter().chain(error).any(|said| said.contains("reinitialize")) {
+        steps.extend(reinit.clone());
+    }
+    if !steps.is_empty() {
+        return steps;
+    }
+    match (error, row.report.connecting_since) {
+        (None, _) if facts.decisions.is_none() => vec![target.ctl("explain", &[name])],
+        (None, Some(since)) => {
+            let minutes = format!("{}min", facts.now.saturating_sub(since).max(0) / 60 + 1);
+            vec![target.ctl("events", &["--since", &minutes]).remark(format!("a warning of {name} has the reason"))]
+        }
+        (None, None) | (Some(_), Some(_)) => vec![view.log_step(name)],
+        (Some(_), None) => {
+            let reinit = reinit.map(|step| step.lead("if its files are damaged"));
+            std::iter::once(view.log_step(name)).chain(reinit).collect()
+        }
+    }
+}
+
+/// The runbook that the errors of this member point to.
+pub(super) fn runbook(row: &Row) -> Option<Runbook> {
+    match (row.full_disk(), &row.report.turns_away) {
+        (Some(_), _) => Some(Runbook::DiskFull),
+        (None, Some(_)) if row.has_damaged_files() => Some(Runbook::MemberDown),
+        (None, Some(_)) => Some(Runbook::ConnectionsRefused),
+        (None, None) => None,
+    }
+}
+
+fn of_error(facts: &Facts<'_>, part: &Part, row: &Row, error: &str) -> Option<Step> {
+    let (name, target, has) = (row.name.as_str(), facts.view.target(part), |words| error.contains(words));
+    Some(if has("No space left on device") {
+        Step::say(format!("free space on {name}; it then goes on by itself"))
+    } else if has("Address already in use") {
+        let port = format!(":{}", row.address.as_ref()?.1);
+        Step::run(&["ss", "-ltnp", "sport", "=", &port]).on(name).lead("stop the program that has its port")
+    } else if has("Permission denied") || has("has invalid permissions") || has("has wrong ownership") {
+        Step::say("give that file back to the user of PostgreSQL, with mode 600, or 700 for a directory")
+    } else if has(NO_ACCESS_RULE) {
+        access_rules(facts, part)
+    } else if has(WRONG_PASSWORD) || has("is not permitted to log in") {
+        match facts.servers {
+            // The server says the same of a role that has expired.
+            None => target.ctl("explain", &[]),
+            Some(_) => wrong_password("that role"),
+        }
+    } else if has("too many clients") || has("connection slots are reserved") {
+        Runbook::ConnectionsRefused.step().lead("end sessions, or hand over")
+    } else if has("all replication slots are in use") {
+        more_of(facts, part, "max_replication_slots")
+    } else if has("exceeds max_wal_senders") || has("exceeds \"max_wal_senders\"") {
+        more_of(facts, part, "max_wal_senders")
+    } else {
+        // The message about shared memory names none of the settings that add up to it.
+        let of_memory = has("shared memory").then(|| target.undo().remark("if the last change needs that memory"));
+        of_setting(facts, part, row, error).or(of_memory)?
+    })
+}
+
+/// The command is in the runbook, because it contains the password.
+pub(super) fn wrong_password(role: &str) -> Step {
+    Runbook::ReplicaBehind.step().lead(format!("give {role} the password of the members' files again, with ALTER ROLE"))
+}
+
+/// Where the access rules of the members are corrected.
+pub(super) fn access_rules(facts: &Facts<'_>, part: &Part) -> Step {
+    match with_variants("pg_hba").find_map(|key| part.config.get("postgresql")?.get(key)) {
+        Some(_) => facts.view.target(part).undo().remark("if the last change was to pg_hba"),
+        None => Step::say("correct postgresql.pg_hba in the members' files, or their pg_hba.conf"),
+    }
+}
+
+/// Doubles the number of replication slots or of WAL senders. `roll` would refuse while a member is down.
+pub(super) fn more_of(facts: &Facts<'_>, part: &Part, parameter: &str) -> Step {
+    const DEFAULT: u32 = 10;
+    let value = part.config.get("postgresql").and_then(|section| section.get(PARAMETERS)?.get(parameter));
+    let value = value.and_then(|value| text(value).parse().ok()).unwrap_or(DEFAULT).saturating_mul(2);
+    let target = facts.view.target(part);
+    let change = target.ctl("edit-config", &["-p", &format!("{parameter}={value}")]);
+    change.then(target.ctl("restart", &["--pending"])).lead("remove those that nobody needs, or allow more")
+}
+
+/// Where the setting is corrected that the error is about.
+fn of_setting(facts: &Facts<'_>, part: &Part, row: &Row, error: &str) -> Option<Step> {
+    let (name, target) = (&row.name, facts.view.target(part));
+    let of_cluster = with_variants(PARAMETERS).find_map(|mapping| {
+        let mut parameters = part.config.get("postgresql")?.get(&mapping)?.as_object()?.iter();
+        let (key, _) = parameters.find(|(key, value)| is_named(error, key, &text(value)))?;
+        Some(match mapping == PARAMETERS {
+            true => target.ctl("edit-config", &["-p", &format!("{key}=null")]),
+            false => target.set(&format!("postgresql.{mapping}.{key}=null")),
+        })
+    });
+    match (&row.report.faulty_setting, of_cluster) {
+        (Some(FaultySetting { name: key, file: Some(file) }), _) => Some(removal_from_file(name, key, file)),
+        (_, Some(step)) => Some(step.remark("removes it; or give it a correct value")),
+        (Some(FaultySetting { name: key, file: None }), None) => Some(
+            target
+                .ctl("reload", &[name])
+                .lead(format!("correct postgresql.parameters.{key} in the file of {name}; then")),
+        ),
+        (None, None) => None,
+    }
+}
+
+/// Removes a parameter from a file of PostgreSQL on a member.
+pub(super) fn removal_from_file(member: &str, name: &str, file: &str) -> Step {
+    // The name and the path come from another host, and become parts of a command.
+    match name.chars().all(|it| it.is_ascii_alphanumeric() || "_.".contains(it)) && !file.starts_with('-') {
+        true => Step::run(&["sed", "-i", &format!("s/^\\s*{name}\\b/# &/I"), file])
+            .on(member)
+            .remark(format!("removes {name} there")),
+        false => Step::say(format!("correct it in {file} on {member}")),
+    }
+}

@@ -1,0 +1,102 @@
+//! Why a cluster has no leader, and the ways out. That follows from the rules that the agents use.
+
+use std::collections::BTreeMap;
+
+use crate::answers::any_of;
+use crate::answers::failsafe::way_around_failsafe;
+use crate::answers::forecast::{advice, succession};
+use crate::answers::requirements::has_promised;
+use crate::view::{Step, Survey, Target, stranded_upgrade};
+use pgherd_cluster::{MemberName, PeerAnswer};
+use pgherd_ha::forecast::ForecastInput;
+
+/// The reason why no member has the leader key.
+pub(crate) enum Vacancy {
+    /// The members let this primary lead without the DCS, in which its lease has expired.
+    Failsafe(MemberName),
+    Paused,
+    /// The last leader has stopped the old version, and does not lead with the new one.
+    Upgrade {
+        member: MemberName,
+        version: u32,
+    },
+    /// No member can take over by itself.
+    Stuck,
+    /// One of these members is about to take over.
+    Election(Vec<MemberName>),
+}
+
+impl Vacancy {
+    pub(crate) fn of(survey: &Survey) -> Self {
+        let (view, answers) = (&survey.view, survey.answers());
+        let is_promised = view.members.iter().any(|member| has_promised(survey, &member.name));
+        let mut named = view.failsafe.iter().flat_map(BTreeMap::keys).filter(|_| is_promised);
+        if let Some(primary) = named.find(|name| !has_promised(survey, name)) {
+            Self::Failsafe(primary.clone())
+        } else if survey.settings.pause {
+            Self::Paused
+        } else if let Some(upgrade) = stranded_upgrade(view) {
+            Self::Upgrade { member: view.sync.leader.clone().unwrap_or_default(), version: upgrade.version }
+        } else {
+            let (_, turns) = succession(survey, &ForecastInput { view, settings: &survey.settings, answers: &answers });
+            turns.into_iter().next().map_or(Self::Stuck, Self::Election)
+        }
+    }
+
+    /// A sentence without a full stop.
+    pub(crate) fn text(&self, cluster: &str) -> String {
+        let why = match self {
+            Self::Failsafe(primary) => format!(" in the DCS; {primary} may lead without it (failsafe mode)"),
+            Self::Paused => ", and maintenance mode keeps it so".to_owned(),
+            Self::Upgrade { member, version } => {
+                format!(": {member} was being upgraded to PostgreSQL {version}, and does not lead")
+            }
+            Self::Stuck => ", and no member can take over by itself".to_owned(),
+            Self::Election(next) => format!("; {} is about to take over", any_of(next)),
+        };
+        format!("cluster {cluster} has no leader{why}")
+    }
+
+    /// `None`: the agents say what to do, or no server answers.
+    pub(super) fn way_out(&self, survey: &Survey, target: Target<'_>) -> Option<Step> {
+        match self {
+            Self::Failsafe(primary) => Some(Step::say(format!("check the connection between {primary} and the DCS"))),
+            Self::Paused => Some(target.ctl("resume", &[])),
+            Self::Upgrade { .. } => Some(way_back(target)),
+            Self::Stuck => failover_by_hand(survey, target),
+            Self::Election(_) => Some(target.ctl("wait", &["--for", "leader"])),
+        }
+    }
+}
+
+/// The way out of an upgrade that has stopped half-way.
+pub(super) fn way_back(target: Target<'_>) -> Step {
+    target.ctl("upgrade", &["--back"]).remark("continues with the old version")
+}
+
+fn failover_by_hand(survey: &Survey, target: Target<'_>) -> Option<Step> {
+    let (members, answers) = (&survey.view.members, survey.answers());
+    if members.iter().any(|member| survey.status(&member.name).and_then(advice).is_some()) {
+        return None;
+    }
+    let standbys = members.iter().filter_map(|member| match answers.get(&member.name)? {
+        PeerAnswer::Answered { timeline, position, .. } => {
+            Some((!member.tags().nofailover(), *timeline, *position, &member.name))
+        }
+        PeerAnswer::Returning { .. } | PeerAnswer::Unverified(_) | PeerAnswer::Unreachable(_) => None,
+    });
+    let (may_lead, _, _, best) = standbys.max()?;
+    if !may_lead {
+        return Some(target.ctl("reload", &[best]).lead(format!(
+            "remove the tags nofailover and failover_priority of {best}, which has the most WAL, from its \
+             configuration, and run"
+        )));
+    }
+    if let Some((_, step)) = way_around_failsafe(target, &survey.view, best) {
+        return Some(step);
+    }
+    let sync = &survey.view.sync;
+    let force = (!sync.is_empty() && !sync.matches(best)).then_some("--force");
+    let arguments = Vec::from_iter(["--candidate", best].into_iter().chain(force));
+    Some(target.ctl("failover", &arguments).remark("may lose rows; no other candidate has more WAL"))
+}
